@@ -186,12 +186,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_comes_from_where_packets_come_from() {
+    async fn outgoing_streams_use_the_listen_address_as_their_source() {
         assert_eq!(dialled_from("127.0.1.78:7940").await.ip().to_string(), "127.0.1.78");
     }
 
     #[tokio::test]
-    async fn without_an_address_of_its_own_the_system_chooses() {
+    async fn the_os_picks_the_source_for_a_wildcard_or_other_family_listener() {
         assert!(dialled_from("0.0.0.0:7940").await.ip().is_loopback());
         assert!(dialled_from("[::1]:7940").await.ip().is_loopback());
     }

@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hello_survives_its_bytes() {
+    fn a_hello_round_trips_through_bytes() {
         for mode in [Mode::Member, Mode::Join(TokenId([7; 8]))] {
             let hello = Hello { version: 1, tag: ClusterTag([1, 2, 3, 4]), mode };
             assert_eq!(Hello::from_bytes(hello.to_bytes()), Ok(hello));
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn another_version_is_told_from_another_protocol() {
+    fn a_wrong_version_and_a_wrong_protocol_give_different_errors() {
         let mut bytes =
             Hello { version: 1, tag: ClusterTag([0; 4]), mode: Mode::Join(TokenId([0; 8])) }
                 .to_bytes();
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn every_refusal_survives_its_code() {
+    fn every_refusal_round_trips_through_its_code() {
         for code in 1..=6 {
             let refusal = Refusal::from_code(code).unwrap();
             assert_eq!(refusal.code(), code);

@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_channels_alternate_and_both_end() {
+    async fn the_inbox_alternates_between_channels_and_ends_when_both_close() {
         let (channels, mut inbox) = channels(8, 8);
         for n in 0..4 {
             channels.packets.try_send((([127, 0, 0, 1], n).into(), Vec::new())).unwrap();

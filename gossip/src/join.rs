@@ -288,7 +288,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_survives_its_bytes() {
+    fn a_join_response_round_trips_through_bytes() {
         for answer in [
             JoinResponse::Admitted(vec![]),
             JoinResponse::Admitted(vec![1, 2, 3]),
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_text_is_cut_at_a_character_and_shows_no_control_codes() {
+    fn refusal_text_is_truncated_and_stripped_of_control_characters() {
         let long = JoinResponse::Refused(JoinRefusal::Text("ä".repeat(MAX_REFUSAL_TEXT)));
         let Some(JoinResponse::Refused(JoinRefusal::Text(text))) =
             JoinResponse::from_bytes(long.into_bytes())

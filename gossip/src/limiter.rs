@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_bounded_in_all_and_per_source() {
+    fn slots_are_limited_in_total_and_per_source() {
         let (limiter, now) = (limiter(3, 2, 100), Instant::now());
         let first = limiter.try_acquire(address(1), now);
         let second = limiter.try_acquire(address(1), now);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn joins_of_one_source_leave_room_for_others() {
+    fn concurrent_joins_are_limited_in_total_and_per_source() {
         let limits = Limits { joins: 3, joins_per_source: 2, ..Limits::default() };
         let (limiter, now) = (HandshakeLimiter::new(limits), Instant::now());
         let connect = |n| limiter.try_acquire(address(n), now).unwrap();
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn sources_beyond_the_table_share_one_allowance() {
+    fn sources_beyond_the_table_limit_share_one_rate_limit() {
         let (limiter, now) = (limiter(64, 64, 2), Instant::now());
         for n in 0..MAX_SOURCES {
             assert!(limiter.try_acquire(address(n + 1), now).is_some());
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_host_is_its_64() {
+    fn ipv6_sources_are_limited_per_64_bit_prefix() {
         let (limiter, now) = (limiter(64, 1, 100), Instant::now());
         let slot = limiter.try_acquire("2001:db8::1".parse().unwrap(), now);
         assert!(slot.is_some());

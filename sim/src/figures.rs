@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_of_samples_that_were_taken() {
+    fn percentiles_are_actual_sample_values() {
         let mut figures = Figures::default();
         for n in (1..=200).rev() {
             figures.time("x", Duration::from_micros(n));
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn of_several_runs_the_largest_and_the_smallest_are_known() {
+    fn merged_runs_keep_the_maximum_the_minimum_and_all_samples() {
         let mut all = Figures::default();
         for n in [5, 3, 9] {
             let mut run = Figures::default();

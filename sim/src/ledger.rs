@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn only_durable_writes_replace_what_their_writer_saw() {
+    fn only_durable_writes_supersede_earlier_writes() {
         let network = Name::new("net").unwrap();
         let table = Name::new("table").unwrap();
         let row = RowKey::of(&table, Lifetime::Cluster, b"k", NodeId([1; 16]));

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_escapes_text_and_needs_nothing_from_elsewhere() {
+    fn a_page_escapes_text_and_loads_no_external_resources() {
         let page = html("<script>", "<script>", &[section(vec![vec!["<x>".into(), "1".into()]])]);
         assert!(page.contains("<tr><th scope=\"row\">&lt;x&gt;</th><td>1</td></tr>"), "{page}");
         for from_elsewhere in ["<script", "<link", "href=", "url(", "@import", "src="] {
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_picture_file_has_its_own_colours() {
+    fn a_standalone_svg_uses_no_css_variables() {
         let svg = section(Vec::new()).svg_file();
         assert!(svg.contains("svg { background: #fff; }") && !svg.contains("var("), "{svg}");
     }

@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_distribution_climbs_to_the_corner_of_the_frame() {
+    fn a_cumulative_distribution_ends_at_the_top_right_corner() {
         let svg = chart(Style::Steps, &[("a".into(), distribution(&[3_000, 0]))]).elements;
         assert!(svg.contains(r#"d="M62 316L62 316L62 179L744 179L744 42""#), "{svg}");
         assert!(!svg.contains("nothing was measured"));

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn draws_stay_in_their_bounds() {
+    fn random_values_stay_within_their_bounds() {
         let mut draws = Seed(1).stream("test", 0);
         for _ in 0..1000 {
             assert!((3..=5).contains(&draws.between(3, 5)));

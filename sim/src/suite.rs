@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn an_aim_is_reached_up_to_its_last_microsecond() {
+    fn a_target_is_met_up_to_and_including_its_limit() {
         let median = row(Statistic::P50, Aim::AtMost(20));
         assert_eq!(verdict(&median, &times(&[10, 20, 90])), Verdict::Ok);
         assert_eq!(verdict(&median, &times(&[10, 21, 90])), Verdict::Missed);
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ratio_is_theirs_by_ours() {
+    fn the_ratio_is_the_reference_value_divided_by_the_measurement() {
         let found = row(Statistic::P50, Aim::AtMost(20)).judge(Some(&times(&[10, 20, 90])), false);
         assert_eq!((found.measured, found.samples), (Some(20), 3));
         assert!(found.ratio.is_some_and(|ratio| (ratio - 50.0).abs() < 1e-9));
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn too_few_samples_prove_nothing_unless_it_is_to_be_quick() {
+    fn too_few_samples_fail_except_in_a_quick_run() {
         let median = row(Statistic::P50, Aim::AtMost(20));
         assert_eq!(verdict(&median, &times(&[10, 20])), Verdict::Few);
         assert_eq!(verdict(&median, &times(&[30, 40])), Verdict::Missed);
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn of_several_seeds_the_worst_counts() {
+    fn the_worst_seed_determines_the_verdict() {
         let most = row(Statistic::Number(Unit::Count), Aim::AtMost(5));
         assert_eq!(verdict(&most, &numbers(&[("x", 4), ("x", 6), ("x", 1)])), Verdict::Missed);
         let least = row(Statistic::Number(Unit::Count), Aim::AtLeast(5));

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_aligned_and_say_whom_they_concern() {
+    fn trace_lines_are_aligned_and_name_their_hosts() {
         let (lines, _) = read(usize::MAX);
         let expected = [
             "     1.000002  packet    n3    from n5, 3 B true",
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_changes_nothing_and_may_leave() {
+    fn a_trace_reader_can_stop_early_and_does_not_affect_the_hash() {
         let mut unread = Trace::default();
         fill(&mut unread);
         assert_eq!(read(usize::MAX).1, unread.hash());

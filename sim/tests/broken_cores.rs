@@ -115,7 +115,7 @@ fn root() -> PathBuf {
 }
 
 #[test]
-fn every_rule_is_still_where_it_is_broken() {
+fn every_mutation_pattern_occurs_exactly_once_in_its_file() {
     for Break { what, file, rule, .. } in OTHERS.iter().chain([&LOSER_WINS]) {
         let text = fs::read_to_string(root().join(file)).expect("the file is there");
         assert_eq!(text.matches(rule).count(), 1, "{what}: in {file} there must be one {rule:?}");
@@ -123,7 +123,7 @@ fn every_rule_is_still_where_it_is_broken() {
 }
 
 #[test]
-fn broken_cores_are_noticed() {
+fn the_simulator_detects_mutations_of_the_cores() {
     let long = env::var_os("NETDB_LONG").is_some();
     let others = OTHERS.iter().filter(|_| long);
     let sound = Path::new(env!("CARGO_BIN_EXE_netdb-sim"));

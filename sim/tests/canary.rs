@@ -46,13 +46,13 @@ fn broken(script: impl FnOnce(&mut World) -> Outcome) -> &'static str {
 }
 
 #[test]
-fn a_world_without_sabotage_holds() {
+fn a_run_without_sabotage_violates_no_invariant() {
     let mut world = cluster(1).expect("nothing is wrong");
     write(&mut world, "one-more").expect("nothing is wrong");
 }
 
 #[test]
-fn a_node_that_hears_nothing_is_noticed() {
+fn a_node_that_receives_nothing_is_detected() {
     let invariant = broken(|world| {
         world.sabotage(2, Sabotage::Deaf);
         write(world, "unheard")
@@ -61,7 +61,7 @@ fn a_node_that_hears_nothing_is_noticed() {
 }
 
 #[test]
-fn a_healthy_node_that_is_called_failed_is_noticed() {
+fn a_false_failure_verdict_is_detected() {
     let invariant = broken(|world| {
         world.sabotage(2, Sabotage::Deaf);
         world.run_for(Duration::from_mins(3))
@@ -70,7 +70,7 @@ fn a_healthy_node_that_is_called_failed_is_noticed() {
 }
 
 #[test]
-fn a_name_that_one_node_never_learns_is_noticed() {
+fn a_name_missing_on_one_node_is_detected() {
     let invariant = broken(|world| {
         let network = NetworkId([7; 16]);
         world.attach_all(&network.to_string())?;
@@ -124,7 +124,7 @@ fn an_owner_that_loses_its_own_row_is_noticed_during_the_run() {
 }
 
 #[test]
-fn a_dot_that_names_two_writes_is_noticed() {
+fn two_writes_with_the_same_dot_are_detected() {
     let invariant = broken(|world| {
         world.sabotage(0, Sabotage::Alters);
         write(world, "altered")
@@ -133,7 +133,7 @@ fn a_dot_that_names_two_writes_is_noticed() {
 }
 
 #[test]
-fn a_moment_that_never_ends_is_noticed() {
+fn an_endless_loop_at_one_virtual_instant_is_detected() {
     fn again(world: &mut World) {
         world.at(world.now(), |world| {
             again(world);
@@ -148,7 +148,7 @@ fn a_moment_that_never_ends_is_noticed() {
 }
 
 #[test]
-fn an_event_told_twice_is_noticed() {
+fn a_duplicate_event_is_detected() {
     let invariant = broken(|world| {
         world.sabotage(0, Sabotage::RepeatsEvents);
         write(world, "twice")
@@ -186,7 +186,7 @@ fn disks_that_write_nothing_are_noticed() {
 }
 
 #[test]
-fn a_number_that_is_given_twice_is_noticed() {
+fn a_number_allocated_twice_is_detected() {
     let invariant = broken(|world| {
         world.found_space(0, Space::plain(64).expect("there are numbers"))?;
         world.run_for(Duration::from_secs(21))?;

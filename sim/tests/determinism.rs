@@ -89,7 +89,7 @@ fn another_seed_has_another_trace() {
 }
 
 #[test]
-fn a_trace_that_is_printed_is_the_same_run() {
+fn printing_the_trace_does_not_change_the_run() {
     let arguments = ["run", "--scenario", "leave", "--nodes", "4"];
     let silent = run(&arguments[1..]).1;
     let output = Command::new(env!("CARGO_BIN_EXE_netdb-sim"))
@@ -105,7 +105,7 @@ fn a_trace_that_is_printed_is_the_same_run() {
 }
 
 #[test]
-fn an_unknown_scenario_is_named_as_such() {
+fn an_unknown_scenario_fails_and_lists_the_known_scenarios() {
     let output = Command::new(env!("CARGO_BIN_EXE_netdb-sim"))
         .args(["run", "--scenario", "nonsense"])
         .output()
@@ -125,7 +125,7 @@ impl Reader for Lines {
 }
 
 #[test]
-fn real_secrets_between_nodes_change_nothing_that_happens() {
+fn real_and_stand_in_secrets_produce_the_same_trace() {
     let run = |name: &str, protocol| {
         let scenario = scenario::named(name).expect("it is there");
         let lines = Arc::default();

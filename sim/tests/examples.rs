@@ -6,7 +6,7 @@ mod application;
 mod rumour;
 
 #[test]
-fn an_application_of_one_s_own_does_all_jobs_once() {
+fn the_application_example_completes_all_jobs() {
     for seed in 1..=3 {
         let (_, done) = application::run(seed).unwrap_or_else(|broken| panic!("{broken}"));
         assert_eq!(done, 100);
@@ -15,7 +15,7 @@ fn an_application_of_one_s_own_does_all_jobs_once() {
 }
 
 #[test]
-fn a_protocol_of_one_s_own_runs_on_the_simulated_network() {
+fn the_rumour_example_spreads_deterministically() {
     let (heard, last) = rumour::spread(1);
     assert!(heard > 200, "{heard} heard it");
     assert_eq!((heard, last), rumour::spread(1), "the seed decides everything");

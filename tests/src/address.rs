@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_free_and_differ() {
+    fn allocated_addresses_are_unique_bindable_loopback_addresses() {
         let (mut one, mut other) = (Addresses::apart(), Addresses::apart());
         let found = [one.free().unwrap(), one.free().unwrap(), other.free().unwrap()];
         for (place, address) in found.iter().enumerate() {

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_program_is_named_with_the_way_out() {
+    fn a_missing_binary_error_suggests_cargo_build() {
         let empty = tempfile::tempdir().unwrap();
         let error = Binaries::within(empty.path()).unwrap_err().to_string();
         assert!(error.contains("netnode is missing") && error.contains("cargo build"), "{error}");

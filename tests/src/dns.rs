@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_read_in_order_and_other_records_passed_over() {
+    fn a_records_are_parsed_and_sorted_and_other_records_skipped() {
         let alias: &[u8] = &[1, b'a', 0, 0, 5, 0, 1, 0, 0, 0, 9, 0, 2, 0xc0, 12];
         let second: &[u8] = &[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4, 10, 0, 0, 2];
         let first: &[u8] = &[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4, 10, 0, 0, 1];
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_question_is_as_the_rfc_has_it() {
+    fn a_query_is_encoded_in_the_rfc_wire_format() {
         let expected = [0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 1, b'a', 2, b'b', b'c', 0, 0, 1, 0, 1];
         assert_eq!(question(7, "a.bc"), expected);
     }

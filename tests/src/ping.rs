@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_packet_with_its_checksum_sums_to_nothing() {
+    fn a_packet_that_includes_its_checksum_sums_to_zero() {
         let mut packet = vec![8, 0, 0, 0, 1, 2, 3, 4, 5];
         let sum = checksum(&packet).to_be_bytes();
         packet.splice(2..4, sum);

@@ -52,7 +52,7 @@ mod tests {
     use crate::beside::beside;
 
     #[test]
-    fn only_later_steps_end_a_wait() {
+    fn a_wait_counts_only_progress_made_after_it_starts() {
         let progress = Progress::default();
         let advance = |over: &AtomicBool| {
             while !over.load(Ordering::Relaxed) {

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_last_reason_is_told() {
+    async fn a_timeout_reports_the_condition_and_the_last_error() {
         let mut looks = 0;
         let reached = until("there were three looks", async || {
             looks += 1;

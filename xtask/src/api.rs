@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_are_what_went_and_what_came() {
+    fn the_api_diff_lists_removed_and_added_lines() {
         assert_eq!(changes("one\ntwo\nthree\n", "one\nthree\nfour\n"), "-two\n+four\n");
     }
 }

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_have_their_unit() {
+    fn values_are_formatted_with_their_unit() {
         let times = [-2.5, 140.0, 1_540.0, 95_064.0, 1.58e6].map(|us| Unit::Microseconds.show(us));
         assert_eq!(times, ["-2.50 µs", "140 µs", "1.54 ms", "95.1 ms", "1.58 s"]);
         assert_eq!(Unit::BinaryBytes.show(f64::from(15 << 20)), "15.0 MiB");
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_samples() {
+    fn percentiles_are_actual_sample_values_and_tolerate_nan() {
         let samples: Vec<u64> = (1..=200).rev().collect();
         assert_eq!([50, 99, 100].map(|at| percentile(&samples, at).unwrap()), [100, 198, 200]);
         assert_eq!(percentile(&[9.0, f64::NAN, 7.0], 50), Some(9.0));

@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_target_is_built_and_says_what_it_tries() {
+    fn every_fuzz_target_is_in_the_manifest_and_has_a_description() {
         let manifest = fs::read_to_string(root().join("fuzz/Cargo.toml")).unwrap();
         let targets = targets().unwrap();
         for Target { name, about } in &targets {
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn minutes_may_be_parts_of_one() {
+    fn fractional_minutes_are_accepted_and_invalid_values_rejected() {
         assert_eq!(minutes("0.25"), Ok(Duration::from_secs(15)));
         for wrong in ["", "x", "0", "-1", "NaN", "1e40"] {
             assert!(minutes(wrong).is_err(), "{wrong}");

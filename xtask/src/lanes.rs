@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lanes_of_one_size_run_unless_some_are_named() {
+    fn lanes_are_selected_by_size_unless_named_explicitly() {
         assert_eq!(names(Size::Quick, false, &[]).unwrap(), ["fails"]);
         assert_eq!(names(Size::Ci, false, &[]).unwrap(), ["lacks"]);
         assert_eq!(names(Size::Quick, true, &[]).unwrap(), ["fails", "lacks", "leaves"]);
@@ -286,13 +286,13 @@ mod tests {
     }
 
     #[test]
-    fn tests_of_another_lane_are_not_called_skipped() {
+    fn tests_deferred_to_the_vm_lane_are_not_reported_as_skipped() {
         let told = notes(&[format!("{LEFT_TO_VM}a test: no VLANs")]);
         assert_eq!(told, ["left to the lane vm: a test: no VLANs"]);
     }
 
     #[test]
-    fn many_tests_with_one_reason_make_one_note() {
+    fn skipped_tests_with_the_same_reason_share_one_note() {
         let mut skips: Vec<String> =
             (0..=MAX_NAMED).map(|n| format!("test {n}: not root")).collect();
         skips.extend(["a: no dig".to_owned(), "b: no dig".to_owned()]);

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_words_are_understood() {
+    fn proc_stat_status_and_schedstat_are_parsed() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194560 1 0 0 0 30 12 0 0 20 0 4 0 99 1 2 3";
         assert_eq!(ticks_in(stat), Some(42));
         assert_eq!(ticks_in("7"), None);
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_is_read() {
+    fn resource_usage_of_the_current_process_is_readable() {
         let own = std::process::id();
         assert!(resident(own).unwrap() > 0 && descriptors(own).unwrap() > 2);
         assert!(cpu(own).is_ok() && scheduled(own).is_ok());

@@ -200,19 +200,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_parent_is_found_behind_an_awkward_name() {
+    fn the_parent_pid_is_parsed_despite_parentheses_in_the_process_name() {
         assert_eq!(parent_in("17 (a) b (c)) S 4 17 17 0 -1"), Some(4));
         assert_eq!(parent_in("17"), None);
     }
 
     #[test]
-    fn a_family_is_complete_and_holds_nobody_else() {
+    fn a_process_tree_contains_exactly_the_process_and_its_descendants() {
         let parents = BTreeMap::from([(2, 1), (3, 2), (4, 2), (5, 3), (9, 1)]);
         assert_eq!(with_descendants(2, &parents), [2, 3, 4, 5]);
     }
 
     #[test]
-    fn a_hanging_command_is_ended_with_its_children() {
+    fn a_hanging_command_is_killed_with_its_children() {
         let shell = Shell::new("hang", Instant::now() + Duration::from_millis(300), false);
         let mut hangs = Command::new("sh");
         hangs.args(["-c", "sleep 7654.25 & wait"]);

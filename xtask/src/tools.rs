@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_tools_are_named_with_the_command_to_type() {
+    fn missing_tools_are_listed_with_an_install_command() {
         let missing: Vec<Tool> = DEMO
             .into_iter()
             .filter(|(name, _)| ["unshare", "nsenter", "nft"].contains(name))
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_no_program_is_looked_for_where_it_belongs() {
+    fn a_required_file_is_checked_at_its_absolute_path() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("services");
         let tool: Tool = (file.to_str().unwrap().to_owned().leak(), "netbase");
@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_of_apt_is_bounded_in_time() {
+    fn apt_commands_run_with_a_timeout() {
         let apt = apt(&["update"]);
         assert_eq!(apt.get_program(), "timeout");
         assert!(apt.get_args().any(|word| word == APT_LIMIT_S));

@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_is_named_after_its_authority() {
+    fn the_cluster_id_is_derived_from_the_authority_key() {
         let authority = Authority::generate(&mut ChaCha20Rng::from_seed([1; 32]));
         let cluster = authority.id().cluster();
         assert!(cluster.names_authority() && !ClusterId([7; 16]).names_authority());
@@ -148,7 +148,7 @@ mod tests {
 
     /// The ID as `docs/internals/protocol.md` describes it (computed by another program).
     #[test]
-    fn the_id_of_a_cluster_stays_as_it_is() {
+    fn the_cluster_id_matches_its_test_vector() {
         assert_eq!(AuthorityId([5; 32]).cluster().to_string(), "6e646131d9427d91ced01d5e635b4882");
     }
 }

@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn presets_are_legal_and_wrong_fields_are_named() {
+    fn presets_are_valid_and_errors_name_the_invalid_field() {
         for preset in [Config::local(), Config::lan(), Config::wan()] {
             assert_eq!(preset.validate(), Ok(()));
         }

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_of_one_leaves_the_other() {
+    fn modifying_a_clone_leaves_the_original_unchanged() {
         let one = Shared::new(vec![1]);
         let mut other = one.clone();
         assert!(other.is(&one));

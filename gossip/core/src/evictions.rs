@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn who_stays_is_a_member_and_who_joins_needs_a_voucher() {
+    fn after_an_eviction_only_remaining_or_vouched_nodes_are_admitted() {
         let cluster = authority(1).id().cluster();
         let mut here = Evictions::default();
         assert!(here.admits(&identity(9), None) && here.voucher(&identity(9)).is_none());
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_founded_without_an_authority_obeys_the_first_that_is_named() {
+    fn a_cluster_without_an_authority_trusts_the_first_one_announced() {
         let cluster = ClusterId([1; 16]);
         let (secret, stay) = ([7; 32], nodes(&[2]));
         let mut here = Evictions::default();
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn an_eviction_outdates_the_keys_of_evictions_that_its_signer_missed() {
+    fn an_eviction_supersedes_keys_of_evictions_that_its_signer_missed() {
         let cluster = authority(1).id().cluster();
         let (mut here, mut there) = (Evictions::default(), Evictions::default());
         evict(&mut here, cluster, &[5], 1);

@@ -288,7 +288,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_survives_its_bytes() {
+    fn an_identity_round_trips_through_bytes() {
         let mut entropy = rand_chacha::ChaCha20Rng::from_seed([1; 32]);
         let identity = Identity::generate(&mut entropy);
         let bytes: [u8; 64] = identity.to_bytes().as_slice().try_into().unwrap();

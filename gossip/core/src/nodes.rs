@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn similar_ids_spread_and_differ_by_seed() {
+    fn hashes_of_similar_ids_are_well_distributed_and_depend_on_the_seed() {
         let places = |seed| (0..1024).map(|n| Seed(seed).hash_one(id(n)) >> 48).collect();
         let [one, other]: [BTreeSet<u64>; 2] = [places(1), places(2)];
         assert!(one.len() > 950 && other.len() > 950, "{} and {}", one.len(), other.len());

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiting_peers_make_room_for_others() {
+    fn expired_pauses_free_their_slots_for_other_peers() {
         let mut pauses = Pauses::default();
         let id = |n: usize| NodeId([u8::try_from(n).unwrap(); 16]);
         let second = |n: u64| Time(n * 1_000_000);

@@ -164,7 +164,7 @@ mod tests {
 
         /// A node that some others don't know yet is reached at most once, and known ones exactly once.
         #[test]
-        fn views_may_differ(
+        fn relaying_with_differing_member_views_delivers_no_duplicates(
             nodes in prop::collection::btree_set(any::<u8>(), 3..60),
             newcomer in any::<u8>(),
             ignorant in prop::collection::btree_set(any::<u8>(), 0..60),

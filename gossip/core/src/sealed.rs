@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_receiver_opens_and_only_for_the_context() {
+    fn a_sealed_message_opens_only_for_its_receiver_and_context() {
         let sealed = seal(b"key");
         assert_eq!(sealed.len(), 3 + OVERHEAD);
         assert_eq!(open_sealed(&node(1), b"test", &sealed).unwrap().as_slice(), b"key");
@@ -153,7 +153,7 @@ mod tests {
 
     /// Bytes sealed by another program, as `docs/internals/protocol.md` describes them.
     #[test]
-    fn the_bytes_of_a_sealed_message_stay_as_they_are() {
+    fn the_sealed_message_test_vector_opens() {
         let receiver = Identity::from_bytes(&[4; 64]);
         let sealed = concat!(
             "01",                                                               // version
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_byte_and_every_cut_is_noticed() {
+    fn any_changed_byte_or_truncation_is_detected() {
         let sealed = seal(b"some bytes");
         for at in 0..sealed.len() {
             let mut damaged = sealed.clone();
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_is_sealed_and_one_more_byte_is_not() {
+    fn the_largest_message_is_sealed_and_a_larger_one_refused() {
         let longest = alloc::vec![7; MAX_MESSAGE];
         let mut sealed = seal(&longest);
         assert_eq!(open_sealed(&node(1), b"test", &sealed).unwrap().as_slice(), longest);

@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_survives_its_text() {
+    fn a_token_round_trips_through_text() {
         let text = token().to_text();
         assert_eq!(text.len(), PREFIX.len() + TEXT_LEN);
         assert_eq!(text.parse(), Ok(token()));
@@ -210,7 +210,7 @@ mod tests {
 
     /// The values in `docs/internals/protocol.md`, computed by another program.
     #[test]
-    fn the_text_and_the_derived_values_stay_as_they_are() {
+    fn token_text_id_and_psk_match_their_test_vectors() {
         assert_eq!(
             token().to_text().as_str(),
             "ndb1-ceirceirceirceirceirceircerceirceirceirceirceirceircq6q"
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn each_mistake_is_told_apart() {
+    fn each_kind_of_malformed_token_has_its_own_error() {
         let text = token().to_text();
         let parse = |text: &str| text.parse::<Token>().unwrap_err();
         assert_eq!(parse(""), ParseTokenError::Prefix);
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn the_secret_shows_in_the_text_only() {
+    fn debug_output_omits_the_token_secret() {
         let shown = format!("{:?}", token());
         assert_eq!(shown, format!("Token({} for cluster {})", token().id(), token().cluster()));
         assert!(!shown.contains("2222"));
@@ -266,7 +266,7 @@ mod tests {
         }
 
         #[test]
-        fn every_token_survives_its_text(cluster: [u8; 16], secret: [u8; 16]) {
+        fn arbitrary_tokens_round_trip_through_text(cluster: [u8; 16], secret: [u8; 16]) {
             let token = Token::new(ClusterId(cluster), secret);
             prop_assert_eq!(token.to_text().parse(), Ok(token));
         }

@@ -50,7 +50,7 @@ async fn run(
 }
 
 #[tokio::test]
-async fn both_sides_know_each_other_afterwards() {
+async fn the_handshake_gives_each_side_the_peer_identity() {
     let (one, two) = (keys(1), keys(2));
     let (first, second) =
         run(&one, &two, hello(), [None, None], Some(two.identity.node_id())).await;
@@ -59,7 +59,7 @@ async fn both_sides_know_each_other_afterwards() {
 }
 
 #[tokio::test]
-async fn an_unexpected_peer_learns_nothing_of_us() {
+async fn the_initiator_aborts_the_handshake_with_an_unexpected_peer() {
     let (one, two) = (keys(1), keys(2));
     let wanted = keys(3).identity.node_id();
     let (first, second) = run(&one, &two, hello(), [None, None], Some(wanted)).await;
@@ -68,7 +68,7 @@ async fn an_unexpected_peer_learns_nothing_of_us() {
 }
 
 #[tokio::test]
-async fn an_equal_tag_of_another_cluster_does_not_get_through() {
+async fn another_cluster_with_the_same_tag_fails_the_handshake() {
     let (one, mut two) = (keys(1), keys(2));
     two.cluster = ClusterId([8; 16]);
     let (first, second) = run(&one, &two, hello(), [None, None], None).await;
@@ -111,7 +111,7 @@ async fn lie(noise_keys: &Keys, proof_keys: &Keys) -> Result<SecureSession, Hand
 }
 
 #[tokio::test]
-async fn a_static_key_that_is_not_the_identitys_is_refused() {
+async fn a_static_key_that_does_not_match_the_identity_is_refused() {
     assert!(lie(&keys(1), &keys(1)).await.is_ok());
     // Node 3's proof over node 1's connection: node 3 signed for its own exchange key.
     assert!(matches!(lie(&keys(1), &keys(3)).await, Err(HandshakeError::Identity)));
@@ -122,7 +122,7 @@ async fn a_static_key_that_is_not_the_identitys_is_refused() {
 }
 
 #[tokio::test]
-async fn a_proof_of_another_connection_is_refused() {
+async fn an_identity_proof_replayed_from_another_connection_is_refused() {
     let (one, two) = (keys(1), keys(2));
     let public = one.identity.public();
     let stale = build(&one, hello(), None, INITIATOR).unwrap();
@@ -149,7 +149,7 @@ async fn a_proof_of_another_connection_is_refused() {
 }
 
 #[tokio::test]
-async fn every_changed_byte_is_noticed() {
+async fn any_changed_byte_of_the_first_message_fails_the_handshake() {
     let (one, two) = (keys(1), keys(2));
     // The first message has 34 bytes with its length; after that, bytes come from both sides.
     for changed in 0..34 {
@@ -180,7 +180,7 @@ async fn every_changed_byte_is_noticed() {
 
 /// The values were recorded with snow 0.10.0, which release 0.1 uses.
 #[tokio::test]
-async fn the_bytes_are_those_of_released_versions() {
+async fn handshake_bytes_match_released_versions() {
     let join = Hello { mode: Mode::Join(netdb_gossip_core::token::TokenId([1; 8])), ..hello() };
     let found = [fingerprint(hello(), None).await, fingerprint(join, Some(&[9; 32].into())).await];
     let expected = [

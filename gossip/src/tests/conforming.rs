@@ -97,6 +97,6 @@ impl Net for Loopback {
 }
 
 #[test]
-fn the_real_transport_keeps_its_promises() {
+fn the_real_transport_passes_the_conformance_suite() {
     check(Loopback::new).unwrap();
 }

@@ -100,7 +100,7 @@ async fn garbage_within_the_handshake_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn silent_connections_are_cut_off() {
+async fn silent_connections_are_closed_after_the_handshake_timeout() {
     let quick = Limits { handshake: Duration::from_millis(100), ..limits() };
     let one = Node::with(1, loopback(), quick);
     let addr = one.addr;
@@ -116,7 +116,7 @@ async fn silent_connections_are_cut_off() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn silent_servers_are_given_up() {
+async fn connecting_to_a_silent_server_times_out() {
     let quick = Limits { handshake: Duration::from_millis(100), ..limits() };
     let mut one = Node::with(1, loopback(), quick);
     let silent = std::net::TcpListener::bind(loopback()).unwrap();
@@ -126,7 +126,7 @@ async fn silent_servers_are_given_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn silent_strangers_take_all_slots_only_for_a_while() {
+async fn silent_connections_hold_handshake_slots_only_until_the_timeout() {
     let few = Limits { handshakes: 2, handshake: Duration::from_millis(200), ..limits() };
     let mut one = Node::with(1, loopback(), few);
     let strangers: Vec<_> = (0..6).map(|_| TcpStream::connect(one.addr).unwrap()).collect();
@@ -140,7 +140,7 @@ async fn silent_strangers_take_all_slots_only_for_a_while() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_source_cannot_begin_handshakes_without_end() {
+async fn handshakes_are_rate_limited_per_source() {
     let rare = Limits { handshake_burst: 3, handshake_rate: 0, ..limits() };
     let one = Node::with(1, loopback(), rare);
     let strangers: Vec<_> = (0..10).map(|_| TcpStream::connect(one.addr).unwrap()).collect();
@@ -163,7 +163,7 @@ async fn an_oversized_message_is_refused_at_its_first_record() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn records_out_of_turn_are_refused() {
+async fn records_that_violate_the_protocol_order_close_the_stream() {
     let one = Node::new(1);
     let soon = || Instant::now() + DEADLINE;
     // A part without a start.
@@ -190,7 +190,7 @@ async fn records_out_of_turn_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_that_does_not_end_is_cut_off() {
+async fn an_incomplete_message_times_out_and_closes_the_stream() {
     let quick = Limits { message: Duration::from_millis(150), ..limits() };
     let one = Node::with(1, loopback(), quick);
     let (mut reader, mut writer) = member(2, one.addr).await;
@@ -200,7 +200,7 @@ async fn a_message_that_does_not_end_is_cut_off() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_reads_nothing_is_cut_off_and_reported() {
+async fn a_stream_to_a_peer_that_never_reads_is_closed_and_reported() {
     let quick = Limits { message: Duration::from_millis(300), ..limits() };
     let mut one = Node::with(1, loopback(), quick);
     let (reader, _writer) = member(2, one.addr).await;
@@ -214,7 +214,7 @@ async fn a_member_that_reads_nothing_is_cut_off_and_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_confirms_nothing_is_given_up() {
+async fn a_stream_to_a_peer_that_never_acknowledges_fails() {
     let quick = Limits { idle: Duration::from_millis(150), ..limits() };
     let mut one = Node::with(1, loopback(), quick);
     let (_reader, _writer) = member(2, one.addr).await;
@@ -225,7 +225,7 @@ async fn a_member_that_confirms_nothing_is_given_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_further_stream_of_one_peer_replaces_its_oldest() {
+async fn a_third_stream_from_a_peer_replaces_its_oldest_stream() {
     let mut one = Node::new(1);
     let (mut oldest, _w1) = member(2, one.addr).await;
     let (_r2, mut second) = member(2, one.addr).await;

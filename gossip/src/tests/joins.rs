@@ -34,7 +34,7 @@ async fn try_join(addr: SocketAddr, token: &Token) -> Result<Vec<u8>, JoinError>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_good_token_is_answered() {
+async fn a_join_with_a_valid_token_succeeds() {
     let server = server();
     lock(&server.policy).joins = |who, request| {
         assert_eq!((who, request), (identity(2).public(), b"please".to_vec()));
@@ -45,7 +45,7 @@ async fn a_good_token_is_answered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_largest_request_and_answer_pass() {
+async fn join_requests_and_responses_are_accepted_up_to_the_size_limit() {
     let server = server();
     lock(&server.policy).joins = |_, request| {
         assert_eq!(request.len(), MAX_JOIN_REQUEST);
@@ -64,7 +64,7 @@ async fn the_largest_request_and_answer_pass() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wrong_rotated_and_expired_tokens_are_told_apart_from_other_clusters() {
+async fn unknown_expired_and_foreign_tokens_give_different_errors() {
     let server = server();
     let wrong = Token::new(CLUSTER, [1; 16]);
     let error = try_join(server.addr, &wrong).await.unwrap_err();
@@ -86,7 +86,7 @@ async fn wrong_rotated_and_expired_tokens_are_told_apart_from_other_clusters() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refusals_after_the_handshake_arrive_too() {
+async fn refusals_after_the_handshake_reach_the_joiner() {
     let server = server();
     lock(&server.policy).joins = |_, _| Some(Err(Refusal::ClusterFull.into()));
     let error = try_join(server.addr, &token()).await.unwrap_err();
@@ -100,7 +100,7 @@ async fn refusals_after_the_handshake_arrive_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_does_not_hold_the_token_gets_nothing() {
+async fn a_server_without_the_token_secret_fails_the_handshake() {
     // A server that copied the token's public ID, but has another secret.
     let server = server();
     lock(&server.policy).tokens = |_| Some(TokenAnswer::Good(Token::new(CLUSTER, [1; 16]).psk()));
@@ -117,7 +117,7 @@ async fn joins_in_progress_are_bounded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_closed_port_and_a_silent_server_are_told_apart() {
+async fn a_closed_port_and_a_silent_server_give_different_errors() {
     let free = std::net::TcpListener::bind(own_host(4)).unwrap();
     let addr = free.local_addr().unwrap();
     drop(free);
@@ -148,7 +148,7 @@ fn saying(words: &[u8]) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn other_programs_and_other_versions_are_named() {
+async fn join_errors_identify_other_protocols_and_versions() {
     let error = try_join(saying(b"HTTP/1.1 400 Bad Request\r\n\r\n"), &token()).await.unwrap_err();
     assert!(matches!(error, JoinError::NotNetnode(_)), "{error}");
     let error = try_join(saying(b"NDBr\x09\x04"), &token()).await.unwrap_err();
@@ -178,7 +178,7 @@ fn replied(addr: SocketAddr, hello: Vec<u8>) -> tokio::task::JoinHandle<[u8; 6]>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_joiner_of_another_version_is_told_so() {
+async fn a_joiner_with_a_newer_version_gets_a_version_refusal() {
     let server = server();
     let addr = server.addr;
     // Shorter than a hello of this version.
@@ -188,7 +188,7 @@ async fn a_joiner_of_another_version_is_told_so() {
 
 /// A release with a single protocol version reads this reply, and says which side to upgrade.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_joiner_that_is_too_old_for_the_cluster_is_told_its_version() {
+async fn an_outdated_joiner_is_refused_with_the_required_version() {
     let (transport, mut inbox) = bound(limits());
     let addr = transport.local_addr();
     let tag = ClusterTag::of(CLUSTER);
@@ -201,7 +201,7 @@ async fn a_joiner_that_is_too_old_for_the_cluster_is_told_its_version() {
 }
 
 #[tokio::test]
-async fn a_joiner_speaks_to_older_releases_as_they_do() {
+async fn a_joiner_retries_with_the_version_of_an_older_server() {
     let listener = std::net::TcpListener::bind(loopback()).unwrap();
     let addr = listener.local_addr().unwrap();
     let heard = std::thread::spawn(move || {
@@ -223,7 +223,7 @@ async fn a_joiner_speaks_to_older_releases_as_they_do() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_stops_in_the_middle_is_named() {
+async fn a_server_shutdown_during_a_join_is_reported_as_closed() {
     let (transport, mut inbox) = bound(limits());
     let addr = transport.local_addr();
     let joining = tokio::spawn(async move { try_join(addr, &token()).await });
@@ -241,7 +241,7 @@ async fn a_server_that_stops_in_the_middle_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_owner_that_takes_too_long_is_busy() {
+async fn a_join_that_the_application_answers_too_late_fails_as_busy() {
     let limits = Limits { join_answer: Duration::from_millis(50), ..limits() };
     let (transport, mut inbox) = bound(limits);
     let addr = transport.local_addr();

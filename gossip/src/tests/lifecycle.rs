@@ -8,7 +8,7 @@ fn try_bind(listen: SocketAddr) -> Result<(Transport, Inbox), BindError> {
 }
 
 #[tokio::test]
-async fn a_port_in_use_is_named() {
+async fn port_in_use_error_includes_the_address() {
     let one = Node::with(1, own_host(1), limits());
     let error = try_bind(one.addr).unwrap_err();
     assert!(matches!(error, BindError::InUse { address, protocol: "TCP" } if address == one.addr));
@@ -23,14 +23,14 @@ async fn a_port_in_use_is_named() {
 }
 
 #[tokio::test]
-async fn an_address_of_another_host_is_named() {
+async fn the_bind_error_names_a_non_local_address() {
     let error = try_bind("192.0.2.1:0".parse().unwrap()).unwrap_err();
     assert!(matches!(error, BindError::NotAvailable { .. }), "{error}");
     assert!(error.to_string().contains("192.0.2.1"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn packets_go_by_udp_on_the_same_port() {
+async fn udp_packets_are_sent_from_the_listen_port() {
     let (one, mut two) = (Node::new(1), Node::new(2));
     one.transport.send_packet(two.addr, b"packet");
     match two.hear().await {
@@ -44,7 +44,7 @@ async fn packets_go_by_udp_on_the_same_port() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn both_families_meet_on_one_ipv6_socket() {
+async fn a_dual_stack_socket_communicates_with_an_ipv4_peer() {
     let Ok((six, mut inbox)) = try_bind("[::]:0".parse().unwrap()) else {
         return; // a machine without IPv6
     };
@@ -97,7 +97,7 @@ async fn a_restarted_peer_is_reached_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shutdown_lets_out_what_is_queued() {
+async fn shutdown_flushes_queued_messages() {
     let (one, mut two) = (Node::new(1), Node::new(2));
     for n in 0..10u8 {
         one.send(&two, vec![n; 50_000]);
@@ -115,7 +115,7 @@ async fn shutdown_lets_out_what_is_queued() {
 
 /// In a runtime of its own, so that it counts no tasks of other tests.
 #[test]
-fn shutdown_leaves_no_task_even_if_a_peer_says_nothing() {
+fn shutdown_leaves_no_task_even_if_a_peer_is_unresponsive() {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let silent = std::net::TcpListener::bind(loopback()).unwrap();
@@ -139,7 +139,7 @@ fn shutdown_leaves_no_task_even_if_a_peer_says_nothing() {
 }
 
 #[test]
-fn dropping_the_last_handle_ends_everything() {
+fn dropping_the_last_handle_stops_all_tasks() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let (transport, mut inbox) = try_bind(loopback()).unwrap();

@@ -4,7 +4,7 @@ use super::*;
 use crate::{MAX_STREAM_MESSAGE, SendError};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_go_both_ways_and_say_who_sent_them() {
+async fn a_stream_is_bidirectional_and_identifies_the_sender() {
     let (mut one, mut two) = (Node::new(1), Node::new(2));
     one.send(&two, b"ping");
     assert_eq!(two.message().await, (one.id, b"ping".to_vec()));
@@ -17,7 +17,7 @@ async fn messages_go_both_ways_and_say_who_sent_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn both_may_open_at_once() {
+async fn two_peers_can_open_streams_to_each_other_simultaneously() {
     let (mut one, mut two) = (Node::new(1), Node::new(2));
     one.send(&two, b"from one");
     two.send(&one, b"from two");
@@ -26,7 +26,7 @@ async fn both_may_open_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_keep_their_order_and_their_bytes() {
+async fn messages_arrive_in_order_and_intact() {
     let (one, mut two) = (Node::new(1), Node::new(2));
     let message = |n: usize| vec![u8::try_from(n % 256).unwrap(); n * 331 % 70_000];
     let mut expected = 0;
@@ -91,7 +91,7 @@ async fn a_member_of_another_cluster_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refusal_counts_until_the_next_attempt() {
+async fn a_recorded_refusal_is_cleared_by_a_successful_attempt() {
     let (mut one, mut two) = (Node::new(1), Node::new(2));
     lock(&two.policy).admits = |_| false;
     one.send(&two, b"let me in");
@@ -104,7 +104,7 @@ async fn a_refusal_counts_until_the_next_attempt() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_address_that_belongs_to_another_node_is_a_failure() {
+async fn sending_to_the_address_of_a_different_node_fails() {
     let (mut one, two) = (Node::new(1), Node::new(2));
     let wanted = identity(3).node_id();
     one.transport.send_stream(wanted, two.addr, b"for three".to_vec()).unwrap();
@@ -113,7 +113,7 @@ async fn an_address_that_belongs_to_another_node_is_a_failure() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_listening_is_a_failure() {
+async fn sending_to_a_closed_port_fails() {
     let mut one = Node::new(1);
     let gone = Node::with(2, own_host(5), limits());
     let (id, addr) = (gone.id, gone.addr);
@@ -124,7 +124,7 @@ async fn nobody_listening_is_a_failure() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_queue_refuses_by_number_and_by_bytes() {
+async fn the_send_queue_is_limited_by_message_count_and_bytes() {
     let mut two = Node::new(2);
     // The admission question stays unanswered while this is locked.
     let policy = Arc::clone(&two.policy);
@@ -161,7 +161,7 @@ async fn streams_to_others_are_bounded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn more_peers_than_streams_are_reached_soon() {
+async fn idle_streams_close_early_when_the_outbound_limit_is_reached() {
     let idle_crowded = Duration::from_millis(20);
     let few = Limits { outbound_streams: 4, idle_crowded, ..limits() };
     let one = Node::with(1, loopback(), few);
@@ -180,7 +180,7 @@ async fn more_peers_than_streams_are_reached_soon() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streams_from_others_are_bounded_in_all() {
+async fn the_total_number_of_inbound_streams_is_limited() {
     let idle_crowded = limits().idle;
     let few = Limits { inbound_streams: 3, idle_crowded, ..limits() };
     let mut hub = Node::with(1, loopback(), few);
@@ -200,7 +200,7 @@ async fn streams_from_others_are_bounded_in_all() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_nodes_at_once() {
+async fn messages_from_many_concurrent_senders_arrive_in_order() {
     let mut hub = Node::new(1);
     let others: Vec<_> = (2..42).map(Node::new).collect();
     for other in &others {
@@ -219,7 +219,7 @@ async fn many_nodes_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disconnected_peer_is_cut_off() {
+async fn a_disconnected_peer_can_deliver_no_more_messages() {
     let (mut one, mut two) = (Node::new(1), Node::new(2));
     one.send(&two, b"hello");
     two.message().await;

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn readings_only_grow() {
+    fn timestamps_increase_unless_the_wall_clock_is_corrected_far_back() {
         let mut clock = Clock::resume(500);
         assert_eq!(clock.tick(Wall(100), 0), 501);
         assert_eq!(clock.tick(Wall(1_000), 0), 1_000);

@@ -337,7 +337,7 @@ mod tests {
         /// Whatever the order, a digest knows exactly the sequences it was given, and its hash depends
         /// on those alone.
         #[test]
-        fn matches_a_plain_set(sequences in prop::collection::vec((0u8..3, 1u64..40), 0..120)) {
+        fn a_digest_matches_a_set_model(sequences in prop::collection::vec((0u8..3, 1u64..40), 0..120)) {
             let mut digest = Digest::default();
             let mut model = BTreeSet::new();
             for (node, sequence) in &sequences {

@@ -99,7 +99,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_writers_tree_has_the_root_that_others_work_out(
+        fn the_incremental_tree_root_matches_a_full_recomputation(
             steps in prop::collection::vec((1..600_u64, any::<Option<Hash>>(), any::<prop::sample::Index>(), any::<bool>()), 1..40),
         ) {
             let (mut tree, mut live, mut through) = (Tree::default(), BTreeMap::new(), 0);

@@ -119,7 +119,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_order_is_that_of_bytes(one in keys(), other in keys(), cut in 0..MAX_INLINE_LEN + 4) {
+        fn keys_sort_like_byte_slices(one in keys(), other in keys(), cut in 0..MAX_INLINE_LEN + 4) {
             let begin = one.get(..cut).unwrap_or(&one).to_vec();
             for other in [other, begin] {
                 let kept = [&one, &other].map(KeyBytes::from);
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn short_keys_cost_no_more_than_a_long_ones_pointer() {
+    fn key_bytes_occupies_24_bytes() {
         assert_eq!(size_of::<KeyBytes>(), 24);
     }
 }

@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_is_held_and_then_failed() {
+    fn a_restarting_node_is_marked_failed_after_the_grace_period() {
         let mut p = Presences::default();
         assert_eq!(seen(&mut p, 0, 1, Seen::Alive), MemberState::Alive);
         assert_eq!(said(&mut p, 1, 1, NodeStatus::Restarting), MemberState::Restarting);
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_generation_ends_a_restart() {
+    fn a_new_generation_ends_the_restarting_state() {
         let mut p = Presences::default();
         seen(&mut p, 0, 1, Seen::Alive);
         said(&mut p, 1, 1, NodeStatus::Restarting);
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_that_of_the_last_record() {
+    fn name_lookup_uses_the_latest_record() {
         let (mut p, node) = (Presences::default(), NodeId([1; 16]));
         let (n, m) = (Name::new("n").unwrap(), Name::new("m").unwrap());
         said(&mut p, 0, 1, NodeStatus::Active);
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lists_of_nodes_follow_every_change() {
+    fn the_up_and_failed_lists_track_every_state_change() {
         let (mut p, node) = (Presences::default(), NodeId([1; 16]));
         seen(&mut p, 0, 1, Seen::Alive);
         assert_eq!((p.up(), p.failed().count()), (&[node][..], 0));
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn leaving_beats_being_seen() {
+    fn a_node_that_left_stays_left_when_gossip_reports_it_alive() {
         let mut p = Presences::default();
         seen(&mut p, 0, 1, Seen::Alive);
         assert_eq!(said(&mut p, 1, 1, NodeStatus::Left), MemberState::Left);
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_alone_shows_nothing() {
+    fn a_node_known_only_from_its_record_counts_as_failed() {
         let mut p = Presences::default();
         assert_eq!(said(&mut p, 0, 1, NodeStatus::Active), MemberState::Failed);
         assert!(p.long_gone(Time(0) + HOLD, HOLD).contains(&NodeId([1; 16])));

@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_spread_and_stay_when_others_go() {
+    fn keys_spread_evenly_and_only_keys_of_a_removed_node_move() {
         let nodes: Vec<NodeId> = (0..10).map(|n| NodeId([n; 16])).collect();
         let all = |nodes: &[NodeId]| -> Vec<NodeId> {
             (0..1000u32).map(|n| winner(&n.to_le_bytes(), nodes.iter().copied()).unwrap()).collect()

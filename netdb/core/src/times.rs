@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_counts_for_its_bound_and_all_above() {
+    fn histogram_buckets_are_cumulative() {
         let mut times = Times::default();
         for took_us in [500, 501, 3_000_000, 60_000_000] {
             times.add(Duration::from_micros(took_us));
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_grow() {
+    fn bucket_bounds_are_sorted() {
         assert!(BOUNDS_US.is_sorted());
     }
 }

@@ -220,7 +220,7 @@ mod tests {
     proptest! {
         /// All selected rows lie between `first` and the first row that `is_past`.
         #[test]
-        fn nothing_selected_lies_outside(
+        fn the_scan_range_of_a_filter_contains_all_selected_rows(
             rows in prop::collection::btree_set(row(), 0..40),
             filter in filter(),
         ) {

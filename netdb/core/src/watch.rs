@@ -221,7 +221,7 @@ mod tests {
         /// However rarely a watcher reads, its events add up to the current view: old values match,
         /// nothing is reported twice, and the queue never outgrows the rows.
         #[test]
-        fn events_replay_to_the_view(
+        fn replaying_watch_events_reproduces_the_current_view(
             steps in prop::collection::vec((0u8..4, prop::option::of((0u8..3, 0u8..2)), any::<bool>()), 0..80),
             include_failed in any::<bool>(),
         ) {
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn the_snapshot_comes_first_and_its_end_is_told() {
+    fn a_watch_yields_the_snapshot_then_its_end_marker_then_changes() {
         let mut watchers = Watchers::default();
         let rows = [seen(1, 1, 1, OwnerState::Alive), seen(2, 1, 2, OwnerState::Alive)];
         let snapshot = rows.into_iter().map(|(e, s)| (network(), e, s));

@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn most_peers_say_which_address_it_is() {
+    fn the_most_frequent_address_is_chosen() {
         assert_eq!(most_frequent(&[ip(1), ip(2), ip(3), ip(2)]), Some(ip(2)));
         assert_eq!((most_frequent(&[ip(1), ip(2)]), most_frequent(&[])), (Some(ip(1)), None));
     }
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_address_that_is_gone_is_replaced() {
+    fn the_advertised_address_changes_only_after_it_disappears() {
         let mut monitor = AddressMonitor::with_previous_ip(([0, 0, 0, 0], 1).into(), None);
         let mut look =
             |host: &[u8], current, count| after_checks(&mut monitor, host, current, false, count);
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn bridges_of_containers_are_no_uplinks() {
+    fn container_bridges_are_distinguished_from_uplinks() {
         assert!(["docker0", "br-0123456789ab", "nn-ingress"].into_iter().all(is_container_link));
         assert!(!["eth0", "br0", "br-lan", "wlp3s0"].into_iter().any(is_container_link));
     }

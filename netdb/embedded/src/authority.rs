@@ -373,7 +373,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_survives_its_file_and_its_passphrase() {
+    fn an_authority_key_round_trips_through_file_and_passphrase_encryption() {
         let parent = tempfile::tempdir().unwrap();
         let dir = StateDir::create(&parent.path().join("state")).unwrap();
         let authority = Authority::generate(&mut entropy::system());

@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unusable_settings_are_named() {
+    fn validation_identifies_the_invalid_setting() {
         let good = Config::local("x", Name::new("a").unwrap());
         assert_eq!(good.validate(), Ok(()));
         let advertise = |text: &str| Config { advertise: text.parse().ok(), ..good.clone() };

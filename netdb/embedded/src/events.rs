@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_slow_listener_is_told_what_it_missed() {
+    async fn a_lagging_listener_gets_the_number_of_missed_events() {
         let (sender, receiver) = broadcast::channel(EVENT_QUEUE_CAPACITY);
         let mut events = Events::new(receiver);
         for n in 0..EVENT_QUEUE_CAPACITY as u64 + 3 {

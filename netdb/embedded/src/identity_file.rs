@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_survives_its_file_and_is_never_overwritten() {
+    fn an_identity_round_trips_through_its_file_and_is_never_overwritten() {
         let (_parent, dir, identity) = with_identity();
         assert_eq!(load(&dir).unwrap().unwrap().public(), identity.public());
         assert_eq!(fs::metadata(dir.identity()).unwrap().mode() & 0o777, 0o600);
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn leftovers_of_a_killed_process_are_no_obstacle() {
+    fn a_leftover_temporary_file_does_not_prevent_saving() {
         let parent = tempfile::tempdir().unwrap();
         let dir = StateDir::create(&parent.path().join("state")).unwrap();
         fs::write(dir.identity().with_extension("new"), b"netdb ident").unwrap();
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn every_damage_is_seen_and_names_the_file() {
+    fn corruption_is_detected_and_the_error_names_the_file() {
         let (_parent, dir, identity) = with_identity();
         let path = dir.identity();
         let whole = fs::read(&path).unwrap();
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_others_may_read_is_refused() {
+    fn an_identity_file_readable_by_other_users_is_refused() {
         let (_parent, dir, _) = with_identity();
         fs::set_permissions(dir.identity(), fs::Permissions::from_mode(0o640)).unwrap();
         assert!(matches!(load(&dir), Err(StateDirError::Permissions { wanted: 0o600, .. })));

@@ -299,7 +299,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_made_private_and_refused_when_open_to_others() {
+    fn the_state_directory_is_created_private_and_refused_if_not_private() {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("a/b");
         assert!(StateDir::find(&path).unwrap().is_none());
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_in_its_place_is_named() {
+    fn a_regular_file_as_state_directory_is_reported() {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("state");
         fs::write(&path, b"").unwrap();
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn the_second_lock_is_refused_and_names_the_first() {
+    fn a_second_lock_is_refused_with_the_pid_of_the_holder() {
         let parent = tempfile::tempdir().unwrap();
         let dir = StateDir::create(&parent.path().join("state")).unwrap();
         let lock = dir.lock().unwrap();

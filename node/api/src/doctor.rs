@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cause_has_the_same_name_everywhere() {
+    fn causes_are_sorted_and_serialize_as_their_names() {
         for cause in Cause::ALL {
             assert_eq!(serde_json::to_value(cause).unwrap(), cause.name());
         }

@@ -279,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_alias_is_what_dns_takes() {
+    fn alias_must_be_a_valid_dns_name() {
         let label = "a".repeat(MAX_ALIAS_LABEL);
         let longest = format!("{label}.{label}.{label}.{}", &label[2..]);
         for good in ["web", "_sip._tcp.Example.net", "end-", &longest] {

@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_shape_of_an_error_is_stable() {
+    fn error_json_format_is_stable() {
         let error = Problem::new(Code::NotAttached, "not here").with_hint("attach first");
         let json = serde_json::to_string(&ErrorBody { error }).unwrap();
         let expected =
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_code_of_the_future_is_still_read() {
+    fn unrecognized_error_code_deserializes_as_unknown() {
         let problem: Problem = serde_json::from_str(r#"{"code":"tired","message":"m"}"#).unwrap();
         assert_eq!(problem.code, Code::Unknown);
     }

@@ -223,7 +223,7 @@ c_seconds_count 1
 ";
 
     #[test]
-    fn a_good_text_is_read() {
+    fn valid_prometheus_text_is_parsed() {
         let metrics = parse(GOOD).unwrap();
         let counts: Vec<_> = metrics.iter().map(|metric| metric.samples.len()).collect();
         assert_eq!(counts, [2, 0, 3]);
@@ -235,7 +235,7 @@ c_seconds_count 1
     }
 
     #[test]
-    fn mistakes_are_found_where_they_are() {
+    fn parse_errors_report_the_line_number() {
         let head = "# HELP a A\n# TYPE a gauge\n";
         let line_of = |text: &str| parse(text).map_err(|error| error.line).unwrap_err();
         assert_eq!(line_of("a 1\n"), 1);

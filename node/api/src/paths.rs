@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_would_change_the_path_is_escaped() {
+    fn url_path_segments_and_query_values_are_percent_encoded() {
         assert_eq!(of_network(PEERS, "a/../b"), "/v1/scopes/a%2F..%2Fb/peers");
         assert_eq!(with_query(ROWS, &[]), "/v1/rows");
         assert_eq!(of_backend("a/b"), "/v1/endpoints/a%2Fb/backend");

@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_survive_json_and_name_their_encoding() {
+    fn payload_round_trips_through_json_with_its_encoding() {
         let text = serde_json::to_string(&Payload::from("we\"b\n")).unwrap();
         assert_eq!(text, r#"{"encoding":"text","data":"we\"b\n"}"#);
         let binary = serde_json::to_string(&Payload(vec![0xff, 0])).unwrap();
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn hexadecimal_is_read_and_nonsense_is_refused() {
+    fn hex_payload_is_decoded_and_invalid_encodings_are_rejected() {
         let read = |json| serde_json::from_str::<Payload>(json);
         assert_eq!(read(r#"{"encoding":"hex","data":"FF00"}"#).unwrap().0, [255, 0]);
         assert!(read(r#"{"encoding":"hex","data":"f"}"#).is_err());

@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_published_port_is_said_as_to_docker() {
+    fn published_port_is_parsed_in_docker_syntax() {
         let said = |text: &str| {
             let PublishedPort { protocol, published, target, mode, bind, .. } =
                 text.parse().unwrap();
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_port_is_told() {
+    fn invalid_port_syntax_has_a_specific_error() {
         let told = |text: &str| text.parse::<PublishedPort>().unwrap_err();
         assert_eq!(told("80"), "expected [BIND:]PUBLISHED:TARGET[/PROTOCOL]");
         assert_eq!(told("0:80"), "\"0\" is not a port number from 1 to 65535");
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_shown_as_they_are_read() {
+    fn port_ranges_round_trip_and_invalid_ranges_are_rejected() {
         for (text, count) in [
             ("8080:80/tcp", None),
             ("30000-39999:30000-39999/udp", Some(10_000)),
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_overlap_where_a_host_can_not_have_both() {
+    fn port_overlap_depends_on_range_protocol_and_bind_address() {
         let overlap = |one: &str, other: &str| {
             let [one, other] = [one, other].map(|text| text.parse::<PublishedPort>().unwrap());
             assert_eq!(one.overlaps(&other), other.overlaps(&one));

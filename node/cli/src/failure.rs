@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_says_what_and_what_to_do() {
+    fn failure_prints_message_and_hint_and_sets_the_exit_code() {
         let problem = Problem::new(Code::NotAttached, "this node is not attached to network blue")
             .with_hint("netdbctl scope attach blue");
         let failure = Failure::from(ClientError::Refused(problem));
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_error_quotes_does_not_reach_the_terminal() {
+    fn control_characters_in_errors_are_escaped() {
         let failure = Failure::Failed("a\u{9b}2J\u{1b}[31m\nb".to_owned());
         let mut output = Vec::new();
         failure.report(&mut output, Terminal::default()).unwrap();
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_pipe_is_quiet_and_no_failure() {
+    fn broken_pipe_exits_successfully_without_output() {
         let failure = Failure::from(io::Error::from(io::ErrorKind::BrokenPipe));
         let mut output = Vec::new();
         failure.report(&mut output, Terminal::default()).unwrap();

@@ -25,7 +25,7 @@ async fn help_goes_to_standard_output() {
 }
 
 #[tokio::test]
-async fn a_mistake_is_a_usage_error() {
+async fn invalid_arguments_exit_with_a_usage_error() {
     let (code, out, err) = run_line("netdbctl table dmup").await;
     assert_eq!((code, out.as_str()), (exit::USAGE, ""));
     assert!(err.contains("dump"), "{err}");
@@ -38,14 +38,14 @@ async fn a_mistake_is_a_usage_error() {
 }
 
 #[tokio::test]
-async fn a_daemon_that_is_not_there_has_its_own_code() {
+async fn unreachable_daemon_has_its_own_exit_code() {
     let (code, out, err) = run_line("netdbctl --socket /nonexistent/s members").await;
     assert_eq!((code, out.as_str()), (exit::UNREACHABLE, ""));
     assert!(err.contains("/nonexistent/s") && err.contains("hint:"), "{err}");
 }
 
 #[tokio::test]
-async fn completions_know_every_command() {
+async fn completions_include_commands_and_flags_for_every_shell() {
     let words = ["status", "metrics", "peers", "--keep-going", "--jsonl"];
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let (code, out, err) = run_line(&format!("netdbctl completions {shell}")).await;
@@ -108,7 +108,7 @@ fn mock_daemon(path: &std::path::Path, responses: Vec<(u16, String)>) -> Receive
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_exit_code_of_diff_is_that_of_diff() {
+async fn diff_exit_codes_follow_unix_diff() {
     let diff = |verdict| {
         let who = |id| format!(r#"{{"id":"{id}","name":"{id}"}}"#);
         let (left, right) = (who("a"), who("b"));

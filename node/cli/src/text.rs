@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_in_a_value_reaches_the_terminal() {
+    fn control_characters_in_values_are_escaped() {
         assert_eq!(escaped("a\tb\n\x1b[31m\\"), "a\\tb\\n\\u{1b}[31m\\\\");
         assert_eq!(escaped("grün \u{202e}evil"), "grün \\u{202e}evil");
         assert_eq!(escaped("\u{9b}31m \u{61c}"), "\\u{9b}31m \\u{61c}");
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn json_means_the_same_and_has_nothing_for_a_terminal() {
+    fn json_output_escapes_control_characters_losslessly() {
         let text = "a\u{9b}31m\u{7f}\u{202e}\u{e0041}\n\\ grün";
         let document = serde_json::to_string_pretty(&[text]).unwrap();
         let shown = json(&document);
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_is_shown_and_counts_columns() {
+    fn truncation_adds_an_ellipsis_and_uses_display_width() {
         assert_eq!(fit("abcdef", 6, Cut::End), "abcdef");
         assert_eq!(fit("abcdef", 4, Cut::End), "abc…");
         assert_eq!(fit("abcdef", 4, Cut::Start), "…def");
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn moments_and_spans_read_well() {
+    fn timestamps_durations_and_sizes_are_human_readable() {
         assert_eq!(timestamp(1_795_492_000_000_123), "2026-11-24T03:46:40.000123Z");
         assert_eq!(timestamp(951_782_400_000_000), "2000-02-29T00:00:00.000000Z");
         assert_eq!(timestamp(0), "1970-01-01T00:00:00.000000Z");

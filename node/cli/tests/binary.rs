@@ -13,7 +13,7 @@ fn netdbctl(words: &[&str]) -> Command {
 }
 
 #[test]
-fn an_output_that_nobody_reads_is_no_failure_and_no_noise() {
+fn closed_stdout_exits_successfully_with_empty_stderr() {
     let (reader, writer) = io::pipe().unwrap();
     drop(reader);
     let done = netdbctl(&["--help"]).stdout(writer).stderr(Stdio::piped()).output().unwrap();

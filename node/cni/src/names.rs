@@ -95,7 +95,7 @@ mod tests {
     const ID: &str = "137851a576af1be575d484cac6a0e15c714a725e69335c9395da6b58c57d07c0";
 
     #[test]
-    fn a_key_says_whose_it_is_and_fits() {
+    fn endpoint_keys_are_prefixed_distinct_and_at_most_128_bytes() {
         assert_eq!(key("cni", "shop", "default-t1", "eth0"), "cni:shop:default-t1:eth0");
         let long = "x".repeat(200);
         let all = [key("cni", &long, &long, "fifteen-letters"), key("netavark", &long, ID, "eth0")];
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taken_name_is_followed_by_others_that_nobody_has() {
+    fn fallback_names_are_derived_from_the_container_id() {
         assert_eq!(
             candidates("web", ID, "eth0"),
             ["web", "web-137851a576af", "137851a576af", "137851a576af-eth0"]
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases_come_once_and_the_others_with_a_reason() {
+    fn aliases_are_deduplicated_and_invalid_aliases_cause_warnings() {
         let wanted = ["web", "api", "api.", "*.shop", ""].map(str::to_owned);
         let (aliases, warnings) = aliases(Some(&"web".to_owned()), wanted);
         assert_eq!(aliases, ["api"]);
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_name_is_cut_or_left_out() {
+    fn invalid_container_names_are_shortened_or_skipped() {
         let long = "a".repeat(80);
         let cut = candidates(&long, ID, "eth0");
         assert_eq!(cut[0], format!("{}-137851a576af", &long[..50]));

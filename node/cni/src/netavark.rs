@@ -276,7 +276,7 @@ mod tests {
         {"aliases":["48048d1a47b9"],"interface_name":"eth0","static_ips":["10.131.0.2"],"static_mac":null,"options":null}}"#;
 
     #[test]
-    fn a_container_of_podman_5_is_attached_and_found_again() {
+    fn podman_5_setup_request_is_converted_to_an_attachment() {
         let asked: ContainerRequest = read(SETUP.as_bytes()).unwrap();
         let key = asked.key();
         assert_eq!(key, format!("netavark:nv1:{}:eth0", asked.container_id));
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn options_say_what_netnode_makes() {
+    fn podman_network_options_are_converted_to_a_create_request() {
         let text = r#"{"name":"web","options":{"netnode.network":"shop","netnode.driver":"bridge","mtu":"1400"},
             "subnets":[{"subnet":"10.9.0.0/16"}]}"#;
         let wanted = read::<PodmanNetwork>(text.as_bytes()).unwrap().create_request().unwrap();
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_that_was_made_anew_has_to_be_as_before() {
+    fn recreated_network_must_match_the_podman_configuration() {
         let asked = |id: &str| {
             let options = json!({ "encrypted": "", ID_OPTION: id });
             let text = json!({ "name": "shop", "options": options, "subnets": [{ "subnet": "10.9.0.0/16" }] });
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_stay_whole_for_each_protocol() {
+    fn port_mapping_yields_one_range_per_protocol() {
         let (host_ip, protocol) = ("127.0.0.1".into(), "tcp,udp".into());
         let mapping =
             PortMapping { container_port: 80, host_ip, host_port: 8080, protocol, range: 2 };
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_as_podman_reads_them() {
+    fn responses_use_the_netavark_plugin_format() {
         let resolver = Resolver { address: "127.0.0.11".into(), domain: "netnode.internal".into() };
         let (endpoint, network) = (endpoint("nv1", "v1"), network("nv1"));
         let message = status(&Attached { endpoint, network, resolver: Some(resolver) });

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_written_as_netnode_takes_them() {
+    fn port_mappings_are_formatted_in_publish_syntax() {
         assert_eq!(one("", 8080, 80, "").text(), "8080:80/tcp");
         assert_eq!(one("127.0.0.1", 53, 53, "UDP").text(), "127.0.0.1:53:53/udp");
         assert_eq!(one("::1", 1, 2, "tcp").text(), "[::1]:1:2/tcp");
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_lead_over_one_network_of_a_container() {
+    fn ports_are_published_on_only_one_network_of_a_container() {
         let shop = network("shop");
         let first = endpoint("shop", "web");
         let other = Endpoint { default_route: false, ..first.clone() };

@@ -101,7 +101,7 @@ mod tests {
     use crate::{Forwarder, Settings, names::fake::Fake};
 
     #[tokio::test]
-    async fn a_name_is_looked_up_as_a_container_would() {
+    async fn lookup_returns_status_and_records_and_rejects_invalid_input() {
         let client = Client::new(Fake::forwarding(), Forwarder::new(Settings::default()));
         let found = client.look_up("WEB.", "aaaa").await.unwrap();
         assert_eq!((found.status.as_str(), found.authoritative), ("NOERROR", true));

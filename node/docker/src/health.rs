@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn health_is_what_the_engine_says_and_a_pause_is_none() {
+    fn health_follows_docker_and_paused_containers_are_unhealthy() {
         let with = |state: &str| health(&container(state, ""));
         assert_eq!(with(r#""Paused":false"#), Health::Healthy);
         assert_eq!(with(r#""Health":{"Status":"healthy"}"#), Health::Healthy);
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_holds_until_the_container_starts_again_or_has_ignored_it() {
+    fn stop_period_ends_on_restart_or_timeout() {
         let at = |time: &str| humantime::parse_rfc3339(&format!("2026-01-01T{time}Z")).unwrap();
         let started = |time: &str, config: &str| {
             container(&format!(r#""StartedAt":"2026-01-01T{time}Z""#), config)

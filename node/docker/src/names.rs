@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases_beyond_the_limit_are_counted_and_the_engines_own_names_stay() {
+    fn excess_aliases_are_reported_and_built_in_names_are_kept() {
         let aliases: Vec<_> = (0..MAX_ALIASES).map(|n| format!("a{n}")).collect();
         let found = dns_names(("/shop_web_1", ID), &labels(&WEB), &aliases, "h1");
         assert!(found.aliases.len() == MAX_ALIASES && found.aliases.contains("web"));
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_too_long_are_shortened_and_stay_apart() {
+    fn long_names_are_shortened_and_stay_unique() {
         let [one, two] = ["1", "2"].map(|end| format!("{}{end}", "x".repeat(70)));
         let names = [&one, &two, "--", "my service", "\u{e9}"].map(to_valid_name);
         assert!(names.iter().all(|name| is_valid_name(name)) && names[0] != names[1], "{names:?}");
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compose_service_has_its_project_in_its_name_and_containers_have_their_host() {
+    fn compose_names_are_qualified_by_project_or_host() {
         let serves_as =
             |labels: &Labels| service_spec("/c1", labels).map(|it| (it.service, it.alias));
         assert_eq!(serves_as(&labels(&WEB)), Some(("shop_web".into(), Some("web".into()))));

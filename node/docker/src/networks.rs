@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn all_that_docker_tells_of_a_network_is_wished_for() {
+    fn docker_create_request_is_converted_to_a_network_definition() {
         let full = parse_definition(FULL).unwrap();
         assert_eq!((full.name.as_str(), full.driver.as_str()), ("web", ""));
         assert_eq!(
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_engine_says_is_compared_as_its_user_wrote_it() {
+    fn docker_network_spec_is_compared_with_the_cluster_network() {
         let network: Network = serde_json::from_value(serde_json::json!({
             "id": "ab", "name": "web", "driver": "overlay", "scope": "cluster", "options": { "vni": "1048576" },
             "subnets": [{ "subnet": "10.0.0.0/20", "gateway": "10.0.0.1", "ip_range": null, "aux_addresses": {} }],
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_the_cluster_can_not_have_are_told_apart() {
+    fn invalid_network_names_map_to_distinct_valid_names() {
         assert_eq!(cluster_name("shop_default"), "shop_default");
         let odd = ["my net", "my/net", "r\u{e9}seau", &"x".repeat(80)].map(cluster_name);
         assert!(odd.iter().all(|name| is_valid_name(name)), "{odd:?}");
@@ -267,14 +267,14 @@ mod tests {
     }
 
     #[test]
-    fn with_dockers_own_ipam_the_line_to_type_is_told() {
+    fn default_ipam_driver_is_rejected_with_the_option_to_use() {
         let message = parse_definition(OWN_IPAM).unwrap_err();
         assert!(message.contains("`--ipam-driver netnode`"), "{message}");
         assert!(message.contains(r#"`ipam: { driver: "null" }`"#), "{message}");
     }
 
     #[test]
-    fn a_lost_state_is_made_good_from_what_the_engine_knows() {
+    fn network_definition_can_be_rebuilt_from_docker_inspect() {
         let request: protocol::CreateNetwork = protocol::read(FULL.as_bytes()).unwrap();
         let spec: Spec = serde_json::from_str(
             r#"{"Name": "web", "Options": {"com.docker.network.driver.mtu": "1400", "netnode.network": "web"},

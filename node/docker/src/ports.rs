@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slip_leaves_the_other_ports_of_a_label() {
+    fn invalid_port_in_a_label_does_not_discard_the_valid_ports() {
         let (ports, wrong) = parse("8080:80, 53:53/UDP,443, 443,30005:3o005,");
         let shown = ports.iter().map(|port| (port.published, port.target, port.protocol.as_str()));
         assert!(shown.eq([(8080, 80, "tcp"), (53, 53, "udp"), (443, 443, "tcp")]));
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_label_takes_back_its_own_ports_alone() {
+    fn label_change_unpublishes_only_ports_from_the_old_label() {
         let change = |all: &str, before: &str, now: &str| {
             let UpdateService { publish, unpublish, .. } =
                 relabel_update(&service(all, before), now)?;
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_label_is_kept_in_parts_and_never_cut_inside_of_a_port() {
+    fn long_label_is_stored_in_parts_and_truncated_at_port_boundaries() {
         let label = |count: u16| -> String {
             (0..count).map(|n| format!("{0}:{0}/udp", 10_000 + n)).collect::<Vec<_>>().join(", ")
         };

@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_written_in_several_ways() {
+    fn null_and_empty_fields_parse_as_defaults() {
         let request: CreateNetwork =
             read(br#"{"NetworkID":"a","Options":null,"IPv4Data":null,"New":7}"#).unwrap();
         assert_eq!(request, CreateNetwork { network_id: "a".into(), ..CreateNetwork::default() });
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_repeats_nothing_that_was_asked_for() {
+    fn interface_response_omits_empty_fields() {
         let left_open =
             Interface { mac_address: "02:42:0a:00:00:02".into(), ..Interface::default() };
         let message = serde_json::to_string(&left_open).unwrap();

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn one_look_at_a_time_and_another_after_news() {
+    fn events_are_merged_and_one_sync_runs_per_container() {
         let mut queue = SyncQueue::default();
         queue.enqueue(
             "a".into(),
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_look_that_fails_is_repeated_for_ever_and_once_at_a_time() {
+    fn failed_sync_is_retried_indefinitely_without_duplicates() {
         let (mut queue, mut now) = (SyncQueue::default(), Instant::now());
         queue.enqueue("a".into(), signal(15));
         for round in 0..20 {
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_bounds() {
+    fn queue_length_and_concurrent_syncs_are_limited() {
         let mut queue = SyncQueue::default();
         for n in 0..MAX_WAITING {
             assert!(queue.has_room());

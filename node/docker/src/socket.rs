@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_socket_whose_file_is_removed_comes_back() {
+    async fn plugin_socket_is_recreated_after_its_file_is_removed() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("plugins/netnode.sock");
         let notes = Notes::default();

@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn networks_outlive_a_restart_and_a_broken_file_is_no_end() {
+    fn state_survives_a_restart_and_a_corrupt_file_is_reported() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("docker.json");
         let known = StoredNetwork { network: Some("n1".into()), ..StoredNetwork::default() };

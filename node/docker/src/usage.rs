@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn other_programs_under_one_name_are_noted_while_they_run() {
+    fn running_containers_with_one_name_but_different_programs_are_reported() {
         let message = |(node, state), program| {
             let table = table(&[("a", "running", ("pg", "serve")), (node, state, program)]);
             let host = |node: &str| (node != "down").then(|| node.to_owned());
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_without_our_network_is_noted() {
+    fn service_label_without_a_netnode_network_is_reported() {
         let on =
             |id: &str| container("running", ("pg", ""), &json!({ "net": { "NetworkID": id } }));
         let message =

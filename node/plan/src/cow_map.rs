@@ -322,7 +322,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_sorted_map_whose_copies_know_what_differs(
+        fn cow_map_matches_a_btree_map_and_diffs_against_its_clones(
             steps in proptest::collection::vec((0_u16..300, proptest::option::weighted(0.7, 0_u8..4)), 1..600),
             copied in 0_usize..600,
         ) {

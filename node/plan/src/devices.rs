@@ -59,13 +59,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_in_configuration_files_stay_valid() {
+    fn gateway_and_ipv6_address_derivation_is_stable() {
         assert_eq!(gateway_address(NetworkId([0x41; 16])).to_string(), "198.19.1.65");
         assert_eq!(to_v6(Ipv4Addr::new(198, 19, 64, 1)).to_string(), "fd6e:6e64:6576::c613:4001");
     }
 
     #[test]
-    fn a_device_can_get_any_address_that_no_gateway_has() {
+    fn device_addresses_cover_the_range_above_the_gateways() {
         let all: BTreeSet<_> = device_addresses(&[0xff; 32]).collect();
         let last_gateway = gateway_address(NetworkId([0xff; 16]));
         assert_eq!(all.len(), 16_384);

@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn running_is_the_default_and_flags_stand_anywhere() {
+    fn run_is_the_default_command_and_flags_work_in_any_position() {
         for line in ["netnode --mtu 1000", "netnode --mtu 1000 run", "netnode run --mtu 1000"] {
             let parsed = parsed(line).unwrap();
             assert_eq!(parsed.action, Action::Run, "{line}");
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn the_short_help_has_the_usual_settings_and_the_long_one_all() {
+    fn short_help_describes_common_settings_and_long_help_describes_all() {
         let short = command().render_help().to_string();
         let long = command().render_long_help().to_string();
         assert!(short.contains("--state-dir <") && !short.contains("--probe-period <"));

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_resolved_with_the_usual_port() {
+    fn addresses_resolve_with_the_default_port() {
         assert_eq!(resolve("10.0.0.1").unwrap(), [SocketAddr::from(([10, 0, 0, 1], DEFAULT_PORT))]);
         assert_eq!(resolve("[::1]:5").unwrap(), ["[::1]:5".parse().unwrap()]);
         let failure = resolve("10.0.0.1:99999").unwrap_err();

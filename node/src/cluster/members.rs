@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_read_as_english() {
+    fn host_lists_are_joined_with_and_and_abbreviated() {
         let list = |names: &[&str]| short_list(names.iter().map(ToString::to_string));
         assert_eq!(list(&[]), "");
         assert_eq!(list(&["a"]), "a");

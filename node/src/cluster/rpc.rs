@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_slow_target_changes_neither_the_limit_nor_the_order() {
+    async fn ask_all_keeps_its_concurrency_limit_and_order_with_a_slow_target() {
         let (running, peak, last_started) = (Cell::new(0), Cell::new(0), Notify::new());
         let ask = async |target: u8| {
             running.set(running.get() + 1);

@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_port_of_a_program_stays_free_for_its_restart() {
+    async fn port_of_a_foreign_listener_stays_free_after_the_listener_closes() {
         let program = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = program.local_addr().unwrap().port();
         let mut programs = ForeignListeners::default();

@@ -316,12 +316,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_probe_for_earlier_releases_is_understood() {
+    fn feature_probe_parses_as_a_host_request() {
         assert!(rpc::from_json::<HostRequest>(crate::cluster::compat::PROBE).is_some());
     }
 
     #[test]
-    fn pages_fit_an_answer_and_nothing_is_lost_between_them() {
+    fn pagination_fits_the_size_limit_and_loses_no_items() {
         let items: Vec<(usize, String)> = (0..3000).map(|n| (n, "ü".repeat(n % 90))).collect();
         let mut read: Vec<(usize, String)> = Vec::new();
         loop {

@@ -272,7 +272,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_subnet_is_named_with_its_use_and_what_to_do() {
+    fn exhausted_subnet_error_includes_usage_and_a_hint() {
         let of = SpaceName::Subnet {
             network: NetworkId([7; 16]),
             name: netdb::Name::new("web").unwrap(),

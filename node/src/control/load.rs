@@ -254,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_that_is_not_on_disk_yet_was_written_and_not_refused() {
+    fn row_that_is_not_yet_durable_counts_as_written() {
         let (node, generation) = (NodeId([1; 16]), Generation(1));
         let writer = Writer { node, lifetime: Lifetime::Cluster, generation, attachment: 1 };
         let receipt = Receipt { dot: Dot { writer, sequence: 1 }, at: 1, commit: Some(1) };
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lines_are_cut_from_any_pieces_and_counted_with_the_blank_ones() {
+    async fn lines_are_split_across_chunks_and_numbering_includes_blank_lines() {
         let mut lines = lines(vec![BOM.into(), b"a".to_vec(), b"b\n\n".to_vec(), b"c".to_vec()]);
         assert_eq!(lines.next().await.unwrap().unwrap(), "ab");
         assert_eq!(lines.number, 1);
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_line_at_the_limit_is_read_and_one_over_it_is_refused() {
+    async fn load_enforces_the_maximum_line_length() {
         let mut at = vec![b'x'; MAX_BODY];
         let mut lines_at = lines(vec![at.clone(), b"\n".to_vec()]);
         assert_eq!(lines_at.next().await.unwrap().unwrap().len(), MAX_BODY);

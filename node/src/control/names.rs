@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_are_found_by_name_by_id_and_by_its_start() {
+    fn members_are_found_by_name_id_or_id_prefix() {
         let id = |byte: u8| NodeId([byte; 16]);
         let called = |name: Option<&str>, is_up, generation| {
             let name = name.map(ToOwned::to_owned);

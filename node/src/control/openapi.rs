@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_copy_for_readers_is_up_to_date() {
+    fn docs_openapi_json_is_up_to_date() {
         let there = include_str!("../../../docs/openapi.json");
         assert!(there == text(), "out of date: netnode openapi > docs/openapi.json");
     }
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn every_path_that_clients_know_is_described() {
+    fn openapi_paths_match_the_client_paths() {
         let known = include_str!("../../api/src/paths.rs");
         let known =
             known.lines().filter_map(|line| line.split_once("&str = \"")?.1.strip_suffix("\";"));

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_file_has_its_mode_and_goes_with_the_listener() {
+    async fn socket_file_has_the_right_mode_and_is_removed_on_drop() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s");
         let gid = Gid::current().to_string();
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stale_file_is_replaced_and_a_live_one_is_not() {
+    async fn stale_socket_is_replaced_but_a_live_socket_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s");
         // Dropping a listener of the standard library leaves its file.
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_of_another_process_is_left_alone() {
+    async fn drop_keeps_a_socket_file_that_another_listener_has_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s");
         let socket = ControlSocket::bind(&path, None).await.unwrap();
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn obstacles_are_named() {
+    async fn bind_errors_explain_the_cause() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         fs::write(&file, "x").unwrap();

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn live_settings_change_and_the_others_are_named() {
+    fn reload_applies_live_settings_and_lists_settings_needing_a_restart() {
         let now = settings(&[("max_entries", "10"), ("mtu", "1000")]);
         let wanted = settings(&[("max_entries", "20"), ("mtu", "1200"), ("log_level", "debug")]);
         let Plan { settings, reloaded } = plan_reload(&now, &wanted).unwrap();

@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_told_without_a_look_and_are_what_a_look_finds() {
+    fn fdb_changes_are_applied_without_rereading_the_kernel() {
         let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
         assert!(comparer.compare(&mut kernel, &wanted(&[1]).into()).unwrap().steps > 1);
         for (macs, steps) in [(&[1, 2, 3][..], 2), (&[3], 2), (&[3], 0)] {
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sealed_tunnel_waits_for_its_rules() {
+    fn encrypted_tunnel_is_not_created_if_its_firewall_rules_fail() {
         let mut wanted = wanted(&[]);
         wanted.add_host_firewall(firewall::HostFirewall {
             sealed: [4789].into(),
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_of_routing_come_once_their_link_is_there_and_go() {
+    fn routing_rules_are_added_for_their_link_and_stale_rules_are_removed() {
         let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
         let name = LinkName::new("mesh0").unwrap();
         let link = Link::new(Mark::network(NETWORK), Kind::Bridge, 1450);
@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn of_sandboxes_only_that_which_changes_is_looked_at() {
+    fn sandbox_change_is_applied_without_a_full_scan() {
         let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
         comparer.follow(&mut kernel, &wanted(&[1]).into()).unwrap();
         let looks = kernel.looks;
@@ -532,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn sandboxes_are_looked_at_in_turn() {
+    fn periodic_scan_checks_sandboxes_in_rotating_batches() {
         let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
         let path = |n| format!("/run/{n:03}");
         let mut all = wanted(&[]);
@@ -560,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_on_a_vlan_that_goes_is_looked_at() {
+    fn replacing_a_vlan_triggers_a_full_scan() {
         let vlan = |id| {
             let kind = Kind::Vlan { parent: LinkName::new("eth0").unwrap(), id };
             let links =
@@ -575,7 +575,7 @@ mod tests {
     }
 
     #[test]
-    fn where_a_step_fails_everything_is_looked_at() {
+    fn failed_step_triggers_a_full_scan() {
         let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
         comparer.follow(&mut kernel, &wanted(&[1]).into()).unwrap();
         let looks = kernel.looks;

@@ -131,7 +131,7 @@ mod tests {
     use netnode_kernel::Fake;
 
     #[tokio::test(start_paused = true)]
-    async fn it_acts_on_changes_and_on_the_timer() {
+    async fn reconciler_runs_on_changes_and_on_the_timer() {
         let (wants, receiver) = watch::channel(Arc::default());
         let (sender, mut outcome) = mpsc::channel(8);
         let running = tokio::spawn(run(

@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_next_netnode_does_not_take_over_is_closed() {
+    fn saved_sockets_are_closed_if_the_next_daemon_does_not_take_them() {
         let folder = tempfile::tempdir().unwrap();
         let (file, lock) = (folder.path().join("sockets"), folder.path().join(LOCK_FILE));
         let own = format!("{}\n", process::id());
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_sent_is_received_although_the_other_end_is_open() {
+    fn sockets_are_received_while_the_sender_stays_connected() {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let (to, from) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None).unwrap();
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_open_is_taken_over_once() {
+    fn saved_sockets_are_taken_over_once_with_their_queued_datagrams() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("sockets");
         let socket = || UdpSocket::bind("127.0.0.1:0").unwrap();

@@ -364,7 +364,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_is_forgotten_after_its_removal_and_not_before_its_row() {
+    fn zone_is_kept_before_its_network_arrives_and_until_unused_after_removal() {
         let (early, removed) = (NetworkId([1; 16]), NetworkId([2; 16]));
         let name = Name::new("web").unwrap();
         let store = NameStore::default();

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_runs_there_ends_with_it() {
+    fn dropping_the_worker_cancels_its_tasks() {
         let worker = Worker::start().unwrap();
         let (tell, begun) = oneshot::channel();
         let (held, end) = oneshot::channel::<()>();

@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn draining_takes_its_time_wherever_the_clock_is_set() {
+    fn drain_countdown_is_unaffected_by_wall_clock_changes() {
         for set_to_s in [0, 90_000] {
             let (mut drains, start) = (Drains::default(), Instant::now());
             let mut after = |passed_s, now_s| {

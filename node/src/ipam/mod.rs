@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_for_a_number_hears_that_its_space_is_gone() {
+    async fn pending_allocation_fails_when_its_space_is_closed() {
         let folder = tempfile::tempdir().unwrap();
         let (db, ipam) = start(&folder).await;
         let (id, space) = subnet(1);
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_number_is_in_use_as_long_as_one_source_knows_a_user() {
+    async fn number_stays_in_use_while_any_source_reports_a_user() {
         let folder = tempfile::tempdir().unwrap();
         let (db, ipam) = start(&folder).await;
         let (id, space) = subnet(1);

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn they_are_there_after_a_restart_until_they_are_removed() {
+    fn local_networks_persist_across_restarts_until_removed() {
         let folder = tempfile::tempdir().unwrap();
         let mut subnet = Subnet::of("172.18.0.0/20".parse().unwrap());
         subnet.aux.insert(Name::new("printer").unwrap(), "172.18.0.9".parse().unwrap());

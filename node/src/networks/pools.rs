@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn who_makes_the_cluster_may_say_otherwise() {
+    fn configured_pool_overrides_the_default() {
         let v4 = "172.20.0.0/14/24".parse().ok();
         let pools = PoolSettings { v4, v6: None }.pools(ClusterId([0; 16])).unwrap();
         assert_eq!(Some(pools.v4), v4);

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_unit_that_is_missing_or_masked_is_not_ours_to_start() {
+    async fn missing_or_masked_unit_counts_as_not_installed() {
         for (state, expected) in [("loaded", true), ("not-found", false), ("masked", false)] {
             let (_dir, program) = systemctl(&format!("[ $4 = {UNIT} ] && echo {state}"));
             assert_eq!(query_has_unit(&program).await, expected, "{state}");
@@ -198,13 +198,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_slow_host_still_has_its_unit() {
+    async fn unit_is_detected_even_if_systemctl_is_slow() {
         let (_dir, program) = systemctl("sleep 1.5; echo loaded");
         assert!(query_has_unit(&program).await);
     }
 
     #[tokio::test]
-    async fn only_the_word_stopping_counts() {
+    async fn shutdown_is_detected_only_if_systemctl_prints_stopping() {
         // Like systemctl: any state but "running" exits with 1.
         assert!(answer("echo stopping; exit 1").await);
         assert!(!answer("echo running").await);
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_answer_counts_as_no() {
+    async fn systemctl_timeout_counts_as_not_stopping() {
         assert!(!answer("echo stopping; exec sleep 60").await);
     }
 }

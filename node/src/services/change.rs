@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_says_what_goes_and_what_comes() {
+    fn update_adds_and_removes_ports_and_labels() {
         let change = ServiceUpdate {
             publish: vec![port(80, 80)],
             unpublish: vec![(80, Protocol::Tcp)],
@@ -488,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_published_can_not_be_taken_back() {
+    fn unpublishing_an_unpublished_port_is_an_error() {
         let change =
             ServiceUpdate { unpublish: vec![(80, Protocol::Udp)], ..ServiceUpdate::default() };
         let message = apply_update(service(), change).unwrap_err().to_string();
@@ -496,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_taken_back_by_its_first_port() {
+    fn port_range_is_unpublished_by_its_first_port() {
         let ports = vec![PublishedPort { count: 10, ..port(8000, 9000) }];
         let without = |target| {
             let change = ServiceUpdate {

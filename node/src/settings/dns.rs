@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_have_the_port_of_dns_unless_they_say_another() {
+    fn dns_addresses_default_to_port_53() {
         let read = |text| <Option<DnsAddress>>::read(text).map(|address| address.show());
         assert_eq!(read("127.0.0.53"), Ok(Some("127.0.0.53:53".into())));
         assert_eq!(read("127.0.0.11:5353"), Ok(Some("127.0.0.11:5353".into())));
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_domain_is_labels_in_lower_case() {
+    fn domain_is_validated_and_lowercased() {
         assert_eq!(Domain::read("Cluster.Example"), Ok(Domain("cluster.example".into())));
         let long = "a".repeat(MAX_LABEL + 1);
         for bad in ["", ".", "a..b", "a.", "a b", long.as_str()] {

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_port_may_be_left_out_with_every_kind_of_host() {
+    fn endpoint_port_is_optional_for_names_and_ip_addresses() {
         for (text, host, port) in [
             ("home.example.org", "home.example.org", None),
             ("192.0.2.1:9", "192.0.2.1", Some(9)),

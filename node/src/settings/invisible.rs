@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_nobody_sees_is_named() {
+    fn invisible_characters_are_described_and_escaped() {
         assert_eq!(describe_in_value("10.0.0.1,\n\tzone=a grün \u{200d}"), None);
         let message = describe_in_value("10.0.0.1\u{a0}").unwrap();
         assert_eq!(

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_have_values_or_none() {
+    fn label_values_are_optional() {
         let labels = Labels::read("zone=a, edge,").unwrap();
         assert_eq!(labels.show().as_deref(), Some("edge,zone=a"));
         assert_eq!(Labels::read("").map(|none| none.show()), Ok(None));

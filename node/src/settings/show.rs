@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_service_lacks_what_was_said_elsewhere_and_matters_to_it() {
+    fn differing_lines_lists_only_settings_that_matter_to_the_service() {
         let resolved = |flags: &[(&'static str, &str)]| {
             let flags = flags.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
             Sources { flags, ..Sources::default() }.resolve().unwrap()

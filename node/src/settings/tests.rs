@@ -24,7 +24,7 @@ fn sources(file: &str, variables: &[(&str, &str)], flags: &[(&'static str, &str)
 }
 
 #[test]
-fn nothing_said_is_the_lan_profile() {
+fn default_settings_use_the_lan_profile() {
     let resolved = Sources::default().resolve().unwrap();
     assert_eq!(resolved.settings.profile, Profile::Lan);
     assert_eq!(resolved.settings.state_dir, PathBuf::from(DEFAULT_STATE_DIR));
@@ -33,7 +33,7 @@ fn nothing_said_is_the_lan_profile() {
 }
 
 #[test]
-fn flags_beat_the_environment_and_that_beats_the_file() {
+fn flags_override_the_environment_which_overrides_the_file() {
     let file = "mtu = 1000\nwindow = 10\nmax_retries = 1\nprofile = \"wan\"\n";
     let variables = [("NETNODE_MTU", "1100"), ("NETNODE_WINDOW", "11")];
     let resolved = sources(file, &variables, &[("mtu", "1200")]).resolve().unwrap();
@@ -47,7 +47,7 @@ fn flags_beat_the_environment_and_that_beats_the_file() {
 }
 
 #[test]
-fn one_setting_is_known_if_others_are_wrong() {
+fn raw_value_is_available_even_if_other_settings_are_invalid() {
     let plugin = |file: &str, variables: &[_]| {
         let sources = sources(file, variables, &[]);
         assert!(sources.resolve().is_err());
@@ -61,7 +61,7 @@ fn one_setting_is_known_if_others_are_wrong() {
 }
 
 #[test]
-fn the_usual_file_may_be_missing_and_counts_without_another() {
+fn default_config_file_is_optional_and_used_only_without_an_explicit_file() {
     let usual = sources("window = 10\n", &[], &[]).config;
     let window = |config, usual_config| {
         let sources = Sources { config, usual_config, ..Sources::default() };
@@ -73,7 +73,7 @@ fn the_usual_file_may_be_missing_and_counts_without_another() {
 }
 
 #[test]
-fn a_later_profile_keeps_what_the_file_said() {
+fn profile_from_the_environment_does_not_override_file_settings() {
     let file = "suspicion = \"9s\"\nstate_dir = \"/x\"\n";
     let resolved = sources(file, &[("NETNODE_PROFILE", "local")], &[]).resolve().unwrap();
     assert_eq!(resolved.settings.node.gossip.suspicion, Duration::from_secs(9));
@@ -82,7 +82,7 @@ fn a_later_profile_keeps_what_the_file_said() {
 }
 
 #[test]
-fn every_setting_is_read_back_from_what_it_shows() {
+fn every_setting_round_trips_through_its_displayed_value() {
     for profile in ["local", "lan", "wan"] {
         let mut given = vec![("profile", profile.to_owned())];
         let before = Sources { flags: given.clone(), ..Sources::default() }.resolve().unwrap();
@@ -94,7 +94,7 @@ fn every_setting_is_read_back_from_what_it_shows() {
 }
 
 #[test]
-fn names_are_unique_and_in_one_form() {
+fn setting_names_are_unique_and_snake_case() {
     let mut names: Vec<_> = SETTINGS.iter().map(|setting| setting.name).collect();
     assert!(
         names.iter().all(|name| name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '_')))
@@ -111,7 +111,7 @@ fn refused(file: &str, variables: &[(&str, &str)], flags: &[(&'static str, &str)
 }
 
 #[test]
-fn mistakes_are_told_together_with_their_place() {
+fn all_errors_are_reported_together_with_their_source() {
     let error = refused("mtuu = 1\nwindow = 1.5\n", &[("NETNODE_LISTEN", "nowhere")], &[]);
     let lines: Vec<_> = error.lines().collect();
     assert_eq!(lines.len(), 3, "{error}");
@@ -123,7 +123,7 @@ fn mistakes_are_told_together_with_their_place() {
 }
 
 #[test]
-fn a_value_out_of_range_names_who_said_it() {
+fn out_of_range_value_error_names_its_source() {
     let error = refused("", &[], &[("mtu", "100")]);
     assert_eq!(error, "mtu = 100 (flag --mtu): must be 576 to 9000");
     let error = refused("", &[("NETNODE_FANOUT", "1")], &[]);
@@ -139,7 +139,7 @@ fn a_value_out_of_range_names_who_said_it() {
 }
 
 #[test]
-fn a_pool_with_bits_behind_its_prefix_makes_no_cluster_and_stops_no_member() {
+fn pool_with_host_bits_fails_init_but_only_warns_on_members() {
     let resolved = sources("subnet_pool = \"10.1.2.3/8/20\"\n", &[], &[]).resolve().unwrap();
     let message = "10.1.2.3/8/20 has host bits set; did you mean 10.0.0.0/8/20?";
     assert!(resolved.warnings[0].ends_with(message), "{:?}", resolved.warnings);
@@ -150,7 +150,7 @@ fn a_pool_with_bits_behind_its_prefix_makes_no_cluster_and_stops_no_member() {
 }
 
 #[test]
-fn a_file_that_is_missing_or_no_toml_is_named() {
+fn missing_or_invalid_config_file_is_reported() {
     let missing = Sources { config: Some("/nonexistent/n.toml".into()), ..Sources::default() };
     let error = missing.resolve().unwrap_err().to_string();
     assert!(error.starts_with("failed to read the configuration file /nonexistent/n.toml"));
@@ -164,7 +164,7 @@ fn a_file_that_is_missing_or_no_toml_is_named() {
 }
 
 #[test]
-fn lists_and_switches_may_be_those_of_toml() {
+fn toml_arrays_tables_and_booleans_are_accepted() {
     let shown = |file: &str, name: &str| {
         let resolved =
             sources(file, &[], &[]).resolve().unwrap_or_else(|error| panic!("{file}: {error}"));
@@ -186,7 +186,7 @@ fn lists_and_switches_may_be_those_of_toml() {
 }
 
 #[test]
-fn a_file_of_any_editor_is_read_or_told_what_is_wrong_with_it() {
+fn config_file_accepts_bom_and_crlf_and_reports_invisible_characters() {
     let (mtu, window) = ("mtu = 1000", "window = 1.5");
     for end in ["\n", "\r\n", "\r"] {
         let resolved = sources(&format!("\u{feff}{mtu}{end}window = 9{end}"), &[], &[]).resolve();
@@ -216,7 +216,7 @@ fn a_file_of_any_editor_is_read_or_told_what_is_wrong_with_it() {
 }
 
 #[test]
-fn a_file_at_the_limit_is_read_and_one_over_it_is_not() {
+fn config_file_size_limit_is_enforced() {
     let limit = usize::try_from(file::MAX_FILE_BYTES).unwrap();
     let comment = |len: usize| format!("#{}", "x".repeat(len - 1));
     assert!(sources(&comment(limit), &[], &[]).resolve().is_ok());
@@ -224,7 +224,7 @@ fn a_file_at_the_limit_is_read_and_one_over_it_is_not() {
 }
 
 #[test]
-fn variables_that_name_nothing_are_told_but_do_no_harm() {
+fn unknown_environment_variables_only_cause_a_warning() {
     let variables = [("NETNODE_MTUU", "1"), ("NETNODE_CONFIG", "x")];
     let resolved = sources("", &variables, &[]).resolve().unwrap();
     assert_eq!(resolved.warnings, ["ignoring unknown environment variable NETNODE_MTUU"]);

@@ -317,7 +317,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_spans_are_read_and_shown_alike() {
+    fn durations_round_trip_through_text() {
         for text in ["150ms", "2s", "30m", "12h", "1d", "5us", "0s", "90s"] {
             let span = Duration::read(text).unwrap();
             assert_eq!(Duration::read(&span.show().unwrap()), Ok(span), "{text}");
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_may_have_units_of_bytes() {
+    fn numbers_accept_binary_size_suffixes() {
         assert_eq!(usize::read("64KiB"), Ok(65_536));
         assert_eq!(usize::read("1_000"), Ok(1000));
         assert!(usize::read("64KB").is_err());
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_may_leave_out_the_usual_port() {
+    fn socket_addresses_default_to_the_cluster_port() {
         let usual = netdb::DEFAULT_PORT;
         let read = |text: &str| SocketAddr::read(text).map(|addr| addr.to_string());
         assert_eq!(read("10.0.0.1:1"), Ok("10.0.0.1:1".to_owned()));
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn metrics_are_for_this_host_only() {
+    fn metrics_address_must_be_a_loopback_address() {
         for good in ["127.0.0.1:9740", "127.9.9.9:1", "[::1]:9740"] {
             assert_eq!(MetricsAddress::read(good).unwrap().show().as_deref(), Some(good));
         }

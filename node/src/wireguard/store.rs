@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_that_was_dialled_is_public_only_where_it_was() {
+    fn host_is_dialable_only_while_it_has_a_previously_dialled_address() {
         let [home, cafe, v6] =
             ["192.168.1.2", "10.0.0.7", "2001:db8::2"].map(|at| at.parse().unwrap());
         let mut outside = UnderlayInfo::default();

@@ -44,7 +44,7 @@ fn a_second_node_joins_sees_rows_and_leaves() {
 }
 
 #[test]
-fn a_wrong_token_is_refused_plainly_and_nothing_is_written() {
+fn join_with_an_invalid_token_fails_and_writes_no_state() {
     let one = Host::running("one");
     let old = one.ok("token show").trim().to_owned();
     one.ok("token rotate");

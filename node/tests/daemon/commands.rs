@@ -7,7 +7,7 @@ use netnode_cli::{Io, terminal::Terminal};
 use crate::harness::{Host, run_ctl, until};
 
 #[test]
-fn events_end_in_a_pipe_and_say_how_to_end_them_otherwise() {
+fn events_exits_when_piped_and_prints_a_ctrl_c_hint_when_following() {
     let mut host = Host::running("a");
     host.ok("network create shop");
     assert!(host.ok("events --since 1h").contains("network shop"));
@@ -28,7 +28,7 @@ fn events_end_in_a_pipe_and_say_how_to_end_them_otherwise() {
 }
 
 #[test]
-fn the_word_behind_prefer_local_is_the_service_unless_it_is_a_value() {
+fn prefer_local_flag_takes_an_optional_value_before_the_service_name() {
     let host = Host::running("a");
     host.ok("network create shop");
     host.ok("service create --network shop web");
@@ -40,7 +40,7 @@ fn the_word_behind_prefer_local_is_the_service_unless_it_is_a_value() {
 }
 
 #[test]
-fn members_that_are_up_come_first_by_name() {
+fn members_lists_live_hosts_first_sorted_by_name() {
     let first = Host::running("d");
     let others = ["a", "c", "b"].map(|name| Host::joined(name, &first));
     others[0].ok("leave --yes");
@@ -52,7 +52,7 @@ fn members_that_are_up_come_first_by_name() {
 }
 
 #[test]
-fn events_say_who_wrote_rows_and_outlive_a_restart() {
+fn events_record_the_author_of_row_changes_and_survive_a_restart() {
     let mut host = Host::attached("a");
     host.ok("network create shop");
     for line in

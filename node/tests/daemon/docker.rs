@@ -46,7 +46,7 @@ fn service(host: &Host, plugin: &Path) -> (UnixDatagram, Command) {
 }
 
 #[test]
-fn docker_gets_an_answer_before_there_is_a_cluster() {
+fn docker_plugin_returns_an_error_before_the_host_is_in_a_cluster() {
     let mut host = Host::bare("a");
     let plugin = host.path("run/plugins/netnode.sock");
     let (_manager, command) = service(&host, &plugin);
@@ -60,7 +60,7 @@ fn docker_gets_an_answer_before_there_is_a_cluster() {
 }
 
 #[test]
-fn docker_gets_an_answer_with_wrong_settings() {
+fn docker_plugin_returns_an_error_when_settings_are_invalid() {
     let mut host = Host::bare("a");
     let plugin = host.path("netnode.sock");
     let (_manager, mut command) = service(&host, &plugin);
@@ -75,7 +75,7 @@ fn docker_gets_an_answer_with_wrong_settings() {
 }
 
 #[test]
-fn a_request_for_any_subnet_of_a_size_gets_a_free_one() {
+fn pool_request_with_only_a_prefix_length_gets_a_free_subnet() {
     let mut host = Host::bare("a");
     host.init();
     let plugin = host.path("netnode.sock");
@@ -98,7 +98,7 @@ fn a_request_for_any_subnet_of_a_size_gets_a_free_one() {
 }
 
 #[test]
-fn requests_that_make_no_sense_are_refused_and_nothing_ends() {
+fn invalid_plugin_requests_return_errors_without_crashing() {
     let mut host = Host::bare("a");
     host.init();
     let plugin = host.path("netnode.sock");

@@ -24,7 +24,7 @@ fn follows_the_last_protocol(host: &Host) -> bool {
 }
 
 #[test]
-fn an_evicted_host_is_out_and_the_key_for_it_can_be_moved() {
+fn an_evicted_host_is_out_and_the_authority_key_is_transferable() {
     use_fast_detection();
     let one = Host::running("one");
     let (two, mut three) = (Host::joined("two", &one), Host::joined("three", &one));
@@ -96,7 +96,7 @@ fn key_and_passphrase_files_from_windows_are_accepted() {
 }
 
 #[test]
-fn a_cluster_for_older_hosts_evicts_once_it_has_moved_on() {
+fn eviction_requires_finishing_the_protocol_upgrade() {
     let mut one = Host::bare("one");
     assert_eq!(one.netnode(&["init", "--protocol", "99"]).code, Some(2));
     assert_eq!(one.netnode(&["init", "--protocol", "1"]).code, Some(0));
@@ -111,7 +111,7 @@ fn a_cluster_for_older_hosts_evicts_once_it_has_moved_on() {
 }
 
 #[test]
-fn a_leave_changes_token_and_key_and_says_so() {
+fn leave_rotates_the_token_and_the_cluster_key() {
     let mut one = Host::running("one");
     let mut two = Host::joined("two", &one);
     let old = one.ok("token show");
@@ -135,7 +135,7 @@ fn a_leave_changes_token_and_key_and_says_so() {
 }
 
 #[test]
-fn netnode_leaves_no_core_dump() {
+fn core_dumps_are_disabled() {
     let one = Host::running("one");
     let read = |name: &str| std::fs::read_to_string(format!("/proc/{}/{name}", one.pid())).unwrap();
     let limits = read("limits");
@@ -145,7 +145,7 @@ fn netnode_leaves_no_core_dump() {
 }
 
 #[test]
-fn nobody_has_a_port_tried_at_anothers_address() {
+fn member_cannot_trigger_a_port_probe_of_a_third_party_address() {
     let one = Host::running("one");
     let mut two = Host::joined("two", &one);
     let status: Value = serde_json::from_str(&two.ok("status --json")).unwrap();
@@ -181,7 +181,7 @@ fn relay(at: SocketAddr, to: SocketAddr) {
 }
 
 #[test]
-fn a_leave_that_nobody_hears_says_so() {
+fn leave_warns_if_no_other_host_could_be_notified() {
     let mut one = Host::running("one");
     let two = Host::joined("two", &one);
     until("they have met", || state(&two, "one") == "alive");

@@ -78,7 +78,7 @@ fn a_new_networks_addresses_survive_an_immediate_kill() {
 }
 
 #[test]
-fn usage_is_what_all_nodes_say() {
+fn ipam_usage_aggregates_all_nodes() {
     let hosts = cluster(&["one", "two"]);
     hosts[0].ok("network create --subnet 10.9.0.0/29 web");
     until("two has it", || hosts[1].ctl("network inspect web").code == 0);
@@ -103,7 +103,7 @@ fn usage_is_what_all_nodes_say() {
 }
 
 #[test]
-fn a_node_that_leaves_hands_its_ranges_over() {
+fn leaving_node_transfers_its_ranges() {
     let mut hosts = cluster(&["one", "two", "three"]);
     hosts[0].ok("network create web");
     let mut one = hosts.remove(0);
@@ -121,7 +121,7 @@ fn a_node_that_leaves_hands_its_ranges_over() {
 }
 
 #[test]
-fn hosts_that_leave_together_hand_over_to_those_that_stay() {
+fn hosts_leaving_together_transfer_ranges_to_the_remaining_host() {
     let mut hosts = cluster(&["one", "two", "three", "four"]);
     hosts[0].ok("network create --subnet 10.9.0.0/28 web");
     until("all hold some", || holders(&hosts[0]).len() == 4);
@@ -140,7 +140,7 @@ fn hosts_that_leave_together_hand_over_to_those_that_stay() {
 }
 
 #[test]
-fn a_host_that_all_others_left_goes_on_after_a_restart() {
+fn last_remaining_host_can_allocate_after_a_restart() {
     let mut hosts = cluster(&["one", "two"]);
     let (mut two, mut one) = (hosts.remove(1), hosts.remove(0));
     two.ok("leave --yes");
@@ -155,7 +155,7 @@ fn a_host_that_all_others_left_goes_on_after_a_restart() {
 }
 
 #[test]
-fn the_last_node_leaves_without_waiting_for_anybody() {
+fn last_node_leaves_without_warnings() {
     let mut host = Host::running("one");
     let left = host.ctl("leave --yes");
     assert_eq!((left.code, &*left.err), (0, ""));
@@ -254,7 +254,7 @@ fn a_node_without_ranges_can_be_declared_lost_as_well() {
 }
 
 #[test]
-fn a_minority_says_so_and_gives_up_all_failed_hosts_by_one_command() {
+fn minority_is_reported_and_reclaim_failed_removes_all_failed_hosts() {
     use_fast_detection();
     let mut hosts = cluster(&["one", "two", "three", "four", "five"]);
     until("all speak the last version", || hosts[0].ctl("upgrade finish").code == 0);
@@ -281,7 +281,7 @@ fn a_minority_says_so_and_gives_up_all_failed_hosts_by_one_command() {
 }
 
 #[test]
-fn a_dead_host_whose_address_another_has_is_down_and_not_blocked() {
+fn dead_host_with_a_reused_address_is_reported_as_down() {
     use_fast_detection();
     let mut hosts = cluster(&["one", "two"]);
     let status: Value = serde_json::from_str(&hosts[1].ok("status --json")).unwrap();
@@ -299,7 +299,7 @@ fn a_dead_host_whose_address_another_has_is_down_and_not_blocked() {
 }
 
 #[test]
-fn a_host_installed_anew_takes_over_its_own() {
+fn reinstalled_host_reclaims_its_previous_ranges() {
     use_fast_detection();
     let mut hosts = cluster(&["one", "two"]);
     // Otherwise two requests its share at a random moment, before or after the takeover.
@@ -337,7 +337,7 @@ fn a_host_installed_anew_takes_over_its_own() {
 }
 
 #[test]
-fn the_founder_chooses_the_subnet_pool() {
+fn subnet_pool_is_fixed_at_cluster_creation() {
     let mut one = Host::bare("one");
     let wrong = one.netnode(&["init", "--subnet-pool", "10.0.0.0/8"]);
     let told = wrong.stderr;

@@ -110,7 +110,7 @@ fn commands(command: &clap::Command, path: &str, found: &mut BTreeSet<String>) {
 }
 
 #[test]
-fn every_command_prints_json_if_told_to() {
+fn every_command_supports_json_output() {
     let mut all = BTreeSet::new();
     commands(&Args::command(), "", &mut all);
     let mut host = Host::bare("a");

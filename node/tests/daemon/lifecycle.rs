@@ -16,7 +16,7 @@ use crate::{
 };
 
 #[test]
-fn init_makes_one_cluster_and_shows_its_token() {
+fn init_creates_a_cluster_only_once_and_prints_its_token() {
     let mut host = Host::bare("a");
     let token = host.init();
     assert!(token.starts_with("ndb1-"), "{token}");
@@ -42,7 +42,7 @@ fn without_file(name: &str, file: &str) -> (Host, PathBuf) {
 }
 
 #[test]
-fn init_and_join_that_end_halfway_can_be_repeated() {
+fn interrupted_init_and_join_can_be_retried() {
     use_fast_detection();
     let (mut one, founder) = without_file("one", "founder");
     assert_eq!(one.netnode(&["init"]).code, Some(1));
@@ -85,7 +85,7 @@ fn status_shows_the_node_and_its_networks() {
 }
 
 #[test]
-fn a_stop_keeps_what_lives_on_disk_and_cleans_up() {
+fn stop_keeps_persistent_rows_and_removes_the_socket() {
     let mut host = Host::attached("a");
     host.ok("table create blue t shared 1");
     host.ok("table create blue t owned 1 --lifetime owner");
@@ -116,7 +116,7 @@ fn a_killed_netnode_leaves_a_stale_socket_that_is_replaced() {
 }
 
 #[test]
-fn a_reload_takes_what_can_change_and_names_the_rest() {
+fn reload_applies_live_settings_and_reports_those_needing_a_restart() {
     let mut host = Host::bare("a");
     host.init();
     let file = host.path("netnode.toml");
@@ -147,7 +147,7 @@ fn a_reload_takes_what_can_change_and_names_the_rest() {
 }
 
 #[test]
-fn keys_are_rotated_and_the_rotation_waited_for() {
+fn keys_rotate_wait_returns_once_the_new_key_is_in_use() {
     let mut host = Host::bare("a");
     host.init();
     host.start(&["--key-retire-after", "1s"]);

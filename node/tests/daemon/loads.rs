@@ -23,7 +23,7 @@ fn thousands_of_rows_are_loaded_from_a_file_and_from_standard_input() {
 }
 
 #[test]
-fn a_path_is_typed_as_elsewhere_and_what_others_write_is_read() {
+fn load_from_a_path_accepts_bom_and_crlf_and_reports_bad_lines() {
     let host = Host::attached("a");
     let file = host.path("hosts.tsv");
     fs::write(&file, "\u{feff}k1\tv1\r\n\t#\r\n\t\r\nk2\tv2\r\n").unwrap();
@@ -64,7 +64,7 @@ fn cells_beyond_the_last_column_cause_a_warning() {
 }
 
 #[test]
-fn the_last_of_several_lines_with_one_key_stands() {
+fn last_line_wins_for_duplicate_keys() {
     let host = Host::attached("a");
     let rows = lines(1000, |n| format!("key-{}\t{n}\n", n % 3));
     let done = host.ctl_with("table load blue t -", &mut rows.as_bytes(), None);
@@ -75,7 +75,7 @@ fn the_last_of_several_lines_with_one_key_stands() {
 }
 
 #[test]
-fn a_refused_row_stops_the_load_or_is_passed_over() {
+fn rejected_row_stops_the_load_unless_keep_going_is_set() {
     let host = Host::attached("a");
     host.ok("table create blue t taken x");
     let rows = "a\t1\n\ntaken\t2\nb\t3\nnew\t4\n";
@@ -94,7 +94,7 @@ fn a_refused_row_stops_the_load_or_is_passed_over() {
 }
 
 #[test]
-fn a_load_that_can_not_begin_says_so_however_much_is_sent() {
+fn load_into_an_unattached_scope_reports_the_error_despite_large_input() {
     let host = Host::running("a");
     let rows = lines(20_000, |n| format!("key-{n}\t{}\n", "x".repeat(100)));
     let done = host.ctl_with("table load red t -", &mut rows.as_bytes(), None);

@@ -45,7 +45,7 @@ fn metrics_and_nothing_else_are_served_over_tcp() {
 }
 
 #[test]
-fn an_address_that_others_reach_is_refused() {
+fn non_loopback_metrics_address_is_rejected() {
     let host = Host::bare("a");
     host.init();
     let done = host.netnode(&["--metrics-listen", "0.0.0.0:9740"]);
@@ -57,7 +57,7 @@ fn an_address_that_others_reach_is_refused() {
 }
 
 #[test]
-fn an_address_in_use_is_named() {
+fn metrics_address_in_use_fails_startup() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let host = Host::bare("a");

@@ -17,7 +17,7 @@ fn network(host: &Host, name: &str) -> Value {
 }
 
 #[test]
-fn a_network_is_everywhere_and_its_name_is_given_once() {
+fn network_replicates_to_all_hosts_and_its_name_is_unique() {
     let one = Host::running("one");
     let two = Host::joined("two", &one);
     until("two knows one", || two.ok("members").matches("\talive\t").count() == 2);
@@ -45,7 +45,7 @@ fn a_network_is_everywhere_and_its_name_is_given_once() {
 }
 
 #[test]
-fn a_name_is_free_the_moment_that_its_removal_is_acknowledged() {
+fn name_is_reusable_immediately_after_removal() {
     let hosts = cluster(&["one", "two"]);
     let [one, two] = &hosts[..] else { panic!("two hosts") };
     one.ok("network create shop");
@@ -67,7 +67,7 @@ fn a_name_is_free_the_moment_that_its_removal_is_acknowledged() {
 }
 
 #[test]
-fn of_networks_made_at_once_one_gets_the_vni_or_the_subnet() {
+fn concurrent_creates_with_the_same_vni_or_subnet_have_one_winner() {
     let hosts = cluster(&["one", "two"]);
     let mut refused = 0;
     for n in 0..6 {
@@ -97,7 +97,7 @@ fn of_networks_made_at_once_one_gets_the_vni_or_the_subnet() {
 }
 
 #[test]
-fn a_network_can_be_made_the_moment_that_the_node_answers() {
+fn network_can_be_created_immediately_after_a_restart_or_join() {
     let mut one = Host::running("one");
     one.ok("network create web");
     // The subnet and VNI are persisted with the network, so they are not reused after a crash.
@@ -117,7 +117,7 @@ fn a_network_can_be_made_the_moment_that_the_node_answers() {
 }
 
 #[test]
-fn dockers_own_macvlan_example_works_as_it_stands() {
+fn dockers_macvlan_example_works_unchanged() {
     let host = Host::running("a");
     host.ok(
         "network create -d macvlan --subnet=192.168.0.0/16 --ip-range=192.168.41.0/24 \
@@ -133,7 +133,7 @@ fn dockers_own_macvlan_example_works_as_it_stands() {
 }
 
 #[test]
-fn impossible_networks_are_refused_and_leave_nothing() {
+fn invalid_network_requests_are_rejected_without_leftovers() {
     let one = Host::running("one");
     let two = Host::joined("two", &one);
     for host in [&one, &two] {
@@ -152,7 +152,7 @@ fn impossible_networks_are_refused_and_leave_nothing() {
 }
 
 #[test]
-fn networks_that_would_never_work_are_refused_at_once() {
+fn unusable_network_configurations_are_rejected_at_creation() {
     let host = Host::running("a");
     host.ok("network create -o vni=5000 web");
     for (wanted, told) in [
@@ -176,7 +176,7 @@ fn networks_that_would_never_work_are_refused_at_once() {
 }
 
 #[test]
-fn removing_several_networks_goes_on_after_a_failure() {
+fn removing_several_networks_continues_after_a_failure() {
     let host = Host::running("a");
     for name in ["web", "db", "api"] {
         host.ok(&format!("network create {name}"));
@@ -189,7 +189,7 @@ fn removing_several_networks_goes_on_after_a_failure() {
 }
 
 #[test]
-fn a_network_of_the_name_is_the_answer_unless_it_differs_from_what_is_written() {
+fn or_existing_returns_the_network_unless_compare_finds_differences() {
     let host = Host::running("a");
     host.ok("network create --subnet 10.9.0.0/16 --label team=shop web");
     let create = |more: Value| {
@@ -211,7 +211,7 @@ fn a_network_of_the_name_is_the_answer_unless_it_differs_from_what_is_written() 
 }
 
 #[test]
-fn a_network_stays_as_long_as_a_host_may_use_it_that_is_down() {
+fn network_removal_is_refused_while_a_failed_host_may_use_the_network() {
     use_fast_detection();
     let mut hosts = cluster(&["one", "two"]);
     for name in ["web", "db"] {
@@ -244,7 +244,7 @@ fn a_network_stays_as_long_as_a_host_may_use_it_that_is_down() {
 }
 
 #[test]
-fn a_network_stays_while_the_only_host_that_uses_it_restarts() {
+fn network_removal_is_refused_while_its_only_host_restarts() {
     use_fast_detection();
     let mut hosts = cluster(&["one", "two"]);
     let id = hosts[0].ok("network create web");
@@ -277,7 +277,7 @@ fn networks_survive_the_restart_of_all_their_nodes() {
 }
 
 #[test]
-fn a_hosts_own_network_is_nobody_elses_and_survives_a_restart() {
+fn local_network_is_not_replicated_and_survives_a_restart() {
     let mut one = Host::running("one");
     let two = Host::joined("two", &one);
     until("two knows one", || two.ok("members").matches("\talive\t").count() == 2);

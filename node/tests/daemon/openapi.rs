@@ -175,7 +175,7 @@ fn check(document: &Value, operation: &Operation, answer: &Answer, good: bool) {
 }
 
 #[test]
-fn every_path_answers_as_described() {
+fn every_response_matches_the_openapi_document() {
     let mut host = Host::running("a");
     let _other = Host::joined("b", &host);
     let mut gone = Host::joined("c", &host);
@@ -217,7 +217,7 @@ fn every_path_answers_as_described() {
 }
 
 #[test]
-fn undescribed_requests_are_refused_as_described() {
+fn undocumented_paths_and_methods_return_404() {
     let host = Host::running("a");
     let document = ask(&host, "GET", "/v1/openapi.json", "", None).body;
     let document: Value = serde_json::from_str(&document).unwrap();

@@ -36,7 +36,7 @@ fn request(method: &str, path: &str, body: &str) -> String {
 }
 
 #[test]
-fn every_mistake_is_answered_in_one_shape() {
+fn all_api_errors_use_the_same_json_format() {
     let host = Host::running("a");
     let told = |request: &str, status: u16, code: &str| {
         let (got, body) = ask(&host, request);
@@ -61,7 +61,7 @@ fn every_mistake_is_answered_in_one_shape() {
 }
 
 #[test]
-fn clients_that_say_nothing_stop_nobody_and_no_stop() {
+fn idle_clients_block_neither_other_clients_nor_shutdown() {
     let mut host = Host::running("a");
     let idle: Vec<UnixStream> =
         (0..64).map(|_| UnixStream::connect(host.socket()).unwrap()).collect();
@@ -76,7 +76,7 @@ fn clients_that_say_nothing_stop_nobody_and_no_stop() {
 const MAX_CONNECTIONS: usize = 256;
 
 #[test]
-fn a_connection_over_the_limit_is_told_so_and_a_freed_one_is_served() {
+fn connections_over_the_limit_are_rejected_until_a_slot_is_free() {
     let host = Host::running("a");
     let connect = || UnixStream::connect(host.socket()).unwrap();
     let mut open: Vec<UnixStream> = (1..MAX_CONNECTIONS).map(|_| connect()).collect();
@@ -96,7 +96,7 @@ fn a_connection_over_the_limit_is_told_so_and_a_freed_one_is_served() {
 }
 
 #[test]
-fn clients_that_stall_in_a_body_lose_their_connections() {
+fn clients_that_stall_in_a_request_body_time_out() {
     let host = Host::running("a");
     host.ok("scope attach blue --wait");
     let load = "/v1/rows/load?network=blue&table=t&lifetime=owner&operation=upsert";

@@ -32,7 +32,7 @@ pub(crate) fn managed(host: &Host) -> (UnixDatagram, Command) {
 }
 
 #[test]
-fn readiness_watchdog_reload_and_stop_are_told() {
+fn systemd_is_notified_of_readiness_watchdog_reload_and_stop() {
     let mut host = Host::bare("a");
     host.init();
     let (manager, command) = managed(&host);
@@ -48,7 +48,7 @@ fn readiness_watchdog_reload_and_stop_are_told() {
 }
 
 #[test]
-fn a_service_without_a_cluster_waits_and_says_what_to_type() {
+fn service_without_a_cluster_waits_and_suggests_init_or_join() {
     let mut host = Host::bare("a");
     let (manager, command) = managed(&host);
     host.spawn(command);
@@ -75,7 +75,7 @@ fn a_service_without_a_cluster_waits_and_says_what_to_type() {
 }
 
 #[test]
-fn logs_are_json_when_asked_for() {
+fn log_format_json_writes_json_lines() {
     let mut host = Host::bare("a");
     host.init();
     host.start(&["--log-format", "json", "--log-level", "info"]);

@@ -73,7 +73,7 @@ fn endpoint(network: &str, name: &str, number: u8, state: BackendState) -> Endpo
 }
 
 #[test]
-fn a_service_is_everywhere_and_its_name_and_ports_are_given_once() {
+fn service_replicates_to_all_hosts_and_its_name_and_ports_are_unique() {
     let (one, two) = two_hosts();
     one.ok("network create --ipv6 shop");
     let web = one.ok("service create --network shop -p 8080:80 --label tier=front web");
@@ -109,7 +109,7 @@ fn a_service_is_everywhere_and_its_name_and_ports_are_given_once() {
 }
 
 #[test]
-fn virtual_addresses_are_in_use_until_the_service_is_gone() {
+fn vips_stay_allocated_until_the_service_is_removed() {
     let (mut one, two) = two_hosts();
     one.ok("network create --subnet 10.9.0.0/29 shop");
     until("the other has it", || two.ctl("network inspect shop").code == 0);
@@ -153,7 +153,7 @@ fn virtual_addresses_are_in_use_until_the_service_is_gone() {
 }
 
 #[test]
-fn a_service_waits_for_the_addresses_of_a_host_that_restarts() {
+fn vip_allocation_waits_for_a_restarting_range_holder() {
     let (mut one, two) = two_hosts();
     one.ok("network create --subnet 10.9.0.0/29 shop");
     until("the other has it", || two.ctl("network inspect shop").code == 0);
@@ -168,7 +168,7 @@ fn a_service_waits_for_the_addresses_of_a_host_that_restarts() {
 }
 
 #[test]
-fn virtual_addresses_outlive_the_hosts_that_gave_them() {
+fn vips_stay_allocated_after_the_allocating_host_is_gone() {
     use_fast_detection();
     let mut hosts = cluster(&["one", "two", "three"]);
     // Addresses that a node takes over are quarantined, by default for a minute.
@@ -208,7 +208,7 @@ fn virtual_addresses_outlive_the_hosts_that_gave_them() {
 }
 
 #[test]
-fn an_update_changes_what_it_names_and_takes_or_gives_the_address() {
+fn update_changes_only_given_fields_and_allocates_or_releases_the_vip() {
     let host = Host::running("a");
     host.ok("network create --subnet 10.9.0.0/24 shop");
     host.ok("service create --network shop -p 8080:80 -p 8443:443 --label old=1 web");
@@ -242,7 +242,7 @@ fn an_update_changes_what_it_names_and_takes_or_gives_the_address() {
 }
 
 #[test]
-fn networks_without_endpoints_of_all_nodes_have_no_services() {
+fn services_are_rejected_on_local_and_host_networks() {
     let host = Host::running("a");
     host.ok("network create -d bridge box");
     host.ok("network create -d host plain");
@@ -257,7 +257,7 @@ fn networks_without_endpoints_of_all_nodes_have_no_services() {
 }
 
 #[test]
-fn the_younger_of_two_shows_the_conflict_everywhere() {
+fn newer_of_two_conflicting_services_shows_the_conflict_on_all_hosts() {
     let (one, two) = two_hosts();
     one.ok("network create --subnet 10.9.0.0/24 shop");
     one.ok("service create --network shop -p 8080:80 web");
@@ -346,7 +346,7 @@ fn backends_are_counted_by_every_node() {
 }
 
 #[test]
-fn of_changes_that_hosts_make_at_once_none_gets_lost() {
+fn concurrent_service_updates_from_several_hosts_are_all_preserved() {
     let (one, two) = two_hosts();
     let three = Host::joined("three", &one);
     until("all know all", || {

@@ -13,7 +13,7 @@ fn refused(host: &Host, words: &[&str], code: i32) -> String {
 }
 
 #[test]
-fn a_host_without_a_cluster_is_told_what_to_do() {
+fn startup_without_a_cluster_fails_and_suggests_init() {
     let host = Host::bare("a");
     let told = refused(&host, &[], 1);
     assert!(
@@ -24,7 +24,7 @@ fn a_host_without_a_cluster_is_told_what_to_do() {
 }
 
 #[test]
-fn a_live_socket_names_the_process_that_has_it() {
+fn socket_in_use_error_names_the_owning_process() {
     let one = Host::running("one");
     let two = Host::bare("two");
     two.init();
@@ -37,7 +37,7 @@ fn a_live_socket_names_the_process_that_has_it() {
 }
 
 #[test]
-fn a_state_directory_in_use_names_the_process_that_has_it() {
+fn state_directory_in_use_error_names_the_owning_process() {
     let host = Host::running("a");
     let other = host.path("other");
     let told = refused(&host, &["--socket", other.to_str().unwrap()], 1);
@@ -46,7 +46,7 @@ fn a_state_directory_in_use_names_the_process_that_has_it() {
 }
 
 #[test]
-fn a_port_in_use_is_named() {
+fn port_in_use_error_includes_the_address() {
     let taken = UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let host = Host::bare("a");
@@ -57,7 +57,7 @@ fn a_port_in_use_is_named() {
 }
 
 #[test]
-fn wrong_settings_are_told_with_their_place() {
+fn invalid_settings_are_reported_with_their_source() {
     let host = Host::bare("a");
     let told = refused(&host, &["--mtu", "1"], 2);
     assert!(told.contains("mtu = 1 (flag --mtu): must be 576 to 9000"), "{told}");
@@ -90,7 +90,7 @@ const READ_ONLY: &str =
     r#"mount --bind "$1" "$1" && mount -o remount,bind,ro "$1" && shift && exec "$@""#;
 
 #[test]
-fn a_read_only_state_directory_is_named() {
+fn read_only_state_directory_fails_startup() {
     let host = Host::bare("a");
     host.init();
     let state = host.path("state");
@@ -120,7 +120,7 @@ fn skipped(what: &str) {
 }
 
 #[test]
-fn clients_repeat_why_netnode_did_not_start_until_it_has() {
+fn cli_shows_the_last_startup_error_until_the_daemon_starts() {
     let taken = UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let mut host = Host::bare("a");

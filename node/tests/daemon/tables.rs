@@ -24,7 +24,7 @@ fn rows_are_created_read_changed_and_deleted() {
 }
 
 #[test]
-fn bytes_that_are_no_text_survive() {
+fn binary_keys_and_values_round_trip() {
     let host = Host::attached("a");
     host.ok("table create blue bin 00ff f0f1f2 --hex");
     let row = &json_lines(&host.ok("table get blue bin 00ff --hex --jsonl"))[0];
@@ -39,7 +39,7 @@ fn bytes_that_are_no_text_survive() {
 }
 
 #[test]
-fn refusals_say_what_and_what_to_do() {
+fn table_errors_have_an_exit_code_and_an_explanation() {
     let host = Host::attached("a");
     let told = |line: &str, code: u8, texts: &[&str]| {
         let done = host.ctl(line);
@@ -65,7 +65,7 @@ fn refusals_say_what_and_what_to_do() {
 }
 
 #[test]
-fn dumps_are_filtered_and_come_in_every_format() {
+fn dump_supports_filters_and_all_output_formats() {
     let host = Host::attached("a");
     host.ok("table create blue names web 1");
     host.ok("table create blue names web2 2");
@@ -93,7 +93,7 @@ fn dumps_are_filtered_and_come_in_every_format() {
 }
 
 #[test]
-fn the_nodes_own_tables_are_decoded_and_the_token_stays_secret() {
+fn internal_tables_are_decoded_and_the_token_is_redacted() {
     let host = Host::running("a");
     let rows = json_lines(&host.ok("table dump --network _cluster --jsonl"));
     let of = |table: &str| rows.iter().find(|row| row["table"] == table).unwrap();
@@ -107,7 +107,7 @@ fn the_nodes_own_tables_are_decoded_and_the_token_stays_secret() {
 }
 
 #[test]
-fn json_has_nothing_that_a_terminal_acts_on() {
+fn json_output_escapes_terminal_control_characters() {
     let host = Host::attached("a");
     let text = "a\u{9b}31m\u{202e}b";
     host.ok(&format!("table create blue t k {text}"));
@@ -140,7 +140,7 @@ fn the_tables_of_a_network_are_found_by_its_name() {
 }
 
 #[test]
-fn a_closed_output_is_quiet() {
+fn dump_to_a_closed_pipe_exits_successfully_without_errors() {
     let host = Host::attached("a");
     let rows = lines(3000, |n| format!("key-{n}\tvalue\n"));
     let done = host.ctl_with("table load blue many -", &mut rows.as_bytes(), None);

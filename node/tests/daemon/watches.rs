@@ -51,7 +51,7 @@ impl Watch {
 }
 
 #[test]
-fn a_watch_tells_what_is_there_and_then_every_change() {
+fn watch_sends_a_snapshot_and_then_every_change() {
     let mut host = Host::attached("a");
     host.ok("table create blue t old 1");
     let mut watch = Watch::start(&host, "table watch --network blue --table t --jsonl");
@@ -78,7 +78,7 @@ fn a_watch_tells_what_is_there_and_then_every_change() {
 }
 
 #[test]
-fn lines_for_people_and_counted_ones_for_scripts() {
+fn watch_prints_readable_lines_and_exits_after_count_events() {
     let host = Host::attached("a");
     host.ok("table create blue t k 1 --lifetime owner");
     let mut watch = Watch::start(&host, "table watch --network blue --count 3");
@@ -91,7 +91,7 @@ fn lines_for_people_and_counted_ones_for_scripts() {
 }
 
 #[test]
-fn a_killed_daemon_is_no_good_end() {
+fn watch_fails_when_the_daemon_is_killed() {
     let mut host = Host::attached("a");
     let mut watch = Watch::start(&host, "table watch --network blue");
     assert!(watch.line().starts_with('='));

@@ -101,8 +101,8 @@ fn stored_rules_are_validated_bounded_and_removed() {
 }
 
 #[test]
-fn new_endpoints_are_refused_but_running_containers_are_closed() {
-    let test = "new_endpoints_are_refused_but_running_containers_are_closed";
+fn invalid_rules_reject_an_attach_but_block_a_running_containers_traffic() {
+    let test = "invalid_rules_reject_an_attach_but_block_a_running_containers_traffic";
     let Some(site) = Site::new(test, 1) else { return };
     let (daemon, unused) = (&site.daemons[0], site.lab.namespace("unused"));
     daemon.create("bridge", "local", false);

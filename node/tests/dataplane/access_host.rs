@@ -96,8 +96,8 @@ pub(crate) fn plug_into_docker(host: &Path, sandbox: &Path, number: u8) {
 }
 
 #[test]
-fn egress_is_decided_by_zone_and_counted() {
-    let Some(site) = site("egress_is_decided_by_zone_and_counted") else { return };
+fn egress_is_filtered_by_zone_and_denials_are_counted() {
+    let Some(site) = site("egress_is_filtered_by_zone_and_denials_are_counted") else { return };
     let (job, endpoint) = start(&site, egress("any"));
     until("IPv6 is ready", || call(&job, INTERNET_V6).is_ok());
     let mut running = call(&job, LAN).unwrap();

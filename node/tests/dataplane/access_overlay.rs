@@ -77,8 +77,8 @@ fn nft(daemon: &Daemon, command: &str) -> String {
 }
 
 #[test]
-fn running_flows_follow_identities_and_rules() {
-    let Some(lab) = Lab::new("running_flows_follow_identities_and_rules", 2) else { return };
+fn existing_flows_follow_identity_and_rule_changes() {
+    let Some(lab) = Lab::new("existing_flows_follow_identity_and_rule_changes", 2) else { return };
     let daemons = cluster(&lab, 2);
     let service = "a-service-with-a-long-name";
     let db = Container::start(&lab, &daemons[0], "db", allowing(&format!("{service}:80/udp, app")));
@@ -108,8 +108,8 @@ fn running_flows_follow_identities_and_rules() {
 }
 
 #[test]
-fn virtual_addresses_and_path_tests_pass_the_rules() {
-    let Some(lab) = Lab::new("virtual_addresses_and_path_tests_pass_the_rules", 2) else { return };
+fn vip_traffic_and_path_tests_work_under_policies() {
+    let Some(lab) = Lab::new("vip_traffic_and_path_tests_work_under_policies", 2) else { return };
     let daemons = cluster(&lab, 2);
     let (daemon, netns) = (&daemons[0], lab.namespace("backend"));
     let service =
@@ -129,8 +129,8 @@ fn virtual_addresses_and_path_tests_pass_the_rules() {
 }
 
 #[test]
-fn a_restart_keeps_unheard_members_and_applies_revocations() {
-    let test = "a_restart_keeps_unheard_members_and_applies_revocations";
+fn restart_keeps_allowing_unsynced_peers_and_applies_revocations() {
+    let test = "restart_keeps_allowing_unsynced_peers_and_applies_revocations";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, 2);
     let db = Container::start(&lab, &daemons[0], "db", allowing("app, job"));
@@ -152,8 +152,8 @@ fn a_restart_keeps_unheard_members_and_applies_revocations() {
 }
 
 #[test]
-fn a_host_without_restricted_endpoints_binds_addresses() {
-    let test = "a_host_without_restricted_endpoints_binds_addresses";
+fn anti_spoofing_also_applies_on_hosts_without_restricted_endpoints() {
+    let test = "anti_spoofing_also_applies_on_hosts_without_restricted_endpoints";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, 2);
     let [app, job] = ["app", "job"]

@@ -21,8 +21,8 @@ fn longest(n: usize) -> String {
 }
 
 #[test]
-fn the_most_and_longest_aliases_are_known_everywhere() {
-    let test = "the_most_and_longest_aliases_are_known_everywhere";
+fn maximum_alias_count_and_length_resolve_on_all_hosts() {
+    let test = "maximum_alias_count_and_length_resolve_on_all_hosts";
     let Some((lab, mut daemons)) = site(test, 2) else { return };
     let [here, there, moved] = ["here", "there", "moved"].map(|name| lab.namespace(name));
     daemons[1].attach("web", "client", &there);
@@ -73,8 +73,8 @@ fn the_most_and_longest_aliases_are_known_everywhere() {
 }
 
 #[test]
-fn rows_with_aliases_are_mended_and_services_have_long_ones() {
-    let test = "rows_with_aliases_are_mended_and_services_have_long_ones";
+fn alias_rows_are_repaired_and_services_accept_long_aliases() {
+    let test = "alias_rows_are_repaired_and_services_accept_long_aliases";
     let Some((lab, daemons)) = site(test, 1) else { return };
     let (daemon, here) = (&daemons[0], lab.namespace("here"));
     daemon.attach("web", "api", &here);

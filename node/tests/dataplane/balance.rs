@@ -173,8 +173,8 @@ fn connections_are_spread_by_weight_and_the_clients_address_is_kept() {
 }
 
 #[test]
-fn a_backend_reaches_itself_by_its_own_service() {
-    let test = "a_backend_reaches_itself_by_its_own_service";
+fn backend_reaches_itself_through_its_service_vip() {
+    let test = "backend_reaches_itself_through_its_service_vip";
     let Some(site) = Site::new(test, 1) else { return };
     let (sandbox, endpoint) = site.serve(0, "api-1", 1);
     site.until_served_by(&["api-1"]);
@@ -190,8 +190,11 @@ fn a_backend_reaches_itself_by_its_own_service() {
 }
 
 #[test]
-fn services_without_backends_refuse_at_once() {
-    let Some(site) = Site::new("services_without_backends_refuse_at_once", 2) else { return };
+fn service_without_backends_refuses_connections_immediately() {
+    let Some(site) = Site::new("service_without_backends_refuses_connections_immediately", 2)
+    else {
+        return;
+    };
     let refused = |when: &str| {
         for vip in &site.vips {
             until("it is refused", || {
@@ -291,9 +294,9 @@ fn clients_of_a_detached_backend_are_reset() {
 }
 
 #[test]
-fn a_failed_nodes_backends_get_nothing_and_keep_what_they_have() {
+fn backends_on_a_failed_node_keep_tcp_connections_but_get_no_new_ones() {
     use_fast_detection();
-    let test = "a_failed_nodes_backends_get_nothing_and_keep_what_they_have";
+    let test = "backends_on_a_failed_node_keep_tcp_connections_but_get_no_new_ones";
     let Some(mut site) = Site::new(test, 3) else { return };
     site.serve(0, "api-1", 1);
     site.serve(1, "api-2", 1);
@@ -311,9 +314,9 @@ fn a_failed_nodes_backends_get_nothing_and_keep_what_they_have() {
 }
 
 #[test]
-fn a_host_that_starts_alone_knows_which_of_its_backends_have_ended() {
+fn host_restarting_alone_drops_its_terminated_backends() {
     use_fast_detection();
-    let test = "a_host_that_starts_alone_knows_which_of_its_backends_have_ended";
+    let test = "host_restarting_alone_drops_its_terminated_backends";
     let Some(mut site) = Site::new(test, 2) else { return };
     let (ended, _) = site.serve(1, "api-1", 1);
     site.serve(1, "api-2", 1);
@@ -335,8 +338,8 @@ fn a_host_that_starts_alone_knows_which_of_its_backends_have_ended() {
 }
 
 #[test]
-fn a_client_gets_its_own_hosts_backends_where_the_service_wants_that() {
-    let test = "a_client_gets_its_own_hosts_backends_where_the_service_wants_that";
+fn prefer_local_sends_clients_to_backends_on_their_own_host() {
+    let test = "prefer_local_sends_clients_to_backends_on_their_own_host";
     let Some(site) = Site::new(test, 2) else { return };
     site.serve(0, "api-1", 1);
     site.serve(1, "api-2", 1);
@@ -425,8 +428,8 @@ fn no_connection_fails_while_backends_are_replaced_and_netnode_restarts() {
 }
 
 #[test]
-fn services_of_a_macvlan_are_balanced_alike() {
-    let Some(lab) = Lab::new("services_of_a_macvlan_are_balanced_alike", 2) else { return };
+fn services_are_load_balanced_on_macvlan_networks() {
+    let Some(lab) = Lab::new("services_are_load_balanced_on_macvlan_networks", 2) else { return };
     let daemons = cluster(&lab, lab.hosts.len());
     let wanted = CreateNetwork {
         name: "wire".into(),
@@ -465,8 +468,8 @@ fn many(services: u16) -> Balance {
 }
 
 #[test]
-fn five_thousand_services_are_loaded_and_one_backend_is_one_change() {
-    let test = "five_thousand_services_are_loaded_and_one_backend_is_one_change";
+fn five_thousand_services_load_and_a_backend_change_is_one_step() {
+    let test = "five_thousand_services_load_and_a_backend_change_is_one_step";
     let Some(mut lab) = Lab::new(test, 1) else { return };
     let place = Netns::Sandbox(lab.namespace("client").to_str().unwrap().to_owned());
     let network = NetworkId([1; 16]);
@@ -503,8 +506,8 @@ fn five_thousand_services_are_loaded_and_one_backend_is_one_change() {
 
 /// NAT rules only see the first packet of a connection.
 #[test]
-fn a_client_from_before_a_service_exists_is_answered_later() {
-    let test = "a_client_from_before_a_service_exists_is_answered_later";
+fn udp_flow_started_before_the_service_existed_reaches_the_service() {
+    let test = "udp_flow_started_before_the_service_existed_reaches_the_service";
     let Some(site) = Site::new(test, 1) else { return };
     let subnet = &site.daemons[0].ask(site.daemons[0].client.network("web")).unwrap();
     let subnet: ipnet::IpNet = subnet.network.subnets[0].subnet.parse().unwrap();

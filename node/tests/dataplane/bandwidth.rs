@@ -38,8 +38,8 @@ fn is_limited(from: &Path, to: &Path, address: IpAddr) -> bool {
 }
 
 #[test]
-fn what_is_beyond_a_limit_is_dropped() {
-    let test = "what_is_beyond_a_limit_is_dropped";
+fn traffic_over_the_bandwidth_limit_is_dropped() {
+    let test = "traffic_over_the_bandwidth_limit_is_dropped";
     let Some(lab) = Lab::new(test, 1) else { return };
     if !filters_frames(&lab) {
         return netdb_tests::skips::left_out(test, &netnode::kernel::EGRESS.to_string());

@@ -93,8 +93,8 @@ fn left(boxes: &[&Path]) -> Desired {
     Desired { links, firewalls, ..Desired::default() }
 }
 #[test]
-fn endpoints_reach_each_other_and_the_host_and_leave_nothing() {
-    let test = "endpoints_reach_each_other_and_the_host_and_leave_nothing";
+fn bridge_connects_endpoints_and_host_and_is_cleaned_up() {
+    let test = "bridge_connects_endpoints_and_host_and_is_cleaned_up";
     let Some(mut lab) = Lab::new(test, 1) else { return };
     let boxes = [lab.namespace("one"), lab.namespace("two")];
     let mut net = Bridge::new(7);
@@ -115,8 +115,8 @@ fn endpoints_reach_each_other_and_the_host_and_leave_nothing() {
 }
 
 #[test]
-fn a_bridge_that_is_broken_is_mended_and_somebody_elses_is_not_touched() {
-    let test = "a_bridge_that_is_broken_is_mended_and_somebody_elses_is_not_touched";
+fn damaged_bridge_is_repaired_and_foreign_bridge_is_untouched() {
+    let test = "damaged_bridge_is_repaired_and_foreign_bridge_is_untouched";
     let Some(mut lab) = Lab::new(test, 1) else { return };
     let boxes = [lab.namespace("one"), lab.namespace("two")];
     let mut net = Bridge::new(7);

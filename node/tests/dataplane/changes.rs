@@ -77,8 +77,8 @@ fn hosts_find_each_other_when_all_have_new_addresses() {
 }
 
 #[test]
-fn a_host_that_left_has_nothing_of_netnode_any_more() {
-    let test = "a_host_that_left_has_nothing_of_netnode_any_more";
+fn leave_removes_all_links_rules_and_namespaces_from_the_host() {
+    let test = "leave_removes_all_links_rules_and_namespaces_from_the_host";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, 2);
     let host = lab.hosts[1].namespace.clone();

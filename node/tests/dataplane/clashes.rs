@@ -105,8 +105,8 @@ fn the_older_of_two_endpoints_with_one_address_keeps_its_traffic() {
 }
 
 #[test]
-fn two_hosts_that_attach_one_name_at_once_both_say_so() {
-    let test = "two_hosts_that_attach_one_name_at_once_both_say_so";
+fn concurrent_attaches_with_one_name_report_a_conflict_on_both_hosts() {
+    let test = "concurrent_attaches_with_one_name_report_a_conflict_on_both_hosts";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, 2);
     let boxes = ["a", "b", "c", "d"].map(|name| lab.namespace(name));
@@ -139,8 +139,8 @@ fn two_hosts_that_attach_one_name_at_once_both_say_so() {
 }
 
 #[test]
-fn a_host_that_loses_an_endpoint_names_the_new_host() {
-    let test = "a_host_that_loses_an_endpoint_names_the_new_host";
+fn loser_of_a_concurrent_move_reports_the_winning_host() {
+    let test = "loser_of_a_concurrent_move_reports_the_winning_host";
     let Some(lab) = Lab::new(test, 3) else { return };
     let daemons = cluster(&lab, 3);
     for round in 0..10 {

@@ -69,8 +69,8 @@ fn traces(at: &Path) -> Vec<String> {
 }
 
 #[test]
-fn endpoints_that_come_and_go_leave_nothing() {
-    let Some(lab) = Lab::new("endpoints_that_come_and_go_leave_nothing", 2) else { return };
+fn repeated_attach_and_detach_leaks_no_kernel_state() {
+    let Some(lab) = Lab::new("repeated_attach_and_detach_leaks_no_kernel_state", 2) else { return };
     let daemons = cluster(&lab, 2);
     let (first, other, box0) =
         (lab.namespace("first"), lab.namespace("other"), lab.namespace("box"));
@@ -101,9 +101,9 @@ fn endpoints_that_come_and_go_leave_nothing() {
 }
 
 #[test]
-fn a_host_that_is_cut_off_still_plugs_sandboxes_in() {
+fn partitioned_host_can_still_attach_endpoints() {
     use_fast_detection();
-    let Some(lab) = Lab::new("a_host_that_is_cut_off_still_plugs_sandboxes_in", 3) else { return };
+    let Some(lab) = Lab::new("partitioned_host_can_still_attach_endpoints", 3) else { return };
     let daemons = cluster(&lab, 3);
     let boxes: Vec<PathBuf> = (0..3).map(|nth| lab.namespace(&format!("box{nth}"))).collect();
     let plugged: Vec<_> =
@@ -127,8 +127,8 @@ fn a_host_that_is_cut_off_still_plugs_sandboxes_in() {
 }
 
 #[test]
-fn a_sandbox_that_is_gone_leaves_nothing() {
-    let Some(lab) = Lab::new("a_sandbox_that_is_gone_leaves_nothing", 2) else { return };
+fn deleted_sandbox_leaves_no_links_or_fdb_entries() {
+    let Some(lab) = Lab::new("deleted_sandbox_leaves_no_links_or_fdb_entries", 2) else { return };
     let daemons = cluster(&lab, 2);
     let (gone, other) = (lab.namespace("gone"), lab.namespace("other"));
     let endpoint = daemons[0].attach("web", "gone", &gone);
@@ -142,8 +142,8 @@ fn a_sandbox_that_is_gone_leaves_nothing() {
 }
 
 #[test]
-fn a_host_holds_no_rows_of_networks_that_it_has_no_endpoint_on() {
-    let test = "a_host_holds_no_rows_of_networks_that_it_has_no_endpoint_on";
+fn host_replicates_only_networks_on_which_it_has_endpoints() {
+    let test = "host_replicates_only_networks_on_which_it_has_endpoints";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, lab.hosts.len());
     let first = lab.namespace("first");

@@ -335,9 +335,9 @@ fn killing_and_restarting_netnode_never_interrupts_traffic() {
 }
 
 #[test]
-fn a_node_that_starts_alone_keeps_the_ways_to_the_others() {
+fn node_restarting_alone_keeps_its_tunnels_to_other_hosts() {
     use_fast_detection();
-    let test = "a_node_that_starts_alone_keeps_the_ways_to_the_others";
+    let test = "node_restarting_alone_keeps_its_tunnels_to_other_hosts";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, lab.hosts.len());
     let (here, there) = (lab.namespace("here"), lab.namespace("there"));
@@ -361,8 +361,8 @@ fn a_node_that_starts_alone_keeps_the_ways_to_the_others() {
 }
 
 #[test]
-fn a_smaller_underlay_is_everybodys_mtu() {
-    let test = "a_smaller_underlay_is_everybodys_mtu";
+fn smaller_underlay_mtu_on_one_host_lowers_the_mtu_on_all_hosts() {
+    let test = "smaller_underlay_mtu_on_one_host_lowers_the_mtu_on_all_hosts";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, lab.hosts.len());
     let (here, there) = (lab.namespace("here"), lab.namespace("there"));
@@ -377,8 +377,8 @@ fn a_smaller_underlay_is_everybodys_mtu() {
 }
 
 #[test]
-fn overlays_may_have_a_port_of_their_own() {
-    let Some(lab) = Lab::new("overlays_may_have_a_port_of_their_own", 2) else { return };
+fn overlay_works_on_a_custom_vxlan_port() {
+    let Some(lab) = Lab::new("overlay_works_on_a_custom_vxlan_port", 2) else { return };
     let mut daemons = cluster(&lab, lab.hosts.len());
     for daemon in &mut daemons {
         daemon.set("NETNODE_VXLAN_PORT", "4790");
@@ -394,8 +394,8 @@ fn overlays_may_have_a_port_of_their_own() {
 }
 
 #[test]
-fn a_full_subnet_refuses_the_endpoint_that_asked_and_was_warned_of() {
-    let test = "a_full_subnet_refuses_the_endpoint_that_asked_and_was_warned_of";
+fn full_subnet_logs_warnings_and_rejects_the_next_attach() {
+    let test = "full_subnet_logs_warnings_and_rejects_the_next_attach";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, lab.hosts.len());
     create_small(&daemons);
@@ -429,8 +429,8 @@ fn a_full_subnet_refuses_the_endpoint_that_asked_and_was_warned_of() {
 }
 
 #[test]
-fn an_address_that_somebody_on_the_wire_has_is_given_to_nobody() {
-    let test = "an_address_that_somebody_on_the_wire_has_is_given_to_nobody";
+fn address_in_use_on_the_lan_is_never_allocated() {
+    let test = "address_in_use_on_the_lan_is_never_allocated";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, 1);
     let daemon = &daemons[0];

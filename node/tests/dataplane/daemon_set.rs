@@ -87,8 +87,10 @@ impl Drop for Container {
 }
 
 #[test]
-fn questions_wait_during_an_update() {
-    let Some(lab) = Lab::new("questions_wait_during_an_update", 1) else { return };
+fn dns_queries_are_answered_throughout_a_rolling_update() {
+    let Some(lab) = Lab::new("dns_queries_are_answered_throughout_a_rolling_update", 1) else {
+        return;
+    };
     assert!(MANIFEST.contains("maxSurge: 1, maxUnavailable: 0"), "the new pod has to start first");
     let (mut daemon, pod) = (cluster(&lab, 1).remove(0), lab.namespace("pod"));
     daemon.attach("web", "pod", &pod);

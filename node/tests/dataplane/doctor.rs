@@ -98,8 +98,8 @@ pub(crate) fn netdbctl_with_errors(
 }
 
 #[test]
-fn a_port_that_was_closed_for_a_moment_is_no_fault() {
-    let Some(lab) = Lab::new("a_port_that_was_closed_for_a_moment_is_no_fault", 2) else { return };
+fn briefly_closed_port_is_not_reported_as_a_fault() {
+    let Some(lab) = Lab::new("briefly_closed_port_is_not_reported_as_a_fault", 2) else { return };
     let daemons = members(&lab, 2);
     // As while netnode restarts there: the next connection is refused, and later ones are not.
     let refuse = "tcp dport 7117 tcp flags syn numgen inc mod 1000 0 reject with tcp reset";
@@ -111,9 +111,9 @@ fn a_port_that_was_closed_for_a_moment_is_no_fault() {
 }
 
 #[test]
-fn a_host_that_drops_gossip_is_told_so_alone_and_is_well_after_the_repair() {
+fn blocked_gossip_is_reported_as_one_firewall_fault_and_fixed() {
     use_fast_detection();
-    let test = "a_host_that_drops_gossip_is_told_so_alone_and_is_well_after_the_repair";
+    let test = "blocked_gossip_is_reported_as_one_firewall_fault_and_fixed";
     let Some(lab) = Lab::new(test, 3) else { return };
     let daemons = members(&lab, 3);
     let host = &lab.hosts[2].namespace;
@@ -132,8 +132,8 @@ fn a_host_that_drops_gossip_is_told_so_alone_and_is_well_after_the_repair() {
 }
 
 #[test]
-fn a_member_that_is_down_is_not_passed_over() {
-    let Some(lab) = Lab::new("a_member_that_is_down_is_not_passed_over", 3) else { return };
+fn down_host_is_reported_as_a_note() {
+    let Some(lab) = Lab::new("down_host_is_reported_as_a_note", 3) else { return };
     let mut daemons = members(&lab, 3);
     daemons[2].kill();
     let (code, out) = typed(&lab, 0, &daemons[0], &[]);
@@ -144,8 +144,8 @@ fn a_member_that_is_down_is_not_passed_over() {
 }
 
 #[test]
-fn each_cause_of_lost_packets_is_named_first_with_what_helps() {
-    let test = "each_cause_of_lost_packets_is_named_first_with_what_helps";
+fn each_cause_of_lost_packets_is_reported_first_with_a_fix() {
+    let test = "each_cause_of_lost_packets_is_reported_first_with_a_fix";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, 2);
     let [here, there] = ["a", "b"].map(|name| lab.namespace(name));
@@ -216,8 +216,8 @@ fn each_cause_of_lost_packets_is_named_first_with_what_helps() {
 }
 
 #[test]
-fn an_address_that_is_not_the_hosts_own_is_named() {
-    let Some(lab) = Lab::new("an_address_that_is_not_the_hosts_own_is_named", 2) else { return };
+fn advertised_address_that_is_not_local_is_reported() {
+    let Some(lab) = Lab::new("advertised_address_that_is_not_local_is_reported", 2) else { return };
     let mut daemons = members(&lab, 2);
     daemons[1].stop();
     daemons[1].set("NETNODE_ADVERTISE", "192.0.2.99:7117");
@@ -288,8 +288,8 @@ fn connects(from: &Path, to: SocketAddr, there: &Path) -> bool {
 }
 
 #[test]
-fn a_network_card_that_writes_wrong_checksums_is_spared() {
-    let test = "a_network_card_that_writes_wrong_checksums_is_spared";
+fn faulty_checksum_offload_is_detected_and_worked_around() {
+    let test = "faulty_checksum_offload_is_detected_and_worked_around";
     let Some(lab) = Lab::new(test, 2) else { return };
     plug_in_a_faulty_card();
     let daemons = cluster(&lab, 2);
@@ -317,8 +317,10 @@ fn a_network_card_that_writes_wrong_checksums_is_spared() {
 }
 
 #[test]
-fn names_lead_to_hosts_within_reach() {
-    let Some((lab, daemons)) = site("names_lead_to_hosts_within_reach", 3) else { return };
+fn dns_lists_endpoints_on_unreachable_hosts_last() {
+    let Some((lab, daemons)) = site("dns_lists_endpoints_on_unreachable_hosts_last", 3) else {
+        return;
+    };
     let [near, far, client] = ["near", "far", "client"].map(|name| lab.namespace(name));
     let attach = |host: usize, name: &str, at: &Path| {
         let wanted = AttachEndpoint {

@@ -22,9 +22,8 @@ fn texts(daemon: &Daemon, cause: Cause) -> String {
 }
 
 #[test]
-fn a_port_of_tunnels_that_is_taken_or_differs_is_named_on_both_hosts() {
-    let Some(lab) =
-        Lab::new("a_port_of_tunnels_that_is_taken_or_differs_is_named_on_both_hosts", 2)
+fn occupied_or_mismatched_vxlan_port_is_reported_on_both_hosts() {
+    let Some(lab) = Lab::new("occupied_or_mismatched_vxlan_port_is_reported_on_both_hosts", 2)
     else {
         return;
     };
@@ -54,8 +53,9 @@ fn a_port_of_tunnels_that_is_taken_or_differs_is_named_on_both_hosts() {
 }
 
 #[test]
-fn all_missing_rules_of_a_new_host_are_named_at_once() {
-    let Some(lab) = Lab::new("all_missing_rules_of_a_new_host_are_named_at_once", 2) else {
+fn all_missing_firewall_rules_of_a_new_host_are_reported_and_fixed() {
+    let Some(lab) = Lab::new("all_missing_firewall_rules_of_a_new_host_are_reported_and_fixed", 2)
+    else {
         return;
     };
     let daemons = members(&lab, 2);
@@ -86,9 +86,9 @@ fn all_missing_rules_of_a_new_host_are_named_at_once() {
 }
 
 #[test]
-fn a_host_that_was_installed_anew_is_no_fault_of_udp() {
+fn reinstalled_host_is_not_reported_as_blocked_udp() {
     use_fast_detection();
-    let Some(lab) = Lab::new("a_host_that_was_installed_anew_is_no_fault_of_udp", 3) else {
+    let Some(lab) = Lab::new("reinstalled_host_is_not_reported_as_blocked_udp", 3) else {
         return;
     };
     let mut daemons = members(&lab, 3);
@@ -109,8 +109,8 @@ fn a_host_that_was_installed_anew_is_no_fault_of_udp() {
 }
 
 #[test]
-fn of_two_hosts_with_one_name_the_later_is_to_be_renamed() {
-    let Some(lab) = Lab::new("of_two_hosts_with_one_name_the_later_is_to_be_renamed", 2) else {
+fn duplicate_host_name_tells_the_newer_host_to_rename() {
+    let Some(lab) = Lab::new("duplicate_host_name_tells_the_newer_host_to_rename", 2) else {
         return;
     };
     let mut daemons = members(&lab, 2);
@@ -125,8 +125,10 @@ fn of_two_hosts_with_one_name_the_later_is_to_be_renamed() {
 }
 
 #[test]
-fn networks_that_hide_a_lan_or_a_vpn_are_named() {
-    let Some(lab) = Lab::new("networks_that_hide_a_lan_or_a_vpn_are_named", 1) else { return };
+fn networks_that_shadow_a_lan_or_vpn_route_are_reported() {
+    let Some(lab) = Lab::new("networks_that_shadow_a_lan_or_vpn_route_are_reported", 1) else {
+        return;
+    };
     let daemons = members(&lab, 1);
     let (daemon, host) = (&daemons[0], &lab.hosts[0].namespace);
     for command in [
@@ -163,8 +165,8 @@ fn networks_that_hide_a_lan_or_a_vpn_are_named() {
 }
 
 #[test]
-fn a_full_conntrack_table_comes_first() {
-    let test = "a_full_conntrack_table_comes_first";
+fn full_conntrack_table_is_the_first_finding() {
+    let test = "full_conntrack_table_is_the_first_finding";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, 2);
     daemons[0].attach("web", "a", &lab.namespace("a"));

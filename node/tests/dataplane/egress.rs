@@ -37,8 +37,8 @@ fn attach(daemon: &Daemon, wanted: &AttachEndpoint) -> Endpoint {
 }
 
 #[test]
-fn a_container_that_changes_networks_gets_out_all_the_time() {
-    let test = "a_container_that_changes_networks_gets_out_all_the_time";
+fn container_keeps_egress_when_it_changes_networks() {
+    let test = "container_keeps_egress_when_it_changes_networks";
     let Some(site) = Site::new(test, 1) else { return };
     let daemon = &site.daemons[0];
     for (driver, name) in [("overlay", "next"), ("bridge", "side")] {
@@ -79,8 +79,8 @@ fn a_container_that_changes_networks_gets_out_all_the_time() {
 
 /// Earlier releases, and one that was killed between two steps, left containers like that.
 #[test]
-fn a_container_without_a_default_route_gets_one_at_the_next_start() {
-    let test = "a_container_without_a_default_route_gets_one_at_the_next_start";
+fn missing_default_route_is_restored_at_daemon_start() {
+    let test = "missing_default_route_is_restored_at_daemon_start";
     let Some(mut site) = Site::new(test, 1) else { return };
     let sandbox = site.lab.namespace("box");
     attach(&site.daemons[0], &wish("web", &sandbox, 0));
@@ -137,8 +137,8 @@ fn ports_stay_open_whichever_network_has_the_default_route() {
 }
 
 #[test]
-fn connections_to_the_outside_outlive_a_network() {
-    let test = "connections_to_the_outside_outlive_a_network";
+fn outbound_connections_survive_detaching_one_of_two_networks() {
+    let test = "outbound_connections_survive_detaching_one_of_two_networks";
     let Some(site) = Site::new(test, 1) else { return };
     let daemon = &site.daemons[0];
     daemon.create("overlay", "next", false);

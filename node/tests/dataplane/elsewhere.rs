@@ -25,9 +25,9 @@ fn follow(daemon: &Daemon, is_last: impl Fn(&HostEvent) -> bool) -> Vec<HostEven
 }
 
 #[test]
-fn every_host_tells_what_is_on_all_and_who_changed_it() {
+fn any_host_lists_cluster_wide_endpoints_and_events() {
     use_fast_detection();
-    let test = "every_host_tells_what_is_on_all_and_who_changed_it";
+    let test = "any_host_lists_cluster_wide_endpoints_and_events";
     let Some(lab) = Lab::new(test, 3) else { return };
     let mut daemons = cluster(&lab, 3);
     let boxes = ["a", "b"].map(|name| lab.namespace(name));

@@ -48,8 +48,8 @@ fn names(daemon: &Daemon) -> Vec<String> {
 }
 
 #[test]
-fn a_backend_whose_sandbox_has_ended_is_gone_everywhere() {
-    let test = "a_backend_whose_sandbox_has_ended_is_gone_everywhere";
+fn backend_is_removed_on_all_hosts_when_its_sandbox_is_deleted() {
+    let test = "backend_is_removed_on_all_hosts_when_its_sandbox_is_deleted";
     let Some((lab, daemons)) = site(test, 2) else { return };
     let (name, network) = ("api".to_owned(), "web".to_owned());
     let service = CreateService { name, network, ..CreateService::default() };
@@ -82,8 +82,8 @@ fn a_backend_whose_sandbox_has_ended_is_gone_everywhere() {
 }
 
 #[test]
-fn a_sandbox_named_by_a_process_ends_with_the_last_one_in_it() {
-    let test = "a_sandbox_named_by_a_process_ends_with_the_last_one_in_it";
+fn sandbox_attached_by_pid_is_detached_when_its_last_process_exits() {
+    let test = "sandbox_attached_by_pid_is_detached_when_its_last_process_exits";
     let Some(lab) = Lab::new(test, 1) else { return };
     let daemons = cluster(&lab, 1);
     let pod = lab.namespace("pod");
@@ -101,8 +101,8 @@ fn a_sandbox_named_by_a_process_ends_with_the_last_one_in_it() {
 }
 
 #[test]
-fn a_container_ends_whatever_else_stays_in_its_network() {
-    let test = "a_container_ends_whatever_else_stays_in_its_network";
+fn exited_container_is_detached_even_if_other_processes_use_its_netns() {
+    let test = "exited_container_is_detached_even_if_other_processes_use_its_netns";
     let Some(lab) = Lab::new(test, 1) else { return };
     let daemons = cluster(&lab, 1);
     let near = lab.namespace("near");
@@ -138,8 +138,8 @@ fn a_container_ends_whatever_else_stays_in_its_network() {
 }
 
 #[test]
-fn after_a_start_only_the_same_sandboxes_are_attached_again() {
-    let test = "after_a_start_only_the_same_sandboxes_are_attached_again";
+fn restart_reattaches_only_unchanged_namespaces() {
+    let test = "restart_reattaches_only_unchanged_namespaces";
     let Some((lab, mut daemons)) = site(test, 2) else { return };
     let all = ["same", "other", "hosts"].map(|name| (name, lab.namespace(name)));
     let plugged = all.each_ref().map(|(name, at)| daemons[0].attach("web", name, at));
@@ -178,8 +178,8 @@ fn after_a_start_only_the_same_sandboxes_are_attached_again() {
 }
 
 #[test]
-fn a_netnode_with_mounts_of_its_own_cuts_nobody_off_when_it_ends() {
-    let test = "a_netnode_with_mounts_of_its_own_cuts_nobody_off_when_it_ends";
+fn killing_a_daemon_in_a_private_mount_namespace_interrupts_no_traffic() {
+    let test = "killing_a_daemon_in_a_private_mount_namespace_interrupts_no_traffic";
     let Some(lab) = Lab::new(test, 1) else { return };
     let (here, there) = (lab.namespace("here"), lab.namespace("there"));
     let mut daemons = cluster(&lab, 1);
@@ -210,8 +210,8 @@ fn a_netnode_with_mounts_of_its_own_cuts_nobody_off_when_it_ends() {
 }
 
 #[test]
-fn a_netnode_may_hold_as_many_sandboxes_as_its_hard_limit_lets_it() {
-    let test = "a_netnode_may_hold_as_many_sandboxes_as_its_hard_limit_lets_it";
+fn daemon_raises_its_open_file_limit_to_the_hard_limit() {
+    let test = "daemon_raises_its_open_file_limit_to_the_hard_limit";
     let Some(lab) = Lab::new(test, 1) else { return };
     let mut daemons = cluster(&lab, 1);
     daemons[0].kill();
@@ -223,8 +223,8 @@ fn a_netnode_may_hold_as_many_sandboxes_as_its_hard_limit_lets_it() {
 }
 
 #[test]
-fn addresses_are_free_when_the_disk_fills_up_while_sandboxes_end() {
-    let test = "addresses_are_free_when_the_disk_fills_up_while_sandboxes_end";
+fn addresses_of_deleted_sandboxes_are_released_despite_a_full_disk() {
+    let test = "addresses_of_deleted_sandboxes_are_released_despite_a_full_disk";
     let Some((lab, daemons)) = site(test, 1) else { return };
     let boxes: Vec<_> = (0..20).map(|nth| lab.namespace(&format!("box{nth}"))).collect();
     for (nth, sandbox) in boxes.iter().enumerate() {
@@ -242,8 +242,8 @@ fn addresses_are_free_when_the_disk_fills_up_while_sandboxes_end() {
 }
 
 #[test]
-fn containers_that_replace_ended_ones_all_get_an_address_of_a_full_subnet() {
-    let test = "containers_that_replace_ended_ones_all_get_an_address_of_a_full_subnet";
+fn replacement_containers_get_addresses_in_a_full_subnet() {
+    let test = "replacement_containers_get_addresses_in_a_full_subnet";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, 2);
     create_small(&daemons);
@@ -264,8 +264,8 @@ fn containers_that_replace_ended_ones_all_get_an_address_of_a_full_subnet() {
 }
 
 #[test]
-fn a_namespace_that_lost_its_path_is_attached_by_its_process() {
-    let test = "a_namespace_that_lost_its_path_is_attached_by_its_process";
+fn namespace_with_a_deleted_path_can_be_reattached_by_pid() {
+    let test = "namespace_with_a_deleted_path_can_be_reattached_by_pid";
     let Some(lab) = Lab::new(test, 1) else { return };
     let daemons = cluster(&lab, 1);
     for round in 0..6 {

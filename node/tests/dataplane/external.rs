@@ -61,8 +61,8 @@ fn state(daemon: &Daemon, name: &str) -> EndpointState {
 }
 
 #[test]
-fn a_driver_in_python_plugs_containers_in_through_restarts_of_both() {
-    let test = "a_driver_in_python_plugs_containers_in_through_restarts_of_both";
+fn python_driver_attaches_containers_across_driver_and_daemon_restarts() {
+    let test = "python_driver_attaches_containers_across_driver_and_daemon_restarts";
     let Some(lab) = Lab::new(test, 1) else { return };
     if Command::new("python3").arg("--version").output().is_err() {
         return left_out(test, "Python is not installed");
@@ -155,9 +155,9 @@ fn haproxy_follows_the_backends_of_a_service() {
 }
 
 #[test]
-fn caddy_serves_https_as_the_manual_has_it() {
+fn caddy_example_from_the_manual_serves_https() {
     const MANUAL: &str = include_str!("../../../docs/guides/publish-service.md");
-    let test = "caddy_serves_https_as_the_manual_has_it";
+    let test = "caddy_example_from_the_manual_serves_https";
     let Some(lab) = Lab::new(test, 1) else { return };
     if ["caddy", "curl"].iter().any(|tool| !is_there(tool)) {
         return left_out(test, "caddy or curl is not installed");

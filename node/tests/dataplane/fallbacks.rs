@@ -15,8 +15,8 @@ fn has_note(daemon: &Daemon, text: &str) -> bool {
 }
 
 #[test]
-fn failures_are_notes_until_they_end() {
-    let Some(lab) = Lab::new("failures_are_notes_until_they_end", 1) else { return };
+fn fallbacks_are_reported_as_notes_until_resolved() {
+    let Some(lab) = Lab::new("fallbacks_are_reported_as_notes_until_resolved", 1) else { return };
     let mut daemon = members(&lab, 1).remove(0);
     let files = ["contacts.json", "ingress-ports.json", "program-ports.json"];
     daemon.stop();

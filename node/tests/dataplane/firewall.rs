@@ -135,8 +135,12 @@ fn addresses(number: u8, last: u8) -> std::collections::BTreeSet<ipnet::IpNet> {
 }
 
 #[test]
-fn endpoints_get_out_and_nobody_gets_in() {
-    let Some(mut site) = Site::new("endpoints_get_out_and_nobody_gets_in") else { return };
+fn outbound_traffic_is_masqueraded_and_inbound_traffic_is_blocked() {
+    let Some(mut site) =
+        Site::new("outbound_traffic_is_masqueraded_and_inbound_traffic_is_blocked")
+    else {
+        return;
+    };
     let outside = site.outside().to_owned();
     // Hosts outside have no route back to the subnets, so packets are masqueraded.
     assert_eq!(ask(&site.boxes[0], "192.0.2.2:80"), Some("::ffff:192.0.2.1".into()));
@@ -164,8 +168,8 @@ fn endpoints_get_out_and_nobody_gets_in() {
 }
 
 #[test]
-fn published_ports_lead_to_endpoints() {
-    let Some(mut site) = Site::new("published_ports_lead_to_endpoints") else { return };
+fn published_ports_forward_to_endpoints() {
+    let Some(mut site) = Site::new("published_ports_forward_to_endpoints") else { return };
     site.publish(&Bind::Any, 8080, 1);
     site.publish(&Bind::Address("192.0.2.1".parse().unwrap()), 8081, 1);
     site.publish(&Bind::Address("127.0.0.1".parse().unwrap()), 8082, 1);
@@ -291,8 +295,8 @@ fn shown(host: &Path, what: &str) -> String {
 }
 
 #[test]
-fn a_flush_is_mended_at_once() {
-    let Some(mut site) = Site::new("a_flush_is_mended_at_once") else { return };
+fn flushed_ruleset_is_restored_immediately() {
+    let Some(mut site) = Site::new("flushed_ruleset_is_restored_immediately") else { return };
     site.publish(&Bind::Any, 8080, 1);
     site.settle();
     let before = site.rules();

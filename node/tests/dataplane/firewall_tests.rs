@@ -32,8 +32,8 @@ fn only_finding(daemon: &Daemon) -> Finding {
 }
 
 #[test]
-fn a_chain_that_accepts_only_published_ports_is_found_and_opened_for_later_networks() {
-    let test = "a_chain_that_accepts_only_published_ports_is_found_and_opened_for_later_networks";
+fn chain_that_blocks_egress_is_detected_and_the_fix_covers_later_networks() {
+    let test = "chain_that_blocks_egress_is_detected_and_the_fix_covers_later_networks";
     let Some(site) = Site::new(test, 1) else { return };
     let (daemon, host) = (&site.daemons[0], site.host(0));
     in_shell(host, FORWARD);
@@ -59,8 +59,8 @@ fn a_chain_that_accepts_only_published_ports_is_found_and_opened_for_later_netwo
 }
 
 #[test]
-fn replies_and_published_ports_are_tested_on_the_uplink_and_no_packet_leaves() {
-    let test = "replies_and_published_ports_are_tested_on_the_uplink_and_no_packet_leaves";
+fn uplink_checks_cover_replies_and_published_ports_and_leak_no_packets() {
+    let test = "uplink_checks_cover_replies_and_published_ports_and_leak_no_packets";
     let Some(site) = Site::new(test, 1) else { return };
     let (daemon, host) = (&site.daemons[0], site.host(0));
     daemon.publish("web", "w", &site.sandbox("w"), &["8080:80"]).unwrap();
@@ -102,8 +102,8 @@ fn an_ip_version_without_a_route_is_not_tested() {
 }
 
 #[test]
-fn the_advice_for_both_kinds_of_iptables_satisfies_doctor() {
-    let test = "the_advice_for_both_kinds_of_iptables_satisfies_doctor";
+fn the_advice_works_for_iptables_nft_and_iptables_legacy() {
+    let test = "the_advice_works_for_iptables_nft_and_iptables_legacy";
     let Some(site) = Site::new(test, 1) else { return };
     let (daemon, host) = (&site.daemons[0], site.host(0));
     let sandbox = site.sandbox("w");
@@ -126,8 +126,8 @@ fn the_advice_for_both_kinds_of_iptables_satisfies_doctor() {
 }
 
 #[test]
-fn a_host_that_is_alone_names_the_ports_that_others_will_need() {
-    let Some(site) = Site::new("a_host_that_is_alone_names_the_ports_that_others_will_need", 1)
+fn single_host_reports_blocked_ports_that_other_hosts_will_need() {
+    let Some(site) = Site::new("single_host_reports_blocked_ports_that_other_hosts_will_need", 1)
     else {
         return;
     };

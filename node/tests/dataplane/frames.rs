@@ -89,8 +89,11 @@ impl Forgery {
 }
 
 #[test]
-fn frames_come_from_tunnels_of_hosts_alone() {
-    let Some(lab) = Lab::new("frames_come_from_tunnels_of_hosts_alone", 3) else { return };
+fn vxlan_frames_are_accepted_only_from_tunnels_of_member_hosts() {
+    let Some(lab) = Lab::new("vxlan_frames_are_accepted_only_from_tunnels_of_member_hosts", 3)
+    else {
+        return;
+    };
     let daemons = members(&lab, 2);
     daemons[0].create("overlay", "shop", false);
     until_known(&daemons, "shop");
@@ -135,8 +138,8 @@ fn bank(lab: &Lab, daemons: &[Daemon]) -> Forgery {
 }
 
 #[test]
-fn a_container_sends_no_frames_whatever_addresses_it_uses() {
-    let test = "a_container_sends_no_frames_whatever_addresses_it_uses";
+fn container_cannot_inject_vxlan_frames_with_any_address() {
+    let test = "container_cannot_inject_vxlan_frames_with_any_address";
     let Some(lab) = Lab::new(test, 4) else { return };
     let daemons = members(&lab, 3);
     let forgery = bank(&lab, &daemons);
@@ -183,8 +186,8 @@ fn a_container_sends_no_frames_whatever_addresses_it_uses() {
 }
 
 #[test]
-fn the_filter_for_frames_stays_while_a_host_restarts_alone() {
-    let test = "the_filter_for_frames_stays_while_a_host_restarts_alone";
+fn vxlan_filter_is_restored_when_a_host_restarts_alone() {
+    let test = "vxlan_filter_is_restored_when_a_host_restarts_alone";
     let Some(lab) = Lab::new(test, 3) else { return };
     let mut daemons = members(&lab, 2);
     let forgery = bank(&lab, &daemons);

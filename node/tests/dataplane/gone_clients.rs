@@ -25,8 +25,8 @@ pub(crate) fn in_use(daemon: &Daemon) -> Vec<(String, String)> {
 }
 
 #[test]
-fn what_a_client_asked_for_is_done_also_if_it_goes_away() {
-    let test = "what_a_client_asked_for_is_done_also_if_it_goes_away";
+fn attach_and_detach_complete_after_the_client_disconnects() {
+    let test = "attach_and_detach_complete_after_the_client_disconnects";
     let Some(site) = Site::new(test, 1) else { return };
     let (daemon, sandbox) = (&site.daemons[0], site.lab.namespace("box"));
     let there = || daemon.ask(daemon.client.endpoints()).unwrap().len();
@@ -50,8 +50,8 @@ fn what_a_client_asked_for_is_done_also_if_it_goes_away() {
 
 /// Whether the daemon finds the end of a connection together with its request is a matter of chance.
 #[test]
-fn no_request_is_dropped_because_its_client_is_gone_already() {
-    let test = "no_request_is_dropped_because_its_client_is_gone_already";
+fn request_is_processed_even_if_the_client_has_already_disconnected() {
+    let test = "request_is_processed_even_if_the_client_has_already_disconnected";
     let Some(site) = Site::new(test, 1) else { return };
     for name in (0..100).map(|n| format!("none-{n}-such")) {
         ask_and_go(&site.daemons[0], &format!("DELETE {}/{name}", paths::NETWORKS), "");

@@ -21,8 +21,8 @@ fn word(at: &Path, command: &str, key: &str) -> String {
 }
 
 #[test]
-fn published_ports_answer_containers_of_their_own_host() {
-    let test = "published_ports_answer_containers_of_their_own_host";
+fn published_ports_are_reachable_from_containers_on_the_same_host() {
+    let test = "published_ports_are_reachable_from_containers_on_the_same_host";
     let Some(site) = Site::new(test, 1) else { return };
     let (host, daemon) = (site.host(0), &site.daemons[0]);
     create(&site, &["tcp", "udp"], CreateService::default());

@@ -45,8 +45,8 @@ fn change(daemon: &Daemon, netns: &Path, name: &str) -> Endpoint {
 }
 
 #[test]
-fn a_runtime_takes_the_interface_and_gives_it_back() {
-    let test = "a_runtime_takes_the_interface_and_gives_it_back";
+fn runtime_can_move_a_handed_over_interface_between_sandboxes() {
+    let test = "runtime_can_move_a_handed_over_interface_between_sandboxes";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, lab.hosts.len());
     let (here, there) = (lab.namespace("here"), lab.namespace("there"));

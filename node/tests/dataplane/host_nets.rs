@@ -35,8 +35,11 @@ fn subnets(daemon: &Daemon, network: &str) -> Vec<String> {
 }
 
 #[test]
-fn routes_of_one_host_use_up_no_pool() {
-    let Some(lab) = Lab::new("routes_of_one_host_use_up_no_pool", 2) else { return };
+fn broad_vpn_routes_on_one_host_do_not_exhaust_the_subnet_pool() {
+    let Some(lab) = Lab::new("broad_vpn_routes_on_one_host_do_not_exhaust_the_subnet_pool", 2)
+    else {
+        return;
+    };
     plug(&lab, 0, "vpn0", "10.0.0.2/24");
     for route in ["0.0.0.0/1", "128.0.0.0/1", "10.0.0.0/8", "172.16.0.0/12"] {
         by_hand(&lab.hosts[0].namespace, &format!("ip route add {route} dev vpn0"));
@@ -56,8 +59,8 @@ fn routes_of_one_host_use_up_no_pool() {
 }
 
 #[test]
-fn subnets_keep_clear_of_the_routes_of_all_hosts() {
-    let test = "subnets_keep_clear_of_the_routes_of_all_hosts";
+fn automatic_subnets_avoid_the_routes_of_all_hosts() {
+    let test = "automatic_subnets_avoid_the_routes_of_all_hosts";
     let Some(lab) = Lab::new(test, 2) else { return };
     let route = |host: usize, to: &str| {
         by_hand(&lab.hosts[host].namespace, &format!("ip route add {to} dev eth0"));
@@ -81,8 +84,10 @@ fn subnets_keep_clear_of_the_routes_of_all_hosts() {
 }
 
 #[test]
-fn a_subnet_that_the_host_is_on_is_refused_there() {
-    let Some(lab) = Lab::new("a_subnet_that_the_host_is_on_is_refused_there", 2) else { return };
+fn subnet_overlapping_a_hosts_lan_is_rejected_on_that_host() {
+    let Some(lab) = Lab::new("subnet_overlapping_a_hosts_lan_is_rejected_on_that_host", 2) else {
+        return;
+    };
     plug(&lab, 1, "lan0", "10.77.0.2/24");
     by_hand(&lab.hosts[1].namespace, "ip route add default via 10.77.0.254");
     let daemons = members(&lab, 2);

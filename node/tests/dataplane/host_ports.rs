@@ -47,8 +47,8 @@ fn conflict(endpoint: &Endpoint) -> &str {
 }
 
 #[test]
-fn a_service_is_at_a_port_of_the_hosts_that_it_is_on() {
-    let Some(site) = Site::new("a_service_is_at_a_port_of_the_hosts_that_it_is_on", 2) else {
+fn host_mode_port_is_open_only_on_hosts_with_a_backend() {
+    let Some(site) = Site::new("host_mode_port_is_open_only_on_hosts_with_a_backend", 2) else {
         return;
     };
     let ports = vec![port(8080, "tcp"), port(8080, "udp")];
@@ -118,8 +118,8 @@ fn a_service_is_at_a_port_of_the_hosts_that_it_is_on() {
 /// This includes clients that began while no backend had the port: another endpoint keeps connections tracked all the
 /// time.
 #[test]
-fn a_busy_udp_client_reaches_the_ports_present_backend() {
-    let Some(site) = Site::new("a_busy_udp_client_reaches_the_ports_present_backend", 1) else {
+fn active_udp_flow_reaches_the_ports_current_backend() {
+    let Some(site) = Site::new("active_udp_flow_reaches_the_ports_current_backend", 1) else {
         return;
     };
     let plug = |name: &str, ports: &[&str]| {
@@ -140,8 +140,8 @@ fn a_busy_udp_client_reaches_the_ports_present_backend() {
 }
 
 #[test]
-fn clients_of_a_detached_endpoint_reach_the_next_at_once() {
-    let test = "clients_of_a_detached_endpoint_reach_the_next_at_once";
+fn clients_of_a_detached_endpoint_reach_its_replacement_immediately() {
+    let test = "clients_of_a_detached_endpoint_reach_its_replacement_immediately";
     let Some(site) = Site::new(test, 2) else { return };
     let plug = |host: usize, name: &str| {
         let sandbox = site.lab.namespace(name);
@@ -179,8 +179,8 @@ fn clients_of_a_detached_endpoint_reach_the_next_at_once() {
 }
 
 #[test]
-fn connections_by_a_port_outlive_draining_until_it_is_disabled() {
-    let test = "connections_by_a_port_outlive_draining_until_it_is_disabled";
+fn host_port_connections_survive_draining_until_the_backend_is_disabled() {
+    let test = "host_port_connections_survive_draining_until_the_backend_is_disabled";
     let Some(site) = Site::new(test, 1) else { return };
     let daemon = &site.daemons[0];
     let ports = vec![port(8080, "tcp"), port(8080, "udp")];
@@ -211,8 +211,8 @@ fn connections_by_a_port_outlive_draining_until_it_is_disabled() {
 }
 
 #[test]
-fn a_program_of_the_host_restarts_on_a_port_that_a_service_publishes() {
-    let test = "a_program_of_the_host_restarts_on_a_port_that_a_service_publishes";
+fn host_process_can_restart_on_a_port_that_a_service_publishes() {
+    let test = "host_process_can_restart_on_a_port_that_a_service_publishes";
     let Some(mut site) = Site::new(test, 1) else { return };
     let (host, outside) = (site.host(0).to_owned(), site.outside().to_owned());
     let (all, front) = ("0.0.0.0:8080", "192.0.2.1:8080");

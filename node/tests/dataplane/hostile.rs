@@ -129,8 +129,8 @@ fn started(test: &str) -> Option<(Lab, Vec<Daemon>, [PathBuf; 2])> {
 }
 
 #[test]
-fn one_containers_flood_keeps_no_other_waiting() {
-    let test = "one_containers_flood_keeps_no_other_waiting";
+fn dns_flood_from_one_container_does_not_delay_other_containers() {
+    let test = "dns_flood_from_one_container_does_not_delay_other_containers";
     let Some((_lab, daemons, [bad, good])) = started(test) else { return };
     let pid = daemons[0].pid();
     let flood = |over: &AtomicBool| {
@@ -191,8 +191,8 @@ fn malformed_queries_are_refused_or_dropped() {
 }
 
 #[test]
-fn malformed_queries_over_tcp_end_their_own_connection() {
-    let test = "malformed_queries_over_tcp_end_their_own_connection";
+fn malformed_tcp_queries_affect_only_their_own_connection() {
+    let test = "malformed_tcp_queries_affect_only_their_own_connection";
     let Some((_lab, daemons, [bad, good])) = started(test) else { return };
     let pid = daemons[0].pid();
     for (what, bytes, code) in hostile(0xbeef) {

@@ -59,9 +59,9 @@ fn until_stocked(daemon: &Daemon, lab: &Lab) {
 }
 
 #[test]
-fn a_host_that_restarts_alone_starts_containers_with_their_addresses() {
+fn host_restarting_alone_gives_containers_their_previous_addresses() {
     use_fast_detection();
-    let test = "a_host_that_restarts_alone_starts_containers_with_their_addresses";
+    let test = "host_restarting_alone_gives_containers_their_previous_addresses";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, 2);
     let sandbox = lab.namespace("before");
@@ -113,9 +113,9 @@ fn half_of_the_hosts_share_a_new_network_after_a_power_cut() {
 }
 
 #[test]
-fn a_new_host_that_gets_no_ranges_says_so() {
+fn new_host_without_address_ranges_shows_a_warning() {
     use_fast_detection();
-    let Some(lab) = Lab::new("a_new_host_that_gets_no_ranges_says_so", 4) else { return };
+    let Some(lab) = Lab::new("new_host_without_address_ranges_shows_a_warning", 4) else { return };
     let mut daemons = cluster(&lab, 3);
     until_stocked(&daemons[0], &lab);
     for daemon in &mut daemons {
@@ -134,9 +134,9 @@ fn a_new_host_that_gets_no_ranges_says_so() {
 }
 
 #[test]
-fn two_ingress_networks_become_one_and_a_lost_vni_is_replaced() {
+fn healed_partition_merges_ingress_networks_and_replaces_a_duplicate_vni() {
     use_fast_detection();
-    let test = "two_ingress_networks_become_one_and_a_lost_vni_is_replaced";
+    let test = "healed_partition_merges_ingress_networks_and_replaces_a_duplicate_vni";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, 2);
     until_stocked(&daemons[1], &lab);
@@ -179,9 +179,9 @@ fn two_ingress_networks_become_one_and_a_lost_vni_is_replaced() {
 }
 
 #[test]
-fn a_restored_host_allocates_and_its_duplicates_are_repaired() {
+fn host_restored_from_backup_allocates_and_duplicate_vips_are_repaired() {
     use_fast_detection();
-    let test = "a_restored_host_allocates_and_its_duplicates_are_repaired";
+    let test = "host_restored_from_backup_allocates_and_duplicate_vips_are_repaired";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, 2);
     daemons[0].stop();
@@ -224,8 +224,8 @@ fn a_restored_host_allocates_and_its_duplicates_are_repaired() {
 }
 
 #[test]
-fn on_a_full_disk_ended_backends_are_withdrawn_and_netnode_starts() {
-    let test = "on_a_full_disk_ended_backends_are_withdrawn_and_netnode_starts";
+fn full_disk_blocks_neither_backend_withdrawal_nor_startup() {
+    let test = "full_disk_blocks_neither_backend_withdrawal_nor_startup";
     let Some(lab) = Lab::new(test, 1) else { return };
     let mut daemon = Daemon::anywhere(&lab.hosts[0].namespace, "n0");
     let disk = daemon.state_dir().to_owned();

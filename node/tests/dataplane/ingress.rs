@@ -82,8 +82,9 @@ fn answering(site: &Site, at: &[String; 2]) -> BTreeSet<String> {
 }
 
 #[test]
-fn a_port_is_open_on_every_host_and_backends_see_who_asks() {
-    let Some(site) = Site::new("a_port_is_open_on_every_host_and_backends_see_who_asks", HOSTS)
+fn ingress_port_is_open_on_every_host_and_preserves_the_client_address() {
+    let Some(site) =
+        Site::new("ingress_port_is_open_on_every_host_and_preserves_the_client_address", HOSTS)
     else {
         return;
     };
@@ -114,8 +115,8 @@ fn a_port_is_open_on_every_host_and_backends_see_who_asks() {
 }
 
 #[test]
-fn flows_of_a_host_pass_from_every_source_port_of_its_tunnel() {
-    let test = "flows_of_a_host_pass_from_every_source_port_of_its_tunnel";
+fn host_flows_pass_for_every_vxlan_source_port() {
+    let test = "host_flows_pass_for_every_vxlan_source_port";
     let Some(site) = Site::new(test, HOSTS) else { return };
     publish(&site, &[1]);
     // Each flow's hash picks one of some 256 ports.
@@ -162,11 +163,9 @@ fn drained_backends_get_no_new_connections() {
 }
 
 #[test]
-fn a_client_that_never_stops_talking_turns_to_somebody_else() {
+fn active_udp_flow_fails_over_to_another_backend() {
     use_fast_detection();
-    let Some(mut site) =
-        Site::new("a_client_that_never_stops_talking_turns_to_somebody_else", HOSTS)
-    else {
+    let Some(mut site) = Site::new("active_udp_flow_fails_over_to_another_backend", HOSTS) else {
         return;
     };
     publish(&site, &[1, 2]);
@@ -193,8 +192,8 @@ fn a_client_that_never_stops_talking_turns_to_somebody_else() {
 }
 
 #[test]
-fn a_host_that_asks_another_one_is_led_back_to_its_own_backends() {
-    let test = "a_host_that_asks_another_one_is_led_back_to_its_own_backends";
+fn request_to_another_hosts_ingress_port_reaches_a_local_backend() {
+    let test = "request_to_another_hosts_ingress_port_reaches_a_local_backend";
     let Some(site) = Site::new(test, 2) else { return };
     create(&site, &["tcp", "udp"], CreateService::default());
     plug(&site, 0);
@@ -218,8 +217,8 @@ fn a_host_that_asks_another_one_is_led_back_to_its_own_backends() {
 }
 
 #[test]
-fn a_host_without_its_last_backend_passes_connections_on() {
-    let test = "a_host_without_its_last_backend_passes_connections_on";
+fn host_that_lost_its_last_backend_forwards_connections_to_other_hosts() {
+    let test = "host_that_lost_its_last_backend_forwards_connections_to_other_hosts";
     let Some(mut site) = Site::new(test, HOSTS) else { return };
     by_hand(site.host(1), "sysctl -qw net.ipv4.conf.all.rp_filter=1");
     by_hand(site.host(1), "ip route add default via 192.0.2.4");
@@ -273,8 +272,10 @@ fn from_port(outside: &Path, from: &str, to: &str) -> TcpStream {
 }
 
 #[test]
-fn one_address_and_port_through_every_host_at_once() {
-    let Some(site) = Site::new("one_address_and_port_through_every_host_at_once", HOSTS) else {
+fn same_client_address_and_port_can_connect_through_every_host_at_once() {
+    let Some(site) =
+        Site::new("same_client_address_and_port_can_connect_through_every_host_at_once", HOSTS)
+    else {
         return;
     };
     publish(&site, &[2]);
@@ -294,8 +295,8 @@ fn one_address_and_port_through_every_host_at_once() {
 }
 
 #[test]
-fn a_firewall_that_was_there_before_is_told_and_with_its_rules_all_is_well() {
-    let test = "a_firewall_that_was_there_before_is_told_and_with_its_rules_all_is_well";
+fn existing_firewall_is_reported_and_the_suggested_rules_fix_ingress() {
+    let test = "existing_firewall_is_reported_and_the_suggested_rules_fix_ingress";
     let Some(site) = Site::new(test, HOSTS) else { return };
     for host in 0..usize::from(HOSTS) {
         let nft = |words: &str| by_hand(site.host(host), &format!("nft {words}"));
@@ -339,8 +340,11 @@ fn a_firewall_that_was_there_before_is_told_and_with_its_rules_all_is_well() {
 }
 
 #[test]
-fn ports_may_be_for_hosts_with_a_label() {
-    let Some(mut site) = Site::new("ports_may_be_for_hosts_with_a_label", HOSTS) else { return };
+fn publish_on_opens_the_port_only_on_hosts_with_the_label() {
+    let Some(mut site) = Site::new("publish_on_opens_the_port_only_on_hosts_with_the_label", HOSTS)
+    else {
+        return;
+    };
     site.daemons[0].kill();
     site.daemons[0].set("NETNODE_LABELS", "edge,zone=a");
     site.daemons[0].start();
@@ -356,8 +360,10 @@ fn ports_may_be_for_hosts_with_a_label() {
 }
 
 #[test]
-fn a_mesh_that_masquerades_needs_no_way_back() {
-    let Some(site) = Site::new("a_mesh_that_masquerades_needs_no_way_back", HOSTS) else { return };
+fn masquerading_mesh_needs_no_return_routing_rules() {
+    let Some(site) = Site::new("masquerading_mesh_needs_no_return_routing_rules", HOSTS) else {
+        return;
+    };
     let ingress = CreateNetwork {
         name: "ingress".into(),
         driver: "overlay".into(),
@@ -396,8 +402,8 @@ fn health(site: &Site, host: usize) -> String {
 }
 
 #[test]
-fn external_traffic_stays_on_its_host_and_a_balancer_is_told_where() {
-    let test = "external_traffic_stays_on_its_host_and_a_balancer_is_told_where";
+fn local_traffic_policy_stays_on_the_host_and_health_port_shows_backends() {
+    let test = "local_traffic_policy_stays_on_the_host_and_health_port_shows_backends";
     let Some(site) = Site::new(test, HOSTS) else { return };
     create(&site, &["tcp"], local());
     plug(&site, 1);
@@ -421,8 +427,8 @@ fn external_traffic_stays_on_its_host_and_a_balancer_is_told_where() {
 }
 
 #[test]
-fn a_host_that_can_not_have_the_port_says_so_and_serves_by_the_others() {
-    let test = "a_host_that_can_not_have_the_port_says_so_and_serves_by_the_others";
+fn host_with_an_occupied_port_reports_it_and_serves_through_other_hosts() {
+    let test = "host_with_an_occupied_port_reports_it_and_serves_through_other_hosts";
     let Some(site) = Site::new(test, HOSTS) else { return };
     let held = inside(site.host(1), || TcpListener::bind("0.0.0.0:8080").unwrap());
     create(&site, &["tcp"], CreateService::default());

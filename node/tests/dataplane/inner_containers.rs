@@ -39,8 +39,8 @@ fn resolves(client: &Path, server: &str, name: &str, address: &str) {
 }
 
 #[test]
-fn the_gateway_answers_inner_containers_and_no_neighbours() {
-    let test = "the_gateway_answers_inner_containers_and_no_neighbours";
+fn gateway_dns_answers_nested_containers_but_not_foreign_addresses() {
+    let test = "gateway_dns_answers_nested_containers_but_not_foreign_addresses";
     let Some((lab, mut daemons)) = site(test, 1) else { return };
     daemons[0].kill();
     daemons[0].set("NETNODE_DNS_GATEWAYS", "on");
@@ -60,8 +60,8 @@ fn the_gateway_answers_inner_containers_and_no_neighbours() {
 }
 
 #[test]
-fn a_container_that_moves_dockers_resolver_finds_names_of_both() {
-    let test = "a_container_that_moves_dockers_resolver_finds_names_of_both";
+fn kind_style_dns_redirect_resolves_netnode_and_docker_names() {
+    let test = "kind_style_dns_redirect_resolves_netnode_and_docker_names";
     let Some((lab, mut daemons)) = site(test, 1) else { return };
     let node = lab.namespace("node");
     let own = addresses(&daemons[0].attach("web", "node", &node))[0].to_string();

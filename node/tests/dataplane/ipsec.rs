@@ -142,8 +142,8 @@ fn encrypted_overlays_send_and_accept_no_clear_text() {
 }
 
 #[test]
-fn no_user_has_frames_encrypted_by_a_host() {
-    let test = "no_user_has_frames_encrypted_by_a_host";
+fn unprivileged_users_cannot_inject_frames_into_an_encrypted_overlay() {
+    let test = "unprivileged_users_cannot_inject_frames_into_an_encrypted_overlay";
     let Some(lab) = Lab::new(test, 2) else { return };
     if !has_ipsec(Family::V4).unwrap() {
         return skips::left_to_vm(test, "this kernel has no IPsec");
@@ -189,8 +189,8 @@ fn an_encrypted_overlay_with_one_endpoint_accepts_no_clear_text_either() {
 
 /// Docker sent clear text if the kernel lacked a module for its rules (CVE-2023-28841).
 #[test]
-fn nothing_leaves_in_clear_without_keys_rules_or_policies() {
-    let test = "nothing_leaves_in_clear_without_keys_rules_or_policies";
+fn no_cleartext_is_sent_when_keys_rules_or_policies_are_missing() {
+    let test = "no_cleartext_is_sent_when_keys_rules_or_policies_are_missing";
     let Some(lab) = Lab::new(test, 2) else { return };
     if !has_ipsec(Family::V4).unwrap() {
         return skips::left_to_vm(test, "this kernel has no IPsec");
@@ -219,8 +219,8 @@ fn nothing_leaves_in_clear_without_keys_rules_or_policies() {
 }
 
 #[test]
-fn an_underlay_of_v6_is_sealed_as_well() {
-    let test = "an_underlay_of_v6_is_sealed_as_well";
+fn encryption_works_over_an_ipv6_underlay() {
+    let test = "encryption_works_over_an_ipv6_underlay";
     let Some(lab) = Lab::new(test, 2) else { return };
     if !has_ipsec(Family::V6).unwrap() {
         return skips::left_to_vm(test, "this kernel has no IPsec");

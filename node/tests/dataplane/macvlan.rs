@@ -166,8 +166,8 @@ fn come_reach_and_go(mut lab: Lab, record: &NetworkRecord, there: bool) {
 }
 
 #[test]
-fn missing_kernel_features_are_found_by_trying() {
-    let Some(lab) = Lab::new("missing_kernel_features_are_found_by_trying", 1) else { return };
+fn missing_kernel_features_are_detected_by_probing() {
+    let Some(lab) = Lab::new("missing_kernel_features_are_detected_by_probing", 1) else { return };
     let told: Vec<&str> =
         missing_features().unwrap().iter().map(|feature| feature.option).collect();
     // Where these tests run, no other feature may be missing.
@@ -183,14 +183,14 @@ fn missing_kernel_features_are_found_by_trying() {
 }
 
 #[test]
-fn endpoints_reach_each_other_and_leave_nothing() {
-    let Some(lab) = Lab::new("endpoints_reach_each_other_and_leave_nothing", 2) else { return };
+fn macvlan_endpoints_connect_and_are_cleaned_up() {
+    let Some(lab) = Lab::new("macvlan_endpoints_connect_and_are_cleaned_up", 2) else { return };
     come_reach_and_go(lab, &record("eth0"), true);
 }
 
 #[test]
-fn private_endpoints_and_those_that_ask_the_switch_dont_see_their_neighbours() {
-    let test = "private_endpoints_and_those_that_ask_the_switch_dont_see_their_neighbours";
+fn private_and_vepa_modes_isolate_endpoints_on_the_same_host() {
+    let test = "private_and_vepa_modes_isolate_endpoints_on_the_same_host";
     let Some(mut lab) = Lab::new(test, 2) else { return };
     let boxes = [1, 2, 3].map(|n| lab.namespace(&format!("mac{n}")));
     for mode in [MacvlanMode::Bridge, MacvlanMode::Private, MacvlanMode::Vepa] {
@@ -210,8 +210,8 @@ fn private_endpoints_and_those_that_ask_the_switch_dont_see_their_neighbours() {
 }
 
 #[test]
-fn a_vlan_is_made_and_goes_with_the_last_endpoint() {
-    let test = "a_vlan_is_made_and_goes_with_the_last_endpoint";
+fn a_vlan_is_created_and_removed_with_its_last_endpoint() {
+    let test = "a_vlan_is_created_and_removed_with_its_last_endpoint";
     let Some(lab) = Lab::new(test, 2) else { return };
     if has_vlans(&lab, test) {
         come_reach_and_go(lab, &record("eth0.41"), false);
@@ -219,8 +219,8 @@ fn a_vlan_is_made_and_goes_with_the_last_endpoint() {
 }
 
 #[test]
-fn a_vlan_of_somebody_elses_is_used_and_stays() {
-    let test = "a_vlan_of_somebody_elses_is_used_and_stays";
+fn a_vlan_that_already_exists_is_used_and_not_removed() {
+    let test = "a_vlan_that_already_exists_is_used_and_not_removed";
     let Some(mut lab) = Lab::new(test, 1) else { return };
     if !has_vlans(&lab, test) {
         return;

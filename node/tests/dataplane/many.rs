@@ -24,9 +24,9 @@ const MANY: u32 = 10_000;
 const FEW: u32 = 100;
 
 #[test]
-fn ten_thousand_endpoints_elsewhere() {
+fn ten_thousand_remote_endpoints() {
     for count in [FEW, MANY] {
-        endpoints_elsewhere("ten_thousand_endpoints_elsewhere", count);
+        endpoints_elsewhere("ten_thousand_remote_endpoints", count);
     }
 }
 

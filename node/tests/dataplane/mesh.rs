@@ -132,8 +132,10 @@ fn damage_to_the_mesh_is_repaired() {
 }
 
 #[test]
-fn a_link_that_is_somebody_elses_gets_no_routes() {
-    let Some(mut site) = Site::new("a_link_that_is_somebody_elses_gets_no_routes") else { return };
+fn foreign_link_with_the_mesh_name_gets_no_routes() {
+    let Some(mut site) = Site::new("foreign_link_with_the_mesh_name_gets_no_routes") else {
+        return;
+    };
     let host = site.host();
     by_hand(&host, "ip link add mesh0 type bridge");
     let kernel = &mut site.lab.hosts[0].kernel;
@@ -215,8 +217,8 @@ fn damage_to_the_meshs_routing_is_repaired() {
 }
 
 #[test]
-fn a_rule_that_is_deleted_is_back_at_once() {
-    let Some(mut site) = Site::new("a_rule_that_is_deleted_is_back_at_once") else { return };
+fn deleted_routing_rule_is_restored_immediately() {
+    let Some(mut site) = Site::new("deleted_routing_rule_is_restored_immediately") else { return };
     site.settle();
     let host = site.host();
     let before = routing(&host);

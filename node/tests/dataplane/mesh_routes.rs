@@ -217,8 +217,8 @@ fn seen(v6: bool) -> &'static str {
 }
 
 #[test]
-fn backends_see_their_clients_and_answers_go_back_the_way_they_came() {
-    let test = "backends_see_their_clients_and_answers_go_back_the_way_they_came";
+fn mesh_preserves_client_addresses_and_replies_use_the_ingress_host() {
+    let test = "mesh_preserves_client_addresses_and_replies_use_the_ingress_host";
     let Some(mut site) = Site::new(test) else { return };
     // With and without reverse path filtering on the backend's host.
     for strict in ["0", "1"] {
@@ -269,8 +269,8 @@ fn backends_see_their_clients_and_answers_go_back_the_way_they_came() {
 }
 
 #[test]
-fn a_host_that_masquerades_is_what_the_backend_sees() {
-    let test = "a_host_that_masquerades_is_what_the_backend_sees";
+fn backend_sees_the_address_of_a_masquerading_host() {
+    let test = "backend_sees_the_address_of_a_masquerading_host";
     let Some(mut site) = Site::new(test) else { return };
     let firewall = site.wanted[0].firewalls.host_mut().unwrap();
     firewall.mesh.as_mut().unwrap().masquerades = true;
@@ -284,8 +284,8 @@ fn a_host_that_masquerades_is_what_the_backend_sees() {
 }
 
 #[test]
-fn nothing_gets_by_the_mesh_that_was_not_published() {
-    let test = "nothing_gets_by_the_mesh_that_was_not_published";
+fn unpublished_ports_are_unreachable_through_the_mesh() {
+    let test = "unpublished_ports_are_unreachable_through_the_mesh";
     let Some(site) = Site::new(test) else { return };
     by_hand(site.client(), "ip route add 10.9.0.0/24 via 192.0.2.1");
     assert!(is_blocked(site.client(), &format!("10.9.0.3:{OWN}")));
@@ -297,8 +297,8 @@ fn nothing_gets_by_the_mesh_that_was_not_published() {
 }
 
 #[test]
-fn as_much_fits_a_segment_as_the_mesh_has_room_for() {
-    let test = "as_much_fits_a_segment_as_the_mesh_has_room_for";
+fn tcp_mss_is_clamped_to_the_mesh_mtu() {
+    let test = "tcp_mss_is_clamped_to_the_mesh_mtu";
     let Some(site) = Site::new(test) else { return };
     for (v6, headers) in versions().iter().zip([40, 60]) {
         for front in site.fronts(*v6, PORT) {

@@ -16,8 +16,8 @@ use crate::{
 };
 
 #[test]
-fn an_endpoint_moves_and_is_reached_where_it_went() {
-    let test = "an_endpoint_moves_and_is_reached_where_it_went";
+fn moved_endpoint_is_reachable_on_its_new_host() {
+    let test = "moved_endpoint_is_reachable_on_its_new_host";
     let Some(lab) = Lab::new(test, 3) else { return };
     let mut daemons = cluster(&lab, lab.hosts.len());
     let (old, new, watcher) =
@@ -61,8 +61,8 @@ fn an_endpoint_moves_and_is_reached_where_it_went() {
 }
 
 #[test]
-fn an_endpoint_that_two_hosts_took_over_shows_the_conflict_where_it_lost() {
-    let test = "an_endpoint_that_two_hosts_took_over_shows_the_conflict_where_it_lost";
+fn endpoint_taken_over_by_two_hosts_shows_a_conflict_on_the_loser() {
+    let test = "endpoint_taken_over_by_two_hosts_shows_a_conflict_on_the_loser";
     let Some(lab) = Lab::new(test, 3) else { return };
     let mut daemons = cluster(&lab, lab.hosts.len());
     let boxes: Vec<PathBuf> = (0..3).map(|nth| lab.namespace(&format!("box{nth}"))).collect();
@@ -100,9 +100,9 @@ fn an_endpoint_that_two_hosts_took_over_shows_the_conflict_where_it_lost() {
 }
 
 #[test]
-fn an_endpoint_that_moves_back_stays_while_others_are_still_given_up() {
+fn endpoint_that_moves_back_is_kept_while_other_moved_endpoints_are_removed() {
     use_fast_detection();
-    let test = "an_endpoint_that_moves_back_stays_while_others_are_still_given_up";
+    let test = "endpoint_that_moves_back_is_kept_while_other_moved_endpoints_are_removed";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, lab.hosts.len());
     let names: Vec<String> = (0..24).map(|nth| format!("api{nth}")).collect();

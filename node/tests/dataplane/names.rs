@@ -70,8 +70,8 @@ pub(crate) fn status(sandbox: &Path, words: &str) -> String {
 }
 
 #[test]
-fn endpoints_are_found_by_name_from_everywhere_and_gone_at_once() {
-    let test = "endpoints_are_found_by_name_from_everywhere_and_gone_at_once";
+fn endpoint_names_resolve_across_hosts_until_detached() {
+    let test = "endpoint_names_resolve_across_hosts_until_detached";
     let Some((lab, daemons)) = site(test, 2) else { return };
     let (here, there) = (lab.namespace("here"), lab.namespace("there"));
     daemons[0].attach("web", "client", &here);
@@ -105,8 +105,8 @@ fn endpoints_are_found_by_name_from_everywhere_and_gone_at_once() {
 }
 
 #[test]
-fn a_sandbox_sees_the_names_of_its_networks_and_of_no_others() {
-    let test = "a_sandbox_sees_the_names_of_its_networks_and_of_no_others";
+fn sandbox_resolves_only_names_on_its_own_networks() {
+    let test = "sandbox_resolves_only_names_on_its_own_networks";
     let Some((lab, daemons)) = site(test, 1) else { return };
     let daemon = &daemons[0];
     for (driver, name) in [("overlay", "back"), ("bridge", "local")] {
@@ -131,8 +131,8 @@ fn a_sandbox_sees_the_names_of_its_networks_and_of_no_others() {
 }
 
 #[test]
-fn a_router_of_ours_is_asked_for_names_as_well() {
-    let test = "a_router_of_ours_is_asked_for_names_as_well";
+fn gateway_addresses_answer_dns_when_dns_gateways_is_on() {
+    let test = "gateway_addresses_answer_dns_when_dns_gateways_is_on";
     let Some((lab, mut daemons)) = site(test, 1) else { return };
     let plain = lab.namespace("plain");
     daemons[0].attach("web", "two", &plain);
@@ -173,9 +173,9 @@ fn a_router_of_ours_is_asked_for_names_as_well() {
 }
 
 #[test]
-fn names_outlive_a_killed_netnode_and_vanish_with_a_dead_host() {
+fn names_survive_a_daemon_restart_and_stop_resolving_for_a_dead_host() {
     use_fast_detection();
-    let test = "names_outlive_a_killed_netnode_and_vanish_with_a_dead_host";
+    let test = "names_survive_a_daemon_restart_and_stop_resolving_for_a_dead_host";
     let Some((lab, mut daemons)) = site(test, 3) else { return };
     let boxes: Vec<PathBuf> = ["a", "b"].map(|name| lab.namespace(name)).into();
     let own = daemons[0].attach("web", "one", &boxes[0]);
@@ -217,8 +217,8 @@ fn said(asking: Child) -> String {
 }
 
 #[test]
-fn questions_wait_while_netnode_restarts() {
-    let test = "questions_wait_while_netnode_restarts";
+fn dns_queries_wait_while_netnode_restarts() {
+    let test = "dns_queries_wait_while_netnode_restarts";
     let Some((lab, mut daemons)) = site(test, 2) else { return };
     let sandbox = lab.namespace("here");
     let own = daemons[0].attach("web", "one", &sandbox);
@@ -232,8 +232,8 @@ fn questions_wait_while_netnode_restarts() {
 }
 
 #[test]
-fn a_service_manager_keeps_sockets_over_a_crash() {
-    let test = "a_service_manager_keeps_sockets_over_a_crash";
+fn systemd_fd_store_keeps_dns_sockets_across_a_crash() {
+    let test = "systemd_fd_store_keeps_dns_sockets_across_a_crash";
     let Some((lab, mut daemons)) = site(test, 1) else { return };
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("notify");
@@ -303,8 +303,8 @@ fn kept_by(manager: &UnixDatagram, order: &str) -> (String, Vec<OwnedFd>) {
 }
 
 #[test]
-fn a_sandbox_deleted_behind_our_back_leaves_nothing() {
-    let test = "a_sandbox_deleted_behind_our_back_leaves_nothing";
+fn dns_sockets_of_an_externally_deleted_sandbox_are_closed() {
+    let test = "dns_sockets_of_an_externally_deleted_sandbox_are_closed";
     let Some((lab, daemons)) = site(test, 1) else { return };
     let sandbox = lab.namespace("short-lived");
     daemons[0].attach("web", "one", &sandbox);
@@ -316,8 +316,8 @@ fn a_sandbox_deleted_behind_our_back_leaves_nothing() {
 }
 
 #[test]
-fn a_dns_server_of_the_containers_own_has_port_53() {
-    let test = "a_dns_server_of_the_containers_own_has_port_53";
+fn container_can_run_its_own_dns_server_on_port_53() {
+    let test = "container_can_run_its_own_dns_server_on_port_53";
     let Some((lab, mut daemons)) = site(test, 1) else { return };
     let sandbox = lab.namespace("server");
     let endpoint = daemons[0].attach("web", "one", &sandbox);
@@ -367,8 +367,8 @@ fn a_resolver_address_in_use_is_reported() {
 }
 
 #[test]
-fn an_answer_that_the_system_does_not_let_out_is_counted() {
-    let test = "an_answer_that_the_system_does_not_let_out_is_counted";
+fn dns_response_dropped_by_a_firewall_is_counted() {
+    let test = "dns_response_dropped_by_a_firewall_is_counted";
     let Some((lab, daemons)) = site(test, 1) else { return };
     let sandbox = lab.namespace("shut");
     daemons[0].attach("web", "one", &sandbox);
@@ -396,9 +396,9 @@ fn serve(daemon: &Daemon, sandbox: &Path, name: &str) -> Endpoint {
 }
 
 #[test]
-fn a_service_is_found_by_its_address_and_by_its_live_backends() {
+fn service_name_resolves_to_its_vip_and_tasks_to_live_backends() {
     use_fast_detection();
-    let test = "a_service_is_found_by_its_address_and_by_its_live_backends";
+    let test = "service_name_resolves_to_its_vip_and_tasks_to_live_backends";
     let Some((lab, mut daemons)) = site(test, 3) else { return };
     let client = lab.namespace("client");
     daemons[0].attach("web", "client", &client);
@@ -455,8 +455,8 @@ fn a_service_is_found_by_its_address_and_by_its_live_backends() {
 }
 
 #[test]
-fn everything_else_is_asked_of_the_hosts_resolvers() {
-    let test = "everything_else_is_asked_of_the_hosts_resolvers";
+fn external_names_are_forwarded_to_upstream_resolvers() {
+    let test = "external_names_are_forwarded_to_upstream_resolvers";
     let Some((lab, mut daemons)) = site(test, 1) else { return };
     if Command::new("dnsmasq").arg("--version").output().is_err() {
         skips::left_out(test, "`dnsmasq` is missing: `apt-get install dnsmasq-base` brings it");
@@ -485,8 +485,8 @@ fn everything_else_is_asked_of_the_hosts_resolvers() {
 }
 
 #[test]
-fn of_two_networks_with_a_name_one_answers_by_priority_and_name() {
-    let test = "of_two_networks_with_a_name_one_answers_by_priority_and_name";
+fn name_on_two_networks_is_resolved_by_priority_then_network_name() {
+    let test = "name_on_two_networks_is_resolved_by_priority_then_network_name";
     let Some((lab, daemons)) = site(test, 1) else { return };
     let daemon = &daemons[0];
     daemon.create("overlay", "blog", false);

@@ -26,8 +26,10 @@ fn all_answer(from: &Path, to: &[&str]) {
 }
 
 #[test]
-fn on_a_bridge_by_its_mates_and_by_the_host() {
-    let Some(mut lab) = Lab::new("on_a_bridge_by_its_mates_and_by_the_host", 1) else { return };
+fn new_mac_for_a_reused_address_is_learned_on_a_bridge() {
+    let Some(mut lab) = Lab::new("new_mac_for_a_reused_address_is_learned_on_a_bridge", 1) else {
+        return;
+    };
     let boxes = ["one", "two", "two-recreated"].map(|name| lab.namespace(name));
     let mut net = Bridge::new(7);
     net.plug(&boxes[0], 2);
@@ -47,8 +49,10 @@ fn on_a_bridge_by_its_mates_and_by_the_host() {
 }
 
 #[test]
-fn on_an_overlay_by_all_hosts() {
-    let Some(mut lab) = Lab::new("on_an_overlay_by_all_hosts", 2) else { return };
+fn new_mac_for_a_reused_address_is_learned_on_an_overlay() {
+    let Some(mut lab) = Lab::new("new_mac_for_a_reused_address_is_learned_on_an_overlay", 2) else {
+        return;
+    };
     let boxes = ["here", "mate", "there", "recreated"].map(|name| lab.namespace(name));
     let mut net = Net::new(1, &["10.1.0.0/24", "fd01::/64"]);
     net.attach(&lab, 0, &boxes[0], 1);
@@ -70,8 +74,10 @@ fn on_an_overlay_by_all_hosts() {
 }
 
 #[test]
-fn on_a_wire_by_other_hosts() {
-    let Some(mut lab) = Lab::new("on_a_wire_by_other_hosts", 2) else { return };
+fn new_mac_for_a_reused_address_is_learned_on_a_macvlan() {
+    let Some(mut lab) = Lab::new("new_mac_for_a_reused_address_is_learned_on_a_macvlan", 2) else {
+        return;
+    };
     let boxes = ["here", "there", "recreated"].map(|name| lab.namespace(name));
     let record = record("eth0");
     settle_one(&mut lab.hosts[0].kernel, &wanted(&record, true, &[(1, &boxes[0])]));

@@ -54,8 +54,8 @@ fn lead(site: &Site, ways: &[(&str, &str)]) {
 }
 
 #[test]
-fn a_number_at_two_addresses_leads_to_two_services() {
-    let test = "a_number_at_two_addresses_leads_to_two_services";
+fn same_port_on_two_addresses_forwards_to_different_services() {
+    let test = "same_port_on_two_addresses_forwards_to_different_services";
     let Some(mut site) = Site::new(test, 3) else { return };
     publish(&site, "red", &[("192.0.2.1", 80)]);
     publish(&site, "blue", &[("192.0.2.2", 80)]);
@@ -79,8 +79,8 @@ fn a_number_at_two_addresses_leads_to_two_services() {
 }
 
 #[test]
-fn a_number_of_each_ip_version_leads_to_a_service_of_its_own() {
-    let test = "a_number_of_each_ip_version_leads_to_a_service_of_its_own";
+fn same_port_on_ipv4_and_ipv6_forwards_to_different_services() {
+    let test = "same_port_on_ipv4_and_ipv6_forwards_to_different_services";
     let Some(site) = Site::new(test, 2) else { return };
     publish(&site, "four", &[("0.0.0.0", 80)]);
     publish(&site, "six", &[("::", 80)]);
@@ -101,8 +101,8 @@ fn a_number_of_each_ip_version_leads_to_a_service_of_its_own() {
 }
 
 #[test]
-fn a_port_opens_with_its_address() {
-    let test = "a_port_opens_with_its_address";
+fn bound_port_opens_on_whichever_host_gets_its_address() {
+    let test = "bound_port_opens_on_whichever_host_gets_its_address";
     let Some(site) = Site::new(test, 2) else { return };
     publish(&site, "web", &[("192.0.2.100", 80)]);
     plug(&site, 1, "web", &[80]);
@@ -131,8 +131,8 @@ fn a_port_opens_with_its_address() {
 }
 
 #[test]
-fn a_service_is_reached_by_its_own_address_alone() {
-    let test = "a_service_is_reached_by_its_own_address_alone";
+fn bound_service_is_unreachable_through_internal_mesh_addresses() {
+    let test = "bound_service_is_unreachable_through_internal_mesh_addresses";
     let Some(site) = Site::new(test, 2) else { return };
     publish(&site, "inner", &[("192.0.2.1", 80)]);
     plug(&site, 1, "inner", &[80]);

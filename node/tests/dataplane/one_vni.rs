@@ -9,8 +9,8 @@ use crate::{
 };
 
 #[test]
-fn the_younger_network_gives_way_until_the_older_is_removed() {
-    let test = "the_younger_network_gives_way_until_the_older_is_removed";
+fn newer_network_with_a_duplicate_vni_works_only_after_the_older_is_removed() {
+    let test = "newer_network_with_a_duplicate_vni_works_only_after_the_older_is_removed";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, 2);
     let [here, there] = &daemons[..] else { panic!("two hosts") };

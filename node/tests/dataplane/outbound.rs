@@ -66,8 +66,10 @@ fn setting(namespace: &Path, name: &str) -> String {
 }
 
 #[test]
-fn a_bridge_leads_out_and_nobody_gets_in() {
-    let Some(site) = Site::new("a_bridge_leads_out_and_nobody_gets_in", 1) else { return };
+fn bridge_allows_outbound_traffic_and_isolates_networks() {
+    let Some(site) = Site::new("bridge_allows_outbound_traffic_and_isolates_networks", 1) else {
+        return;
+    };
     for name in ["one", "two"] {
         site.daemons[0].create("bridge", name, false);
     }
@@ -102,8 +104,8 @@ fn a_bridge_leads_out_and_nobody_gets_in() {
 }
 
 #[test]
-fn published_ports_lead_in_and_each_is_one_endpoints() {
-    let test = "published_ports_lead_in_and_each_is_one_endpoints";
+fn published_ports_forward_to_exactly_one_endpoint() {
+    let test = "published_ports_forward_to_exactly_one_endpoint";
     let Some(site) = Site::new(test, 1) else { return };
     site.daemons[0].create("bridge", "one", false);
     let ports = ["8080:80", "8080:80/udp", "127.0.0.1:81:80", "eth0:82:80"];
@@ -143,8 +145,8 @@ fn published_ports_lead_in_and_each_is_one_endpoints() {
 }
 
 #[test]
-fn a_bridge_works_on_while_netnode_is_killed_and_restarted() {
-    let test = "a_bridge_works_on_while_netnode_is_killed_and_restarted";
+fn bridge_traffic_continues_while_netnode_is_killed_and_restarted() {
+    let test = "bridge_traffic_continues_while_netnode_is_killed_and_restarted";
     let Some(mut site) = Site::new(test, 1) else { return };
     site.daemons[0].create("bridge", "one", false);
     let (one, endpoint) = site.plug("one", "one", &["8080:80"]);
@@ -167,8 +169,8 @@ fn a_bridge_works_on_while_netnode_is_killed_and_restarted() {
 }
 
 #[test]
-fn an_overlay_leads_out_by_the_host_of_each_endpoint() {
-    let test = "an_overlay_leads_out_by_the_host_of_each_endpoint";
+fn overlay_egress_leaves_through_each_endpoints_own_host() {
+    let test = "overlay_egress_leaves_through_each_endpoints_own_host";
     let Some(site) = Site::new(test, 2) else { return };
     site.daemons[0].create("overlay", "shut", true);
     let (here, _) = site.plug("web", "here", &["8080:80"]);

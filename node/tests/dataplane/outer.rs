@@ -76,8 +76,8 @@ fn answering(answers: &Answers) -> Vec<&str> {
 }
 
 #[test]
-fn a_balancer_in_front_sends_to_the_hosts_that_have_backends() {
-    let test = "a_balancer_in_front_sends_to_the_hosts_that_have_backends";
+fn external_haproxy_uses_only_hosts_with_backends() {
+    let test = "external_haproxy_uses_only_hosts_with_backends";
     if !has("haproxy", "haproxy", test) || !has("curl", "curl", test) {
         return;
     }
@@ -150,8 +150,8 @@ fn curl_nc_and_iperf_reach_a_service_by_its_address() {
 }
 
 #[test]
-fn nobody_notices_that_netnode_is_killed_and_started_again() {
-    let test = "nobody_notices_that_netnode_is_killed_and_started_again";
+fn no_request_fails_while_netnode_is_killed_and_restarted() {
+    let test = "no_request_fails_while_netnode_is_killed_and_restarted";
     if !has("curl", "curl", test) {
         return;
     }

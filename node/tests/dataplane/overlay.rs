@@ -58,9 +58,12 @@ fn pairs(net: &Net) -> Vec<(PathBuf, String)> {
 }
 
 #[test]
-fn all_pairs_ping_over_either_underlay() {
+fn all_endpoint_pairs_can_ping_over_ipv4_and_ipv6_underlays() {
     for v6_underlay in [false, true] {
-        let Some(mut lab) = Lab::new("all_pairs_ping_over_either_underlay", 3) else { return };
+        let Some(mut lab) = Lab::new("all_endpoint_pairs_can_ping_over_ipv4_and_ipv6_underlays", 3)
+        else {
+            return;
+        };
         let mut net = Net::new(1, DUAL);
         net.v6_underlay = v6_underlay;
         dual(&lab, &mut net);
@@ -160,8 +163,10 @@ fn damage_by_other_programs_is_repaired() {
 }
 
 #[test]
-fn entries_of_others_are_left_alone() {
-    let Some(mut lab) = Lab::new("entries_of_others_are_left_alone", 2) else { return };
+fn foreign_fdb_and_neighbour_entries_are_untouched() {
+    let Some(mut lab) = Lab::new("foreign_fdb_and_neighbour_entries_are_untouched", 2) else {
+        return;
+    };
     let mut net = Net::new(1, DUAL);
     dual(&lab, &mut net);
     settle(&mut lab, &[&net]);
@@ -180,8 +185,10 @@ fn entries_of_others_are_left_alone() {
 }
 
 #[test]
-fn a_wrong_entry_is_put_right() {
-    let Some(mut lab) = Lab::new("a_wrong_entry_is_put_right", 2) else { return };
+fn wrong_fdb_and_neighbour_entries_are_corrected() {
+    let Some(mut lab) = Lab::new("wrong_fdb_and_neighbour_entries_are_corrected", 2) else {
+        return;
+    };
     let mut net = Net::new(1, DUAL);
     dual(&lab, &mut net);
     settle(&mut lab, &[&net]);
@@ -200,8 +207,11 @@ fn a_wrong_entry_is_put_right() {
 }
 
 #[test]
-fn coming_and_going_leaves_nothing() {
-    let Some(mut lab) = Lab::new("coming_and_going_leaves_nothing", 2) else { return };
+fn repeated_attach_and_detach_leaks_no_links_or_namespaces() {
+    let Some(mut lab) = Lab::new("repeated_attach_and_detach_leaks_no_links_or_namespaces", 2)
+    else {
+        return;
+    };
     let rounds = if std::env::var_os("NETDB_LONG").is_some() { 1000 } else { 50 };
     let boxes = [lab.namespace("box1"), lab.namespace("box2")];
     let before =

@@ -49,8 +49,8 @@ pub(crate) fn write(
 }
 
 #[test]
-fn a_detach_that_the_disk_refuses_changes_nothing() {
-    let test = "a_detach_that_the_disk_refuses_changes_nothing";
+fn detach_that_fails_to_write_to_disk_changes_nothing() {
+    let test = "detach_that_fails_to_write_to_disk_changes_nothing";
     let Some((lab, daemons)) = site(test, 2) else { return };
     let (here, there) = (lab.namespace("here"), lab.namespace("there"));
     let folder = tempfile::tempdir().unwrap();
@@ -76,8 +76,8 @@ fn a_detach_that_the_disk_refuses_changes_nothing() {
 }
 
 #[test]
-fn rows_that_differ_from_the_host_are_written_again() {
-    let test = "rows_that_differ_from_the_host_are_written_again";
+fn missing_and_stale_own_rows_are_repaired() {
+    let test = "missing_and_stale_own_rows_are_repaired";
     let Some((lab, daemons)) = site(test, 2) else { return };
     let (here, there) = (lab.namespace("here"), lab.namespace("there"));
     let endpoint = daemons[0].attach("web", "here", &here);

@@ -67,8 +67,10 @@ fn check(site: &Site, host: usize, backend: &str) {
 }
 
 #[test]
-fn a_range_leads_to_an_endpoint_by_one_rule() {
-    let Some(mut site) = Site::new("a_range_leads_to_an_endpoint_by_one_rule", 1) else { return };
+fn port_range_forwards_to_an_endpoint_with_one_rule() {
+    let Some(mut site) = Site::new("port_range_forwards_to_an_endpoint_with_one_rule", 1) else {
+        return;
+    };
     let daemon = &site.daemons[0];
     // Programs at loopback addresses keep their ports inside of a long range.
     let at_loopback = ["127.0.0.1:39999", "[::1]:39999"];
@@ -135,8 +137,8 @@ fn a_range_is_open_on_every_host_until_it_is_unpublished() {
 }
 
 #[test]
-fn a_range_of_the_mode_host_is_open_where_a_backend_is() {
-    let test = "a_range_of_the_mode_host_is_open_where_a_backend_is";
+fn host_mode_range_is_open_only_on_hosts_with_a_backend() {
+    let test = "host_mode_range_is_open_only_on_hosts_with_a_backend";
     let Some(site) = Site::new(test, 2) else { return };
     let ports = [
         "mode=host,published=30000-39999,target=30000-39999",
@@ -150,8 +152,8 @@ fn a_range_of_the_mode_host_is_open_where_a_backend_is() {
 }
 
 #[test]
-fn a_client_gets_one_backend_at_all_ports_of_a_service_with_a_range() {
-    let test = "a_client_gets_one_backend_at_all_ports_of_a_service_with_a_range";
+fn client_gets_the_same_backend_on_all_ports_of_a_service_with_a_range() {
+    let test = "client_gets_the_same_backend_on_all_ports_of_a_service_with_a_range";
     let Some(site) = Site::new(test, 2) else { return };
     create(&site, "api", &["21:21", TCP]).unwrap();
     for (host, name) in [(0, "api-1"), (1, "api-2"), (1, "api-3")] {
@@ -181,8 +183,10 @@ fn a_client_gets_one_backend_at_all_ports_of_a_service_with_a_range() {
 }
 
 #[test]
-fn a_program_keeps_its_port_inside_of_a_range() {
-    let Some(site) = Site::new("a_program_keeps_its_port_inside_of_a_range", 1) else { return };
+fn host_process_keeps_its_port_inside_a_published_range() {
+    let Some(site) = Site::new("host_process_keeps_its_port_inside_a_published_range", 1) else {
+        return;
+    };
     let daemon = &site.daemons[0];
     let listen = |port: u16| inside(site.host(0), || TcpListener::bind(("0.0.0.0", port)).unwrap());
     let mut program = listen(30_022);

@@ -16,8 +16,10 @@ const ADVERTISEMENT: [u8; 24] =
     [134, 0, 0, 0, 64, 0, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, 2, 0, 0, 0, 0, 1];
 
 #[test]
-fn a_routers_advertisement_is_no_answer_to_a_probe() {
-    let Some(lab) = Lab::new("a_routers_advertisement_is_no_answer_to_a_probe", 2) else { return };
+fn router_advertisement_is_not_mistaken_for_a_probe_reply() {
+    let Some(lab) = Lab::new("router_advertisement_is_not_mistaken_for_a_probe_reply", 2) else {
+        return;
+    };
     let (host, router) = (&lab.hosts[0].namespace, &lab.hosts[1].namespace);
     by_hand(router, "ip address add fe80::1/64 dev eth0 nodad");
     let socket =

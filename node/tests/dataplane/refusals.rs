@@ -45,8 +45,8 @@ fn shown(daemon: &Daemon, name: &str) -> Endpoint {
 }
 
 #[test]
-fn a_hardware_address_is_one_endpoints_and_so_is_an_address_in_a_subnet() {
-    let test = "a_hardware_address_is_one_endpoints_and_so_is_an_address_in_a_subnet";
+fn duplicate_mac_or_ip_and_two_addresses_in_one_subnet_are_rejected() {
+    let test = "duplicate_mac_or_ip_and_two_addresses_in_one_subnet_are_rejected";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, lab.hosts.len());
     let (one, two) = (lab.namespace("one"), lab.namespace("two"));
@@ -77,8 +77,8 @@ fn a_hardware_address_is_one_endpoints_and_so_is_an_address_in_a_subnet() {
 }
 
 #[test]
-fn a_network_can_be_removed_as_soon_as_its_last_endpoint_went() {
-    let test = "a_network_can_be_removed_as_soon_as_its_last_endpoint_went";
+fn network_can_be_removed_right_after_its_last_endpoint_detaches() {
+    let test = "network_can_be_removed_right_after_its_last_endpoint_detaches";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, 2);
     let [one, two] = &daemons[..] else { panic!("two hosts") };
@@ -92,8 +92,8 @@ fn a_network_can_be_removed_as_soon_as_its_last_endpoint_went() {
 }
 
 #[test]
-fn a_network_that_can_not_be_had_keeps_no_other_from_working() {
-    let test = "a_network_that_can_not_be_had_keeps_no_other_from_working";
+fn network_with_a_missing_parent_does_not_affect_other_networks() {
+    let test = "network_with_a_missing_parent_does_not_affect_other_networks";
     let Some(lab) = Lab::new(test, 1) else { return };
     let daemons = cluster(&lab, 1);
     let daemon = &daemons[0];
@@ -114,8 +114,10 @@ fn a_network_that_can_not_be_had_keeps_no_other_from_working() {
 }
 
 #[test]
-fn a_macvlan_lets_through_what_its_parent_does() {
-    let Some(lab) = Lab::new("a_macvlan_lets_through_what_its_parent_does", 1) else { return };
+fn macvlan_inherits_the_parents_mtu_unless_configured() {
+    let Some(lab) = Lab::new("macvlan_inherits_the_parents_mtu_unless_configured", 1) else {
+        return;
+    };
     let daemons = cluster(&lab, 1);
     let parents = [("small0", 1400, None), ("large0", 9000, None), ("set0", 9000, Some("4000"))];
     for (place, (parent, mtu, set)) in parents.into_iter().enumerate() {

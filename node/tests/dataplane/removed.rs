@@ -10,9 +10,9 @@ use crate::{
 };
 
 #[test]
-fn a_network_stays_for_hosts_that_are_cut_off_unless_it_is_removed_by_force() {
+fn network_used_by_a_partitioned_host_can_be_removed_only_with_force() {
     use_fast_detection();
-    let test = "a_network_stays_for_hosts_that_are_cut_off_unless_it_is_removed_by_force";
+    let test = "network_used_by_a_partitioned_host_can_be_removed_only_with_force";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, 2);
     let [here, there] = &daemons[..] else { panic!("two hosts") };

@@ -17,8 +17,8 @@ fn alarm(host: &Path) {
 }
 
 #[test]
-fn paths_are_tested_by_links_that_were_made_anew() {
-    let Some(lab) = Lab::new("paths_are_tested_by_links_that_were_made_anew", 2) else { return };
+fn path_tests_resume_on_recreated_links() {
+    let Some(lab) = Lab::new("path_tests_resume_on_recreated_links", 2) else { return };
     let daemons = cluster(&lab, 2);
     let here = lab.namespace("a");
     daemons[0].attach_slowly("web", "a", &here);
@@ -45,8 +45,8 @@ fn routes(at: &Path, link: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn addresses_and_routes_that_others_remove_come_back() {
-    let Some(site) = Site::new("addresses_and_routes_that_others_remove_come_back", 1) else {
+fn externally_removed_addresses_and_routes_are_restored() {
+    let Some(site) = Site::new("externally_removed_addresses_and_routes_are_restored", 1) else {
         return;
     };
     let (host, sandbox) = (site.host(0), site.sandbox("one"));

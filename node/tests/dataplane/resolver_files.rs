@@ -85,8 +85,8 @@ fn a_resolv_conf_is_restored_after_detach_even_across_a_kill() {
 }
 
 #[test]
-fn a_file_that_can_not_be_written_is_named_and_nothing_stays_attached() {
-    let test = "a_file_that_can_not_be_written_is_named_and_nothing_stays_attached";
+fn unwritable_resolv_conf_fails_the_attach_without_leftovers() {
+    let test = "unwritable_resolv_conf_fails_the_attach_without_leftovers";
     let Some(lab) = Lab::new(test, 1) else { return };
     let daemons = cluster(&lab, 1);
     let daemon = &daemons[0];
@@ -117,8 +117,8 @@ fn a_file_that_can_not_be_written_is_named_and_nothing_stays_attached() {
 }
 
 #[test]
-fn an_address_that_no_file_can_name_is_refused() {
-    let test = "an_address_that_no_file_can_name_is_refused";
+fn resolv_conf_is_rejected_unless_dns_listens_on_port_53() {
+    let test = "resolv_conf_is_rejected_unless_dns_listens_on_port_53";
     let Some(lab) = Lab::new(test, 1) else { return };
     let mut daemons = cluster(&lab, 1);
     let folder = tempfile::tempdir().unwrap();

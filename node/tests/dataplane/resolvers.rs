@@ -130,8 +130,8 @@ fn set(words: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
-fn glibc_finds_names_by_the_file_that_attach_wrote() {
-    let test = "glibc_finds_names_by_the_file_that_attach_wrote";
+fn glibc_resolves_names_with_the_generated_resolv_conf() {
+    let test = "glibc_resolves_names_with_the_generated_resolv_conf";
     let Some((lab, daemons)) = site(test, 2) else { return };
     let folder = tempfile::tempdir().unwrap();
     if !has("dnsmasq", "dnsmasq-base", test) {
@@ -167,8 +167,8 @@ fn glibc_finds_names_by_the_file_that_attach_wrote() {
 }
 
 #[test]
-fn musl_finds_names_of_one_family_and_of_both() {
-    let test = "musl_finds_names_of_one_family_and_of_both";
+fn musl_resolves_single_stack_and_dual_stack_names() {
+    let test = "musl_resolves_single_stack_and_dual_stack_names";
     if !has("musl-gcc", "musl-tools", test) {
         return;
     }
@@ -242,8 +242,8 @@ fn curl_reaches_a_container_by_its_name() {
 }
 
 #[test]
-fn names_over_tcp_are_asked_for_as_the_host_says() {
-    let test = "names_over_tcp_are_asked_for_as_the_host_says";
+fn hosts_use_vc_option_makes_containers_query_over_tcp() {
+    let test = "hosts_use_vc_option_makes_containers_query_over_tcp";
     let Some((lab, daemons)) = site(test, 1) else { return };
     let folder = tempfile::tempdir().unwrap();
     let daemon = &daemons[0];
@@ -256,8 +256,8 @@ fn names_over_tcp_are_asked_for_as_the_host_says() {
 }
 
 #[test]
-fn names_are_the_same_on_a_macvlan_and_inside_an_internal_network() {
-    let test = "names_are_the_same_on_a_macvlan_and_inside_an_internal_network";
+fn names_resolve_on_macvlan_and_internal_networks() {
+    let test = "names_resolve_on_macvlan_and_internal_networks";
     let Some((lab, daemons)) = site(test, 2) else { return };
     let folder = tempfile::tempdir().unwrap();
     if !has("dnsmasq", "dnsmasq-base", test) {
@@ -298,9 +298,9 @@ fn names_are_the_same_on_a_macvlan_and_inside_an_internal_network() {
 }
 
 #[test]
-fn a_name_on_a_failed_host_does_not_lead_to_a_wildcard_of_the_search_list() {
+fn name_on_a_failed_host_does_not_fall_through_to_a_search_wildcard() {
     use_fast_detection();
-    let test = "a_name_on_a_failed_host_does_not_lead_to_a_wildcard_of_the_search_list";
+    let test = "name_on_a_failed_host_does_not_fall_through_to_a_search_wildcard";
     let Some((lab, mut daemons)) = site(test, 2) else { return };
     let folder = tempfile::tempdir().unwrap();
     if !has("dnsmasq", "dnsmasq-base", test) {

@@ -46,8 +46,8 @@ fn rows_of(owner: &str, network: &str, by: &Daemon) -> Vec<Row> {
 }
 
 #[test]
-fn endpoints_stay_although_networks_were_removed_just_before() {
-    let test = "endpoints_stay_although_networks_were_removed_just_before";
+fn endpoints_are_republished_after_a_crash_that_follows_a_network_removal() {
+    let test = "endpoints_are_republished_after_a_crash_that_follows_a_network_removal";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, 2);
     for (host, name) in ["here", "there"].into_iter().enumerate() {

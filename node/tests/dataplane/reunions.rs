@@ -82,8 +82,8 @@ fn hosts_with_new_addresses_and_different_keys_find_each_other() {
 }
 
 #[test]
-fn a_laptop_joins_the_server_that_has_replaced_the_only_one_that_it_knew() {
-    let test = "a_laptop_joins_the_server_that_has_replaced_the_only_one_that_it_knew";
+fn offline_host_rejoins_after_its_only_known_peer_was_replaced() {
+    let test = "offline_host_rejoins_after_its_only_known_peer_was_replaced";
     let Some(lab) = Lab::new(test, 3) else { return };
     let mut old = found(&lab);
     let mut laptop = join(&lab, 1, &old);
@@ -111,8 +111,8 @@ fn a_laptop_joins_the_server_that_has_replaced_the_only_one_that_it_knew() {
 }
 
 #[test]
-fn a_founder_that_is_restored_from_before_the_others_says_what_to_type() {
-    let test = "a_founder_that_is_restored_from_before_the_others_says_what_to_type";
+fn founder_restored_from_an_old_backup_suggests_the_join_command() {
+    let test = "founder_restored_from_an_old_backup_suggests_the_join_command";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut founder = found(&lab);
     founder.create("overlay", "web", false);

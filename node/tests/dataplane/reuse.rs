@@ -24,8 +24,10 @@ fn names(daemon: &Daemon) -> Vec<String> {
 }
 
 #[test]
-fn short_jobs_take_turns_in_a_small_subnet() {
-    let Some(lab) = Lab::new("short_jobs_take_turns_in_a_small_subnet", 2) else { return };
+fn short_jobs_cycle_through_the_addresses_of_a_small_subnet() {
+    let Some(lab) = Lab::new("short_jobs_cycle_through_the_addresses_of_a_small_subnet", 2) else {
+        return;
+    };
     let daemons = cluster(&lab, 2);
     let (daemon, sandbox) = (&daemons[0], lab.namespace("job"));
     create_small(&daemons);
@@ -64,9 +66,9 @@ fn a_moved_address_stays_taken_while_its_host_is_cut_off_and_all_others_restart(
 }
 
 #[test]
-fn a_host_that_was_given_up_keeps_only_addresses_that_were_not_given_away() {
+fn reclaimed_host_keeps_only_addresses_that_were_not_reallocated() {
     use_fast_detection();
-    let test = "a_host_that_was_given_up_keeps_only_addresses_that_were_not_given_away";
+    let test = "reclaimed_host_keeps_only_addresses_that_were_not_reallocated";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, 2);
     let kept = lab.namespace("kept");

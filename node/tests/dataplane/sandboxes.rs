@@ -26,8 +26,8 @@ fn refused(daemon: &Daemon, network: &str, path: &str, ports: &[&str]) -> String
 }
 
 #[test]
-fn a_host_takes_part_in_an_overlay_itself() {
-    let test = "a_host_takes_part_in_an_overlay_itself";
+fn host_can_be_attached_to_an_overlay() {
+    let test = "host_can_be_attached_to_an_overlay";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, lab.hosts.len());
     let (near, far) = (lab.namespace("near"), lab.namespace("far"));
@@ -75,8 +75,8 @@ impl Drop for Process {
 }
 
 #[test]
-fn one_namespace_by_two_paths_is_one_sandbox() {
-    let test = "one_namespace_by_two_paths_is_one_sandbox";
+fn two_paths_to_one_namespace_are_the_same_sandbox() {
+    let test = "two_paths_to_one_namespace_are_the_same_sandbox";
     let Some(lab) = Lab::new(test, 1) else { return };
     let daemons = cluster(&lab, 1);
     let daemon = &daemons[0];
@@ -151,8 +151,8 @@ fn a_sandboxs_own_links_and_routes_are_restored() {
 }
 
 #[test]
-fn a_host_on_networks_leads_nobody_else_there() {
-    let test = "a_host_on_networks_leads_nobody_else_there";
+fn attached_host_does_not_forward_other_traffic_into_its_networks() {
+    let test = "attached_host_does_not_forward_other_traffic_into_its_networks";
     let Some(site) = Site::new(test, 2) else { return };
     let [near, far] = &*site.daemons else { panic!("two hosts") };
     near.create("overlay", "inner", true);

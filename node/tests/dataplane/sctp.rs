@@ -61,8 +61,8 @@ fn receive(socket: &UdpSocket, chunk: u8) -> (SocketAddr, u16) {
 }
 
 #[test]
-fn a_port_of_sctp_leads_to_an_endpoint_and_back() {
-    let test = "a_port_of_sctp_leads_to_an_endpoint_and_back";
+fn published_sctp_port_forwards_in_both_directions() {
+    let test = "published_sctp_port_forwards_in_both_directions";
     let Some(site) = Site::new(test, 1) else { return };
     let sandbox = site.lab.namespace("one");
     let ports = ["8080:80/sctp", "3000-3999:3000-3999/sctp"];

@@ -89,8 +89,8 @@ fn a_backends_state_reaches_every_node_and_survives_a_restart() {
 }
 
 #[test]
-fn a_backend_that_moves_goes_on_serving() {
-    let Some(lab) = Lab::new("a_backend_that_moves_goes_on_serving", 2) else { return };
+fn moved_backend_keeps_its_service_weight_and_state() {
+    let Some(lab) = Lab::new("moved_backend_keeps_its_service_weight_and_state", 2) else { return };
     let daemons = cluster(&lab, lab.hosts.len());
     let (old, new) = (lab.namespace("old"), lab.namespace("new"));
     create(&daemons[0], "web", "api");
@@ -113,8 +113,8 @@ fn a_backend_that_moves_goes_on_serving() {
 }
 
 #[test]
-fn a_virtual_address_is_no_endpoints() {
-    let Some(lab) = Lab::new("a_virtual_address_is_no_endpoints", 2) else { return };
+fn vip_is_never_allocated_to_an_endpoint() {
+    let Some(lab) = Lab::new("vip_is_never_allocated_to_an_endpoint", 2) else { return };
     let mut daemons = cluster(&lab, lab.hosts.len());
     create_small(&daemons);
     let vip = create(&daemons[1], "small", "api");

@@ -51,15 +51,15 @@ fn sites(lab: &Lab) -> Vec<Daemon> {
 }
 
 #[test]
-fn hosts_take_the_private_network_where_it_leads_to_each_other() {
-    let test = "hosts_take_the_private_network_where_it_leads_to_each_other";
+fn hosts_use_their_private_network_where_it_connects_them() {
+    let test = "hosts_use_their_private_network_where_it_connects_them";
     let Some(lab) = Lab::new(test, 3) else { return };
     takes_the_private_network(&lab, false);
 }
 
 #[test]
-fn encrypted_overlays_take_it_as_well() {
-    let test = "encrypted_overlays_take_it_as_well";
+fn encrypted_overlays_use_the_private_network() {
+    let test = "encrypted_overlays_use_the_private_network";
     let Some(lab) = Lab::new(test, 2) else { return };
     if !has_ipsec(Family::V4).unwrap() {
         return skips::left_to_vm(test, "this kernel has no IPsec");

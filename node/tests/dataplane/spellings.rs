@@ -28,8 +28,11 @@ fn create_network(by: &Daemon, name: &str, driver: &str) -> Result<(), ClientErr
 }
 
 #[test]
-fn another_spelling_is_refused_or_shown() {
-    let Some((lab, daemons)) = site("another_spelling_is_refused_or_shown", 2) else { return };
+fn names_differing_only_in_case_are_rejected_or_reported() {
+    let Some((lab, daemons)) = site("names_differing_only_in_case_are_rejected_or_reported", 2)
+    else {
+        return;
+    };
     let [a, b] = &daemons[..] else { panic!("two hosts") };
     for driver in ["overlay", "bridge"] {
         let told = create_network(b, "Web", driver).unwrap_err().to_string();
@@ -79,8 +82,8 @@ fn another_spelling_is_refused_or_shown() {
 }
 
 #[test]
-fn a_pair_from_a_partition_works_and_shows_the_conflict() {
-    let test = "a_pair_from_a_partition_works_and_shows_the_conflict";
+fn case_conflict_created_during_a_partition_is_reported() {
+    let test = "case_conflict_created_during_a_partition_is_reported";
     let Some((_lab, mut daemons)) = site(test, 2) else { return };
     // Neither host hears of what the other creates.
     for (host, name) in [(0, "shop"), (1, "Shop")] {

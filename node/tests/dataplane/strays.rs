@@ -101,8 +101,8 @@ impl Wire {
 }
 
 #[test]
-fn a_stray_segment_ends_no_connection_and_shows_no_address() {
-    let test = "a_stray_segment_ends_no_connection_and_shows_no_address";
+fn invalid_tcp_segment_neither_resets_connections_nor_leaks_addresses() {
+    let test = "invalid_tcp_segment_neither_resets_connections_nor_leaks_addresses";
     let Some(site) = Site::new(test, 1) else { return };
     let daemon = &site.daemons[0];
     let (name, network) = ("api".to_owned(), "web".to_owned());

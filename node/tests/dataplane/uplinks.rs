@@ -48,8 +48,9 @@ fn until_answered(from: &Path, hosts: &[&str]) {
 }
 
 #[test]
-fn a_vpn_that_takes_all_traffic_leaves_ours_alone() {
-    let Some((site, direct)) = site("a_vpn_that_takes_all_traffic_leaves_ours_alone") else {
+fn full_tunnel_vpn_does_not_break_published_ports_or_egress() {
+    let Some((site, direct)) = site("full_tunnel_vpn_does_not_break_published_ports_or_egress")
+    else {
         return;
     };
     let on_all = |commands: &[&str]| {
@@ -101,8 +102,8 @@ fn a_vpn_that_takes_all_traffic_leaves_ours_alone() {
 }
 
 #[test]
-fn published_ports_answer_by_the_uplink_that_was_asked() {
-    let Some((site, direct)) = site("published_ports_answer_by_the_uplink_that_was_asked") else {
+fn published_ports_reply_through_the_incoming_uplink() {
+    let Some((site, direct)) = site("published_ports_reply_through_the_incoming_uplink") else {
         return;
     };
     let (host, far, beside) = (site.host(0), wire(&site, 0, "eth1"), wire(&site, 0, "docker0"));

@@ -241,8 +241,8 @@ fn truncated_upstream_answers_are_repeated_over_tcp() {
 }
 
 #[test]
-fn another_upstream_is_asked_where_one_is_silent_or_lies() {
-    let test = "another_upstream_is_asked_where_one_is_silent_or_lies";
+fn query_fails_over_from_an_unresponsive_or_invalid_upstream() {
+    let test = "query_fails_over_from_an_unresponsive_or_invalid_upstream";
     let Some((lab, mut daemons, sandbox)) = started(test) else { return };
     // The second resolver knows all names and never forges.
     let host = &lab.hosts[1].namespace;

@@ -44,8 +44,8 @@ PostUp = nft add rule ip outside input iifname != { vpn0, lo } ip saddr 100.64.0
 ";
 
 #[test]
-fn containers_talk_over_wg_quick_and_over_tailscales_rules() {
-    let test = "containers_talk_over_wg_quick_and_over_tailscales_rules";
+fn containers_connect_over_wg_quick_and_tailscale_routing_rules() {
+    let test = "containers_connect_over_wg_quick_and_tailscale_routing_rules";
     let Some(lab) = Lab::new(test, 2) else { return };
     let hosts: Vec<&Path> = lab.hosts.iter().map(|host| &*host.namespace).collect();
     if !has_wireguard(&lab.namespace("trial")) {

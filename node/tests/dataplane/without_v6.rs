@@ -24,8 +24,8 @@ fn create(daemon: &Daemon, driver: &str, name: &str, subnets: &[&str]) {
 }
 
 #[test]
-fn networks_of_v4_work_and_v6_is_refused_plainly() {
-    let test = "networks_of_v4_work_and_v6_is_refused_plainly";
+fn kernel_without_ipv6_runs_ipv4_networks_and_rejects_ipv6() {
+    let test = "kernel_without_ipv6_runs_ipv4_networks_and_rejects_ipv6";
     if has_v6() {
         return skips::left_to_vm(test, "this kernel has IPv6");
     }

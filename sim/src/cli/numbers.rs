@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn senseless_numbers_are_refused_and_not_adjusted() {
+    fn invalid_numbers_are_rejected_instead_of_clamped() {
         assert_eq!(hosts("25"), Ok(25));
         assert_eq!(hosts("3").unwrap_err(), "scenarios need at least 4 hosts");
         assert!(hosts("999999999").is_err() && hosts("-1").is_err() && hosts("many").is_err());

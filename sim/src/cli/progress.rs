@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_are_read_like_a_clock() {
+    fn durations_are_formatted_as_hours_minutes_and_seconds() {
         assert_eq!(format_duration(Duration::from_secs(65)), "1:05");
         assert_eq!(format_duration(Duration::from_secs(3 * 3600 + 62)), "3:01:02");
     }

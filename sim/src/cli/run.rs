@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_filter_looks_at_hosts_and_time() {
+    fn a_filter_selects_events_by_host_and_time() {
         let event = |at, host, other| Event {
             at: Time(at),
             what: "packet",
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_that_lets_nothing_through_is_refused() {
+    fn a_filter_that_can_match_nothing_is_rejected() {
         let filter = |only, from, until| Filter { only, from, until };
         assert!(filter(Some(4), None, Some(Time(9))).validate(5).is_ok());
         assert!(filter(Some(5), None, None).validate(5).is_err());

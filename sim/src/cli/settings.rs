@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_setting_is_refused_before_the_run() {
+    fn valid_settings_are_applied_and_invalid_settings_fail_to_parse() {
         let mut config = Config::lan();
         for text in ["fanout=7", "suspicion=2.5s", "probe_period=200ms"] {
             text.parse::<Setting>().unwrap().apply(&mut config).unwrap();

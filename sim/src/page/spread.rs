@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_node_is_told_once_and_the_writer_first() {
+    fn propagation_has_one_time_per_node_and_the_writer_comes_first() {
         let told = measure(Options::lan(3, 6)).unwrap();
         assert_eq!(told.len(), 6);
         assert_eq!(told[0], 0, "the writer sees its write at once");

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ticks_are_round() {
+    fn ticks_are_round_numbers() {
         let ticks =
             |axis: Axis| axis.ticks.into_iter().map(format_compact).collect::<Vec<_>>().join(" ");
         assert_eq!(ticks(Axis::from_zero("ms", [3.6])), "0 1 2 3 4");
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn any_values_make_an_axis() {
+    fn degenerate_values_still_produce_a_valid_axis() {
         for values in [vec![], vec![0.0, -3.0, f64::NAN], vec![10.0], vec![1e-30, 1e30]] {
             for axis in [Axis::from_zero("x", values.clone()), Axis::logarithmic("x", values)] {
                 assert!((2..100).contains(&axis.ticks.len()), "{axis:?}");

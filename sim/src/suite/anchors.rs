@@ -316,7 +316,7 @@ mod tests {
     use crate::suite::table::{INDENT, LABEL};
 
     #[test]
-    fn rows_are_told_apart_and_fit_their_column() {
+    fn row_labels_are_unique_and_fit_their_column() {
         let names: BTreeSet<_> = ROWS.iter().map(|row| (row.section, row.label)).collect();
         assert_eq!(names.len(), ROWS.len());
         for row in ROWS {
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn sections_are_not_torn_apart() {
+    fn rows_of_a_section_are_contiguous() {
         let mut sections: Vec<_> = ROWS.iter().map(|row| row.section).collect();
         sections.dedup();
         let different: BTreeSet<_> = sections.iter().collect();
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_world_that_several_rows_look_at_runs_once() {
+    fn a_benchmark_shared_by_several_rows_runs_once() {
         let benches = benches(ROWS);
         let worlds: BTreeSet<_> =
             benches.iter().map(|bench| (bench.scenario, bench.nodes, bench.loss)).collect();

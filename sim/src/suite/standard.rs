@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_mix_and_every_scenario_has_its_turn() {
+    fn the_suite_covers_every_scenario_and_every_size_and_loss_mix() {
         let all = runs(1, 36, usize::MAX);
         let churn: Vec<_> = all.iter().filter(|run| run.scenario.name == CHURN).collect();
         let seeds: BTreeSet<_> = churn.iter().map(|run| run.seed).collect();

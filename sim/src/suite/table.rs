@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_summary_counts_what_there_is() {
+    fn the_summary_counts_rows_by_verdict() {
         let findings: Vec<_> = ROWS[..3].iter().map(|row| (row, not_run(row))).collect();
         assert_eq!(summary(&findings), "3 rows: 3 not run");
     }
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_has_the_rows_and_aims_of_the_suite() {
+    fn the_documented_table_matches_the_rows_and_targets_of_the_suite() {
         let (_, table, _) = split_at_markers(PAGE).unwrap();
         let shown: Vec<Vec<&str>> = table
             .lines()
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_no_numbers() {
+    fn a_textual_reference_value_is_shown_verbatim() {
         let bench = Bench { cost: 1, scenario: "x", nodes: 1, loss: 0, seeds: 1, quick: 1 };
         let row = Row {
             bench,

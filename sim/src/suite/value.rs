@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn aims_and_peers_say_what_they_are() {
+    fn targets_reference_values_and_ratios_are_formatted() {
         assert_eq!(Unit::Time.show_aim(Aim::AtMost(4_000)), "≤ 4 ms");
         assert_eq!(Unit::Count.show_aim(Aim::AtMost(0)), "0");
         assert_eq!(Unit::Count.show_aim(Aim::AtLeast(100)), "≥ 100");

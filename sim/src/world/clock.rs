@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_drift_does_not_jump() {
+    fn changing_the_drift_keeps_the_clock_continuous() {
         let mut clock = Clock::default();
         clock.drift(Time(0), 100_000);
         assert_eq!(clock.read(Time(1_000_000)).mono, Time(1_100_000));

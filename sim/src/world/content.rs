@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn common_records_are_there_until_one_disk_changes_them() {
+    fn shared_records_are_visible_until_a_disk_overrides_them() {
         let common: Common = Arc::new([(vec![1], vec![1]), (vec![2], vec![1])].into());
         let mut content = Content::default();
         content.apply(op(1, Some(9)));

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sides_and_one_way_cuts() {
+    fn partitions_and_one_way_cuts_block_the_right_directions() {
         let mut cuts = Cuts::default();
         assert!(cuts.passes(0, 9));
         cuts.partition(&[vec![2, 3]]);

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn commits_are_grouped_behind_the_one_being_written() {
+    fn commits_during_a_write_are_grouped_into_the_next_write() {
         let mut disk = Disk::new(Seed(1).stream("disk", 0));
         let first = disk.commit(Time(0), 1, put(1, 1));
         assert_eq!(disk.commit(Time(1), 2, put(2, 2)), None);
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_keeps_a_group_whole_or_not_at_all_and_nothing_behind_it() {
+    fn a_crash_keeps_the_current_group_atomically_and_drops_queued_commits() {
         let (mut kept, mut lost) = (0, 0);
         for seed in 0..64 {
             let mut disk = Disk::new(Seed(seed).stream("disk", 0));
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_holds_commits_back_until_it_has_room() {
+    fn a_full_disk_delays_commits_until_space_is_available() {
         let mut disk = Disk::new(Seed(1).stream("disk", 0));
         let first = disk.commit(Time(0), 1, put(1, 1)).unwrap();
         disk.stall(Time(0), true);

@@ -382,7 +382,7 @@ mod tests {
     use crate::world::{Options, Table};
 
     #[test]
-    fn rows_of_a_paused_node_end_with_its_restart() {
+    fn restarting_a_paused_node_with_owner_rows_violates_no_invariant() {
         let mut world = World::new(Options::lan(1, 2));
         world.start().unwrap();
         world.attach(0, "net").unwrap();

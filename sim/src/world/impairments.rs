@@ -173,7 +173,7 @@ mod tests {
     const SECOND: u64 = 1_000_000;
 
     #[test]
-    fn bursts_are_as_long_and_as_rare_as_asked_for() {
+    fn loss_bursts_have_the_configured_length_and_frequency() {
         let mut impairments = Impairments::new(Seed(1));
         assert_eq!(impairments.loss(Time(0), 0, 1), 0);
         let (well, bad) = (Duration::from_secs(9), Duration::from_secs(1));
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stalled_link_keeps_what_it_can_until_it_lets_go() {
+    fn a_stalled_link_buffers_up_to_its_limit_until_the_stall_ends() {
         let mut impairments = Impairments::new(Seed(1));
         impairments.clog(0, 1, Time(SECOND));
         assert_eq!(impairments.hold(Time(0), 1, 0, 100), Ok(None), "the other direction is free");
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn behind_a_translator_only_answers_arrive() {
+    fn a_host_behind_nat_receives_only_replies() {
         let mut impairments = Impairments::new(Seed(1));
         impairments.set_nat(0, true);
         assert!(!impairments.admits(Time(0), 1, 0) && impairments.admits(Time(0), 0, 1));

@@ -134,7 +134,7 @@ mod tests {
     use crate::seed::Seed;
 
     #[test]
-    fn draws_follow_the_distribution() {
+    fn sampled_latencies_follow_their_distribution() {
         let mut draws = Seed(1).stream("latency", 0);
         let ms = Duration::from_millis;
         assert_eq!(Latency::fixed(ms(3)).draw(&mut draws), ms(3));
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn the_closest_rule_names_the_link() {
+    fn the_most_specific_rule_determines_the_link() {
         let slow = Link::with_delay(Duration::from_millis(50));
         let cut = Link { loss: MILLION, ..slow.clone() };
         let mut topology = Topology::uniform(Link::with_delay(Duration::from_millis(1)));

@@ -123,7 +123,7 @@ mod tests {
     use crate::world::World;
 
     #[test]
-    fn presets_name_every_pair_of_zones_and_are_as_far_apart_as_they_say() {
+    fn presets_define_all_zone_pairs_with_the_expected_round_trip_times() {
         let wan = Options::wan(1, 12).topology();
         assert_eq!(wan.between.len(), 20);
         assert_eq!(wan.round_trip(0, 2), Duration::from_millis(84));
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn another_thread_sees_the_seconds_pass() {
+    fn simulated_seconds_are_published_in_a_shared_counter() {
         let options = Options::lan(1, 4);
         let seconds = Arc::clone(&options.seconds);
         let mut world = World::new(options);

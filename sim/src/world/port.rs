@@ -92,7 +92,7 @@ mod tests {
     const MEGABIT: Rate = Rate { bits_per_second: Some(1_000_000), queue_bytes: 2500 };
 
     #[test]
-    fn datagrams_wait_for_each_other_and_then_overflow() {
+    fn datagrams_queue_at_the_port_and_are_dropped_when_it_is_full() {
         let mut port = Port::default();
         let size = 1250 - DATAGRAM_OVERHEAD;
         for n in 1..=3 {
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_get_what_datagrams_leave() {
+    fn streams_use_the_bandwidth_left_by_datagrams() {
         let mut port = Port::default();
         assert_eq!(port.stream(&MEGABIT, Time(0), 12_500), Time(100_000));
         let datagram = port.datagram(&MEGABIT, Time(0), 1250 - DATAGRAM_OVERHEAD);

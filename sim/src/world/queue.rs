@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn order_is_time_then_scheduling() {
+    fn events_are_ordered_by_time_then_insertion() {
         let mut queue = Queue::default();
         for (at, what) in [(5, 'c'), (1, 'a'), (5, 'd'), (3, 'b'), (5, 'e')] {
             queue.push(Time(at), what);
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn places_are_used_again() {
+    fn event_slots_are_reused() {
         let mut queue = Queue::default();
         for round in 0..9 {
             queue.push(Time(round), round);
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_comes_before_its_time() {
+    fn an_event_is_not_popped_before_it_is_due() {
         let mut queue = Queue::default();
         queue.push(Time(5), ());
         assert_eq!(queue.pop_until(Time(4)), None);

@@ -271,7 +271,7 @@ mod tests {
     use crate::world::Stop;
 
     #[test]
-    fn of_many_hosts_those_are_described_that_differ() {
+    fn the_host_description_is_truncated_and_lists_unusual_hosts_first() {
         let mut world = World::new(Options::lan(3, MAX_HOSTS + 5));
         world.start_settled(|_| "net".to_owned()).unwrap();
         let lines = world.describe();

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_removal_and_a_return_count_once_each() {
+    fn each_failure_and_return_is_counted_once() {
         let mut sightings = Sightings::default();
         let states = [
             MemberState::Failed,

@@ -65,7 +65,7 @@ fn a_datagram_takes_the_link_s_latency() {
 }
 
 #[test]
-fn loss_duplicates_and_order() {
+fn datagrams_are_lost_and_duplicated_at_the_configured_rates() {
     let mut fabric = hosts(2, 2);
     fabric.topology.link.loss = MILLION / 5;
     fabric.topology.link.duplicate = MILLION / 10;
@@ -82,7 +82,7 @@ fn loss_duplicates_and_order() {
 }
 
 #[test]
-fn too_large_for_the_path_is_lost() {
+fn a_datagram_larger_than_the_path_mtu_is_dropped() {
     let mut fabric = hosts(1, 2);
     fabric.send(0, addr(1), vec![0; 1472]);
     fabric.send(0, addr(1), vec![0; 1473]);
@@ -91,7 +91,7 @@ fn too_large_for_the_path_is_lost() {
 }
 
 #[test]
-fn cuts_take_what_is_under_way_and_only_their_direction() {
+fn a_one_way_cut_drops_in_flight_datagrams_in_that_direction_only() {
     let mut fabric = hosts(1, 2);
     fabric.send(0, addr(1), vec![0; 10]);
     fabric.cuts.cut(0, 1);
@@ -103,7 +103,7 @@ fn cuts_take_what_is_under_way_and_only_their_direction() {
 }
 
 #[test]
-fn a_pause_holds_everything_back_in_order_and_the_kernel_keeps_only_so_much() {
+fn a_paused_process_gets_events_in_order_up_to_its_receive_buffer() {
     let mut fabric = hosts(1, 2);
     fabric.set_timer(1, Some(Time(2_000)));
     fabric.pause(1, MS * 50);
@@ -120,7 +120,7 @@ fn a_pause_holds_everything_back_in_order_and_the_kernel_keeps_only_so_much() {
 }
 
 #[test]
-fn a_slow_process_does_one_thing_after_the_other_and_keeps_their_order() {
+fn a_slow_process_handles_events_sequentially_and_in_order() {
     let mut fabric = hosts(1, 2);
     fabric.slow_down(1, MS * 10);
     for size in 1..=5 {
@@ -143,7 +143,7 @@ fn a_slow_process_does_one_thing_after_the_other_and_keeps_their_order() {
 }
 
 #[test]
-fn a_deadline_can_move_both_ways() {
+fn a_timer_can_be_moved_earlier_or_later() {
     let mut fabric = hosts(1, 1);
     fabric.set_timer(0, Some(Time(5_000)));
     fabric.set_timer(0, Some(Time(9_000)));
@@ -157,7 +157,7 @@ fn a_deadline_can_move_both_ways() {
 }
 
 #[test]
-fn streams_keep_order_and_open_once() {
+fn streams_keep_message_order_and_reuse_their_connection() {
     let mut fabric = hosts(1, 2);
     for n in 0..5 {
         fabric.send_stream(0, 1, vec![n; 10]);
@@ -173,7 +173,7 @@ fn streams_keep_order_and_open_once() {
 }
 
 #[test]
-fn large_messages_pay_for_bandwidth_and_window() {
+fn large_messages_are_delayed_by_bandwidth_and_slow_start() {
     let mut fabric = hosts(1, 2);
     fabric.send_stream(0, 1, vec![0; 1]);
     run(&mut fabric, MS * 50);
@@ -207,7 +207,7 @@ fn a_short_cut_delays_a_stream_and_a_long_one_breaks_it() {
 }
 
 #[test]
-fn unreachable_and_refusing_hosts_fail_in_their_own_time() {
+fn a_refused_connection_fails_at_once_and_an_unreachable_host_times_out() {
     let mut fabric = hosts(1, 3);
     fabric.stop(1, Power::Off, false);
     fabric.stop(2, Power::Dead, false);
@@ -236,7 +236,7 @@ fn a_killed_process_breaks_its_streams_and_drops_its_deliveries() {
 }
 
 #[test]
-fn one_more_than_the_queue_takes_fails_at_once() {
+fn a_message_beyond_the_queue_limit_fails_immediately() {
     let mut fabric = hosts(1, 2);
     for n in 0..=QUEUE_MESSAGES {
         fabric.send_stream(0, 1, vec![u8::try_from(n).unwrap(); 1]);
@@ -247,7 +247,7 @@ fn one_more_than_the_queue_takes_fails_at_once() {
 }
 
 #[test]
-fn commits_survive_an_orderly_stop_and_only_durable_ones_a_kill() {
+fn a_clean_stop_flushes_commits_and_a_kill_loses_queued_commits() {
     let put = |key: u8| vec![DiskOp { key: vec![key], value: Some(vec![key]) }];
     let mut fabric = hosts(1, 2);
     fabric.commit(0, 1, put(1));
@@ -268,7 +268,7 @@ fn commits_survive_an_orderly_stop_and_only_durable_ones_a_kill() {
 }
 
 #[test]
-fn one_seed_one_trace() {
+fn the_same_seed_produces_the_same_trace() {
     let trace = |seed| {
         let mut fabric = hosts(seed, 3);
         fabric.topology.link.loss = MILLION / 10;

@@ -20,7 +20,7 @@ const KILLS: [usize; 4] = [1, 10, 150, 400];
 const LONG_RUN_RESTARTS: usize = 100;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_acknowledged_is_lost() {
+async fn acknowledged_writes_survive_sigkill() {
     // A single node, so that no peer can restore lost writes.
     let mut cluster = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
     cluster.attach("web", &[0]).await.unwrap();

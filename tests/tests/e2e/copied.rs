@@ -8,7 +8,7 @@ use netdb_tests::{cluster::Cluster, node::Node, wait::until};
 use crate::SHORT_KEY_LIFE;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copied_state_directory_is_named_on_every_node() {
+async fn every_node_warns_about_a_copied_state_directory() {
     let mut cluster = Cluster::start(2, SHORT_KEY_LIFE).await.unwrap();
     cluster.nodes[1].terminate().await.unwrap();
     let mut copy = cluster.prepare_as("copy").unwrap();

@@ -16,7 +16,7 @@ const ROWS: usize = 40;
 const VALUE_BYTES: usize = 32 * 1024;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_others_go_on_and_it_catches_up() {
+async fn peers_continue_while_a_node_is_frozen_and_the_node_catches_up() {
     let cluster = Cluster::start(3, FAST_DETECTION).await.unwrap();
     cluster.attach("web", &[0, 1, 2]).await.unwrap();
     let [first, second, frozen] = &cluster.nodes[..] else { panic!("three nodes were started") };

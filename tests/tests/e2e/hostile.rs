@@ -45,7 +45,7 @@ const FORGERIES: &[(&str, Forge)] = &[
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flooded_node_goes_on_with_its_work() {
+async fn a_flooded_node_keeps_replicating_and_serving_requests() {
     let mut cluster = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
     // All traffic to the second node passes through a recording proxy.
     let way = Addresses::apart().free().unwrap();

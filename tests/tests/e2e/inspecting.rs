@@ -25,7 +25,7 @@ async fn compared(cluster: &Cluster, left: &Node, right: &Node) -> (Diff, Option
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_nodes_are_compared_by_a_third() {
+async fn diff_compares_two_nodes_from_a_third_node() {
     let cluster = Cluster::start(3, &[]).await.unwrap();
     // The node that asks holds no copy itself.
     cluster.attach("web", &[1, 2]).await.unwrap();
@@ -47,7 +47,7 @@ async fn two_nodes_are_compared_by_a_third() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_can_not_be_asked_is_named() {
+async fn diff_names_an_unknown_detached_or_unreachable_host() {
     let cluster = Cluster::start(3, FAST_DETECTION).await.unwrap();
     cluster.attach("web", &[0, 1]).await.unwrap();
     let [first, second, third] = &cluster.nodes[..] else { panic!("three nodes were started") };
@@ -78,7 +78,7 @@ async fn a_node_that_can_not_be_asked_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_writes_all_the_time_does_not_differ() {
+async fn diff_reports_no_difference_during_continuous_writes() {
     let cluster = Cluster::start(2, &[]).await.unwrap();
     cluster.attach("web", &[0, 1]).await.unwrap();
     let [first, second] = &cluster.nodes[..] else { panic!("two nodes were started") };
@@ -102,7 +102,7 @@ async fn a_node_that_writes_all_the_time_does_not_differ() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_inside_of_a_node_shows_what_goes_on() {
+async fn debug_shows_relay_children_writers_links_and_timers() {
     let cluster = Cluster::start(3, &["--fanout", "2"]).await.unwrap();
     cluster.attach("web", &[0, 1, 2]).await.unwrap();
     let [first, others @ ..] = &cluster.nodes[..] else { panic!("three nodes were started") };
@@ -124,7 +124,7 @@ async fn the_inside_of_a_node_shows_what_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_live_view_counts_what_happens_between_two_frames() {
+async fn top_reports_write_and_packet_rates() {
     let cluster = Cluster::start(2, &[]).await.unwrap();
     cluster.attach("web", &[0, 1]).await.unwrap();
     let [first, second] = &cluster.nodes[..] else { panic!("two nodes were started") };

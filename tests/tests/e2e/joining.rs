@@ -11,7 +11,7 @@ const NODES: usize = 5;
 const ROWS: usize = 20;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn five_nodes_hold_what_each_of_them_wrote() {
+async fn five_nodes_replicate_the_rows_of_every_node() {
     let cluster = Cluster::start(NODES, SHORT_KEY_LIFE).await.unwrap();
     cluster.attach("web", &[0, 1, 2, 3, 4]).await.unwrap();
     let (mine, ours) = (Table::owner("web", "mine"), Table::cluster("web", "ours"));
@@ -38,7 +38,7 @@ async fn five_nodes_hold_what_each_of_them_wrote() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_takes_the_place_of_a_node_that_is_up_or_never_was() {
+async fn join_refuses_to_replace_a_live_or_unknown_host() {
     let mut cluster = Cluster::start(2, SHORT_KEY_LIFE).await.unwrap();
     let node = cluster.prepare().unwrap();
     let (token, peer) = (cluster.token(), cluster.nodes[0].address().to_string());

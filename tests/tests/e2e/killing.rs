@@ -16,7 +16,7 @@ use netnode_api::{
 const ROWS: usize = 30;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_leave_with_their_owner_and_return_with_it() {
+async fn owner_rows_are_hidden_while_their_owner_is_down() {
     let mut cluster = Cluster::start(3, FAST_DETECTION).await.unwrap();
     cluster.attach("web", &[0, 1, 2]).await.unwrap();
     let (mine, ours) = (Table::owner("web", "mine"), Table::cluster("web", "ours"));

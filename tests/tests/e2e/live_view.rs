@@ -57,7 +57,7 @@ fn keys_come_at_once(terminal: &OwnedFd) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_live_view_takes_the_terminal_and_gives_it_back() {
+async fn top_draws_frames_and_restores_the_terminal_on_quit() {
     let cluster = Cluster::start(2, &[]).await.unwrap();
     let ends = openpty(&SIZE, None).unwrap();
     let end = || Stdio::from(ends.slave.try_clone().unwrap());

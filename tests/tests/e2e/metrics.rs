@@ -138,7 +138,7 @@ impl Watched {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_metric_is_told_and_set() {
+async fn every_metric_is_exported_and_set() {
     let mut watched = Watched::new();
     let mut cluster = Cluster::start(NODES, &[FLAGS, FAST_DETECTION].concat()).await.unwrap();
     cluster.attach("web", &[0, 1, 2, 3, 4]).await.unwrap();

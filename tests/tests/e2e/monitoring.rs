@@ -48,7 +48,7 @@ fn queries() -> BTreeSet<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn prometheus_takes_the_alert_rules_and_the_dashboard_s_queries() {
+async fn prometheus_evaluates_the_alert_rules_and_dashboard_queries() {
     if Command::new("promtool").arg("--version").output().is_err() {
         return left_out("alert rules and dashboard", "Prometheus is not installed");
     }

@@ -27,7 +27,7 @@ fn overlay(name: &str) -> CreateNetwork {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_others_go_on_without_the_founder() {
+async fn networks_and_services_can_be_created_while_the_founder_is_down() {
     let mut cluster = Cluster::start(3, &[]).await.unwrap();
     cluster.nodes[0].client().create_network(&overlay("shop")).await.unwrap();
     for node in &cluster.nodes[1..] {
@@ -56,7 +56,7 @@ async fn has_some_of_each(node: &Node) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_starts_cut_off_gives_nothing_that_others_were_given_meanwhile() {
+async fn a_node_that_starts_isolated_does_not_allocate_reclaimed_subnets() {
     let mut cluster = Cluster::start(3, &[SMALL, FAST_DETECTION].concat()).await.unwrap();
     cluster.nodes[0].kill().unwrap();
     let second = &cluster.nodes[1];

@@ -7,7 +7,7 @@ use netdb_tests::cluster::Cluster;
 use crate::SHORT_KEY_LIFE;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_start_in_somebody_elses_place_says_whose() {
+async fn startup_reports_a_port_socket_or_state_directory_in_use() {
     let mut cluster = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
     let mut node = cluster.prepare().unwrap();
     node.join(cluster.token(), &[cluster.nodes[0].address()]).await.unwrap();

@@ -7,7 +7,7 @@ use netdb_tests::{agreement::wait_agreed, cluster::Cluster, node::Node, rows::Ta
 use crate::SHORT_KEY_LIFE;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_older_copy_of_the_state_loses_and_revives_nothing() {
+async fn restoring_an_old_backup_neither_loses_nor_resurrects_rows() {
     let mut cluster = Cluster::start(3, SHORT_KEY_LIFE).await.unwrap();
     cluster.attach("web", &[0, 1, 2]).await.unwrap();
     let table = Table::cluster("web", "ours");

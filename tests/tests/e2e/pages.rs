@@ -47,22 +47,22 @@ fn read(page: &str) -> String {
 }
 
 #[test]
-fn the_readme_does_what_it_says() {
+fn readme_commands_work_as_documented() {
     typed("README", &[("README.md", None)]);
 }
 
 #[test]
-fn getting_started_does_what_it_says() {
+fn getting_started_commands_work_as_documented() {
     typed("getting started", &[("docs/getting-started.md", None)]);
 }
 
 #[test]
-fn attach_namespace_does_what_it_says() {
+fn attach_namespace_commands_work_as_documented() {
     typed("attach a namespace", &[(INSTALL, None), (ATTACH, None)]);
 }
 
 #[test]
-fn operations_do_what_they_say() {
+fn operations_documentation_commands_work_as_shown() {
     // The guides share one cluster, so the guides that remove hosts come last.
     typed(
         "operations",
@@ -80,7 +80,7 @@ fn operations_do_what_they_say() {
 }
 
 #[test]
-fn settings_on_pages_are_accepted() {
+fn documented_settings_pass_config_check() {
     let netnode = Binaries::find().unwrap().netnode;
     let page = read("docs/reference/hosts.md") + &read("docs/guides/monitor.md");
     let blocks: Vec<&str> = page.split("```toml\n").skip(1).collect();

@@ -10,7 +10,7 @@ use netnode_api::rows::{DeleteReason, WatchEvent};
 use crate::SHORT_KEY_LIFE;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_did_not_change_causes_no_event() {
+async fn a_restart_emits_no_events_for_unchanged_rows() {
     let mut cluster = Cluster::start(3, SHORT_KEY_LIFE).await.unwrap();
     cluster.attach("web", &[0, 1, 2]).await.unwrap();
     let table = Table::owner("web", "mine");

@@ -24,7 +24,7 @@ use crate::SHORT_KEY_LIFE;
 const ROTATIONS: [usize; 2] = [3, 30];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_entry_is_lost_under_load() {
+async fn key_rotation_under_load_loses_no_writes() {
     let cluster = Cluster::start(3, SHORT_KEY_LIFE).await.unwrap();
     cluster.attach("web", &[0, 1, 2]).await.unwrap();
     let tables = [Table::owner("web", "mine"), Table::cluster("web", "ours")];
@@ -63,7 +63,7 @@ async fn no_entry_is_lost_under_load() {
 
 /// A node that missed rotations rejoins by proving its identity.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_missed_rotations_is_heard_again() {
+async fn a_node_that_missed_key_rotations_rejoins() {
     // The others must not wait for it: so it has to fail soon.
     let mut cluster = Cluster::start(3, &[SHORT_KEY_LIFE, FAST_DETECTION].concat()).await.unwrap();
     cluster.attach("web", &[0, 1, 2]).await.unwrap();

@@ -14,7 +14,7 @@ use crate::SHORT_KEY_LIFE;
 const SILENT_CONNECTIONS: usize = 100;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_joiner_gives_up_on_a_silent_address_and_asks_the_next() {
+async fn a_joiner_gives_up_on_a_silent_address_and_tries_the_next() {
     let mut cluster = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
     let silent = Addresses::apart().free().unwrap();
     let listener = TcpListener::bind(silent).await.unwrap();
@@ -26,7 +26,7 @@ async fn a_joiner_gives_up_on_a_silent_address_and_asks_the_next() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn silent_connections_are_cut_and_keep_nobody_out() {
+async fn silent_connections_are_closed_and_do_not_block_joins() {
     let mut cluster = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
     let address = cluster.nodes[0].address();
     let mut streams = Vec::new();

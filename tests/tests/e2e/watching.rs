@@ -23,7 +23,7 @@ impl Drop for Follower {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_come_one_by_one_in_order_and_end_with_the_node() {
+async fn table_watch_streams_events_in_order_and_exits_when_the_node_stops() {
     let mut cluster = Cluster::start(2, SHORT_KEY_LIFE).await.unwrap();
     cluster.attach("web", &[0, 1]).await.unwrap();
     let table = Table::owner("web", "t");

@@ -48,8 +48,8 @@ async fn containers_of_two_engines_reach_each_other_by_name() {
 }
 
 #[tokio::test]
-async fn names_on_docker_networks_and_ours_are_known_together() {
-    let test = "names_on_docker_networks_and_ours_are_known_together";
+async fn a_container_resolves_names_on_both_docker_and_netnode_networks() {
+    let test = "a_container_resolves_names_on_both_docker_and_netnode_networks";
     let Some(engines) = Engines::start(test, 2).await.unwrap() else { return };
     create_overlay(&engines.cluster.nodes, "web").await.unwrap();
     let (far_node, far) = on(&engines, 1);
@@ -88,8 +88,8 @@ fn served(from: &Host, port: u16, name: &str) -> Result<()> {
 }
 
 #[tokio::test]
-async fn dockers_packet_filter_lets_containers_on_our_networks_pass() {
-    let test = "dockers_packet_filter_lets_containers_on_our_networks_pass";
+async fn dockers_firewall_passes_traffic_of_netnode_networks() {
+    let test = "dockers_firewall_passes_traffic_of_netnode_networks";
     let Some(mut engines) = Engines::start(test, 1).await.unwrap() else { return };
     let outside = engines.hosts.add().unwrap();
     let (node, machine) = on(&engines, 0);
@@ -134,8 +134,8 @@ async fn dockers_packet_filter_lets_containers_on_our_networks_pass() {
 }
 
 #[tokio::test]
-async fn docker_is_told_that_a_port_of_ours_is_in_use() {
-    let test = "docker_is_told_that_a_port_of_ours_is_in_use";
+async fn docker_cannot_publish_a_port_that_netnode_publishes() {
+    let test = "docker_cannot_publish_a_port_that_netnode_publishes";
     let Some(mut engines) = Engines::start(test, 1).await.unwrap() else { return };
     let outside = engines.hosts.add().unwrap();
     let (node, machine) = on(&engines, 0);
@@ -159,8 +159,8 @@ async fn docker_is_told_that_a_port_of_ours_is_in_use() {
 }
 
 #[tokio::test]
-async fn docker_connects_containers_that_netnode_has_plugged_in() {
-    let test = "docker_connects_containers_that_netnode_has_plugged_in";
+async fn docker_network_connect_works_on_containers_attached_by_netnode() {
+    let test = "docker_network_connect_works_on_containers_attached_by_netnode";
     let Some(mut engines) = Engines::start(test, 1).await.unwrap() else { return };
     let outside = engines.hosts.add().unwrap();
     let (node, machine) = on(&engines, 0);
@@ -199,8 +199,8 @@ async fn docker_connects_containers_that_netnode_has_plugged_in() {
 }
 
 #[tokio::test]
-async fn a_container_that_ends_while_its_engine_is_down_is_gone() {
-    let test = "a_container_that_ends_while_its_engine_is_down_is_gone";
+async fn an_endpoint_is_removed_if_its_container_exits_while_docker_is_down() {
+    let test = "an_endpoint_is_removed_if_its_container_exits_while_docker_is_down";
     let Some(mut engines) = Engines::start(test, 1).await.unwrap() else { return };
     let (node, machine) = (&engines.cluster.nodes[0], &mut engines.machines[0]);
     let create = ["network", "create", "--driver", "netnode", "--ipam-driver", "null", "web"];
@@ -229,8 +229,8 @@ async fn a_container_that_ends_while_its_engine_is_down_is_gone() {
 }
 
 #[tokio::test]
-async fn containers_are_on_networks_of_swarm_and_ours() {
-    let test = "containers_are_on_networks_of_swarm_and_ours";
+async fn containers_use_swarm_and_netnode_networks_together() {
+    let test = "containers_use_swarm_and_netnode_networks_together";
     let Some(engines) = Engines::start(test, 2).await.unwrap() else { return };
     let [a, b] = &engines.machines[..] else { panic!("two hosts") };
     let [manager, worker] = [a, b].map(|machine| machine.host.address.to_string());

@@ -88,15 +88,15 @@ async fn have_one_network(mut engines: Engines) {
 }
 
 #[tokio::test]
-async fn docker_podman_and_containerd_have_one_network() {
-    let test = "docker_podman_and_containerd_have_one_network";
+async fn docker_podman_and_containerd_share_a_network() {
+    let test = "docker_podman_and_containerd_share_a_network";
     let Some(engines) = Engines::without_engines(test, 3).await.unwrap() else { return };
     have_one_network(engines).await;
 }
 
 #[tokio::test]
-async fn engines_of_debian_13_have_one_network() {
-    let test = "engines_of_debian_13_have_one_network";
+async fn engines_of_debian_13_share_a_network() {
+    let test = "engines_of_debian_13_share_a_network";
     let Some(engines) = Engines::on_debian_13(test, 3).await.unwrap() else { return };
     have_one_network(engines).await;
 }
@@ -148,8 +148,8 @@ async fn a_misplaced_field_creates_no_network_and_stops_no_container() {
 }
 
 #[tokio::test]
-async fn calls_may_come_twice_and_late() {
-    let test = "calls_may_come_twice_and_late";
+async fn cni_calls_tolerate_repetition_and_stale_state() {
+    let test = "cni_calls_tolerate_repetition_and_stale_state";
     let Some(mut engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
     let (node, machine) = (&mut engines.cluster.nodes[0], &engines.machines[0]);
     machine.install_cni(node).unwrap();
@@ -196,8 +196,8 @@ async fn calls_may_come_twice_and_late() {
 }
 
 #[tokio::test]
-async fn a_network_of_podman_5_is_as_its_user_wrote_it() {
-    let test = "a_network_of_podman_5_is_as_its_user_wrote_it";
+async fn podman_5_network_options_are_applied_and_mismatches_refused() {
+    let test = "podman_5_network_options_are_applied_and_mismatches_refused";
     let Some(engines) = Engines::on_debian_13(test, 1).await.unwrap() else { return };
     let (node, machine) = (&engines.cluster.nodes[0], &engines.machines[0]);
     machine.set_up_podman(node).await.unwrap();

@@ -54,12 +54,12 @@ struct Stack {
 struct Running<'a>(&'a Machine, Value);
 
 #[tokio::test]
-async fn stacks_answer_as_on_dockers_bridge() {
+async fn compose_stacks_behave_as_on_dockers_bridge() {
     compare_all(None).await;
 }
 
 #[tokio::test]
-async fn stacks_answer_as_on_dockers_bridge_with_compose_2() {
+async fn stacks_behave_as_on_dockers_bridge_with_compose_2() {
     compare_all(Some(Debian::Forky)).await;
 }
 

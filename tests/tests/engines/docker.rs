@@ -29,8 +29,8 @@ pub(crate) async fn wait_ping(machine: &Machine, from: &str, to: &str) {
 }
 
 #[tokio::test]
-async fn a_network_of_one_engine_is_on_all_and_its_containers_have_names() {
-    let test = "a_network_of_one_engine_is_on_all_and_its_containers_have_names";
+async fn a_docker_network_appears_on_all_hosts_and_resolves_container_names() {
+    let test = "a_docker_network_appears_on_all_hosts_and_resolves_container_names";
     let Some(engines) = Engines::start(test, 2).await.unwrap() else { return };
     let [a, b] = &engines.machines[..] else { panic!("two hosts") };
     let told = a.docker(&["network", "create", "--driver", "netnode", "web"]).await.unwrap_err();
@@ -69,8 +69,8 @@ async fn a_network_of_one_engine_is_on_all_and_its_containers_have_names() {
 }
 
 #[tokio::test]
-async fn addresses_are_as_docker_was_told_and_unique_on_all_hosts() {
-    let test = "addresses_are_as_docker_was_told_and_unique_on_all_hosts";
+async fn docker_address_options_apply_and_addresses_are_unique_across_hosts() {
+    let test = "docker_address_options_apply_and_addresses_are_unique_across_hosts";
     let Some(engines) = Engines::start(test, 2).await.unwrap() else { return };
     let [a, b] = &engines.machines[..] else { panic!("two hosts") };
     let flags =
@@ -96,8 +96,8 @@ async fn addresses_are_as_docker_was_told_and_unique_on_all_hosts() {
 }
 
 #[tokio::test]
-async fn containers_are_on_the_wire_of_a_macvlan_by_name_and_with_addresses_of_their_own() {
-    let test = "containers_are_on_the_wire_of_a_macvlan_by_name_and_with_addresses_of_their_own";
+async fn macvlan_containers_resolve_each_other_and_have_unique_addresses() {
+    let test = "macvlan_containers_resolve_each_other_and_have_unique_addresses";
     let Some(engines) = Engines::start(test, 2).await.unwrap() else { return };
     let [a, b] = &engines.machines[..] else { panic!("two hosts") };
     let driver = ["netnode", "--opt", "netnode.driver=macvlan"];
@@ -120,8 +120,8 @@ async fn containers_are_on_the_wire_of_a_macvlan_by_name_and_with_addresses_of_t
 }
 
 #[tokio::test]
-async fn options_of_a_network_are_those_of_the_cluster() {
-    let test = "options_of_a_network_are_those_of_the_cluster";
+async fn docker_network_options_apply_to_the_cluster_network() {
+    let test = "docker_network_options_apply_to_the_cluster_network";
     let Some(engines) = Engines::start(test, 2).await.unwrap() else { return };
     let [a, b] = &engines.machines[..] else { panic!("two hosts") };
     let create = async |words: &[&str]| a.docker(&[&CREATE[..], &["null"], words].concat()).await;
@@ -165,8 +165,8 @@ async fn told_by_doctor(node: &Node) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_network_that_is_not_what_its_user_wrote_is_refused() {
-    let test = "a_network_that_is_not_what_its_user_wrote_is_refused";
+async fn a_docker_network_whose_options_differ_from_the_cluster_is_refused() {
+    let test = "a_docker_network_whose_options_differ_from_the_cluster_is_refused";
     let Some(engines) = Engines::start(test, 2).await.unwrap() else { return };
     let [a, b] = &engines.machines[..] else { panic!("two hosts") };
     let create = async |machine: &Machine, words: &[&str]| {
@@ -202,8 +202,8 @@ async fn a_network_that_is_not_what_its_user_wrote_is_refused() {
 }
 
 #[tokio::test]
-async fn engines_that_create_one_network_at_once_have_it_together() {
-    let test = "engines_that_create_one_network_at_once_have_it_together";
+async fn engines_that_create_the_same_network_concurrently_share_it() {
+    let test = "engines_that_create_the_same_network_concurrently_share_it";
     let Some(engines) = Engines::start(test, 2).await.unwrap() else { return };
     let [a, b] = &engines.machines[..] else { panic!("two hosts") };
     for name in ["one", "two", "three"] {

@@ -41,15 +41,15 @@ async fn compose(machine: &Machine, mark: &str, words: &[&str]) -> Result<()> {
 }
 
 #[tokio::test]
-async fn one_compose_file_on_two_hosts_is_one_service() {
-    let test = "one_compose_file_on_two_hosts_is_one_service";
+async fn a_compose_file_on_two_hosts_forms_one_service() {
+    let test = "a_compose_file_on_two_hosts_forms_one_service";
     let Some(engines) = Engines::without_engines(test, 2).await.unwrap() else { return };
     compose_one_service(engines).await;
 }
 
 #[tokio::test]
-async fn one_compose_file_of_compose_2_is_one_service() {
-    let test = "one_compose_file_of_compose_2_is_one_service";
+async fn a_compose_2_file_on_two_hosts_forms_one_service() {
+    let test = "a_compose_2_file_on_two_hosts_forms_one_service";
     let Some(engines) = Engines::on_debian_13(test, 2).await.unwrap() else { return };
     compose_one_service(engines).await;
 }
@@ -89,8 +89,8 @@ async fn web(machine: &Machine) -> String {
 }
 
 #[tokio::test]
-async fn a_port_leads_to_a_container_that_is_on_an_internal_network_as_well() {
-    let test = "a_port_leads_to_a_container_that_is_on_an_internal_network_as_well";
+async fn a_published_port_reaches_a_container_also_on_an_internal_network() {
+    let test = "a_published_port_reaches_a_container_also_on_an_internal_network";
     let Some(engines) = Engines::start(test, 1).await.unwrap() else { return };
     let machine = &engines.machines[0];
     for (name, more) in [("back", &["--internal"][..]), ("front", &[])] {
@@ -107,8 +107,8 @@ async fn a_port_leads_to_a_container_that_is_on_an_internal_network_as_well() {
 }
 
 #[tokio::test]
-async fn containers_that_change_stop_or_are_unwell_get_no_requests() {
-    let test = "containers_that_change_stop_or_are_unwell_get_no_requests";
+async fn replaced_stopped_or_unhealthy_containers_get_no_requests() {
+    let test = "replaced_stopped_or_unhealthy_containers_get_no_requests";
     let Some(engines) = Engines::start(test, 2).await.unwrap() else { return };
     let [a, b] = &engines.machines[..] else { panic!("two hosts") };
     for machine in [a, b] {

@@ -71,8 +71,8 @@ async fn a_removed_network_comes_back_with_a_container_that_wants_it(engines: En
 }
 
 #[tokio::test]
-async fn networks_with_ipv6_are_on_old_and_new_engines() {
-    let test = "networks_with_ipv6_are_on_old_and_new_engines";
+async fn ipv6_networks_work_on_old_and_new_engines() {
+    let test = "ipv6_networks_work_on_old_and_new_engines";
     let systems = [Some(Debian::Forky), Some(Debian::Forky), None];
     let Some(engines) = Engines::start_on(test, &systems).await.unwrap() else { return };
     let (first, client) = (&engines.machines[0], engines.cluster.nodes[0].client());

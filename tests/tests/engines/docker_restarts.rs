@@ -31,8 +31,8 @@ async fn wait_endpoints(node: &Node, wanted: &[&str]) {
 }
 
 #[tokio::test]
-async fn connections_hold_while_the_engine_restarts() {
-    let test = "connections_hold_while_the_engine_restarts";
+async fn connections_survive_an_engine_restart() {
+    let test = "connections_survive_an_engine_restart";
     let Some(mut engines) = Engines::without_engines(test, 2).await.unwrap() else { return };
     for machine in &mut engines.machines {
         machine.start_docker(&["--live-restore"]).await.unwrap();
@@ -73,8 +73,8 @@ async fn connections_hold_while_the_engine_restarts() {
 }
 
 #[tokio::test]
-async fn containers_are_back_by_name_whatever_starts_first() {
-    let test = "containers_are_back_by_name_whatever_starts_first";
+async fn containers_resolve_after_docker_and_netnode_restart_in_any_order() {
+    let test = "containers_resolve_after_docker_and_netnode_restart_in_any_order";
     let Some(mut engines) = Engines::start(test, 2).await.unwrap() else { return };
     let Engines { cluster, machines, .. } = &mut engines;
     let ([node, _], [a, b]) = (&mut cluster.nodes[..], &mut machines[..]) else {
@@ -159,8 +159,8 @@ async fn a_container_that_is_starting_when_netnode_connects_to_the_engine_gets_i
 }
 
 #[tokio::test]
-async fn containers_that_come_and_go_leave_nothing() {
-    let test = "containers_that_come_and_go_leave_nothing";
+async fn containers_that_come_and_go_leak_no_links_or_state() {
+    let test = "containers_that_come_and_go_leak_no_links_or_state";
     let Some(engines) = Engines::start(test, 1).await.unwrap() else { return };
     let (node, machine) = (&engines.cluster.nodes[0], &engines.machines[0]);
     machine.docker(&[&CREATE[..], &["netnode", "web"]].concat()).await.unwrap();

@@ -35,8 +35,12 @@ struct Lab {
 }
 
 #[tokio::test]
-async fn a_year_in_a_home_lab() {
-    let Some(engines) = Engines::without_engines("a_year_in_a_home_lab", 3).await.unwrap() else {
+async fn a_home_lab_recovers_from_power_cuts_and_host_replacements() {
+    let Some(engines) =
+        Engines::without_engines("a_home_lab_recovers_from_power_cuts_and_host_replacements", 3)
+            .await
+            .unwrap()
+    else {
         return;
     };
     let mut lab = Lab::set_up(engines).await;

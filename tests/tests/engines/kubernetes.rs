@@ -35,8 +35,8 @@ async fn proxy(machine: &Machine, pod: &str, pods: &str) -> Result<()> {
 }
 
 #[tokio::test]
-async fn pods_are_reached_by_their_hosts_and_by_services() {
-    let test = "pods_are_reached_by_their_hosts_and_by_services";
+async fn pods_are_reachable_from_hosts_and_through_services() {
+    let test = "pods_are_reachable_from_hosts_and_through_services";
     let Some(mut engines) = Engines::without_engines(test, 3).await.unwrap() else { return };
     let [first, second, third] = &engines.cluster.nodes[..] else { panic!("three nodes") };
     let [a, b, builder] = &mut engines.machines[..] else { panic!("three hosts") };

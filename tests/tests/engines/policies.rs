@@ -35,8 +35,8 @@ const FIRST_PACKET: &str =
     "nc -w 2 192.0.2.2 8000 -e echo && echo open || echo closed; exec sleep 600";
 
 #[tokio::test]
-async fn rules_apply_from_the_first_packet() {
-    let test = "rules_apply_from_the_first_packet";
+async fn policies_apply_from_the_first_packet() {
+    let test = "policies_apply_from_the_first_packet";
     // Long runs have Docker 28, which connects a container at a different stage of its start.
     let newer = Some(Debian::Forky).filter(|it| env::var_os(it.variable()).is_some());
     let Some(mut engines) = Engines::start_on(test, &[newer, None]).await.unwrap() else { return };

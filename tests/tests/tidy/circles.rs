@@ -20,7 +20,7 @@ const FOLDERS: &[&str] = &[
 type Uses = BTreeMap<String, BTreeSet<String>>;
 
 #[test]
-fn modules_use_each_other_one_way() {
+fn modules_have_no_dependency_cycles() {
     let mut faults = Vec::new();
     for folder in FOLDERS {
         let names = Vec::from_iter(circle(uses_in(folder))).join(", ");
@@ -116,7 +116,7 @@ fn circle(mut uses: Uses) -> BTreeSet<String> {
 }
 
 #[test]
-fn modules_are_found_and_circles_told_from_chains() {
+fn module_uses_are_parsed_and_cycles_detected() {
     let text = "use crate::{a::{b, c}, d}; let x = crate::e::f();";
     assert_eq!(used(text), ["a::b", "a::c", "d", "e::f"].map(str::to_owned).into());
     let uses = |all: &[(&str, &str)]| -> Uses {

@@ -128,7 +128,7 @@ fn linked(package: &str) -> Vec<String> {
 }
 
 #[test]
-fn dependencies_go_one_way() {
+fn packages_depend_only_on_allowed_packages() {
     let workspace = Workspace::read();
     let mut offences = Vec::new();
     for package in &workspace.0 {
@@ -146,7 +146,7 @@ fn dependencies_go_one_way() {
 }
 
 #[test]
-fn cores_are_linked_with_nothing_of_a_machine() {
+fn cores_link_no_io_or_os_crates() {
     let mut offences = Vec::new();
     for core in CORES {
         for name in linked(core) {
@@ -169,7 +169,7 @@ fn cores_are_no_std() {
 }
 
 #[test]
-fn a_client_need_not_build_the_daemon() {
+fn the_api_crate_links_no_daemon_dependencies() {
     let offences: Vec<String> = linked("netnode-api")
         .into_iter()
         .filter(|name| NOT_IN_THE_API.contains(&name.as_str()) || name.starts_with("netdb"))
@@ -198,7 +198,7 @@ fn there_is_one_clippy_configuration() {
 
 /// A member without the workspace's lints is checked by none of them.
 #[test]
-fn every_member_takes_the_lints() {
+fn every_package_inherits_the_workspace_lints() {
     let mut offences = Vec::new();
     for package in Workspace::read().0 {
         let path = format!("{}/Cargo.toml", package.folder);

@@ -45,7 +45,7 @@ fn messages_refer_to_pages_that_exist() {
 
 /// The generated pages extend this check to help texts, settings, metrics and the API.
 #[test]
-fn pages_use_the_usual_terms() {
+fn docs_contain_no_banned_phrases() {
     let mut offences = Vec::new();
     for page in files(&["md", "json"]).iter().filter(|page| page.path.starts_with("docs/")) {
         let text = page.text.to_lowercase();

@@ -9,7 +9,7 @@ use crate::{
 const PAGE: &str = "netdb/core/src/node/tests/parity.md";
 
 #[test]
-fn parity_names_tests_that_exist() {
+fn tests_and_scenarios_cited_in_parity_md_exist() {
     let pages = files(&["md"]);
     let page = pages.iter().find(|page| page.path == PAGE).unwrap();
     let sources = files(&["rs"]);
@@ -65,7 +65,7 @@ fn is_test(code: &str, name: &str) -> bool {
 }
 
 #[test]
-fn names_are_found_and_told_from_others() {
+fn test_and_scenario_references_are_parsed() {
     let text = "[`a`](../x.rs), [b](y.rs), [`c`](z.md), `--scenario lost-push`";
     assert_eq!(tests(text), [("a", "../x.rs")]);
     assert_eq!(scenarios(text), ["lost-push"]);

@@ -8,7 +8,7 @@ use crate::{
 };
 
 #[test]
-fn the_table_of_rooms_is_the_tree() {
+fn the_architecture_directory_table_matches_the_workspace() {
     let page = files(&["md"]).into_iter().find(|file| file.path == "docs/architecture.md");
     let rooms = table(&page.expect("docs/architecture.md is gone").text);
     let packages = Workspace::read().folders();
@@ -53,7 +53,7 @@ fn table(page: &str) -> BTreeMap<String, Option<String>> {
 }
 
 #[test]
-fn rows_are_read() {
+fn directory_table_rows_are_parsed() {
     let text = "| room | package |\n| --- | --- |\n| `a/b/` | `p` | x |\n| `docs/` | | y |\n| `-x` | `z` |";
     let rows = BTreeMap::from([("a/b".into(), Some("p".into())), ("docs".into(), None)]);
     assert_eq!(table(text), rows);

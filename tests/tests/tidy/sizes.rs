@@ -47,7 +47,7 @@ fn functions_are_short() {
 }
 
 #[test]
-fn every_file_says_what_it_owns() {
+fn every_file_starts_with_a_module_doc_comment() {
     let offences: Vec<String> = files(&["rs"])
         .into_iter()
         .filter(|file| !file.text.starts_with("//! "))
@@ -62,7 +62,7 @@ fn every_file_says_what_it_owns() {
 }
 
 #[test]
-fn the_architecture_fits_one_reading() {
+fn the_architecture_page_is_within_its_line_limit() {
     let page = files(&["md"]).into_iter().find(|file| file.path == "docs/architecture.md");
     let lines = page.expect("docs/architecture.md is gone").text.lines().count();
     assert!(lines <= ARCHITECTURE_LINES, "docs/architecture.md: {lines} lines");

@@ -181,7 +181,7 @@ fn functions_are_found_and_counted() {
 }
 
 #[test]
-fn a_test_module_does_not_count() {
+fn test_modules_are_stripped_before_counting_lines() {
     let text = "fn a() {}\n#[cfg(test)]\nmod tests {\n fn x() {}\n}\nfn b() {}\n";
     assert_eq!(without_tests(text), "fn a() {}\n\nfn b() {}\n");
     assert_eq!(without_tests("#[cfg(test)]\nmod tests;\n"), "mod tests;\n");

@@ -170,7 +170,7 @@ fn holds(line: &str, ban: &Ban) -> bool {
 }
 
 #[test]
-fn names_say_what_is_inside() {
+fn modules_and_folders_have_no_generic_names() {
     let mut offences = Vec::new();
     for file in files(&["rs"]) {
         let folders = file.path.split('/').rev().skip(1);
@@ -218,7 +218,7 @@ fn vague_name(line: &str) -> Option<&str> {
 }
 
 #[test]
-fn only_definitions_are_vague() {
+fn the_vague_name_check_matches_only_definitions() {
     assert_eq!(vague_name("pub(super) struct Held<T> {"), Some("Held"));
     assert_eq!(vague_name("async fn told(&self)"), Some("told"));
     assert_eq!(vague_name("struct HeldPorts(Held); let told = 1;"), None);
@@ -263,7 +263,7 @@ fn timed_checks_are_found_across_lines() {
 }
 
 #[test]
-fn a_whole_word_is_not_part_of_another() {
+fn whole_word_bans_do_not_match_substrings() {
     let ban = |word, whole| Ban { word, whole, instead: "", scope: Scope::Everywhere };
     assert!(holds("see ABC.", &ban("ABC", true)));
     assert!(!holds("ABCD, _ABC", &ban("ABC", true)));

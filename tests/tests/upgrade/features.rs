@@ -13,8 +13,10 @@ use crate::{
 const CREATE: &str = "network create -o routed=true";
 
 #[test]
-fn new_features_wait_for_the_last_host() {
-    let Some(both) = releases("new_features_wait_for_the_last_host") else { return };
+fn new_features_are_unavailable_until_all_hosts_are_upgraded() {
+    let Some(both) = releases("new_features_are_unavailable_until_all_hosts_are_upgraded") else {
+        return;
+    };
     Runtime::new().unwrap().block_on(upgrade(both)).unwrap();
 }
 

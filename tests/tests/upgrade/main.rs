@@ -42,8 +42,8 @@ const FINISHED: &str = "NETDB_RELEASED_FINISHED";
 const INGRESS_PORTS_SINCE: u8 = 4;
 
 #[test]
-fn a_cluster_is_upgraded_host_by_host_and_taken_back() {
-    let Some(both) = releases("a_cluster_is_upgraded_host_by_host_and_taken_back") else { return };
+fn a_cluster_survives_a_rolling_upgrade_and_rollback() {
+    let Some(both) = releases("a_cluster_survives_a_rolling_upgrade_and_rollback") else { return };
     // The runtime's threads inherit this thread's namespaces.
     let runtime = Runtime::new().unwrap();
     runtime.block_on(async {

@@ -17,8 +17,8 @@ const RANGES_SINCE: u8 = 4;
 const RANGE: &str = "30000-39999:30000-39999/udp";
 
 #[test]
-fn ranges_outlast_a_host_that_goes_back() {
-    let Some(both) = releases("ranges_outlast_a_host_that_goes_back") else { return };
+fn port_ranges_survive_the_downgrade_of_a_host() {
+    let Some(both) = releases("port_ranges_survive_the_downgrade_of_a_host") else { return };
     Runtime::new().unwrap().block_on(go_back(both)).unwrap();
 }
 

@@ -31,29 +31,41 @@ const FLAGS: &[&str] = &["--key-retire-after", "1s", "--key-rotation", "never"];
 const ROTATIONS: u64 = 1;
 
 #[test]
-fn the_state_of_2d38d57_opens_whole() {
-    opens_whole("the_state_of_2d38d57_opens_whole", include_bytes!("state-2d38d57.tar.gz"));
+fn state_written_by_2d38d57_loads_completely() {
+    opens_whole(
+        "state_written_by_2d38d57_loads_completely",
+        include_bytes!("state-2d38d57.tar.gz"),
+    );
 }
 
 #[test]
-fn the_state_of_ede4904_opens_whole() {
-    opens_whole("the_state_of_ede4904_opens_whole", include_bytes!("state-ede4904.tar.gz"));
+fn state_written_by_ede4904_loads_completely() {
+    opens_whole(
+        "state_written_by_ede4904_loads_completely",
+        include_bytes!("state-ede4904.tar.gz"),
+    );
 }
 
 #[test]
-fn the_state_of_ede4904_at_protocol_3_opens_whole() {
+fn state_written_by_ede4904_at_protocol_3_loads_completely() {
     let state = include_bytes!("state-ede4904-protocol-3.tar.gz");
-    opens_whole("the_state_of_ede4904_at_protocol_3_opens_whole", state);
+    opens_whole("state_written_by_ede4904_at_protocol_3_loads_completely", state);
 }
 
 #[test]
-fn the_state_of_220cd37_opens_whole() {
-    opens_whole("the_state_of_220cd37_opens_whole", include_bytes!("state-220cd37.tar.gz"));
+fn state_written_by_220cd37_loads_completely() {
+    opens_whole(
+        "state_written_by_220cd37_loads_completely",
+        include_bytes!("state-220cd37.tar.gz"),
+    );
 }
 
 #[test]
-fn the_state_of_9c27499b_opens_whole() {
-    opens_whole("the_state_of_9c27499b_opens_whole", include_bytes!("state-9c27499b.tar.gz"));
+fn state_written_by_9c27499b_loads_completely() {
+    opens_whole(
+        "state_written_by_9c27499b_loads_completely",
+        include_bytes!("state-9c27499b.tar.gz"),
+    );
 }
 
 fn opens_whole(test: &str, state: &[u8]) {

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nearest_size_is_taken_and_no_other_loss() {
+    fn the_reference_has_the_nearest_cluster_size_and_the_same_loss() {
         let found = nearest(Figure::Create, 24, 5).unwrap();
         assert_eq!((found.nodes, found.median), (25, 468_000));
         assert_eq!(nearest(Figure::IdleBytes, 25, 0).unwrap().nodes, 50);

@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_understood() {
+    fn command_line_options_are_parsed_and_validated() {
         let plain = parsed(&[]).unwrap();
         assert_eq!((plain.nodes, plain.loss.as_slice()), (25, [0, 5, 20].as_slice()));
         let other = parsed(&["--nodes", "5", "--loss", "0,1", "--only", "kill,heal"]).unwrap();
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_is_shared_out_to_the_last() {
+    fn the_remaining_time_is_divided_among_the_remaining_runs() {
         let options = parsed(&["--loss", "0,5,20"]).unwrap();
         let left = Duration::from_secs(700);
         assert_eq!(share(&options, 0, left), Duration::from_mins(5));

@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missed_aim_shows() {
+    fn a_missed_target_is_marked_in_the_table() {
         let figure = |measured, aim| Figure { what: "x".into(), measured, unit: "ns", aim };
         let figures = [figure(1_000.0, Some(500.0)), figure(1.0, Some(2.0)), figure(2e6, None)];
         assert_eq!(figures.each_ref().map(Figure::is_held), [false, true, true]);

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_figure_says_whether_its_aim_is_held() {
+    fn a_figure_reports_whether_its_target_is_met() {
         let times = [1, 2, 30].map(Duration::from_millis);
         let line = Line::of("x", Unit::Microseconds, &times).aim(10_000.0);
         assert_eq!((line.median, line.tail), (2_000.0, 30_000.0));

@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_names_the_setting_that_is_in_the_way() {
+    fn a_namespace_error_names_the_setting_to_change() {
         let ubuntu = |setting: &str| {
             let value = if setting.starts_with("user.") { "96356" } else { "1" };
             Some(value.to_owned())

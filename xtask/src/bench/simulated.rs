@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_are_summed_up() {
+    fn figures_of_several_runs_are_aggregated() {
         let slow = KILL.replace("\"p50_us\":20", "\"p50_us\":40").replace("30", "50");
         let other = KILL.replace("\"p50_us\":20", "\"p50_us\":25");
         let read = read(&reports(&[KILL.to_owned(), slow, other, IDLE.to_owned()]));
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_run_is_told_and_not_counted() {
+    fn a_failed_run_is_reported_and_excluded_from_the_figures() {
         let broken = KILL.replace("\"ok\":true,\"broken\":null", "\"ok\":false,\"broken\":\"x\"");
         let read = read(&reports(&[broken]));
         assert!(read.figures.is_empty());

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_all_that_is_known() {
+    fn a_table_row_shows_measurements_reference_and_target() {
         let text = table(25, &runs());
         let line = |words: &str| {
             text.lines().find(|line| line.contains(words)).unwrap_or_default().to_owned()
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_get_numbers() {
+    fn json_output_contains_the_numeric_results() {
         let value: Value = serde_json::from_str(&json(25, &runs()).unwrap()).unwrap();
         let create = &value["runs"][0]["figures"][0];
         assert_eq!(create["figure"], "create");

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_line_that_did_not_hold_is_enough() {
+    fn one_failed_check_fails_the_report() {
         let mut report = Report::default();
         report.took("a", Duration::from_millis(3));
         assert!(report.all_held());

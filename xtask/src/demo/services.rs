@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_ports_and_other_names_are_read() {
+    fn service_names_ports_and_aliases_are_parsed() {
         let text = "# c\n\nhttp\t80/tcp\twww # web\ndomain 53/tcp\ndomain 53/udp\nbroken\n";
         let rows: Vec<_> = rows(text).into_iter().collect();
         let expected = [("domain/tcp", "53"), ("domain/udp", "53"), ("http/tcp", "80 www")];

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_end_is_read() {
+    fn statistics_of_a_clean_fuzz_run_are_parsed() {
         let row = read(END, None, Path::new("/nonexistent"));
         assert!(row.is_clean());
         assert_eq!((row.runs, row.runs_per_second, row.coverage), (142, 30, 83));
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_finding_is_told_with_its_cause_and_how_to_see_it_again() {
+    fn a_crash_is_reported_with_its_cause_and_replay_command() {
         let found = std::env::temp_dir().join(format!("xtask-found-{}", std::process::id()));
         fs::create_dir_all(&found).unwrap();
         fs::write(found.join("crash-1"), b"x").unwrap();
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_without_a_run_or_a_finding_is_no_good_one() {
+    fn a_fuzzer_that_did_not_run_or_exited_abnormally_is_a_failure() {
         for (said, ended) in [("", None), ("", Some("exit status: 1")), (END, Some("killed"))] {
             let row = read(said, ended, Path::new("/nonexistent"));
             assert!(!row.is_clean(), "{row:?}");

@@ -15,7 +15,7 @@ use crate::{
 const OTHER_BINARIES: &str =
     "binary(/^(tidy|daemon|loopback|dataplane|e2e|engines|kubernetes|upgrade)$/)";
 /// The test that builds the simulator again.
-pub(super) const MUTATION_TEST: &str = "test(=broken_cores_are_noticed)";
+pub(super) const MUTATION_TEST: &str = "test(=the_simulator_detects_mutations_of_the_cores)";
 /// The tests of the data plane that every run includes. They need only the tools of the demo.
 const SAMPLE_TESTS: &[&str] =
     &["daemon::", "overlay::", "bridge::", "firewall::", "services::", "host_ports::"];

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn growth_is_told() {
+    fn excessive_memory_or_descriptor_growth_is_reported() {
         let vitals = |mib: u64, descriptors| Vitals {
             memory: [mib << 20, (mib + 1) << 20],
             descriptors,

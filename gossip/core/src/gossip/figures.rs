@@ -43,7 +43,7 @@ fn kill(seed: u64, loss_percent: u32) -> (Vec<Duration>, Vec<Duration>) {
 }
 
 #[test]
-fn a_dead_node_is_noticed_in_time() {
+fn a_dead_node_is_detected_within_the_time_limits() {
     for loss_percent in [0, 5, 20] {
         let (mut suspected, mut down) = (Vec::new(), Vec::new());
         for seed in 0..20 {
@@ -61,7 +61,7 @@ fn a_dead_node_is_noticed_in_time() {
 }
 
 #[test]
-fn an_idle_node_sends_little() {
+fn an_idle_node_sends_under_250_bytes_per_second() {
     let mut net = Net::joined(Config::lan(), 50, 1);
     net.run(20 * SECOND);
     let sent = |net: &Net| net.nodes.iter().map(|node| node.bytes).sum::<u64>();
@@ -72,7 +72,7 @@ fn an_idle_node_sends_little() {
 }
 
 #[test]
-fn a_hundred_nodes_join_at_once_through_one() {
+fn a_hundred_nodes_join_concurrently_through_one_seed() {
     for seed in 0..3 {
         Net::joined(Config::lan(), 100, seed);
     }

@@ -105,7 +105,7 @@ fn unknown_kinds_and_bodies_are_ignored_and_the_rest_is_used() {
 }
 
 #[test]
-fn claims_about_our_own_id_never_make_it_a_member() {
+fn updates_about_the_local_id_never_add_it_to_the_member_list() {
     let mut victim = victim(&Config::lan());
     let later = Member { generation: Generation(1_800_000_009), ..member(0) };
     let revised = Member { revision: 7, addr: addr(9), ..member(0) };
@@ -140,7 +140,7 @@ fn claims_about_our_own_id_never_make_it_a_member() {
 }
 
 #[test]
-fn repeated_renewals_slow_down() {
+fn repeated_identity_renewals_are_rate_limited() {
     let mut victim = victim(&Config::lan());
     for step in 0..6_000 {
         let now = at(step * 100_000);
@@ -153,7 +153,7 @@ fn repeated_renewals_slow_down() {
 }
 
 #[test]
-fn members_and_strangers_are_bounded() {
+fn members_and_links_to_unknown_senders_are_bounded() {
     let config = Config { max_members: 8, ..Config::lan() };
     let mut victim = victim(&config);
     for n in 2..200usize {
@@ -184,7 +184,7 @@ fn members_and_strangers_are_bounded() {
 }
 
 #[test]
-fn frames_of_a_down_sender_are_not_delivered_and_it_is_told() {
+fn a_down_sender_is_notified_and_its_frames_are_not_delivered() {
     let mut victim = gossip(&Config::lan(), member(0), 1, at(0));
     victim.contact(at(2), &[(member(1), MemberState::Down), (member(2), MemberState::Alive)]);
     drain(&mut victim, at(2));
@@ -196,7 +196,7 @@ fn frames_of_a_down_sender_are_not_delivered_and_it_is_told() {
 }
 
 #[test]
-fn nodes_with_different_packet_sizes_understand_each_other() {
+fn nodes_with_different_mtus_interoperate() {
     let mut net = Net::new(Config { mtu: 9000, ..Config::lan() }, 30, 1);
     for index in (0..30).step_by(2) {
         let small = Config { mtu: 576, ..Config::lan() };
@@ -240,7 +240,7 @@ proptest! {
     /// Authenticated peers may send anything in any order: no panic, all bounds kept, never itself
     /// among its members, every deadline in the future.
     #[test]
-    fn anything_may_be_said(
+    fn arbitrary_authenticated_frames_cause_no_panic_and_respect_limits(
         packets in prop::collection::vec(
             (any_member(), prop::collection::vec(any_frame(), 0..4), 0u64..700_000), 1..60)
     ) {

@@ -80,7 +80,7 @@ fn a_killed_node_is_suspected_then_down_everywhere_and_returns() {
 }
 
 #[test]
-fn a_quick_restart_is_renewed_without_being_down() {
+fn a_quick_restart_emits_renewed_and_no_down_event() {
     let mut net = lan(5, 3);
     let old = *net.nodes[4].gossip.me();
     let new = Member { generation: Generation(1_800_000_100), ..old };
@@ -133,7 +133,7 @@ fn a_false_suspicion_is_refuted() {
 }
 
 #[test]
-fn a_node_called_down_renews_itself() {
+fn a_node_declared_down_rejoins_with_a_higher_revision() {
     let mut net = lan(10, 6);
     net.nodes[6].group = 1;
     let others = but(&net, 6);
@@ -146,7 +146,7 @@ fn a_node_called_down_renews_itself() {
 }
 
 #[test]
-fn a_returning_node_takes_nobody_down() {
+fn a_returning_node_causes_no_other_node_to_be_declared_down() {
     for seed in 0..5 {
         let mut net = lan(10, 200 + seed);
         net.nodes[6].group = 1;
@@ -181,7 +181,7 @@ fn a_partition_heals() {
 }
 
 #[test]
-fn two_nodes_at_one_address_are_told_of_and_stay() {
+fn two_nodes_at_one_address_report_a_conflict_and_stay_alive() {
     let mut net = lan(4, 8);
     net.add(Member { addr: addr(2), ..member(4) });
     net.join(4, 0);
@@ -199,7 +199,7 @@ fn two_nodes_at_one_address_are_told_of_and_stay() {
 }
 
 #[test]
-fn an_address_changes_without_a_gap() {
+fn an_address_change_causes_no_suspect_or_down_event() {
     let mut net = lan(6, 9);
     net.with(2, |gossip, now| gossip.change_address(now, addr(200)));
     net.until(3 * SECOND, "known", |net| {
@@ -253,7 +253,7 @@ fn a_copy_at_another_address_is_noticed_by_the_original() {
 }
 
 #[test]
-fn a_deaf_node_doubts_itself_and_recovers() {
+fn an_isolated_node_degrades_its_local_health_and_recovers() {
     let mut net = lan(10, 11);
     net.nodes[4].group = 1;
     let worst = net.until(30 * SECOND, "doubt", |net| net.nodes[4].gossip.local_health() >= 2);
@@ -264,7 +264,7 @@ fn a_deaf_node_doubts_itself_and_recovers() {
 }
 
 #[test]
-fn a_paused_node_accuses_nobody_when_it_wakes() {
+fn a_paused_node_causes_no_false_suspicions_when_it_resumes() {
     for seed in 0..10 {
         let mut net = lan(10, 200 + seed);
         net.pause(3);
@@ -282,7 +282,7 @@ fn a_paused_node_accuses_nobody_when_it_wakes() {
 }
 
 #[test]
-fn a_node_that_missed_a_refutation_pings_before_its_verdict() {
+fn a_node_that_missed_a_refutation_pings_before_declaring_down() {
     for seed in 0..10 {
         let mut net = lan(10, 300 + seed);
         net.pause(3);
@@ -304,7 +304,7 @@ fn a_node_that_missed_a_refutation_pings_before_its_verdict() {
 }
 
 #[test]
-fn loss_of_a_fifth_downs_nobody() {
+fn no_node_is_declared_down_at_20_percent_packet_loss() {
     let mut net = lan(10, 12);
     net.loss_percent = 20;
     net.run(300 * SECOND);
@@ -347,7 +347,7 @@ fn sending_is_refused_with_a_reason() {
 }
 
 #[test]
-fn one_seed_is_one_history() {
+fn the_same_seed_produces_the_same_events() {
     let history = |seed| {
         let mut net = lan(8, seed);
         net.loss_percent = 10;
@@ -362,7 +362,7 @@ fn one_seed_is_one_history() {
 }
 
 #[test]
-fn a_rumour_that_missed_a_node_is_noticed() {
+fn a_missed_membership_update_is_repaired_by_digest_comparison() {
     let mut net = lan(10, 17);
     // Node 4 is cut off while another joins, for longer than gossip repeats it, and returns before it
     // is down.
@@ -378,7 +378,7 @@ fn a_rumour_that_missed_a_node_is_noticed() {
 }
 
 #[test]
-fn down_members_are_forgotten_in_time() {
+fn down_members_are_forgotten_after_the_timeout() {
     let config = Config { forget_down_after: 120 * SECOND, ..Config::lan() };
     let mut net = Net::joined(config, 4, 18);
     net.nodes[3].up = false;
@@ -392,7 +392,7 @@ fn down_members_are_forgotten_in_time() {
 }
 
 #[test]
-fn the_core_may_move_to_the_task_that_owns_it() {
+fn the_core_is_send_and_sync() {
     fn is_send_and_sync<T: Send + Sync>() {}
     is_send_and_sync::<super::Gossip>();
 }
@@ -408,7 +408,7 @@ fn with_one_neighbour(count: usize, seed: u64, both_ways: bool) -> Net {
 }
 
 #[test]
-fn a_node_with_one_neighbour_stays_in() {
+fn a_node_that_reaches_only_one_peer_is_not_declared_down() {
     for (count, seed) in [(3, 1), (8, 2), (8, 3), (8, 4), (16, 5), (16, 6), (40, 7), (40, 8)] {
         let mut net = with_one_neighbour(count, seed, seed % 2 == 0);
         net.run(120 * SECOND);
@@ -424,7 +424,7 @@ fn a_node_with_one_neighbour_stays_in() {
 }
 
 #[test]
-fn a_node_with_one_neighbour_bears_loss_and_fails_with_that_neighbour() {
+fn a_node_with_one_peer_tolerates_loss_and_fails_with_that_peer() {
     let mut net = with_one_neighbour(8, 1, true);
     net.loss_percent = 5;
     net.run(300 * SECOND);

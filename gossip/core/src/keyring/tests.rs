@@ -36,7 +36,7 @@ fn merged(a: &Keyring, b: &Keyring) -> Keyring {
 }
 
 #[test]
-fn a_rotation_installs_uses_and_removes() {
+fn a_rotation_installs_activates_and_removes_keys() {
     let mut ring = ring([0]);
     assert_eq!(ring.install(key(2)), Ok(true));
     assert_eq!(ring.install(key(2)), Ok(false));
@@ -65,7 +65,7 @@ fn refused_changes_give_a_reason_and_change_nothing() {
 }
 
 #[test]
-fn a_full_keyring_gives_up_removed_keys_only() {
+fn a_full_keyring_discards_only_removed_keys() {
     let mut ring = ring(0..8);
     assert_eq!(ids(&ring).len(), MAX_KEYS);
     ring.use_key(key(7).id()).unwrap();
@@ -77,7 +77,7 @@ fn a_full_keyring_gives_up_removed_keys_only() {
 }
 
 #[test]
-fn the_primary_stays_below_any_number_of_higher_keys() {
+fn the_primary_key_survives_any_number_of_removed_newer_keys() {
     let mut ring = ring([0]);
     for n in 1..=20 {
         ring.install(key(n)).unwrap();
@@ -93,7 +93,7 @@ fn the_primary_stays_below_any_number_of_higher_keys() {
 }
 
 #[test]
-fn halves_that_rotated_apart_agree_on_the_higher_primary() {
+fn keyrings_rotated_separately_merge_to_the_higher_primary() {
     let (mut left, mut right) = (ring([0, 2]), ring([0, 3, 4]));
     left.use_key(key(2).id()).unwrap();
     left.remove(key(0).id()).unwrap();
@@ -106,7 +106,7 @@ fn halves_that_rotated_apart_agree_on_the_higher_primary() {
 }
 
 #[test]
-fn a_key_removed_by_some_while_others_take_it_into_use_goes_once_superseded() {
+fn a_key_removed_and_activated_concurrently_is_kept_until_superseded() {
     let (mut unaware, mut user) = (ring([0, 2]), ring([0, 2]));
     unaware.remove(key(2).id()).unwrap();
     user.use_key(key(2).id()).unwrap();
@@ -127,7 +127,7 @@ fn a_secret_is_not_printed() {
 }
 
 #[test]
-fn only_canonical_bytes_are_a_keyring() {
+fn non_canonical_keyring_encodings_are_rejected() {
     let stored = |live: Vec<Key>, removed: Vec<Rank>, primary_removed| {
         let stored = Stored { primary: key(0), primary_removed, live, removed };
         codec::decode::<Keyring>(&codec::encode(&stored)).is_ok()
@@ -223,7 +223,7 @@ proptest! {
     }
 
     #[test]
-    fn a_keyring_survives_its_bytes([a, ..] in rings()) {
+    fn a_keyring_round_trips_through_bytes([a, ..] in rings()) {
         prop_assert_eq!(codec::decode(&codec::encode(&a)), Ok(a));
     }
 

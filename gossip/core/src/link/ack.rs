@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ack_without_gaps_is_short_and_the_edge_is_covered() {
+    fn an_ack_without_gaps_is_short_and_ack_range_is_inclusive() {
         let (ack, len) = ack_of(1..=100);
         assert_eq!(len, 4);
         assert!((1..=100).all(|number| ack.covers(number)) && !ack.covers(101));
@@ -139,7 +139,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn covers_exactly_what_came(numbers in prop::collection::vec(1u64..400, 1..200)) {
+        fn an_ack_covers_exactly_the_received_packets_in_range(numbers in prop::collection::vec(1u64..400, 1..200)) {
             let (ack, _) = ack_of(numbers.clone());
             let came: BTreeSet<u64> = numbers.into_iter().collect();
             let largest = *came.last().unwrap();
@@ -150,7 +150,7 @@ mod tests {
         }
 
         #[test]
-        fn anything_is_read_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..40)) {
+        fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..40)) {
             if let Some(ack) = Ack::decode(&bytes) {
                 ack.covers(0);
                 ack.covers(u64::MAX);

@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn zigzag_keeps_every_value() {
+    fn zigzag_encoding_round_trips() {
         for value in [0, 1, -1, 77, -77, i64::MAX, -i64::MAX, i64::MIN] {
             assert_eq!(unzigzag(zigzag(value)), value);
         }

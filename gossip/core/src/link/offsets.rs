@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn the_median_counts_our_own_zero() {
+    fn the_median_includes_the_local_offset_of_zero() {
         let median = |values: &[i64]| of(values).median(Time(0), 0);
         assert_eq!(median(&[]), 0);
         assert_eq!(median(&[10]), 5);
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn outdated_ages_are_bounded() {
+    fn stale_samples_in_the_age_index_are_bounded() {
         let (mut offsets, mut last) = (of(&[3]), None);
         for at in 0..10_000 {
             let new = Some(ClockOffset { micros: 5, at: Time(at) });
@@ -157,7 +157,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_what_sorting_says(
+        fn the_median_matches_a_sorted_reference_model(
             steps in prop::collection::vec((0..6u8, prop::option::of(-9..9i64), -9..9i64, 0..600u64), 1..60),
         ) {
             let (mut offsets, mut now) = (Offsets::default(), Time(0));

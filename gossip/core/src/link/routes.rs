@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_address_that_answers_is_taken() {
+    fn the_first_responding_address_is_selected() {
         let mut routes = Routes::default();
         assert_eq!(round(&mut routes, 0, false, &[9]), (0, at(9)), "there is nothing to try");
         routes.set_further(ID, alloc::vec![at(1), at(2)]);
@@ -232,14 +232,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_whose_address_never_answers_is_answered_where_it_sends_from() {
+    fn the_source_address_is_used_if_the_advertised_address_is_silent() {
         let mut routes = Routes::default();
         assert_eq!(round(&mut routes, 0, true, &[7]), (2, at(7)));
         assert_eq!(round(&mut routes, 70_000, false, &[7, 9]), (2, at(9)));
     }
 
     #[test]
-    fn an_address_in_use_is_kept_if_it_answers_a_moment_later() {
+    fn the_current_address_is_kept_if_it_responds_slightly_later() {
         let mut routes = Routes::default();
         routes.set_further(ID, alloc::vec![at(1)]);
         assert_eq!(round(&mut routes, 0, false, &[1]).1, at(1));

@@ -33,7 +33,7 @@ fn arrived(net: &Net) -> BTreeSet<u64> {
 }
 
 #[test]
-fn every_frame_arrives_through_loss() {
+fn every_frame_arrives_despite_packet_loss() {
     for seed in 0..5 {
         let mut net = pair(seed);
         net.loss_percent = 20;
@@ -58,7 +58,7 @@ fn every_frame_arrives_through_loss() {
 }
 
 #[test]
-fn without_loss_nothing_is_repeated_and_frames_share_packets() {
+fn without_loss_frames_share_packets_and_are_not_retransmitted() {
     let mut net = pair(1);
     let before = net.packets;
     net.with(0, |gossip, now| {
@@ -73,7 +73,7 @@ fn without_loss_nothing_is_repeated_and_frames_share_packets() {
 }
 
 #[test]
-fn an_answer_carries_the_ack() {
+fn an_ack_is_piggybacked_on_the_response() {
     let now = Now { mono: Time(1), wall: Wall(1) };
     let [mut one, mut two] = [0, 1].map(|index| {
         let mut gossip = gossip(&Config::lan(), member(index), 1, now);
@@ -141,7 +141,7 @@ fn frames_from_a_down_peer_are_not_acknowledged() {
 }
 
 #[test]
-fn further_frames_to_a_silent_peer_are_late_at_the_first_timeout() {
+fn frames_to_an_unresponsive_peer_are_reported_late_immediately() {
     let mut net = pair(3);
     (0..50).for_each(|token| {
         send(&mut net, token).unwrap();
@@ -220,7 +220,7 @@ fn frames_to_a_dead_peer_are_lost_after_backing_off() {
 }
 
 #[test]
-fn frames_to_a_member_that_goes_down_or_starts_anew_are_lost_at_once() {
+fn pending_frames_are_reported_lost_when_the_peer_fails_or_restarts() {
     let mut net = Net::joined(Config { max_retries: 16, ..Config::lan() }, 2, 4);
     net.nodes[1].up = false;
     send(&mut net, 1).unwrap();
@@ -276,7 +276,7 @@ fn the_window_grows_to_its_limit_and_no_further() {
 }
 
 #[test]
-fn unacknowledged_frames_are_sent_once() {
+fn unreliable_frames_are_not_retransmitted() {
     let mut net = pair(8);
     net.loss_percent = 100;
     net.with(0, |gossip, now| gossip.send(now, id(1), frame(1), 1, false).unwrap());
@@ -303,7 +303,7 @@ fn packets_after_a_restart_are_not_replays() {
 
 /// Two nodes that share a private network in addition to the common network.
 #[test]
-fn packets_take_a_nearer_address_while_it_answers() {
+fn packets_use_a_private_address_while_it_is_reachable() {
     let mut net = Net::new(Config::lan(), 2, 1);
     let near = [1, 2].map(|n| vec![SocketAddr::from(([172, 16, 0, n], 7946))]);
     let routes = |net: &Net| [0, 1].map(|at| net.nodes[at].gossip.route(id(1 - at)).unwrap());
@@ -336,7 +336,7 @@ fn packets_take_a_nearer_address_while_it_answers() {
 
 /// One node has noticed that the private network is gone, and the other keeps hearing from it.
 #[test]
-fn nodes_that_are_down_for_each_other_meet_again_without_the_nearer_address() {
+fn partitioned_nodes_reconnect_after_the_private_address_is_gone() {
     let mut net = Net::joined(Config::lan(), 2, 1);
     let near = vec![SocketAddr::from(([172, 16, 0, 1], 7946))];
     net.nodes[0].further = near.clone();

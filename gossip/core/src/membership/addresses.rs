@@ -66,7 +66,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn shared_addresses_are_those_that_sorting_shows(
+        fn address_conflicts_match_a_sorted_reference_model(
             steps in prop::collection::vec((any::<bool>(), (0..4u8, 0..6u8)), 0..60),
         ) {
             let (mut addresses, mut model) = (Addresses::default(), BTreeSet::new());

@@ -382,7 +382,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_message_survives_its_frame(
+        fn a_message_round_trips_through_its_frame(
             header in any_header(), view: u32, updates in prop::collection::vec(any_update(), 0..5)
         ) {
             let frame = encode(&header, view, &updates);
@@ -392,7 +392,7 @@ mod tests {
         }
 
         #[test]
-        fn another_life_is_not_meant(header in any_header(), me in any_member()) {
+        fn a_message_for_another_instance_of_the_node_is_not_for_me(header in any_header(), me in any_member()) {
             let frame = encode(&header, 0, &[]);
             let me = Member { id: header.dst.id, ..me };
             let read = decode(&frame, header.src.id, header.src.generation, &me).unwrap();
@@ -401,7 +401,7 @@ mod tests {
         }
 
         #[test]
-        fn anything_is_read_or_refused(
+        fn decoding_arbitrary_bytes_never_panics(
             bytes in prop::collection::vec(any::<u8>(), 0..200), me in any_member()
         ) {
             let _read = decode(&bytes, NodeId::default(), Generation(1), &me);

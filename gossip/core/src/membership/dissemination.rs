@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_reaches_all_at_once_in_one_copy() {
+    fn an_update_reaches_every_node_immediately_and_exactly_once() {
         let mut nodes: Vec<Membership> = (0..NODES).map(settled).collect();
         nodes[7].mark_suspect(NOW, member(50).id);
         let copies = deliver(&mut nodes);

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_score_stays_between_its_bounds() {
+    fn the_health_score_stays_within_its_bounds() {
         let mut health = LocalHealth::default();
         health.improve();
         assert_eq!(health.score(), 0);

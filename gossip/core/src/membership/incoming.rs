@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn down_senders_are_corrected_less_and_less_often() {
+    fn notifications_to_down_senders_back_off_exponentially() {
         let (me, peer, turn_undead) = (member(1), member(2), 9);
         let mut node = Membership::new(&Config::lan(), me, 1, Time(0));
         node.contact(Time(0), &[(peer, MemberState::Down), (member(3), MemberState::Alive)]);

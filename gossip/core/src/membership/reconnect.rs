@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attempts_back_off_come_in_bursts_and_restart_at_once() {
+    fn reconnects_back_off_are_sent_in_bursts_and_can_be_reset() {
         let second = Duration::from_secs(1);
         let rng = &mut ChaCha8Rng::seed_from_u64(1);
         let mut reconnects = Reconnects::new(second, 4 * second);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn many_nodes_share_the_first_attempts() {
+    fn few_nodes_of_a_large_cluster_attempt_an_early_reconnect() {
         let second = Duration::from_secs(1);
         let soon = (0..1000).filter(|seed| {
             let rng = &mut ChaCha8Rng::seed_from_u64(*seed);
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn few_nodes_keep_trying_often() {
+    fn the_reconnect_backoff_limit_grows_with_the_cluster_size() {
         let second = Duration::from_secs(1);
         let mut reconnects = Reconnects::new(second, 30 * second);
         reconnects.start(NodeId([1; 16]), Time(0), 1, &mut ChaCha8Rng::seed_from_u64(1));

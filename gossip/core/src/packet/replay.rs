@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ends_of_the_range_are_numbers_too() {
+    fn the_window_handles_packet_numbers_zero_and_u64_max() {
         let mut window = ReplayWindow::new();
         assert!(window.accept(0) && !window.accept(0));
         assert!(window.accept(u64::MAX) && !window.accept(u64::MAX));
@@ -160,7 +160,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_window_agrees_with_a_set(numbers in numbers()) {
+        fn the_replay_window_matches_a_set_model(numbers in numbers()) {
             let (mut window, mut seen) = (ReplayWindow::new(), BTreeSet::new());
             for number in numbers {
                 let highest = seen.last().copied().unwrap_or(number);

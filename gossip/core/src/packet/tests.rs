@@ -66,7 +66,7 @@ fn sealed_body(body: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_packet_opens_to_what_went_in() {
+fn a_sealed_packet_opens_with_the_same_header_and_frames() {
     let mut draft = draft(1400);
     assert!(draft.is_empty());
     assert!(draft.push(3, b"hello") && draft.push_parts(200, &[b"wo", b"", b"rld"]));
@@ -82,7 +82,7 @@ fn a_packet_opens_to_what_went_in() {
 
 /// The bytes of protocol version 1, as `docs/internals/protocol.md` describes them (computed by another program).
 #[test]
-fn the_bytes_of_a_packet_stay_as_they_are() {
+fn a_sealed_packet_matches_its_test_vector() {
     let mut draft = Draft::new(1400, PEER, Generation(1), 2);
     assert!(draft.push(3, b"hello"));
     let key = Key::from_secret(1, zeroize::Zeroizing::new([9; 32]));
@@ -117,7 +117,7 @@ impl rand::TryRng for Fixed {
 impl rand::TryCryptoRng for Fixed {}
 
 #[test]
-fn sealing_draws_a_fresh_nonce_and_needs_no_more_memory() {
+fn sealing_uses_a_fresh_nonce_and_does_not_reallocate() {
     let (keyring, mut entropy) = (keyring(), entropy(2));
     let mut once = |mtu| {
         let draft = draft(mtu);
@@ -134,7 +134,7 @@ fn shared_key(epoch: &Key) -> SharedKey {
 }
 
 #[test]
-fn a_packet_between_two_nodes_opens_with_their_key_alone() {
+fn a_pairwise_packet_opens_only_with_the_pairwise_key() {
     let (keyring, third) = (keyring(), NodeId([3; 16]));
     let key = shared_key(keyring.primary());
     let mut full = draft(1400).of_version(LAST_VERSION);
@@ -169,7 +169,7 @@ fn a_packet_between_two_nodes_opens_with_their_key_alone() {
 
 /// The key as `docs/internals/protocol.md` describes it (computed by another program).
 #[test]
-fn the_key_of_two_nodes_stays_as_it_is() {
+fn the_pairwise_key_matches_its_test_vector() {
     let epoch = Key::from_secret(1, zeroize::Zeroizing::new([9; 32]));
     let key = shared_key(&epoch);
     assert_eq!(
@@ -181,7 +181,7 @@ fn the_key_of_two_nodes_stays_as_it_is() {
 }
 
 #[test]
-fn every_drop_has_its_reason() {
+fn each_kind_of_invalid_packet_has_the_right_drop_reason() {
     let mut full = draft(1400);
     assert!(full.push(1, b"x"));
     let good = seal(full, Some(ME));
@@ -219,7 +219,7 @@ fn every_drop_has_its_reason() {
 }
 
 #[test]
-fn each_bit_and_each_byte_of_a_packet_counts() {
+fn any_bit_flip_truncation_or_extension_invalidates_a_packet() {
     let mut full = draft(1400);
     assert!(full.push(1, b"some content"));
     let good = seal(full, Some(ME));
@@ -249,7 +249,7 @@ fn the_largest_packet_opens_and_one_more_byte_does_not() {
 }
 
 #[test]
-fn the_largest_frame_fits_an_empty_packet_whatever_its_numbers() {
+fn the_largest_frame_fits_an_empty_packet_with_the_largest_header() {
     for mtu in [0, MIN_MTU, 1400, MAX_MTU, usize::MAX] {
         let empty = || Draft::new(mtu, PEER, Generation(u64::MAX), u64::MAX);
         let overhead = mtu.clamp(MIN_MTU, MAX_MTU) - empty().room();
@@ -260,7 +260,7 @@ fn the_largest_frame_fits_an_empty_packet_whatever_its_numbers() {
 }
 
 #[test]
-fn drops_are_counted_by_reason_under_names_that_stay() {
+fn drops_are_counted_by_reason_under_stable_names() {
     let mut drops = Drops::default();
     for (n, reason) in DropReason::ALL.into_iter().enumerate() {
         assert_eq!(reason as usize, n);
@@ -292,7 +292,7 @@ fn drops_are_counted_by_reason_under_names_that_stay() {
 }
 
 #[test]
-fn numbers_have_one_encoding() {
+fn varints_have_one_canonical_encoding() {
     for (value, len) in [(0, 1), (127, 1), (128, 2), (16_383, 2), (16_384, 3), (u64::MAX, 10)] {
         let mut bytes = vec![];
         varint::put(value, &mut bytes);
@@ -328,7 +328,7 @@ fn numbered(queue: usize, number: usize, len: usize) -> Numbered {
 }
 
 #[test]
-fn a_queue_refuses_what_never_fits_and_what_is_too_much() {
+fn a_queue_refuses_oversized_frames_and_frames_beyond_its_limit() {
     let largest = max_frame(MIN_MTU);
     let mut queue = FrameQueue::new(MIN_MTU, 2 * (largest + 3));
     let refused = queue.push(numbered(0, 0, largest + 1)).unwrap_err();
@@ -387,7 +387,7 @@ fn packing() -> impl Strategy<Value = (usize, Vec<Vec<usize>>)> {
 
 proptest! {
     #[test]
-    fn packing_loses_nothing_keeps_order_and_budget((mtu, lengths) in packing()) {
+    fn packing_keeps_all_frames_in_order_and_within_the_mtu((mtu, lengths) in packing()) {
         let mut accepted = vec![vec![]; lengths.len()];
         let mut queues = vec![];
         for (at, lengths) in lengths.iter().enumerate() {
@@ -410,7 +410,7 @@ proptest! {
     }
 
     #[test]
-    fn packets_survive_their_bytes(
+    fn packets_round_trip_through_seal_and_open(
         sender: [u8; 16],
         generation: u64,
         number: u64,
@@ -461,7 +461,7 @@ proptest! {
     }
 
     #[test]
-    fn numbers_survive_their_bytes(value: u64, bytes in prop::collection::vec(any::<u8>(), 0..12)) {
+    fn varints_round_trip_through_bytes(value: u64, bytes in prop::collection::vec(any::<u8>(), 0..12)) {
         let mut encoded = vec![];
         varint::put(value, &mut encoded);
         prop_assert_eq!(encoded.len(), varint::len(value));

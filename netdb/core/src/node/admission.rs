@@ -546,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn a_joiner_believes_no_generation_without_a_next() {
+    fn a_joiner_ignores_an_implausibly_high_generation() {
         assert_eq!(adopted(5), Generation(5));
         assert_eq!(adopted(u64::MAX), Generation(0));
         assert_eq!(adopted(Generation::highest_at(Wall(0)).0 + 1), Generation(0));

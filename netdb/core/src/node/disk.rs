@@ -487,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_generation_that_was_forged_counts_as_none() {
+    fn an_implausibly_high_stored_generation_loads_as_zero() {
         let generation = |number| {
             let mut disk = founders();
             disk.insert(b"g".to_vec(), codec::encode(&Generation(number)));
@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_leave_no_room_for_the_next_are_damage() {
+    fn a_stored_attachment_number_above_the_maximum_is_reported_as_damage() {
         let damaged = |what| Some(StartError::Damaged { what });
         let attachment =
             |number| loaded(b"anet", codec::encode(&Attachment { number, attached: false }));

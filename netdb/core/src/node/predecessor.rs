@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_that_ran_under_a_name_is_meant() {
+    fn a_name_selects_the_most_recent_node_if_it_is_down() {
         let all = [
             candidate(0x11, "a", true, 9),
             candidate(0x12, "b", false, 1),
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn the_question_is_no_request_to_join() {
+    fn a_predecessor_request_does_not_decode_as_a_join_request() {
         let request = encode_request("b");
         assert!(codec::decode::<Name>(&request[..1]).is_err(), "older members refuse it");
     }

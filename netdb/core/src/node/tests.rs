@@ -50,7 +50,7 @@ use crate::{
 };
 
 #[test]
-fn a_write_is_seen_by_all_in_a_few_hops() {
+fn a_write_reaches_all_nodes_in_two_hops() {
     let mut net = Net::new(10);
     net.attach_all();
     net.run(Duration::from_secs(3));
@@ -72,7 +72,7 @@ fn a_write_is_seen_by_all_in_a_few_hops() {
 }
 
 #[test]
-fn a_latecomer_is_served_in_chunks() {
+fn a_late_joiner_receives_the_rows_in_chunks() {
     let mut net = Net::new(3);
     for index in 0..2 {
         net.call(index, |node, now| node.attach(now, &name("net"))).unwrap();
@@ -92,7 +92,7 @@ fn a_latecomer_is_served_in_chunks() {
 }
 
 #[test]
-fn a_lost_last_copy_is_repaired() {
+fn a_write_whose_pushes_were_all_lost_is_repaired() {
     let mut net = Net::new(5);
     net.attach_all();
     net.run(Duration::from_secs(3));
@@ -106,7 +106,7 @@ fn a_lost_last_copy_is_repaired() {
 }
 
 #[test]
-fn a_dead_inner_node_is_routed_around() {
+fn pushes_are_routed_around_dead_relay_nodes() {
     let mut net = Net::new(30);
     net.attach_all();
     net.run(Duration::from_secs(3));
@@ -122,7 +122,7 @@ fn a_dead_inner_node_is_routed_around() {
 }
 
 #[test]
-fn a_way_that_is_cut_in_one_direction_is_gone_around() {
+fn pushes_are_routed_around_a_one_way_link_failure() {
     let mut net = Net::new(12);
     net.attach_all();
     net.run(Duration::from_secs(3));
@@ -138,7 +138,7 @@ fn a_way_that_is_cut_in_one_direction_is_gone_around() {
 }
 
 #[test]
-fn failure_hides_and_return_restores() {
+fn owner_rows_are_hidden_on_failure_and_restored_on_return() {
     let mut net = Net::new(4);
     net.attach_all();
     net.write(1, Lifetime::Owner, "owned", Operation::Create, b"1").unwrap();
@@ -167,7 +167,7 @@ fn failure_hides_and_return_restores() {
 }
 
 #[test]
-fn a_restart_that_publishes_the_same_is_not_noticed() {
+fn rows_republished_unchanged_after_a_restart_emit_no_events() {
     let mut net = Net::new(4);
     net.attach_all();
     for n in 0..40 {
@@ -203,7 +203,7 @@ fn a_restart_that_publishes_the_same_is_not_noticed() {
 }
 
 #[test]
-fn a_crash_right_after_the_first_peer_came_leaves_nobody_alone() {
+fn a_node_that_crashes_after_its_first_peer_joins_waits_to_sync() {
     let mut net = Net::with(1, |_| {});
     net.add(1);
     net.until(Duration::from_secs(1), |net| net.node(0).peers(&name(CLUSTER_NETWORK)).len() == 2);
@@ -231,7 +231,7 @@ fn a_crash_right_after_a_join_forgets_no_member() {
 }
 
 #[test]
-fn a_node_that_all_others_left_is_alone_and_not_cut_off() {
+fn a_node_whose_peers_all_left_is_synced_and_not_isolated() {
     let cluster = name(CLUSTER_NETWORK);
     // The node restarts either before or after it has saved its peers again.
     for after in [Duration::from_secs(3), Duration::from_millis(100)] {
@@ -278,7 +278,7 @@ fn a_node_alone_is_in_sync_only_until_a_peer_appears() {
 }
 
 #[test]
-fn keys_rotate_and_sleepers_catch_up() {
+fn keys_rotate_and_a_partitioned_node_catches_up() {
     let mut net = Net::with(5, |config| config.key_retire_after = Duration::from_secs(1));
     let first = net.node(0).gossip().keyring().primary().id();
     let asleep = 4;
@@ -303,7 +303,7 @@ fn keys_rotate_and_sleepers_catch_up() {
 }
 
 #[test]
-fn a_key_told_of_with_a_later_epoch_than_it_has_is_followed_by_one_rotation() {
+fn a_key_record_with_an_inflated_epoch_causes_exactly_one_rotation() {
     let mut net = Net::with(3, |config| config.key_retire_after = Duration::from_secs(1));
     let id = net.node(0).gossip().keyring().primary().id();
     let record = KeyRecord { epoch: 242, stage: KeyStage::RemoveOlder, made_at: 1 };
@@ -339,7 +339,7 @@ fn a_node_that_is_not_admitted_begins_no_rotation() {
 }
 
 #[test]
-fn leaving_takes_the_rows_along_at_once() {
+fn the_rows_of_a_leaving_node_are_removed_immediately() {
     let mut net = Net::new(4);
     net.attach_all();
     net.write(2, Lifetime::Owner, "k", Operation::Create, b"1").unwrap();
@@ -380,7 +380,7 @@ fn a_stop_does_not_wait_for_a_peer_that_has_stopped() {
 }
 
 #[test]
-fn detaching_drops_and_reattaching_fetches() {
+fn detaching_drops_rows_and_reattaching_fetches_them() {
     let mut net = Net::new(3);
     net.attach_all();
     net.write(0, Lifetime::Owner, "a", Operation::Create, b"1").unwrap();
@@ -402,7 +402,7 @@ fn detaching_drops_and_reattaching_fetches() {
 }
 
 #[test]
-fn early_writes_reach_all_at_once_when_attachments_are_known() {
+fn writes_right_after_a_restart_reach_all_nodes_immediately() {
     let mut net = Net::new(5);
     net.attach_all();
     net.run(Duration::from_secs(3));
@@ -418,7 +418,7 @@ fn early_writes_reach_all_at_once_when_attachments_are_known() {
 }
 
 #[test]
-fn a_delete_on_its_way_does_not_count_as_known() {
+fn a_delete_in_flight_during_a_comparison_still_leaves_a_tombstone() {
     let mut net = Net::new(2);
     net.attach_all();
     net.write(0, Lifetime::Cluster, "k", Operation::Create, b"1").unwrap();
@@ -440,7 +440,7 @@ fn a_delete_on_its_way_does_not_count_as_known() {
 /// The answer to a comparison may arrive seconds late, and say that a write is gone whose replacement
 /// has not arrived.
 #[test]
-fn nothing_is_gone_before_what_replaced_it_is_here() {
+fn a_superseded_row_is_kept_until_its_replacement_arrives() {
     let mut net = Net::new(2);
     net.attach_all();
     let receipt = net.write(0, Lifetime::Cluster, "k", Operation::Create, b"1").unwrap();
@@ -455,7 +455,7 @@ fn nothing_is_gone_before_what_replaced_it_is_here() {
 }
 
 #[test]
-fn a_delete_behind_a_gap_that_nobody_can_fill_reaches_the_others() {
+fn a_delete_after_a_permanent_sequence_gap_still_replicates() {
     let mut net = Net::new(2);
     net.attach_all();
     net.write(0, Lifetime::Cluster, "k", Operation::Create, b"1").unwrap();
@@ -517,7 +517,7 @@ fn a_write_acknowledged_just_before_a_detach_is_not_lost() {
 }
 
 #[test]
-fn a_founder_whose_clock_is_ahead_keeps_nobody_out() {
+fn a_founder_clock_that_is_ahead_does_not_block_admissions() {
     let mut net = Net::new(1);
     net.hosts[0].skew = 1_200_000_000;
     (1..4).for_each(|index| net.add(index));
@@ -551,7 +551,7 @@ fn refused_writes_are_not_fetched_with_every_comparison() {
 }
 
 #[test]
-fn rows_from_before_a_node_left_a_network_do_not_return_with_it() {
+fn rows_from_before_a_detach_do_not_reappear_after_reattaching() {
     let mut net = Net::new(2);
     net.attach_all();
     net.write(1, Lifetime::Owner, "old", Operation::Create, b"1").unwrap();
@@ -577,7 +577,7 @@ fn rows_from_before_a_node_left_a_network_do_not_return_with_it() {
 }
 
 #[test]
-fn rows_of_an_earlier_life_do_not_return_to_who_did_not_see_them_go() {
+fn rows_of_an_old_generation_do_not_reappear_on_a_restarted_peer() {
     let mut net = Net::new(3);
     net.attach_all();
     net.write(1, Lifetime::Owner, "old", Operation::Create, b"1").unwrap();
@@ -619,7 +619,7 @@ fn rows_of_a_node_that_fails_amid_its_restart_are_remembered() {
 }
 
 #[test]
-fn rows_of_a_node_that_shut_down_do_not_return_with_it() {
+fn rows_from_before_a_shutdown_do_not_reappear_after_the_restart() {
     let mut net = Net::new(2);
     net.attach_all();
     net.write(1, Lifetime::Owner, "old", Operation::Create, b"1").unwrap();
@@ -663,7 +663,7 @@ fn a_node_that_retired_a_writer_earlier_is_in_sync() {
 }
 
 #[test]
-fn a_newcomer_is_told_once_to_who_watches_failed_nodes_too() {
+fn a_watch_that_includes_failed_nodes_reports_a_joiner_once() {
     let mut net = Net::new(3);
     let filter = Filter { include_failed: true, ..Filter::default() };
     let watch = net.call(0, |node, now| node.watch(now, filter));
@@ -680,7 +680,7 @@ fn a_newcomer_is_told_once_to_who_watches_failed_nodes_too() {
 }
 
 #[test]
-fn an_older_disk_put_back_does_no_harm() {
+fn a_node_restored_from_an_old_disk_converges_to_the_newer_rows() {
     let mut net = Net::new(3);
     net.attach_all();
     net.write(1, Lifetime::Cluster, "a", Operation::Create, b"old").unwrap();

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_names_in_use_are_kept() {
+    fn unused_interned_names_are_dropped() {
         let mut names = TableNames::default();
         let used = names.intern("used");
         for n in 0..1000 {

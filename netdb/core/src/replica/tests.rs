@@ -101,7 +101,7 @@ proptest! {
 
     /// Leaving out the writes after a cutoff gives the hashes of a replica that never received them.
     #[test]
-    fn a_cutoff_hides_what_came_later(mut writes in writes(), cutoff in 0u64..20) {
+    fn hashes_as_of_a_cutoff_exclude_later_writes(mut writes in writes(), cutoff in 0u64..20) {
         // A writer's stamps grow, as its clock guarantees; so rows are overwritten in stamp order.
         writes.sort_by_key(|w| w.4);
         let mut next = BTreeMap::new();
@@ -138,7 +138,7 @@ proptest! {
 }
 
 #[test]
-fn a_tombstone_is_purged_by_its_carried_age() {
+fn a_tombstone_expires_according_to_its_received_age() {
     let mut replica = replica();
     replica.apply(Time(0), NOON, entry(&(true, 1, 1, 1, 1, None)), LIFE / 2);
     replica.apply(Time(0), NOON, entry(&(true, 1, 2, 2, 2, Some(1))), Duration::ZERO);
@@ -164,7 +164,7 @@ fn tombstones_are_bounded() {
 }
 
 #[test]
-fn a_delete_from_the_far_future_is_not_held_either() {
+fn a_deferred_future_delete_hashes_like_an_applied_delete() {
     let (mut replica, mut other) = (replica(), replica());
     let late = entry(&(true, 1, 1, 1, 3_600_000_000, None));
     replica.apply(Time(0), NOON, late.clone(), Duration::ZERO);
@@ -175,7 +175,7 @@ fn a_delete_from_the_far_future_is_not_held_either() {
 }
 
 #[test]
-fn a_write_from_the_far_future_waits_for_its_time() {
+fn a_write_with_a_far_future_timestamp_is_deferred_until_then() {
     let mut replica = replica();
     let hour = 3_600_000_000;
     let late = entry(&(true, 1, 1, 1, hour, Some(1)));
@@ -209,7 +209,7 @@ fn a_write_with_the_largest_stamp_never_takes_effect() {
 }
 
 #[test]
-fn the_far_future_is_bounded_per_writer() {
+fn deferred_future_writes_are_limited_per_writer() {
     let mut replica = replica();
     for n in 1..=MAX_ASIDE_PER_WRITER as u64 + 1 {
         let write = entry(&(true, 1, 1, n, 3_600_000_000 + n, Some(1)));
@@ -220,7 +220,7 @@ fn the_far_future_is_bounded_per_writer() {
 }
 
 #[test]
-fn replacing_a_generation_drops_only_what_is_older() {
+fn replacing_a_generation_drops_only_older_rows() {
     let mut replica = apply_all(&[(false, 1, 1, 1, 1, Some(1)), (false, 1, 2, 2, 2, Some(2))]);
     let mut renewed = entry(&(false, 1, 1, 1, 3, Some(1)));
     renewed.dot.writer.generation = Generation(2);
@@ -233,7 +233,7 @@ fn replacing_a_generation_drops_only_what_is_older() {
 }
 
 #[test]
-fn a_tombstone_stands_for_its_row() {
+fn a_row_lookup_returns_the_tombstone_until_it_is_purged() {
     let mut replica = apply_all(&[(true, 1, 7, 1, 1, Some(0)), (true, 1, 7, 2, 2, None)]);
     let row = entry(&(true, 1, 7, 1, 1, None)).row;
     let standing = replica.standing(row.place()).map(|e| e.dot.sequence);
@@ -243,7 +243,7 @@ fn a_tombstone_stands_for_its_row() {
 }
 
 #[test]
-fn tombstones_keep_a_shared_stream_alive_and_an_owned_one_not() {
+fn tombstones_prevent_retiring_cluster_writers_but_not_owner_writers() {
     let deletes = [true, false].map(|cluster| (cluster, 1, 1, 1, 1, None));
     let mut replica = apply_all(&deletes);
     let writers: Vec<_> = replica.digest().writers().map(|(writer, _)| *writer).collect();

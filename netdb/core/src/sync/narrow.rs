@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn cost_follows_the_difference() {
+    fn one_difference_in_a_large_set_is_found_with_few_parts() {
         let all: Vec<Number> = (0..100_000).map(Number).collect();
         let mut fewer = all.clone();
         fewer.remove(61_803);
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_parts_are_bounded() {
+    fn the_response_to_malicious_ranges_is_bounded() {
         let items: Vec<Number> = (0..10_000).map(Number).collect();
         let part = |from, through| Part { from, through, content: PartContent::Hash(1) };
         let parts = (0..10_000).map(|_| part(0, u64::MAX)).collect();

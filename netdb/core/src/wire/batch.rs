@@ -416,7 +416,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn packed_writes_survive_and_fit(
+        fn batches_round_trip_and_stay_within_their_budget(
             writes in prop::collection::vec(
                 (0u8..2, any::<bool>(), "[ab]", prop::collection::vec(any::<u8>(), 1..40),
                  prop::option::of(prop::collection::vec(any::<u8>(), 0..300))),
@@ -448,7 +448,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_taken_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+        fn arbitrary_bytes_are_rejected_or_decode_to_an_encodable_message(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
             if let Ok(message) = super::super::decode(&bytes) {
                 let again = super::super::encode(&message);
                 prop_assert!(super::super::decode(&again).is_ok());
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_of_writes_takes_what_is_said_before() {
+    fn the_estimated_batch_size_is_a_tight_upper_bound() {
         let writes: Vec<Entry> = (1..12)
             .map(|n| {
                 let mut entry = entry(1, false, "endpoints", &[n * 17; 16], Some([0; 84].into()));

@@ -105,7 +105,7 @@ mod tests {
     use crate::wire::{Message, encode};
 
     #[test]
-    fn a_message_counts_for_its_kind() {
+    fn messages_and_bytes_are_counted_by_kind() {
         let mut tallies = Tallies::default();
         for (place, kind) in MessageKind::ALL.into_iter().enumerate() {
             assert_eq!(kind as usize, place);

@@ -23,7 +23,7 @@ fn pairs(dir: &tempfile::TempDir) -> Vec<(Vec<u8>, Vec<u8>)> {
 }
 
 #[tokio::test]
-async fn commits_that_wait_together_are_one_transaction() {
+async fn queued_commits_are_merged_into_one_transaction() {
     let (dir, mut disk) = disk();
     disk.push(1, set(1, 1));
     disk.push(2, set(2, 2));
@@ -42,7 +42,7 @@ async fn commits_that_wait_together_are_one_transaction() {
 }
 
 #[tokio::test]
-async fn commits_during_a_transaction_go_with_the_next() {
+async fn commits_during_a_transaction_go_into_the_next_transaction() {
     let (_dir, mut disk) = disk();
     disk.push(1, set(1, 1));
     disk.start_transaction().await;
@@ -62,7 +62,7 @@ async fn commits_during_a_transaction_go_with_the_next() {
 
 /// Removes the file, so that the failed handle can't be reopened, and restores it later.
 #[tokio::test(start_paused = true)]
-async fn a_failure_is_tried_again_until_it_is_over_and_nothing_is_lost() {
+async fn a_failed_transaction_is_retried_until_it_succeeds_without_data_loss() {
     let (dir, mut disk) = disk();
     let (path, away) = (dir.path().join("netdb.redb"), dir.path().join("away"));
     let whole = disk.storage.take().unwrap();
@@ -96,7 +96,7 @@ async fn a_failure_is_tried_again_until_it_is_over_and_nothing_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn closing_on_a_dead_disk_ends_and_says_so() {
+async fn closing_on_a_failed_disk_terminates_with_an_error() {
     let (dir, mut disk) = disk();
     disk.storage = None;
     disk.storage = Some(Storage::closed(&dir.path().join("gone")));

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_is_told_once_and_in_time() {
+    fn each_waiter_is_notified_once_when_its_commit_is_durable_or_fails() {
         let (told, heard) = mpsc::sync_channel(16);
         let mut acks = CommitWaiters::default();
         for id in [1, 2, 2, 5, 6] {
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_room_up_to_the_limit() {
+    fn commit_waiters_are_limited() {
         let mut acks = CommitWaiters::default();
         for _ in 0..MAX_COMMIT_WAITERS {
             assert!(acks.has_room());

@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn busy_links_slow_writers_down_and_never_stop_them() {
+    fn congestion_throttles_writers_but_never_stops_them() {
         let began = Instant::now();
         let mut backlog = Backlog::new(began);
         let _passed = (0..1_000).filter_map(|_| backlog.push(1, 1_024, "bulk")).count();
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_is_full_when_its_round_trip_grows_and_not_because_it_is_long() {
+    fn congestion_is_detected_from_rtt_growth_not_from_a_high_base_rtt() {
         let (mut trips, now) = (MinRtts::default(), Instant::now());
         let mut is_congested = |peer: u8, ms, in_flight, queued| {
             let (rtt, window) = (Some(Duration::from_millis(ms)), 64);
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_is_bounded_and_keeps_its_order() {
+    fn the_backlog_is_bounded_and_keeps_writes_in_order() {
         let mut backlog = Backlog::new(Instant::now());
         let passed: Vec<usize> =
             (0..MAX_QUEUED_WRITES + 100).filter_map(|row| backlog.push(1, 1_024, row)).collect();

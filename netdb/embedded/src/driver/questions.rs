@@ -104,7 +104,7 @@ mod tests {
     const B: NodeId = NodeId([2; 16]);
 
     #[test]
-    fn only_who_was_asked_answers_and_a_broken_stream_tells_at_once() {
+    fn only_the_queried_peer_completes_a_query_and_its_failure_fails_it() {
         let mut questions = PendingQueries::default();
         let (reply, mut answer) = oneshot::channel();
         let id = questions.add(A, reply).unwrap();
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_room_up_to_the_limit_and_for_nobody_who_has_gone() {
+    fn pending_queries_are_limited_and_cancelled_queries_free_their_slots() {
         let mut questions = PendingQueries::default();
         let mut waiting = Vec::new();
         for _ in 0..MAX_QUERIES {

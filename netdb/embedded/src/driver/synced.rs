@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn callers_that_went_away_are_removed() {
+    fn cancelled_waiters_are_removed() {
         let (a, b) = (Name::new("a").unwrap(), Name::new("b").unwrap());
         let mut waiters = SyncWaiters::default();
         for _ in 0..100 {

@@ -53,7 +53,7 @@ fn applied_changes_survive_reopening() {
 }
 
 #[test]
-fn a_part_that_a_killed_process_left_is_no_obstacle() {
+fn a_leftover_partial_file_does_not_prevent_creating_the_store() {
     let place = temp_store();
     fs::write(&place.part, b"half a store").unwrap();
     Storage::create(&place.path, &place.part, CLUSTER_ID, vec![op(b"a", b"b")]).unwrap();
@@ -62,7 +62,7 @@ fn a_part_that_a_killed_process_left_is_no_obstacle() {
 }
 
 #[test]
-fn a_store_is_open_once() {
+fn a_store_cannot_be_opened_twice() {
     let place = store(1);
     let _open = Storage::open(&place.path).unwrap();
     assert_eq!(Storage::open(&place.path).unwrap_err(), StorageError::InUse(place.path.clone()));
@@ -79,7 +79,7 @@ fn a_later_format_is_refused_and_left_alone() {
 }
 
 #[test]
-fn files_that_are_no_store_are_damaged_ones() {
+fn invalid_store_files_are_reported_as_damaged_and_left_unchanged() {
     for bytes in [Vec::new(), b"hello".to_vec(), vec![0; 5000], vec![0xff; 1 << 20]] {
         let place = temp_store();
         fs::write(&place.path, &bytes).unwrap();
@@ -91,7 +91,7 @@ fn files_that_are_no_store_are_damaged_ones() {
 }
 
 #[test]
-fn a_store_cut_short_is_damaged() {
+fn a_truncated_store_is_reported_as_damaged() {
     let place = store(500);
     let whole = fs::read(&place.path).unwrap();
     for length in [1, 100, 4096, 10_000, whole.len() / 2, whole.len() - 1] {
@@ -103,7 +103,7 @@ fn a_store_cut_short_is_damaged() {
 
 /// Damage is either refused, or it hit an unused page and all pairs are intact.
 #[test]
-fn overwritten_pages_are_never_read_as_something_else() {
+fn corrupted_pages_never_yield_wrong_data() {
     let place = store(500);
     let whole = fs::read(&place.path).unwrap();
     let before = Storage::open(&place.path).unwrap().1.pairs;
@@ -122,7 +122,7 @@ fn overwritten_pages_are_never_read_as_something_else() {
 }
 
 #[test]
-fn errors_of_the_system_are_told_apart() {
+fn io_errors_map_to_specific_storage_errors() {
     let path = Path::new("/x");
     let of = |kind: ErrorKind| map_io_error(path, &io::Error::from(kind));
     assert_eq!(of(ErrorKind::StorageFull), StorageError::DiskFull(path.to_owned()));

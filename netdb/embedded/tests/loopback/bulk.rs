@@ -42,7 +42,7 @@ async fn a_long_backlog_is_sent_on_streams() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_load_ends_while_a_peer_stops() {
+async fn a_bulk_load_completes_while_a_peer_stops() {
     let mut cluster = Cluster::start(3).await;
     let networks = attach_all(&cluster.nodes, "web").await;
     let table = |index: usize| networks[index].table("t", Lifetime::Owner).unwrap();

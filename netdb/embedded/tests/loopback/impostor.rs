@@ -29,7 +29,7 @@ fn founder(identity: Identity, mut entropy: ChaCha20Rng) -> Node {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_joiner_refuses_another_cluster_than_the_tokens() {
+async fn a_joiner_refuses_a_cluster_that_does_not_match_the_token() {
     let mut entropy = ChaCha20Rng::seed_from_u64(1);
     let (cluster, identity) = (ClusterId([1; 16]), Identity::generate(&mut entropy));
     let token = Token::generate(cluster, &mut entropy);

@@ -63,7 +63,7 @@ fn write_and_kill(root: &Path, count: usize) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_acknowledged_is_lost_by_kill_9() {
+async fn acknowledged_writes_survive_kill_9() {
     let dir = tempfile::tempdir().unwrap();
     NetDb::init(&config(dir.path(), 0)).await.unwrap();
     let mut acknowledged = Vec::new();

@@ -14,7 +14,7 @@ use netdb::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restart_keeps_cluster_rows_and_attachments_and_peers_notice_nothing() {
+async fn a_restart_keeps_cluster_rows_and_attachments_without_peer_events() {
     let mut cluster = Cluster::start(2).await;
     let networks = attach_all(&cluster.nodes, "web").await;
     let mine = networks[0].table("mine", Lifetime::Owner).unwrap();
@@ -53,7 +53,7 @@ async fn a_restart_keeps_cluster_rows_and_attachments_and_peers_notice_nothing()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_whole_cluster_that_was_down_comes_back() {
+async fn a_cluster_recovers_after_all_nodes_were_stopped() {
     let mut cluster = Cluster::start(3).await;
     let networks = attach_all(&cluster.nodes, "web").await;
     for (n, network) in networks.iter().enumerate() {
@@ -78,7 +78,7 @@ async fn a_whole_cluster_that_was_down_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stopped_is_stopped_for_every_handle_and_frees_everything() {
+async fn stop_affects_every_handle_and_releases_the_port_and_directory() {
     let cluster = Cluster::start(1).await;
     let db = cluster.nodes[0].clone();
     let network = db.attach("web").await.unwrap();
@@ -132,7 +132,7 @@ async fn a_directory_is_used_by_one_node_at_a_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_port_in_use_is_named_and_the_directory_stays_free() {
+async fn a_port_in_use_is_reported_and_the_directory_lock_released() {
     let cluster = Cluster::start(1).await;
     let dir = tempfile::tempdir().unwrap();
     let wrong = Config { listen: cluster.nodes[0].local_addr(), ..config(dir.path(), 1) };
@@ -152,7 +152,7 @@ async fn a_port_in_use_is_named_and_the_directory_stays_free() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn state_is_private() {
+async fn state_files_are_private_and_looser_permissions_are_refused() {
     let cluster = Cluster::start(1).await;
     let dir = cluster.state_dir(0);
     assert_eq!(fs::metadata(&dir).unwrap().mode() & 0o777, 0o700);
@@ -179,7 +179,7 @@ async fn state_is_private() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_token_writes_nothing() {
+async fn a_join_with_a_wrong_token_writes_no_state() {
     let cluster = Cluster::start(1).await;
     let other = Cluster::start(1).await;
     let here = [cluster.nodes[0].local_addr()];
@@ -241,7 +241,7 @@ async fn a_node_that_left_is_gone_and_may_join_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_and_missing_files_are_named_and_left_alone() {
+async fn damaged_and_missing_files_are_reported_and_left_unchanged() {
     let cluster = Cluster::start(1).await;
     cluster.nodes[0].stop(Farewell::Restarting).await.unwrap();
     let dir = cluster.state_dir(0);
@@ -278,7 +278,7 @@ async fn damaged_and_missing_files_are_named_and_left_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_call_opens_a_node_whether_it_is_a_member_yet_or_not() {
+async fn open_or_init_and_open_or_join_work_for_new_and_existing_members() {
     let dir = tempfile::tempdir().unwrap();
     let [one, two] = [1, 2].map(|index| config(dir.path(), index));
     let first = NetDb::open_or_init(one.clone()).await.unwrap();
@@ -308,7 +308,7 @@ async fn one_call_opens_a_node_whether_it_is_a_member_yet_or_not() {
 
 /// A join that was killed between its two files leaves keys, but no tables.
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_without_tables_are_used_again() {
+async fn a_join_reuses_the_identity_left_by_an_interrupted_join() {
     let cluster = Cluster::start(1).await;
     let dir = tempfile::tempdir().unwrap();
     let joiner = config(dir.path(), 9);
@@ -325,7 +325,7 @@ async fn keys_without_tables_are_used_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn there_must_be_a_node_to_open() {
+async fn opening_an_uninitialised_directory_fails_and_suggests_init() {
     let dir = tempfile::tempdir().unwrap();
     let error = NetDb::open(config(dir.path(), 0)).await.unwrap_err();
     assert!(matches!(error, OpenError::NotAMember(_)), "{error}");
@@ -335,7 +335,7 @@ async fn there_must_be_a_node_to_open() {
 
 /// Rule 5: a node that sees its own unknown writes takes a new generation.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_older_copy_of_the_state_put_back_does_no_harm() {
+async fn restoring_an_old_store_neither_loses_nor_resurrects_rows() {
     let mut cluster = Cluster::start(2).await;
     let networks = attach_all(&cluster.nodes, "web").await;
     let table = networks[0].table("t", Lifetime::Cluster).unwrap();

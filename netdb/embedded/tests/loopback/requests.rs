@@ -4,7 +4,7 @@ use crate::cluster::Cluster;
 use netdb::{AskError, Farewell, RequestFailure, ServeError};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_answers_what_it_serves() {
+async fn requests_are_answered_for_served_topics_and_refused_otherwise() {
     let cluster = Cluster::start(2).await;
     let [one, two] = &cluster.nodes[..] else { panic!("two nodes") };
     let mut served = two.serve("double").await.unwrap();

@@ -44,7 +44,7 @@ async fn rows_are_created_changed_deleted_and_watched_on_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_owner_table_holds_a_row_per_owner_and_a_cluster_table_one() {
+async fn owner_tables_hold_a_row_per_owner_and_cluster_tables_one_per_key() {
     let cluster = Cluster::start(2).await;
     let networks = attach_all(&cluster.nodes, "web").await;
     for (lifetime, rows) in [(Lifetime::Owner, 2), (Lifetime::Cluster, 1)] {
@@ -97,7 +97,7 @@ async fn refused_writes_give_a_reason_and_change_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_rows_are_listed_whole_and_in_order() {
+async fn large_tables_are_listed_completely_and_in_order() {
     let cluster = Cluster::start(2).await;
     let networks = attach_all(&cluster.nodes, "web").await;
     let tables: Vec<_> =
@@ -120,7 +120,7 @@ async fn many_rows_are_listed_whole_and_in_order() {
 
 /// A watcher that does not read its events delays nothing, and sees the result when it wakes.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sleeping_watcher_costs_nothing_and_sees_the_outcome() {
+async fn a_slow_watcher_gets_coalesced_events_with_the_final_values() {
     const KEYS: usize = 200;
     const ROUNDS: usize = 20;
     let cluster = Cluster::start(1).await;
@@ -174,7 +174,7 @@ async fn a_dropped_watch_is_closed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn there_are_as_many_watches_as_may_be() {
+async fn the_number_of_watches_is_limited() {
     let cluster = Cluster::start(1).await;
     let table = cluster.nodes[0].attach("web").await.unwrap().table("t", Lifetime::Owner).unwrap();
     let mut watches = Vec::new();
@@ -188,7 +188,7 @@ async fn there_are_as_many_watches_as_may_be() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn alone_is_in_sync_and_a_newcomer_gets_everything() {
+async fn a_single_node_is_synced_and_a_synced_joiner_has_all_rows() {
     let mut cluster = Cluster::start(1).await;
     let first = cluster.nodes[0].attach("web").await.unwrap();
     soon("alone in sync", first.wait_synced()).await.unwrap();
@@ -210,7 +210,7 @@ async fn alone_is_in_sync_and_a_newcomer_gets_everything() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_of_a_node_that_leaves_a_network_or_dies_leave_the_view() {
+async fn rows_of_a_detached_or_failed_node_are_removed_from_the_view() {
     let mut cluster = Cluster::start(3).await;
     let networks = attach_all(&cluster.nodes, "web").await;
     for (network, key) in networks.iter().zip(["a", "b", "c"]) {
@@ -243,7 +243,7 @@ async fn rows_of_a_node_that_leaves_a_network_or_dies_leave_the_view() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watchers_are_told_that_an_owner_left_the_cluster() {
+async fn watchers_get_owner_left_when_an_owner_leaves_the_cluster() {
     let cluster = Cluster::start(2).await;
     let networks = attach_all(&cluster.nodes, "web").await;
     let [here, there] = [0, 1].map(|i| networks[i].table("t", Lifetime::Owner).unwrap());

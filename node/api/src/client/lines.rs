@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_put_together_from_any_pieces() {
+    fn lines_are_reassembled_from_arbitrary_chunks() {
         let mut buffer = LineBuffer::default();
         for piece in ["a", "b\nc\r", "\n\n", "d"] {
             buffer.push(piece.as_bytes());
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_at_the_limit_is_taken_and_one_over_it_is_not() {
+    fn line_buffer_enforces_the_maximum_line_length() {
         let mut buffer = LineBuffer::default();
         buffer.push(&vec![b'x'; MAX_LINE]);
         assert_eq!(buffer.next(), Ok(None));

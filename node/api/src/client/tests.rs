@@ -39,7 +39,7 @@ fn http(status: &str, body: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_missing_socket_is_named_and_hinted_at() {
+async fn missing_socket_error_has_the_path_and_a_hint() {
     let dir = tempfile::tempdir().unwrap();
     let client = Client::new(dir.path().join("none.sock"));
     let error = client.status().await.unwrap_err();
@@ -49,7 +49,7 @@ async fn a_missing_socket_is_named_and_hinted_at() {
 }
 
 #[tokio::test]
-async fn a_refusal_carries_code_and_hint() {
+async fn error_response_carries_its_code_and_hint() {
     let body = r#"{"error":{"code":"not_attached","message":"no blue here","hint":"attach"}}"#;
     let (client, _dir, asked) = mock_daemon(http("404 Not Found", body));
     let error = client.peers("blue").await.unwrap_err();
@@ -60,7 +60,7 @@ async fn a_refusal_carries_code_and_hint() {
 }
 
 #[tokio::test]
-async fn another_servers_answer_is_not_understood() {
+async fn response_from_an_unrelated_server_is_an_error() {
     let (client, _dir, _asked) = mock_daemon(http("502 Bad Gateway", "<html>"));
     let error = client.members().await.unwrap_err();
     assert!(error.to_string().contains("502 Bad Gateway"), "{error}");
@@ -69,7 +69,7 @@ async fn another_servers_answer_is_not_understood() {
 }
 
 #[tokio::test]
-async fn a_list_ends_with_its_last_line_or_with_the_reason_why_not() {
+async fn row_stream_ends_cleanly_or_with_the_daemons_error() {
     let (client, _dir, _asked) = mock_daemon(http("200 OK", ""));
     assert!(client.rows(&RowQuery::default()).await.unwrap().collect().await.unwrap().is_empty());
     let failed = r#"{"error":{"code":"stopping","message":"going"}}"#;
@@ -79,7 +79,7 @@ async fn a_list_ends_with_its_last_line_or_with_the_reason_why_not() {
 }
 
 #[tokio::test]
-async fn a_watch_tells_a_good_end_from_a_cut() {
+async fn watch_distinguishes_a_clean_end_from_a_broken_connection() {
     let body = ": heartbeat\n\nevent: snapshot\ndata: {\"type\":\"snapshot\"}\n\n";
     let end = "event: end\ndata: {\"type\":\"end\"}\n\n";
     let (client, _dir, _asked) = mock_daemon(http("200 OK", &format!("{body}{end}")));
@@ -94,7 +94,7 @@ async fn a_watch_tells_a_good_end_from_a_cut() {
 }
 
 #[tokio::test]
-async fn a_load_goes_out_as_one_body() {
+async fn load_sends_all_rows_in_one_request() {
     let answer = http("200 OK", r#"{"written":2,"refused":0,"refusals":[]}"#);
     let (client, _dir, asked) = mock_daemon(answer);
     let load = Load {

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_request_leaves_out_is_not_compared_and_spelling_does_not_count() {
+    fn omitted_fields_and_equivalent_values_are_not_differences() {
         for same in [
             json!({}),
             json!({ "labels": { "team": "web" }, "attachable": true }),

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_need_a_unit() {
+    fn durations_require_a_positive_integer_and_a_unit() {
         assert_eq!(parse_duration_secs("24h"), Ok(86_400));
         assert_eq!(parse_duration_secs("90s"), Ok(90));
         for wrong in ["24", "h", "1w", "-1s", "0s", "1.5h", "99999999999999999999s"] {

@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn it_fits_a_usual_terminal() {
+    fn diff_output_fits_80_columns() {
         let text = printed(Some(80), false);
         for line in text.lines() {
             assert!(text::width(line) <= 80, "{line}");
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn dots_are_whole_where_there_is_room() {
+    fn wide_and_piped_output_do_not_truncate_row_versions() {
         assert!(printed(Some(80), true).contains("deleted 1a1a1a1a.9.1#8"));
         assert!(printed(None, false).contains("deleted host-1.example.org#8\tnot received\t2m"));
     }

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn after_a_repair_it_tests_until_the_others_answer() {
+    async fn doctor_fix_rechecks_until_other_hosts_are_reachable() {
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("s");
         let repaired = [

@@ -294,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_attach_that_does_not_work_fails_and_says_how_it_is_undone() {
+    fn attach_without_connectivity_fails_and_suggests_detach() {
         assert!(
             check_connectivity("web", "api", &EndpointState::Pending("a moment".into())).is_ok()
         );
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn what_keeps_a_backend_from_serving_is_said_behind_its_service() {
+    fn backend_summary_shows_why_the_backend_gets_no_traffic() {
         let mut backend = Backend {
             service: "web".into(),
             task: "web.1".into(),

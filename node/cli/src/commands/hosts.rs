@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_a_sentence() {
+    fn event_is_formatted_with_host_subject_user_and_repeat_count() {
         let event = HostEvent {
             at_us: 1_797_923_214_000_000,
             host: Who { id: "ab".into(), name: Some("a".into()) },

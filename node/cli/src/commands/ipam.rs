@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_fit_a_terminal_and_warnings_stay_out_of_them() {
+    fn usage_tables_fit_80_columns_and_warnings_go_to_stderr() {
         for nodes in [false, true] {
             let (out, err) = printed(&usage(), nodes, Some(80));
             assert!(out.lines().all(|line| text::width(line) <= 80), "{out}");

@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_shows_how_it_and_those_on_it_are_doing() {
+    fn inspect_shows_the_state_of_the_network_and_its_endpoints() {
         let detail: NetworkDetail = serde_json::from_value(json!({
             "network": {
                 "id": "ab", "name": "web", "driver": "overlay", "scope": "cluster", "subnets": [],

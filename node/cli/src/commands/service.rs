@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_fits_a_line_of_a_terminal() {
+    fn service_table_fits_80_columns_unless_wide() {
         let conflict = "web has the address fd12:3456:789a::9";
         let all = [
             shown(Some(BackendCount { ready: 2, all: 3 }), ServiceState::Ready),
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_shown_as_they_are_asked_for() {
+    fn ports_are_formatted_in_publish_syntax() {
         let mut published = PublishedPort {
             protocol: "tcp".into(),
             published: 8080,

@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_cell_is_a_formula_and_every_row_comes_back() {
+    fn csv_cells_escape_formulas_and_round_trip() {
         let texts =
             ["=1+1", "-5", "'=x", "''", "'tis", "@SUM(A1)", "a,b\n\"c\"", "0xff", "+49", "\tx", ""];
         let others = [&b"\xff\x00"[..], b"\x1b[31m", "\u{202e}x".as_bytes()];

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hosts_that_are_waited_for_are_named() {
+    fn summary_lists_the_hosts_that_block_the_upgrade() {
         let host = |id: &str, name: Option<&str>, state| BehindHost {
             id: id.repeat(32),
             name: name.map(str::to_owned),

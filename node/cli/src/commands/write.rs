@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_at_the_limit_is_read_and_one_over_it_is_not() {
+    fn read_value_enforces_the_input_size_limit() {
         let limit = usize::try_from(MAX_INPUT).unwrap();
         assert_eq!(read_value(&mut Cursor::new(vec![0; limit])).unwrap().len(), limit);
         assert!(read_value(&mut Cursor::new(vec![0; limit + 1])).is_err());

@@ -14,7 +14,7 @@ fn printed(terminal: Terminal, wide: bool, rows: &[[&str; 2]]) -> String {
 }
 
 #[test]
-fn a_pipe_gets_tabs_and_a_terminal_gets_columns() {
+fn piped_output_is_tab_separated_and_terminal_output_is_aligned() {
     let rows = [["alpha", "1"], ["b", "20"]];
     assert_eq!(printed(Terminal::default(), false, &rows), "KEY\tN\nalpha\t1\nb\t20\n");
     let terminal = Terminal { width: Some(80), ..Terminal::default() };

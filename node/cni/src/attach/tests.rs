@@ -76,7 +76,7 @@ const ENDPOINTS: &str = "GET /v1/endpoints";
 const SETTINGS: &str = "GET /v1/settings";
 
 #[tokio::test]
-async fn a_taken_name_does_not_stop_a_container() {
+async fn attach_falls_back_to_another_name_on_a_name_conflict() {
     let others = json([endpoint("shop", "web"), endpoint("shop", "web-c1")]);
     let there = json(Endpoint { netns: "/run/web".into(), ..endpoint("shop", "c1") });
     let netnode = netnode([
@@ -91,7 +91,7 @@ async fn a_taken_name_does_not_stop_a_container() {
 }
 
 #[tokio::test]
-async fn what_else_is_taken_is_told() {
+async fn attach_reports_conflicts_other_than_the_name() {
     let netnode = netnode([
         (NETWORKS, 200, json([network("shop")])),
         ("POST /v1/endpoints", 409, refused("exists")),
@@ -101,7 +101,7 @@ async fn what_else_is_taken_is_told() {
 }
 
 #[tokio::test]
-async fn a_container_that_was_started_anew_is_attached_anew() {
+async fn attach_replaces_the_stale_endpoint_of_a_restarted_container() {
     let netnode = netnode([
         (NETWORKS, 200, json([network("shop")])),
         ("POST /v1/endpoints", 201, json(endpoint("shop", "before"))),
@@ -114,7 +114,7 @@ async fn a_container_that_was_started_anew_is_attached_anew() {
 }
 
 #[tokio::test]
-async fn an_endpoint_that_can_not_work_is_an_error_and_goes() {
+async fn attach_fails_and_deletes_an_endpoint_in_error_state() {
     let state = EndpointState::Error("no VXLAN".into());
     let netnode = netnode([
         (NETWORKS, 200, json([network("shop")])),
@@ -126,7 +126,7 @@ async fn an_endpoint_that_can_not_work_is_an_error_and_goes() {
 }
 
 #[tokio::test]
-async fn a_missing_network_is_made_or_told_of() {
+async fn missing_network_is_an_error_unless_creation_is_requested() {
     let netnode = netnode([
         (NETWORKS, 200, json!([])),
         (NETWORKS, 200, json!([])),
@@ -155,7 +155,7 @@ async fn a_missing_network_is_made_or_told_of() {
 }
 
 #[tokio::test]
-async fn a_network_that_is_not_as_its_configuration_says_is_refused() {
+async fn attach_rejects_a_network_that_differs_from_the_configuration() {
     let netnode = netnode([(NETWORKS, 200, json([network("shop")]))]);
     let create = CreateNetwork { internal: true, ..CreateNetwork::default() };
     let wanted = Attachment { create: Some(create), ..attachment() };
@@ -165,7 +165,7 @@ async fn a_network_that_is_not_as_its_configuration_says_is_refused() {
 }
 
 #[tokio::test]
-async fn detaching_is_no_error_unless_netnode_is_away() {
+async fn detach_ignores_a_missing_endpoint_but_fails_without_the_daemon() {
     let netnode = netnode([("DELETE /v1/endpoints/cni", 404, refused("not_found"))]);
     detach(&netnode.client, KEY).await.unwrap();
     let nobody = Client::new(netnode.client.socket().with_extension("none"));
@@ -187,7 +187,7 @@ async fn a_teardown_fails_only_if_a_running_netnode_rejects_it() {
 }
 
 #[test]
-fn a_network_is_found_as_netnode_finds_it() {
+fn network_lookup_uses_the_same_precedence_as_the_daemon() {
     let (shop, old) =
         (network("shop"), Network { created_us: 0, id: "ab1".into(), ..network("shop") });
     let host =

@@ -60,7 +60,7 @@ fn config(fields: &str) -> Config {
 }
 
 #[test]
-fn fields_are_read_as_go_plugins_read_them() {
+fn config_field_names_are_case_insensitive() {
     let config = config(r#""Internal": true, "OPTIONS": {"MTU": 1400, "encrypted": true}"#);
     let wanted = config.create_request().unwrap();
     assert!(wanted.internal && config.review.is_respelled && config.review.ignored.is_empty());
@@ -68,7 +68,7 @@ fn fields_are_read_as_go_plugins_read_them() {
 }
 
 #[test]
-fn fields_without_an_effect_are_named() {
+fn ignored_config_fields_produce_warnings() {
     for (fields, advice) in [
         (r#""encrypted": true"#, r#""encrypted" has no effect: move it into "options""#),
         (r#""options": {"internal": true}"#, r#"move "internal" out of "options""#),
@@ -91,7 +91,7 @@ fn fields_without_an_effect_are_named() {
 }
 
 #[tokio::test]
-async fn warnings_that_netnode_does_not_accept_go_to_the_runtime() {
+async fn warnings_go_to_the_runtime_if_the_daemon_is_unreachable() {
     let mut attachment = read(&recorded("podman")).unwrap().attachment().unwrap();
     attachment.create = None;
     let folder = tempfile::tempdir().unwrap();
@@ -112,7 +112,7 @@ fn a_value_of_the_wrong_type_fails_add_but_not_del() {
 }
 
 #[test]
-fn a_pod_is_found_again_without_namespace_and_result() {
+fn pod_del_without_a_netns_has_the_same_key_as_add() {
     let call = read(&recorded("containerd")).unwrap();
     let gone = read(&recorded("containerd removes a pod")).unwrap();
     assert_eq!((gone.command, gone.netns.as_str()), (Command::Del, ""));
@@ -156,7 +156,7 @@ fn a_long_name_is_shortened_and_stays_as_an_alias() {
 }
 
 #[test]
-fn limits_of_a_pod_beat_those_of_its_network() {
+fn pod_bandwidth_limits_override_network_limits() {
     let mut call = recorded("containerd");
     (call.stdin["ingressRate"], call.stdin["egressRate"]) = (5_000.into(), 6_000.into());
     for (egress, expected) in [(0, Some(6_000)), (9_000, Some(9_000)), (1_u64 << 50, None)] {
@@ -170,7 +170,7 @@ fn limits_of_a_pod_beat_those_of_its_network() {
 }
 
 #[test]
-fn capabilities_beat_arguments_and_lists_may_be_null() {
+fn runtime_config_overrides_cni_args_and_accepts_null_lists() {
     let mut call = recorded("podman --ip --mac-address");
     call.stdin["runtimeConfig"] = json!({
         "IPS": ["10.1.0.7/24", "fd00::7"], "mac": "02:00:00:00:00:01", "aliases": ["api"],
@@ -184,7 +184,7 @@ fn capabilities_beat_arguments_and_lists_may_be_null() {
 }
 
 #[test]
-fn gc_needs_a_list_which_may_be_null() {
+fn gc_requires_an_attachment_list_but_accepts_null() {
     let keys = |config: Value| Config::read(config.to_string().as_bytes())?.valid_keys();
     assert!(keys(json!({})).is_err());
     for field in ["cni.dev/valid-attachments", "cni.dev/attachments"] {
@@ -197,7 +197,7 @@ fn gc_needs_a_list_which_may_be_null() {
 }
 
 #[test]
-fn a_network_is_created_only_if_asked_for() {
+fn create_option_builds_a_network_create_request() {
     let mut call = recorded("ctr");
     call.stdin["network"] = "shop".into();
     call.stdin["create"] = true.into();
@@ -210,7 +210,7 @@ fn a_network_is_created_only_if_asked_for() {
 }
 
 #[test]
-fn mistakes_have_the_codes_of_the_specification() {
+fn invalid_requests_map_to_cni_error_codes() {
     let set = |name: &'static str, value: &'static str| {
         move |call: &mut Recorded| drop(call.env.insert(name.into(), value.into()))
     };
@@ -228,7 +228,7 @@ fn mistakes_have_the_codes_of_the_specification() {
 }
 
 #[test]
-fn errors_are_answers_in_the_version_of_the_request() {
+fn error_responses_use_the_requested_cni_version() {
     let none = |_: &str| None;
     let error = handle(&none, Ok(br#"{"cniVersion":"0.4.0","name":"a"}"#.to_vec())).unwrap_err();
     assert_eq!((&error["cniVersion"], &error["code"]), (&json!("0.4.0"), &json!(4)));
@@ -251,7 +251,7 @@ fn result(version: &str, change: impl Fn(&mut Value, &mut Attached)) -> Value {
 }
 
 #[test]
-fn results_are_in_the_version_that_was_asked_for() {
+fn results_use_the_requested_cni_version() {
     let dns = json!({ "nameservers": ["127.0.0.11"], "search": ["netnode.internal"] });
     let netns = "/run/netns/netns-9eb6e67f-be3b-20e2-079e-68d230af3758";
     let interface = json!({ "name": "eth0", "mac": "02:42:0a:00:00:02", "sandbox": netns });
@@ -277,7 +277,7 @@ fn the_result_on_a_routed_network_has_the_host_interface_and_the_gateway() {
 }
 
 #[test]
-fn the_result_goes_on_from_that_of_earlier_plugins() {
+fn result_extends_the_previous_plugins_result() {
     let chained = result("1.0.0", |config, _| {
         config["prevResult"] = json!({
             "cniVersion": "1.0.0", "interfaces": [{ "name": "lo" }],
@@ -293,7 +293,7 @@ fn the_result_goes_on_from_that_of_earlier_plugins() {
 }
 
 #[test]
-fn gc_needs_its_list_and_check_the_result() {
+fn gc_requires_valid_attachments_and_check_requires_prev_result() {
     let config = |json: Value| Config::read(json.to_string().as_bytes()).unwrap();
     let plain = config(json!({ "name": "a" }));
     assert!(plain.valid_keys().is_err() && plain.previous_addresses().is_err());
@@ -304,7 +304,7 @@ fn gc_needs_its_list_and_check_the_result() {
 }
 
 #[test]
-fn the_host_is_on_overlays_if_asked_for() {
+fn host_option_attaches_the_host_only_to_unrouted_overlays() {
     let config = |host: bool| {
         Config::read(json!({ "name": "a", "host": host }).to_string().as_bytes()).unwrap()
     };
@@ -318,7 +318,7 @@ fn the_host_is_on_overlays_if_asked_for() {
 }
 
 #[test]
-fn a_check_waits_for_what_may_pass_only() {
+fn check_returns_try_again_only_for_pending_endpoints() {
     let kind = |state, before: &str| {
         let endpoint = Endpoint { state, works: false, ..endpoint("nn1", "p1") };
         check_endpoint(&endpoint, &[before.to_owned()]).map(|failure| failure.kind)

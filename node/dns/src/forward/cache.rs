@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_given_until_it_ends() {
+    fn cached_answer_is_served_until_its_ttl_expires() {
         let (mut cache, now) = (Cache::default(), Instant::now());
         cache.put(key(1), found(10, 5, now), ONE, now);
         cache.put(key(2), found(10, 0, now), ONE, now);
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn at_the_bound_of_entries_what_ends_soonest_goes() {
+    fn entry_limit_evicts_the_entry_that_expires_first() {
         let (mut cache, now) = (Cache::default(), Instant::now());
         for n in 0..MAX_CACHED {
             let ttl = if n == 77 { 9 } else { 10 };
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn at_the_bound_of_bytes_what_ends_soonest_goes() {
+    fn byte_limit_evicts_the_entry_that_expires_first() {
         let (mut cache, now) = (Cache::default(), Instant::now());
         let large = MAX_CACHED_BYTES / 2 - ENTRY_OVERHEAD_BYTES - 16;
         cache.put(key(1), found(large, 20, now), ONE, now);

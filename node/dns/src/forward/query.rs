@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_questions_meet_and_others_do_not() {
+    fn cache_key_ignores_case_but_not_type_or_dnssec_flags() {
         let one = asked(b"\x03WeB\0", 1, 0, &[]);
         assert_eq!(one.key(), asked(b"\x03web\0", 1, 0x20, &[]).key());
         assert_ne!(one.key(), asked(b"\x03web\0", 28, 0, &[]).key());
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_type_is_no_letter() {
+    fn cache_key_does_not_lowercase_the_record_type() {
         // Type HTTPS is 65, the code of "A".
         let one = asked(b"\x03web\0", 1, 0, &[]);
         let of = |kind: u8| {

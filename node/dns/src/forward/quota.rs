@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn places_turns_and_slots_have_bounds_and_waiting_ends() {
+    async fn quota_limits_queued_and_active_queries_and_waiting_times_out() {
         let limits = Limits { waiting: 2, asking: 1, ..Limits::SMALL };
         let quota = Arc::new(Quota::new(ClientId(1), limits));
         let enter = || quota.try_enqueue(Instant::now() + Duration::from_secs(1));

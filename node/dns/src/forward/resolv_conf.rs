@@ -149,7 +149,7 @@ nameserver
     }
 
     #[test]
-    fn those_beyond_the_bound_are_left_out() {
+    fn upstreams_beyond_the_limit_are_ignored() {
         let line = |n| format!("nameserver 10.0.0.{n}");
         let lines: Vec<String> = (0..=MAX_UPSTREAMS).map(line).collect();
         assert_eq!(read(&lines[..MAX_UPSTREAMS].join("\n")).len(), MAX_UPSTREAMS);
@@ -163,7 +163,7 @@ nameserver
     }
 
     #[test]
-    fn a_sandbox_searches_as_its_host_does_and_asks_us_alone() {
+    fn sandbox_resolv_conf_keeps_host_search_and_replaces_nameservers() {
         let host = "\
 # search commented.example
 nameserver 192.0.2.1
@@ -184,7 +184,7 @@ sortlist 10.0.0.0
     }
 
     #[test]
-    fn where_nothing_is_searched_names_are_asked_for_as_they_are() {
+    fn empty_search_list_defaults_to_ndots_0() {
         for host in ["", "search .", "search our.internal", "search a.example\nsearch ."] {
             assert_eq!(of(host), ["nameserver 127.0.0.11", "options ndots:0"], "{host}");
         }
@@ -192,7 +192,7 @@ sortlist 10.0.0.0
     }
 
     #[test]
-    fn entries_beyond_the_limit_are_left_out() {
+    fn search_domains_and_options_beyond_the_size_limit_are_dropped() {
         let name = |bytes: usize| "x".repeat(bytes - 1);
         assert!(of(&format!("search {}", name(MAX_KEPT)))[1].ends_with(&name(MAX_KEPT)));
         assert_eq!(of(&format!("search {}", name(MAX_KEPT + 1))), of(""));

@@ -74,7 +74,7 @@ fn code(message: &Message) -> ResponseCode {
 }
 
 #[tokio::test]
-async fn an_answer_passes_and_is_kept() {
+async fn forwarded_answer_is_cached_until_the_upstreams_change() {
     let upstream = Upstream::honest().await;
     let forwarder = forwarder(&[&upstream]);
     let client = client(&forwarder);
@@ -116,7 +116,7 @@ async fn cached_answers_count_down_and_expire() {
 }
 
 #[tokio::test]
-async fn the_clients_edns_is_not_passed_on_blindly() {
+async fn upstream_query_keeps_the_do_bit_but_uses_our_edns_size() {
     let upstream = Upstream::start(|received| {
         let edns = received.message.edns.as_ref().unwrap();
         let size = edns.max_payload();
@@ -139,7 +139,7 @@ async fn the_clients_edns_is_not_passed_on_blindly() {
 }
 
 #[tokio::test]
-async fn ports_and_numbers_differ_each_time() {
+async fn source_ports_and_query_ids_are_randomized() {
     let upstream = Upstream::honest().await;
     let client = client(&forwarder(&[&upstream]));
     for n in 0..32 {
@@ -150,7 +150,7 @@ async fn ports_and_numbers_differ_each_time() {
 }
 
 #[tokio::test]
-async fn lies_are_passed_over() {
+async fn invalid_responses_are_skipped_until_a_valid_response_arrives() {
     let upstream = Upstream::start(|received| {
         let honest = received.addresses(1);
         let mut id = honest.clone();
@@ -173,7 +173,7 @@ async fn lies_are_passed_over() {
 }
 
 #[tokio::test]
-async fn a_lying_upstream_is_given_up() {
+async fn too_many_invalid_responses_fail_over_to_the_next_upstream() {
     let liar = Upstream::start(|_| vec![vec![0xff; 40]; MAX_STRAYS]).await;
     let honest = Upstream::honest().await;
     let forwarder = forwarder(&[&liar, &honest]);
@@ -183,7 +183,7 @@ async fn a_lying_upstream_is_given_up() {
 }
 
 #[tokio::test]
-async fn answers_from_elsewhere_are_ignored() {
+async fn responses_from_another_source_address_are_ignored() {
     let forger = Upstream::start(|received| {
         let elsewhere = UdpSocket::bind("127.0.0.1:0").unwrap();
         elsewhere.send_to(&received.addresses(9).to_vec().unwrap(), received.from).unwrap();
@@ -199,7 +199,7 @@ async fn answers_from_elsewhere_are_ignored() {
 }
 
 #[tokio::test]
-async fn a_silent_upstream_costs_one_question_its_patience() {
+async fn unresponsive_upstream_delays_only_the_first_query() {
     let (silent, honest) = (Upstream::silent().await, Upstream::honest().await);
     let forwarder = with_timeout(&[&silent, &honest], SHORT);
     let client = client(&forwarder);
@@ -211,7 +211,7 @@ async fn a_silent_upstream_costs_one_question_its_patience() {
 }
 
 #[tokio::test]
-async fn each_question_begins_with_the_first_upstream() {
+async fn each_query_starts_with_the_first_upstream() {
     let office = Upstream::saying(ResponseCode::ServFail, |name| name.contains("lame")).await;
     let (public, forwarder) = (Upstream::denying().await, forwarder(&[&office]));
     forwarder.set_upstreams(vec![office.address, public.address]);
@@ -224,7 +224,7 @@ async fn each_question_begins_with_the_first_upstream() {
 }
 
 #[tokio::test]
-async fn an_upstream_that_is_slow_with_one_name_is_asked_first_all_the_same() {
+async fn upstream_stays_first_after_a_timeout_for_one_name() {
     let (office, public) = (slow_for_some().await, Upstream::denying().await);
     let client = client(&with_timeout(&[&office, &public], SHORT));
     assert_eq!(code(&ask(&client, "slow.example.").await), ResponseCode::NXDomain);
@@ -232,7 +232,7 @@ async fn an_upstream_that_is_slow_with_one_name_is_asked_first_all_the_same() {
 }
 
 #[tokio::test]
-async fn a_single_label_that_all_refuse_is_unknown() {
+async fn single_label_name_refused_by_all_upstreams_is_nxdomain() {
     for code_of_stub in [ResponseCode::Refused, ResponseCode::ServFail] {
         let stub = Upstream::saying(code_of_stub, |_| true).await;
         let client = client(&forwarder(&[&stub]));
@@ -245,7 +245,7 @@ async fn a_single_label_that_all_refuse_is_unknown() {
 }
 
 #[tokio::test]
-async fn without_an_answer_the_client_is_told_so_and_why() {
+async fn upstream_timeout_returns_servfail_with_an_extended_error() {
     let silent = Upstream::silent().await;
     let forwarder = with_timeout(&[&silent], SHORT);
     let mut asked = question("a.example.");
@@ -262,7 +262,7 @@ async fn without_an_answer_the_client_is_told_so_and_why() {
 }
 
 #[tokio::test]
-async fn a_lost_question_is_repeated() {
+async fn lost_query_is_retried() {
     let slow = Upstream::start(|received| {
         if received.number == 0 {
             Vec::new()
@@ -277,7 +277,7 @@ async fn a_lost_question_is_repeated() {
 }
 
 #[tokio::test]
-async fn a_closed_port_is_noticed_at_once() {
+async fn closed_upstream_port_fails_over_immediately() {
     let closed = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let honest = Upstream::honest().await;
     let forwarder = forwarder(&[&honest]);
@@ -289,7 +289,7 @@ async fn a_closed_port_is_noticed_at_once() {
 }
 
 #[tokio::test]
-async fn a_cut_answer_is_asked_for_over_tcp() {
+async fn truncated_response_is_retried_over_tcp() {
     let upstream = Upstream::start(|received| {
         let mut answer = received.addresses(100);
         if received.via == Via::Udp {
@@ -312,7 +312,7 @@ async fn a_cut_answer_is_asked_for_over_tcp() {
 }
 
 #[tokio::test]
-async fn an_upstream_that_truncates_over_tcp_is_given_up() {
+async fn truncation_over_tcp_fails_over_to_the_next_upstream() {
     let cutting = Upstream::start(|received| {
         let mut answer = received.empty();
         answer.metadata.truncation = true;
@@ -325,7 +325,7 @@ async fn an_upstream_that_truncates_over_tcp_is_given_up() {
 }
 
 #[tokio::test]
-async fn a_no_is_kept_if_it_says_for_how_long() {
+async fn nxdomain_is_cached_only_with_an_soa_record() {
     let upstream = Upstream::start(|received| {
         let mut answer = received.empty();
         answer.metadata.response_code = ResponseCode::NXDomain;
@@ -367,7 +367,7 @@ async fn a_failing_upstream_is_skipped_and_a_failure_of_all_is_reported() {
 }
 
 #[tokio::test]
-async fn an_upstream_without_edns_is_asked_again_without_it() {
+async fn query_is_retried_without_edns_after_formerr() {
     let old = Upstream::start(|received| {
         if received.message.edns.is_none() {
             return vec![received.addresses(1).to_vec().unwrap()];
@@ -383,7 +383,7 @@ async fn an_upstream_without_edns_is_asked_again_without_it() {
 }
 
 #[tokio::test]
-async fn a_refusal_without_the_question_is_accepted() {
+async fn formerr_without_a_question_section_retries_the_same_upstream() {
     let old = Upstream::start(|received| {
         let mut bytes = received.addresses(1).to_vec().unwrap();
         if received.message.edns.is_some() {
@@ -400,7 +400,7 @@ async fn a_refusal_without_the_question_is_accepted() {
 }
 
 #[tokio::test]
-async fn equal_questions_are_sent_once() {
+async fn identical_concurrent_queries_are_coalesced() {
     let (ready, is_ready) = tokio::sync::watch::channel(false);
     let upstream = Upstream::start(move |received| {
         // The upstream responds only after all clients have asked.
@@ -433,7 +433,7 @@ async fn slow_for_some() -> Upstream {
 }
 
 #[tokio::test]
-async fn one_clients_flood_is_its_own_trouble() {
+async fn query_flood_from_one_client_does_not_affect_other_clients() {
     let upstream = slow_for_some().await;
     let forwarder = forwarder(&[&upstream]);
     let (flooding, other) = (client(&forwarder), client(&forwarder));
@@ -459,7 +459,7 @@ async fn one_clients_flood_is_its_own_trouble() {
 }
 
 #[tokio::test]
-async fn a_flood_of_all_leaves_each_its_reserve() {
+async fn each_client_keeps_reserved_slots_when_the_host_limit_is_reached() {
     let upstream = slow_for_some().await;
     let forwarder = forwarder(&[&upstream]);
     let Limits { asking: each, in_flight, .. } = Limits::SMALL;
@@ -485,7 +485,7 @@ async fn a_flood_of_all_leaves_each_its_reserve() {
 }
 
 #[tokio::test]
-async fn questions_beyond_the_limits_of_sandbox_and_host_wait_their_turn() {
+async fn queries_beyond_the_sandbox_and_host_limits_are_queued() {
     let upstream = Upstream::honest().await;
     let forwarder = forwarder(&[&upstream]);
     let clients = [(); 3].map(|()| client(&forwarder));
@@ -495,7 +495,7 @@ async fn questions_beyond_the_limits_of_sandbox_and_host_wait_their_turn() {
 }
 
 #[tokio::test]
-async fn a_flight_goes_on_when_who_began_it_is_gone() {
+async fn coalesced_query_survives_cancellation_of_the_first_client() {
     let (ready, is_ready) = tokio::sync::watch::channel(false);
     let upstream = Upstream::start(move |received| {
         if *is_ready.borrow() { vec![received.addresses(1).to_vec().unwrap()] } else { Vec::new() }
@@ -520,7 +520,7 @@ async fn a_flight_goes_on_when_who_began_it_is_gone() {
 }
 
 #[tokio::test]
-async fn a_forwarder_that_leads_to_itself_ends() {
+async fn forwarding_loop_ends_with_servfail() {
     let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
     let ours: SocketAddr = udp.local_addr().unwrap();
     let tcp = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -539,7 +539,7 @@ async fn a_forwarder_that_leads_to_itself_ends() {
 }
 
 #[tokio::test]
-async fn a_runtime_that_ends_takes_its_flights_along() {
+async fn runtime_shutdown_removes_its_in_flight_queries() {
     let upstream = Upstream::silent().await;
     let forwarder = forwarder(&[&upstream]);
     let asker = client(&forwarder);
@@ -573,7 +573,7 @@ fn engine_at(address: SocketAddr) -> OpenSocket {
 }
 
 #[tokio::test]
-async fn a_container_engines_resolver_answers_its_sandbox_alone() {
+async fn container_engine_resolver_is_used_only_for_its_own_sandbox() {
     let (world, engine) = (Upstream::denying().await, Upstream::honest().await);
     let forwarder = forwarder(&[&world]);
     let closed = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
@@ -600,7 +600,7 @@ async fn a_container_engines_resolver_answers_its_sandbox_alone() {
 }
 
 #[tokio::test]
-async fn a_question_is_not_repeated_to_an_upstream_that_is_behind() {
+async fn query_is_not_retried_on_a_high_latency_upstream() {
     let upstream = Upstream::silent().await;
     let forwarder = with_timeout(&[&upstream], SHORT);
     super::lock(&forwarder.0.upstreams)[0].record_latency(LIMIT);

@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_one_is_asked_last_until_one_question_tries_it_again() {
+    async fn unresponsive_upstream_is_tried_last_and_probed_after_a_backoff() {
         let upstreams = from_addresses((1..=3).map(|port| ([127, 0, 0, 1], port).into()).collect());
         let order = || -> Vec<u16> {
             in_query_order(&upstreams, Instant::now()).iter().map(|is| is.address.port()).collect()
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn those_beyond_the_bound_are_left_out() {
+    fn upstreams_beyond_the_limit_are_ignored() {
         let upstreams =
             from_addresses((0..=u16::try_from(MAX_UPSTREAMS).unwrap()).map(at).collect());
         assert_eq!(upstreams.len(), MAX_UPSTREAMS);

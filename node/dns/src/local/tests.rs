@@ -42,7 +42,7 @@ fn code(message: &Message) -> ResponseCode {
 }
 
 #[test]
-fn every_verdict_has_its_answer() {
+fn each_lookup_verdict_maps_to_the_right_response() {
     let read = answered(&message("WEB", RecordType::A));
     assert_eq!(read.answers.len(), 2);
     assert!(read.metadata.authoritative && read.answers[0].ttl == TTL);
@@ -58,7 +58,7 @@ fn every_verdict_has_its_answer() {
 }
 
 #[test]
-fn an_answer_that_is_too_long_is_cut() {
+fn oversized_answer_is_truncated_over_udp_but_not_tcp() {
     let mut asked = message("many", RecordType::A);
     let short = answered(&asked);
     assert!(short.metadata.truncation);
@@ -77,7 +77,7 @@ fn an_answer_that_is_too_long_is_cut() {
 }
 
 #[test]
-fn a_name_that_exists_has_no_data_of_other_types() {
+fn existing_name_returns_nodata_for_other_record_types() {
     for kind in [RecordType::MX, RecordType::TXT, RecordType::SRV, RecordType::HTTPS] {
         let read = answered(&message("web", kind));
         assert_eq!(read.metadata.response_code, ResponseCode::NoError);
@@ -89,7 +89,7 @@ fn a_name_that_exists_has_no_data_of_other_types() {
 }
 
 #[test]
-fn addresses_have_names() {
+fn ptr_queries_resolve_local_addresses() {
     for address in [four(1), crate::names::fake::six()] {
         let read = answered(&message(&reverse::name(address), RecordType::PTR));
         let names: Vec<String> =
@@ -106,7 +106,7 @@ fn addresses_have_names() {
 }
 
 #[test]
-fn any_gets_one_record_that_says_why() {
+fn any_query_returns_an_rfc_8482_hinfo_record() {
     let read = answered(&message("web", RecordType::ANY));
     let [record] = &read.answers[..] else { panic!("one record") };
     assert!(matches!(&record.data, RData::HINFO(info) if &*info.cpu == b"RFC8482"));
@@ -131,7 +131,7 @@ fn unserved_types_are_refused() {
 }
 
 #[test]
-fn an_unknown_version_of_edns_is_told_ours() {
+fn unknown_edns_version_returns_badvers() {
     let mut asked = message("web", RecordType::A);
     let mut edns = Edns::new();
     edns.set_version(1);
@@ -143,7 +143,7 @@ fn an_unknown_version_of_edns_is_told_ours() {
 }
 
 #[test]
-fn options_that_are_not_known_change_nothing() {
+fn unknown_edns_options_are_ignored() {
     let mut asked = message("web", RecordType::A);
     let mut edns = Edns::new();
     edns.options_mut().insert(EdnsOption::Unknown(10, vec![1; 8]));
@@ -181,7 +181,7 @@ fn malformed_queries_get_an_error_and_other_messages_nothing() {
 }
 
 #[test]
-fn names_with_other_bytes_are_nobodys() {
+fn root_name_and_label_containing_a_dot_are_nxdomain() {
     let mut asked = message("web", RecordType::A);
     asked.queries[0].name = Name::from_labels([&b"we.b"[..]]).unwrap();
     assert_eq!(code(&asked), ResponseCode::NXDomain);
@@ -190,7 +190,7 @@ fn names_with_other_bytes_are_nobodys() {
 }
 
 #[test]
-fn nothing_leaves_an_internal_network() {
+fn queries_from_an_internal_network_are_not_forwarded() {
     for kind in [RecordType::A, RecordType::MX] {
         let mut asked = message("a.example", kind);
         asked.set_edns(Edns::new());
@@ -207,7 +207,7 @@ fn nothing_leaves_an_internal_network() {
 }
 
 #[test]
-fn a_no_is_about_one_name() {
+fn negative_answer_soa_is_scoped_to_the_name_or_its_reverse_zone() {
     let zone = |name: &str| answered(&message(name, RecordType::AAAA)).authorities[0].name.clone();
     assert_eq!(zone("four").to_ascii(), "four.");
     let asked = message("9.0.0.10.in-addr.arpa", RecordType::PTR);

@@ -114,7 +114,7 @@ async fn is_closed(stream: &mut TcpStream) -> bool {
 }
 
 #[tokio::test]
-async fn both_families_are_served() {
+async fn server_answers_over_ipv4_and_ipv6() {
     for address in ["127.0.0.1:0", "[::1]:0"] {
         let served = serve_on(address, LIMIT);
         let client = served.client().await;
@@ -129,7 +129,7 @@ async fn both_families_are_served() {
 }
 
 #[tokio::test]
-async fn each_of_many_gets_its_own_answer() {
+async fn batched_udp_responses_reach_the_right_clients() {
     let served = serve();
     let clients = [served.client().await, served.client().await, served.client().await];
     for client in &clients {
@@ -177,7 +177,7 @@ async fn hostile_datagrams_are_answered_or_dropped() {
 }
 
 #[tokio::test]
-async fn a_forwarded_query_delays_no_other() {
+async fn pending_forwarded_queries_do_not_delay_local_answers() {
     let served = serve();
     let client = served.client().await;
     for n in 0..Limits::SMALL.waiting {
@@ -193,7 +193,7 @@ async fn a_forwarded_query_delays_no_other() {
 }
 
 #[tokio::test]
-async fn a_stream_is_answered_in_the_order_in_which_answers_come() {
+async fn pipelined_tcp_queries_are_answered_in_completion_order() {
     let served = serve_on("127.0.0.1:0", Duration::from_secs(1));
     let mut stream = TcpStream::connect(served.tcp).await.unwrap();
     let mut bytes = framed(&query(1, "a.example.", RecordType::A));
@@ -216,7 +216,7 @@ async fn a_stream_is_answered_in_the_order_in_which_answers_come() {
 }
 
 #[tokio::test]
-async fn a_stream_has_a_bound_of_waiting_queries() {
+async fn pipelined_queries_per_tcp_connection_are_limited() {
     let served = serve_on("127.0.0.1:0", Duration::from_secs(1));
     let mut stream = TcpStream::connect(served.tcp).await.unwrap();
     let queries = (0..=MAX_PIPELINED).map(|n| query(0, &format!("n{n}.example."), RecordType::A));
@@ -232,7 +232,7 @@ async fn a_stream_has_a_bound_of_waiting_queries() {
 }
 
 #[tokio::test]
-async fn streams_beyond_the_bound_wait_their_turn() {
+async fn tcp_connections_beyond_the_limit_are_queued() {
     let served = serve();
     let mut streams = Vec::new();
     for _ in 0..Limits::SMALL.connections {
@@ -252,7 +252,7 @@ async fn streams_beyond_the_bound_wait_their_turn() {
 }
 
 #[tokio::test]
-async fn a_stream_whose_turn_does_not_come_is_closed() {
+async fn queued_tcp_connection_is_closed_after_a_timeout() {
     let served = serve_on("127.0.0.1:0", Duration::from_millis(50));
     let mut streams = Vec::new();
     for _ in 0..=Limits::SMALL.connections {
@@ -263,7 +263,7 @@ async fn a_stream_whose_turn_does_not_come_is_closed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silent_streams_are_cut() {
+async fn idle_tcp_connections_are_closed() {
     let served = serve();
     let mut silent = TcpStream::connect(served.tcp).await.unwrap();
     let mut slow = TcpStream::connect(served.tcp).await.unwrap();
@@ -274,7 +274,7 @@ async fn silent_streams_are_cut() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn streams_that_are_not_read_are_cut() {
+async fn tcp_connection_is_closed_if_the_client_stops_reading() {
     let served = serve();
     let (_unread, mut writer) = TcpStream::connect(served.tcp).await.unwrap().into_split();
     let queries = framed(&query(5, "many.", RecordType::A)).repeat(1_000);
@@ -287,7 +287,7 @@ async fn streams_that_are_not_read_are_cut() {
 }
 
 #[tokio::test]
-async fn streams_with_anything_but_queries_are_cut() {
+async fn tcp_connection_is_closed_after_an_invalid_message() {
     let served = serve();
     let length = u16::try_from(MAX_TCP_QUERY).unwrap();
     let good = query(5, "web.", RecordType::A);
@@ -306,7 +306,7 @@ async fn streams_with_anything_but_queries_are_cut() {
 }
 
 #[tokio::test]
-async fn nothing_is_left_of_a_sandbox_that_is_dropped() {
+async fn stopping_the_server_closes_its_connections_and_frees_its_port() {
     let served = serve();
     let mut stream = TcpStream::connect(served.tcp).await.unwrap();
     stream.write_all(&framed(&query(1, "a.example.", RecordType::A))).await.unwrap();

@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn long_answers_lose_additional_records_first_then_half() {
+    fn truncation_drops_additional_records_then_halves_the_answers() {
         let mut out = Vec::new();
         // A header of 12 bytes, a question of 9, 16 for each record, and 11 for EDNS.
         let whole = 12 + 9 + 11 + 16 * 5;
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_any_message_holds_is_cut() {
+    fn response_beyond_the_maximum_message_size_is_truncated() {
         let mut out = Vec::new();
         assert!(write(message(5_000), usize::from(u16::MAX), &mut out));
         let read = Message::from_vec(&out).unwrap();

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_ranges_and_other_names_are_no_address() {
+    fn partial_or_invalid_reverse_names_yield_no_address() {
         assert_eq!(address("1.2.0.10.in-addr.arpa"), Some("10.0.2.1".parse().unwrap()));
         for other in [
             "2.0.10.in-addr.arpa",
@@ -83,7 +83,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_address_is_found_under_its_name(four: u32, six: u128) {
+        fn addresses_round_trip_through_reverse_names(four: u32, six: u128) {
             for expected in [IpAddr::V4(four.into()), IpAddr::V6(six.into())] {
                 prop_assert_eq!(address(&name(expected)), Some(expected));
             }

@@ -72,7 +72,7 @@ fn edns() -> impl Strategy<Value = Option<(u16, bool)>> {
 
 proptest! {
     #[test]
-    fn queries_of_usual_resolvers_are_plain(
+    fn fast_parser_accepts_typical_queries(
         name in labels(),
         kind in select(vec![RecordType::A, RecordType::AAAA]),
         edns in edns(),
@@ -81,7 +81,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_queries_are_never_read_differently(
+    fn fast_parser_never_disagrees_with_hickory_on_corrupted_queries(
         name in labels(),
         edns in edns(),
         changes in vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),
@@ -101,12 +101,12 @@ proptest! {
     }
 
     #[test]
-    fn noise_is_never_read_differently(message in vec(any::<u8>(), 0..80)) {
+    fn fast_parser_never_disagrees_with_hickory_on_random_bytes(message in vec(any::<u8>(), 0..80)) {
         is_plain_and_agreed(&message);
     }
 
     #[test]
-    fn addresses_arrive(
+    fn address_response_contains_all_records_that_fit(
         name in labels(),
         edns in edns(),
         four in vec(any::<u32>(), 1..120),
@@ -196,7 +196,7 @@ fn unusual_queries_are_left_to_hickory() {
 }
 
 #[test]
-fn names_are_read_up_to_their_longest() {
+fn fast_parser_enforces_the_maximum_name_length() {
     let of = |last: usize| {
         let mut name = Vec::new();
         for length in [63, 63, 63, last] {
@@ -213,7 +213,7 @@ fn names_are_read_up_to_their_longest() {
 }
 
 #[test]
-fn a_no_says_for_how_long() {
+fn negative_response_has_an_soa_with_the_ttl() {
     let asked = query(&Name::from_ascii("no.").unwrap(), RecordType::A, Some((512, true)));
     let head = plain::read(&asked, &mut Text::default()).unwrap().head;
     let mut out = Vec::new();
@@ -228,7 +228,7 @@ fn a_no_says_for_how_long() {
 }
 
 #[test]
-fn a_failure_says_why_to_who_understands() {
+fn servfail_has_an_extended_error_only_for_edns_clients() {
     let name = Name::from_ascii("web.").unwrap();
     for (edns, told) in [(Some((512, false)), Some(14)), (None, None)] {
         let asked = query(&name, RecordType::A, edns);
@@ -243,7 +243,7 @@ fn a_failure_says_why_to_who_understands() {
 }
 
 #[test]
-fn a_header_alone_is_answered() {
+fn header_only_error_response_is_encoded_correctly() {
     let mut out = vec![1, 2, 3];
     reply::bare(0x1234, flags::RD | 4 << 11 | flags::AA | flags::AD, rcode::NOT_IMP, &mut out);
     assert_eq!(out, [0x12, 0x34, 0xa1, 0x84, 0, 0, 0, 0, 0, 0, 0, 0]);
@@ -260,7 +260,7 @@ fn told_error(message: &Message) -> Option<u16> {
 }
 
 #[test]
-fn sizes_over_udp_are_bounded_on_both_sides() {
+fn udp_response_limit_is_clamped_between_512_and_1232() {
     let limit = |size| Via::Udp.limit(Some(Edns { size, dnssec_ok: false }));
     assert_eq!(
         [0, 511, 512, 513, 1_232, 1_233, 65_535].map(limit),
@@ -271,14 +271,14 @@ fn sizes_over_udp_are_bounded_on_both_sides() {
 }
 
 #[test]
-fn other_bytes_of_a_name_are_escaped() {
+fn special_bytes_in_names_are_escaped() {
     let labels: [&[u8]; 2] = [b"A.b\\", &[0xff, b' ', b'-']];
     assert_eq!(text::of_labels(labels.into_iter()), "a\\046b\\092.\\255\\032-");
     assert_eq!(text::of_labels(std::iter::empty()), "");
 }
 
 #[test]
-fn a_head_is_kept_as_it_came() {
+fn parser_preserves_the_query_id_and_question_bytes() {
     let asked = query(&Name::from_ascii("WeB.").unwrap(), RecordType::AAAA, None);
     let mut text = Text::default();
     let Head { id, question, edns, .. } = plain::read(&asked, &mut text).unwrap().head;

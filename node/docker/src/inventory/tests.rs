@@ -46,7 +46,7 @@ fn resolve(inventory: &Inventory, name: &str) -> String {
 }
 
 #[test]
-fn networks_answer_by_priority_then_gateways_then_name() {
+fn name_lookup_orders_networks_by_priority_then_gateway_then_name() {
     let (priority, v6) = (json!({ "GwPriority": 1 }), json!({ "GlobalIPv6Address": "fd00::1" }));
     for (networks, more, is_own) in [
         (["default", "z_shared"], &json!({}), true),
@@ -91,7 +91,7 @@ fn a_backend_resolves_its_own_names_to_itself() {
 }
 
 #[test]
-fn a_link_stands_for_the_service_of_its_target() {
+fn link_alias_resolves_to_the_service_of_its_target() {
     let inventory = Inventory::default();
     let links = json!({ "Links": ["app-postgres-2:DB", "/app-redis-3:/app-worker-1/cache", "gone:old", "app-postgres-2:postgres-2"] });
     put(&inventory, container("worker", 1, &["default", "z_shared"], &links));
@@ -139,7 +139,7 @@ fn a_new_container_may_need_any_port_until_its_fixed_ports_are_known() {
 }
 
 #[tokio::test]
-async fn descriptions_outlive_netnode() {
+async fn inventory_is_saved_and_restored_across_restarts() {
     let folder = tempfile::tempdir().unwrap();
     let (path, before, after) =
         (folder.path().join("cache.json"), Inventory::default(), Inventory::default());

@@ -153,7 +153,7 @@ impl Cluster {
 }
 
 #[test]
-fn a_network_of_one_engine_is_on_all_with_its_labels_and_goes_with_it() {
+fn network_creation_and_removal_propagate_to_all_engines() {
     let mut cluster = Cluster::with(&["a", "b", "c"]);
     cluster.create("a", "web");
     cluster.settle();
@@ -166,7 +166,7 @@ fn a_network_of_one_engine_is_on_all_with_its_labels_and_goes_with_it() {
 }
 
 #[test]
-fn what_is_removed_on_one_engine_stays_removed_there_alone() {
+fn removing_a_replicated_network_affects_only_that_engine() {
     let mut cluster = Cluster::with(&["a", "b", "c"]);
     cluster.create("a", "web");
     cluster.networks.push(network("n", "by-hand", false));
@@ -185,7 +185,7 @@ fn what_is_removed_on_one_engine_stays_removed_there_alone() {
 }
 
 #[test]
-fn two_creates_at_once_end_as_one_network() {
+fn concurrent_creates_converge_to_one_network() {
     let mut cluster = Cluster::with(&["a", "b", "c"]);
     cluster.create("a", "web");
     cluster.create("b", "web");
@@ -195,7 +195,7 @@ fn two_creates_at_once_end_as_one_network() {
 }
 
 #[test]
-fn what_an_engine_says_wrongly_is_not_repeated_and_one_that_is_refused_holds_nothing_up() {
+fn mismatched_spec_is_not_replicated_and_blocks_no_other_network() {
     let mut cluster = Cluster::with(&["a", "b"]);
     cluster.networks.extend([network("n", "web", false), network("m", "db", false)]);
     let spec = Spec { name: "web".into(), internal: true, ..Spec::default() };
@@ -229,7 +229,7 @@ fn what_an_engine_says_wrongly_is_not_repeated_and_one_that_is_refused_holds_not
 }
 
 #[test]
-fn what_no_engine_claims_goes_after_a_while() {
+fn unclaimed_network_is_removed_after_the_claim_timeout() {
     let mut cluster = Cluster::with(&["a"]);
     cluster.networks.push(network("n", "left", true));
     cluster.settle();
@@ -240,7 +240,7 @@ fn what_no_engine_claims_goes_after_a_while() {
 }
 
 #[test]
-fn networks_of_other_drivers_keep_their_names() {
+fn network_is_not_replicated_if_another_driver_has_its_name() {
     let mut cluster = Cluster::with(&["a"]);
     let spec = Spec { name: "web".into(), ..Spec::default() };
     let theirs = EngineNetwork { id: "bridge".into(), spec, ..EngineNetwork::default() };
@@ -251,7 +251,7 @@ fn networks_of_other_drivers_keep_their_names() {
 }
 
 #[test]
-fn a_network_that_was_created_beside_the_users_is_removed() {
+fn replica_that_duplicates_a_user_created_network_is_removed() {
     let (mut stored, mut engine) = (StoredState::default(), Vec::<EngineNetwork>::new());
     for (id, followed) in [("ours", true), ("users", false)] {
         let network = Some("ab".to_owned());

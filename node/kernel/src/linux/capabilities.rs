@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn sctp_is_missing_where_conntrack_knows_tcp_alone() {
+    fn sctp_is_reported_missing_if_conntrack_supports_only_tcp() {
         let settings = tempfile::tempdir().unwrap();
         assert!(!lacks_sctp(settings.path()));
         for (name, lacks) in [("tcp", true), ("sctp", false)] {

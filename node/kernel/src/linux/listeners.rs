@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_of_sctp_are_read() {
+    fn sctp_ports_are_parsed_from_the_proc_table() {
         let table = " ENDPT     SOCK   STY SST HBKT LPORT   UID INODE LADDRS\n\
                      \x20      0        0 2   10  29   3868      0 20481 0.0.0.0 \n";
         assert_eq!(sctp_ports(table), [3868].into());

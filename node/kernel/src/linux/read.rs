@@ -446,7 +446,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_route_leads_over_the_links_of_all_its_next_hops() {
+    fn multipath_route_lists_the_links_of_all_next_hops() {
         let hop = |link| {
             let mut hop = RouteNextHop::default();
             hop.interface_index = link;

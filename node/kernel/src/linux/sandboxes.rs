@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_of_dockers_engine_are_known() {
+    fn docker_netns_paths_are_recognized() {
         for path in ["/var/run/docker/netns/0b1c2d3e4f5a", "/run/snap.docker/netns/0b1c2d3e4f5a"] {
             assert!(is_dockers_mount(path), "{path}");
         }

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_has_the_user_of_its_socket() {
+    fn udp_port_owner_is_the_uid_of_its_socket() {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let port = socket.local_addr().unwrap().port();
         assert_eq!(is_roots_port(port).unwrap(), geteuid().is_root());

@@ -28,7 +28,7 @@ fn workload(
 }
 
 #[test]
-fn ingress_rules_name_services_projects_and_addresses() {
+fn ingress_rules_match_services_projects_and_addresses() {
     let (catalog, address) = (Catalog::default(), "10.0.0.9".parse().unwrap());
     // The rules, and whether they admit shop_web, blog_web and a client of a published port.
     for (rules, expected) in [

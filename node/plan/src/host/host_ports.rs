@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn each_host_leads_to_one_of_its_own_and_to_another_when_that_takes_nothing_new() {
+    fn host_port_stays_with_one_local_backend_until_the_backend_drains() {
         let services = services(&ports());
         let mut all = [one("web-2"), one("web-3")];
         let first = settle(&services, &all, &HostPorts::default());
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_of_an_endpoint_come_before_those_of_services() {
+    fn endpoint_ports_take_precedence_over_service_ports() {
         let services = services(&ports());
         let mut all = [one("web-1"), one("web-2")];
         all[1].2.push("192.0.2.1:8080:90".parse().unwrap());
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn unreachable_endpoints_are_told() {
+    fn host_port_is_denied_with_a_reason_for_unreachable_endpoints() {
         let v6 = port(8080, PublishMode::Host, Some("::"));
         let mut all = [one("web-1")];
         let denied = |ports: &[PublishedPort], all: &[TestEndpoint]| {

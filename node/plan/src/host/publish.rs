@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_shown_as_they_are_written() {
+    fn published_ports_round_trip_through_text() {
         for text in [
             "8080:80/tcp",
             "192.0.2.1:53:53/udp",
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_clash_where_a_packet_could_be_meant_for_both() {
+    fn ports_conflict_if_a_packet_could_match_both() {
         let clash = |one, other| {
             let clash = published(one).clashes(&published(other));
             assert_eq!(published(other).clashes(&published(one)), clash);
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn it_leads_to_addresses_of_its_family() {
+    fn published_port_targets_only_addresses_of_its_ip_version() {
         let v4 = ["172.18.0.2/20".parse().unwrap()];
         let both = [v4[0], "fd00::2/64".parse().unwrap()];
         let back = |text, addresses: &[IpNet]| {

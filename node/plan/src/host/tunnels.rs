@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tunnels_end_where_the_other_node_answers() {
+    fn tunnel_addresses_follow_the_working_route_to_each_node() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let (near, far, v6) = (ip("10.0.0.2"), ip("192.0.2.2"), ip("fd00::2"));
         let node = NodeId([2; 16]);

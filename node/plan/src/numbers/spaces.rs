@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subnet_keeps_what_is_not_for_endpoints() {
+    fn subnet_reserves_network_gateway_auxiliary_and_broadcast_addresses() {
         let mut subnet = Subnet::of(net("192.168.0.0/16"));
         subnet.range = Some(net("192.168.41.0/24"));
         subnet.gateway = Some("192.168.41.1".parse().unwrap());
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subnet_of_ipv6_has_no_broadcast() {
+    fn ipv6_subnet_reserves_no_broadcast_address() {
         let space = addresses(&Subnet::of(net("fd00::/64"))).unwrap();
         assert_eq!(space.reserved().iter().copied().collect::<Vec<_>>(), [0]);
         assert_eq!(space.size(), 1 << 64);
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subnet_has_room_for_an_endpoint() {
+    fn subnet_needs_at_least_one_allocatable_address() {
         let room = |prefix: &str, range: Option<&str>, gateway: &str| {
             let subnet = Subnet {
                 range: range.map(net),
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_survive_their_bytes() {
+    fn space_ids_round_trip_through_bytes() {
         let subnet = SpaceId::Subnet(NetworkId([7; 16]), 3);
         for id in [SpaceId::Pool4, SpaceId::Pool6, SpaceId::Vni, subnet] {
             assert_eq!(SpaceId::from_bytes(&id.to_bytes()), Some(id));

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_of_nodes_come_before_the_tables() {
+    fn usage_reports_from_nodes_override_table_counts() {
         let share = |numbers| Share { numbers, ranges: 1 };
         let known = Usage {
             total: Figures { size: 100, ..Figures::default() },
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_is_told_once_and_again_after_it_was_well_below() {
+    fn usage_alarm_fires_once_per_level_with_hysteresis() {
         let mut alarm = Alarm::default();
         let mut see = |used| alarm.see(used, 100);
         assert_eq!(see(74), None);
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_and_answers_survive_their_bytes() {
+    fn usage_requests_and_responses_round_trip() {
         let spaces = vec![SpaceId::Vni, SpaceId::Subnet(NetworkId([7; 16]), 1)];
         assert_eq!(asked(&question(&spaces)), Ok(spaces));
         let most = vec![SpaceId::Subnet(NetworkId([7; 16]), 1); MAX_ASKED];

@@ -75,7 +75,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_allocator_that_hears_of_changes_knows_every_user(
+        fn incremental_changes_track_the_user_of_every_number(
             steps in proptest::collection::vec(
                 (0_u8..5, proptest::option::weighted(0.8, (0_u8..3, proptest::collection::btree_set(0_u128..6, 0..3)))),
                 1..30,

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn the_endpoints_row_has_the_first_short_ones() {
+    fn endpoint_row_holds_only_the_first_short_aliases() {
         let few = Aliases::new(numbered(MAX_ALIASES, Name::MAX_LEN)).unwrap();
         assert_eq!((few.iter().count(), few.records().count()), (MAX_ALIASES, 0));
         let all = [numbered(1, Name::MAX_LEN + 1), numbered(40, 2)].concat();
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_and_longest_aliases_survive_their_rows() {
+    fn maximum_alias_count_and_length_round_trip_through_rows() {
         let aliases = Aliases::new(numbered(MAX_ALL_ALIASES, MAX_ALIAS_LEN)).unwrap();
         let rows: Vec<_> = aliases.records().map(|(_, record)| encode(&record)).collect();
         assert!(rows.iter().all(|row| row.len() <= MAX_VALUE));
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_beyond_the_limits_is_refused() {
+    fn aliases_beyond_the_limits_are_rejected() {
         let too_many = MAX_ALL_ALIASES + 1;
         assert_eq!(Aliases::new(numbered(too_many, 4)), Err(AliasError::TooMany(too_many)));
         for text in [String::new(), "a b".into(), "a".repeat(MAX_ALIAS_LEN + 1)] {

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_read_as_they_are_said() {
+    fn enum_values_round_trip_through_text() {
         for health in [Health::Healthy, Health::Unhealthy] {
             assert_eq!(health.to_string().parse(), Ok(health));
         }

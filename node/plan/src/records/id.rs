@@ -126,14 +126,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_encrypted_network_says_so_in_its_id() {
+    fn network_id_encodes_whether_the_network_is_encrypted() {
         let [open, sealed] = [false, true].map(|encrypted| NetworkId::new([7; 16], encrypted));
         assert!(sealed.is_encrypted() && !open.is_encrypted());
         assert_eq!((open, open.short()), (NetworkId([7; 16]), sealed.short()));
     }
 
     #[test]
-    fn an_endpoints_id_says_when_it_was_attached() {
+    fn endpoint_id_encodes_the_attach_time() {
         let now_ms = 1_797_000_000_000;
         let id = EndpointId::new([7; 8], now_ms);
         assert_eq!(id.attached_ms(), Some(now_ms));

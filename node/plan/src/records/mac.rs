@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_has_one_in_each_network() {
+    fn mac_is_derived_from_the_network_and_ip_address() {
         let of = |network: u8, text: &str| Mac::of(NetworkId([network; 16]), text.parse().unwrap());
         assert_eq!(of(1, "10.0.0.2"), of(1, "10.0.0.2"));
         let others = [of(1, "10.0.0.3"), of(1, "10.1.0.2"), of(9, "10.0.0.2"), of(1, "fd00::2")];

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_is_cut_into_equal_subnets() {
+    fn pool_is_divided_into_equal_subnets() {
         let pool = Pool::new(net("10.0.0.0/8"), 20).unwrap();
         assert_eq!(pool.space().unwrap().size(), 4096);
         assert_eq!(pool.subnet(1).unwrap().to_string(), "10.0.16.0/20");
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_is_read_as_it_is_shown() {
+    fn pool_round_trips_through_text_and_rejects_invalid_syntax() {
         for text in ["10.0.0.0/8/20", "fd00:1::/48/64"] {
             assert_eq!(text.parse::<Pool>().unwrap().to_setting(), text);
         }

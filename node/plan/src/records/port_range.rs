@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_releases_see_the_first_port_and_a_label() {
+    fn port_range_is_encoded_as_first_port_and_label_for_older_releases() {
         let record = service(&[range(21, 21, 1), range(30_000, 30_000, 10_000)]);
         let mut earlier = service(&[range(21, 21, 1), range(30_000, 30_000, 1)]);
         earlier.labels.insert("netnode.range.30000:30000/tcp".into(), "10000".into());
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_of_a_range_lead_to_one_place_at_all_addresses() {
+    fn port_range_rejects_conflicting_ports_on_any_bind_address() {
         let at = |n: u8, port| PublishedPort { bind: Some([192, 0, 2, n].into()), ..port };
         let is_fine = |ports: Vec<_>| service(&ports).check_ranges().is_ok();
         assert!(is_fine(vec![at(1, range(80, 80, 10)), at(2, range(80, 80, 10))]));

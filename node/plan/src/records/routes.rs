@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_touches_a_pool_is_told() {
+    fn only_routes_that_overlap_a_pool_are_advertised() {
         let pools = ["10.0.0.0/8/20".parse().unwrap(), "fd00:1::/48/64".parse().unwrap()];
         let all = ["192.0.2.0/24", "10.1.2.0/24", "10.1.0.0/16", "fd00:1:0:7::/64", "fe80::/64"];
         let record = RoutesRecord::new(all.map(net), &pools);
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn one_host_never_tells_that_a_pool_is_in_use() {
+    fn one_hosts_advertised_routes_never_cover_a_whole_pool() {
         let pools = ["10.0.0.0/8/20".parse().unwrap(), "fd00:1::/48/64".parse().unwrap()];
         let advertised = |all: &[&str]| {
             let record = RoutesRecord::new(all.iter().map(|route| net(route)), &pools);
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_networks_are_told_if_there_are_too_many() {
+    fn largest_routes_are_advertised_when_over_the_limit() {
         let pools = ["10.0.0.0/8/20".parse().unwrap()];
         // Every second subnet, so that no two can be aggregated.
         let many = (0..=MAX_ROUTES).map(|n| net(&format!("10.{}.{}.0/24", n / 128, n % 128 * 2)));

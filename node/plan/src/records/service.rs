@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_comes_to_one_address_of_each_family_or_to_the_backends() {
+    fn vip_mode_requires_at_most_one_vip_per_family_and_dnsrr_allows_none() {
         assert_eq!(decode(&encode(&service())), Ok(service()));
         let rr = ServiceRecord {
             mode: ServiceMode::DnsRr,
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_bounded_and_no_two_are_one() {
+    fn excess_invalid_or_conflicting_ports_are_rejected() {
         let many = |count: u16| (1..=count).map(port).collect::<Vec<_>>();
         let most = u16::try_from(MAX_PORTS).unwrap();
         let full = ServiceRecord { ports: many(most), ..service() };
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_clash_where_a_packet_could_be_meant_for_both() {
+    fn ports_conflict_if_a_packet_could_match_both() {
         let at = |bind: &str| PublishedPort { bind: bind.parse().ok(), ..port(80) };
         let clash = |one: PublishedPort, other: PublishedPort| {
             assert_eq!(one.clashes(&other), other.clashes(&one));
@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_read_as_they_are_said() {
+    fn enum_values_round_trip_through_text() {
         for mode in [ServiceMode::Vip, ServiceMode::DnsRr] {
             assert_eq!(mode.to_string().parse(), Ok(mode));
         }

@@ -38,7 +38,7 @@ fn endpoint() -> EndpointRecord {
 }
 
 #[test]
-fn dockers_macvlan_example_is_a_network() {
+fn dockers_macvlan_example_round_trips_as_a_network_record() {
     let mut record = network(Driver::Macvlan, &["192.168.0.0/16"]);
     record.options.parent = Some(Parent::new("eth0.41").unwrap());
     let subnet = &mut record.subnets[0];
@@ -59,7 +59,7 @@ fn a_parent_is_an_interface_or_a_vlan_on_one() {
 }
 
 #[test]
-fn subnets_must_fit_together() {
+fn invalid_or_overlapping_subnets_are_rejected() {
     let check = |record: &NetworkRecord| record.check().unwrap_err().to_string();
     let overlay = |prefixes: &[&str]| network(Driver::Overlay, prefixes);
     assert_eq!(overlay(&["10.0.0.0/24", "fd00::/64"]).check(), Ok(()));
@@ -91,7 +91,7 @@ fn subnets_must_fit_together() {
 }
 
 #[test]
-fn options_must_mean_something() {
+fn out_of_range_or_unsupported_options_are_rejected() {
     let with = |driver, prefix: &str, set: &dyn Fn(&mut NetworkOptions)| {
         let mut record = network(driver, &[prefix]);
         set(&mut record.options);
@@ -126,7 +126,7 @@ fn options_must_mean_something() {
 }
 
 #[test]
-fn endpoints_and_peers_are_checked() {
+fn invalid_endpoint_and_peer_records_are_rejected() {
     assert_eq!(decode(&encode(&endpoint())), Ok(endpoint()));
     let bad = |change: &dyn Fn(&mut EndpointRecord)| {
         let mut record = endpoint();
@@ -153,7 +153,7 @@ fn endpoints_and_peers_are_checked() {
 }
 
 #[test]
-fn other_versions_are_told_apart_from_rubbish() {
+fn unknown_record_version_is_distinguished_from_malformed_bytes() {
     let mut bytes = encode(&endpoint());
     assert_eq!(decode::<EndpointRecord>(&bytes[..9]), Err(RecordError::Malformed));
     bytes[0] = 2;
@@ -162,7 +162,7 @@ fn other_versions_are_told_apart_from_rubbish() {
 }
 
 #[test]
-fn macs_are_read_and_shown() {
+fn mac_addresses_round_trip_through_text() {
     let mac: Mac = "02:00:5e:10:00:ff".parse().unwrap();
     assert_eq!(mac.to_string(), "02:00:5e:10:00:ff");
     for bad in ["", "02:00:5e:10:00", "02:00:5e:10:00:ff:00", "2:0:5:1:0:f", "+2:00:5e:10:00:ff"] {
@@ -180,7 +180,7 @@ fn stable<T: Record + PartialEq + core::fmt::Debug>(bytes: &[u8]) {
 
 proptest! {
     #[test]
-    fn any_bytes_are_read_without_harm(
+    fn decoding_arbitrary_bytes_never_panics(
         mut bytes in many(any::<u8>(), 0..200),
         index in 0usize..200,
         byte: u8,
@@ -202,7 +202,7 @@ proptest! {
     }
 
     #[test]
-    fn a_random_mac_is_an_interfaces(bytes: [u8; 6]) {
+    fn random_mac_is_unicast_and_locally_administered(bytes: [u8; 6]) {
         let mac = Mac::random(bytes);
         prop_assert!(mac.is_an_interfaces() && mac.0[0] & 2 == 2);
         prop_assert_eq!(mac.to_string().parse(), Ok(mac));

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moved_backend_counts_on_its_later_node() {
+    fn moved_backend_is_counted_only_on_its_new_node() {
         let (old, new, twin) = (serving(1, 0, 9), serving(1, 1, 1), serving(1, 1, 2));
         let other = serving(2, 0, 1);
         assert_eq!(settle([new.clone(), old, other.clone()]), [new.clone(), other.clone()]);
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_question_survives_its_bytes() {
+    fn backend_request_round_trips() {
         let network = NetworkId([7; 16]);
         for service in [None, Some(name("web"))] {
             let bytes = question(network, service.as_ref());
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_whole_as_long_as_it_fits() {
+    fn backend_response_is_truncated_and_flagged_at_the_size_limit() {
         let one = records::encode(&serving(300, 0, 1)).len();
         let fit = MAX_TOLD / one;
         let all: Vec<Serving> = (0..).map(|n| serving(300 + n, 0, 1)).take(fit).collect();

@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_with_one_name_the_older_has_it() {
+    fn older_network_wins_a_name_or_vni_conflict() {
         let rows = [
             (id(1), network("web", Some(7), 20)),
             (id(2), network("web", Some(8), 10)),
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_the_clusters_before_it_is_this_hosts() {
+    fn cluster_network_wins_a_name_over_a_local_network() {
         let own = [(id(1), network("web", None, 5)), (id(2), network("box", None, 5))];
         let catalog = Catalog::new([(id(3), network("web", None, 20))], own);
         assert_eq!((catalog.find("web"), catalog.find("box")), (Ok(id(3)), Ok(id(2))));
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_may_be_cut_short_if_one_is_meant() {
+    fn network_is_found_by_an_unambiguous_id_prefix() {
         let mut other = [0xab; 16];
         other[2] = 1;
         let rows = [
@@ -440,7 +440,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn row_by_row_it_becomes_what_all_rows_make_at_once(
+        fn incremental_catalog_matches_a_full_rebuild(
             steps in proptest::collection::vec(
                 (0_u8..8, proptest::option::weighted(0.8, ("[ab]", 0_u32..4, 0_u64..4, any::<bool>()))),
                 1..40,

@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_in_conflict_is_in_nobodys_way() {
+    fn losing_claim_does_not_block_other_claims() {
         let mut all = Claims::default();
         // Claim `b` conflicts with both `a` and `c`, which don't conflict with each other.
         for (age, id, claim) in
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_that_grows_meets_those_of_younger_claimants() {
+    fn widened_claim_conflicts_with_newer_claims() {
         let mut all = Claims::default();
         all.replace('a', &[], Some((1, [TestClaim(7, 1)].into())));
         all.replace('b', &[], Some((2, [TestClaim(7, 2)].into())));
@@ -271,7 +271,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn of_any_two_that_clash_the_older_holds_it(
+        fn older_claim_wins_every_conflict(
             steps in proptest::collection::vec((0_u8..9, 0_u8..4, 0_u8..2, 0_u8..3, any::<bool>()), 1..30),
         ) {
             let (mut all, mut rows) = (Claims::default(), BTreeMap::<u8, (u8, Vec<TestClaim>)>::new());

@@ -67,7 +67,7 @@ mod tests {
     use crate::records;
 
     #[test]
-    fn a_network_of_a_program_is_a_macvlan_for_whom_knows_no_programs() {
+    fn external_driver_network_is_encoded_as_macvlan_for_older_releases() {
         let mut wanted = NetworkRequest::new(Name::new("web").unwrap(), Driver::Overlay);
         wanted.subnets = vec!["10.9.0.0/24".parse().unwrap()];
         let option = |name: &str, value: &str| (name.to_string(), value.to_string());

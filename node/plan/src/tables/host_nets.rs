@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bridge_is_on_no_network_of_the_hosts_links() {
+    fn subnet_overlap_with_host_networks_is_checked_per_driver() {
         let outcome = |driver, subnet, plugs_host| {
             let checked = host().check(&network(driver, subnet), plugs_host);
             checked.map_err(|lan| lan.link.to_string())
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn the_addresses_that_lead_to_other_hosts_are_needed() {
+    fn host_gateway_and_tunnel_addresses_are_listed_as_needed() {
         let host = host();
         let outcome: Vec<_> = host.needed().map(|needed| needed.to_string()).collect();
         assert_eq!(outcome, ["10.78.0.2/32", "10.78.0.254/32", "10.99.0.2/32"]);

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn subnets_are_chosen_beside_what_is_taken() {
+    fn automatic_subnets_avoid_used_subnets_and_host_routes() {
         let pools = pools(&["172.16.0.0/16", "172.17.0.0/16", "10.0.0.0/8"]);
         let none = Catalog::default();
         let first = record(request("one", Driver::Bridge, &[]), true, &pools, &none, 1).unwrap();
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_or_a_subnet_that_is_taken_is_told() {
+    fn duplicate_name_or_overlapping_subnet_is_rejected() {
         let (none, pools) = (Catalog::default(), pools(&["192.0.2.1/24"]));
         let one = request("one", Driver::Bridge, &["10.1.0.0/24"]);
         let one = record(one, false, &pools, &none, 1).unwrap();

@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn dockers_example_of_a_macvlan_works_as_it_stands() {
+    fn dockers_macvlan_example_is_accepted_unchanged() {
         let mut wanted = request(Driver::Macvlan, &["192.168.0.0/16"]);
         wanted.ranges = vec!["192.168.41.0/24".parse().unwrap()];
         wanted.gateways = vec!["192.168.41.1".parse().unwrap()];
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn each_part_finds_its_subnet() {
+    fn gateways_ranges_and_aux_addresses_are_matched_to_their_subnet() {
         let mut wanted = request(Driver::Overlay, &["10.1.0.0/24", "fd00:1::/64"]);
         wanted.gateways = vec!["fd00:1::9".parse().unwrap()];
         wanted.aux = vec![(Name::new("router").unwrap(), "10.1.0.1".parse().unwrap())];
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn options_have_our_names_and_dockers() {
+    fn options_accept_netnode_and_docker_names() {
         let with = |options: Vec<(String, String)>| {
             NetworkRequest { options, ..request(Driver::Overlay, &["10.1.0.0/24"]) }.into_record(1)
         };
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_macvlan_needs_something_to_lie_on() {
+    fn macvlan_requires_a_parent_interface() {
         let wanted = request(Driver::Macvlan, &["10.1.0.0/24"]);
         assert_eq!(wanted.clone().into_record(1), Err(RequestError::NoParent));
         let options = vec![option("parent", "eth0")];
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bridge_is_one_hosts_and_an_overlay_is_not() {
+    fn network_scope_defaults_and_restrictions_depend_on_the_driver() {
         let scope = |driver, scope| NetworkRequest { scope, ..request(driver, &[]) }.scope();
         assert_eq!(scope(Driver::Bridge, None), Ok(Scope::Local));
         assert_eq!(scope(Driver::Macvlan, None), Ok(Scope::Cluster));
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn drivers_are_called_by_their_names() {
+    fn driver_names_round_trip_through_text() {
         for driver in [Driver::Overlay, Driver::Bridge, Driver::Macvlan, Driver::Host, Driver::None]
         {
             assert_eq!(driver.to_string().parse(), Ok(driver));

@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_that_claim_one_thing_the_older_has_it() {
+    fn older_service_wins_a_name_vip_or_port_conflict() {
         let rows = [
             (id(1), service("web", 1, vec![port(80, "any")], 20)),
             (id(2), service("web", 2, vec![port(443, "192.0.2.1")], 10)),
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_refused_for_what_others_have() {
+    fn service_update_conflicts_only_with_other_services() {
         let all = Services::new([(id(1), service("web", 1, vec![port(80, "any")], 1))]);
         let clash = |id, record: &ServiceRecord| Some(all.taken(id, record).first()?.with);
         let own = service("web", 1, vec![port(80, "::"), port(81, "any")], 1);
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_one_claim_to_its_numbers_at_all_addresses() {
+    fn port_range_claims_its_ports_on_all_addresses() {
         let range = |first, count| PublishedPort { count, ..port(first, "192.0.2.1") };
         let all = Services::new([
             (id(1), service("ftp", 1, vec![range(100, 100)], 1)),
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_ready_when_somebody_serves_it() {
+    fn service_is_ready_once_it_has_a_ready_backend() {
         let rows = [(id(1), service("web", 1, vec![], 1)), (id(2), service("web", 2, vec![], 2))];
         let all = Services::new(rows);
         let (web, other) = (all.get(id(1)).unwrap(), all.get(id(2)).unwrap());
@@ -370,7 +370,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn row_by_row_they_become_what_all_rows_make_at_once(
+        fn incremental_service_table_matches_a_full_rebuild(
             steps in many(
                 (0_u8..8, option::weighted(0.8, (
                     "[ab]", 0_u8..3, many((80_u16..84, 0_usize..4, 1_u16..3), 0..3), 0_u64..4, 1_u8..3,

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_address_leads_to_the_other() {
+    fn cluster_and_link_addresses_map_to_each_other() {
         let all = (0..=255).map(|id| Addresses::of(NodeId([id; 16]), id % ADDRESS_CANDIDATES));
         for addresses in all.chain([Addresses(1), Addresses(ADDRESSES_PER_RANGE)]) {
             let (cluster, link) = (addresses.cluster(), addresses.link());
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_sites_and_carriers_are_not_public() {
+    fn private_and_carrier_grade_nat_addresses_are_not_public() {
         let public = |text: &str| is_public(text.parse().unwrap());
         assert!(["198.51.100.1", "2001:db8::1", "::ffff:203.0.113.9"].into_iter().all(public));
         let others = ["10.1.2.3", "192.168.0.9", "100.64.0.2", "244.0.0.1", "fd00::1", "fe80::1"];

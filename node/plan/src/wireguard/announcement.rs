@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn the_flag_follows_the_record_that_earlier_releases_read() {
+    fn spreads_flag_is_appended_so_that_older_releases_can_decode() {
         let (keys, plain) = (keys(1), keys(1).announcement(5, 7941));
         let spreading = Announcement { spreads: true, ..plain.clone() };
         let (record, row) = (codec::encode(&plain), keys.sign(&spreading));
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_over_a_limit_is_refused_though_it_is_signed() {
+    fn signed_announcement_with_invalid_fields_is_rejected() {
         let (keys, own) = (keys(1), keys(1).announcement(5, 7941));
         for wrong in [
             Announcement { draw: ADDRESS_CANDIDATES, ..own.clone() },
@@ -299,7 +299,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_changed_byte_goes_unnoticed(index in 0..400_usize, flip in 1..=255_u8) {
+        fn any_modified_byte_invalidates_the_announcement(index in 0..400_usize, flip in 1..=255_u8) {
             let mut row = keys(1).sign(&keys(1).announcement(5, 7941));
             let index = index % row.len();
             row[index] ^= flip;

@@ -161,7 +161,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn one_round_of_changes_is_enough(
+        fn wireguard_device_converges_in_one_round_of_changes(
             states in prop::collection::vec(prop::collection::vec(0..4_u8, 6), 1..6),
         ) {
             let mut device = Device::default();
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_leaves_a_relay_without_a_gap_for_the_others() {
+    fn moving_an_allowed_ip_does_not_disturb_the_relays_other_ips() {
         let mut device = Device::default();
         reach(&mut device, &wanted(&[1, 1, 1, 2]));
         let [DeviceChange::Set(only)] = &reach(&mut device, &wanted(&[1, 1, 2, 2]))[..] else {

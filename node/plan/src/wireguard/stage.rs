@@ -69,7 +69,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_two_hosts_keep_a_kind_of_address_in_common(
+        fn hosts_always_share_an_address_kind_while_wireguard_is_toggled(
             steps in prop::collection::vec((0..4_usize, prop::bool::weighted(0.1)), 0..200),
         ) {
             let (mut hosts, mut is_on) = ([Stage::Off; 4], true);
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn the_outer_address_is_kept_for_a_host_that_does_not_answer_inside() {
+    fn underlay_address_is_kept_until_peers_respond_over_wireguard() {
         assert!(Stage::Both.waits_for(true, Other { stage: Stage::Both, answers_inside: false }));
     }
 }

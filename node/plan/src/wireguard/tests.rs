@@ -138,7 +138,7 @@ impl Rig {
 }
 
 #[test]
-fn a_relay_cannot_talk_a_pair_out_of_its_direct_way() {
+fn forged_relay_messages_cannot_end_a_working_direct_path() {
     let other = host(2);
     let mut rig = Rig::new(core::slice::from_ref(&other));
     assert!(!rig.is_direct(&other), "a new pair begins by the relay");
@@ -159,7 +159,7 @@ fn a_relay_cannot_talk_a_pair_out_of_its_direct_way() {
 }
 
 #[test]
-fn a_silent_host_keeps_its_direct_way_until_it_agrees() {
+fn unresponsive_peer_keeps_its_direct_path_until_it_agrees_to_relay() {
     let other = host(2);
     let mut rig = Rig::new(core::slice::from_ref(&other));
     rig.receive(&other, Message::Direct(Direct::Pong(None)));
@@ -184,7 +184,7 @@ fn no_handshake_goes_to_loopback_metadata_or_back_into_the_link() {
 }
 
 #[test]
-fn a_large_cluster_has_direct_ways_only_for_hosts_that_talk() {
+fn large_cluster_opens_direct_paths_only_to_active_peers() {
     let behind_nat = |seed: u16| {
         let mut host = host(seed);
         host.observed.push(([203, 0, 113, seed.to_be_bytes()[1]], DEFAULT_PORT).into());
@@ -230,7 +230,7 @@ fn colliding_hosts() -> [Announcement; 2] {
 }
 
 #[test]
-fn of_two_hosts_with_one_address_the_higher_id_yields_and_others_keep_the_first() {
+fn address_collision_makes_the_higher_node_id_choose_a_new_address() {
     let [low, high] = colliding_hosts();
     let member = |host: &Announcement| {
         let announcement = Arc::new(host.clone());
@@ -276,7 +276,7 @@ fn unobserved(mut host: Announcement) -> Announcement {
 }
 
 #[test]
-fn the_turn_is_not_passed_before_the_router_of_the_other_host_is_dialled() {
+fn hole_punching_dials_the_peers_router_before_passing_the_turn() {
     // The router is announced while its LAN is being dialled, or after that.
     for ticks in [1, 10] {
         let other = behind_router(false);
@@ -291,7 +291,7 @@ fn the_turn_is_not_passed_before_the_router_of_the_other_host_is_dialled() {
 }
 
 #[test]
-fn an_endpoint_that_is_announced_during_the_second_turn_begins_a_new_attempt() {
+fn endpoint_announced_during_the_second_turn_restarts_hole_punching() {
     let other = behind_router(true);
     let mut rig = Rig::new(&[unobserved(other.clone())]);
     rig.until_turn(&other);
@@ -305,7 +305,7 @@ fn an_endpoint_that_is_announced_during_the_second_turn_begins_a_new_attempt() {
 }
 
 #[test]
-fn each_host_is_first_twice_before_the_pauses_grow() {
+fn hole_punching_backs_off_after_each_host_has_dialled_first_twice() {
     let other = behind_router(false);
     let mut rig = Rig::new(core::slice::from_ref(&other));
     let times = [(); 5].map(|()| {
@@ -318,7 +318,7 @@ fn each_host_is_first_twice_before_the_pauses_grow() {
 }
 
 #[test]
-fn a_pong_that_waits_while_this_host_stalls_is_in_time() {
+fn pong_delayed_by_a_local_stall_does_not_time_out() {
     let other = behind_router(true);
     let mut rig = Rig::new(core::slice::from_ref(&other));
     rig.until_turn(&other);
@@ -331,7 +331,7 @@ fn a_pong_that_waits_while_this_host_stalls_is_in_time() {
 
 /// The kernel counts no traffic for a peer without an endpoint, so the silence timeout would never fire.
 #[test]
-fn messages_of_a_session_that_has_ended_keep_no_way_up() {
+fn messages_from_an_ended_session_do_not_keep_a_path_up() {
     let mut other = host(2);
     other.is_public = true;
     let mut rig = Rig::new(core::slice::from_ref(&other));
@@ -364,7 +364,7 @@ fn the_host_behind_a_router_that_answers_probes_dials_first() {
 }
 
 #[test]
-fn a_slow_line_gets_more_time_for_a_handshake() {
+fn configured_handshake_timeout_delays_the_next_dial() {
     let mut other = host(2);
     other.local.push([192, 168, 2, 2].into());
     let options = Options { handshake_timeout: TICK * 4, ..Options::default() };
@@ -377,7 +377,7 @@ fn a_slow_line_gets_more_time_for_a_handshake() {
 }
 
 #[test]
-fn a_path_moves_to_the_private_network_only_if_that_answers() {
+fn path_switches_to_the_private_address_only_if_it_responds() {
     let [private, public]: [SocketAddr; 2] =
         [[10, 9, 0, 2], [203, 0, 113, 2]].map(|at| (at, DEFAULT_PORT).into());
     let mut other = host(2);
@@ -400,7 +400,7 @@ fn a_path_moves_to_the_private_network_only_if_that_answers() {
 }
 
 #[test]
-fn a_neighbour_of_a_public_host_announces_the_shared_router() {
+fn host_on_a_public_hosts_lan_announces_the_shared_router_address() {
     let mut rig = Rig::new(&[]);
     rig.relay.observed.push(([203, 0, 113, 9], DEFAULT_PORT).into());
     rig.members(&[]);
@@ -413,7 +413,7 @@ fn a_neighbour_of_a_public_host_announces_the_shared_router() {
 }
 
 #[test]
-fn the_mtu_of_a_relay_ends_with_the_last_public_host() {
+fn relay_mtu_limit_is_lifted_when_no_public_host_remains() {
     let mut rig = Rig::new(&[]);
     rig.relay.mtu = 1300;
     rig.members(&[]);
@@ -424,7 +424,7 @@ fn the_mtu_of_a_relay_ends_with_the_last_public_host() {
 }
 
 #[test]
-fn a_host_that_restarts_in_a_shrunken_cluster_still_spreads_its_relays() {
+fn restarted_host_enables_relay_spreading_if_a_peer_uses_it() {
     let mut other = host(2);
     assert!(!Rig::new(core::slice::from_ref(&other)).peers.own().spreads);
     other.spreads = true;

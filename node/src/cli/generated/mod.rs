@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_in_docs_is_up_to_date() {
+    fn configuration_reference_is_up_to_date() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/configuration.md");
         let there = fs::read_to_string(path).unwrap();
         let how = "docs/reference/configuration.md is out of date: netnode config manual > docs/reference/configuration.md";
@@ -137,7 +137,7 @@ mod tests {
     use crate::settings::Sources;
 
     #[test]
-    fn the_configuration_file_has_every_setting_as_it_is_by_default() {
+    fn sample_configuration_lists_every_setting_with_its_default() {
         let mut text = Vec::new();
         config(&mut text).unwrap();
         let text = String::from_utf8(text).unwrap();
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn completions_know_every_command_and_setting() {
+    fn completions_include_every_command_and_setting() {
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
             let mut script = Vec::new();
             completions(shell, &mut script).unwrap();
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_has_a_page_with_examples_and_the_first_has_every_setting() {
+    fn man_pages_cover_every_command_and_setting() {
         let dir = tempfile::tempdir().unwrap();
         let to = dir.path().join("man1");
         man(&to, &mut Vec::new()).unwrap();

@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_claim_stands_for_a_while() {
+    fn first_claim_wins_until_it_is_released_or_expires() {
         let (old, of_old) = (Name::new("old").unwrap(), [9; 16]);
         let rows = Rows::from([(old.clone(), of_old)]);
         let mut claims = no_claims();
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_free_when_its_row_is_gone() {
+    fn name_is_free_again_after_its_row_is_deleted() {
         let (web, now) = (Name::new("web").unwrap(), Instant::now());
         let (one, two, mut claims) = ([1; 16], [2; 16], no_claims());
         assert_eq!(claims.claim(&Rows::new(), web.clone(), one, now), one);
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_survives_its_bytes() {
+    fn claim_request_round_trips() {
         let body = [&[OP_CLAIM], [7; 16].as_slice(), b"web"].concat();
         let web = Name::new("web").unwrap();
         assert_eq!(coordinator::encode(OP_CLAIM, [7; 16], b"web"), body);

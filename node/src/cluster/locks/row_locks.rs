@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn turns_are_given_in_order_and_with_the_last_write() {
+    fn locks_are_granted_in_fifo_order_with_the_last_write_stamp() {
         let (mut locks, now) = (LockTable::default(), Instant::now());
         assert_eq!(locks.acquire(ROW, ticket(1), now), Some(Stamp::default()));
         assert_eq!(locks.acquire(ROW, ticket(2), now), None);
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_ever_and_who_was_late_learns_of_it() {
+    fn leases_and_waiters_expire_and_a_late_holder_sees_the_new_stamp() {
         let (mut locks, now) = (LockTable::default(), Instant::now());
         let first = locks.acquire(ROW, ticket(1), now);
         assert_eq!(locks.acquire(ROW, ticket(2), now), None);
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_keeper_remembers_so_many_rows_and_no_more() {
+    fn lock_table_size_is_bounded() {
         let (mut locks, now) = (LockTable::default(), Instant::now());
         let row = |n: usize| -> Key { (n as u128).to_be_bytes() };
         for n in 0..MAX_ROWS {
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_left_alone() {
+    fn malformed_lock_requests_are_rejected() {
         let (mut locks, now) = (LockTable::default(), Instant::now());
         for body in [&[][..], &[OP_ACQUIRE; 24], &[OP_RELEASE; 25], &[9; 49]] {
             assert_eq!(Request::decode(body), None, "{body:?}");

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_finding_is_cut_between_words() {
+    fn long_finding_is_truncated_at_a_word_boundary() {
         assert!(truncate_text(&"wörter ".repeat(99)).ends_with(" wörter …"));
         assert_eq!(
             truncate_text("blocked by ufw; to let it pass: iptables -I FORWARD"),
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blocked_host_is_named_once_and_its_text_is_no_command() {
+    fn blocked_host_is_reported_once_with_only_the_doctor_command() {
         let others =
             ["a", "c", "d"].map(|host| (host, found(Cause::Blocked, "nothing gets to b", &["b"])));
         let blocked = ("b", found(Cause::Blocked, "nothing comes", &["a", "c", "d"]));
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn the_host_with_the_cause_is_named_and_not_those_that_see_it() {
+    fn verdict_blames_the_faulty_host_and_not_its_observers() {
         let there = |cause| {
             let mut found = found(cause, "b is wrong", &[]);
             found.findings[0].finding.place = Some(Place::There);
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_host_is_no_blocked_tunnel_and_a_lone_one_has_no_dead_cluster() {
+    fn verdict_distinguishes_down_hosts_from_blocked_or_isolated_hosts() {
         let others =
             ["a", "own"].map(|host| (host, found(Cause::Blocked, "nothing gets to b", &["b"])));
         let causes = |reports: serde_json::Value| {

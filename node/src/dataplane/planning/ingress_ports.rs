@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_the_same_after_a_restart() {
+    fn ingress_ports_persist_across_restarts() {
         let folder = tempfile::tempdir().unwrap();
         let target = |port| Target {
             service: ServiceId([7; 16]),

@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_published_is_told() {
+    fn unpublishable_ports_are_rejected_with_a_reason() {
         let message = |driver, internal, texts: &[&str]| {
             check(&network(driver, internal), &ports(texts), false).unwrap_err().to_string()
         };
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_somebody_listens_on_is_not_free() {
+    fn port_with_a_listener_is_not_free() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let number = listener.local_addr().unwrap().port();
         let able = |text: String, held| {
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_not_free_with_a_server_inside_but_with_a_client() {
+    fn port_range_is_blocked_by_a_server_socket_but_not_a_client_socket() {
         let socket = std::net::UdpSocket::bind("127.0.0.77:0").unwrap();
         let number = socket.local_addr().unwrap().port();
         let around = format!("{}-{number}", number - 1);
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_leads_to_endpoints_can_not_be_had_by_others() {
+    fn published_ports_are_reserved_against_other_processes() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let number = listener.local_addr().unwrap().port();
         let ports = ports(&[&format!("{number}:80"), &format!("{number}:80/udp")]);
@@ -484,7 +484,7 @@ mod tests {
         assert!(probe(&ports[1]).is_ok());
     }
     #[test]
-    fn a_port_of_one_ip_version_is_free_in_the_other() {
+    fn port_used_on_ipv4_is_still_free_on_ipv6() {
         let listener = TcpListener::bind("0.0.0.0:0").unwrap();
         let number = listener.local_addr().unwrap().port();
         let [v4, v6] = [format!("0.0.0.0:{number}:80"), format!("[::]:{number}:80")];
@@ -500,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_at_an_address_of_another_host_is_kept_for_it() {
+    fn reservation_on_a_nonlocal_address_stays_pending() {
         let listener = TcpListener::bind("0.0.0.0:0").unwrap();
         let number = listener.local_addr().unwrap().port();
         let port: Published = format!("192.0.2.77:{number}:80").parse().unwrap();

@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_saved_is_loaded() {
+    fn endpoints_round_trip_through_the_store() {
         let folder = tempfile::tempdir().unwrap();
         let quarantine_s = 60;
         let mut store = Store::new(folder.path(), Duration::from_secs(quarantine_s));
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_saved_before_there_were_services_is_loaded() {
+    fn state_file_from_before_services_still_loads() {
         let folder = tempfile::tempdir().unwrap();
         let id = (1..=16).map(|n| n.to_string()).collect::<Vec<_>>().join(",");
         let text = format!(

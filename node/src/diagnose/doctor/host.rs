@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_conntrack_table_is_a_note_before_it_is_a_fault() {
+    fn conntrack_usage_is_a_note_at_90_percent_and_a_fault_at_99() {
         let level = |count| conntrack_finding(count, 1000).map(|finding| finding.is_fault);
         assert_eq!([899, 900, 989, 990].map(level), [None, Some(false), Some(false), Some(true)]);
         assert!(conntrack_finding(1000, 1000).unwrap().told().ends_with("nf_conntrack_max=2000`"));

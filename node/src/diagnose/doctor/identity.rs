@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrong_clock_is_told_with_its_offset_and_a_command() {
+    fn clock_skew_is_reported_with_its_offset_and_a_fix() {
         assert_eq!(check_clock(59_000_000, 2), None);
         assert_eq!(
             check_clock(-3_899_900_000, 2).unwrap().told(),

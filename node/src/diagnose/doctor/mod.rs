@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_cause_has_its_place_in_the_manual() {
+    fn every_cause_has_a_section_in_the_troubleshooting_guide() {
         let manual = include_str!("../../../../docs/guides/troubleshooting.md");
         let headings: Vec<&str> =
             manual.lines().filter_map(|line| line.strip_prefix("### ")).collect();

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_addresses_may_have_a_port() {
+    fn destination_is_a_name_or_address_with_an_optional_port() {
         for (text, read) in [
             ("DB", "db"),
             ("db:5432", "db:5432/tcp"),

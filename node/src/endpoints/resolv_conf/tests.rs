@@ -28,7 +28,7 @@ fn read(path: &Path) -> String {
 }
 
 #[tokio::test]
-async fn what_was_there_is_put_back_into_the_same_file() {
+async fn original_content_is_restored_in_the_same_inode() {
     let (_folder, path) = folder();
     // Whether the original text is longer or shorter, no trailing bytes may remain.
     for before in ["nameserver 192.0.2.1\nsearch example.org a.rather.long.name.example\n", "", "#"]
@@ -46,7 +46,7 @@ async fn what_was_there_is_put_back_into_the_same_file() {
 }
 
 #[tokio::test]
-async fn one_that_was_not_there_goes_and_everybody_may_read_it() {
+async fn created_file_is_world_readable_and_removed_on_restore() {
     let (_folder, path) = folder();
     let file = prepared(&path).await;
     assert!(!path.exists());
@@ -60,7 +60,7 @@ async fn one_that_was_not_there_goes_and_everybody_may_read_it() {
 }
 
 #[tokio::test]
-async fn what_somebody_has_changed_stays() {
+async fn externally_modified_file_is_not_restored() {
     let (_folder, path) = folder();
     fs::write(&path, "nameserver 192.0.2.1\n").unwrap();
     let file = prepared(&path).await;
@@ -79,7 +79,7 @@ async fn what_somebody_has_changed_stays() {
 }
 
 #[tokio::test]
-async fn what_can_not_be_written_is_named_and_left_alone() {
+async fn unwritable_paths_are_rejected_with_a_reason() {
     let (folder, path) = folder();
     let at = |name: &str| folder.path().join(name);
     fs::create_dir(at("directory")).unwrap();
@@ -129,7 +129,7 @@ async fn a_large_file_is_not_overwritten() {
 }
 
 #[tokio::test]
-async fn what_became_a_link_meanwhile_is_not_followed() {
+async fn file_replaced_by_a_symlink_is_not_followed() {
     let (folder, path) = folder();
     let other = folder.path().join("other");
     fs::write(&other, "kept").unwrap();
@@ -143,7 +143,7 @@ async fn what_became_a_link_meanwhile_is_not_followed() {
 /// A container that has mounted a parent directory can replace a directory in the path with a symbolic link
 /// at any time.
 #[tokio::test]
-async fn a_folder_that_became_a_link_meanwhile_is_not_followed() {
+async fn directory_replaced_by_a_symlink_is_not_followed() {
     let (folder, _) = folder();
     let [own, other] = ["own/etc", "other/etc"].map(|name| folder.path().join(name));
     for (at, text) in [(&own, "own"), (&other, "kept")] {
@@ -161,7 +161,7 @@ async fn a_folder_that_became_a_link_meanwhile_is_not_followed() {
 }
 
 #[tokio::test]
-async fn of_two_that_wrote_it_both_know_what_was_there_first() {
+async fn second_writer_inherits_the_original_content() {
     let (_folder, path) = folder();
     fs::write(&path, "first").unwrap();
     let first = prepared(&path).await;

@@ -38,7 +38,7 @@ fn the_latest_events_are_kept_and_refusals_logged_once() {
 }
 
 #[test]
-fn a_week_of_crashes_leaves_other_events_alone() {
+fn repeated_events_are_coalesced_and_do_not_evict_other_events() {
     let (journal, minutes) = (Journal::default(), 7 * 24 * 60);
     journal.add(7, event(0, "db", "attached, 10.0.0.2/20"));
     let mut followed = 0;
@@ -60,7 +60,7 @@ fn a_week_of_crashes_leaves_other_events_alone() {
 }
 
 #[tokio::test]
-async fn a_journal_is_the_same_after_a_restart_and_its_file_stays_small() {
+async fn journal_survives_a_restart_and_its_file_size_is_bounded() {
     let folder = tempfile::tempdir().unwrap();
     let (path, journal) = (folder.path().join(FILE), Journal::open(folder.path(), "a"));
     journal.add(7, event(1, "db", "created"));

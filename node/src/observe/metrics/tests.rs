@@ -255,7 +255,7 @@ fn figure(samples: &[Sample], name: &str, values: &[&str]) -> f64 {
 }
 
 #[test]
-fn every_figure_of_a_snapshot_is_told_exactly_once() {
+fn every_snapshot_value_is_exported_exactly_once() {
     let mut numbers = Numbers::default();
     let snapshot = snapshot(&mut numbers);
     let parsed = samples(&snapshot);
@@ -268,7 +268,7 @@ fn every_figure_of_a_snapshot_is_told_exactly_once() {
 }
 
 #[test]
-fn figures_that_are_worked_out_are_right() {
+fn derived_metrics_have_the_expected_values() {
     let parsed = samples(&snapshot(&mut Numbers::default()));
     let (cluster, node) = ("09".repeat(16), "07".repeat(16));
     let expected: &[(&str, &[&str], f64)] = &[
@@ -307,7 +307,7 @@ fn figures_that_are_worked_out_are_right() {
 }
 
 #[test]
-fn a_disk_that_fails_shows() {
+fn storage_failure_sets_the_disk_failing_metric() {
     let mut snapshot = snapshot(&mut Numbers::default());
     let error = netdb::StorageError::DiskFull("/x".into());
     snapshot.info.storage = StorageState::Failing { error, since: netdb::Wall(1), unsaved: 1 };
@@ -315,7 +315,7 @@ fn a_disk_that_fails_shows() {
 }
 
 #[test]
-fn seconds_are_exact() {
+fn microseconds_are_formatted_as_exact_seconds() {
     let shown =
         [0, 1, -1, 1_500_000, -20_000_000, i64::MAX].map(|us| MetricValue::Micros(us).to_string());
     assert_eq!(shown, ["0", "0.000001", "-0.000001", "1.5", "-20", "9223372036854.775807"]);
@@ -359,7 +359,7 @@ fn names_follow_the_conventions() {
 }
 
 #[test]
-fn the_page_is_up_to_date() {
+fn metrics_reference_is_up_to_date() {
     let there = include_str!("../../../../docs/reference/metrics.md");
     assert!(
         there == page(),

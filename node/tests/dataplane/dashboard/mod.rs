@@ -59,9 +59,9 @@ fn start(test: &str, hosts: u8) -> Option<(Lab, Browser)> {
 }
 
 #[test]
-fn a_browser_shows_what_runs_where_who_talks_and_what_is_wrong() {
+fn dashboard_shows_containers_traffic_and_faults() {
     use_fast_detection();
-    let test = "a_browser_shows_what_runs_where_who_talks_and_what_is_wrong";
+    let test = "dashboard_shows_containers_traffic_and_faults";
     let Some((lab, browser)) = start(test, 3) else { return };
     let mut daemons = members(&lab, 3);
     let _calls = open_shop(&lab, &daemons);
@@ -233,8 +233,8 @@ fn details(browser: &Browser, link: &str) {
 }
 
 #[test]
-fn a_browser_shows_300_hosts_and_rests_while_it_is_hidden() {
-    let Some((lab, browser)) = start("a_browser_shows_300_hosts_and_rests_while_it_is_hidden", 1)
+fn dashboard_shows_300_hosts_and_stops_polling_while_hidden() {
+    let Some((lab, browser)) = start("dashboard_shows_300_hosts_and_stops_polling_while_hidden", 1)
     else {
         return;
     };

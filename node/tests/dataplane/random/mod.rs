@@ -50,7 +50,7 @@ pub(crate) fn number(variable: &str) -> Option<u64> {
 }
 
 #[test]
-fn packets_get_where_they_are_to_get_whatever_happened() {
+fn connectivity_matches_the_model_after_random_operations() {
     let count = number("NETDB_STEPS").and_then(|count| usize::try_from(count).ok());
     let count = count.unwrap_or_else(|| few_or_many(10, 60));
     let runs = if number("NETDB_SEED").is_some() { 1 } else { few_or_many(1, 20) };
@@ -59,7 +59,7 @@ fn packets_get_where_they_are_to_get_whatever_happened() {
     for seed in (first..).take(runs) {
         let told = format!("replay: NETDB_SEED={seed} NETDB_STEPS={count}");
         run(
-            "packets_get_where_they_are_to_get_whatever_happened",
+            "connectivity_matches_the_model_after_random_operations",
             &told,
             &drawn(seed, count),
             STEPS_PER_CHECK,
@@ -79,25 +79,25 @@ fn serving(service: &'static str) -> How {
 }
 
 #[test]
-fn two_services_have_one_port_at_two_addresses() {
+fn two_services_share_a_port_on_different_addresses() {
     let steps = [
         Step::Toggle(THREE, Net::Red, serving("red-at")),
         Step::Toggle(Member(8), Net::Blue, serving("blue-at")),
     ];
-    run("two_services_have_one_port_at_two_addresses", "", &steps, 2);
+    run("two_services_share_a_port_on_different_addresses", "", &steps, 2);
 }
 
 #[test]
-fn two_services_have_one_port_by_ip_version() {
+fn two_services_share_a_port_on_different_ip_versions() {
     let steps = [
         Step::Toggle(TWO, Net::Red, serving("red-v4")),
         Step::Toggle(THREE, Net::Blue, serving("blue-v6")),
     ];
-    run("two_services_have_one_port_by_ip_version", "", &steps, 2);
+    run("two_services_share_a_port_on_different_ip_versions", "", &steps, 2);
 }
 
 #[test]
-fn a_host_on_a_network_opens_it_to_nobody() {
+fn attaching_a_host_does_not_expose_the_network_to_others() {
     let steps = [
         Step::Toggle(ONE, Net::Red, PLAIN),
         Step::Toggle(TWO, Net::Blue, PLAIN),
@@ -105,7 +105,7 @@ fn a_host_on_a_network_opens_it_to_nobody() {
         Step::Toggle(Member(0), Net::Blue, PLAIN),
         Step::Toggle(Member(0), Net::Inner, PLAIN),
     ];
-    run("a_host_on_a_network_opens_it_to_nobody", "", &steps, 5);
+    run("attaching_a_host_does_not_expose_the_network_to_others", "", &steps, 5);
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn a_port_stays_open_whatever_network_has_the_default_route() {
 }
 
 #[test]
-fn a_container_gets_out_whenever_it_changes_networks() {
+fn container_keeps_egress_across_rapid_network_changes() {
     let mut steps = vec![Step::Toggle(ONE, Net::Red, PLAIN)];
     for pause_ms in (0..16).step_by(2) {
         let to = if pause_ms % 4 == 0 { Net::Blue } else { Net::Red };
@@ -139,22 +139,22 @@ fn a_container_gets_out_whenever_it_changes_networks() {
     }
     let all = [Net::Red, Net::Blue, Net::Side].map(|net| (net, PLAIN));
     steps.push(Step::MoveTo(TWO, all.to_vec(), 0));
-    run("a_container_gets_out_whenever_it_changes_networks", "", &steps, 1);
+    run("container_keeps_egress_across_rapid_network_changes", "", &steps, 1);
 }
 
 #[test]
-fn a_container_gets_out_whenever_netnode_is_killed() {
+fn container_keeps_egress_when_netnode_is_killed_mid_change() {
     let mut steps = Vec::new();
     for after_ms in (0..24).step_by(6) {
         steps.push(Step::MoveTo(ONE, vec![(Net::Red, PLAIN)], 0));
         steps.push(Step::Toggle(ONE, Net::Blue, PLAIN));
         steps.push(Step::KillDuring(ONE, Net::Red, PLAIN, after_ms));
     }
-    run("a_container_gets_out_whenever_netnode_is_killed", "", &steps, 3);
+    run("container_keeps_egress_when_netnode_is_killed_mid_change", "", &steps, 3);
 }
 
 #[test]
-fn a_host_that_starts_alone_balances_over_its_own() {
+fn host_restarting_alone_balances_across_its_local_backends() {
     let steps = [
         Step::Toggle(ONE, Net::Red, serving("red-at")),
         Step::Toggle(Member(6), Net::Red, serving("red-at")),
@@ -162,5 +162,5 @@ fn a_host_that_starts_alone_balances_over_its_own() {
         Step::Restart(0),
         Step::Toggle(Member(6), Net::Red, PLAIN),
     ];
-    run("a_host_that_starts_alone_balances_over_its_own", "", &steps, 5);
+    run("host_restarting_alone_balances_across_its_local_backends", "", &steps, 5);
 }

@@ -35,8 +35,8 @@ fn fates(from: &Path, (address, port): (&str, &str)) -> [Fate; 3] {
 }
 
 #[test]
-fn a_probe_tells_blocked_from_one_way_and_answered() {
-    let Some(lab) = Lab::new("a_probe_tells_blocked_from_one_way_and_answered", 2) else { return };
+fn probe_distinguishes_blocked_one_way_and_answered() {
+    let Some(lab) = Lab::new("probe_distinguishes_blocked_one_way_and_answered", 2) else { return };
     let [from, to] = [0, 1].map(|host| lab.hosts[host].namespace.as_path());
     let delivered = || Fate::Delivered(vec![to.to_owned()]);
     for (_, port) in TARGETS {
@@ -69,8 +69,8 @@ fn a_probe_tells_blocked_from_one_way_and_answered() {
 }
 
 #[test]
-fn a_port_that_leads_to_a_closed_port_elsewhere_is_not_refused() {
-    let test = "a_port_that_leads_to_a_closed_port_elsewhere_is_not_refused";
+fn probe_forwarded_to_a_closed_remote_port_counts_as_delivered() {
+    let test = "probe_forwarded_to_a_closed_remote_port_counts_as_delivered";
     let Some(lab) = Lab::new(test, 2) else { return };
     let [from, to] = [0, 1].map(|host| lab.hosts[host].namespace.as_path());
     let chain = "chain out { type nat hook output priority 0; tcp dport 80 dnat to 192.0.2.2:81; }";
@@ -79,8 +79,10 @@ fn a_port_that_leads_to_a_closed_port_elsewhere_is_not_refused() {
 }
 
 #[test]
-fn a_probe_that_waits_for_a_neighbour_is_noticed() {
-    let Some(lab) = Lab::new("a_probe_that_waits_for_a_neighbour_is_noticed", 2) else { return };
+fn probe_delayed_by_neighbour_resolution_counts_as_answered() {
+    let Some(lab) = Lab::new("probe_delayed_by_neighbour_resolution_counts_as_answered", 2) else {
+        return;
+    };
     let [from, to] = [0, 1].map(|host| lab.hosts[host].namespace.as_path());
     // The first two solicitations are dropped, so the probe arrives two retransmission intervals late.
     filter(to, "arp", "input", "arp operation request numgen inc mod 1000 < 2 drop");

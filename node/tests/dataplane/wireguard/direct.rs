@@ -29,8 +29,8 @@ use crate::{
 const CLOUD_NAME: &str = "cloud.example.org";
 
 #[test]
-fn hosts_find_direct_ways_through_routers_and_find_them_again() {
-    let test = "hosts_find_direct_ways_through_routers_and_find_them_again";
+fn hosts_establish_and_recover_direct_paths_through_nat() {
+    let test = "hosts_establish_and_recover_direct_paths_through_nat";
     let Some(lab) = lab(test, 3) else { return };
     let (strict, open) = (router(&lab, 1, Router::Strict), router(&lab, 2, Router::Open));
     let hosts = [(strict, "home", 2), (strict, "laptop", 3), (open, "work", 4)];

@@ -53,8 +53,8 @@ fn icmp_errors_of_a_router_in_the_reserved_range_arrive() {
 }
 
 #[test]
-fn a_host_with_ipv6_only_is_joined_by_the_line_that_it_prints() {
-    let test = "a_host_with_ipv6_only_is_joined_by_the_line_that_it_prints";
+fn ipv6_only_host_can_be_joined_at_its_printed_address() {
+    let test = "ipv6_only_host_can_be_joined_at_its_printed_address";
     let Some(lab) = lab(test, 2) else { return };
     let [mut cloud, mut home] = [(0, "cloud"), (1, "home")].map(|(host, name)| {
         by_hand(&lab.hosts[host].namespace, "ip -4 address flush dev eth0");

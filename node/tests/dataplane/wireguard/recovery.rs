@@ -10,8 +10,8 @@ use crate::{
 };
 
 #[test]
-fn a_host_behind_nat_is_back_after_an_outage_of_its_line() {
-    let Some(lab) = lab("a_host_behind_nat_is_back_after_an_outage_of_its_line", 2) else { return };
+fn host_behind_nat_reconnects_after_an_uplink_outage() {
+    let Some(lab) = lab("host_behind_nat_reconnects_after_an_uplink_outage", 2) else { return };
     let strict = router(&lab, 1, Router::Strict);
     let (cloud, token) = found(&lab.hosts[0].namespace, "cloud");
     let home = join(&behind(&lab, strict, "home", 2), "home", &token, "192.0.2.1");
@@ -87,8 +87,8 @@ fn public_hosts_use_their_private_network_whenever_it_works() {
 }
 
 #[test]
-fn a_public_host_at_home_serves_its_lan_and_warns_before_it_leaves() {
-    let test = "a_public_host_at_home_serves_its_lan_and_warns_before_it_leaves";
+fn port_forwarded_host_serves_its_lan_and_warns_when_leaving() {
+    let test = "port_forwarded_host_serves_its_lan_and_warns_when_leaving";
     let Some(lab) = lab(test, 2) else { return };
     let [home, office] = [0, 1].map(|host| router(&lab, host, Router::Strict));
     let forwarding = "add chain ip router pre { type nat hook prerouting priority -100; }

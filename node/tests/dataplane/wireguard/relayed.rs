@@ -27,8 +27,8 @@ const CLOUD: &str = "table ip cloud {
 }";
 
 #[test]
-fn containers_behind_two_routers_talk_through_a_relay_whatever_changes() {
-    let test = "containers_behind_two_routers_talk_through_a_relay_whatever_changes";
+fn containers_behind_two_nats_stay_connected_through_a_relay() {
+    let test = "containers_behind_two_nats_stay_connected_through_a_relay";
     let Some(lab) = lab(test, 4) else { return };
     let at_home = behind(&lab, router(&lab, 2, Router::Strict), "home", 2);
     let at_work = behind(&lab, router(&lab, 3, Router::Random), "work", 2);

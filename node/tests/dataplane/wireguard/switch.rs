@@ -53,9 +53,9 @@ fn without_last(daemons: &mut [Daemon]) {
 }
 
 #[test]
-fn a_running_cluster_is_switched_on_and_off_and_keeps_its_connections() {
+fn toggling_wireguard_on_a_running_cluster_keeps_connections() {
     use_fast_detection();
-    let test = "a_running_cluster_is_switched_on_and_off_and_keeps_its_connections";
+    let test = "toggling_wireguard_on_a_running_cluster_keeps_connections";
     let Some(lab) = lab(test, 3) else { return };
     let mut daemons = members_with(&lab, &[ANYWHERE; 3]);
     // As in Vagrant: all hosts have one address on the link of the default route, and the cluster is on another.
@@ -104,8 +104,8 @@ fn a_running_cluster_is_switched_on_and_off_and_keeps_its_connections() {
 }
 
 #[test]
-fn a_host_that_cannot_have_a_link_is_named_before_anything_changes() {
-    let test = "a_host_that_cannot_have_a_link_is_named_before_anything_changes";
+fn wireguard_is_not_enabled_if_a_host_cannot_create_its_interface() {
+    let test = "wireguard_is_not_enabled_if_a_host_cannot_create_its_interface";
     let Some(lab) = Lab::new(test, 2) else { return };
     let why = if has_wireguard(&lab) {
         "UDP port 7941 is in use"

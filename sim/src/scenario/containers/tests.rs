@@ -25,7 +25,7 @@ fn hosts() -> Hosts {
 }
 
 #[test]
-fn containers_without_a_default_route_are_found() {
+fn the_checker_detects_a_container_without_a_default_route() {
     let mut hosts = hosts();
     hosts.daemons[0].leave(BLUE, 0);
     hosts.daemons[0].reconcile(false).unwrap();
@@ -39,7 +39,7 @@ fn containers_without_a_default_route_are_found() {
 }
 
 #[test]
-fn networks_that_are_open_to_others_are_found() {
+fn the_checker_detects_missing_network_isolation() {
     let mut hosts = hosts();
     hosts.daemons[0].kernel.firewalls.insert(Namespace::Host, SeenFirewall::default());
     let what = broken(&hosts).unwrap();
@@ -47,7 +47,7 @@ fn networks_that_are_open_to_others_are_found() {
 }
 
 #[test]
-fn a_container_gets_out_although_netnode_was_killed_in_the_middle() {
+fn invariants_hold_after_a_restart_during_network_changes() {
     let mut hosts = hosts();
     let daemon = &mut hosts.daemons[0];
     daemon.leave(BLUE, 0);
@@ -59,12 +59,12 @@ fn a_container_gets_out_although_netnode_was_killed_in_the_middle() {
 }
 
 #[test]
-fn a_host_that_is_on_a_network_opens_it_to_nobody() {
+fn attaching_the_host_to_a_network_keeps_the_network_isolated() {
     assert_eq!(broken(&hosts()), None);
 }
 
 #[test]
-fn policies_that_are_not_enforced_are_found() {
+fn the_checker_detects_unenforced_policies() {
     let none = || Some("none".to_owned());
     for (allow, egress, symptom) in [(none(), None, "not Lost"), (None, none(), "bypasses")] {
         let mut hosts = hosts();

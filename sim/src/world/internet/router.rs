@@ -161,7 +161,7 @@ mod tests {
 
     /// Matches the behaviour observed with netfilter.
     #[test]
-    fn a_changed_port_is_inherited_until_its_flow_is_collected() {
+    fn a_remapped_nat_port_is_reused_until_its_flow_expires() {
         let inside: SocketAddr = ([192, 168, 1, 2], 7941).into();
         let mut router = Router::new(Edge::Open, [198, 51, 100, 1].into());
         let remote = |port| SocketAddr::from(([198, 51, 100, 2], port));
@@ -178,7 +178,7 @@ mod tests {
 
     /// Matches the behaviour observed with netfilter.
     #[test]
-    fn a_hole_is_punched_unless_a_port_changes() {
+    fn hole_punching_succeeds_unless_a_port_is_remapped() {
         assert!(punches(Edge::Strict, Edge::Strict) && punches(Edge::Open, Edge::Strict));
         assert!(!punches(Edge::Strict, Edge::Open) && !punches(Edge::Open, Edge::Open));
         assert!(!punches(Edge::Random, Edge::Strict) && !punches(Edge::Strict, Edge::Random));

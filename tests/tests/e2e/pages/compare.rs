@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_shown_once_stays_the_same() {
+    fn variable_output_must_match_consistently_across_steps() {
         let mut names = Names::default();
         assert!(agree(&mut names, &["web 10.0.0.2/20  3.1ms"], &["web\t10.0.9.7/20\t14s"]));
         assert_eq!(
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn every_line_counts_unless_the_page_leaves_some_out() {
+    fn every_output_line_must_match_unless_the_page_has_an_ellipsis() {
         let mut names = Names::default();
         assert!(agree(&mut names, &["one", "two"], &["two", "one"]));
         assert!(!agree(&mut names, &["one"], &["one", "two"]));

@@ -77,7 +77,7 @@ fn steps_that_need_docker_are_skipped() {
 }
 
 #[test]
-fn commands_go_on_behind_a_backslash_and_end_at_the_heading() {
+fn transcript_parser_joins_continued_lines_and_stops_at_the_heading() {
     let page = "a\n```yaml\na# no\n```\n```console\na# docker ps\nnone\n```\n```console\na# one \\\n  more\nsaid\nb# two\n```\n## End\n```console\nc# three\n```\n<!-- gone: b -->";
     let step = |line, host: &str, command: &str, output: &[&str]| Step {
         line,

@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_name_is_asked_for_once() {
+    fn every_name_is_queried_exactly_once() {
         for names in [1, 2, 10_000, 60_000] {
             let asked: BTreeSet<u32> = (0..names).map(|n| step(n, names)).collect();
             assert_eq!(asked.len(), usize::try_from(names).unwrap());

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missed_aim_shows() {
+    fn a_missed_target_is_marked_in_the_table() {
         let others = || [row("unbound", [4.0; 3], 9), row("dnsmasq", [5.0, 2.0, 5.0], 0)];
         let rows = |ours| [ours].into_iter().chain(others()).collect::<Vec<_>>();
         let good = rows(row(OURS, [9.0, 3.0, 2.0], 0));

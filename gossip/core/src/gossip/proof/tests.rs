@@ -138,7 +138,7 @@ fn a_packet_waits_until_the_keys_of_its_sender_are_known() {
 }
 
 #[test]
-fn nobody_speaks_for_another_node() {
+fn frames_with_a_forged_sender_are_not_delivered() {
     let [mut zero, mut one] = acquainted();
     assert_eq!(received(&give(&mut zero, at(1), said(&mut one, at(1), b"a").remove(0))), [b"a"]);
     let later = member(1).generation.0 + 1000;
@@ -157,7 +157,7 @@ fn nobody_speaks_for_another_node() {
 }
 
 #[test]
-fn what_was_claimed_without_a_proof_ends_with_the_first_one() {
+fn an_authenticated_packet_overrides_an_unauthenticated_generation() {
     let [mut zero, mut one] = acquainted();
     let later = member(1).generation.0 + 1000;
     assert_eq!(received(&give(&mut zero, at(1), forged(2, later, (PLAIN, b"x")))), [b"x"]);
@@ -165,7 +165,7 @@ fn what_was_claimed_without_a_proof_ends_with_the_first_one() {
 }
 
 #[test]
-fn what_others_say_of_a_node_makes_its_own_packets_not_stale() {
+fn gossip_about_a_node_does_not_make_its_own_packets_stale() {
     let [mut zero, mut one] = acquainted();
     zero.meet(at(0), &identity(2).public());
     let mut two = node(2);
@@ -192,7 +192,7 @@ fn what_others_say_of_a_node_makes_its_own_packets_not_stale() {
 }
 
 #[test]
-fn an_introduction_is_all_that_is_heard_without_a_proof() {
+fn only_introductions_are_accepted_without_sender_authentication() {
     let (mut zero, mut one) = (node(0), node(1));
     outputs(&mut one, at(0));
     one.introduce(at(1), (Some(member(0).id), addr(0)), true, b"who I am");
@@ -209,7 +209,7 @@ fn an_introduction_is_all_that_is_heard_without_a_proof() {
 }
 
 #[test]
-fn an_excluded_node_is_neither_heard_nor_believed_alive() {
+fn an_excluded_node_stays_down_and_its_packets_are_dropped() {
     let [mut zero, mut one] = acquainted();
     let said = vec![said(&mut one, at(1), b"a").remove(0), forged(2, 1 << 32, (PLAIN, b"b"))];
     zero.exclude(at(1), member(1).id);
@@ -230,7 +230,7 @@ fn an_excluded_node_is_neither_heard_nor_believed_alive() {
 }
 
 #[test]
-fn a_stranger_gets_no_answer_and_keeps_nobody_waiting() {
+fn forged_packets_from_unknown_senders_are_not_answered_or_queued() {
     let (mut zero, mut one) = (node(0), node(1));
     one.meet(at(0), &identity(0).public());
     outputs(&mut zero, at(0));
@@ -251,7 +251,7 @@ fn a_stranger_gets_no_answer_and_keeps_nobody_waiting() {
 }
 
 #[test]
-fn hearsay_that_a_member_has_left_only_makes_it_suspect() {
+fn a_leave_reported_by_a_third_party_only_makes_the_member_suspect() {
     let mut zero = node(0);
     zero.meet(at(0), &identity(2).public());
     let agreed = identity(2).agree(&identity(0).public()).unwrap();

@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_very_same_is_a_repetition_and_not_for_ever() {
+    fn only_identical_pushes_are_duplicates_and_the_cache_is_bounded() {
         let (mut relayed_pushes, name) = (RelayedPushes::default(), Name::new("net").unwrap());
         let [from, other] = [2, 3].map(|n| NodeId([n; 16]));
         let (here, there) = (Span::all_but(from), Span::only(from));

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn all_of_few_peers_have_their_turn_before_one_has_two() {
+    fn in_a_small_cluster_every_peer_is_chosen_before_any_repeats() {
         let peers = nodes(5);
         let mut recent_peers = RecentPeers::default();
         recent_peers.record(NodeId([9; 16]));
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_return_the_last_writes_are_compared_as_well() {
+    fn a_peer_return_schedules_a_second_comparison_after_propagation() {
         let config = Config::lan();
         let mut schedule = Schedule {
             at: Time::default() + config.compare_interval_max,
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_always_somebody_to_compare_with() {
+    fn some_peer_is_eligible_even_if_all_were_compared_recently() {
         let mut recent_peers = RecentPeers::default();
         let (one, many) = (nodes(1), nodes(99));
         for peer in &many {

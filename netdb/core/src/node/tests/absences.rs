@@ -37,7 +37,7 @@ fn cut(net: &mut Net, few: &[usize], most: &[usize]) {
 }
 
 #[test]
-fn a_dead_member_is_listed_by_name_until_it_is_given_up_and_may_return() {
+fn a_dead_member_is_listed_until_it_expires_and_can_rejoin() {
     let mut net = cluster(3);
     net.hosts[2].node = None;
     net.run(MINUTE * 3);
@@ -60,7 +60,7 @@ fn a_dead_member_is_listed_by_name_until_it_is_given_up_and_may_return() {
 }
 
 #[test]
-fn two_hosts_stay_the_majority_while_others_die_one_after_the_other() {
+fn two_hosts_keep_the_majority_while_the_others_fail_one_by_one() {
     let mut net = cluster(6);
     for host in 2..6 {
         net.hosts[host].node = None;
@@ -74,7 +74,7 @@ fn two_hosts_stay_the_majority_while_others_die_one_after_the_other() {
 }
 
 #[test]
-fn a_minority_stays_one_over_restarts_and_joins_and_is_fenced_first() {
+fn a_minority_gains_no_majority_by_joins_and_is_fenced_before_expiry() {
     let mut net = cluster(7);
     cut(&mut net, &[5, 6, 7], &[0, 1, 2, 3, 4]);
     net.run(MINUTE * 3);
@@ -121,7 +121,7 @@ fn a_joiner_counts_dead_members_at_every_stage_of_failure_detection() {
 }
 
 #[test]
-fn equal_halves_give_nobody_up_and_go_on() {
+fn an_even_split_neither_expires_nor_fences_hosts() {
     let mut net = cluster(4);
     cut(&mut net, &[2, 3], &[0, 1]);
     net.run(GIVEN_UP * 2);
@@ -131,7 +131,7 @@ fn equal_halves_give_nobody_up_and_go_on() {
 }
 
 #[test]
-fn clocks_that_jump_give_nobody_up_early_or_never() {
+fn clock_jumps_neither_hasten_nor_prevent_host_expiry() {
     for days in [300, -300] {
         let mut net = cluster(3);
         net.hosts[2].node = None;
@@ -145,7 +145,7 @@ fn clocks_that_jump_give_nobody_up_early_or_never() {
 }
 
 #[test]
-fn nobody_is_given_up_beside_an_older_release() {
+fn no_host_expires_while_an_older_release_is_in_the_cluster() {
     let mut net = Net::with(3, |config| config.give_up_after = Some(MINUTE));
     net.hosts[1].speaks = 3;
     net.start(1);
@@ -193,7 +193,7 @@ fn a_host_that_wakes_after_its_lease_is_fenced_until_it_has_caught_up() {
 }
 
 #[test]
-fn a_host_is_not_given_up_sooner_than_its_own_setting_says() {
+fn a_host_does_not_expire_before_its_own_configured_timeout() {
     let mut net = cluster(3);
     let patient = crate::config::Config { give_up_after: Some(GIVEN_UP * 2), ..net.config.clone() };
     net.call(2, |node, now| node.reconfigure(now, patient));
@@ -203,7 +203,7 @@ fn a_host_is_not_given_up_sooner_than_its_own_setting_says() {
 }
 
 #[test]
-fn sides_that_gave_each_other_up_find_together_again() {
+fn partitions_that_expired_each_other_merge_again() {
     let mut net = cluster(3);
     cut(&mut net, &[2], &[0, 1]);
     net.run(MINUTE * 3);

@@ -20,7 +20,7 @@ fn epoch(net: &Net) -> u64 {
 }
 
 #[test]
-fn a_token_from_the_future_lasts_its_interval_and_so_does_the_next() {
+fn a_token_created_with_a_future_clock_expires_after_its_lifetime() {
     for hosts in [1, 3] {
         let mut net = Net::new(hosts);
         set_clocks(&mut net, MONTHS_US);
@@ -51,7 +51,7 @@ fn a_key_from_the_future_is_rotated_once() {
 }
 
 #[test]
-fn one_host_that_boots_in_the_past_ends_neither_token_nor_key() {
+fn a_host_booting_with_a_past_clock_expires_neither_token_nor_key() {
     for hosts in [2, 3] {
         let mut net = Net::new(hosts);
         net.run(MINUTE);
@@ -64,7 +64,7 @@ fn one_host_that_boots_in_the_past_ends_neither_token_nor_key() {
 }
 
 #[test]
-fn the_clock_of_a_failed_peer_does_not_count() {
+fn the_clock_offset_ignores_failed_peers() {
     let mut net = Net::new(2);
     net.hosts[1].skew = -MONTHS_US;
     net.until(MINUTE, |net| net.node(0).info().clock_offset < -MONTHS_US / 3);
@@ -73,7 +73,7 @@ fn the_clock_of_a_failed_peer_does_not_count() {
 }
 
 #[test]
-fn a_row_created_again_wins_over_its_deleted_self_from_the_future() {
+fn a_recreated_row_wins_over_a_deleted_version_with_a_future_timestamp() {
     let mut net = Net::with(2, |config| config.tombstone_life = Duration::from_secs(4));
     net.attach_all();
     set_clocks(&mut net, MONTHS_US);
@@ -93,7 +93,7 @@ fn a_row_created_again_wins_over_its_deleted_self_from_the_future() {
 }
 
 #[test]
-fn a_boot_in_the_future_does_not_end_tombstones_that_peers_still_have() {
+fn booting_with_a_future_clock_keeps_tombstones_that_peers_still_have() {
     let mut net = Net::new(3);
     net.attach_all();
     for (skew, operation) in [(MONTHS_US, Operation::Create), (2 * MONTHS_US, Operation::Delete)] {

@@ -64,7 +64,7 @@ fn held(value: u64) -> impl Fn(&Standing) -> bool {
 }
 
 #[test]
-fn three_rows_among_thousands_are_found_for_little() {
+fn diff_finds_three_rows_among_thousands_with_few_requests() {
     let mut net = Net::new(2);
     net.attach_all();
     for n in 0..5000 {
@@ -109,7 +109,7 @@ fn three_rows_among_thousands_are_found_for_little() {
 }
 
 #[test]
-fn a_latecomer_without_an_overwritten_write_does_not_differ() {
+fn diff_ignores_an_overwritten_write_that_a_late_joiner_never_received() {
     let mut net = Net::new(2);
     net.call(0, |node, now| node.attach(now, &name("net"))).unwrap();
     net.run(Duration::from_secs(3));
@@ -125,7 +125,7 @@ fn a_latecomer_without_an_overwritten_write_does_not_differ() {
 }
 
 #[test]
-fn networks_of_only_one_side_are_listed_apart() {
+fn diff_lists_networks_attached_on_only_one_side_separately() {
     let mut net = Net::new(2);
     net.call(1, |node, now| node.attach(now, &name("blue"))).unwrap();
     net.run(Duration::from_secs(3));
@@ -140,7 +140,7 @@ fn networks_of_only_one_side_are_listed_apart() {
 }
 
 #[test]
-fn questions_over_a_limit_are_refused() {
+fn diff_requests_over_a_limit_are_refused() {
     let mut net = Net::new(1);
     net.attach_all();
     let node = net.node(0);
@@ -165,7 +165,7 @@ fn questions_over_a_limit_are_refused() {
 }
 
 #[test]
-fn the_fullest_answer_fits_a_message() {
+fn the_largest_diff_response_fits_in_a_stream_message() {
     let writer = Writer {
         node: NodeId([255; 16]),
         lifetime: Lifetime::Cluster,
@@ -216,7 +216,7 @@ fn answers(node: &mut Node, now: Now) -> Vec<(u64, Answer)> {
 }
 
 #[test]
-fn a_node_answers_so_many_questions_a_second_and_only_on_streams() {
+fn diff_requests_are_rate_limited_and_accepted_only_on_streams() {
     let mut net = Net::new(2);
     let (now, from) = (net.now(), net.id(1));
     let node = net.hosts[0].node.as_mut().unwrap();
@@ -262,7 +262,7 @@ impl Ask for Liar<'_> {
 }
 
 #[test]
-fn one_who_always_sees_differences_is_not_asked_for_ever() {
+fn diff_terminates_if_a_peer_always_reports_differences() {
     let mut net = Net::new(2);
     net.attach_all();
     net.write(0, Lifetime::Owner, "k", Operation::Create, b"v").unwrap();

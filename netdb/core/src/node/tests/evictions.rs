@@ -52,7 +52,7 @@ pub(super) fn sees(net: &Net, at: usize, of: usize) -> bool {
 }
 
 #[test]
-fn who_is_evicted_is_out_at_once_and_for_good() {
+fn an_evicted_node_is_excluded_immediately_and_permanently() {
     let mut net = members(5);
     let out = net.id(4);
     let token = net.node(0).token().unwrap().id;
@@ -91,7 +91,7 @@ fn who_is_evicted_is_out_at_once_and_for_good() {
 }
 
 #[test]
-fn an_eviction_is_refused_where_it_would_do_harm() {
+fn invalid_or_unsafe_evictions_are_refused() {
     let mut net = Net::new(4);
     assert_eq!(evict(&mut net, 0, &[1]), Err(EvictError::Version(1)));
     net.call(0, Node::finish_upgrade).unwrap();
@@ -111,7 +111,7 @@ fn an_eviction_is_refused_where_it_would_do_harm() {
 
 /// The evicted node is cut off with one that has not heard of it, and lets others in there.
 #[test]
-fn whom_an_evicted_node_let_in_elsewhere_is_no_member() {
+fn a_node_admitted_by_an_evicted_node_in_a_partition_is_not_a_member() {
     let mut net = members(5);
     let (there, here) = ([3, 4], [0, 1, 2]);
     for (a, b) in there.iter().flat_map(|a| here.map(|b| (*a, b))) {
@@ -146,7 +146,7 @@ fn whom_an_evicted_node_let_in_elsewhere_is_no_member() {
 
 /// The evicted node writes the new key's row as if it had been made before the eviction.
 #[test]
-fn a_key_waits_for_the_news_that_it_was_made_for() {
+fn a_post_eviction_key_is_not_installed_before_the_eviction_arrives() {
     let mut net = members(4);
     for (a, b) in [(0, 2), (0, 3), (1, 2), (1, 3)] {
         net.cut.extend([(a, b), (b, a)]);
@@ -171,7 +171,7 @@ fn a_key_waits_for_the_news_that_it_was_made_for() {
 }
 
 #[test]
-fn no_member_ends_the_admission_of_another() {
+fn a_member_cannot_revoke_the_admission_of_another_member() {
     let mut net = members(4);
     let victim = net.id(3);
     let record = net.node(0).admission(victim).unwrap();
@@ -191,7 +191,7 @@ fn no_member_ends_the_admission_of_another() {
 }
 
 #[test]
-fn no_member_deletes_the_rows_of_a_live_one() {
+fn a_member_cannot_delete_the_rows_of_a_live_owner() {
     let mut net = members(4);
     let network = name("net");
     let rows = net.owned(0, 3);
@@ -229,7 +229,7 @@ fn no_member_deletes_the_rows_of_a_live_one() {
 }
 
 #[test]
-fn a_full_network_takes_no_more_rows_of_one_peer() {
+fn a_full_network_refuses_further_rows_from_a_peer() {
     let mut net = Net::with(2, |config| config.max_entries = 20);
     net.attach_all();
     net.hosts[1].node.as_mut().unwrap().env.config.max_entries = 1_000;
@@ -286,7 +286,7 @@ fn no_member_makes_itself_the_authority() {
 }
 
 #[test]
-fn after_evictions_on_both_sides_no_evicted_node_knows_a_secret_that_counts() {
+fn after_evictions_in_both_partitions_evicted_nodes_hold_no_valid_secret() {
     let mut net = members(6);
     let (one, other) = ([0, 1, 5], [2, 3, 4]);
     for (a, b) in one.iter().flat_map(|a| other.map(|b| (*a, b))) {
@@ -324,7 +324,7 @@ fn after_evictions_on_both_sides_no_evicted_node_knows_a_secret_that_counts() {
 }
 
 #[test]
-fn a_node_that_trusts_no_authority_hands_the_evicted_no_key() {
+fn a_node_without_an_authority_leaks_no_key_to_an_evicted_node() {
     let mut net = Net::with(4, |config| config.key_retire_after = SECOND);
     net.call(0, Node::finish_upgrade).unwrap();
     net.run(SECOND);

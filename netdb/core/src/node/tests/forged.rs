@@ -41,7 +41,7 @@ fn claim(net: &mut Net, to: usize, about: usize, generation: Generation) {
 }
 
 #[test]
-fn no_generation_makes_the_packets_of_its_node_stale_for_good() {
+fn a_forged_generation_cannot_make_a_nodes_packets_stale_permanently() {
     let mut net = Net::new(3);
     net.attach_all();
     let highest = |net: &Net| Generation::highest_at(net.now().wall);
@@ -69,7 +69,7 @@ fn no_generation_makes_the_packets_of_its_node_stale_for_good() {
 }
 
 #[test]
-fn a_record_of_a_generation_that_can_not_be_counts_for_nothing() {
+fn a_node_record_with_an_impossible_generation_is_ignored() {
     let mut net = Net::new(2);
     let (id, from) = (net.id(1), net.id(0));
     let record = net.node(0).members.presences().record(id).unwrap().clone();
@@ -97,7 +97,7 @@ fn a_record_of_a_generation_that_can_not_be_counts_for_nothing() {
 }
 
 #[test]
-fn no_keyring_ends_rotation() {
+fn a_keyring_with_the_maximum_epoch_does_not_block_rotation() {
     let mut net = Net::with(3, |config| config.key_retire_after = Duration::from_secs(1));
     let last = Key::generate(u64::MAX, &mut entropy(5));
     let mut removed = net.node(0).gossip().keyring().clone();
@@ -124,7 +124,7 @@ fn no_keyring_ends_rotation() {
 }
 
 #[test]
-fn packets_under_unknown_keys_lead_to_few_exchanges() {
+fn packets_with_unknown_keys_trigger_a_limited_number_of_key_exchanges() {
     let mut net = Net::new(2);
     let asked = |net: &Net| {
         net.node(1)
@@ -148,7 +148,7 @@ fn packets_under_unknown_keys_lead_to_few_exchanges() {
 }
 
 #[test]
-fn rotation_is_for_admitted_nodes_alone() {
+fn only_admitted_nodes_receive_a_rotated_key() {
     let mut net = Net::with(4, |config| config.key_retire_after = Duration::from_secs(1));
     let out = net.id(3);
     net.call(0, |node, now| node.write_record(now, records::ADMITTED, &out.0, None));

@@ -20,7 +20,7 @@ fn attach(net: &mut Net, network: &str) -> u32 {
 }
 
 #[test]
-fn tombstones_that_expire_while_the_node_is_off_leave_the_disk_and_their_rows_stay_deleted() {
+fn tombstones_that_expire_offline_are_purged_without_resurrecting_rows() {
     let mut net = Net::with(2, |config| config.tombstone_life = LIFE);
     net.attach_all();
     net.write(0, Lifetime::Cluster, "deleted", Operation::Create, b"v").unwrap();
@@ -67,7 +67,7 @@ fn detached_networks_are_forgotten_and_their_numbers_not_used_again() {
 }
 
 #[test]
-fn records_that_earlier_releases_left_of_a_network_go_at_the_start() {
+fn stale_network_records_of_earlier_releases_are_removed_at_startup() {
     let mut net = Net::new(1);
     net.attach_all();
     net.write(0, Lifetime::Cluster, "deleted", Operation::Create, b"v").unwrap();

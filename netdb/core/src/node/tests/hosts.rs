@@ -22,7 +22,7 @@ fn move_to(net: &mut Net, index: usize, addr: SocketAddr) {
 }
 
 #[test]
-fn a_new_address_is_told_at_once_and_called_after_a_restart() {
+fn an_address_change_propagates_immediately_and_peers_persist_it() {
     let mut net = Net::new(4);
     net.run(3 * SECOND);
     net.hosts.iter_mut().for_each(|host| host.events.clear());
@@ -40,7 +40,7 @@ fn a_new_address_is_told_at_once_and_called_after_a_restart() {
 }
 
 #[test]
-fn an_isolated_node_is_back_as_soon_as_it_has_a_new_address() {
+fn an_isolated_node_reconnects_as_soon_as_it_has_a_new_address() {
     let mut net = Net::new(4);
     let cut = [(1, 0), (1, 2), (1, 3)];
     net.cut.extend(cut.iter().flat_map(|(a, b)| [(*a, *b), (*b, *a)]));
@@ -86,7 +86,7 @@ fn duplicate(net: &Net, index: usize) -> Option<(SocketAddr, bool)> {
 }
 
 #[test]
-fn a_copy_of_a_running_node_stands_aside_and_nobody_else_notices() {
+fn a_clone_of_a_running_node_isolates_itself_without_affecting_peers() {
     let mut net = Net::new(3);
     net.attach_all();
     net.run(2 * SECOND);
@@ -118,7 +118,7 @@ fn a_copy_of_a_running_node_stands_aside_and_nobody_else_notices() {
 }
 
 #[test]
-fn an_original_that_comes_back_too_late_waits_for_the_copy_to_end() {
+fn an_original_that_starts_after_its_clone_waits_for_the_clone_to_stop() {
     let mut net = Net::new(3);
     net.attach_all();
     let (id, copied) = (net.id(1), copy(&mut net, 1));
@@ -141,7 +141,7 @@ fn an_original_that_comes_back_too_late_waits_for_the_copy_to_end() {
 }
 
 #[test]
-fn a_dead_predecessor_claims_nothing() {
+fn a_dead_predecessor_causes_no_name_or_address_conflict() {
     let mut net = Net::new(3);
     // A host is reinstalled with its old name and address.
     net.hosts[2].node = None;
@@ -167,7 +167,7 @@ fn a_dead_predecessor_claims_nothing() {
 }
 
 #[test]
-fn a_host_that_was_installed_anew_takes_the_place_of_its_old_node() {
+fn a_reinstalled_host_finds_its_predecessor_by_name() {
     let mut net = Net::new(3);
     let (old, now) = (net.id(2), net.now());
     net.hosts[2].node = None;
@@ -198,7 +198,7 @@ fn a_host_that_was_installed_anew_takes_the_place_of_its_old_node() {
 
 /// Either life may draw the higher generation.
 #[test]
-fn two_lives_from_one_backup_keep_their_rows_though_the_clock_is_behind() {
+fn two_restores_of_one_backup_keep_their_rows_with_a_clock_that_is_behind() {
     let cases = [FIRST_VERSION, LAST_VERSION].map(|version| [(version, [1, 2]), (version, [2, 1])]);
     for (version, seeds) in cases.concat() {
         let mut net = Net::founded_at(version, 3, |_| {});

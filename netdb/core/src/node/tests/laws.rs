@@ -198,7 +198,7 @@ proptest! {
     #![proptest_config(lives())]
 
     #[test]
-    fn all_agree_and_nothing_returns(
+    fn nodes_converge_without_losing_or_resurrecting_rows(
         steps in prop::collection::vec(step(), 1..40),
         version in prop::sample::select(&[FIRST_VERSION, LAST_VERSION][..]),
         upgrade in any::<prop::sample::Index>(),

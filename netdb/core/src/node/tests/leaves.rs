@@ -50,7 +50,7 @@ fn primary(net: &Net, index: usize) -> Key {
 }
 
 #[test]
-fn a_node_that_left_holds_nothing_that_lets_another_in() {
+fn the_key_and_token_of_a_node_that_left_cannot_admit_new_nodes() {
     let mut net = members(4);
     let (key, token, member) = (primary(&net, 3), net.node(3).token().unwrap(), net.id(1));
     assert!(introduce(&mut net, &key, 50, member), "a member's key vouches");
@@ -70,7 +70,7 @@ fn a_node_that_left_holds_nothing_that_lets_another_in() {
 }
 
 #[test]
-fn several_leaves_make_one_rotation_and_restarts_none() {
+fn several_leaves_cause_one_key_rotation_and_restarts_cause_none() {
     let mut net = members(7);
     net.hosts[2].node = None;
     for index in 3..7 {
@@ -87,7 +87,7 @@ fn several_leaves_make_one_rotation_and_restarts_none() {
 }
 
 #[test]
-fn a_leave_is_answered_though_all_stop_at_once() {
+fn a_leave_rotates_key_and_token_even_if_all_nodes_stop_right_after_it() {
     let mut net = members(3);
     let token = net.node(0).token().unwrap().id;
     leave(&mut net, 2);
@@ -99,7 +99,7 @@ fn a_leave_is_answered_though_all_stop_at_once() {
 }
 
 #[test]
-fn introductions_are_judged_before_they_are_stored() {
+fn introductions_are_validated_before_they_are_stored() {
     let mut net = members(4);
     let (old, [own, member, out]) = (primary(&net, 3), [0, 1, 3].map(|index| net.id(index)));
     evict(&mut net, 0, &[3]).unwrap();
@@ -122,7 +122,7 @@ fn a_node_that_left_can_be_evicted() {
 }
 
 #[test]
-fn a_restart_brings_no_grace_for_old_versions() {
+fn a_restart_does_not_reopen_the_grace_period_for_old_versions() {
     let mut net = members(3);
     let victim = net.id(2);
     net.hosts[2].node = None;
@@ -136,7 +136,7 @@ fn a_restart_brings_no_grace_for_old_versions() {
 }
 
 #[test]
-fn nothing_is_sent_to_loopback_or_metadata_on_a_members_word() {
+fn advertised_loopback_link_local_and_metadata_addresses_are_not_contacted() {
     let mut net = members(3);
     let named: [SocketAddr; 3] =
         ["127.0.0.1:22", "169.254.169.254:80", "[fe80::1]:7940"].map(|text| text.parse().unwrap());
@@ -153,7 +153,7 @@ fn nothing_is_sent_to_loopback_or_metadata_on_a_members_word() {
 }
 
 #[test]
-fn a_restored_node_takes_back_those_that_it_let_in_since_and_whom_they_let_in() {
+fn a_restored_node_accepts_members_admitted_after_its_backup() {
     let mut net = members(2);
     let backup = net.hosts[0].disk.clone();
     net.add(2);

@@ -86,7 +86,7 @@ fn private_requests_travel_on_streams_only() {
 }
 
 #[test]
-fn unanswered_requests_end_with_the_reason() {
+fn unanswered_requests_fail_with_a_specific_error() {
     let mut net = Net::new(3);
     // The topic is not served.
     let id = net.ask(0, 1, vec![1]).unwrap();
@@ -118,7 +118,7 @@ fn unanswered_requests_end_with_the_reason() {
 }
 
 #[test]
-fn requests_have_bounds_on_both_sides() {
+fn pending_requests_are_limited_on_sender_and_receiver() {
     let mut net = Net::new(2);
     for _ in 0..MAX_REQUESTS_TO {
         net.ask(0, 1, vec![1]).unwrap();

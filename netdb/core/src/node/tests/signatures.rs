@@ -65,7 +65,7 @@ fn fetch_from_liar(net: &mut Net) {
 }
 
 #[test]
-fn no_member_makes_another_leave() {
+fn a_member_cannot_forge_the_leave_of_another_member() {
     for mut net in clusters(|_| {}) {
         let (id, cluster) = (net.id(OWNER), name(CLUSTER_NETWORK));
         let record = net.node(0).members.presences().record(id).unwrap().clone();
@@ -92,7 +92,7 @@ fn no_member_makes_another_leave() {
 }
 
 #[test]
-fn no_byte_of_a_signed_row_can_be_changed_on_its_way() {
+fn a_signed_row_cannot_be_modified_in_transit() {
     for mut net in clusters(|_| {}) {
         net.call(OWNER, |node, now| node.attach(now, &name("other"))).unwrap();
         net.call(0, |node, now| node.attach(now, &name("other"))).unwrap();
@@ -138,7 +138,7 @@ fn progress_counts_only_as_far_as_its_writer_has_signed() {
 }
 
 #[test]
-fn rows_that_are_held_back_or_brought_back_are_mended_by_their_owner() {
+fn withheld_or_resurrected_rows_are_repaired_by_their_owner() {
     for mut net in clusters(|_| {}) {
         put(&mut net, OWNER, "deleted", "true");
         net.run(SECOND);
@@ -160,7 +160,7 @@ fn rows_that_are_held_back_or_brought_back_are_mended_by_their_owner() {
 }
 
 #[test]
-fn nobody_elses_word_removes_the_rows_of_a_restarting_owner() {
+fn peers_cannot_delete_the_rows_of_a_restarting_owner() {
     for mut net in clusters(|_| {}) {
         let gone = vec![Gone { dot: net.owned(0, OWNER)[0].dot, by: None }];
         let lie = |net: &mut Net| {
@@ -183,7 +183,7 @@ fn nobody_elses_word_removes_the_rows_of_a_restarting_owner() {
 }
 
 #[test]
-fn two_values_under_one_dot_are_found_and_settled() {
+fn conflicting_values_with_the_same_dot_are_detected_and_resolved() {
     for mut net in clusters(|_| {}) {
         let first = net.owned(0, OWNER).remove(0);
         let other =
@@ -198,7 +198,7 @@ fn two_values_under_one_dot_are_found_and_settled() {
 }
 
 #[test]
-fn a_full_network_leaves_each_member_its_share() {
+fn a_full_network_still_accepts_rows_within_each_members_quota() {
     for mut net in clusters(|config| (config.max_entries, config.max_bytes) = (30, 64 * 1024)) {
         for n in 0..100_u8 {
             let stranger = Identity::generate(&mut net::entropy(n.into()));
@@ -237,7 +237,7 @@ fn a_full_network_leaves_each_member_its_share() {
 }
 
 #[test]
-fn who_fetches_all_rows_checks_one_signature_for_each_owner() {
+fn a_full_sync_needs_one_signature_per_owner() {
     for mut net in clusters(|_| {}) {
         for n in 0..300 {
             put(&mut net, OWNER, &format!("k{}", n % 200), &format!("{n}"));
@@ -290,7 +290,7 @@ fn signatures_of_shared_rows_outlive_restarts_and_their_writer() {
 }
 
 #[test]
-fn an_upgrade_signs_rows_unnoticed_and_keeps_those_of_absent_owners() {
+fn an_upgrade_signs_rows_without_events_and_keeps_rows_of_absent_owners() {
     let mut net = Net::new(4);
     net.attach_all();
     for index in 0..4 {
@@ -337,7 +337,7 @@ fn an_upgrade_signs_rows_unnoticed_and_keeps_those_of_absent_owners() {
 }
 
 #[test]
-fn a_lowered_version_does_not_end_signatures() {
+fn lowering_the_protocol_version_does_not_disable_signatures() {
     let mut net = Net::signed(2, |_| {});
     net.call(1, |node, now| node.write_own_table(now, records::PROTOCOL, records::AGREED, None));
     net.run(DELAY * 2);
@@ -349,7 +349,7 @@ fn a_lowered_version_does_not_end_signatures() {
 }
 
 #[test]
-fn rows_that_were_deleted_before_an_upgrade_hold_up_nobody() {
+fn rows_deleted_before_an_upgrade_do_not_block_a_sync() {
     for is_expired in [false, true] {
         let mut net = Net::with(3, |config| config.tombstone_life = MINUTE * 3);
         net.attach_all();
@@ -369,7 +369,7 @@ fn rows_that_were_deleted_before_an_upgrade_hold_up_nobody() {
 }
 
 #[test]
-fn shared_rows_that_others_overwrite_do_not_free_a_share_of_a_full_network() {
+fn overwritten_shared_rows_do_not_free_quota_in_a_full_network() {
     for mut net in clusters(|config| config.max_entries = 30) {
         for key in (0..100).map(|n| format!("job{n}")) {
             if net.write(0, Lifetime::Cluster, &key, Operation::Create, b"todo").is_ok() {
@@ -387,7 +387,7 @@ fn shared_rows_that_others_overwrite_do_not_free_a_share_of_a_full_network() {
 }
 
 #[test]
-fn the_keys_of_a_former_member_count_for_all_its_manifests_in_a_batch() {
+fn a_former_members_keys_verify_all_its_manifests_in_a_batch() {
     let mut net = Net::signed(3, |_| {});
     net.attach_all();
     for key in ["a", "b", "c"] {

@@ -69,7 +69,7 @@ fn a_rotation_goes_on_without_a_straggler_which_fetches_the_key_later() {
 }
 
 #[test]
-fn keys_that_nobody_has_hold_up_no_rotation() {
+fn announcing_nonexistent_keys_does_not_block_rotation() {
     let mut net = members(4);
     announce(&mut net, KeyId([0; 8]), 2);
     net.run(SECOND);
@@ -83,7 +83,7 @@ fn keys_that_nobody_has_hold_up_no_rotation() {
 }
 
 #[test]
-fn no_keyring_strikes_or_crowds_out_the_new_key() {
+fn a_peer_keyring_cannot_remove_or_displace_the_new_key() {
     let mut net = members(4);
     let new = rotate_without_one(&mut net);
     let mut struck = net.node(3).gossip().keyring().clone();
@@ -101,7 +101,7 @@ fn no_keyring_strikes_or_crowds_out_the_new_key() {
 }
 
 #[test]
-fn rows_that_are_turned_back_or_deleted_hold_up_no_rotation() {
+fn reverted_or_deleted_key_records_do_not_block_rotation() {
     let mut net = members(4);
     let new = rotate_without_one(&mut net);
     despite(&mut net, MINUTE * 3, |net, round| {
@@ -113,7 +113,7 @@ fn rows_that_are_turned_back_or_deleted_hold_up_no_rotation() {
 }
 
 #[test]
-fn new_keys_without_end_keep_no_old_one_alive() {
+fn continuous_new_keys_do_not_prevent_retiring_the_old_key() {
     let mut net = members(4);
     net.config.key_retire_after = MINUTE;
     for index in 0..4 {

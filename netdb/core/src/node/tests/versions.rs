@@ -35,7 +35,7 @@ fn all_alive(net: &Net) -> bool {
 }
 
 #[test]
-fn the_cluster_follows_a_version_that_all_speak_for_a_while() {
+fn the_cluster_adopts_a_version_after_all_nodes_support_it_for_a_while() {
     let mut net = Net::new(3);
     reinstall(&mut net, 2, FIRST_VERSION);
     net.run(UPGRADE_SETTLE * 2);
@@ -71,7 +71,7 @@ fn the_cluster_follows_a_version_that_all_speak_for_a_while() {
 }
 
 #[test]
-fn the_next_version_does_not_wait_for_a_node_that_is_down_for_good() {
+fn a_protocol_upgrade_does_not_wait_for_a_node_marked_as_lost() {
     let mut net = Net::new(3);
     reinstall(&mut net, 2, FIRST_VERSION);
     net.hosts[2].node = None;
@@ -84,7 +84,7 @@ fn the_next_version_does_not_wait_for_a_node_that_is_down_for_good() {
 }
 
 #[test]
-fn an_old_release_that_was_skipped_is_left_out_until_its_host_is_upgraded() {
+fn a_host_that_missed_the_upgrade_is_excluded_until_it_is_upgraded() {
     let mut net = Net::new(4);
     reinstall(&mut net, 3, FIRST_VERSION);
     let behind = UpgradeError::Behind(vec![net.id(3)]);
@@ -110,7 +110,7 @@ fn an_old_release_that_was_skipped_is_left_out_until_its_host_is_upgraded() {
 }
 
 #[test]
-fn a_host_that_goes_back_to_an_old_release_after_the_change_is_left_out() {
+fn a_host_downgraded_after_the_protocol_upgrade_is_excluded() {
     let mut net = Net::new(3);
     net.run(MINUTE);
     net.call(0, Node::finish_upgrade).unwrap();
@@ -123,7 +123,7 @@ fn a_host_that_goes_back_to_an_old_release_after_the_change_is_left_out() {
 }
 
 #[test]
-fn a_node_that_starts_cut_off_calls_nobody_outdated() {
+fn a_node_that_starts_isolated_reports_no_peer_as_outdated() {
     let mut net = Net::new(3);
     net.run(MINUTE);
     net.call(0, Node::finish_upgrade).unwrap();
@@ -134,7 +134,7 @@ fn a_node_that_starts_cut_off_calls_nobody_outdated() {
 }
 
 #[test]
-fn a_node_that_was_away_while_the_others_moved_on_follows_them() {
+fn a_node_absent_during_an_upgrade_adopts_the_new_version() {
     for restarts in [false, true] {
         let mut net = Net::new(3);
         if restarts {
@@ -155,7 +155,7 @@ fn a_node_that_was_away_while_the_others_moved_on_follows_them() {
 }
 
 #[test]
-fn nobody_takes_a_version_back() {
+fn a_member_cannot_lower_the_agreed_protocol_version() {
     let mut net = Net::new(3);
     net.call(0, Node::finish_upgrade).unwrap();
     net.run(MINUTE);

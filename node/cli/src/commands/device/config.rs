@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_drawing_has_every_module_of_a_typical_code_and_fits_80_columns() {
+    fn qr_code_is_rendered_completely_within_80_columns() {
         let text = "x".repeat(400);
         let (code, drawing) =
             (QrCode::encode_text(&text, QrCodeEcc::Low).unwrap(), qr_code(&text).unwrap());

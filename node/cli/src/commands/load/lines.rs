@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_keys_and_values() {
+    fn tsv_lines_are_split_into_key_and_value() {
         let rows = read(b"a\t1\n\nb\tx\ty\r\n\xff\t").unwrap();
         let expected: Vec<Numbered> = vec![
             (1, b"a".to_vec(), b"1".to_vec()),
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_windows_and_spreadsheets_have_the_same_rows() {
+    fn tsv_input_accepts_bom_crlf_and_utf16() {
         let rows = vec![(1, b"k1".to_vec(), b"v1".to_vec()), (2, b"k2".to_vec(), b"v2".to_vec())];
         assert_eq!(read(b"\xef\xbb\xbfk1\tv1\r\nk2\tv2\r\n"), Ok(rows));
         assert_eq!(read(b"\xef\xbb\xbf"), Ok(vec![]));
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_without_a_key_are_counted_and_no_rows() {
+    fn lines_without_a_key_are_counted_and_skipped() {
         let mut input = Cursor::new(b"\t\n\t#\na\t1\n\t#\n");
         let mut lines = Lines::new(&mut input, String::new(), RowFormat::Tsv, None);
         let mut rows = 0;
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_line_is_named() {
+    fn invalid_line_is_reported_with_its_line_number() {
         assert_eq!(
             read(b"a\t1\nb 2\n"),
             Err("line 2: no tab between key and value; for other formats, use `--from csv` or \
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_line_does_not_end_the_file() {
+    fn parsing_continues_after_an_invalid_line() {
         let mut input = Cursor::new(b"a\t1\nb 2\nc\t3\n");
         let mut lines = Lines::new(&mut input, String::new(), RowFormat::Tsv, None);
         let kinds = [(); 4].map(|()| match lines.next().unwrap() {
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_csv_file_is_read_however_a_spreadsheet_saved_it() {
+    fn csv_dialects_are_parsed_and_malformed_csv_is_rejected() {
         let rows = vec![(2, b"a".to_vec(), b"x\ny".to_vec()), (4, b"b".to_vec(), b"1,2".to_vec())];
         for text in [
             "key,value\na,\"x\ny\"\nb,\"1,2\"\n",
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn json_is_read_by_line_with_or_without_its_frame() {
+    fn json_rows_are_parsed_with_or_without_an_enclosing_array() {
         let row = |key: &str| {
             format!(
                 r#"{{"table":"t","key":{{"encoding":"text","data":"{key}"}},"value":{{"encoding":"hex","data":"ff"}}}}"#

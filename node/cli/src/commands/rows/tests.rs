@@ -41,7 +41,7 @@ fn printed(terminal: Terminal, wide: bool) -> Vec<String> {
 }
 
 #[test]
-fn at_80_columns_are_hidden_and_the_key_is_whole() {
+fn width_80_hides_columns_but_keeps_the_full_key() {
     let lines = printed(Terminal { width: Some(80), ..Terminal::default() }, false);
     assert!(lines.iter().all(|line| width(line) <= 80), "{lines:#?}");
     let heading: Vec<_> = lines[0].split_whitespace().collect();
@@ -53,7 +53,7 @@ fn at_80_columns_are_hidden_and_the_key_is_whole() {
 }
 
 #[test]
-fn at_120_only_the_value_is_truncated() {
+fn width_120_truncates_only_the_value() {
     let lines = printed(Terminal { width: Some(120), ..Terminal::default() }, false);
     assert!(lines.iter().all(|line| width(line) <= 120), "{lines:#?}");
     for whole in ["frontend", "endpoints", "owner", "host-3.example", "suspect"] {
@@ -63,7 +63,7 @@ fn at_120_only_the_value_is_truncated() {
 }
 
 #[test]
-fn wide_and_piped_cut_nothing() {
+fn wide_and_piped_output_are_not_truncated() {
     let wide = printed(Terminal { width: Some(80), ..Terminal::default() }, true);
     let piped = printed(Terminal::default(), false);
     for lines in [&wide, &piped] {

@@ -169,7 +169,7 @@ mod tests {
     use crate::commands::top::sample::tests::sample;
 
     #[test]
-    fn everything_is_in_a_frame_that_fits() {
+    fn top_frame_shows_all_sections_within_80_columns() {
         let now = sample(&[("packets_sent", 100)], 5);
         let frame = Frame::between(&sample(&[], 0), &now);
         let terminal = Terminal { width: Some(80), ..Terminal::default() };

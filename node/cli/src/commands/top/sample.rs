@@ -256,7 +256,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn rates_are_what_changed_in_the_time_between() {
+    fn rates_are_computed_from_counter_deltas() {
         let before = sample(&[("packets_sent", 100), ("packets_dropped_replayed", 1)], 5);
         let counts = [
             ("packets_sent", 300),
@@ -282,7 +282,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn those_that_dont_answer_come_first_then_the_late_then_the_slow() {
+    fn slowest_peers_are_ordered_unresponsive_then_late_then_slow() {
         let now = sample(&[], 0);
         let frame = Frame::between(&now, &now);
         let order: Vec<_> = frame.slowest.iter().filter_map(|peer| peer.name.as_deref()).collect();

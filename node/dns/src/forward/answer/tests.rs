@@ -58,7 +58,7 @@ fn ttl(message: &Message) -> u32 {
 }
 
 #[test]
-fn an_answer_holds_as_long_as_its_least_record() {
+fn answer_ttl_is_the_lowest_record_ttl() {
     let ok = ResponseCode::NoError;
     assert_eq!(ttl(&response(ok, vec![address(60), address(30)], vec![])), 30);
     assert_eq!(ttl(&response(ok, vec![address(60)], vec![soa(20, 10)])), 20);
@@ -68,7 +68,7 @@ fn an_answer_holds_as_long_as_its_least_record() {
 }
 
 #[test]
-fn a_no_holds_as_long_as_its_soa_says() {
+fn negative_answer_ttl_comes_from_the_soa_record() {
     let no = ResponseCode::NXDomain;
     assert_eq!(ttl(&response(no, vec![], vec![soa(60, 30)])), 30);
     assert_eq!(ttl(&response(no, vec![], vec![soa(20, 30)])), 20);
@@ -82,7 +82,7 @@ fn a_no_holds_as_long_as_its_soa_says() {
 }
 
 #[test]
-fn other_messages_are_strays() {
+fn mismatched_or_malformed_responses_are_ignored() {
     let good = response(ResponseCode::NoError, vec![address(60)], vec![]);
     let bytes = good.to_vec().unwrap();
     assert!(matches!(parse(&query(), 9, &bytes), Parsed::Answer(_)));
@@ -108,21 +108,21 @@ fn other_messages_are_strays() {
 }
 
 #[test]
-fn letters_do_not_matter() {
+fn question_matching_is_case_insensitive() {
     let mut other = response(ResponseCode::NoError, vec![address(60)], vec![]);
     other.queries[0].name = name("A.eXample.");
     assert!(matches!(parsed(&other), Parsed::Answer(_)));
 }
 
 #[test]
-fn an_answer_has_a_bound_of_records() {
+fn response_with_too_many_records_is_ignored() {
     let of = |count| response(ResponseCode::NoError, vec![address(60); count], vec![]);
     assert!(matches!(parsed(&of(MAX_RECORDS)), Parsed::Answer(_)));
     assert_eq!(parsed(&of(MAX_RECORDS + 1)), Parsed::Stray);
 }
 
 #[test]
-fn refusals_and_cut_answers_are_told_apart() {
+fn error_and_truncated_responses_are_classified_separately() {
     let of = |code| parsed(&response(code, vec![], vec![]));
     for code in [ResponseCode::ServFail, ResponseCode::Refused, ResponseCode::NotAuth] {
         assert_eq!(of(code), Parsed::Refused { form: false });
@@ -141,7 +141,7 @@ fn refusals_and_cut_answers_are_told_apart() {
 }
 
 #[test]
-fn a_refusal_needs_no_question() {
+fn error_response_is_accepted_without_a_question_section() {
     let of = |code: u8| parse(&query(), 9, &[0, 9, 0x80, code, 0, 0, 0, 0, 0, 0, 0, 0]);
     assert_eq!([of(1), of(4)], [Parsed::Refused { form: true }, Parsed::Refused { form: true }]);
     assert_eq!([of(2), of(5)], [Parsed::Refused { form: false }, Parsed::Refused { form: false }]);
@@ -173,7 +173,7 @@ fn asked(cares: bool) -> ForwardedQuery {
 }
 
 #[test]
-fn a_kept_answer_grows_old_and_is_the_clients_own() {
+fn cached_response_has_the_remaining_ttl_and_the_clients_id_and_flags() {
     let mut message = response(ResponseCode::NoError, vec![address(60)], vec![]);
     message.metadata.authentic_data = true;
     message.set_edns(Edns::new());
@@ -194,7 +194,7 @@ fn a_kept_answer_grows_old_and_is_the_clients_own() {
 }
 
 #[test]
-fn a_failure_is_told_and_kept_for_a_moment() {
+fn failure_returns_servfail_with_an_extended_error_and_expires_soon() {
     let now = Instant::now();
     let found = QuestionResult::failure(rcode::SERV_FAIL, ede::NETWORK_ERROR, now);
     assert_eq!(found.ends(), Some(now + FAILURE_LIFE));

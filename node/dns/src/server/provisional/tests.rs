@@ -105,7 +105,7 @@ async fn only_the_engines_own_networks_override_the_tables() {
 }
 
 #[tokio::test]
-async fn a_query_waits_for_a_pending_description_instead_of_asking_the_engine() {
+async fn query_waits_for_pending_container_data_instead_of_using_the_engine() {
     let (client, tables, count) = sandbox(Certainty::Pending);
     let describe = async {
         tokio::task::yield_now().await;
@@ -116,7 +116,7 @@ async fn a_query_waits_for_a_pending_description_instead_of_asking_the_engine() 
 }
 
 #[tokio::test]
-async fn the_engine_is_asked_if_the_description_stays_pending() {
+async fn query_falls_back_to_the_engine_if_container_data_stays_pending() {
     let (client, ..) = sandbox(Certainty::Pending);
     assert_eq!(resolve(&client, "redis", "A").await, "172.18.0.2");
 }

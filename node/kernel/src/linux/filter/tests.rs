@@ -71,7 +71,7 @@ fn firewall() -> Firewall {
 }
 
 #[test]
-fn rules_chains_and_sets_are_read_as_they_were_written() {
+fn rules_chains_and_sets_round_trip_through_netlink() {
     let mark = Some(Mark::UNFINISHED);
     let links = [("mesh0".parse().unwrap(), SeenLink { mark, ..SeenLink::default() })].into();
     let tables = firewall().tables(&links);
@@ -108,7 +108,7 @@ fn is_read_as_written(layer: Layer, table: Table) {
 }
 
 #[test]
-fn no_message_is_longer_than_its_lengths_can_say() {
+fn large_element_lists_are_split_to_fit_netlink_length_fields() {
     let elements: Elements = (0_u32..2000).map(|n| (vec_of(n, 24), vec_of(n, 20))).collect();
     let edit = Edit::AddElements("ports-v6".into(), elements.clone());
     let messages = encode::edit(Layer::Packets, &edit);
@@ -124,7 +124,7 @@ fn vec_of(number: u32, length: usize) -> Vec<u8> {
 }
 
 #[test]
-fn truncated_messages_do_no_harm() {
+fn decoding_truncated_messages_never_panics() {
     let tables = firewall().tables(&BTreeMap::new());
     let rules = tables[&Layer::Packets].chains["publish"].rules.clone();
     for message in encode::edit(Layer::Packets, &Edit::SetRules("publish".into(), rules)) {
@@ -148,7 +148,7 @@ fn dump_messages(elements: &Elements, each: usize) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn elements_that_one_dump_skips_are_found_by_the_next() {
+fn set_dump_is_repeated_until_two_dumps_agree() {
     let all: Elements = (0_u32..900).map(|n| (vec_of(n, 8), vec_of(n, 8))).collect();
     let mut looks = [300..400, 0..0, 0..0].into_iter().map(|lost| {
         let is_told = |(key, _): &(&Vec<u8>, &Vec<u8>)| {

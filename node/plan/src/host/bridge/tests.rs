@@ -61,7 +61,7 @@ fn wanted(record: &NetworkRecord, numbers: &[u8]) -> Desired {
 }
 
 #[test]
-fn the_bridge_is_the_gateway_and_every_station_is_told() {
+fn bridge_plan_has_gateway_addresses_nat_and_static_ports() {
     let record = record(&[("172.18.0.0/20", "172.18.0.1"), ("fd00::/64", "fd00::1")], false);
     let Desired { links: wanted, firewalls, .. } = wanted(&record, &[2, 3]);
     let host = &wanted[&Netns::Host];
@@ -85,7 +85,7 @@ fn the_bridge_is_the_gateway_and_every_station_is_told() {
 }
 
 #[test]
-fn an_internal_network_leads_nowhere() {
+fn internal_network_has_no_routes_or_forwarding() {
     let record = record(&[("172.18.0.0/20", "172.18.0.1")], true);
     let Desired { links: wanted, firewalls, .. } = wanted(&record, &[2]);
     let name = bridge_name(ID).unwrap();
@@ -98,7 +98,7 @@ fn an_internal_network_leads_nowhere() {
 }
 
 #[test]
-fn sandboxes_do_not_meet_on_the_gateway() {
+fn gateway_bridge_ports_are_isolated() {
     let mut record = record(&[("172.18.0.0/20", "172.18.0.1")], false);
     record.name = Name::new(GATEWAY).unwrap();
     let wanted = wanted(&record, &[2]).links;
@@ -107,7 +107,7 @@ fn sandboxes_do_not_meet_on_the_gateway() {
 }
 
 #[test]
-fn it_comes_with_the_first_endpoint_and_goes_with_the_last() {
+fn bridge_exists_only_while_it_has_endpoints() {
     let record = record(&[("172.18.0.0/20", "172.18.0.1")], false);
     let mut model = Model::default();
     for place in [Netns::Host, Netns::Sandbox("/run/2".into())] {

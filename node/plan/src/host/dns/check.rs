@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_have_one_to_63_bytes() {
+    fn dns_labels_must_have_1_to_63_bytes() {
         let check = |text: &str| check(&text.parse().unwrap()).map_err(|error| error.to_string());
         let long = "a".repeat(MAX_LABEL_LEN + 1);
         for good in ["web", "shop.1", "under_score", "end-", &long[1..]] {

@@ -75,7 +75,7 @@ mod tests {
     };
 
     #[test]
-    fn only_the_search_for_a_name_without_addresses_stays_inside() {
+    fn search_list_expansion_of_a_local_name_is_not_forwarded() {
         let list = SearchList { own: "our.internal", others: &["corp.example".into()] };
         let mut searches = Searches::default();
         for (now_ms, name, family, of_view, expected) in [

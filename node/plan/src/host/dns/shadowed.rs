@@ -54,7 +54,7 @@ mod tests {
     };
 
     #[test]
-    fn a_name_goes_before_an_alias_and_the_older_before_the_younger() {
+    fn service_name_shadows_an_alias_and_older_shadows_newer() {
         let id = |n| ServiceId([n; 16]);
         let service = |n: u8, name: &str, network, aliases: &str| {
             let plain = ServiceRecord::new(

@@ -92,7 +92,7 @@ impl Site {
 }
 
 #[test]
-fn an_endpoint_is_known_by_its_names_however_they_are_written_out() {
+fn endpoint_resolves_by_short_and_qualified_names() {
     let mut site = Site::new();
     let mut record = endpoint("API-1", &["10.0.0.2/24", "fd00::2/64"]);
     record.aliases = vec![name("api")];
@@ -113,7 +113,7 @@ fn an_endpoint_is_known_by_its_names_however_they_are_written_out() {
 }
 
 #[test]
-fn a_name_without_the_family_has_no_data() {
+fn name_without_an_address_of_the_family_returns_nodata() {
     let mut site = Site::new();
     put(&mut site.zone, A, 1, &endpoint("api", &["10.0.0.2/24"]), OwnerStatus::Up);
     assert_eq!(site.ask("api", Family::V6), (Verdict::NoData, vec![]));
@@ -121,7 +121,7 @@ fn a_name_without_the_family_has_no_data() {
 
 /// Packets reach only the older endpoint.
 #[test]
-fn of_two_endpoints_with_one_address_the_older_is_found_by_name() {
+fn only_the_older_endpoint_resolves_in_an_address_conflict() {
     let mut site = Site::new();
     let (old, young) = (EndpointId::new([9; 8], 5), EndpointId::new([1; 8], 6));
     for (node, id, called) in [(A, old, "old"), (B, young, "young")] {
@@ -135,7 +135,7 @@ fn of_two_endpoints_with_one_address_the_older_is_found_by_name() {
 }
 
 #[test]
-fn a_service_is_its_address_or_its_backends() {
+fn service_name_resolves_to_its_vip_or_its_backends() {
     let mut site = Site::new();
     put(&mut site.zone, A, 1, &backend("web.1", "10.0.0.2/24"), OwnerStatus::Up);
     put(&mut site.zone, B, 2, &backend("web.2", "10.0.0.3/24"), OwnerStatus::Up);
@@ -167,7 +167,7 @@ fn a_service_is_its_address_or_its_backends() {
 }
 
 #[test]
-fn only_backends_that_take_new_work_are_told_of_a_service() {
+fn service_name_resolves_only_to_backends_that_accept_connections() {
     let mut site = Site::new();
     for (id, state, health, weight) in [
         (2, BackendState::Draining, Health::Healthy, 1),
@@ -189,7 +189,7 @@ fn only_backends_that_take_new_work_are_told_of_a_service() {
 }
 
 #[test]
-fn suspected_come_last_and_failed_not_at_all() {
+fn backends_on_suspected_hosts_sort_last_and_on_failed_hosts_are_omitted() {
     let mut site = Site::new();
     for id in 2..10 {
         let record = backend(&format!("web.{id}"), &format!("10.0.0.{id}/24"));
@@ -210,7 +210,7 @@ fn suspected_come_last_and_failed_not_at_all() {
 }
 
 #[test]
-fn parts_explain_the_answer() {
+fn lookup_explanation_matches_the_dns_answer() {
     let mut site = Site::new();
     for (id, standing) in
         [(2, OwnerStatus::Up), (3, OwnerStatus::Suspected), (4, OwnerStatus::Failed)]
@@ -243,7 +243,7 @@ fn parts_explain_the_answer() {
 }
 
 #[test]
-fn the_order_is_another_one_each_time() {
+fn answer_order_is_shuffled_uniformly() {
     let mut site = Site::new();
     for id in 2..6 {
         let record = backend(&format!("web.{id}"), &format!("10.0.0.{id}/24"));
@@ -263,7 +263,7 @@ fn the_order_is_another_one_each_time() {
 }
 
 #[test]
-fn names_that_may_still_come_are_not_denied() {
+fn unknown_names_are_not_denied_before_the_zone_is_synced() {
     let mut site = Site::new();
     put(&mut site.zone, A, 1, &backend("web.1", "10.0.0.2/24"), OwnerStatus::Up);
     site.synced = false;
@@ -278,7 +278,7 @@ fn names_that_may_still_come_are_not_denied() {
 }
 
 #[test]
-fn addresses_of_our_networks_have_names_or_none() {
+fn reverse_lookup_is_authoritative_only_for_cluster_subnets() {
     let mut site = Site::new();
     put(&mut site.zone, A, 1, &endpoint("API", &["10.0.0.2/24"]), OwnerStatus::Up);
     put(&mut site.zone, A, 2, &endpoint("old", &["10.0.0.3/24"]), OwnerStatus::Failed);
@@ -315,7 +315,7 @@ fn a_service_is_in_the_zone_of_its_network_alone() {
 }
 
 #[test]
-fn of_an_endpoint_on_two_nodes_the_one_that_moved_counts() {
+fn moved_endpoint_resolves_to_its_new_address() {
     let mut site = Site::new();
     put(&mut site.zone, B, 1, &endpoint("api", &["10.0.0.2/24"]), OwnerStatus::Up);
     let moved = EndpointRecord { moves: 1, ..endpoint("api", &["10.0.0.3/24"]) };
@@ -371,7 +371,7 @@ fn take(zone: &mut Zone, step: &Step) {
 proptest! {
     /// Whatever came before, the zone equals one that is built from the present rows in the opposite order.
     #[test]
-    fn a_zone_follows_from_its_rows_alone(steps in steps()) {
+    fn zone_is_independent_of_the_update_order(steps in steps()) {
         let mut zone = Zone::default();
         for step in &steps {
             take(&mut zone, step);
@@ -396,7 +396,7 @@ proptest! {
 }
 
 #[test]
-fn a_service_is_found_by_its_further_names() {
+fn service_resolves_by_its_aliases() {
     let mut site = Site::new();
     let of_web = service(ServiceMode::Vip, &["10.0.0.9"], 5);
     let labels = [(ALIASES.into(), "www, Front".into())].into();
@@ -425,7 +425,7 @@ fn a_service_is_found_by_its_further_names() {
 }
 
 #[test]
-fn the_first_network_with_a_name_answers_alone() {
+fn name_resolves_only_in_the_first_network_that_has_the_name() {
     let zone = |addresses: &[&str], standing| {
         let mut zone = Zone::default();
         put(&mut zone, A, 1, &endpoint("db", addresses), standing);
@@ -455,7 +455,7 @@ fn the_first_network_with_a_name_answers_alone() {
 }
 
 #[test]
-fn a_further_name_of_two_services_leads_to_the_one_with_backends() {
+fn shared_service_alias_prefers_the_service_with_backends() {
     let mut site = Site::new();
     let labels: alloc::collections::BTreeMap<_, _> = [(ALIASES.into(), "www".into())].into();
     let old = ServiceRecord { name: name("old"), ..service(ServiceMode::Vip, &["10.0.0.8"], 1) };
@@ -474,7 +474,7 @@ fn a_further_name_of_two_services_leads_to_the_one_with_backends() {
 }
 
 #[test]
-fn an_alias_of_several_backends_leads_to_those_that_are_ready() {
+fn shared_backend_alias_prefers_ready_backends() {
     let mut site = Site::new();
     let with = |task: &str, address: &str, health| {
         let backend = Some(Backend { health, ..Backend::new(name("web"), name(task)) });
@@ -490,7 +490,7 @@ fn an_alias_of_several_backends_leads_to_those_that_are_ready() {
 }
 
 #[test]
-fn a_service_of_stopped_containers_leaves_its_names_to_running_ones() {
+fn running_containers_take_over_the_names_of_a_stopped_service() {
     let mut site = Site::new();
     let labels = [(ALIASES.into(), "db".into()), ("netnode.docker".into(), "yes".into())].into();
     let stopped = ServiceRecord { labels, ..service(ServiceMode::Vip, &["10.0.0.9"], 1) };
@@ -504,7 +504,7 @@ fn a_service_of_stopped_containers_leaves_its_names_to_running_ones() {
 }
 
 #[test]
-fn an_alias_of_two_projects_on_a_shared_network_is_answered_by_the_own_one() {
+fn alias_shared_by_two_projects_resolves_to_the_clients_project() {
     let [mut shared, mut own] = [Zone::default(), Zone::default()];
     let with_alias = |called: &str, vip, created_us| {
         let labels = [(ALIASES.into(), "db".into())].into();

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_inside_of_wireguard_are_opened_on_its_link_alone() {
+    fn tunnelled_ports_are_opened_only_on_the_wireguard_interface() {
         let nft = Barrier::Nft { table: "inet fw".into(), chain: "input".into() };
         let commands = [Barrier::Ufw, Barrier::Iptables { v4: true }, nft]
             .map(|by| by.command(Opening::Udp(4789), true));
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_other_hosts_can_add_nothing_to_a_command() {
+    fn remote_table_and_chain_names_cannot_inject_shell_commands() {
         let nft =
             |table: &str, chain: &str| Barrier::Nft { table: table.into(), chain: chain.into() };
         assert!(nft("inet my-fw", "input_1").is_sound());

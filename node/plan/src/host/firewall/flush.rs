@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn each_port_of_a_range_leads_to_its_own_port_of_the_backend() {
+    fn flows_to_a_port_range_are_kept_only_for_the_matching_backend_port() {
         let mut firewall = HostFirewall::default();
         firewall.away.subnets = ["10.1.0.0/24".parse().unwrap()].into();
         let front = Front { bind: Bind::Any, protocol: Protocol::Udp, port: 50, count: 10 };
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn outgoing_connections_end_with_their_endpoint() {
+    fn outbound_flows_are_flushed_when_their_endpoint_is_removed() {
         let before = host(&[("10.1.0.2", Kept::All), ("10.1.0.3", Kept::All)], TWO);
         let ends = host(&[("10.1.0.3", Kept::All)], TWO).ends_of(&before).unwrap();
         let out = flow(Protocol::Udp, "203.0.113.1:514", "203.0.113.1:514");
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_another_address_is_another_port() {
+    fn flush_distinguishes_the_same_port_on_different_addresses() {
         let at = |first: &str, second: &str| {
             let mut firewall = HostFirewall::default();
             for (n, to) in [(1, first), (2, second)] {
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_that_shows_its_own_address_elsewhere_begins_anew() {
+    fn unmasqueraded_outbound_flows_are_flushed() {
         let ends = host(&[("10.1.0.2", Kept::All)], ONE).untranslated().unwrap();
         let own = IpAddr::from([10, 1, 0, 2]);
         let to = |to| Flow { from: own, back: own, ..flow(Protocol::Udp, to, to) };

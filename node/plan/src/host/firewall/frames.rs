@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn each_network_has_its_hosts() {
+    fn vni_sets_list_the_hosts_of_each_network() {
         let table = firewall(&["192.0.2.2", "2001:db8::2"]).table().unwrap();
         let elements = |set: &str| table.sets[set].elements.keys().cloned().collect::<Vec<_>>();
         assert_eq!(elements("vnis-local"), [encode_vni(4096)]);
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_of_the_last_run_stay_until_all_are_known() {
+    fn stale_hosts_stay_allowed_until_the_host_list_is_complete() {
         let mut kernel = SeenFirewall::default();
         let mut apply = |hosts, lacks_hosts| {
             let edits = edits(
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn source_ports_have_their_bits_in_common() {
+    fn source_port_mask_matches_exactly_the_source_port_range() {
         let (first, end) = SOURCE_PORTS;
         assert!((first..=end).all(|port| port & SOURCE_MASK == first));
         assert!([first - 1, end + 1].iter().all(|port| port & SOURCE_MASK != first));

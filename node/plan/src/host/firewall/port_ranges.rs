@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_one_rule_whatever_its_length() {
+    fn port_range_is_one_rule_regardless_of_its_length() {
         for count in [2, 10_000] {
             assert_eq!(size(&range(count, &["10.1.0.2:30000"])), (1, 0));
             assert_eq!(size(&range(count, &["10.1.0.2:30000", "10.1.0.3:30000"])), (1, 2));
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shifted_range_is_single_ports() {
+    fn shifted_port_range_is_expanded_to_single_ports() {
         let mut published = range(3, &["10.1.0.2:9000"]);
         let ends = |published: &BTreeMap<Front, Backs>| -> Vec<(u16, u16)> {
             expand_shifted(published)

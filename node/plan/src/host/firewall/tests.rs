@@ -70,7 +70,7 @@ fn settle(model: &mut Model, firewall: &HostFirewall) -> Vec<Edit> {
 }
 
 #[test]
-fn it_comes_stays_and_goes() {
+fn rules_are_installed_once_and_removed_when_unused() {
     let mut model = model();
     assert!(!settle(&mut model, &firewall()).is_empty());
     assert_eq!(settle(&mut model, &firewall()), []);
@@ -79,7 +79,7 @@ fn it_comes_stays_and_goes() {
 }
 
 #[test]
-fn ports_of_tunnels_need_no_table_and_are_in_two_chains_of_it() {
+fn tunnel_ports_add_rules_to_two_chains_but_create_no_table() {
     let tunnels = [4789].into();
     assert_eq!(HostFirewall { tunnels, ..HostFirewall::default() }.table(), None);
     let rules =
@@ -90,7 +90,7 @@ fn ports_of_tunnels_need_no_table_and_are_in_two_chains_of_it() {
 }
 
 #[test]
-fn ports_that_need_ipsec_need_a_table() {
+fn ipsec_ports_require_a_table_with_cleartext_filters() {
     let sealed = HostFirewall { sealed: [4790].into(), ..HostFirewall::default() };
     let table = sealed.table().unwrap();
     let rules = |chain: &str| table.chains[chain].rules.len();
@@ -100,7 +100,7 @@ fn ports_that_need_ipsec_need_a_table() {
 }
 
 #[test]
-fn a_port_is_an_element_and_one_for_its_slot() {
+fn publishing_a_port_adds_one_port_element_and_one_slot_element() {
     let mut model = model();
     settle(&mut model, &firewall());
     let mut more = firewall();
@@ -118,7 +118,7 @@ fn a_port_is_an_element_and_one_for_its_slot() {
 }
 
 #[test]
-fn ports_with_as_many_slots_share_a_rule() {
+fn ports_with_the_same_slot_count_share_a_rule() {
     let mut model = model();
     settle(&mut model, &firewall());
     let rules = |more: &HostFirewall| more.table().unwrap().chains["publish"].rules.len();
@@ -141,7 +141,7 @@ fn ports_with_as_many_slots_share_a_rule() {
 }
 
 #[test]
-fn a_port_that_leads_elsewhere_is_replaced() {
+fn changing_a_ports_backend_replaces_only_its_elements() {
     let mut model = model();
     settle(&mut model, &firewall());
     let mut moved = firewall();
@@ -151,7 +151,7 @@ fn a_port_that_leads_elsewhere_is_replaced() {
 }
 
 #[test]
-fn a_bridge_changes_its_sets_and_one_chain() {
+fn adding_a_bridge_edits_only_its_sets_and_one_chain() {
     let mut model = model();
     settle(&mut model, &firewall());
     let mut more = firewall();
@@ -171,7 +171,7 @@ fn a_bridge_changes_its_sets_and_one_chain() {
 }
 
 #[test]
-fn an_administrators_rules_are_never_touched_and_asked_first() {
+fn user_chain_is_evaluated_first_and_never_modified() {
     let mut model = model();
     settle(&mut model, &firewall());
     let jump = Expr::Verdict(Verdict::Jump(USER.into()));
@@ -209,7 +209,7 @@ fn an_administrators_rules_are_never_touched_and_asked_first() {
 }
 
 #[test]
-fn a_port_that_leads_nowhere_goes_no_further() {
+fn port_without_backends_skips_the_remaining_publish_rules() {
     let mut closed = firewall();
     closed
         .published
@@ -288,7 +288,7 @@ fn an_attached_host_balances_only_its_own_connections() {
 }
 
 #[test]
-fn a_port_of_one_family_is_in_no_map_of_the_other() {
+fn ipv4_ports_are_absent_from_ipv6_maps() {
     let table = firewall().table().unwrap();
     let count = |set: &str| table.sets[&alloc::format!("{set}-slots")].elements.len();
     let sets = ["address-ports-v4", "link-ports-v4", "ports-v4"];
@@ -298,7 +298,7 @@ fn a_port_of_one_family_is_in_no_map_of_the_other() {
 }
 
 #[test]
-fn keys_fit_what_their_sets_are_made_of() {
+fn set_elements_match_their_declared_widths() {
     for set in firewall().table().unwrap().sets.values() {
         for (key, value) in &set.elements {
             let bytes = (Field::width(&set.key), Field::width(&set.value));
@@ -308,7 +308,7 @@ fn keys_fit_what_their_sets_are_made_of() {
 }
 
 #[test]
-fn routers_are_asked_for_names_where_they_are_ours() {
+fn dns_queries_to_netnode_gateways_are_redirected_to_the_resolver() {
     let at: SocketAddr = "127.0.0.11:53".parse().unwrap();
     let mut record = NetworkRecord {
         name: "web".parse().unwrap(),
@@ -362,7 +362,7 @@ fn engine(user: &[(u64, bool, Rule)]) -> Other {
 }
 
 #[test]
-fn a_rule_in_dockers_chain_lets_our_networks_pass_and_goes_with_them() {
+fn accept_rule_in_dockers_chain_is_added_last_and_removed_when_unused() {
     let returns = || vec![Expr::Aside("counter".into()), Expr::Verdict(Verdict::Return)];
     let drops = || vec![Expr::Verdict(Verdict::Drop)];
     let plan = |wanted: &HostFirewall, user: &[(u64, bool, Rule)]| {

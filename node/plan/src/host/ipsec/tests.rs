@@ -30,7 +30,7 @@ fn made(at_s: u64, nth: u32, used: bool) -> Made {
 }
 
 #[test]
-fn inner_packets_are_as_long_as_they_can_be() {
+fn ipsec_mtu_is_the_largest_that_fits_the_underlay() {
     // As Linux reckons it (`xfrm_state_mtu`) for an underlay of 1,500 bytes, IPv4 and IPv6.
     assert_eq!((mtu_of(1450), mtu_of(1430)), (1416, 1396));
     for plain in 1_300..1_460 {
@@ -43,7 +43,7 @@ fn inner_packets_are_as_long_as_they_can_be() {
 }
 
 #[test]
-fn policies_come_first_and_keys_are_asked_for() {
+fn ipsec_policies_are_installed_before_keys_are_exchanged() {
     let mut seen = Seen::default();
     let first = plan(Some(&wanted(true)), &members(), &seen, 1_000);
     let added = |change: &IpsecChange| matches!(change, IpsecChange::AddPolicy(_));
@@ -97,7 +97,7 @@ fn old_keys_go_once_the_sender_uses_newer_ones() {
 }
 
 #[test]
-fn keys_are_asked_of_members_at_their_own_address() {
+fn keys_are_requested_only_from_the_member_at_the_tunnel_address() {
     let peer = |last: u8| PeerRecord { tunnels: vec![[192, 0, 2, last].into()], mtu: 1450 };
     let (own, theirs) = (peer(1), peer(2));
     let row = |owner, record| Row { owner, live: true, record };
@@ -112,7 +112,7 @@ fn keys_are_asked_of_members_at_their_own_address() {
 }
 
 #[test]
-fn no_keys_are_for_an_address_that_two_live_nodes_claim() {
+fn address_claimed_by_two_live_nodes_gets_no_keys() {
     let other = NodeId([3; 16]);
     let wanted =
         |live| Wanted { peers: [((B, ON_B), live), ((B, other), true)].into(), ..wanted(true) };
@@ -128,7 +128,7 @@ fn no_keys_are_for_an_address_that_two_live_nodes_claim() {
 }
 
 #[test]
-fn an_address_stays_with_its_first_owner_whatever_others_say() {
+fn address_keeps_its_first_owner_despite_conflicting_claims() {
     let (liar, seen) = (NodeId([3; 16]), keyed(1_000));
     let both = Wanted { peers: [((B, ON_B), true), ((B, liar), true)].into(), ..wanted(true) };
     let (up, mut history) = ([ON_B, liar].into(), History::default());
@@ -155,7 +155,7 @@ fn an_address_stays_with_its_first_owner_whatever_others_say() {
 }
 
 #[test]
-fn keys_that_a_copy_of_the_host_may_have_used_are_renewed_once() {
+fn keys_are_renewed_once_after_the_host_may_have_been_cloned() {
     let (mut seen, mut history) = (keyed(1_000), History::default());
     history.note_copy(&seen);
     let ask = |seen: &Seen| super::plan(Some(&wanted(true)), &members(), &history, seen, 1_000).ask;
@@ -167,7 +167,7 @@ fn keys_that_a_copy_of_the_host_may_have_used_are_renewed_once() {
 }
 
 #[test]
-fn messages_survive_their_bytes_and_wrong_ones_are_refused() {
+fn key_messages_round_trip_and_invalid_messages_are_rejected() {
     let question = Question { from: A, uses: Some(300), knows: vec![400, 500] };
     assert_eq!(Question::decode(&question.encode()), Ok(question.clone()));
     let nowhere = Question { from: "0.0.0.0".parse().unwrap(), ..question.clone() };
@@ -235,7 +235,7 @@ impl Pair {
 
 proptest! {
     #[test]
-    fn both_ends_have_keys_in_common_whatever_gets_lost(
+    fn key_exchange_converges_despite_message_loss(
         steps in proptest::collection::vec((0_usize..2, 0_usize..4), 1..40),
     ) {
         let mut pair = Pair { ends: [Seen::default(), Seen::default()], spi: 256, now_s: 1_000 };

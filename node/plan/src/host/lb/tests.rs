@@ -71,7 +71,7 @@ fn ready(number: u8) -> EndpointRecord {
 }
 
 #[test]
-fn nothing_is_kept_of_a_network_without_endpoints_and_services() {
+fn empty_network_leaves_no_balancer_state() {
     for services_go_first in [false, true] {
         let (mut all, id) = (balances(&[], false), EndpointId([2; 16]));
         all.put_endpoint(NETWORK, HERE, id, Some((&ready(2), OwnerState::Alive)));
@@ -115,7 +115,7 @@ fn served(balances: &Balances) -> Vec<u8> {
 
 /// Packets for the lost address would reach the other endpoint.
 #[test]
-fn who_lost_its_address_to_another_endpoint_gets_nothing() {
+fn backend_that_loses_an_address_conflict_gets_no_traffic() {
     let (one, two) = (ready(1), ready(2));
     let stranger = EndpointRecord { addresses: two.addresses.clone(), ..endpoint(3, None, 0) };
     let mut all = balances(&[(1, &one, OwnerState::Alive), (2, &two, OwnerState::Alive)], false);
@@ -132,7 +132,7 @@ fn who_lost_its_address_to_another_endpoint_gets_nothing() {
 }
 
 #[test]
-fn only_those_that_may_get_what_is_new() {
+fn only_eligible_backends_get_new_connections() {
     use OwnerState::{Alive, Failed, Restarting, Suspect};
     let (one, two) = (ready(1), ready(2));
     assert_eq!(served(&balances(&[], false)), [0_u8; 0]);
@@ -155,7 +155,7 @@ fn only_those_that_may_get_what_is_new() {
 }
 
 #[test]
-fn who_prefers_its_own_node_gets_that_as_long_as_it_serves() {
+fn prefer_local_uses_local_backends_while_any_is_ready() {
     use OwnerState::{Alive, Suspect};
     let (one, two) = (ready(1), ready(2));
     assert_eq!(served(&balances(&[(0, &one, Alive), (2, &two, Alive)], true)), [1]);
@@ -167,7 +167,7 @@ fn who_prefers_its_own_node_gets_that_as_long_as_it_serves() {
 }
 
 #[test]
-fn of_who_moves_the_later_place_serves() {
+fn moved_backend_is_balanced_by_its_latest_row() {
     use OwnerState::{Alive, Failed};
     let (old, new) = (ready(1), endpoint(1, Some(backend(1, 1)), 1));
     assert_eq!(served(&balances(&[(2, &old, Alive), (1, &new, Alive)], false)), [1]);
@@ -177,7 +177,7 @@ fn of_who_moves_the_later_place_serves() {
 }
 
 #[test]
-fn it_is_told_why_one_gets_nothing() {
+fn explain_shows_each_backends_share_and_why_it_is_idle() {
     use OwnerState::{Alive, Suspect};
     let heavy = endpoint(3, Some(backend(1, 3)), 0);
     let (one, two) = (ready(1), ready(2));
@@ -195,7 +195,7 @@ proptest! {
     /// After a restart, local backends use their current state, and remote backends use the kernel's state
     /// until their rows arrive. Local backends have numbers below 5.
     #[test]
-    fn after_a_start_own_backends_are_known_and_others_go_on(
+    fn restart_keeps_remote_backends_until_their_rows_arrive(
         before in proptest::collection::btree_set(1..10_u8, 0..8),
         own in proptest::collection::btree_set(1..5_u8, 0..5),
         rows in proptest::collection::btree_map(5..10_u8, any::<bool>(), 0..5),
@@ -240,7 +240,7 @@ proptest! {
 }
 
 #[test]
-fn remembered_backends_keep_their_share_and_stay_out_of_the_way_of_near_ones() {
+fn remembered_backends_keep_their_slots_unless_local_is_preferred() {
     let [vip, _] = service(1, false).1.vips[..] else { panic!("two addresses") };
     let slots = [1, 2, 2].map(|last| (vip, IpAddr::from([10, 0, 0, last])));
     let heavy = endpoint(1, Some(backend(1, 5)), 0);
@@ -254,7 +254,7 @@ fn remembered_backends_keep_their_share_and_stay_out_of_the_way_of_near_ones() {
 }
 
 #[test]
-fn what_goes_on_is_less_and_less() {
+fn flows_are_flushed_when_fewer_backends_keep_their_connections() {
     let (a, b) = (at(1), at(2));
     let spread = |keeps: &[(IpAddr, Kept)]| {
         Spread::new(None, &BTreeMap::new(), keeps.iter().copied().collect())
@@ -283,7 +283,7 @@ fn what_goes_on_is_less_and_less() {
 }
 
 #[test]
-fn one_backend_more_or_less_moves_few_slots() {
+fn adding_or_removing_a_backend_moves_few_slots() {
     let weights = |many: usize| (0..many).map(|n| (at(n), 1)).collect::<BTreeMap<_, _>>();
     let ten = Spread::new(None, &weights(10), BTreeMap::new());
     let mut less = weights(10);
@@ -314,7 +314,7 @@ fn weights_are_exact_until_there_are_too_many_slots() {
 
 proptest! {
     #[test]
-    fn each_weight_has_its_share(weights in proptest::collection::vec(0_u16..=256, 1..40)) {
+    fn slot_counts_are_proportional_to_weights(weights in proptest::collection::vec(0_u16..=256, 1..40)) {
         let weights = weights.iter().map(|weight| usize::from(*weight));
         let all: BTreeMap<IpAddr, usize> =
             weights.enumerate().map(|(n, weight)| (at(n), weight)).collect();
@@ -334,7 +334,7 @@ proptest! {
     }
 
     #[test]
-    fn the_rows_alone_decide_and_a_change_makes_what_the_whole_would_be(
+    fn incremental_balancer_updates_match_a_full_rebuild(
         steps in proptest::collection::vec((0_u8..6, 0_u8..3, 0_u8..9), 1..40),
     ) {
         let states =

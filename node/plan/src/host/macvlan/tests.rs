@@ -47,7 +47,7 @@ fn wanted(record: &NetworkRecord, parent_is_there: bool, endpoints: u8) -> Resul
 }
 
 #[test]
-fn the_vlan_is_made_unless_it_is_there() {
+fn vlan_interface_is_created_only_if_missing() {
     let record = record(Some("eth0.41"));
     let made = wanted(&record, false, 2).unwrap();
     let vlan = &made[&Netns::Host][&LinkName::new("eth0.41").unwrap()];
@@ -65,7 +65,7 @@ fn an_endpoint_whose_sandbox_is_not_there_yet_has_no_link() {
 }
 
 #[test]
-fn an_endpoint_is_a_link_on_the_parent() {
+fn endpoint_is_a_macvlan_link_on_the_parent_interface() {
     let wanted = wanted(&record(Some("eth0.41")), false, 2).unwrap();
     let link = |n: u8| &wanted[&Netns::Sandbox(alloc::format!("/run/{n}"))];
     let link = |n| &link(n)[&LinkName::new("eth0").unwrap()];

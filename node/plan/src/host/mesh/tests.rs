@@ -114,7 +114,7 @@ fn anywhere(mesh: &Mesh) -> Vec<String> {
 }
 
 #[test]
-fn a_node_chooses_among_its_own_and_the_others_and_goes_no_further_with_what_others_chose() {
+fn mesh_balances_across_nodes_and_never_forwards_twice() {
     let endpoints = [endpoint(1), endpoint(2), endpoint(3)];
     let states = [OwnerState::Alive; 3];
     let mut peers: BTreeMap<NodeId, Peer<'_>> = BTreeMap::new();
@@ -143,7 +143,7 @@ fn a_node_chooses_among_its_own_and_the_others_and_goes_no_further_with_what_oth
 }
 
 #[test]
-fn suspected_nodes_take_what_is_new_when_nobody_else_does_and_failed_ones_nothing() {
+fn suspected_nodes_are_a_last_resort_and_failed_nodes_are_skipped() {
     let endpoints = [endpoint(2), endpoint(3)];
     let to = |states: [OwnerState; 2], own: &Backends| {
         let peers = [
@@ -163,7 +163,7 @@ fn suspected_nodes_take_what_is_new_when_nobody_else_does_and_failed_ones_nothin
 }
 
 #[test]
-fn external_traffic_may_stay_on_its_node() {
+fn local_external_traffic_policy_uses_only_local_backends() {
     let mut record = record("web", port(None), 1);
     record.external = ExternalTraffic::Local;
     let services = Services::new([(WEB, record)]);
@@ -194,7 +194,7 @@ fn connections_to_other_nodes_are_kept_while_those_have_backends() {
 }
 
 #[test]
-fn draining_backends_publish_no_weight_and_disabled_ones_nothing() {
+fn draining_backends_advertise_weight_0_and_disabled_backends_no_row() {
     let services = services(None);
     let mut backends = Backends::new(&["172.18.0.2/16"]);
     let share = |backends: &Backends| shares(&services, &backends.own()).get(&WEB).copied();
@@ -207,7 +207,7 @@ fn draining_backends_publish_no_weight_and_disabled_ones_nothing() {
 }
 
 #[test]
-fn a_port_is_bound_as_it_was_said() {
+fn published_port_respects_its_bind_address() {
     let backends = Backends::new(&["172.18.0.2/16"]);
     let fronts = |bind| {
         let services = services(Some(bind));
@@ -220,7 +220,7 @@ fn a_port_is_bound_as_it_was_said() {
 }
 
 #[test]
-fn ports_may_be_for_nodes_with_a_label() {
+fn publish_on_selects_nodes_by_label() {
     let mut record = record("web", port(None), 1);
     let labels = |text: &[(&str, &str)]| -> BTreeMap<_, _> {
         text.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect()
@@ -236,7 +236,7 @@ fn ports_may_be_for_nodes_with_a_label() {
 }
 
 #[test]
-fn of_two_services_that_claim_a_port_one_has_it() {
+fn older_service_wins_a_port_conflict() {
     let other = ServiceId([2; 16]);
     let all = [(WEB, record("web", port(None), 2)), (other, record("shop", port(None), 1))];
     let services = Services::new(all);
@@ -245,7 +245,7 @@ fn of_two_services_that_claim_a_port_one_has_it() {
 }
 
 #[test]
-fn a_draining_backend_keeps_its_connections_whatever_led_them_there() {
+fn draining_backend_keeps_connections_on_all_ingress_ports() {
     let services = services(None);
     let mut backends = Backends::new(&["172.18.0.2/16"]);
     backends.0[0].0.state = BackendState::Draining;
@@ -274,7 +274,7 @@ fn with_range() -> Services {
 }
 
 #[test]
-fn a_range_is_announced_by_its_first_port_and_no_other_entrance_is_inside() {
+fn range_is_announced_by_its_first_port_and_excludes_other_ingress_ports() {
     let (services, backends) = (with_range(), Backends::new(&["172.18.0.2/16"]));
     let before = choose(&self::services(None), &backends.own(), &IngressPorts::new());
     let rows = rows(&services, &backends.own(), &choose(&services, &backends.own(), &before));
@@ -283,7 +283,7 @@ fn a_range_is_announced_by_its_first_port_and_no_other_entrance_is_inside() {
 }
 
 #[test]
-fn a_range_leads_to_nodes_that_announce_it_by_the_address_of_the_client() {
+fn range_is_balanced_by_client_hash_across_nodes_that_announce_it() {
     let (services, backends) = (with_range(), Backends::new(&["172.18.0.2/16", "172.18.0.3/16"]));
     let entrances = choose(&services, &backends.own(), &IngressPorts::new());
     let rows = rows(&services, &backends.own(), &entrances);

@@ -96,7 +96,7 @@ fn vxlan(outcome: &Outcome) -> &Link {
 }
 
 #[test]
-fn others_are_reached_by_tunnel_and_own_by_port() {
+fn remote_endpoints_get_fdb_entries_and_local_endpoints_get_links() {
     let rows = [
         (ME, 1, true, endpoint(1, "192.0.2.1", 0)),
         (OTHER, 2, true, endpoint(2, "192.0.2.2", 0)),
@@ -117,7 +117,7 @@ fn others_are_reached_by_tunnel_and_own_by_port() {
 }
 
 #[test]
-fn the_hosts_own_links_are_protected() {
+fn host_interfaces_on_an_overlay_are_added_to_the_firewall() {
     let rows = [(ME, 1, true, endpoint(1, "192.0.2.1", 0))];
     let own_links = |internal: bool, sandbox: &str, handed_over: bool| {
         let mut record = record();
@@ -137,7 +137,7 @@ fn the_hosts_own_links_are_protected() {
 }
 
 #[test]
-fn a_moved_endpoint_is_where_it_moved_to() {
+fn fdb_entry_follows_a_moved_endpoint() {
     let old = (OTHER, 2, true, endpoint(2, "192.0.2.2", 4));
     let new = (THIRD, 2, true, endpoint(2, "192.0.2.3", 5));
     let mine = (ME, 1, true, endpoint(1, "192.0.2.1", 0));
@@ -157,7 +157,7 @@ fn a_moved_endpoint_is_where_it_moved_to() {
 }
 
 #[test]
-fn moved_endpoints_are_known_by_their_counter() {
+fn moves_are_detected_by_a_higher_move_counter() {
     let rows = [
         ((ME, id(1)), endpoint(1, "192.0.2.1", 0)),
         ((OTHER, id(1)), endpoint(1, "192.0.2.2", 1)),
@@ -172,7 +172,7 @@ fn moved_endpoints_are_known_by_their_counter() {
 }
 
 #[test]
-fn a_live_endpoint_wins_an_address_over_a_remembered_one() {
+fn live_endpoint_wins_an_address_over_a_stale_endpoint() {
     let mut given_again = endpoint(3, "192.0.2.3", 0);
     given_again.addresses = endpoint(2, "192.0.2.2", 0).addresses;
     let mine = (ME, 1, true, endpoint(1, "192.0.2.1", 0));
@@ -187,7 +187,7 @@ fn a_live_endpoint_wins_an_address_over_a_remembered_one() {
 }
 
 #[test]
-fn a_hardware_address_has_one_way_on_every_node() {
+fn duplicate_mac_address_gets_only_one_fdb_entry() {
     let record = record();
     let mine = (ME, 1, true, endpoint(1, "192.0.2.1", 0));
     for (owner, live) in [(ME, true), (OTHER, true), (OTHER, false)] {
@@ -204,7 +204,7 @@ fn a_hardware_address_has_one_way_on_every_node() {
 }
 
 #[test]
-fn the_least_mtu_of_all_is_everybodys() {
+fn overlay_mtu_is_the_minimum_across_all_hosts() {
     let rows = [(ME, 1, true, endpoint(1, "192.0.2.1", 0))];
     let mut record = record();
     let small = PeerRecord { tunnels: vec![], mtu: 1400 };
@@ -222,7 +222,7 @@ fn the_least_mtu_of_all_is_everybodys() {
 }
 
 #[test]
-fn without_a_vni_or_a_tunnel_the_fault_is_told() {
+fn missing_vni_or_unusable_tunnel_address_is_a_fault() {
     let mut record = record();
     let rows = [
         (ME, 1, true, endpoint(1, "192.0.2.1", 0)),
@@ -236,7 +236,7 @@ fn without_a_vni_or_a_tunnel_the_fault_is_told() {
 }
 
 #[test]
-fn encrypted_networks_have_a_port_that_needs_ipsec() {
+fn encrypted_network_uses_the_ipsec_port_and_a_smaller_mtu() {
     let mut record = record();
     let rows = [(ME, 1, true, endpoint(1, "192.0.2.1", 0))];
     let of_host = |outcome: &Outcome| outcome.wanted.firewalls.host().unwrap().clone();
@@ -252,7 +252,7 @@ fn encrypted_networks_have_a_port_that_needs_ipsec() {
 }
 
 #[test]
-fn nothing_is_left_after_the_last_endpoint() {
+fn overlay_without_local_endpoints_plans_nothing() {
     let record = record();
     let rows = [(OTHER, 2, true, endpoint(2, "192.0.2.2", 0))];
     assert_eq!(desired(&network(&record, &rows)).wanted, Desired::default());
@@ -260,7 +260,7 @@ fn nothing_is_left_after_the_last_endpoint() {
 
 /// A node that starts while it is cut off knows only its own rows, and its traffic has to go on.
 #[test]
-fn until_the_others_were_heard_the_ways_to_them_stay() {
+fn remote_fdb_entries_are_kept_until_the_first_sync() {
     let record = record();
     let all =
         [(ME, 1, true, endpoint(1, "192.0.2.1", 0)), (OTHER, 2, true, endpoint(2, "192.0.2.2", 0))];
@@ -283,7 +283,7 @@ fn until_the_others_were_heard_the_ways_to_them_stay() {
 }
 
 #[test]
-fn endpoints_share_a_name_only_on_purpose() {
+fn duplicate_endpoint_names_conflict_unless_shared_intentionally() {
     let called = |name: &str, service: Option<&str>, alias: &str| {
         let backend =
             service.map(|of| Backend::new(Name::new(of).unwrap(), Name::new(name).unwrap()));
@@ -319,7 +319,7 @@ fn endpoints_share_a_name_only_on_purpose() {
 }
 
 #[test]
-fn the_loser_of_a_conflict_is_told_the_winner_and_its_host() {
+fn address_conflict_message_names_the_winner_and_its_host() {
     let record = record();
     let mut young = endpoint(2, "192.0.2.1", 0);
     young.addresses.truncate(1);
@@ -340,7 +340,7 @@ proptest! {
     /// All nodes assign a contested address to the oldest live endpoint, regardless of node IDs, move
     /// counters and row order. No other endpoint's interface gets the address.
     #[test]
-    fn the_oldest_keeps_its_address(
+    fn oldest_live_endpoint_wins_an_address_conflict(
         rows in prop::collection::btree_map(1u8..9, (1u8..5, 1u8..4, 0u64..4, 0u32..3, any::<bool>()), 1..9),
     ) {
         // One in four comes from a release that did not record the time.
@@ -383,7 +383,7 @@ proptest! {
 
     /// Every node that has the same rows sends packets for an address to the same endpoint.
     #[test]
-    fn all_nodes_agree(rows in prop::collection::vec((1u8..5, 1u8..6, 1u8..6, 0u32..3, any::<bool>()), 0..20)) {
+    fn every_address_is_assigned_to_an_endpoint_that_claims_it(rows in prop::collection::vec((1u8..5, 1u8..6, 1u8..6, 0u32..3, any::<bool>()), 0..20)) {
         let mut map = BTreeMap::new();
         let records: Vec<_> = rows.iter().map(|(node, n, address, moves, live)| {
             let mut record = endpoint(*n, "192.0.2.9", *moves);

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_of_the_other_host_is_no_loss() {
+    fn peer_restart_is_not_reported_as_packet_loss() {
         assert_eq!(run(&mut started(), |number| number >= 40), None);
         assert_eq!(run(&mut started(), |_| true), None);
     }

@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_packet_survives_its_bytes_and_shows_a_wrong_checksum() {
+    fn probe_packet_round_trips_and_reveals_a_bad_checksum() {
         let from = NodeId([7; 16]);
         for size in [0, MIN_SIZE, 100, 1450, 8951] {
             let packet = Packet { is_back: true, from, nonce: 0x1234_5678_9abc, size };
@@ -168,7 +168,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_read(bytes: Vec<u8>, at in 0usize..80, by in 1u8..) {
+        fn decoder_survives_arbitrary_bytes_and_detects_corruption(bytes: Vec<u8>, at in 0usize..80, by in 1u8..) {
             let _ = Packet::decode(&bytes);
             let packet = Packet { is_back: false, from: NodeId([1; 16]), nonce: 1, size: 80 };
             let mut frame = packet.encode(NodeId([2; 16])).bytes;

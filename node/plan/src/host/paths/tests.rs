@@ -123,7 +123,7 @@ impl Net {
 }
 
 #[test]
-fn each_direction_shows_at_both_ends() {
+fn one_way_path_fault_is_reported_on_both_hosts() {
     let cases: [(Underlay, Trouble); 4] = [
         (
             |from, to, _| if (from, to) == (0, 1) { Fate::Lost } else { Fate::Arrives },
@@ -163,7 +163,7 @@ fn each_direction_shows_at_both_ends() {
 }
 
 #[test]
-fn a_path_that_stops_working_is_found_within_a_turn() {
+fn broken_path_is_detected_within_one_test_period() {
     let mut net = Net::new(2, |_, _, _| Fate::Arrives);
     net.run(Duration::from_mins(1));
     assert_eq!(net.found(1), []);
@@ -174,7 +174,7 @@ fn a_path_that_stops_working_is_found_within_a_turn() {
 }
 
 #[test]
-fn nothing_is_said_of_a_host_that_returns_no_packets() {
+fn peer_that_does_not_support_path_tests_is_not_reported() {
     let mut net = Net::new(2, |_, _, _| Fate::Arrives);
     net.old.insert(1);
     net.run(Duration::from_mins(5));
@@ -183,7 +183,7 @@ fn nothing_is_said_of_a_host_that_returns_no_packets() {
 
 /// Checks the documented guarantee that the cost per host is independent of the cluster size.
 #[test]
-fn what_tests_cost_a_host_does_not_grow_with_the_cluster() {
+fn path_test_traffic_per_host_is_independent_of_cluster_size() {
     let cost = |count: usize| {
         let mut net = Net::new(count, |_, _, _| Fate::Arrives);
         // Let the initial tests of all paths finish.
@@ -199,7 +199,7 @@ fn what_tests_cost_a_host_does_not_grow_with_the_cluster() {
 }
 
 #[test]
-fn a_host_that_hears_nobody_finds_out_about_all() {
+fn host_with_all_inbound_traffic_blocked_reports_every_path() {
     let mut net = Net::new(20, |_, _, _| Fate::Arrives);
     net.run(Duration::from_mins(1));
     net.underlay = |_, to, _| if to == 0 { Fate::Lost } else { Fate::Arrives };
@@ -209,7 +209,7 @@ fn a_host_that_hears_nobody_finds_out_about_all() {
 }
 
 #[test]
-fn what_others_send_is_bounded() {
+fn state_and_replies_for_incoming_probes_are_bounded() {
     let mut paths = Paths::new(id(0));
     let tunnel = IpAddr::from([192, 0, 2, 1]);
     let params = PathParams { network: NETWORK, tunnel, mtu: MTU, overhead: OVERHEAD };
@@ -244,7 +244,7 @@ fn describe(troubles: [Option<Trouble>; 2], by: &[Opening], here: &End, there: &
 }
 
 #[test]
-fn a_trouble_is_told_with_what_to_do() {
+fn path_fault_message_gives_the_cause_and_the_fix() {
     let (plain, sealed) = ([Opening::Udp(4789)], [Opening::Esp, Opening::Udp(4790)]);
     let (silent, open) = (Some(Trouble::Silent), End::default());
     let nft = Barrier::Nft { table: "inet fw".into(), chain: "input".into() };

@@ -223,7 +223,7 @@ fn comparable(planner: &mut Planner) -> (Plan, Shares) {
 proptest! {
     /// Compares planning after every step with planning once after applying the steps in another order.
     #[test]
-    fn a_plan_follows_from_what_is_there(steps in steps()) {
+    fn plan_depends_only_on_the_current_state(steps in steps()) {
         let mut slow = planner();
         let mut last = BTreeMap::new();
         for step in &steps {
@@ -251,7 +251,7 @@ proptest! {
 proptest! {
     /// Incremental reconciliation produces the same kernel state as a full comparison.
     #[test]
-    fn a_change_is_compared_by_itself(steps in steps()) {
+    fn incremental_reconciliation_matches_a_full_comparison(steps in steps()) {
         let (mut planner, mut before) = (planner(), links::Wanted::new());
         let mut model = reconcile::Model::default();
         model.seen.insert(Netns::Host, BTreeMap::new());
@@ -273,7 +273,7 @@ proptest! {
 }
 
 #[test]
-fn an_endpoint_has_links_balances_and_a_port() {
+fn endpoint_plan_includes_links_load_balancing_and_ports() {
     let mut planner = planner();
     planner.handle_locals(Arc::new([(id(2), local(WEB, 2))].into()));
     let port = |text: &str| text.parse::<crate::host::publish::Published>().unwrap();
@@ -290,7 +290,7 @@ fn an_endpoint_has_links_balances_and_a_port() {
 }
 
 #[test]
-fn a_port_of_another_process_is_not_taken() {
+fn port_used_by_another_process_is_published_only_once_free() {
     let mut planner = planner();
     planner.handle_locals(Arc::new([(id(2), local(WEB, 2))].into()));
     let in_use = || Hindrance::InUse("in use".into());
@@ -305,7 +305,7 @@ fn a_port_of_another_process_is_not_taken() {
 }
 
 #[test]
-fn a_sandbox_that_is_left_is_cleared_until_nothing_is_there() {
+fn detached_sandbox_stays_in_the_plan_until_cleanup_completes() {
     let mut planner = planner();
     planner.handle_locals(Arc::new([(id(1), local(WEB, 1))].into()));
     planner.plan(&Busy::new());
@@ -317,7 +317,7 @@ fn a_sandbox_that_is_left_is_cleared_until_nothing_is_there() {
 }
 
 #[test]
-fn a_report_on_an_older_plan_does_not_clear_a_sandbox() {
+fn stale_reconcile_report_does_not_end_sandbox_cleanup() {
     let mut planner = planner();
     planner.handle_locals(Arc::new([(id(1), local(WEB, 1))].into()));
     planner.plan(&Busy::new());
@@ -328,7 +328,7 @@ fn a_report_on_an_older_plan_does_not_clear_a_sandbox() {
 }
 
 #[test]
-fn endpoints_that_claim_the_same_are_told_apart() {
+fn duplicate_endpoint_name_or_interface_is_rejected() {
     let planner = {
         let mut planner = planner();
         planner.handle_locals(Arc::new([(id(1), local(WEB, 1))].into()));
@@ -345,7 +345,7 @@ fn endpoints_that_claim_the_same_are_told_apart() {
 }
 
 #[test]
-fn new_connections_prefer_hosts_that_packets_get_to() {
+fn new_connections_prefer_reachable_hosts() {
     let mut planner = planner();
     let vip = "10.0.0.200".parse().unwrap();
     for node in [2, 3] {
@@ -410,7 +410,7 @@ fn publish(planner: &mut Planner, row: OwnRow) {
 proptest! {
     /// Rewriting the differing rows repairs all missing and orphaned rows.
     #[test]
-    fn rows_of_this_host_become_what_it_has(
+    fn own_rows_converge_to_local_state_after_lost_writes(
         steps in steps(),
         lost in proptest::collection::vec(any::<bool>(), 20),
     ) {
@@ -430,7 +430,7 @@ proptest! {
 }
 
 #[test]
-fn weights_in_the_mesh_are_compared_where_this_host_takes_part() {
+fn own_row_check_includes_mesh_weights_on_the_ingress_network() {
     let ingress = NetworkId([4; 16]);
     let mut planner = planner();
     let all = catalog();

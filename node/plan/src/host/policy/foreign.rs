@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn ours_come_between_the_local_table_and_the_first_rule_of_others() {
+    fn our_rules_are_placed_between_the_local_table_and_foreign_rules() {
         assert_eq!(
             fit(1, vec![all(0, LOCAL_TABLE), all(MAIN_PRIORITY, MAIN_TABLE)]),
             Fit::default()
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn ours_never_come_before_a_ban() {
+    fn our_rules_never_bypass_a_foreign_reject_rule() {
         for (priority, from, bans) in
             [(200, "10.81.0.0/24", 1), (50, "10.81.0.0/24", 0), (200, "192.0.2.1/32", 0)]
         {
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_are_shared_and_bounded() {
+    fn uplink_marks_are_shared_and_limited_to_32() {
         let from = |net: &str, table| ForeignRule { from: net.parse().ok(), ..all(100, table) };
         let shared = fit(40, vec![from("192.0.2.0/24", 7), from("10.1.0.0/24", 8)]);
         assert_eq!((shared.uplinks.marks.len(), shared.routing.rules.len()), (40, 3));

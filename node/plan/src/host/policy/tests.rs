@@ -37,7 +37,7 @@ fn settle(model: &mut Model, wanted: Option<&Policy>) -> Vec<PolicyChange> {
 }
 
 #[test]
-fn it_comes_stays_and_goes() {
+fn rules_are_installed_once_and_removed_when_unused() {
     let mut model = model();
     assert_eq!(settle(&mut model, Some(&policy())).len(), 6);
     assert_eq!(settle(&mut model, Some(&policy())), []);
@@ -73,7 +73,7 @@ fn other_packets_skip_the_rules_of_many_nodes_but_never_a_foreign_rule() {
 }
 
 #[test]
-fn a_rule_leads_to_what_is_there() {
+fn routes_are_added_before_rules_and_removed_after_rules() {
     let mut model = model();
     let changes = settle(&mut model, Some(&policy()));
     let rules = changes.iter().skip_while(|change| matches!(change, PolicyChange::PutRoute(_)));
@@ -106,7 +106,7 @@ fn lost_and_surplus_rules_are_repaired() {
 }
 
 #[test]
-fn it_waits_for_its_link_and_goes_with_it() {
+fn policy_routes_wait_for_their_link_and_are_removed_with_the_link() {
     let mut model = model();
     let link = |model: &mut Model, change: fn(&mut SeenLink)| {
         change(model.seen.get_mut(&Netns::Host).unwrap().get_mut(&name("mesh0")).unwrap());

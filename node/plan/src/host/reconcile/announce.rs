@@ -169,7 +169,7 @@ mod tests {
     const MAC: Mac = Mac([2, 0, 0, 0, 0, 7]);
 
     #[test]
-    fn arp_asks_for_its_own_address() {
+    fn gratuitous_arp_request_targets_the_senders_address() {
         let frame = frame(([10, 0, 0, 7].into(), MAC), ArpForm::Request);
         assert_eq!(frame.len(), 14 + 28);
         assert_eq!(frame[..14], [255, 255, 255, 255, 255, 255, 2, 0, 0, 0, 0, 7, 8, 6]);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn an_advertisement_sums_up() {
+    fn neighbour_advertisement_has_a_valid_header_and_checksum() {
         let address: Ipv6Addr = "fd00::7".parse().unwrap();
         let frame = frame((address.into(), MAC), ArpForm::Reply);
         assert_eq!(frame.len(), 14 + 40 + 32);

@@ -89,14 +89,14 @@ fn missing_links_are_created_and_unwanted_ones_removed() {
 }
 
 #[test]
-fn a_restart_changes_nothing() {
+fn second_reconciliation_changes_nothing() {
     let mut model = model();
     settle(&mut model, &wanted());
     assert_eq!(settle(&mut model, &wanted()), []);
 }
 
 #[test]
-fn one_change_is_one_step() {
+fn one_changed_fdb_entry_yields_one_action() {
     let mut model = model();
     settle(&mut model, &wanted());
     let mut moved = wanted();
@@ -128,7 +128,7 @@ fn lost_links_are_created_again() {
 }
 
 #[test]
-fn an_interface_that_a_runtime_moves_is_neither_missed_nor_removed() {
+fn interface_moved_by_a_runtime_is_neither_recreated_nor_removed() {
     let (network, waiting) = (Netns::Network(NETWORK), name("n3"));
     let mut on_host = wanted();
     let mut end = on_host.remove(&sandbox()).unwrap()[&name("eth0")].clone();
@@ -169,7 +169,7 @@ fn an_interface_that_a_runtime_moves_is_neither_missed_nor_removed() {
 }
 
 #[test]
-fn another_kind_is_another_link() {
+fn link_is_recreated_when_its_kind_changes() {
     let mut model = model();
     settle(&mut model, &wanted());
     let mut other = wanted();
@@ -200,7 +200,7 @@ fn foreign_links_and_entries_stay() {
 }
 
 #[test]
-fn a_foreign_link_in_the_way_is_told_and_the_rest_goes_on() {
+fn conflicting_foreign_link_is_reported_and_other_links_are_created() {
     let mut model = model();
     let links = model.seen.get_mut(&sandbox()).unwrap();
     links.insert(name("eth0"), SeenLink { up: true, ..SeenLink::default() });
@@ -215,7 +215,7 @@ fn a_foreign_link_in_the_way_is_told_and_the_rest_goes_on() {
 }
 
 #[test]
-fn a_sandbox_that_is_gone_is_told() {
+fn missing_sandbox_is_reported() {
     let mut model = model();
     model.seen.remove(&sandbox());
     let plan = plan(&wanted(), &model.seen);
@@ -223,7 +223,7 @@ fn a_sandbox_that_is_gone_is_told() {
 }
 
 #[test]
-fn marks_are_read_back() {
+fn ownership_marks_round_trip_through_text() {
     for endpoint in [None, Some(EndpointId([5; 16]))] {
         let mark = Mark { network: NETWORK, endpoint };
         assert_eq!(mark.to_string().parse(), Ok(mark));
@@ -236,7 +236,7 @@ fn marks_are_read_back() {
 }
 
 #[test]
-fn a_vlan_stays_while_another_network_lies_on_it() {
+fn vlan_is_kept_while_another_network_uses_it() {
     let vlan = |network| {
         let kind = Kind::Vlan { parent: name("eth0"), id: 41 };
         let link = Link::new(Mark::network(network), kind, 1500);
@@ -253,7 +253,7 @@ fn a_vlan_stays_while_another_network_lies_on_it() {
 }
 
 #[test]
-fn neighbours_are_told_of_another_hardware_address() {
+fn new_or_changed_mac_address_is_announced_to_neighbours() {
     let mut model = model();
     let told = |actions: Vec<Action>| -> Vec<(LinkName, Vec<Neighbour>)> {
         let told = actions.into_iter().filter_map(|action| match action {

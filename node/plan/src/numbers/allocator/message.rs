@@ -23,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_question_names_its_space() {
+    fn request_frame_carries_its_space_id() {
         let body = frame_request(SpaceId::Vni, b"question");
         assert_eq!(question_in(&body), Some((SpaceId::Vni, &b"question"[..])));
         assert_eq!(question_in(&[9, b'v']), None);

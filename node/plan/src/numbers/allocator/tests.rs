@@ -88,7 +88,7 @@ impl Host {
 }
 
 #[test]
-fn a_space_is_founded_once_its_table_may_be_relied_on() {
+fn space_is_initialized_only_after_its_table_is_synced() {
     let mut host = Host::new();
     assert!(host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Founder));
     assert!(!host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Founder));
@@ -105,7 +105,7 @@ fn a_space_is_founded_once_its_table_may_be_relied_on() {
 }
 
 #[test]
-fn what_another_node_founded_is_read_before_this_one_gives() {
+fn space_initialized_by_another_node_is_loaded_before_allocating() {
     let mut host = Host::new();
     host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Founder);
     // The row is in the table, but its event has not been delivered.
@@ -123,7 +123,7 @@ fn what_another_node_founded_is_read_before_this_one_gives() {
 }
 
 #[test]
-fn a_space_that_is_closed_takes_along_what_waits_for_it() {
+fn closing_a_space_erases_its_rows_and_pending_requests() {
     let mut host = Host::new();
     host.table.extend([held_by(OTHER, 8)]);
     host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Member);
@@ -146,7 +146,7 @@ fn a_space_that_is_closed_takes_along_what_waits_for_it() {
 }
 
 #[test]
-fn a_space_of_this_host_alone_is_never_written_down() {
+fn host_local_space_allocates_without_writing_rows() {
     let mut host = Host::new();
     host.allocator.keep(host.now, ID, vec![0]);
     host.allocator.open(host.now, ID, "VNIs".into(), space(4), Role::Owner);
@@ -170,7 +170,7 @@ fn a_space_of_this_host_alone_is_never_written_down() {
 }
 
 #[test]
-fn the_oldest_question_goes_when_too_many_wait() {
+fn oldest_peer_request_is_dropped_when_too_many_are_pending() {
     let mut host = Host::new();
     host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Member);
     let most = u64::try_from(MAX_QUESTIONS).unwrap();

@@ -243,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_in_use_does_not_rest() {
+    fn number_is_quarantined_only_after_its_last_user_is_gone() {
         let mut numbers = Numbers::new(&BTreeSet::new(), 0..8);
         numbers.allocate(3);
         numbers.set_user(3, Some(NodeId([1; 16])));

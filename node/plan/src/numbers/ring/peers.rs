@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_disk_is_not_trusted_before_others_were_heard() {
+    fn stored_ranges_are_trusted_only_after_hearing_from_enough_peers() {
         use MemberState::{Alive, Failed, Left};
         assert!(!is_trusted(false, false, &[]), "nobody knows yet who is there");
         assert!(is_trusted(true, false, &[]), "a cluster of one");

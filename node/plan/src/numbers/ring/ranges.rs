@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_remembered_of_holders_and_moves_is_what_the_rows_say() {
+    fn holder_and_transfer_indexes_match_the_rows() {
         let nodes = [1, 2].map(|n| NodeId([n; 16]));
         let row = |holder, state| Row { end: 9, version: 1, holder, state, free_bits: 0 };
         let mut ranges = Ranges::default();

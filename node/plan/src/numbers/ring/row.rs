@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_and_keys_survive_their_bytes() {
+    fn range_rows_and_keys_round_trip() {
         let state = State::Inherited { from: NodeId([2; 16]), down: vec![NodeId([2; 16])] };
         let row = Row { end: 1 << 64, version: 9, holder: NodeId([1; 16]), state, free_bits: 64 };
         assert_eq!(Row::decode(&row.encode()), Ok(row.clone()));

@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_space_is_checked() {
+    fn space_validates_its_size_window_and_reserved_numbers() {
         assert_eq!(Space::plain(0), Err(SpaceError::Empty));
         assert_eq!(Space::new(8, 4..4, []), Err(SpaceError::Empty));
         assert_eq!(Space::new(8, 4..9, []), Err(SpaceError::Window));

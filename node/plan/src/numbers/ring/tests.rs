@@ -19,7 +19,7 @@ fn space(size: u128) -> Space {
 }
 
 #[test]
-fn numbers_come_in_order_and_rest_when_given_back() {
+fn numbers_are_allocated_in_order_and_quarantined_on_release() {
     // Docker's macvlan example: 192.168.0.0/16, range 192.168.41.0/24, gateway .41.1, auxiliary .41.2.
     let base = 41 * 256;
     let reserved = [0, base, base + 1, base + 2, base + 255, 65_535];
@@ -41,7 +41,7 @@ fn numbers_come_in_order_and_rest_when_given_back() {
 }
 
 #[test]
-fn a_share_comes_in_one_round_trip_and_is_halved_at_most() {
+fn share_takes_one_round_trip_and_at_most_half_the_free_numbers() {
     let mut net = Net::new(3, &space(100));
     assert_eq!(net.take(0, Requested::Any), Ok(0));
     assert_eq!(net.take(1, Requested::Any), Ok(67), "a third of it, from the end");
@@ -58,7 +58,7 @@ fn a_share_comes_in_one_round_trip_and_is_halved_at_most() {
 }
 
 #[test]
-fn a_number_that_another_holds_is_handed_over_or_refused() {
+fn number_in_another_nodes_range_is_transferred_or_refused() {
     let mut net = Net::new(2, &space(1 << 64));
     net.prefetches = true;
     assert_eq!(net.take(1, Requested::Exact(500)), Ok(500));
@@ -75,7 +75,7 @@ fn a_number_that_another_holds_is_handed_over_or_refused() {
 }
 
 #[test]
-fn a_full_space_says_so_and_a_silent_holder_too() {
+fn allocation_reports_an_exhausted_space_or_an_unresponsive_holder() {
     let mut net = Net::new(3, &space(8));
     for _ in 0..8 {
         net.take(1, Requested::Any).unwrap();
@@ -96,7 +96,7 @@ fn a_full_space_says_so_and_a_silent_holder_too() {
 }
 
 #[test]
-fn at_99_percent_every_last_number_is_found() {
+fn every_free_number_is_allocated_at_99_percent_usage() {
     let mut net = Net::new(5, &space(1000));
     for n in 0..1000 {
         net.take(n % 5, Requested::Any).unwrap();
@@ -116,7 +116,7 @@ fn at_99_percent_every_last_number_is_found() {
 }
 
 #[test]
-fn who_leaves_hands_everything_over() {
+fn leaving_node_transfers_all_its_ranges() {
     let mut net = Net::new(4, &space(1 << 16));
     for n in 0..4 {
         net.take(n, Requested::Any).unwrap();
@@ -134,7 +134,7 @@ fn who_leaves_hands_everything_over() {
 }
 
 #[test]
-fn what_a_leaver_used_rests_wherever_it_goes() {
+fn numbers_of_a_leaving_node_stay_quarantined_across_transfers() {
     let mut net = Net::new(3, &space(64));
     let used = net.take(0, Requested::Any).unwrap();
     net.leave(0);
@@ -159,7 +159,7 @@ fn what_a_leaver_used_rests_wherever_it_goes() {
 }
 
 #[test]
-fn nodes_that_leave_together_choose_those_that_stay() {
+fn nodes_leaving_together_transfer_ranges_to_remaining_nodes() {
     let mut net = Net::new(4, &space(16));
     for n in 0..4 {
         net.take(n, Requested::Any).unwrap();
@@ -173,7 +173,7 @@ fn nodes_that_leave_together_choose_those_that_stay() {
 }
 
 #[test]
-fn ranges_of_nodes_that_left_without_handing_them_over_find_a_holder() {
+fn ranges_abandoned_by_departed_nodes_are_taken_over() {
     let mut net = Net::new(4, &space(256));
     net.prefetches = true;
     net.run(Duration::from_mins(1));
@@ -192,7 +192,7 @@ fn ranges_of_nodes_that_left_without_handing_them_over_find_a_holder() {
 }
 
 #[test]
-fn two_administrators_reclaim_at_once() {
+fn concurrent_reclaims_of_a_lost_node_converge() {
     let mut net = Net::new(5, &space(1 << 16));
     let used: Vec<u128> = (0..5).map(|n| net.take(n, Requested::Any).unwrap()).collect();
     net.run(Duration::from_secs(31));
@@ -249,7 +249,7 @@ fn a_takeover_waits_only_for_hosts_that_failed_with_the_lost_one() {
 }
 
 #[test]
-fn a_minority_trades_with_no_host_that_went_missing_before_it() {
+fn minority_transfers_no_ranges_with_a_previously_absent_host() {
     for (knows, missing) in [(0, 1), (1, 0)] {
         let mut net = Net::new(2, &space(64));
         net.with(knows, |ring, _| record_absence(ring, missing, 0));
@@ -260,7 +260,7 @@ fn a_minority_trades_with_no_host_that_went_missing_before_it() {
 }
 
 #[test]
-fn a_minority_gives_the_numbers_that_its_heirs_would_give_last() {
+fn minority_allocates_from_the_end_of_its_range() {
     let mut net = Net::new(1, &space(64));
     let ends = Some(netdb_gossip_core::time::Wall(1));
     net.with(0, |ring, _| ring.members.roster_mut().lease_ends = ends);
@@ -268,7 +268,7 @@ fn a_minority_gives_the_numbers_that_its_heirs_would_give_last() {
 }
 
 #[test]
-fn what_a_leaver_gave_to_a_lost_node_is_found_without_word_of_either() {
+fn reclaim_finds_ranges_whose_transfer_to_the_lost_node_was_missed() {
     // Host 1 does not hear that host 2 took the range of the leaving host 0, or not even of the promise.
     for dropped_row_links in [vec![(2, 1)], vec![(0, 1), (2, 1)]] {
         let mut net = Net::new(3, &space(64));
@@ -288,7 +288,7 @@ fn what_a_leaver_gave_to_a_lost_node_is_found_without_word_of_either() {
 }
 
 #[test]
-fn a_host_installed_anew_takes_over_its_own() {
+fn reinstalled_host_reclaims_its_previous_ranges() {
     let mut net = Net::new(3, &space(1 << 16));
     net.take(1, Requested::Any).unwrap();
     net.kill(0);
@@ -300,7 +300,7 @@ fn a_host_installed_anew_takes_over_its_own() {
 }
 
 #[test]
-fn every_node_goes_on_without_the_one_that_had_all() {
+fn prefetched_shares_let_nodes_allocate_after_the_founder_fails() {
     // The subnets have fewer addresses than hosts, enough addresses, and practically unlimited addresses.
     for (hosts, size) in [(20, 13), (5, 256), (3, 1 << 64)] {
         let mut net = Net::new(hosts, &space(size));
@@ -323,7 +323,7 @@ fn every_node_goes_on_without_the_one_that_had_all() {
 }
 
 #[test]
-fn a_holder_out_of_reach_is_asked_through_another_node() {
+fn request_to_an_unreachable_holder_is_relayed() {
     let mut net = Net::new(3, &space(64));
     net.partitioned_pair = Some((0, 1));
     assert!(net.take(1, Requested::Any).is_ok());
@@ -334,7 +334,7 @@ fn a_holder_out_of_reach_is_asked_through_another_node() {
 }
 
 #[test]
-fn who_is_alone_may_reclaim_what_all_others_held() {
+fn sole_surviving_node_can_reclaim_the_other_nodes_ranges() {
     let mut net = Net::new(2, &space(256));
     net.take(1, Requested::Any).unwrap();
     net.kill(0);
@@ -345,7 +345,7 @@ fn who_is_alone_may_reclaim_what_all_others_held() {
 }
 
 #[test]
-fn a_node_that_starts_waits_for_a_peer_until_it_is_told_to_allocate() {
+fn restarted_node_does_not_allocate_until_it_has_synced() {
     let mut net = Net::new(2, &space(256));
     net.take(1, Requested::Any).unwrap();
     net.cut(1, true);
@@ -358,7 +358,7 @@ fn a_node_that_starts_waits_for_a_peer_until_it_is_told_to_allocate() {
 }
 
 #[test]
-fn bounds_hold() {
+fn ring_bounds_its_queues_and_rejects_invalid_input() {
     let mut ring = Ring::new(node(0), space(16), Config::default(), Time(0), []);
     for _ in 0..=MAX_WAITING {
         ring.take(Time(0), Requested::Any);
@@ -382,7 +382,7 @@ fn bounds_hold() {
 }
 
 #[test]
-fn neighbouring_ranges_of_a_lost_or_leaving_node_have_one_heir() {
+fn adjacent_ranges_of_a_lost_or_leaving_node_go_to_one_successor() {
     for leaves in [false, true] {
         let mut net = Net::new(5, &space(1 << 16));
         // Single numbers with gaps between them, each a range of its own.
@@ -402,7 +402,7 @@ fn neighbouring_ranges_of_a_lost_or_leaving_node_have_one_heir() {
 }
 
 #[test]
-fn a_share_is_one_of_what_live_nodes_hold_even_if_the_taker_knows_of_no_absence() {
+fn share_size_accounts_for_failed_nodes_unknown_to_the_requester() {
     let mut net = Net::new(3, &space(1200));
     assert_eq!(net.take(1, Requested::Any), Ok(800));
     net.kill(1);

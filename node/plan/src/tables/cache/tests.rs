@@ -46,7 +46,7 @@ fn change(kind: u8, on: u8, number: u8, is_there: bool) -> RowChange {
 
 proptest! {
     #[test]
-    fn open_spaces_have_their_users_in_any_order_of_rows(
+    fn used_numbers_of_open_spaces_are_independent_of_row_order(
         steps in proptest::collection::vec((0..3_u8, 0..2_u8, 1..4_u8, any::<bool>(), any::<bool>()), 0..40),
     ) {
         let (mut cache, mut rows) = (TableCache::default(), BTreeSet::new());

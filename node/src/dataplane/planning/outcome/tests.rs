@@ -51,7 +51,7 @@ fn states_after(error: Errno) -> [State; 2] {
 }
 
 #[test]
-fn who_can_not_be_plugged_in_keeps_nobody_else_from_being_ready() {
+fn failed_endpoint_does_not_block_other_endpoints_from_being_ready() {
     let [mine, other] = states_after(Errno::ENODEV);
     assert_eq!(mine, State::Ready);
     let message = "the network's parent interface eth9 does not exist on this host";
@@ -59,7 +59,7 @@ fn who_can_not_be_plugged_in_keeps_nobody_else_from_being_ready() {
 }
 
 #[test]
-fn what_the_kernel_refuses_is_said_in_words() {
+fn kernel_errors_are_translated_into_readable_messages() {
     let [_, State::Error(message)] = states_after(Errno::EOPNOTSUPP) else { panic!("no error") };
     assert!(
         message.starts_with("this host's kernel does not support macvlan (CONFIG_MACVLAN)"),
@@ -77,7 +77,7 @@ fn what_the_kernel_refuses_is_said_in_words() {
 }
 
 #[test]
-fn a_port_of_tunnels_that_is_in_use_is_said() {
+fn vxlan_port_in_use_is_reported() {
     let kind = Kind::Vxlan { vni: 7, port: 4789, local: [192, 0, 2, 1].into(), low_ports: false };
     let (at, vxlan) = (Netns::Network(MINE.0), name("vxlan0"));
     let link = Link::new(Mark::network(MINE.0), kind, 1450);

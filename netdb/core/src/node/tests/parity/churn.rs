@@ -104,7 +104,7 @@ proptest! {
 /// The owner left, returned and wrote in one instant; other nodes join later, and the row changes
 /// again.
 #[test]
-fn a_row_from_after_leaving_and_rejoining_reaches_who_joins_later() {
+fn a_row_written_after_reattaching_reaches_later_joiners() {
     let put = |node, key| Step::Put { node, network: 0, key };
     let turn = |node| Step::Turn { node, network: 0 };
     let again = vec![turn(1), turn(2), turn(1), turn(3), turn(1), put(1, 0), turn(0)];
@@ -114,7 +114,7 @@ fn a_row_from_after_leaving_and_rejoining_reaches_who_joins_later() {
 
 /// The owner writes and leaves before any other node knows of it.
 #[test]
-fn rows_of_a_node_that_left_at_once_stay_with_nobody() {
+fn no_node_keeps_the_rows_of_an_owner_that_detached_immediately() {
     let put = |node, key| Step::Put { node, network: 0, key };
     let turn = |node| Step::Turn { node, network: 0 };
     let brief = vec![turn(0), turn(3), put(3, 0), put(3, 1), put(3, 2), turn(3), turn(1)];

@@ -16,7 +16,7 @@ fn three() -> (Net, WatchId) {
 }
 
 #[test]
-fn what_is_relayed_of_a_failed_node_is_remembered_and_shown_with_it() {
+fn relayed_rows_of_a_failed_node_stay_hidden_until_it_returns() {
     let (mut net, watch) = three();
     fail(&mut net, 1);
     assert_eq!(drain_events(&mut net, 0, watch), ["-k=v OwnerFailed"]);
@@ -35,7 +35,7 @@ fn what_is_relayed_of_a_failed_node_is_remembered_and_shown_with_it() {
 }
 
 #[test]
-fn what_was_deleted_while_its_owner_was_failed_stays_deleted() {
+fn a_row_deleted_while_its_owner_is_failed_stays_deleted() {
     let (mut net, watch) = three();
     fail(&mut net, 1);
     assert_eq!(drain_events(&mut net, 0, watch), ["-k=v OwnerFailed"]);
@@ -50,7 +50,7 @@ fn what_was_deleted_while_its_owner_was_failed_stays_deleted() {
 }
 
 #[test]
-fn what_its_owner_deleted_and_forgot_while_it_was_failed_goes_when_it_returns() {
+fn a_delete_by_a_failed_owner_applies_on_return_despite_a_purged_tombstone() {
     let mut net = Net::with(3, |config| config.tombstone_life = secs(5));
     net.attach_all();
     put(&mut net, 1, "gone", "v");
@@ -83,7 +83,7 @@ fn a_failed_node_that_left_is_forgotten_without_another_event() {
 }
 
 #[test]
-fn watchers_are_told_whether_an_owner_left_the_cluster_or_only_its_networks() {
+fn delete_events_distinguish_an_owner_that_left_from_one_that_detached() {
     for (how, reason) in
         [(Farewell::Leaving, "-k=v OwnerLeft"), (Farewell::ShuttingDown, "-k=v Detached")]
     {
@@ -97,7 +97,7 @@ fn watchers_are_told_whether_an_owner_left_the_cluster_or_only_its_networks() {
 }
 
 #[test]
-fn rows_of_a_failed_node_are_purged_in_time_and_news_again_with_it() {
+fn rows_of_a_failed_node_are_purged_after_the_timeout_and_restored_on_return() {
     let mut net = Net::with(3, |config| config.purge_failed_after = secs(60));
     net.attach_all();
     put(&mut net, 1, "k", "v");
@@ -119,7 +119,7 @@ fn rows_of_a_failed_node_are_purged_in_time_and_news_again_with_it() {
 }
 
 #[test]
-fn rows_return_whoever_has_purged_them_meanwhile() {
+fn rows_are_restored_regardless_of_which_nodes_purged_them() {
     const NODES: usize = 4;
     for purging in 1..1 << NODES {
         let mut net = Net::new(NODES);
@@ -140,7 +140,7 @@ fn rows_return_whoever_has_purged_them_meanwhile() {
 }
 
 #[test]
-fn who_comes_during_a_failure_sees_the_living_and_remembers_the_failed() {
+fn a_late_joiner_shows_live_rows_and_stores_rows_of_failed_owners_hidden() {
     let mut net = Net::new(4);
     (0..3).for_each(|i| attach(&mut net, i, "net"));
     put(&mut net, 1, "failed", "v");
@@ -162,7 +162,7 @@ fn who_comes_during_a_failure_sees_the_living_and_remembers_the_failed() {
 }
 
 #[test]
-fn a_hidden_row_holds_no_key_and_is_written_by_nobody_else() {
+fn a_hidden_row_does_not_reserve_its_key_and_others_cannot_modify_it() {
     let (mut net, _) = three();
     put(&mut net, 1, "other", "v");
     net.until(secs(1), |net| shown(net, 0).len() == 2);
@@ -182,7 +182,7 @@ fn a_hidden_row_holds_no_key_and_is_written_by_nobody_else() {
 }
 
 #[test]
-fn nodes_through_which_all_joined_come_back_without_joining() {
+fn seed_nodes_reconnect_after_a_restart_without_joining_again() {
     let mut net = Net::new(5);
     net.attach_all();
     for index in 3..5 {
@@ -200,7 +200,7 @@ fn nodes_through_which_all_joined_come_back_without_joining() {
 }
 
 #[test]
-fn a_node_at_the_address_of_a_dead_one_evicts_nobody() {
+fn a_node_that_takes_a_dead_nodes_address_displaces_no_live_node() {
     let mut net = Net::new(4);
     net.attach_all();
     for index in 0..4 {
@@ -238,7 +238,7 @@ fn a_node_at_the_address_of_a_dead_one_evicts_nobody() {
 }
 
 #[test]
-fn both_sides_of_a_partition_compare_as_soon_as_it_is_over() {
+fn both_sides_sync_as_soon_as_a_partition_heals() {
     let mut net = Net::new(6);
     net.attach_all();
     let across = (0..3).flat_map(|one| (3..6).flat_map(move |other| [(one, other), (other, one)]));

@@ -10,7 +10,7 @@ use crate::{
 };
 
 #[test]
-fn a_row_that_overtakes_word_of_a_new_attachment_is_shown() {
+fn a_row_that_arrives_before_its_owners_reattachment_is_shown() {
     let mut net = Net::new(3);
     net.attach_all();
     put(&mut net, 1, "old", "v");
@@ -79,7 +79,7 @@ fn a_row_that_comes_before_its_owners_attachment_is_kept_and_shown_with_it() {
 }
 
 #[test]
-fn rows_that_go_with_their_owner_leave_no_tombstones() {
+fn rows_removed_by_a_detach_or_leave_create_no_tombstones() {
     let mut net = Net::new(3);
     net.attach_all();
     for round in ["1", "2"] {
@@ -101,7 +101,7 @@ fn rows_that_go_with_their_owner_leave_no_tombstones() {
 }
 
 #[test]
-fn what_was_learnt_by_comparing_is_not_spread_again() {
+fn rows_received_by_sync_are_not_pushed_again() {
     let mut net = Net::new(4);
     (0..3).for_each(|i| attach(&mut net, i, "net"));
     net.run(secs(1));
@@ -138,7 +138,7 @@ fn a_state_larger_than_any_message_is_fetched_in_pieces() {
 }
 
 #[test]
-fn a_node_that_relays_much_sends_its_own_at_once() {
+fn relay_load_does_not_delay_a_nodes_own_writes() {
     let mut net = Net::with(8, |config| config.fanout = 2);
     net.attach_all();
     net.run(secs(3));
@@ -177,7 +177,7 @@ fn peers_are_chosen_without_bias() {
 }
 
 #[test]
-fn concurrent_writes_under_one_time_agree() {
+fn concurrent_writes_with_equal_timestamps_converge() {
     let mut net = Net::new(4);
     net.attach_all();
     net.run(secs(3));

@@ -25,7 +25,7 @@ fn attachments_are_seen_by_nodes_that_share_no_network() {
 }
 
 #[test]
-fn leaving_and_joining_in_one_instant_is_being_there() {
+fn an_immediate_detach_and_reattach_leaves_the_node_attached() {
     let mut net = Net::new(2);
     net.attach_all();
     put(&mut net, 1, "old", "1");
@@ -66,7 +66,7 @@ fn a_row_is_sent_to_attached_nodes_only() {
 }
 
 #[test]
-fn a_tombstone_does_not_hold_its_key() {
+fn a_deleted_key_can_be_created_again_but_not_updated() {
     for lifetime in BOTH {
         let mut net = Net::new(2);
         net.attach_all();
@@ -86,7 +86,7 @@ fn a_tombstone_does_not_hold_its_key() {
 }
 
 #[test]
-fn of_many_creates_and_deletes_at_once_one_succeeds() {
+fn exactly_one_of_many_concurrent_creates_or_deletes_succeeds() {
     let mut net = Net::new(2);
     net.attach_all();
     for lifetime in BOTH {
@@ -101,7 +101,7 @@ fn of_many_creates_and_deletes_at_once_one_succeeds() {
 }
 
 #[test]
-fn a_sync_whose_peer_dies_is_asked_of_another() {
+fn a_sync_fails_over_to_another_peer_if_its_peer_dies() {
     let mut net = Net::new(3);
     attach(&mut net, 0, "net");
     attach(&mut net, 1, "net");
@@ -122,7 +122,7 @@ fn a_sync_whose_peer_dies_is_asked_of_another() {
 }
 
 #[test]
-fn syncs_asked_for_at_once_are_one() {
+fn concurrent_syncs_fetch_from_only_one_peer() {
     let mut net = Net::new(5);
     (0..4).for_each(|i| attach(&mut net, i, "net"));
     net.run(secs(1));
@@ -175,7 +175,7 @@ fn a_latecomer_keeps_tombstones_no_longer_than_the_others() {
 }
 
 #[test]
-fn events_of_writes_out_of_order_are_those_of_the_newest() {
+fn out_of_order_writes_emit_events_only_for_newer_versions() {
     let mut net = Net::new(2);
     net.attach_all();
     let generation = net.node(1).gossip().me().generation;

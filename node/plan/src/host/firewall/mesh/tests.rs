@@ -53,7 +53,7 @@ fn ours(model: &Model) -> &Tables {
 }
 
 #[test]
-fn it_comes_and_goes_with_what_is_wanted() {
+fn mesh_table_is_created_once_and_removed_when_unused() {
     let mut model = model();
     settle(&mut model, &firewall(&[1]));
     assert_eq!(settle(&mut model, &firewall(&[1])), []);
@@ -82,7 +82,7 @@ fn another_node_adds_one_chain_and_one_element_to_each_map() {
 }
 
 #[test]
-fn keys_fit_what_their_maps_are_made_of() {
+fn mesh_map_elements_match_their_declared_widths() {
     let mut firewall = firewall(&[1, 2]);
     let hosts = [("192.0.2.1", "10.255.0.1"), ("2001:db8::1", "fd00::1"), ("192.0.2.2", "fd00::2")];
     firewall.mesh.as_mut().unwrap().hosts =
@@ -99,7 +99,7 @@ fn keys_fit_what_their_maps_are_made_of() {
 }
 
 #[test]
-fn without_nodes_nothing_is_marked() {
+fn mesh_without_peers_has_no_marking_rules() {
     let mut model = model();
     let mut wanted = firewall(&[]);
     wanted.mesh.as_mut().unwrap().masquerades = true;
@@ -111,7 +111,7 @@ fn without_nodes_nothing_is_marked() {
 }
 
 #[test]
-fn bridges_beside_it_keep_what_they_have() {
+fn mesh_rules_preserve_bridge_rules() {
     let bridge = Bridge { subnets: [].into(), egress: Egress::Masqueraded };
     let bridges: BTreeMap<_, _> = [(name("br1"), bridge)].into();
     let alone = HostFirewall { bridges: bridges.clone(), ..HostFirewall::default() };

@@ -36,7 +36,7 @@ const INPUT: &str = "inet netnode-test input";
 const FORWARD: &str = "inet netnode-test forward";
 
 #[test]
-fn a_port_is_opened_by_the_tool_that_dropped_the_packet() {
+fn suggested_command_matches_the_firewall_that_dropped_the_packet() {
     let command = |lines: &[&str]| dropper(lines).open_port(Opening::Udp(4789), false).unwrap();
     let policy = "ip filter INPUT drop";
     let ufw = [INPUT, "ip filter ufw-before-input ufw-user-input", policy];
@@ -61,7 +61,7 @@ fn a_port_is_opened_by_the_tool_that_dropped_the_packet() {
 }
 
 #[test]
-fn a_packet_without_an_end_was_dropped_by_legacy_tables_if_there_are_any() {
+fn incomplete_trace_is_attributed_to_legacy_iptables_if_present() {
     let mut legacy = LegacyTables::default();
     assert_eq!(outcome(&[FORWARD], &legacy), Outcome::Unknown);
     legacy.tables.insert((Family::V4, "filter".into()));
@@ -107,7 +107,7 @@ fn traffic_is_blocked_only_if_none_of_its_packets_pass() {
 }
 
 #[test]
-fn a_firewall_that_blocks_only_ipv6_is_told_apart() {
+fn firewall_that_blocks_only_ipv6_is_reported_as_ipv6_only() {
     let subnets = ["10.1.0.0/24", "fd00::/64"].map(|text| text.parse().unwrap()).into();
     let firewall = HostFirewall {
         bridges: [(link("nn-br1"), Bridge { subnets, egress: Egress::Masqueraded })].into(),
@@ -133,7 +133,7 @@ fn a_firewall_that_blocks_only_ipv6_is_told_apart() {
 }
 
 #[test]
-fn a_packet_has_its_number_and_a_valid_header() {
+fn test_packet_encodes_its_number_and_a_valid_checksum() {
     for (client, server) in [("10.1.0.2", "192.0.2.9:53"), ("fd00::2", "[2001:db8::9]:53")] {
         let (client, server) = (client.parse().unwrap(), server.parse().unwrap());
         let (transport, kind) = (Transport::Tcp, PacketKind::First);

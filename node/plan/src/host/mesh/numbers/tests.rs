@@ -201,7 +201,7 @@ fn cluster(hosts: &[(bool, BTreeSet<u8>)], services: &Services) -> Vec<Host> {
 proptest! {
     /// The cluster may include hosts of earlier releases.
     #[test]
-    fn a_connection_gets_to_its_own_service(ports in ports(), hosts in hosts()) {
+    fn mesh_connections_reach_only_the_published_service(ports in ports(), hosts in hosts()) {
         let services = all_services(&ports);
         let hosts = cluster(&hosts, &services);
         let meshes: Vec<Mesh> = hosts.iter().map(|host| host.settle(&services, &hosts)).collect();
@@ -236,7 +236,7 @@ proptest! {
 
     /// Nodes that have not seen a change yet forward connections to the right service, or to none.
     #[test]
-    fn a_late_node_meets_no_other_service(
+    fn node_with_stale_state_never_forwards_to_the_wrong_service(
         before in ports(), now in ports(), there in hosts(), then in hosts(),
     ) {
         let [before, now] = [before, now].map(|ports| all_services(&ports));
@@ -264,7 +264,7 @@ proptest! {
 }
 
 #[test]
-fn a_number_stays_and_is_not_given_again_at_once() {
+fn ingress_port_allocation_is_stable_and_avoids_used_ports() {
     let services = all_services(&[vec![(0, 80, 8000), (0, 81, 8001)]]);
     let host = Host::new(1, false, &[1]);
     let first = choose(&services, &host.own(), &IngressPorts::new());
@@ -290,7 +290,7 @@ fn a_number_stays_and_is_not_given_again_at_once() {
 }
 
 #[test]
-fn a_port_for_another_service_is_named_where_numbers_are_shared() {
+fn port_number_shared_with_another_service_is_detected() {
     let services = all_services(&[vec![(3, 80, 8000)], vec![(4, 80, 8000)]]);
     let of = |ports: Ports| shares_number(&services, id(3), &[], &service(3, 9, ports));
     assert_eq!(of(vec![(2, 80, 8000)]).map(|(_, with)| with), Some(id(1)));
@@ -300,7 +300,7 @@ fn a_port_for_another_service_is_named_where_numbers_are_shared() {
 }
 
 #[test]
-fn a_port_leads_on_while_other_hosts_have_yet_to_hear_of_its_new_target() {
+fn port_stays_reachable_while_a_target_change_propagates() {
     let serves = [(false, BTreeSet::new()), (false, BTreeSet::from([1]))];
     let [before, now] = [8000, 8001].map(|target| all_services(&[vec![(0, 80, target)]]));
     let mut hosts = cluster(&serves, &before);

@@ -142,7 +142,7 @@ proptest! {
     /// After any sequence of changes, a container has exactly one default route if any of its networks has
     /// external connectivity.
     #[test]
-    fn a_container_has_one_default_route_while_there_is_one_to_have(
+    fn container_has_one_default_route_if_any_network_has_egress(
         steps in proptest::collection::vec(
             (any::<bool>(), any::<proptest::sample::Index>(), 0..KINDS.len(), 0..2_u8, 0..3_i32),
             0..40,
@@ -175,7 +175,7 @@ proptest! {
 }
 
 #[test]
-fn connections_to_the_outside_survive_the_network_that_they_began_with() {
+fn egress_link_is_unchanged_when_its_first_network_is_detached() {
     let (catalog, mut locals) = (catalog(), Locals::new());
     attach(&mut locals, 1, local(1, 1, 0, 0), &catalog);
     attach(&mut locals, 2, local(2, 2, 0, 0), &catalog);
@@ -197,7 +197,7 @@ fn connections_to_the_outside_survive_the_network_that_they_began_with() {
 }
 
 #[test]
-fn ports_lead_to_a_container_whichever_network_has_the_default_route() {
+fn published_ports_follow_the_network_with_the_default_route() {
     let (catalog, mut locals) = (catalog(), Locals::new());
     let publishes = |port: &str, of| Local { published: vec![port.parse().unwrap()], ..of };
     let led = |locals: &Locals| -> Vec<_> {
@@ -235,7 +235,7 @@ fn an_endpoint_whose_network_is_not_known_keeps_its_egress() {
 }
 
 #[test]
-fn a_container_that_serves_two_services_keeps_connections_while_one_does() {
+fn container_keeps_connections_while_any_of_its_backends_is_enabled() {
     let serves = |service: &str, state| {
         let backend = Backend { state, ..Backend::new(name(service), name("one")) };
         Local { backend: Some(backend), ..local(1, 1, 0, 0) }

@@ -178,7 +178,7 @@ proptest! {
     }
 
     #[test]
-    fn each_plan_is_the_plan_from_nothing(inputs in inputs()) {
+    fn incremental_plan_equals_a_plan_from_scratch(inputs in inputs()) {
         let mut planner = planner();
         planner.heard = false;
         Input::FiltersBridges(false).happen(&mut planner);
@@ -197,7 +197,7 @@ proptest! {
 
 /// The reconciler looks only at what two plans don't share.
 #[test]
-fn one_more_endpoint_leaves_the_plans_of_all_others_shared() {
+fn adding_an_endpoint_reuses_the_plans_of_other_endpoints() {
     let mut planner = planner();
     let plain = |n| (id(n), Local { backend: None, ..local(WEB, n) });
     planner.handle_locals(Arc::new((1..200).map(plain).collect()));

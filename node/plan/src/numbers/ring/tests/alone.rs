@@ -52,7 +52,7 @@ fn assert_changes_nothing(ring: &mut Ring) {
 }
 
 #[test]
-fn a_node_that_starts_alone_allocates_where_a_backup_is_safest() {
+fn isolated_node_allocates_numbers_least_likely_used_since_a_backup() {
     for (space, safest) in [(addresses(), 72..88), (Space::plain(256).unwrap(), 112..128)] {
         let first = |start| {
             let mut ring = restarted(space.clone());
@@ -91,7 +91,7 @@ fn a_node_allocates_after_its_lease_has_ended() {
 }
 
 #[test]
-fn heirs_use_what_they_took_over_last_and_from_the_other_end() {
+fn taken_over_ranges_are_used_last_and_from_the_opposite_end() {
     for (space, last) in [(addresses(), [99, 98]), (Space::plain(256).unwrap(), [2, 3])] {
         let mut ring = restarted(space);
         ring.handle_synced(Time(0));
@@ -103,7 +103,7 @@ fn heirs_use_what_they_took_over_last_and_from_the_other_end() {
 }
 
 #[test]
-fn a_fixed_address_stays_with_its_node_until_another_one_asks() {
+fn fixed_address_stays_with_its_node_until_requested_explicitly() {
     let mut net = Net::new(2, &addresses());
     net.take(1, Requested::Any).unwrap();
     assert_eq!(net.take(1, Requested::Exact(7)), Ok(7));

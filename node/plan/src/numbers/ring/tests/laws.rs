@@ -128,7 +128,7 @@ fn heal_and_converge(net: &mut Net) {
 
 proptest! {
     #[test]
-    fn no_number_is_given_twice(
+    fn no_number_is_allocated_twice(
         steps in prop::collection::vec(step(), 0..400), prefetches in any::<bool>(),
     ) {
         // `Net` checks every allocation for duplicates.
@@ -180,7 +180,7 @@ proptest! {
 }
 
 #[test]
-fn what_is_behind_a_promise_that_was_lost_has_a_holder() {
+fn ranges_converge_after_a_promise_is_lost_in_a_crash() {
     use Step::{Cut, Deliver, Durable, Exact, Kill, Restart, Sync, Take, Wait};
     let steps = [
         Exact(0, 7),

@@ -20,7 +20,7 @@ fn take_and_release(net: &mut Net, host: usize) -> u128 {
 }
 
 #[test]
-fn the_address_that_was_free_longest_is_given() {
+fn least_recently_released_address_is_allocated_first() {
     for pause in [Duration::ZERO, Duration::from_mins(2)] {
         let mut net = addresses(1, 5);
         (0..3).for_each(|n| assert_eq!(net.take(0, Requested::Any), Ok(n)));
@@ -35,7 +35,7 @@ fn the_address_that_was_free_longest_is_given() {
 }
 
 #[test]
-fn resting_addresses_come_after_free_ones_of_any_host() {
+fn quarantined_addresses_are_reused_only_when_no_host_has_free_addresses() {
     let mut net = addresses(2, 8);
     let mut given: Vec<u128> = (0..8).map(|_| take_and_release(&mut net, 1)).collect();
     given.sort_unstable();
@@ -46,7 +46,7 @@ fn resting_addresses_come_after_free_ones_of_any_host() {
 }
 
 #[test]
-fn the_order_of_a_limited_number_is_kept() {
+fn release_history_is_bounded_and_drops_the_oldest_entries() {
     let mut released = released::Released::default();
     let dropped: Vec<u128> =
         (0..).take(MAX_RELEASED + 2).filter_map(|n| released.push(n)).collect();
@@ -54,7 +54,7 @@ fn the_order_of_a_limited_number_is_kept() {
 }
 
 #[test]
-fn hosts_that_ask_a_busy_holder_at_once_all_get_a_share() {
+fn concurrent_requests_to_one_holder_all_get_a_share() {
     let mut net = addresses(4, 4096);
     net.manual = true;
     for host in 1..4 {

@@ -37,7 +37,7 @@ fn is_silent(answer: Option<&Result<u128, Refusal>>) -> bool {
 }
 
 #[test]
-fn a_live_holder_that_refuses_requests_at_first_is_asked_again() {
+fn request_to_a_temporarily_unreachable_holder_is_retried() {
     for wanted in REQUESTS {
         let mut net = two_nodes();
         net.partitioned_pair = Some((0, 1));
@@ -70,7 +70,7 @@ fn a_request_waits_for_a_holder_that_is_restarting_or_suspected() {
 }
 
 #[test]
-fn a_holder_that_stays_silent_is_named_at_the_timeout() {
+fn request_to_an_unresponsive_holder_times_out() {
     for wanted in REQUESTS {
         let mut net = two_nodes();
         net.partitioned_pair = Some((0, 1));
