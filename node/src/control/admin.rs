@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use axum::{Json, extract::State};
-use netdb::{MemberInfo, TOKEN_LASTS, TokenInfo};
+use netdb::{MemberInfo, Stopped, TOKEN_LASTS, TokenInfo};
 use netnode_api::{
     error::{Code, Problem},
     hosts::{Action, Kind},

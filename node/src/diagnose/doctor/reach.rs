@@ -225,12 +225,15 @@ async fn not_gossiping(db: &NetDb) -> Result<BTreeSet<NodeId>, Stopped> {
 
 fn describe_blocked(hosts: &[&MemberInfo], what: impl Fn(u16) -> String) -> Option<String> {
     let what = what(hosts.first()?.member.addr.port());
-    Some(format!("{} {what}", host_list(hosts)))
+    Some(format!("{} {what}", describe_hosts(hosts)))
 }
 
 fn down_warning(hosts: &[&MemberInfo]) -> Option<Finding> {
     let what = || {
-        format!("{} cannot be reached and may be switched off or disconnected", host_list(hosts))
+        format!(
+            "{} cannot be reached and may be switched off or disconnected",
+            describe_hosts(hosts)
+        )
     };
     (!hosts.is_empty()).then(|| warning(Cause::Down, what()))
 }
@@ -239,7 +242,7 @@ fn hung_warning(hosts: &[&MemberInfo]) -> Option<Finding> {
     let what = format!(
         "no response from {}, although the TCP port is open. netnode may be hung, so first run `systemctl restart \
          netnode` on each affected host. If a host was reinstalled instead, {}",
-        host_list(hosts),
+        describe_hosts(hosts),
         reclaim_advice(hosts)?
     );
     Some(warning(Cause::Down, what))
@@ -248,7 +251,7 @@ fn hung_warning(hosts: &[&MemberInfo]) -> Option<Finding> {
 fn replaced_warning(hosts: &[&MemberInfo]) -> Option<Finding> {
     let what = format!(
         "{} cannot be reached, and another host now uses the same address. If the host was reinstalled, {}",
-        host_list(hosts),
+        describe_hosts(hosts),
         reclaim_advice(hosts)?
     );
     Some(warning(Cause::Down, what))
@@ -268,7 +271,7 @@ fn reclaim_advice(hosts: &[&MemberInfo]) -> Option<String> {
     }
 }
 
-fn host_list(found: &[&MemberInfo]) -> String {
+fn describe_hosts(found: &[&MemberInfo]) -> String {
     host_list(found.iter().map(|info| host_name(info)))
 }
 

@@ -11,7 +11,7 @@ use netnode_plan::{
         paths::{Advice, Cause, Path, Side},
     },
     records::{Health, Protocol},
-    wireguard::Way,
+    wireguard::PeerPath,
 };
 use tokio::task::spawn_blocking;
 
@@ -165,8 +165,8 @@ pub(super) async fn check_paths(
             ));
             continue;
         }
-        let way = match cluster.context.wireguard.status().paths.get(&node) {
-            Some(Way::By(relay, _)) => {
+        let kind = match cluster.context.wireguard.status().paths.get(&node) {
+            Some(PeerPath::By(relay, _)) => {
                 format!("relayed by {}", host_name(&cluster.members, *relay))
             }
             _ => "direct".to_owned(),
@@ -178,7 +178,7 @@ pub(super) async fn check_paths(
             .unwrap_or_default();
         let mtu = all.iter().find_map(|it| shown.mtus.get(&it.endpoint.network.parse().ok()?));
         let mtu = mtu.map(|mtu| format!(", MTU {mtu}")).unwrap_or_default();
-        steps.push(Step::ok("path", format!("{route}, {way}{rtt}{mtu}, no loss")));
+        steps.push(Step::ok("path", format!("{route}, {kind}{rtt}{mtu}, no loss")));
     }
     steps.dedup();
     Ok(steps)
