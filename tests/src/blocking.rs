@@ -22,7 +22,7 @@ use crate::{
     directory::NodeDirectory,
     hosts::Host,
     node::{FAST_DETECTION, Node},
-    wait::{WAIT_TIMEOUT, poll},
+    wait::{default_timeout, poll},
 };
 
 /// The pause between two checks of [`until`].
@@ -144,7 +144,7 @@ impl Drop for BlockingNode {
 /// Polls until `reached` returns true, and panics on timeout.
 #[track_caller]
 pub fn until(what: &str, reached: impl FnMut() -> bool) {
-    within(WAIT_TIMEOUT, POLL_INTERVAL, what, reached);
+    within(default_timeout(), POLL_INTERVAL, what, reached);
 }
 
 /// Like [`until`], with a custom timeout and poll interval.

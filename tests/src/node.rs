@@ -24,7 +24,7 @@ use crate::{
     binaries::Binaries,
     command::{Ended, run, shown, wait},
     hosts::Host,
-    wait::{POLL_INTERVAL, WAIT_TIMEOUT, poll, until},
+    wait::{POLL_INTERVAL, default_timeout, poll, until},
 };
 
 /// The prefix of netnode's environment variables. Nodes must not inherit the developer's settings.
@@ -81,7 +81,7 @@ impl Node {
             name: name.to_owned(),
             address,
             state_dir: directory.join(name),
-            client: Client::new(&socket),
+            client: Client::new(&socket).with_timeout(default_timeout()),
             socket,
             log: directory.join(format!("{name}.log")),
             flags: flags.iter().map(|flag| (*flag).to_owned()).collect(),
@@ -301,7 +301,7 @@ impl Node {
         }
         child.kill()?;
         child.wait()?;
-        poll(WAIT_TIMEOUT, POLL_INTERVAL, "netnode has ended", || {
+        poll(default_timeout(), POLL_INTERVAL, "netnode has ended", || {
             launched.iter().copied().all(has_ended)
         })
     }

@@ -14,14 +14,15 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between two checks of a condition.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The default timeout of [`until`] and [`in_time`]. On an emulated machine, a container engine takes minutes to start.
-fn async_timeout() -> Duration {
+/// The timeout of waits and of requests to a daemon. On an emulated machine, a container engine takes minutes to start,
+/// and so do the 150 calls of `modprobe` with which the kernel responds to netnode's first start.
+pub(crate) fn default_timeout() -> Duration {
     if env::var_os(EMULATED_ENV).is_some() { WAIT_TIMEOUT * 10 } else { WAIT_TIMEOUT }
 }
 
 /// Waits until `probe` succeeds; its last error explains a timeout.
 pub async fn until<T>(what: &str, probe: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    until_in(async_timeout(), what, probe).await
+    until_in(default_timeout(), what, probe).await
 }
 
 /// Like [`until`], with a custom timeout.
@@ -63,7 +64,7 @@ pub fn poll(
 
 /// Waits for a future, no longer than [`until`] does.
 pub async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> Result<T> {
-    let limit = async_timeout();
+    let limit = default_timeout();
     match tokio::time::timeout(limit, future).await {
         Ok(value) => Ok(value),
         Err(_) => bail!("waited {limit:?} in vain until {what}"),

@@ -8,7 +8,7 @@ use std::{
 
 use netnode_api::devices::DeviceConfig;
 
-use super::site::{Router, batch, behind, emulated_daemon, found, lab, router, until_path};
+use super::site::{Router, batch, behind, found, lab, router, until_path};
 use crate::{
     daemon::{Daemon, addresses, until, until_known, until_slowly},
     doctor::netdbctl_with_errors,
@@ -57,7 +57,7 @@ impl<'a> Site<'a> {
     fn new(lab: &'a Lab) -> Self {
         upstreams::serve(&lab.hosts[1].namespace, "192.0.2.2");
         let (cloud, token) = found(&lab.hosts[1].namespace, "cloud");
-        let mut home = emulated_daemon(&lab.hosts[0].namespace, "home");
+        let mut home = Daemon::anywhere(&lab.hosts[0].namespace, "home");
         home.set("NETNODE_DNS_RESOLVERS", "192.0.2.2");
         home.once(&["join", &token, "192.0.2.2:7117"]);
         home.start();

@@ -15,8 +15,7 @@ use nix::mount::{MsFlags, mount};
 use tempfile::NamedTempFile;
 
 use super::site::{
-    Router, behind, emulated_daemon, found, lab, outage, plug, renumber, router, until_path,
-    until_well, way,
+    Router, behind, found, lab, outage, plug, renumber, router, until_path, until_well, way,
 };
 use crate::{
     daemon::{Daemon, addresses, until, until_known, until_slowly},
@@ -36,7 +35,7 @@ fn hosts_establish_and_recover_direct_paths_through_nat() {
     let hosts = [(strict, "home", 2), (strict, "laptop", 3), (open, "work", 4)];
     let hosts = hosts.map(|(router, name, last)| (behind(&lab, router, name, last), name));
     let cloud = Cloud::found(&lab);
-    let mut daemons = hosts.each_ref().map(|(at, name)| emulated_daemon(at, name));
+    let mut daemons = hosts.each_ref().map(|(at, name)| Daemon::anywhere(at, name));
     cloud.admit_in_order(&mut daemons);
     daemons.iter_mut().for_each(Daemon::start);
     let containers = Containers::attach(&lab, &daemons);

@@ -2,9 +2,9 @@
 
 use std::{io::ErrorKind, net::UdpSocket};
 
-use super::site::{Router, batch, behind, emulated_daemon, found, join, lab, router, until_path};
+use super::site::{Router, batch, behind, found, join, lab, router, until_path};
 use crate::{
-    daemon::until,
+    daemon::{Daemon, until},
     lab::{by_hand, inside},
     silence::is_blocked,
     talk::{ask, serve},
@@ -58,7 +58,7 @@ fn ipv6_only_host_can_be_joined_at_its_printed_address() {
     let Some(lab) = lab(test, 2) else { return };
     let [mut cloud, mut home] = [(0, "cloud"), (1, "home")].map(|(host, name)| {
         by_hand(&lab.hosts[host].namespace, "ip -4 address flush dev eth0");
-        let mut daemon = emulated_daemon(&lab.hosts[host].namespace, name);
+        let mut daemon = Daemon::anywhere(&lab.hosts[host].namespace, name);
         daemon.use_default_listen();
         daemon
     });

@@ -1,11 +1,9 @@
 //! Hosts find their best path again automatically: after an outage, in a renumbered LAN, over a private network, and beside
 //! a forwarded port.
 
-use super::site::{
-    Router, batch, behind, emulated_daemon, findings, found, join, lab, router, until_path, way,
-};
+use super::site::{Router, batch, behind, findings, found, join, lab, router, until_path, way};
 use crate::{
-    daemon::{until, until_slowly},
+    daemon::{Daemon, until, until_slowly},
     lab::by_hand,
 };
 
@@ -68,7 +66,7 @@ fn public_hosts_use_their_private_network_whenever_it_works() {
     );
     let [mut one, mut two] = [(first, "one", 1), (second, "two", 2)].map(|(at, name, last)| {
         batch(at, "ip", &format!("address add 10.9.0.{last}/24 dev eth1\nlink set eth1 up"));
-        let mut daemon = emulated_daemon(at, name);
+        let mut daemon = Daemon::anywhere(at, name);
         daemon.set("NETNODE_ADVERTISE", &format!("192.0.2.{last}:7117"));
         daemon.set("NETNODE_ADVERTISE_FURTHER", &format!("10.9.0.{last}"));
         daemon.set("NETNODE_WIREGUARD_MTU", "1300");

@@ -102,24 +102,16 @@ pub(super) fn renumber(lab: &Lab, host: usize, last: u8) {
 
 /// Creates a cluster, and returns its first host and the token.
 pub(super) fn found(namespace: &Path, name: &str) -> (Daemon, String) {
-    let mut daemon = emulated_daemon(namespace, name);
+    let mut daemon = Daemon::anywhere(namespace, name);
     let token = daemon.once(&["init", "--wireguard"]);
     daemon.start();
     (daemon, token)
 }
 
 pub(super) fn join(namespace: &Path, name: &str, token: &str, member: &str) -> Daemon {
-    let mut daemon = emulated_daemon(namespace, name);
+    let mut daemon = Daemon::anywhere(namespace, name);
     daemon.once(&["join", token, &format!("{member}:7117")]);
     daemon.start();
-    daemon
-}
-
-/// A daemon for the virtual machine.
-pub(super) fn emulated_daemon(namespace: &Path, name: &str) -> Daemon {
-    let mut daemon = Daemon::anywhere(namespace, name);
-    // All hosts share one emulated CPU, so an attach can take a minute on a busy machine.
-    daemon.client = daemon.client.clone().with_timeout(Duration::from_mins(2));
     daemon
 }
 
