@@ -12,11 +12,11 @@
 //! | `services` | services, virtual IPs and backends |
 //! | `wireguard` | the WireGuard interface and the path to each host |
 //! | [`dataplane`] | planning and applying the kernel state, including FDB, ARP and load-balancer entries |
+//! | `observe` | metrics and the event journal |
 //! | `endpoints` | this host's endpoints |
 //! | `dns` | the DNS driver, and its servers inside sandboxes |
 //! | `devices` | laptops and phones that reach a network through WireGuard |
 //! | `diagnose` | `doctor` and `why` |
-//! | `observe` | metrics and the event journal |
 //! | `control` | the control API and the dashboard |
 //! | `daemon` | startup, signals, reload and shutdown, and the commands `init` and `join` |
 //! | `kubernetes` | the main process of the Kubernetes pods |
