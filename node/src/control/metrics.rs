@@ -2,7 +2,11 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use axum::{extract::State, http::header, response::IntoResponse};
+use axum::{
+    extract::State,
+    http::header,
+    response::{IntoResponse, Response},
+};
 use netnode_api::endpoints::EndpointState;
 use netnode_plan::numbers::usage::Level;
 
@@ -15,9 +19,7 @@ use crate::{
 const LEVELS: [Level; 3] = [Level::Enough, Level::Filling, Level::Scarce];
 const KINDS: [&str; 3] = ["subnet", "pool", "vni"];
 
-pub(super) async fn metrics(
-    State(control): State<Arc<Control>>,
-) -> Result<impl IntoResponse, ApiError> {
+pub(super) async fn metrics(State(control): State<Arc<Control>>) -> Result<Response, ApiError> {
     let mut fill: BTreeMap<(&str, Level), usize> = BTreeMap::new();
     for (what, percent) in control.networks.utilisation().await? {
         let kind = match what {
@@ -38,7 +40,7 @@ pub(super) async fn metrics(
         ranges: ranges.collect(),
     };
     let snapshot = Snapshot::ask(&control.db, plane, control.started.elapsed()).await?;
-    Ok(([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::text(&snapshot)))
+    Ok(([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::text(&snapshot)).into_response())
 }
 
 /// Counts endpoints by state. Every state is included, so that its gauge returns to 0 when empty.

@@ -2,7 +2,10 @@
 
 use std::sync::OnceLock;
 
-use axum::{http::header, response::IntoResponse};
+use axum::{
+    http::header,
+    response::{IntoResponse, Response},
+};
 use netnode_api::error::ErrorBody;
 use schemars::{SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Map, Value, json};
@@ -25,8 +28,8 @@ pub(crate) fn text() -> &'static str {
     })
 }
 
-pub(super) async fn serve() -> impl IntoResponse {
-    ([(header::CONTENT_TYPE, "application/json")], text())
+pub(super) async fn serve() -> Response {
+    ([(header::CONTENT_TYPE, "application/json")], text()).into_response()
 }
 
 fn build_document() -> Value {

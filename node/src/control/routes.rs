@@ -1,20 +1,19 @@
 //! The route table, which is the single source for both request dispatch and the `OpenAPI` description.
 
 mod cluster;
+mod signature;
 
 use std::sync::Arc;
 
 use axum::{
+    extract::Query,
     handler::Handler,
     routing::{self, MethodRouter},
 };
-use netnode_api::{
-    debug, diff as differences, dns as api_dns, endpoints as api_endpoints, evict as api_evict,
-    ipam as api_ipam, keys, lb as api_lb, networks as api_networks, node, paths, rows as api_rows,
-    services as api_services, settings as api_settings, upgrade as api_upgrade,
-};
+use netnode_api::{paths, rows as api_rows};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 
+use self::signature::{Input, Output, Signature};
 use super::{
     Control, admin, debug as inside, diff, dns, endpoints, evict, ipam, lb, load, metrics,
     networks, openapi, removal, rows, scopes, services, upgrade, watch,
@@ -64,33 +63,28 @@ fn schema_for<T: JsonSchema>(generator: &mut SchemaGenerator) -> Schema {
 }
 
 impl Route {
-    fn new<H: Handler<T, Arc<Control>>, T: 'static>(
+    /// Takes the query, body and response types from the handler's signature.
+    fn new<H, T: 'static, Leading, Last: Input, Returned: Future<Output: Output>>(
         (method, filter): (&'static str, routing::MethodFilter),
         path: &'static str,
         (name, summary): (&'static str, &'static str),
         handler: H,
-    ) -> Self {
+    ) -> Self
+    where
+        H: Handler<T, Arc<Control>> + Signature<Leading, Last, Returned>,
+    {
         let handler = routing::on(filter, handler);
-        let (query, body, response) = (None, None, ResponseBody::Nothing);
+        let (query, body, response) = (Last::QUERY, Last::BODY, Returned::Output::BODY);
         Self { method, path, name, summary, query, body, response, handler }
     }
 
-    /// Adds query parameters.
+    /// Adds query parameters that are not the handler's last argument.
     fn query<T: JsonSchema>(self) -> Self {
-        // Inlined, so that each field becomes a parameter.
-        Self { query: Some(T::json_schema), ..self }
-    }
-
-    fn body<T: JsonSchema>(self) -> Self {
-        Self { body: Some(Body::Json(schema_for::<T>)), ..self }
+        Self { query: Query::<T>::QUERY, ..self }
     }
 
     fn body_lines<T: JsonSchema>(self) -> Self {
         Self { body: Some(Body::Lines(schema_for::<T>)), ..self }
-    }
-
-    fn json<T: JsonSchema>(self) -> Self {
-        Self { response: ResponseBody::Json(schema_for::<T>), ..self }
     }
 
     fn lines<T: JsonSchema>(self) -> Self {
@@ -116,7 +110,6 @@ pub(super) fn routes() -> Vec<Route> {
     let mut all = node_routes();
     all.extend(key_routes());
     all.extend(cluster::wireguard_routes());
-    all.extend(doctor_routes());
     all.extend(eviction_routes());
     all.extend(network_routes());
     all.extend(service_routes());
@@ -141,17 +134,14 @@ fn node_routes() -> Vec<Route> {
             paths::STATUS,
             ("status", "Get the status of this host and its cluster"),
             admin::status,
-        )
-        .json::<node::Status>(),
+        ),
         Route::new(
             GET,
             paths::MEMBERS,
             ("members", "List the hosts of the cluster and their states"),
             admin::members,
-        )
-        .json::<Vec<node::Member>>(),
-        Route::new(GET, paths::STATS, ("stats", "Get internal counters"), admin::stats)
-            .json::<node::Stats>(),
+        ),
+        Route::new(GET, paths::STATS, ("stats", "Get internal counters"), admin::stats),
         Route::new(
             GET,
             paths::METRICS,
@@ -164,39 +154,29 @@ fn node_routes() -> Vec<Route> {
             paths::DEBUG,
             ("debug", "Get internal queues, timers and links for debugging"),
             inside::debug,
-        )
-        .json::<debug::Debug>(),
-        Route::new(GET, paths::DIFF, ("diff", "Compare the tables of two hosts"), diff::diff)
-            .query::<differences::DiffQuery>()
-            .json::<differences::Diff>(),
+        ),
+        Route::new(GET, paths::DIFF, ("diff", "Compare the tables of two hosts"), diff::diff),
         Route::new(
             GET,
             paths::SETTINGS,
             ("settings", "List all settings with their values and sources"),
             admin::settings,
-        )
-        .json::<Vec<api_settings::Setting>>(),
+        ),
         Route::new(
             POST,
             paths::RELOAD,
             ("reload", "Reload the settings that can change without a restart"),
             admin::reload,
-        )
-        .json::<node::Reloaded>(),
+        ),
         Route::new(
             POST,
             paths::LEAVE,
             ("leave", "Leave the cluster permanently and stop netnode"),
             admin::leave,
-        )
-        .json::<node::Left>(),
+        ),
         Route::new(GET, paths::OPENAPI, ("openapi", "Get this API description"), openapi::serve)
             .text("application/json"),
     ]
-}
-
-fn doctor_routes() -> Vec<Route> {
-    vec![]
 }
 
 fn key_routes() -> Vec<Route> {
@@ -206,47 +186,38 @@ fn key_routes() -> Vec<Route> {
             paths::KEYS,
             ("keys", "Get the status of the cluster keys and their rotation"),
             admin::keys,
-        )
-        .json::<keys::Keys>(),
+        ),
         Route::new(
             POST,
             paths::ROTATE_KEYS,
             ("rotateKeys", "Start a key rotation"),
             admin::rotate_keys,
-        )
-        .json::<keys::Keys>(),
+        ),
         Route::new(
             GET,
             paths::UPGRADE,
             ("upgrade", "Get the protocol version that the cluster uses"),
             upgrade::show,
-        )
-        .json::<api_upgrade::Upgrade>(),
+        ),
         Route::new(
             POST,
             paths::FINISH_UPGRADE,
             ("finishUpgrade", "Upgrade the protocol without waiting for hosts that are down"),
             upgrade::finish,
-        )
-        .json::<api_upgrade::Upgrade>(),
-        Route::new(GET, paths::TOKEN, ("token", "Get the secret join token"), admin::token)
-            .json::<keys::Token>(),
+        ),
+        Route::new(GET, paths::TOKEN, ("token", "Get the secret join token"), admin::token),
         Route::new(
             POST,
             paths::ROTATE_TOKEN,
             ("rotateToken", "Create a new join token and revoke the old one"),
             admin::rotate_token,
-        )
-        .body::<keys::RotateToken>()
-        .json::<keys::Token>(),
+        ),
         Route::new(
             POST,
             paths::REJOIN,
             ("rejoin", "Reconnect this host to its cluster"),
             super::rejoin::rejoin,
-        )
-        .body::<node::Rejoin>()
-        .json::<node::Rejoined>(),
+        ),
     ]
 }
 
@@ -257,110 +228,87 @@ fn eviction_routes() -> Vec<Route> {
             paths::EVICTIONS,
             ("evictions", "List evicted hosts and hosts that have not confirmed the evictions"),
             evict::evictions,
-        )
-        .json::<api_evict::Evictions>(),
+        ),
         Route::new(
             POST,
             paths::EVICTIONS,
             ("evict", "Evict hosts from the cluster permanently"),
             evict::evict,
-        )
-        .body::<api_evict::Evict>()
-        .json::<api_evict::Evicted>(),
+        ),
         Route::new(
             GET,
             paths::AUTHORITY,
             ("authority", "Get the status of the authority key"),
             evict::authority,
-        )
-        .json::<api_evict::Authority>(),
+        ),
         Route::new(
             POST,
             paths::AUTHORITY,
             ("createAuthority", "Create an authority key for a cluster that has none"),
             evict::create_authority,
-        )
-        .json::<api_evict::Authority>(),
+        ),
         Route::new(
             DELETE,
             paths::AUTHORITY,
             ("forgetAuthority", "Delete the authority key from this host"),
             evict::forget_authority,
-        )
-        .json::<api_evict::Authority>(),
+        ),
         Route::new(
             POST,
             paths::EXPORT_AUTHORITY,
             ("exportAuthority", "Export the authority key, encrypted with a passphrase"),
             evict::export_authority,
-        )
-        .body::<api_evict::ExportAuthority>()
-        .json::<api_evict::ExportedAuthority>(),
+        ),
         Route::new(
             POST,
             paths::IMPORT_AUTHORITY,
             ("importAuthority", "Import the authority key so that this host can evict hosts"),
             evict::import_authority,
-        )
-        .body::<api_evict::ImportAuthority>()
-        .json::<api_evict::Authority>(),
+        ),
         Route::new(
             POST,
             paths::TRUST_AUTHORITY,
             ("trustAuthority", "Trust an authority key that was created on another host"),
             evict::trust_authority,
-        )
-        .body::<api_evict::TrustAuthority>()
-        .json::<api_evict::Authority>(),
+        ),
     ]
 }
 
 fn network_routes() -> Vec<Route> {
     vec![
-        Route::new(GET, paths::NETWORKS, ("networks", "List networks"), networks::list)
-            .json::<Vec<api_networks::Network>>(),
+        Route::new(GET, paths::NETWORKS, ("networks", "List networks"), networks::list),
         Route::new(
             POST,
             paths::NETWORKS,
             ("createNetwork", "Create a network for the whole cluster, or for this host"),
             networks::create,
-        )
-        .body::<api_networks::CreateNetwork>()
-        .json::<api_networks::Network>(),
+        ),
         Route::new(
             GET,
             paths::NETWORK,
             ("inspectNetwork", "Get a network and its address usage"),
             networks::inspect,
-        )
-        .json::<api_networks::NetworkDetail>(),
-        Route::new(DELETE, paths::NETWORK, ("removeNetwork", "Remove a network"), removal::remove)
-            .query::<api_networks::RemoveNetwork>(),
+        ),
+        Route::new(DELETE, paths::NETWORK, ("removeNetwork", "Remove a network"), removal::remove),
     ]
 }
 
 fn service_routes() -> Vec<Route> {
     vec![
-        Route::new(GET, paths::SERVICES, ("services", "List services"), services::list)
-            .json::<Vec<api_services::Service>>(),
+        Route::new(GET, paths::SERVICES, ("services", "List services"), services::list),
         Route::new(
             POST,
             paths::SERVICES,
             ("createService", "Create a service on a network"),
             services::create,
-        )
-        .body::<api_services::CreateService>()
-        .json::<api_services::Service>(),
+        ),
         Route::new(
             GET,
             paths::SERVICE,
             ("inspectService", "Get a service and its backends"),
             services::inspect,
-        )
-        .json::<api_services::ServiceDetail>(),
-        Route::new(POST, paths::SERVICE, ("updateService", "Update a service"), services::update)
-            .body::<api_services::UpdateService>()
-            .json::<api_services::Service>(),
+        ),
+        Route::new(POST, paths::SERVICE, ("updateService", "Update a service"), services::update),
         Route::new(
             DELETE,
             paths::SERVICE,
@@ -377,16 +325,13 @@ fn endpoint_routes() -> Vec<Route> {
             paths::ENDPOINTS,
             ("endpoints", "List the endpoints on this host"),
             endpoints::list,
-        )
-        .json::<Vec<api_endpoints::Endpoint>>(),
+        ),
         Route::new(
             POST,
             paths::ENDPOINTS,
             ("attachEndpoint", "Attach a container on this host to a network"),
             endpoints::attach,
-        )
-        .body::<api_endpoints::AttachEndpoint>()
-        .json::<api_endpoints::Endpoint>(),
+        ),
         Route::new(
             DELETE,
             paths::ENDPOINT,
@@ -398,16 +343,13 @@ fn endpoint_routes() -> Vec<Route> {
             paths::ONE_ENDPOINT,
             ("endpoint", "Get an endpoint on this host"),
             endpoints::inspect,
-        )
-        .json::<api_endpoints::Endpoint>(),
+        ),
         Route::new(
             POST,
             paths::ONE_ENDPOINT,
             ("changeEndpoint", "Update an endpoint on this host without detaching it"),
             endpoints::change,
-        )
-        .body::<api_endpoints::ChangeEndpoint>()
-        .json::<api_endpoints::Endpoint>(),
+        ),
         Route::new(
             DELETE,
             paths::ONE_ENDPOINT,
@@ -419,36 +361,26 @@ fn endpoint_routes() -> Vec<Route> {
             paths::BACKEND,
             ("changeBackend", "Set the health or state of a backend on this host"),
             endpoints::change_backend,
-        )
-        .body::<api_endpoints::ChangeBackend>()
-        .json::<api_endpoints::Endpoint>(),
+        ),
     ]
 }
 
 fn dns_routes() -> Vec<Route> {
-    vec![
-        Route::new(
-            GET,
-            paths::DNS_QUERY,
-            ("dnsQuery", "Resolve a name as a container would, and explain the result"),
-            dns::query,
-        )
-        .query::<api_dns::DnsQuery>()
-        .json::<api_dns::DnsAnswer>(),
-    ]
+    vec![Route::new(
+        GET,
+        paths::DNS_QUERY,
+        ("dnsQuery", "Resolve a name as a container would, and explain the result"),
+        dns::query,
+    )]
 }
 
 fn lb_routes() -> Vec<Route> {
-    vec![
-        Route::new(
-            GET,
-            paths::LB,
-            ("lb", "Show how connections to virtual IPs are distributed among backends"),
-            lb::show,
-        )
-        .query::<api_lb::LbQuery>()
-        .json::<Vec<api_lb::VirtualAddress>>(),
-    ]
+    vec![Route::new(
+        GET,
+        paths::LB,
+        ("lb", "Show how connections to virtual IPs are distributed among backends"),
+        lb::show,
+    )]
 }
 
 fn ipam_routes() -> Vec<Route> {
@@ -458,24 +390,19 @@ fn ipam_routes() -> Vec<Route> {
             paths::IPAM_USAGE,
             ("ipamUsage", "Get the usage of subnets and pools by host"),
             ipam::usage,
-        )
-        .query::<api_ipam::UsageQuery>()
-        .json::<api_ipam::Usage>(),
+        ),
         Route::new(
             POST,
             paths::IPAM_RECLAIM,
             ("ipamReclaim", "Reclaim the address ranges of hosts that are permanently down"),
             ipam::reclaim,
-        )
-        .body::<api_ipam::Reclaim>()
-        .json::<api_ipam::Takeovers>(),
+        ),
         Route::new(
             GET,
             paths::IPAM_TAKEOVERS,
             ("ipamTakeovers", "List reclaimed ranges that are waiting to be transferred"),
             ipam::takeovers,
-        )
-        .json::<api_ipam::Takeovers>(),
+        ),
     ]
 }
 
@@ -486,15 +413,13 @@ fn scope_routes() -> Vec<Route> {
             paths::SCOPES,
             ("scopes", "List the gossip scopes in the cluster"),
             scopes::list,
-        )
-        .json::<node::Scopes>(),
+        ),
         Route::new(
             PUT,
             paths::SCOPE,
             ("attach", "Start replicating a scope's tables on this host"),
             scopes::attach,
-        )
-        .json::<node::Scope>(),
+        ),
         Route::new(
             DELETE,
             paths::SCOPE,
@@ -506,8 +431,7 @@ fn scope_routes() -> Vec<Route> {
             paths::PEERS,
             ("peers", "List the live hosts attached to a gossip scope"),
             scopes::peers,
-        )
-        .json::<Vec<node::Member>>(),
+        ),
         Route::new(
             POST,
             paths::COMPLETE,
@@ -524,31 +448,24 @@ fn row_routes() -> Vec<Route> {
             paths::TABLES,
             ("tables", "List non-empty tables and their sizes"),
             rows::tables,
-        )
-        .query::<api_rows::RowQuery>()
-        .json::<Vec<api_rows::Table>>(),
+        ),
         Route::new(
             GET,
             paths::ROWS,
             ("rows", "List rows, sorted by scope, table, key and owner"),
             rows::list,
         )
-        .query::<api_rows::RowQuery>()
         .lines::<api_rows::Row>(),
-        Route::new(POST, paths::ROWS, ("write", "Write or delete one row"), rows::write)
-            .body::<api_rows::Write>()
-            .json::<api_rows::Receipt>(),
+        Route::new(POST, paths::ROWS, ("write", "Write or delete one row"), rows::write),
         Route::new(POST, paths::LOAD, ("load", "Write rows in bulk"), load::load)
             .query::<api_rows::Load>()
-            .body_lines::<api_rows::LoadRow>()
-            .json::<api_rows::Loaded>(),
+            .body_lines::<api_rows::LoadRow>(),
         Route::new(
             GET,
             paths::WATCH,
             ("watch", "Stream the current rows and all later changes"),
             watch::watch,
         )
-        .query::<api_rows::RowQuery>()
         .events::<api_rows::WatchEvent>(),
     ]
 }

@@ -1,0 +1,67 @@
+//! Derives the request and response types of a route from its handler, so that the API description can't differ
+//! from the code.
+
+use axum::{
+    Json,
+    extract::{Path, Query, State},
+    http::StatusCode,
+    response::Response,
+};
+use schemars::JsonSchema;
+
+use super::{Body, ResponseBody, SchemaFn, schema_for};
+use crate::control::problem::JsonBody;
+
+/// Names the last argument and the return type of a handler. The `Leading` arguments are the state and the path.
+pub(super) trait Signature<Leading, Last, Returned> {}
+
+impl<F: Fn() -> R, R> Signature<(), (), R> for F {}
+impl<F: Fn(State<S>) -> R, S, R> Signature<(), State<S>, R> for F {}
+impl<F: Fn(A, B) -> R, A, B, R> Signature<(A,), B, R> for F {}
+impl<F: Fn(A, B, C) -> R, A, B, C, R> Signature<(A, B), C, R> for F {}
+
+/// The last argument of a handler, which may be the query or the request body.
+pub(super) trait Input {
+    const QUERY: Option<SchemaFn> = None;
+    const BODY: Option<Body> = None;
+}
+
+impl Input for () {}
+impl<T> Input for State<T> {}
+impl<T> Input for Path<T> {}
+/// The route declares the format of a streamed body.
+impl Input for axum::body::Body {}
+
+impl<T: JsonSchema> Input for Query<T> {
+    // Inlined, so that each field becomes a parameter.
+    const QUERY: Option<SchemaFn> = Some(T::json_schema);
+}
+
+impl<T: JsonSchema, E> Input for Result<Query<T>, E> {
+    const QUERY: Option<SchemaFn> = Query::<T>::QUERY;
+}
+
+impl<T: JsonSchema> Input for JsonBody<T> {
+    const BODY: Option<Body> = Some(Body::Json(schema_for::<T>));
+}
+
+/// The result of a handler.
+pub(super) trait Output {
+    const BODY: ResponseBody = ResponseBody::Nothing;
+}
+
+impl Output for StatusCode {}
+/// The route declares the format of a text or a stream.
+impl Output for Response {}
+
+impl<T: JsonSchema> Output for Json<T> {
+    const BODY: ResponseBody = ResponseBody::Json(schema_for::<T>);
+}
+
+impl<T: Output> Output for (StatusCode, T) {
+    const BODY: ResponseBody = T::BODY;
+}
+
+impl<T: Output, E> Output for Result<T, E> {
+    const BODY: ResponseBody = T::BODY;
+}
