@@ -133,26 +133,9 @@ impl Socket {
         &mut self,
         message: &RouteNetlinkMessage,
     ) -> io::Result<Vec<RouteNetlinkMessage>> {
-        for _ in 0..MAX_DUMP_ATTEMPTS {
-            let bytes = self.encode(message.clone(), NLM_F_REQUEST | NLM_F_DUMP);
-            self.send(&bytes)?;
-            let (mut found, mut inconsistent) = (Vec::new(), false);
-            self.receive(self.sequence, |part| {
-                match part {
-                    ResponsePart::Message(bytes) => found.extend(decode(bytes)),
-                    ResponsePart::Inconsistent => inconsistent = true,
-                    ResponsePart::End => return true,
-                }
-                false
-            })?;
-            if !inconsistent {
-                return Ok(found);
-            }
-        }
-        Err(io::Error::new(
-            io::ErrorKind::Interrupted,
-            "the kernel's network state kept changing while it was being read",
-        ))
+        let request =
+            |socket: &mut Self| socket.encode(message.clone(), NLM_F_REQUEST | NLM_F_DUMP);
+        self.consistent_dump(request, usize::MAX, decode)
     }
 
     /// Sends up to [`MAX_BATCH`] changes, and returns the index and error of each failure. The kernel continues
@@ -202,18 +185,32 @@ impl Socket {
 
     /// Dumps all objects that the message asks for, each without its header.
     pub(super) fn dump_raw(&mut self, message: &RawMessage) -> io::Result<Vec<Vec<u8>>> {
+        let (kind, flags) = (message.kind, message.flags | NLM_F_DUMP);
+        let request = |socket: &mut Self| {
+            socket.encode_raw(RawMessage { kind, flags, body: message.body.clone() })
+        };
+        self.consistent_dump(request, MAX_DUMP_BYTES, |bytes| {
+            Some(bytes.get(HEADER_LEN..).unwrap_or_default().to_vec())
+        })
+    }
+
+    /// Repeats a dump until no concurrent change interrupts it.
+    fn consistent_dump<T>(
+        &mut self,
+        encode_request: impl Fn(&mut Self) -> Vec<u8>,
+        max_bytes: usize,
+        decode: impl Fn(&[u8]) -> Option<T>,
+    ) -> io::Result<Vec<T>> {
         for _ in 0..MAX_DUMP_ATTEMPTS {
-            let RawMessage { kind, flags, body } = message;
-            let flags = flags | NLM_F_DUMP;
-            let bytes = self.encode_raw(RawMessage { kind: *kind, flags, body: body.clone() });
+            let bytes = encode_request(self);
             self.send(&bytes)?;
             let (mut found, mut kept, mut inconsistent) = (Vec::new(), 0_usize, false);
             self.receive(self.sequence, |part| {
                 match part {
                     ResponsePart::Message(bytes) => {
                         kept = kept.saturating_add(bytes.len());
-                        if kept <= MAX_DUMP_BYTES {
-                            found.push(bytes.get(HEADER_LEN..).unwrap_or_default().to_vec());
+                        if kept <= max_bytes {
+                            found.extend(decode(bytes));
                         }
                     }
                     ResponsePart::Inconsistent => inconsistent = true,
@@ -221,7 +218,7 @@ impl Socket {
                 }
                 false
             })?;
-            if kept > MAX_DUMP_BYTES {
+            if kept > max_bytes {
                 return Err(io::Error::new(
                     io::ErrorKind::FileTooLarge,
                     "the kernel's netlink response is too large",
