@@ -8,9 +8,14 @@ pub(crate) mod members;
 pub(crate) mod own_writes;
 pub(crate) mod rpc;
 
-use netdb::{NameError, ServeError, Stopped, WatchError};
+use std::io;
 
-/// Why a component failed to open its tables, watches or request topics.
+use netdb::{NameError, ServeError, Stopped, WatchError};
+use netnode_plan::{numbers::ring::SpaceError, records::PoolError};
+
+use crate::runtime::state_file::StateFileError;
+
+/// Why a component of the daemon failed to start.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
     #[error(transparent)]
@@ -19,6 +24,16 @@ pub(crate) enum StartError {
     Serve(#[from] ServeError),
     #[error(transparent)]
     Watch(#[from] WatchError),
+    #[error(transparent)]
+    Pool(#[from] PoolError),
+    #[error(transparent)]
+    Space(#[from] SpaceError),
+    #[error(transparent)]
+    File(#[from] StateFileError),
+    #[error("failed to open the network namespaces of containers: {0}")]
+    Sandboxes(#[source] io::Error),
+    #[error("failed to create a worker thread: {0}")]
+    Worker(#[source] io::Error),
     #[error(transparent)]
     Stopped(#[from] Stopped),
 }

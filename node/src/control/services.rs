@@ -43,7 +43,7 @@ use crate::{
     cluster::{compat, locks::row_locks::LockError, members::host_list},
     diagnose::doctor::docker,
     endpoints,
-    services::{self, ChangeError, NewService, RemoveError, ServiceUpdate, VipError},
+    services::{self, ChangeError, NewService, ServiceUpdate, VipError},
 };
 
 pub(super) async fn list(
@@ -445,32 +445,15 @@ impl From<ChangeError> for ApiError {
             ChangeError::Ingress(_)
             | ChangeError::Misrouted { .. }
             | ChangeError::NoRanges { .. }
+            | ChangeError::Lock(LockError::Busy | LockError::Expired)
             | ChangeError::Vip(VipError::Visit(_)) => with(Code::Conflict).into(),
-            ChangeError::Vip(VipError::Stopped(stopped)) | ChangeError::Stopped(stopped) => {
-                (*stopped).into()
+            ChangeError::Vip(VipError::Stopped(stopped))
+            | ChangeError::Lock(LockError::Stopped(stopped))
+            | ChangeError::Stopped(stopped) => (*stopped).into(),
+            ChangeError::Entropy(_) | ChangeError::Lock(LockError::Entropy(_)) => {
+                with(Code::Internal).into()
             }
-            ChangeError::Lock(error) => lock_problem(*error),
-            ChangeError::Entropy(_) => with(Code::Internal).into(),
             ChangeError::Write(error) => write_problem(error).into(),
-        }
-    }
-}
-
-fn lock_problem(error: LockError) -> ApiError {
-    match error {
-        LockError::Busy | LockError::Expired => Problem::new(Code::Conflict, error).into(),
-        LockError::Entropy(_) => Problem::new(Code::Internal, error).into(),
-        LockError::Stopped(stopped) => stopped.into(),
-    }
-}
-
-impl From<RemoveError> for ApiError {
-    fn from(error: RemoveError) -> Self {
-        match error {
-            RemoveError::Find(error) => error.into(),
-            RemoveError::Lock(error) => lock_problem(error),
-            RemoveError::Write(error) => write_problem(&error).into(),
-            RemoveError::Stopped(stopped) => stopped.into(),
         }
     }
 }

@@ -26,7 +26,7 @@ mod store;
 mod upstreams;
 mod worker;
 
-use std::{collections::BTreeMap, io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use netdb::{NetDb, Stopped};
 use netnode_dns::{Forwarder, Stats, resolv_conf};
@@ -39,6 +39,7 @@ use tokio::{
 };
 
 use crate::{
+    cluster::StartError,
     endpoints::Endpoints,
     networks::Networks,
     runtime::tasks,
@@ -82,13 +83,6 @@ impl From<&settings::Settings> for Settings {
             handover_file: settings.state_dir.join("sockets"),
         }
     }
-}
-
-/// The DNS driver failed to start.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum StartError {
-    #[error("failed to create a worker thread: {0}")]
-    Worker(#[from] io::Error),
 }
 
 /// The reason why a `resolv.conf` cannot be generated for a sandbox.
@@ -141,7 +135,7 @@ impl Dns {
                 &store,
                 endpoints,
                 forwarder.clone(),
-                Worker::start()?,
+                Worker::start().map_err(StartError::Worker)?,
                 status_tx,
             ),
             hostnames: Hostnames(endpoints.sandboxes()),

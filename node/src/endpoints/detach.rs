@@ -57,15 +57,6 @@ pub(crate) enum DetachError {
     Stopped(#[from] Stopped),
 }
 
-/// Why an endpoint was not removed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum RemoveError {
-    #[error(transparent)]
-    File(#[from] StateFileError),
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
-}
-
 impl Endpoints {
     /// Detaches an endpoint by name. Also succeeds if the endpoint was recently removed together with its
     /// sandbox.
@@ -148,7 +139,7 @@ impl Endpoints {
         restore_unless_shared(&self.planning, id).await;
         let spare: Vec<_> = link.iter().flat_map(EgressLink::all_addresses).collect();
         // Save before deleting the rows: if the write fails, the endpoint must stay reachable.
-        let removed = self.remove_from_disk(id, link).await;
+        let removed = self.remove_from_disk::<DetachError>(id, link).await;
         if !matches!(removed, Ok(Some(_))) {
             self.addresses.release(spare).await?;
         }
@@ -167,11 +158,11 @@ impl Endpoints {
 
     /// Removes an endpoint from disk without replanning. `link` is a replacement egress link for its
     /// container. On failure, the endpoint stays attached and its `resolv.conf` is written again.
-    async fn remove_from_disk(
+    async fn remove_from_disk<E: From<StateFileError> + From<Stopped>>(
         &self,
         id: EndpointId,
         link: Option<EgressLink>,
-    ) -> Result<Option<Removed>, RemoveError> {
+    ) -> Result<Option<Removed>, E> {
         let link = link.map(Box::new);
         let removed =
             self.planning.request(|reply| Command::Edit(Edit::Remove { id, link, reply })).await?;
@@ -190,16 +181,16 @@ impl Endpoints {
     pub(super) async fn remove_ended(
         &self,
         id: EndpointId,
-    ) -> Result<Option<Removed>, RemoveError> {
+    ) -> Result<Option<Removed>, DetachError> {
         let removed =
             self.planning.request(|reply| Command::Edit(Edit::RemoveEnded { id, reply })).await??;
         self.planning.replan().await?;
         Ok(removed)
     }
 
-    /// Removes an endpoint from the disk, and from the plan.
-    pub(super) async fn remove(&self, id: EndpointId) -> Result<Option<Removed>, RemoveError> {
-        let removed = self.remove_from_disk(id, None).await?;
+    /// Removes an endpoint from the disk and from the plan, after its attach has failed.
+    pub(super) async fn remove(&self, id: EndpointId) -> Result<Option<Removed>, AttachError> {
+        let removed = self.remove_from_disk::<AttachError>(id, None).await?;
         self.planning.replan().await?;
         Ok(removed)
     }
@@ -235,23 +226,5 @@ impl Endpoints {
             }
         }
         Ok(())
-    }
-}
-
-impl From<RemoveError> for DetachError {
-    fn from(error: RemoveError) -> Self {
-        match error {
-            RemoveError::File(error) => error.into(),
-            RemoveError::Stopped(stopped) => stopped.into(),
-        }
-    }
-}
-
-impl From<RemoveError> for AttachError {
-    fn from(error: RemoveError) -> Self {
-        match error {
-            RemoveError::File(error) => error.into(),
-            RemoveError::Stopped(stopped) => stopped.into(),
-        }
     }
 }

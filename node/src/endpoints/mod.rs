@@ -77,7 +77,6 @@ use gateway::Gateway;
 pub(crate) use moves::GoneError;
 use rows::RowPublisher;
 use sandboxes::SandboxHandles;
-use start::StartError;
 
 use crate::{
     dataplane::planning::{Command, EndpointsSnapshot, PlanningClient, ports},

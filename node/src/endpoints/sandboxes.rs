@@ -22,8 +22,8 @@ use tokio::{
     task,
 };
 
-use super::{AttachError, StartError, attach::AttachRequest, change::HAND_OVER_TIMEOUT};
-use crate::dataplane::planning::PlanningClient;
+use super::{AttachError, attach::AttachRequest, change::HAND_OVER_TIMEOUT};
+use crate::{cluster::StartError, dataplane::planning::PlanningClient};
 
 /// Maximum number of ended endpoints to remember, so that a later request to detach them succeeds.
 const MAX_ENDED_ENDPOINTS: usize = 1024;
@@ -206,7 +206,7 @@ impl SandboxHandles {
 
 /// Reopens the sandboxes from before the restart that still exist.
 pub(super) async fn reopen(locals: Arc<Locals>) -> Result<Sandboxes, StartError> {
-    let sandboxes = Sandboxes::new()?;
+    let sandboxes = Sandboxes::new().map_err(StartError::Sandboxes)?;
     let held = sandboxes.clone();
     task::spawn_blocking(move || reopen_matching(&held, &locals)).await.map_err(|_| Stopped)?;
     Ok(sandboxes)

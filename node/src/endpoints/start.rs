@@ -1,6 +1,6 @@
 //! Startup: builds the components of [`Endpoints`], spawns the background tasks, and restores the stored endpoints.
 
-use std::{collections::BTreeSet, io, net::IpAddr, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use netdb::{NetDb, Stopped};
@@ -27,32 +27,19 @@ use super::{
     survey,
 };
 use crate::{
-    cluster,
+    cluster::StartError,
     dataplane::planning::{
         self, Command, StoredEndpoints,
         store::{QuarantinedAddress, Store},
     },
     networks::{Networks, scopes::Scopes},
-    runtime::{state_file::StateFileError, tasks},
+    runtime::tasks,
     services::Services,
     settings::{Settings, Timings},
 };
 
 /// How often an isolated node checks whether it has reached another node.
 const ISOLATION_POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Why endpoint management failed to start.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum StartError {
-    #[error(transparent)]
-    Store(#[from] StateFileError),
-    #[error(transparent)]
-    Planning(#[from] cluster::StartError),
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
-    #[error("failed to open the network namespaces of containers: {0}")]
-    Sandboxes(#[from] io::Error),
-}
 
 impl Endpoints {
     /// Loads the stored endpoints and starts all tasks. Addresses and rows are restored in the background.

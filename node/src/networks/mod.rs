@@ -31,17 +31,16 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use ipnet::IpNet;
 use netdb::{
-    CLUSTER_NETWORK, Filter, Lifetime, Name, NameError, NetDb, ServeError, Stopped, Table,
-    WatchError, WriteError, WriteRefused,
+    CLUSTER_NETWORK, Filter, Lifetime, Name, NetDb, Stopped, Table, WriteError, WriteRefused,
 };
 use netnode_plan::{
     host::mesh,
     numbers::{
-        ring::{Ring, SpaceError},
+        ring::Ring,
         spaces::{SpaceId, vnis},
         usage::percent,
     },
-    records::{NETWORKS, NetworkId, NetworkRecord, POLICY_RULES, PoolError, ROUTES},
+    records::{NETWORKS, NetworkId, NetworkRecord, POLICY_RULES, ROUTES},
     tables::{
         catalog::{Catalog, Claim, FindError, Listed, Overlap, Scope, claimed_numbers},
         host_nets::{OwnLan, overlap},
@@ -51,7 +50,7 @@ use tokio::sync::{Mutex, watch};
 
 pub(crate) use crate::ipam::SpaceName;
 use crate::{
-    cluster::{self, compat, locks::name_claims::NameClaims, own_writes::wait_until_visible},
+    cluster::{StartError, compat, locks::name_claims::NameClaims, own_writes::wait_until_visible},
     ipam::{Census, Ipam, Role},
     runtime::{state_file::StateFileError, tasks},
     settings::Settings,
@@ -66,27 +65,6 @@ use tables::Tables;
 
 /// The request topic for claims to network names.
 const NAME_CLAIMS_TOPIC: &str = "network-names";
-
-/// Why network management failed to start.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum StartError {
-    #[error(transparent)]
-    Name(#[from] NameError),
-    #[error(transparent)]
-    Component(#[from] cluster::StartError),
-    #[error(transparent)]
-    Serve(#[from] ServeError),
-    #[error(transparent)]
-    Watch(#[from] WatchError),
-    #[error(transparent)]
-    Pool(#[from] PoolError),
-    #[error(transparent)]
-    Space(#[from] SpaceError),
-    #[error(transparent)]
-    File(#[from] StateFileError),
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
-}
 
 /// Why a network was not removed.
 #[derive(Debug, thiserror::Error)]

@@ -76,7 +76,7 @@ pub(crate) struct ServiceUpdate {
     pub(crate) health_port: Option<u16>,
 }
 
-/// Why a service was not created or updated. Nothing changed.
+/// Why a service was not created, updated or removed. Nothing changed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ChangeError {
     #[error(transparent)]
@@ -124,46 +124,6 @@ pub(crate) enum ChangeError {
     Lock(#[from] LockError),
     #[error("failed to generate a random ID: {0}")]
     Entropy(#[from] getrandom::Error),
-    #[error(transparent)]
-    Write(#[from] WriteError),
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
-}
-
-/// Why a service can't be read.
-#[derive(Debug, thiserror::Error)]
-enum FindOrStopped {
-    #[error(transparent)]
-    Find(#[from] FindError),
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
-}
-
-impl From<FindOrStopped> for ChangeError {
-    fn from(error: FindOrStopped) -> Self {
-        match error {
-            FindOrStopped::Find(error) => error.into(),
-            FindOrStopped::Stopped(stopped) => stopped.into(),
-        }
-    }
-}
-
-impl From<FindOrStopped> for RemoveError {
-    fn from(error: FindOrStopped) -> Self {
-        match error {
-            FindOrStopped::Find(error) => error.into(),
-            FindOrStopped::Stopped(stopped) => stopped.into(),
-        }
-    }
-}
-
-/// Why a service was not removed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum RemoveError {
-    #[error(transparent)]
-    Find(#[from] FindError),
-    #[error(transparent)]
-    Lock(#[from] LockError),
     #[error(transparent)]
     Write(#[from] WriteError),
     #[error(transparent)]
@@ -275,12 +235,7 @@ impl Services {
     }
 
     /// Reads a service once the write `last`, which may be in transit from another host, has arrived.
-    async fn latest(
-        &self,
-        id: ServiceId,
-        text: &str,
-        last: Stamp,
-    ) -> Result<Listed, FindOrStopped> {
+    async fn latest(&self, id: ServiceId, text: &str, last: Stamp) -> Result<Listed, ChangeError> {
         let (mut snapshot, deadline) =
             (self.snapshot.clone(), Instant::now() + PROPAGATION_TIMEOUT);
         loop {
@@ -392,14 +347,14 @@ impl Services {
     }
 
     /// Removes a service. Its endpoints stay attached, and its addresses are quarantined.
-    pub(crate) async fn remove(&self, text: &str) -> Result<ServiceId, RemoveError> {
+    pub(crate) async fn remove(&self, text: &str) -> Result<ServiceId, ChangeError> {
         let _guard = self.update_lock.lock().await;
         let (id, listed) = self.find(text)?;
         // Lock the row, because an update in progress would otherwise recreate it.
         let mut lock = self.row_locks.acquire(id.0).await?;
         let removed = async {
             self.latest(id, text, lock.last).await?;
-            Ok::<(), RemoveError>(lock.record_write(self.table.delete(id.0).await)?)
+            Ok::<(), ChangeError>(lock.record_write(self.table.delete(id.0).await)?)
         };
         let removed = removed.await;
         self.row_locks.release(lock).await;
