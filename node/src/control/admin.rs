@@ -30,7 +30,7 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
     for info in &infos {
         *members.entry(convert::member_state(info.state)).or_default() += 1;
     }
-    let warnings = doctor::status_warnings(&control.diagnose).await?;
+    let warnings = doctor::status_warnings(&control.components).await?;
     let upgrade = upgrade::status(&control.db, &infos).await?;
     let node = info.node;
     Ok(Json(Status {

@@ -187,7 +187,7 @@ fn check_service(control: &Control, name: &Name, network: NetworkId) -> Result<(
     if all.named(name).is_none() {
         parse_dns_name(name.as_str())?;
     }
-    if let Some(there) = control.diagnose.misspelt_service(name, network) {
+    if let Some(there) = control.misspelt_service(name, network) {
         return Err(case_conflict("service", &there, name).into());
     }
     let Some((_, listed)) = all.named(name).filter(|(_, of)| of.record.network != network) else {
@@ -300,7 +300,7 @@ pub(super) fn to_api(control: &Control, endpoint: &endpoints::Endpoint) -> Endpo
     let endpoints::Endpoint { id, local, hosted, mtu, .. } = endpoint;
     let catalog = control.networks.catalog();
     let network = catalog.get(local.network).map(|listed| listed.record.name.to_string());
-    let (state, works) = control.diagnose.endpoint_condition(endpoint);
+    let (state, works) = control.endpoint_condition(endpoint);
     let firewall::Bandwidth { ingress_bps, egress_bps } = local.bandwidth;
     let is_routed = control.networks.is_routed(local.network) && !local.is_router();
     Endpoint {
@@ -327,7 +327,10 @@ pub(super) fn to_api(control: &Control, endpoint: &endpoints::Endpoint) -> Endpo
         degraded: endpoint.degraded.clone(),
         bandwidth: Bandwidth { ingress_bps, egress_bps },
         policy: policy_to_api(&local.policy),
-        notes: docker::note_texts(docker::endpoint_notes(&control.diagnose, local.key.as_deref())),
+        notes: docker::note_texts(docker::endpoint_notes(
+            &control.components,
+            local.key.as_deref(),
+        )),
     }
 }
 

@@ -200,7 +200,7 @@ async fn record_member_state(control: &Control, node: NodeId, state: MemberState
 }
 
 async fn record_sandbox_exit(control: &Control, network: NetworkId, name: &str) {
-    let Control { db, journal, networks, .. } = control;
+    let (db, journal, networks) = (&control.db, &control.journal, &control.networks);
     if !is_provisional(Kind::Endpoint, name) {
         let on = networks.catalog().get(network).map(|it| it.record.name.to_string());
         let subject = (Kind::Endpoint, name, on.as_deref());

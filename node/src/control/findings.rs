@@ -14,18 +14,18 @@ use crate::diagnose::doctor;
 pub(super) async fn doctor(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Diagnosis>, ApiError> {
-    Ok(Json(doctor::examine(&control.diagnose).await?))
+    Ok(Json(doctor::examine(&control.components).await?))
 }
 
 pub(super) async fn list(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Vec<Finding>>, ApiError> {
-    Ok(Json(doctor::passive_findings(&control.diagnose).await?))
+    Ok(Json(doctor::passive_findings(&control.components).await?))
 }
 
 pub(super) async fn set_plugin_warnings(
     State(control): State<Arc<Control>>,
     JsonBody(warnings): JsonBody<PluginWarnings>,
 ) -> Json<PluginWarnings> {
-    Json(control.diagnose.plugin_warnings.set(&warnings))
+    Json(control.plugin_warnings.set(&warnings))
 }

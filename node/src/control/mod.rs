@@ -46,7 +46,7 @@ mod watch;
 mod why;
 mod wireguard;
 
-use std::{path::Path, sync::Arc, time::Instant};
+use std::{ops::Deref, path::Path, sync::Arc, time::Instant};
 
 use axum::{
     Router,
@@ -56,7 +56,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
-use netdb::{NetDb, StopError};
+use netdb::StopError;
 use netnode_api::{
     error::{Code, Problem},
     node::{Left, Reloaded},
@@ -65,16 +65,10 @@ use netnode_api::{
 use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch as signal};
 
 use crate::{
-    cluster::contacts::Contacts,
-    devices::Devices,
     diagnose,
-    dns::Dns,
-    endpoints::{Endpoints, clashes},
-    networks::Networks,
+    endpoints::clashes,
     observe::journal::{CALLER, Journal},
     runtime::tasks,
-    services::Services,
-    wireguard::WireGuard,
 };
 pub(crate) use openapi::text as openapi;
 use problem::ApiError;
@@ -100,32 +94,10 @@ pub(crate) enum DaemonCommand {
     Leave(oneshot::Sender<Result<Left, StopError>>),
 }
 
-/// Handles to the daemon's components.
-#[derive(Clone)]
-pub(crate) struct Components {
-    pub(crate) networks: Networks,
-    pub(crate) services: Services,
-    pub(crate) endpoints: Endpoints,
-    pub(crate) dns: Dns,
-    pub(crate) devices: Arc<Devices>,
-    pub(crate) wireguard: WireGuard,
-    pub(crate) contacts: Contacts,
-    /// The Docker plugin's configuration, if the plugin is enabled.
-    pub(crate) docker: Option<netnode_docker::Config>,
-}
-
-/// State that all handlers share.
+/// State that all handlers share. It dereferences to the handles of the daemon's components.
 #[derive(Clone)]
 pub(crate) struct Control {
-    db: NetDb,
-    networks: Networks,
-    services: Services,
-    endpoints: Endpoints,
-    dns: Dns,
-    devices: Arc<Devices>,
-    wireguard: WireGuard,
-    contacts: Contacts,
-    diagnose: diagnose::Context,
+    components: diagnose::Context,
     journal: Journal,
     diagnosis_cache: dashboard::report::DiagnosisCache,
     /// The time of the last probe write for measuring propagation latency.
@@ -138,38 +110,25 @@ pub(crate) struct Control {
     stopping: signal::Receiver<bool>,
 }
 
+impl Deref for Control {
+    type Target = diagnose::Context;
+
+    fn deref(&self) -> &diagnose::Context {
+        &self.components
+    }
+}
+
 impl Control {
     pub(crate) fn new(
-        db: NetDb,
-        parts: Components,
+        components: diagnose::Context,
         state_dir: &Path,
         commands: mpsc::Sender<DaemonCommand>,
         stopping: signal::Receiver<bool>,
     ) -> Arc<Self> {
-        let Components { networks, services, endpoints, dns, devices, wireguard, contacts, docker } =
-            parts;
-        let (started, journal) = (Instant::now(), Journal::open(state_dir, &db.id().to_string()));
-        let diagnose = diagnose::Context {
-            db: db.clone(),
-            networks: networks.clone(),
-            services: services.clone(),
-            endpoints: endpoints.clone(),
-            dns: dns.clone(),
-            devices: Arc::clone(&devices),
-            wireguard: wireguard.clone(),
-            docker,
-            plugin_warnings: diagnose::WarningStore::default(),
-        };
+        let started = Instant::now();
+        let journal = Journal::open(state_dir, &components.db.id().to_string());
         Arc::new(Self {
-            db,
-            networks,
-            services,
-            endpoints,
-            dns,
-            devices,
-            wireguard,
-            contacts,
-            diagnose,
+            components,
             journal,
             diagnosis_cache: dashboard::report::DiagnosisCache::default(),
             last_probe_write: Arc::default(),
@@ -199,7 +158,7 @@ impl Control {
         });
         tasks::job(
             "the startup check",
-            diagnose::doctor::check_after_startup(self.diagnose.clone()),
+            diagnose::doctor::check_after_startup(self.components.clone()),
         );
     }
 

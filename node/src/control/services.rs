@@ -360,7 +360,7 @@ fn unready_backends(
     let shown = own.iter().map(|endpoint| Hindered {
         node: names.who(control.db.id()),
         endpoint: endpoint.local.name.to_string(),
-        state: control.diagnose.endpoint_state(endpoint),
+        state: control.endpoint_state(endpoint),
     });
     let mut all: Vec<Hindered> = shown.filter(|one| one.state != EndpointState::Ready).collect();
     all.sort_by(|one, other| one.endpoint.cmp(&other.endpoint));

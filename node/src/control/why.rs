@@ -16,7 +16,7 @@ pub(super) async fn explain(
     State(control): State<Arc<Control>>,
     JsonBody(request): JsonBody<WhyRequest>,
 ) -> Result<Json<Explanation>, ApiError> {
-    match why::explain(&control.diagnose, &request, control.all_endpoints()).await {
+    match why::explain(&control.components, &request, control.all_endpoints()).await {
         Ok(explanation) => Ok(Json(explanation)),
         Err(WhyError::Request(problem)) => Err(problem.into()),
         Err(WhyError::Stopped(stopped)) => Err(stopped.into()),
@@ -28,7 +28,7 @@ pub(super) async fn serve(control: Arc<Control>) {
     let answer = |from, query| {
         let control = Arc::clone(&control);
         async move {
-            why::run_remote_check(&control.diagnose, from, query, control.all_endpoints()).await
+            why::run_remote_check(&control.components, from, query, control.all_endpoints()).await
         }
         .boxed()
     };

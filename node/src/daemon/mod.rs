@@ -27,11 +27,10 @@ use crate::{
         contacts::Contacts,
         members::{host_list, host_name},
     },
-    control::{
-        self, COMMAND_QUEUE_SIZE, Components, Control, ControlSocket, DaemonCommand, Server,
-    },
+    control::{self, COMMAND_QUEUE_SIZE, Control, ControlSocket, DaemonCommand, Server},
     devices::Devices,
     diagnose::{
+        Context, WarningStore,
         doctor::{self, back, refused, remote},
         duplicates,
     },
@@ -99,8 +98,7 @@ pub(crate) async fn run(
     let (stop, stopping) = watch::channel(false);
     let parts = start_components(&db, settings, docker).await?;
     start_monitors(&db, &parts, settings.timings().monitor_period);
-    let control =
-        Control::new(db.clone(), parts.clone(), &settings.state_dir, commands, stopping.clone());
+    let control = Control::new(parts.clone(), &settings.state_dir, commands, stopping.clone());
     let servers = serve(socket, metrics, &control, &stopping);
     let log =
         tasks::restartable("the event logger", db.clone(), |db| Box::pin(events::log(db.clone())));
@@ -157,7 +155,7 @@ fn announce_ready(db: &NetDb, settings: &Settings) -> String {
 }
 
 /// Spawns the background tasks that detect, log and publish problems until the node stops.
-fn start_monitors(db: &NetDb, parts: &Components, period: Duration) {
+fn start_monitors(db: &NetDb, parts: &Context, period: Duration) {
     tasks::restartable("the health check server", parts.clone(), |parts| {
         Box::pin(control::health::serve(parts.services.clone(), parts.endpoints.clone()))
     });
@@ -185,7 +183,7 @@ async fn start_components(
     db: &NetDb,
     settings: &Settings,
     docker: Option<netnode_docker::Config>,
-) -> Result<Components, Failure> {
+) -> Result<Context, Failure> {
     // Leftover tables affect no traffic, and a daemon without privileges can't remove them.
     let _ = tokio::task::spawn_blocking(netnode_kernel::remove_temporary_tables).await;
     let wireguard = WireGuard::start(db, settings).await?;
@@ -213,13 +211,24 @@ async fn start_components(
         dns.map_err(|error| Failure::new(format!("failed to start the DNS server: {error}")))?;
     let devices = Devices::start(&networks, &endpoints, settings).map_err(Failure::new)?;
     let contacts = Contacts::start(db, state_dir, settings.timings().monitor_period * 2);
-    Ok(Components { networks, services, endpoints, dns, devices, wireguard, contacts, docker })
+    Ok(Context {
+        db: db.clone(),
+        networks,
+        services,
+        endpoints,
+        dns,
+        devices,
+        wireguard,
+        contacts,
+        docker,
+        plugin_warnings: WarningStore::default(),
+    })
 }
 
 /// Hands over this node's ranges, leaves the cluster and cleans up the host. The remaining nodes later
 /// reclaim any ranges that were not transferred in time.
-async fn leave(db: &NetDb, parts: &Components, state_dir: &Path) -> Result<Left, StopError> {
-    let Components { networks, endpoints, devices, .. } = parts;
+async fn leave(db: &NetDb, parts: &Context, state_dir: &Path) -> Result<Left, StopError> {
+    let Context { networks, endpoints, devices, .. } = parts;
     devices.forget_all().await;
     // If the node has already stopped, there is nothing to hand over.
     let handover = networks.ipam().hand_over().await.unwrap_or_default();

@@ -13,11 +13,11 @@ use netnode_docker::FoundContainer;
 
 pub(crate) use self::doctor::plugin_warnings::WarningStore;
 use crate::{
-    devices::Devices, dns::Dns, endpoints::Endpoints, networks::Networks, services::Services,
-    wireguard::WireGuard,
+    cluster::contacts::Contacts, devices::Devices, dns::Dns, endpoints::Endpoints,
+    networks::Networks, services::Services, wireguard::WireGuard,
 };
 
-/// Handles to the components that a diagnosis examines.
+/// Handles to the daemon's components, which diagnoses examine and API handlers use.
 #[derive(Clone)]
 pub(crate) struct Context {
     pub(crate) db: NetDb,
@@ -27,6 +27,7 @@ pub(crate) struct Context {
     pub(crate) dns: Dns,
     pub(crate) devices: Arc<Devices>,
     pub(crate) wireguard: WireGuard,
+    pub(crate) contacts: Contacts,
     /// The Docker plugin's configuration, if the plugin is enabled.
     pub(crate) docker: Option<netnode_docker::Config>,
     pub(crate) plugin_warnings: WarningStore,

@@ -174,7 +174,7 @@ impl Control {
     }
 
     async fn refresh_diagnosis(self) {
-        let mut found = doctor::own_findings(&self.diagnose).await.ok();
+        let mut found = doctor::own_findings(&self.components).await.ok();
         let mut tcp_verified_at =
             self.cached_diagnosis().tcp_verified_at.filter(|at| at.elapsed() < TCP_TEST_TTL);
         // Skip the inbound TCP test if a missing firewall rule would already explain a failure.
