@@ -64,7 +64,9 @@ use cli::{
 };
 use daemon::{logging, setup};
 use observe::metrics;
-use runtime::{systemd, tasks};
+use runtime::systemd;
+
+use crate::runtime::stateless;
 
 /// The names under which earlier releases exported these modules.
 pub use {dataplane as drivers, netnode_kernel as kernel};
@@ -212,9 +214,7 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
                 // The plugin starts first and stops last, because Docker starts no containers while it is
                 // missing.
                 let plugin = docker.clone().map(|config| {
-                    tasks::restartable("the Docker plugin", config, |config| {
-                        Box::pin(netnode_docker::run(config.clone()))
-                    })
+                    stateless::spawn("the Docker plugin", &config, netnode_docker::run)
                 });
                 let socket = resolved.settings.socket.clone();
                 let ran = Box::pin(daemon::run(sources, resolved, logging, docker)).await;

@@ -68,7 +68,7 @@ use crate::{
     diagnose,
     endpoints::clashes,
     observe::journal::{CALLER, Journal},
-    runtime::tasks,
+    runtime::{stateless, tasks},
 };
 pub(crate) use openapi::text as openapi;
 use problem::ApiError;
@@ -141,21 +141,13 @@ impl Control {
 
     /// Spawns the background tasks, which run until the node stops.
     pub(crate) fn spawn_tasks(self: &Arc<Self>) {
-        tasks::restartable("the server for other hosts", Arc::clone(self), |it| {
-            Box::pin(hosts::serve(it.clone()))
+        stateless::spawn("the server for other hosts", self, hosts::serve);
+        stateless::spawn("the server for `why`", self, why::serve);
+        stateless::spawn("the event recorder", self, events::record_events);
+        stateless::spawn("the conflict repair", self, |it| {
+            clashes::repair(it.endpoints.clone(), it.services.clone(), it.journal.clone())
         });
-        tasks::restartable("the server for `why`", Arc::clone(self), |it| {
-            Box::pin(why::serve(it.clone()))
-        });
-        tasks::restartable("the event recorder", Arc::clone(self), |it| {
-            Box::pin(events::record_events(it.clone()))
-        });
-        tasks::restartable("the conflict repair", Arc::clone(self), |it| {
-            Box::pin(clashes::repair(it.endpoints.clone(), it.services.clone(), it.journal.clone()))
-        });
-        tasks::restartable("the event journal", self.journal.clone(), |it| {
-            Box::pin(it.clone().save_continuously())
-        });
+        stateless::spawn("the event journal", &self.journal, Journal::save_continuously);
         tasks::job(
             "the startup check",
             diagnose::doctor::check_after_startup(self.components.clone()),

@@ -38,7 +38,7 @@ use crate::{
     endpoints::Endpoints,
     ipam::{Handover, replace},
     networks::{Networks, scopes::Scopes},
-    runtime::{systemd, tasks, watchdog},
+    runtime::{stateless, systemd, tasks, watchdog},
     services::Services,
     settings::{self, MetricsAddress, Resolved, Settings, Sources},
     wireguard::{self, WireGuard},
@@ -100,8 +100,7 @@ pub(crate) async fn run(
     start_monitors(&db, &parts, settings.timings().monitor_period);
     let control = Control::new(parts.clone(), &settings.state_dir, commands, stopping.clone());
     let servers = serve(socket, metrics, &control, &stopping);
-    let log =
-        tasks::restartable("the event logger", db.clone(), |db| Box::pin(events::log(db.clone())));
+    let log = stateless::spawn("the event logger", &db, events::log);
     let status = announce_ready(&db, settings);
     let mut live = LiveSettings { sources, resolved, logging, db: db.clone() };
     let mut watchdog = pin!(watchdog::run(Some(&db)));
@@ -156,26 +155,14 @@ fn announce_ready(db: &NetDb, settings: &Settings) -> String {
 
 /// Spawns the background tasks that detect, log and publish problems until the node stops.
 fn start_monitors(db: &NetDb, parts: &Context, period: Duration) {
-    tasks::restartable("the health check server", parts.clone(), |parts| {
-        Box::pin(control::health::serve(parts.services.clone(), parts.endpoints.clone()))
+    stateless::spawn("the health check server", parts, |it| {
+        control::health::serve(it.services, it.endpoints)
     });
-    tasks::restartable("the duplicate detector", db.clone(), move |db| {
-        Box::pin(duplicates::watch(db.clone(), period))
-    });
-    tasks::restartable("the connectivity test server", db.clone(), |db| {
-        Box::pin(back::serve(db.clone()))
-    });
-    tasks::restartable(
-        "the diagnosis server",
-        (db.clone(), parts.endpoints.clone()),
-        |(db, endpoints)| Box::pin(remote::serve(db.clone(), endpoints.clone())),
-    );
-    tasks::restartable("the rejection monitor", db.clone(), move |db| {
-        Box::pin(refused::watch(db.clone(), period))
-    });
-    tasks::restartable("the protocol version monitor", db.clone(), |db| {
-        Box::pin(control::upgrade::watch(db.clone()))
-    });
+    stateless::spawn("the duplicate detector", db, move |db| duplicates::watch(db, period));
+    stateless::spawn("the connectivity test server", db, back::serve);
+    stateless::spawn("the diagnosis server", parts, |it| remote::serve(it.db, it.endpoints));
+    stateless::spawn("the rejection monitor", db, move |db| refused::watch(db, period));
+    stateless::spawn("the protocol version monitor", db, control::upgrade::watch);
 }
 
 /// Starts the parts of the node: WireGuard, networks, services, this host's endpoints, DNS and devices.
@@ -203,7 +190,7 @@ async fn start_components(
     let endpoints = endpoints
         .map_err(|error| Failure::new(format!("failed to initialise endpoints: {error}")))?;
     let inventory = docker.as_ref().map(|docker| docker.inventory.clone());
-    if let Some(inventory) = inventory.clone() {
+    if let Some(inventory) = &inventory {
         endpoints.leave_ports_to_docker(inventory);
     }
     let dns = Dns::start(db, &networks, &endpoints, settings, inventory.unwrap_or_default());

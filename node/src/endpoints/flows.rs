@@ -23,7 +23,7 @@ use tokio::{task::spawn_blocking, time::sleep};
 use crate::{
     dataplane::planning::{NAMESPACES_DIR, PlanningClient},
     networks::Networks,
-    runtime::tasks,
+    runtime::stateless,
 };
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -100,9 +100,7 @@ impl Flows {
             (state.rates.clone(), is_new)
         });
         if is_new {
-            tasks::restartable("the traffic sampler", Arc::clone(self), |it| {
-                Box::pin(it.clone().sample())
-            });
+            stateless::spawn("the traffic sampler", self, Self::sample);
         }
         rates
     }

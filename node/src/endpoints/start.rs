@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc, time::Duration};
 
-use futures_util::future::BoxFuture;
 use netdb::{NetDb, Stopped};
 use netnode_docker::Inventory;
 use netnode_kernel::{Sandboxes, missing_features};
@@ -33,7 +32,7 @@ use crate::{
         store::{QuarantinedAddress, Store},
     },
     networks::{Networks, scopes::Scopes},
-    runtime::tasks,
+    runtime::{stateless, tasks},
     services::Services,
     settings::{Settings, Timings},
 };
@@ -101,11 +100,11 @@ impl Endpoints {
 
     /// Spawns the task that releases a service's port while Docker publishes it for a container of that
     /// service.
-    pub(crate) fn leave_ports_to_docker(&self, inventory: Inventory) {
+    pub(crate) fn leave_ports_to_docker(&self, inventory: &Inventory) {
         let services = self.networks.tables().services.clone();
         let planning = self.planning.downgrade();
-        tasks::restartable("the Docker port monitor", inventory, move |it| {
-            Box::pin(docker_ports::follow(it.clone(), services.clone(), planning.clone()))
+        stateless::spawn("the Docker port monitor", inventory, move |it| {
+            docker_ports::follow(it, services.clone(), planning.clone())
         });
     }
 
@@ -128,28 +127,19 @@ impl Endpoints {
     fn spawn_tasks(&self, services: &Services, timings: &Timings) {
         let Timings { own_rows_period, reconcile_period, .. } = *timings;
         tasks::job("the kernel feature check", warn_missing_features());
-        self.spawn("the endpoint mover", |it| Box::pin(it.follow_moves()));
-        self.spawn("the address monitor", |it| Box::pin(it.detach_reassigned()));
-        self.spawn("the router manager", |it| Box::pin(it.maintain_routers()));
-        self.spawn("the drain timer", |it| Box::pin(backends::end_drains(it)));
-        self.spawn("the egress link manager", |it| Box::pin(it.gateway.maintain_links()));
-        self.spawn("the row repair", move |it| {
-            Box::pin(it.rows.repair_periodically(it.sandboxes, own_rows_period))
+        stateless::spawn("the endpoint mover", self, Self::follow_moves);
+        stateless::spawn("the address monitor", self, Self::detach_reassigned);
+        stateless::spawn("the router manager", self, Self::maintain_routers);
+        stateless::spawn("the drain timer", self, backends::end_drains);
+        stateless::spawn("the egress link manager", self, |it| it.gateway.maintain_links());
+        stateless::spawn("the row repair", self, move |it| {
+            it.rows.repair_periodically(it.sandboxes, own_rows_period)
         });
-        self.spawn("the firewall tester", move |it| {
-            Box::pin(it.forwarding.test_periodically(reconcile_period))
+        stateless::spawn("the firewall tester", self, move |it| {
+            it.forwarding.test_periodically(reconcile_period)
         });
         let mesh = MeshMembership::new(self.clone(), services.clone());
         tasks::restartable("the routing mesh", mesh, |it| Box::pin(it.run()));
-    }
-
-    /// Spawns a restartable task that needs only these handles.
-    fn spawn(
-        &self,
-        name: &'static str,
-        run: impl Fn(Self) -> BoxFuture<'static, ()> + Send + 'static,
-    ) {
-        tasks::restartable(name, self.clone(), move |it| run(it.clone()));
     }
 
     /// Restores the addresses and rows of the stored endpoints. To avoid interrupting traffic, the kernel is
@@ -187,18 +177,11 @@ impl Endpoints {
             return;
         }
         ready.send_replace(true);
-        self.spawn("the host survey", move |it| {
+        stateless::spawn("the host survey", &self, move |it| {
             let (further, period) = (further.clone(), timings.survey_period);
-            Box::pin(survey::watch_host(
-                it.db,
-                it.planning,
-                it.rows,
-                further,
-                period,
-                surveyed.clone(),
-            ))
+            survey::watch_host(it.db, it.planning, it.rows, further, period, surveyed.clone())
         });
-        self.spawn("the sandbox monitor", |it| Box::pin(it.follow_sandboxes()));
+        stateless::spawn("the sandbox monitor", &self, Self::follow_sandboxes);
         if locals.is_empty() {
             return;
         }

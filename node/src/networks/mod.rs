@@ -52,7 +52,7 @@ pub(crate) use crate::ipam::SpaceName;
 use crate::{
     cluster::{StartError, compat, locks::name_claims::NameClaims, own_writes::wait_until_visible},
     ipam::{Census, Ipam, Role},
-    runtime::{state_file::StateFileError, tasks},
+    runtime::{state_file::StateFileError, stateless, tasks},
     settings::Settings,
 };
 pub(crate) use create::CreateError;
@@ -108,9 +108,7 @@ impl Networks {
         let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
         let table = network.table(NETWORKS, Lifetime::Cluster)?;
         let rules = network.table(POLICY_RULES, Lifetime::Cluster)?;
-        tasks::restartable("the feature advertiser", db.clone(), |db| {
-            Box::pin(compat::advertise(db.clone()))
-        });
+        stateless::spawn("the feature advertiser", db, compat::advertise);
         let ipam = Ipam::start(db, settings.to_ring_config()).await?;
         let pools = pools::start(&network, &ipam, founding, settings.into()).await?;
         let role = if founding.is_some() { Role::Founder } else { Role::Member };

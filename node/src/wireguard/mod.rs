@@ -50,7 +50,7 @@ pub(crate) use switch::SwitchError;
 
 use crate::{
     Failure,
-    runtime::tasks,
+    runtime::{stateless, tasks},
     settings::{Endpoint, Resolved, Settings},
 };
 
@@ -139,11 +139,9 @@ impl WireGuard {
             Self { db: db.clone(), table, host, view, status, outside, names, further, is_copied };
         let stages = stages::Stages::start(&this, want, advertise).await.map_err(Failure::new)?;
         tasks::restartable("the WireGuard switch", stages, |it| Box::pin(it.run()));
-        tasks::restartable(
-            "the WireGuard name resolver",
-            (this.clone(), resolve),
-            |(it, resolve)| Box::pin(names::run(it.clone(), resolve.clone())),
-        );
+        stateless::spawn("the WireGuard name resolver", &this, move |it| {
+            names::run(it, resolve.clone())
+        });
         publish::start(&this, keys, (Store::new(&settings.state_dir), stored), copied);
         tasks::restartable(
             "the WireGuard join server",
