@@ -15,3 +15,8 @@ pub(crate) fn cluster_time(clock_offset_us: i64) -> u64 {
     let own = u64::try_from(since.as_micros()).unwrap_or(u64::MAX);
     own.saturating_add_signed(clock_offset_us)
 }
+
+/// This host's own time in seconds since the Unix epoch.
+pub(crate) fn local_time_s() -> u64 {
+    UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
+}

@@ -8,7 +8,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     net::IpAddr,
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, Instant},
 };
 
 use netdb::{AskError, Generation, MemberState, NetDb, NodeId, Request, Requests, ServeError};
@@ -23,7 +23,10 @@ use tokio::{
     time::sleep,
 };
 
-use crate::runtime::{fallbacks::Fallback, tasks};
+use crate::{
+    cluster::clock::local_time_s,
+    runtime::{fallbacks::Fallback, tasks},
+};
 
 const INSTALL_KEYS: Fallback = Fallback::retried(Cause::Kernel, "install IPsec keys");
 
@@ -165,7 +168,7 @@ impl KeyExchange {
             self.refresh_members(wanted).await;
             self.check_for_clone(wanted).await?;
         }
-        let plan = ipsec::plan(wanted, &self.members, &self.history, &self.seen, now_s());
+        let plan = ipsec::plan(wanted, &self.members, &self.history, &self.seen, local_time_s());
         self.apply_changes(plan.changes).await?;
         self.key_requests.retain(|at, state| state.is_pending || plan.ask.contains_key(at));
         // Wait until a tunnel owns the port. A user process that bound it first would receive the decrypted
@@ -199,7 +202,7 @@ impl KeyExchange {
             .iter()
             .filter(|info| !matches!(info.state, MemberState::Failed | MemberState::Left));
         let up = up.map(|info| info.member.id).collect();
-        self.history.review(&self.members, &up, &self.seen, now_s());
+        self.history.review(&self.members, &up, &self.seen, local_time_s());
     }
 
     /// Renews the keys if this machine may have been resumed from a memory snapshot, which would reuse
@@ -245,7 +248,7 @@ impl KeyExchange {
         }
         let steps = changes.clone();
         with_xfrm(move |xfrm| xfrm.act(&steps)).await?;
-        self.seen.apply(&changes, now_s());
+        self.seen.apply(&changes, local_time_s());
         Ok(())
     }
 
@@ -287,7 +290,7 @@ impl KeyExchange {
         if let Some(answer) = answer
             && self.is_owner(&wanted, node, at).await
         {
-            self.history.note_keys(node, at, now_s());
+            self.history.note_keys(node, at, local_time_s());
             let changes = self.seen.renewed(local, at, answer);
             if INSTALL_KEYS.check(self.apply_changes(changes).await).is_none() {
                 self.last_read = None;
@@ -303,7 +306,7 @@ impl KeyExchange {
         let (DesiredEncryption::Tunnels(wanted), Some(question)) = (desired, question) else {
             return refuse(request).await;
         };
-        let (at, now_s) = (question.from, now_s());
+        let (at, now_s) = (question.from, local_time_s());
         let local = wanted.tunnels.from(at);
         self.history.note_own_word(asker, at);
         if !is_tunnel_port(wanted.port) {
@@ -381,9 +384,4 @@ async fn with_xfrm<T: Send + 'static>(
     done.unwrap_or_else(|_| {
         Err(io::Error::other("the task that reads the kernel's IPsec state failed"))
     })
-}
-
-/// Unix time in seconds, as in the kernel's timestamps on keys.
-fn now_s() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }

@@ -2,11 +2,10 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use netdb::{
-    CLUSTER_NETWORK, Events, EventsError, Lifetime, MemberInfo, NetDb, NodeEvent, NodeId, Row,
-    Stopped, Table,
-};
+use netdb::{Events, EventsError, MemberInfo, NetDb, NodeEvent, NodeId, Stopped};
 use tokio::time::timeout;
+
+use crate::cluster::tables::{cluster_table, text_by_node};
 
 /// The cluster-wide table that maps a node ID to the address of its duplicate.
 const TABLE: &str = "duplicates";
@@ -54,9 +53,9 @@ async fn wait_for_copy(events: &mut Events) {
 }
 
 async fn publish(db: &NetDb, found: Option<String>) -> Result<(), Stopped> {
-    let (table, own) = (table(db).await?, db.id());
+    let (table, own) = (cluster_table(db, TABLE).await?, db.id());
     let published =
-        read_reports(&table).await?.into_iter().find(|(node, _)| *node == own).map(|(_, at)| at);
+        text_by_node(&table).await?.into_iter().find(|(node, _)| *node == own).map(|(_, at)| at);
     if found == published {
         return Ok(());
     }
@@ -78,7 +77,7 @@ pub(crate) async fn warnings(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<S
         let own = known(db.id()).map(|info| copy_warning(&name(info), info.member.addr, other));
         return Ok(own.into_iter().collect());
     }
-    let all = read_reports(&table(db).await?).await?.into_iter();
+    let all = text_by_node(&cluster_table(db, TABLE).await?).await?.into_iter();
     let warnings = all.filter_map(|(node, at)| {
         let info = known(node)?;
         Some(original_warning(&name(info), node, info.member.addr, &at))
@@ -101,18 +100,4 @@ fn original_warning(name: &str, node: NodeId, at: SocketAddr, other: &str) -> St
          excluded from the cluster. On the machine with the copy, stop netnode, move the state directory elsewhere, \
          and join again"
     )
-}
-
-async fn table(db: &NetDb) -> Result<Table, Stopped> {
-    let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
-    // The constant is a valid name.
-    network.table(TABLE, Lifetime::Cluster).map_err(|_| Stopped)
-}
-
-async fn read_reports(table: &Table) -> Result<Vec<(NodeId, String)>, Stopped> {
-    let of_row = |Row { entry, .. }: Row| {
-        let node = NodeId((*entry.row.key).try_into().ok()?);
-        Some((node, String::from_utf8_lossy(entry.value.as_ref()?).into_owned()))
-    };
-    Ok(table.list(b"").await?.into_iter().filter_map(of_row).collect())
 }

@@ -13,7 +13,7 @@ use netnode_plan::{
 use tokio::time::sleep;
 
 use super::{AttachError, Endpoints};
-use crate::{dataplane::planning::store::now_s, runtime::fallbacks::Fallback};
+use crate::{cluster::clock::local_time_s, runtime::fallbacks::Fallback};
 
 const END_DRAIN: Fallback = Fallback::degraded(
     "finish draining the backend",
@@ -61,7 +61,7 @@ pub(super) async fn end_drains(endpoints: Endpoints) {
     loop {
         let locals = snapshot.borrow_and_update().locals.clone();
         let ends = locals.iter().filter_map(|(id, local)| Some((*id, local.drained_s?)));
-        let (due, wait) = drains.update_countdowns(ends, Instant::now(), now_s());
+        let (due, wait) = drains.update_countdowns(ends, Instant::now(), local_time_s());
         for id in failed.extract_if(.., |id| due.iter().all(|(other, _)| other.to_string() != *id))
         {
             END_DRAIN.clear(&id);
@@ -129,7 +129,7 @@ impl From<AttachError> for UpdateError {
 /// draining.
 pub(super) fn drain_deadline(backend: Option<&Backend>, grace_s: Option<u64>) -> Option<u64> {
     let drains = backend.is_some_and(|backend| backend.state == BackendState::Draining);
-    drains.then(|| now_s().saturating_add(grace_s.unwrap_or(DEFAULT_GRACE_S)))
+    drains.then(|| local_time_s().saturating_add(grace_s.unwrap_or(DEFAULT_GRACE_S)))
 }
 
 /// Builds the backend record of a new endpoint, if a service was requested.

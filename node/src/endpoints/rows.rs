@@ -11,9 +11,7 @@ use std::{
     time::Duration,
 };
 
-use netdb::{
-    Filter, Lifetime, NetDb, Network, NodeId, OwnerState, Stopped, Table, WriteError, WriteRefused,
-};
+use netdb::{Filter, Lifetime, NetDb, Network, NodeId, OwnerState, Stopped, Table, WriteError};
 use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::{
@@ -32,6 +30,7 @@ use tokio::{sync::watch, time::sleep};
 
 use super::{AttachError, gate::ChangeGate, sandboxes::SandboxHandles};
 use crate::{
+    cluster::tables::delete_if_present,
     dataplane::planning::{Command, PlanningClient},
     networks::{
         Networks,
@@ -173,10 +172,7 @@ impl RowPublisher {
         scope: &Network,
         id: EndpointId,
     ) -> Result<(), AttachError> {
-        match scope.table(ENDPOINTS, Lifetime::Owner)?.delete(id.0).await {
-            Ok(_) | Err(WriteError::Refused(WriteRefused::NotFound)) => {}
-            Err(error) => return Err(error.into()),
-        }
+        delete_if_present(&scope.table(ENDPOINTS, Lifetime::Owner)?, &id.0).await?;
         publish_labels(scope, id, &PolicyLabels::default()).await?;
         self.publish_aliases(scope, id, &Aliases::default()).await
     }
@@ -207,10 +203,7 @@ impl RowPublisher {
             }
         }
         for key in existing.into_keys() {
-            match table.delete(key).await {
-                Ok(_) | Err(WriteError::Refused(WriteRefused::NotFound)) => {}
-                Err(error) => return Err(error.into()),
-            }
+            delete_if_present(&table, &key).await?;
         }
         Ok(())
     }
@@ -403,11 +396,7 @@ impl RowPublisher {
 
     async fn delete(&self, network: NetworkId, table: &str, key: &[u8]) -> Result<(), AttachError> {
         let Some(scope) = self.scope(network).await? else { return Ok(()) };
-        let table = scope.table(table, Lifetime::Owner)?;
-        match table.delete(key).await {
-            Ok(_) | Err(WriteError::Refused(WriteRefused::NotFound)) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+        Ok(delete_if_present(&scope.table(table, Lifetime::Owner)?, key).await?)
     }
 }
 
@@ -418,15 +407,12 @@ async fn publish_labels(
     labels: &PolicyLabels,
 ) -> Result<(), AttachError> {
     let table = scope.table(ENDPOINT_POLICIES, Lifetime::Owner)?;
-    let written = if labels.is_empty() {
-        table.delete(id.0).await
+    if labels.is_empty() {
+        delete_if_present(&table, &id.0).await?;
     } else {
-        table.upsert(id.0, records::encode(labels)).await
-    };
-    match written {
-        Ok(_) | Err(WriteError::Refused(WriteRefused::NotFound)) => Ok(()),
-        Err(error) => Err(error.into()),
+        table.upsert(id.0, records::encode(labels)).await?;
     }
+    Ok(())
 }
 
 /// Writes the difference between `rows` and `published` to a table, and updates `published`.

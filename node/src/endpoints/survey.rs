@@ -4,7 +4,7 @@
 //! because the kernel sends no notification when a route's MTU changes. Each survey retries the ports that
 //! services publish on a specific host address.
 
-use std::{collections::BTreeMap, future, net::IpAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use netdb::{EventsError, Member, NetDb, NodeEvent, NodeId};
 use netnode_api::doctor::Cause;
@@ -54,7 +54,7 @@ pub(super) async fn watch_host(
                 }
                 Ok(_) => continue,
             },
-            () = wait_for_change(changes.as_ref().ok()) => {
+            () = HostChanges::next_if_available(changes.as_ref().ok()) => {
                 sleep(DEBOUNCE).await;
                 sleep_until(last_survey + MIN_SURVEY_INTERVAL).await;
             }
@@ -96,12 +96,4 @@ pub(super) async fn survey(
     let survey = Survey { routes, further: rows.further_addresses(), ..READ.check(result)? };
     planning.request(|reply| Command::Survey { survey: survey.clone(), reply }).await.ok()?;
     Some(survey)
-}
-
-/// Waits for a link or address change. Never returns if kernel notifications are unavailable.
-async fn wait_for_change(changes: Option<&HostChanges>) {
-    match changes {
-        Some(changes) if changes.next().await.is_ok() => {}
-        _ => future::pending().await,
-    }
 }

@@ -5,15 +5,16 @@
 
 use std::collections::BTreeMap;
 
-use netdb::{
-    CLUSTER_NETWORK, Lifetime, MemberInfo, MemberState, NetDb, NodeId, Row, Stopped, Table, Watch,
-};
+use netdb::{MemberInfo, MemberState, NetDb, NodeId, Stopped, Table, Watch};
 use netnode_api::doctor::Cause;
 use netnode_plan::records::LOST;
 use tokio::sync::watch;
 
 use super::{Ipam, StartError};
-use crate::runtime::{fallbacks::Fallback, tasks};
+use crate::{
+    cluster::tables::{cluster_table, text_by_node},
+    runtime::{fallbacks::Fallback, tasks},
+};
 
 const MARK: Fallback = Fallback::note(
     Cause::Down,
@@ -26,7 +27,7 @@ pub(super) type LostNodes = BTreeMap<NodeId, String>;
 
 /// Spawns a task that tracks which nodes are declared permanently down.
 pub(super) async fn follow(db: &NetDb) -> Result<watch::Receiver<LostNodes>, StartError> {
-    let table = table(db).await?;
+    let table = cluster_table(db, LOST).await?;
     let (rows, (sender, lost)) = (table.watch().await?, watch::channel(read(&table).await?));
     let known = lost.borrow().keys().copied().collect();
     db.set_lost(known).await?;
@@ -41,7 +42,7 @@ pub(super) async fn follow(db: &NetDb) -> Result<watch::Receiver<LostNodes>, Sta
 impl Ipam {
     /// Declares `nodes` permanently down, except for nodes that have returned or left.
     pub(super) async fn mark_lost(&self, nodes: &[NodeId]) -> Result<(), Stopped> {
-        let table = table(&self.db).await?;
+        let table = cluster_table(&self.db, LOST).await?;
         let roster = self.db.roster().await?;
         // Delete the rows of nodes that are no longer in the roster, so that they do not accumulate.
         for node in read(&table).await?.keys().filter(|node| !roster.nodes.contains_key(node)) {
@@ -64,19 +65,8 @@ impl Ipam {
     }
 }
 
-async fn table(db: &NetDb) -> Result<Table, Stopped> {
-    let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
-    // The name is valid.
-    network.table(LOST, Lifetime::Cluster).map_err(|_| Stopped)
-}
-
 async fn read(table: &Table) -> Result<LostNodes, Stopped> {
-    let of_row = |Row { entry, .. }: Row| {
-        let node = NodeId((*entry.row.key).try_into().ok()?);
-        let name = entry.value.as_ref().map(|value| String::from_utf8_lossy(value).into_owned());
-        Some((node, name?))
-    };
-    Ok(table.list(b"").await?.into_iter().filter_map(of_row).collect())
+    Ok(text_by_node(table).await?.into_iter().collect())
 }
 
 async fn track(db: &NetDb, table: &Table, rows: &mut Watch, sender: &watch::Sender<LostNodes>) {

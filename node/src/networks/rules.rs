@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use netdb::{Stopped, WriteError, WriteRefused};
+use netdb::{Stopped, WriteError};
 use netnode_plan::records::{NetworkId, StoredRule};
 
 use super::Networks;
+use crate::cluster::tables::delete_if_present;
 
 /// Maximum number of stored rules of a network. Concurrent requests don't count each other's rules.
 const MAX_RULES: usize = 1024;
@@ -56,10 +57,7 @@ impl Networks {
         rules: &BTreeSet<StoredRule>,
     ) -> Result<(), WriteError> {
         for rule in rules {
-            match self.rules.delete(rule.key()).await {
-                Ok(_) | Err(WriteError::Refused(WriteRefused::NotFound)) => {}
-                Err(error) => return Err(error),
-            }
+            delete_if_present(&self.rules, rule.key().as_ref()).await?;
         }
         self.tables.latest().await?;
         Ok(())

@@ -19,10 +19,13 @@ use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{
     Host, WireGuard,
-    publish::unix_secs,
     store::{PeerName, Row, StoredState, UnderlayInfo},
 };
-use crate::{Failure, cluster::contacts::ResolvedPeer, settings::Endpoint};
+use crate::{
+    Failure,
+    cluster::{clock::local_time_s, contacts::ResolvedPeer},
+    settings::Endpoint,
+};
 
 /// Maximum number of announcements in a response, public hosts first. The joiner receives the rest by gossip.
 const MAX_ROWS: usize = 256;
@@ -138,9 +141,11 @@ pub(crate) async fn prepare(
     }
     let newest = directory.iter().map(|(_, other)| other.since).max().unwrap_or_default();
     let keys = Keys::new(joiner.cluster(), joiner.identity());
-    let mut own = keys
-        .announcement(unix_secs().max(newest.saturating_add(1)), host.port.unwrap_or(DEFAULT_PORT));
-    (own.stage, own.serial) = (Stage::On, unix_secs());
+    let mut own = keys.announcement(
+        local_time_s().max(newest.saturating_add(1)),
+        host.port.unwrap_or(DEFAULT_PORT),
+    );
+    (own.stage, own.serial) = (Stage::On, local_time_s());
     host.fill_announcement(&uplink, &mut own);
     let node = own.node();
     let is_free = |addresses| {

@@ -3,7 +3,7 @@
 //!
 //! The interface must not be removed when the node stops, because container traffic continues to use it.
 
-use std::{collections::BTreeMap, future, mem, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
 use netdb::{MemberState, NodeId, Time};
 use netnode_api::doctor::Cause;
@@ -148,7 +148,7 @@ impl PathTask {
                 changed = self.inputs.view.changed() => changed.map(|()| self.update_members()).ok()?,
                 Ok(()) = self.inputs.named.changed() => self.update_members(),
                 Ok(()) = self.inputs.outside.changed() => self.next_setup = Instant::now(),
-                () = changed(notices.as_ref()) => self.next_setup = Instant::now(),
+                () = HostChanges::next_if_available(notices.as_ref()) => self.next_setup = Instant::now(),
                 (from, message) = self.link.receive() => {
                     self.peers.handle_message(self.now(), from, &message);
                     // A relay receives many messages, so most status updates wait for the next tick.
@@ -309,13 +309,5 @@ impl PathTask {
             outside: *self.inputs.outside.borrow(),
             relays_mtu: self.relays_mtu,
         }
-    }
-}
-
-/// Waits for a change to links, addresses or routes. Never returns if kernel notifications are unavailable.
-async fn changed(changes: Option<&HostChanges>) {
-    match changes {
-        Some(changes) if changes.next().await.is_ok() => {}
-        _ => future::pending().await,
     }
 }

@@ -1,10 +1,7 @@
 //! Publishes this host's announcement when it changes or its row is overwritten, and keeps the state file up
 //! to date.
 
-use std::{
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{sync::Arc, time::Duration};
 
 use netnode_api::doctor::Cause;
 use netnode_plan::wireguard::{Announcement, Keys, SPACING, Stage};
@@ -17,7 +14,10 @@ use super::{
     WireGuard,
     store::{Row, Store, StoredState},
 };
-use crate::runtime::{fallbacks::Fallback, tasks};
+use crate::{
+    cluster::clock::local_time_s,
+    runtime::{fallbacks::Fallback, tasks},
+};
 
 const PUBLISH: Fallback =
     Fallback::retried(Cause::WireGuard, "advertise this host's WireGuard configuration");
@@ -74,7 +74,7 @@ async fn publish(
         let has_row = own.stage > Stage::Off || current > 0;
         if has_row && (is_new || is_broken && is_due) {
             foreign_writes.extend((last.is_some() && current > own.serial).then(Instant::now));
-            own.serial = own.serial.max(current).saturating_add(1).max(unix_secs());
+            own.serial = own.serial.max(current).saturating_add(1).max(local_time_s());
             published.send_replace(own.serial);
             let row = keys.sign(&own);
             // After a timeout, the write continues in the background.
@@ -140,8 +140,4 @@ async fn save(
             () = sleep(SAVE_INTERVAL.saturating_sub(saved_at.elapsed())), if is_behind => {}
         }
     }
-}
-
-pub(super) fn unix_secs() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |span| span.as_secs())
 }

@@ -300,6 +300,14 @@ impl HostChanges {
             }
         }
     }
+
+    /// Like [`Self::next`], but never returns if notifications are unavailable.
+    pub async fn next_if_available(changes: Option<&Self>) {
+        match changes {
+            Some(changes) if changes.next().await.is_ok() => {}
+            _ => std::future::pending().await,
+        }
+    }
 }
 
 /// Filters out notifications about our own links. Otherwise each attach would trigger a dump of all links,

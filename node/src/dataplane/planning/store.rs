@@ -1,10 +1,7 @@
 //! Persists this host's endpoints. The file is written before an address is used, and is loaded before any
 //! address is allocated.
 
-use std::{
-    path::Path,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{path::Path, time::Duration};
 
 use ipnet::IpNet;
 use netnode_plan::{
@@ -16,7 +13,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::history::History;
-use crate::runtime::state_file::{StateFile, StateFileError};
+use crate::{
+    cluster::clock::local_time_s,
+    runtime::state_file::{StateFile, StateFileError},
+};
 
 /// The file name in the state directory.
 const FILE: &str = "endpoints.json";
@@ -33,18 +33,13 @@ pub(crate) struct QuarantinedAddress {
 impl QuarantinedAddress {
     /// Starts the quarantine of `addresses` at the current time.
     pub(super) fn from_now(addresses: &[(NetworkId, IpNet)]) -> impl Iterator<Item = Self> {
-        let since_s = now_s();
+        let since_s = local_time_s();
         addresses.iter().map(move |(network, address)| Self {
             network: *network,
             address: *address,
             since_s,
         })
     }
-}
-
-/// Seconds since the Unix epoch.
-pub(crate) fn now_s() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
 #[derive(Default, Deserialize)]
@@ -95,7 +90,7 @@ impl Store {
     /// Drops addresses whose quarantine has expired. Uses the absolute time difference, so that setting the
     /// clock back cannot prolong a quarantine indefinitely.
     pub(super) fn expire_quarantine(&self, resting: &mut Vec<QuarantinedAddress>) {
-        let (now_s, quarantine_s) = (now_s(), self.quarantine.as_secs());
+        let (now_s, quarantine_s) = (local_time_s(), self.quarantine.as_secs());
         resting.retain(|address| now_s.abs_diff(address.since_s) < quarantine_s);
     }
 
@@ -132,6 +127,8 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
+    use std::time::SystemTime;
+
     use std::fs;
 
     use netdb::Name;
@@ -197,7 +194,7 @@ mod tests {
         let all: Locals = [(EndpointId([9; 16]), local)].into();
         store.save(&all, &resting).unwrap();
         assert_eq!(store.load().unwrap(), (all.clone(), resting.clone()));
-        for at in [now_s() - quarantine_s, now_s() + 2 * quarantine_s] {
+        for at in [local_time_s() - quarantine_s, local_time_s() + 2 * quarantine_s] {
             resting[0].since_s = at;
             store.save(&all, &resting).unwrap();
             assert_eq!(store.load().unwrap(), (all.clone(), resting[1..].to_vec()));

@@ -1,0 +1,28 @@
+//! Access to cluster-wide tables, for the components that use them directly.
+
+use netdb::{
+    CLUSTER_NETWORK, Lifetime, NetDb, NodeId, Row, Stopped, Table, WriteError, WriteRefused,
+};
+
+/// Opens a persistent table of the whole cluster. `name` must be a valid table name.
+pub(crate) async fn cluster_table(db: &NetDb, name: &'static str) -> Result<Table, Stopped> {
+    let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
+    network.table(name, Lifetime::Cluster).map_err(|_| Stopped)
+}
+
+/// Reads a table that maps node IDs to text.
+pub(crate) async fn text_by_node(table: &Table) -> Result<Vec<(NodeId, String)>, Stopped> {
+    let of_row = |Row { entry, .. }: Row| {
+        let node = NodeId((*entry.row.key).try_into().ok()?);
+        Some((node, String::from_utf8_lossy(entry.value.as_ref()?).into_owned()))
+    };
+    Ok(table.list(b"").await?.into_iter().filter_map(of_row).collect())
+}
+
+/// Deletes a row, which may be gone already.
+pub(crate) async fn delete_if_present(table: &Table, key: &[u8]) -> Result<(), WriteError> {
+    match table.delete(key).await {
+        Ok(_) | Err(WriteError::Refused(WriteRefused::NotFound)) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
