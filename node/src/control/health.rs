@@ -75,12 +75,9 @@ pub(crate) async fn serve(services: Services, endpoints: Endpoints) {
             }
         }
         let missing = LISTEN.check(errors.into_iter().next().map_or(Ok(()), Err)).is_none();
-        let again = async {
-            if missing { sleep(BIND_RETRY_DELAY).await } else { std::future::pending().await }
-        };
         let changed = tokio::select! {
             changed = all.changed() => changed,
-            () = again => Ok(()),
+            () = sleep(BIND_RETRY_DELAY), if missing => Ok(()),
         };
         if changed.is_err() {
             return;

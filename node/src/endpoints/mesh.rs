@@ -57,17 +57,11 @@ impl MeshMembership {
             services.mark_unchanged();
             catalog.mark_unchanged();
             let result = JOIN.check(self.update_membership().await);
-            let retry = async {
-                match result {
-                    Some(()) => std::future::pending().await,
-                    None => sleep(RETRY_DELAY).await,
-                }
-            };
             let changed = tokio::select! {
                 changed = snapshot.changed() => changed,
                 changed = services.changed() => changed,
                 changed = catalog.changed() => changed,
-                () = retry => Ok(()),
+                () = sleep(RETRY_DELAY), if result.is_none() => Ok(()),
             };
             if changed.is_err() {
                 return;

@@ -48,28 +48,16 @@ impl Planning {
     /// Updates the path faults in the snapshot.
     pub(super) fn publish_path_faults(&self) {
         let paths = self.paths.summary(&self.planner);
-        self.snapshot.send_if_modified(|snapshot| {
-            let is_new = snapshot.paths != paths;
-            if is_new {
-                *snapshot =
-                    Arc::new(EndpointsSnapshot { paths, ..EndpointsSnapshot::clone(snapshot) });
-            }
-            is_new
-        });
+        if self.snapshot.borrow().paths != paths {
+            self.update_snapshot(|snapshot| snapshot.paths = paths);
+        }
     }
 
     /// Updates the result of the forwarding tests in the snapshot.
     pub(super) fn publish_forwarding(&self, forwarding: Arc<Forwarding>) {
-        self.snapshot.send_if_modified(|snapshot| {
-            let is_new = snapshot.forwarding != forwarding;
-            if is_new {
-                *snapshot = Arc::new(EndpointsSnapshot {
-                    forwarding,
-                    ..EndpointsSnapshot::clone(snapshot)
-                });
-            }
-            is_new
-        });
+        if self.snapshot.borrow().forwarding != forwarding {
+            self.update_snapshot(|snapshot| snapshot.forwarding = forwarding);
+        }
     }
 
     /// Logs new and resolved path faults.
@@ -94,14 +82,14 @@ impl Planning {
         let forwarded: BTreeSet<_> = fronts.map(|front| (front.protocol, front.port)).collect();
         let mut entrances = self.planner.latest().mesh.entrances.clone();
         entrances.retain(|target, port| forwarded.contains(&(target.protocol, *port)));
-        self.snapshot.send_if_modified(|snapshot| {
-            let is_new = snapshot.entrances != entrances;
-            if is_new {
-                *snapshot =
-                    Arc::new(EndpointsSnapshot { entrances, ..EndpointsSnapshot::clone(snapshot) });
-            }
-            is_new
-        });
+        if self.snapshot.borrow().entrances != entrances {
+            self.update_snapshot(|snapshot| snapshot.entrances = entrances);
+        }
+    }
+
+    /// Publishes a changed snapshot. Readers keep the snapshots that they already hold.
+    fn update_snapshot(&self, change: impl FnOnce(&mut EndpointsSnapshot)) {
+        self.snapshot.send_modify(|snapshot| change(Arc::make_mut(snapshot)));
     }
 
     /// Updates the endpoint states in the snapshot, if the reconciler has reported on the current plan.
