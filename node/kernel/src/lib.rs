@@ -16,7 +16,7 @@ use std::{
 use netnode_plan::{
     host::{
         firewall::SeenFirewall,
-        links::{Kind, Netns, Seen, SeenLink},
+        links::{Netns, Seen, SeenLink},
         policy,
         reconcile::Action,
     },
@@ -132,10 +132,6 @@ impl Failure {
     pub fn blocks(&self, step: &Action) -> bool {
         let Action::Change { at, name, .. } = step else { return false };
         let Action::AddLink { at: made_at, name: made, link } = &self.action else { return false };
-        let other = match &link.kind {
-            Kind::Veth { peer_at, peer } => Some((peer_at, peer)),
-            _ => None,
-        };
-        (at, name) == (made_at, made) || other == Some((at, name))
+        (at, name) == (made_at, made) || link.veth_peer() == Some((at, name))
     }
 }

@@ -290,11 +290,8 @@ impl Comparer {
             .map(|place| (*place).clone());
         // A missing sandbox may have reappeared.
         let missing = wanted.links.keys().filter(|place| !view.seen().contains_key(place));
-        let paths = batch.into_iter().chain(missing).filter_map(|place| match place {
-            Netns::Sandbox(path) => Some(path.clone()),
-            _ => None,
-        });
-        let paths = paths.collect();
+        let paths = batch.into_iter().chain(missing).filter_map(Netns::sandbox_path);
+        let paths = paths.map(str::to_owned).collect();
         view.set_desired(wanted, None);
         view.read_partial(kernel, paths)?;
         self.compare_with(kernel, wanted, view)

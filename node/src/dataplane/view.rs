@@ -31,10 +31,7 @@ impl KernelView {
         kernel: &mut impl Kernel,
         wanted: &Desired,
     ) -> Result<Self, KernelError> {
-        let sandboxes = wanted.links.keys().filter_map(|place| match place {
-            Netns::Sandbox(path) => Some(path.clone()),
-            _ => None,
-        });
+        let sandboxes = wanted.links.keys().filter_map(Netns::sandbox_path).map(str::to_owned);
         let model = Model::of(kernel.look(&sandboxes.collect())?);
         Ok(Self { model, ..Self::default() })
     }
@@ -115,12 +112,8 @@ impl KernelView {
             // The routes over a new link are only known by its index, which has to be read.
             Action::AddLink { at, name, link } => {
                 let policy_link = wanted.policy.as_ref().map(|policy| (&Netns::Host, &policy.link));
-                let other = match &link.kind {
-                    Kind::Veth { peer_at, peer } => Some((peer_at, peer)),
-                    _ => None,
-                };
                 policy_link.is_none_or(|policy_link| {
-                    policy_link != (at, name) && other != Some(policy_link)
+                    policy_link != (at, name) && link.veth_peer() != Some(policy_link)
                 })
             }
             // Removing a VLAN link also removes its child links, in any namespace.

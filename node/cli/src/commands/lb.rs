@@ -3,10 +3,9 @@
 use netnode_api::{
     client::Client,
     lb::{BackendShare, VirtualAddress},
-    rows::RowState,
 };
 
-use super::{heading, host_name, print_json};
+use super::{heading, host_name, host_state_cell, print_json};
 use crate::{
     Io,
     args::lb::Lb,
@@ -53,16 +52,11 @@ fn show(io: &mut Io<'_>, of: &VirtualAddress) -> Result<(), Failure> {
 }
 
 fn cells(backend: &BackendShare) -> Vec<Cell> {
-    let tone = match backend.node_state {
-        RowState::Failed => Tone::Bad,
-        RowState::Alive => Tone::Good,
-        _ => Tone::Warning,
-    };
     vec![
         Cell::new(&*backend.task),
         Cell::new(backend.address.as_deref().unwrap_or("-")),
         Cell::new(host_name(&backend.node)),
-        Cell::new(backend.node_state.as_str()).tone(tone),
+        host_state_cell(backend.node_state),
         Cell::new(backend.weight.to_string()),
         Cell::new(format!("{:.1} %", backend.share_percent)),
         Cell::new(backend.why.as_deref().unwrap_or_default()).tone(Tone::Warning),

@@ -35,6 +35,7 @@ use std::{io::Write, time::Duration};
 use netnode_api::{
     client::{Client, ClientError},
     node::Who,
+    rows::RowState,
     why::WhyRequest,
 };
 use serde::Serialize;
@@ -309,6 +310,15 @@ fn confirm(io: &mut Io<'_>, question: &str) -> Result<(), Failure> {
         "y" | "Y" | "yes" => Ok(()),
         _ => Err(Failure::Failed("cancelled; no changes were made".to_owned())),
     }
+}
+
+/// A cell that shows the state of a backend's host.
+fn host_state_cell(state: RowState) -> Cell {
+    Cell::new(state.as_str()).tone(match state {
+        RowState::Alive => Tone::Good,
+        RowState::Failed => Tone::Bad,
+        _ => Tone::Warning,
+    })
 }
 
 /// A cell that shows whether a network's replica is in sync.

@@ -12,7 +12,8 @@ use netnode_api::{
 };
 
 use super::{
-    heading, host_name, print_fields, print_items, print_json, print_list, print_notes, remove_each,
+    heading, host_name, host_state_cell, print_fields, print_items, print_json, print_list,
+    print_notes, remove_each,
 };
 use crate::{
     Io,
@@ -251,17 +252,12 @@ fn backend_summary(backend: &Backend) -> Vec<Cell> {
 }
 
 fn backend(backend: &Backend) -> Vec<Cell> {
-    let tone = match backend.node_state {
-        RowState::Alive => Tone::Good,
-        RowState::Failed => Tone::Bad,
-        _ => Tone::Warning,
-    };
     let good = |is_good| if is_good { Tone::Good } else { Tone::Warning };
     vec![
         Cell::new(&*backend.task),
         Cell::new(backend.addresses.join(" ")),
         Cell::new(host_name(&backend.node)),
-        Cell::new(backend.node_state.as_str()).tone(tone),
+        host_state_cell(backend.node_state),
         Cell::new(backend.weight.to_string()),
         Cell::new(&*backend.health).tone(good(backend.health == "healthy")),
         Cell::new(&*backend.state).tone(good(backend.state == "ready")),

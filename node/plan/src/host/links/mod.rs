@@ -58,6 +58,11 @@ impl Netns {
     pub fn of_sandbox(path: &str) -> Self {
         if path == HOST { Self::Host } else { Self::Sandbox(path.into()) }
     }
+
+    /// The path of a container's namespace.
+    pub fn sandbox_path(&self) -> Option<&str> {
+        if let Self::Sandbox(path) = self { Some(path) } else { None }
+    }
 }
 
 impl fmt::Display for Netns {
@@ -258,6 +263,11 @@ pub struct Link {
 }
 
 impl Link {
+    /// The namespace and name of the other end, if creating this link creates a veth pair.
+    pub fn veth_peer(&self) -> Option<(&Netns, &LinkName)> {
+        if let Kind::Veth { peer_at, peer } = &self.kind { Some((peer_at, peer)) } else { None }
+    }
+
     /// Creates a link without addresses, routes, settings or forwarding entries.
     pub fn new(mark: Mark, kind: Kind, mtu: u32) -> Self {
         Self {

@@ -140,10 +140,7 @@ impl<'a> Comparison<'a> {
         let all = wanted
             .iter()
             .flat_map(|(at, links)| links.iter().map(move |(name, link)| ((at, name), link)));
-        let veth_creators = all.filter_map(|(made, link)| match &link.kind {
-            Kind::Veth { peer_at, peer } => Some(((peer_at, peer), made)),
-            _ => None,
-        });
+        let veth_creators = all.filter_map(|(made, link)| Some((link.veth_peer()?, made)));
         let handed_over = wanted.values().flat_map(Links::values);
         let handed_over = handed_over.filter(|link| link.handed_over).map(|link| link.mark);
         Self {
