@@ -223,11 +223,6 @@ impl Balances {
         }
     }
 
-    /// Drops the networks that have no services and for which `stays` returns false.
-    pub fn retain(&mut self, stays: impl Fn(NetworkId) -> bool) {
-        self.networks.retain(|id, network| stays(*id) || !network.services_by_name.is_empty());
-    }
-
     /// Reports each backend's share of a service's virtual addresses, and why any backend has none.
     pub fn explain(&self, service: ServiceId) -> Vec<Explained> {
         let Some(vip_service) = self.vip_service(service) else { return Vec::new() };
