@@ -10,7 +10,7 @@ use netnode_api::error::ErrorBody;
 use schemars::{SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Map, Value, json};
 
-use super::routes::{Body, ResponseBody, Route, SchemaFn, routes};
+use super::routes::{Body, Route, SchemaFn, routes};
 
 const API_DESCRIPTION: &str = "netnode serves this API on a Unix socket, /run/netnode.sock by default. Long lists are returned \
  as one JSON object per line, and watches as server-sent events. Every error response contains an \
@@ -67,9 +67,9 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
     }
     let refused = generator.subschema_for::<ErrorBody>();
     let good = match route.response {
-        ResponseBody::Nothing => json!({ "204": { "description": "The request succeeded." } }),
-        response => {
-            json!({ "200": { "description": "The request succeeded.", "content": response_content(response, generator) } })
+        None => json!({ "204": { "description": "The request succeeded." } }),
+        Some(response) => {
+            json!({ "200": { "description": "The request succeeded.", "content": content(response, generator) } })
         }
     };
     let mut responses = if let Value::Object(good) = good { good } else { Map::new() };
@@ -87,29 +87,15 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
         operation.insert("parameters".to_owned(), parameters.into());
     }
     if let Some(body) = route.body {
-        let (kind, shape) = match body {
-            Body::Json(shape) => ("application/json", shape),
-            Body::Lines(shape) => ("application/x-ndjson", shape),
-        };
-        let content = json!({ kind: { "schema": shape(generator) } });
-        operation.insert("requestBody".to_owned(), json!({ "content": content }));
+        operation.insert("requestBody".to_owned(), json!({ "content": content(body, generator) }));
     }
     operation.insert("responses".to_owned(), responses.into());
     operation.into()
 }
 
-fn response_content(response: ResponseBody, generator: &mut SchemaGenerator) -> Value {
-    match response {
-        ResponseBody::Json(shape) => json!({ "application/json": { "schema": shape(generator) } }),
-        ResponseBody::Lines(shape) => {
-            json!({ "application/x-ndjson": { "schema": shape(generator) } })
-        }
-        ResponseBody::Events(shape) => {
-            json!({ "text/event-stream": { "schema": shape(generator) } })
-        }
-        ResponseBody::Text(kind) => json!({ kind: {} }),
-        ResponseBody::Nothing => json!({}),
-    }
+fn content(Body { media_type, schema }: Body, generator: &mut SchemaGenerator) -> Value {
+    let format = schema.map_or_else(|| json!({}), |schema| json!({ "schema": schema(generator) }));
+    json!({ media_type: format })
 }
 
 /// Describes each `{name}` segment of a route as a path parameter.

@@ -22,29 +22,22 @@ use super::{
 /// Generates the JSON schema of a type.
 pub(super) type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
 
-/// The format and schema of a request body.
+/// The format of a request or response body.
 #[derive(Clone, Copy)]
-pub(super) enum Body {
-    /// One JSON document.
-    Json(SchemaFn),
-    /// One JSON document per line.
-    Lines(SchemaFn),
+pub(super) struct Body {
+    pub(super) media_type: &'static str,
+    /// The schema of each JSON document in the body. Text has no schema.
+    pub(super) schema: Option<SchemaFn>,
 }
 
-/// The format and schema of a successful response.
-#[derive(Clone, Copy)]
-pub(super) enum ResponseBody {
-    /// One JSON document.
-    Json(SchemaFn),
-    /// One JSON document per line.
-    Lines(SchemaFn),
-    /// Server-sent events, each with one JSON document.
-    Events(SchemaFn),
-    /// Text with this content type.
-    Text(&'static str),
-    /// No body.
-    Nothing,
+impl Body {
+    const fn of<T: JsonSchema>(media_type: &'static str) -> Self {
+        Self { media_type, schema: Some(SchemaGenerator::subschema_for::<T>) }
+    }
 }
+
+/// The media type of one JSON document per line.
+const JSON_LINES: &str = "application/x-ndjson";
 
 /// One operation of the API.
 pub(super) struct Route {
@@ -54,12 +47,8 @@ pub(super) struct Route {
     pub(super) summary: &'static str,
     pub(super) query: Option<SchemaFn>,
     pub(super) body: Option<Body>,
-    pub(super) response: ResponseBody,
+    pub(super) response: Option<Body>,
     pub(super) handler: MethodRouter<Arc<Control>>,
-}
-
-fn schema_for<T: JsonSchema>(generator: &mut SchemaGenerator) -> Schema {
-    generator.subschema_for::<T>()
 }
 
 impl Route {
@@ -84,19 +73,19 @@ impl Route {
     }
 
     fn body_lines<T: JsonSchema>(self) -> Self {
-        Self { body: Some(Body::Lines(schema_for::<T>)), ..self }
+        Self { body: Some(Body::of::<T>(JSON_LINES)), ..self }
     }
 
     fn lines<T: JsonSchema>(self) -> Self {
-        Self { response: ResponseBody::Lines(schema_for::<T>), ..self }
+        Self { response: Some(Body::of::<T>(JSON_LINES)), ..self }
     }
 
     fn events<T: JsonSchema>(self) -> Self {
-        Self { response: ResponseBody::Events(schema_for::<T>), ..self }
+        Self { response: Some(Body::of::<T>("text/event-stream")), ..self }
     }
 
-    fn text(self, kind: &'static str) -> Self {
-        Self { response: ResponseBody::Text(kind), ..self }
+    fn text(self, media_type: &'static str) -> Self {
+        Self { response: Some(Body { media_type, schema: None }), ..self }
     }
 }
 

@@ -9,7 +9,7 @@ use axum::{
 };
 use schemars::JsonSchema;
 
-use super::{Body, ResponseBody, SchemaFn, schema_for};
+use super::{Body, SchemaFn};
 use crate::control::problem::JsonBody;
 
 /// Names the last argument and the return type of a handler. The `Leading` arguments are the state and the path.
@@ -42,12 +42,12 @@ impl<T: JsonSchema, E> Input for Result<Query<T>, E> {
 }
 
 impl<T: JsonSchema> Input for JsonBody<T> {
-    const BODY: Option<Body> = Some(Body::Json(schema_for::<T>));
+    const BODY: Option<Body> = Some(Body::of::<T>("application/json"));
 }
 
 /// The result of a handler.
 pub(super) trait Output {
-    const BODY: ResponseBody = ResponseBody::Nothing;
+    const BODY: Option<Body> = None;
 }
 
 impl Output for StatusCode {}
@@ -55,13 +55,13 @@ impl Output for StatusCode {}
 impl Output for Response {}
 
 impl<T: JsonSchema> Output for Json<T> {
-    const BODY: ResponseBody = ResponseBody::Json(schema_for::<T>);
+    const BODY: Option<Body> = Some(Body::of::<T>("application/json"));
 }
 
 impl<T: Output> Output for (StatusCode, T) {
-    const BODY: ResponseBody = T::BODY;
+    const BODY: Option<Body> = T::BODY;
 }
 
 impl<T: Output, E> Output for Result<T, E> {
-    const BODY: ResponseBody = T::BODY;
+    const BODY: Option<Body> = T::BODY;
 }
