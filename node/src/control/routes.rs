@@ -103,16 +103,11 @@ pub(super) fn routes() -> Vec<Route> {
     all.extend(network_routes());
     all.extend(service_routes());
     all.extend(cluster::policy_routes());
-    all.extend(cluster::device_routes());
-    all.extend(dns_routes());
-    all.extend(lb_routes());
     all.extend(endpoint_routes());
     all.extend(cluster::host_routes());
     all.extend(cluster::diagnosis_routes());
     all.extend(cluster::driver_routes());
-    all.extend(ipam_routes());
-    all.extend(scope_routes());
-    all.extend(row_routes());
+    all.extend(table_routes());
     all
 }
 
@@ -279,6 +274,24 @@ fn network_routes() -> Vec<Route> {
             networks::inspect,
         ),
         Route::new(DELETE, paths::NETWORK, ("removeNetwork", "Remove a network"), removal::remove),
+        Route::new(
+            GET,
+            paths::IPAM_USAGE,
+            ("ipamUsage", "Get the usage of subnets and pools by host"),
+            ipam::usage,
+        ),
+        Route::new(
+            POST,
+            paths::IPAM_RECLAIM,
+            ("ipamReclaim", "Reclaim the address ranges of hosts that are permanently down"),
+            ipam::reclaim,
+        ),
+        Route::new(
+            GET,
+            paths::IPAM_TAKEOVERS,
+            ("ipamTakeovers", "List reclaimed ranges that are waiting to be transferred"),
+            ipam::takeovers,
+        ),
     ]
 }
 
@@ -303,6 +316,18 @@ fn service_routes() -> Vec<Route> {
             paths::SERVICE,
             ("removeService", "Remove a service without detaching its backends"),
             services::remove,
+        ),
+        Route::new(
+            GET,
+            paths::LB,
+            ("lb", "Show how connections to virtual IPs are distributed among backends"),
+            lb::show,
+        ),
+        Route::new(
+            GET,
+            paths::DNS_QUERY,
+            ("dnsQuery", "Resolve a name as a container would, and explain the result"),
+            dns::query,
         ),
     ]
 }
@@ -354,48 +379,7 @@ fn endpoint_routes() -> Vec<Route> {
     ]
 }
 
-fn dns_routes() -> Vec<Route> {
-    vec![Route::new(
-        GET,
-        paths::DNS_QUERY,
-        ("dnsQuery", "Resolve a name as a container would, and explain the result"),
-        dns::query,
-    )]
-}
-
-fn lb_routes() -> Vec<Route> {
-    vec![Route::new(
-        GET,
-        paths::LB,
-        ("lb", "Show how connections to virtual IPs are distributed among backends"),
-        lb::show,
-    )]
-}
-
-fn ipam_routes() -> Vec<Route> {
-    vec![
-        Route::new(
-            GET,
-            paths::IPAM_USAGE,
-            ("ipamUsage", "Get the usage of subnets and pools by host"),
-            ipam::usage,
-        ),
-        Route::new(
-            POST,
-            paths::IPAM_RECLAIM,
-            ("ipamReclaim", "Reclaim the address ranges of hosts that are permanently down"),
-            ipam::reclaim,
-        ),
-        Route::new(
-            GET,
-            paths::IPAM_TAKEOVERS,
-            ("ipamTakeovers", "List reclaimed ranges that are waiting to be transferred"),
-            ipam::takeovers,
-        ),
-    ]
-}
-
-fn scope_routes() -> Vec<Route> {
+fn table_routes() -> Vec<Route> {
     vec![
         Route::new(
             GET,
@@ -427,11 +411,6 @@ fn scope_routes() -> Vec<Route> {
             ("markComplete", "Finish republishing this host's rows and remove its stale rows"),
             scopes::complete,
         ),
-    ]
-}
-
-fn row_routes() -> Vec<Route> {
-    vec![
         Route::new(
             GET,
             paths::TABLES,

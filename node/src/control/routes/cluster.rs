@@ -78,29 +78,6 @@ pub(super) fn host_routes() -> Vec<Route> {
     ]
 }
 
-pub(super) fn device_routes() -> Vec<Route> {
-    vec![
-        Route::new(
-            GET,
-            paths::DEVICES,
-            ("devices", "List this host's devices"),
-            control::devices::list,
-        ),
-        Route::new(
-            POST,
-            paths::DEVICES,
-            ("addDevice", "Give a WireGuard client access to a network"),
-            control::devices::add,
-        ),
-        Route::new(
-            DELETE,
-            paths::DEVICE,
-            ("removeDevice", "Disconnect and remove a device"),
-            control::devices::remove,
-        ),
-    ]
-}
-
 pub(super) fn policy_routes() -> Vec<Route> {
     vec![
         Route::new(
@@ -166,6 +143,24 @@ pub(super) fn wireguard_routes() -> Vec<Route> {
             paths::WIREGUARD,
             ("switchWireguard", "Enable or disable WireGuard on all hosts"),
             control::wireguard::switch,
+        ),
+        Route::new(
+            GET,
+            paths::DEVICES,
+            ("devices", "List this host's devices"),
+            control::devices::list,
+        ),
+        Route::new(
+            POST,
+            paths::DEVICES,
+            ("addDevice", "Give a WireGuard client access to a network"),
+            control::devices::add,
+        ),
+        Route::new(
+            DELETE,
+            paths::DEVICE,
+            ("removeDevice", "Disconnect and remove a device"),
+            control::devices::remove,
         ),
     ]
 }
