@@ -228,10 +228,7 @@ impl Socket {
                 return Ok(found);
             }
         }
-        Err(io::Error::new(
-            io::ErrorKind::Interrupted,
-            "the kernel's network state kept changing while it was being read",
-        ))
+        Err(kept_changing("the kernel's network state"))
     }
 
     /// Streams a dump to `take` in constant memory, without netlink headers. Objects that change concurrently
@@ -451,4 +448,10 @@ fn bind_random_port(fd: &OwnedFd, groups: u32) -> io::Result<()> {
         }
     }
     Err(Errno::EADDRINUSE.into())
+}
+
+/// The error for a read that concurrent changes interrupted at every attempt.
+pub(super) fn kept_changing(subject: &str) -> io::Error {
+    let message = format!("{subject} kept changing while it was being read");
+    io::Error::new(io::ErrorKind::Interrupted, message)
 }

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use netnode_plan::host::firewall::{Field, LINK_NAME};
+use netnode_plan::host::firewall::Field;
 
 use super::{
     body, encode, message,
@@ -49,13 +49,6 @@ pub(super) fn count(set: &str, key: u32) -> (&'static str, Attributes) {
     let counter = new().text(expr::NAME, "counter").nest(expr::DATA, new());
     let update = new().text(dynset::SET, set).number(dynset::OPERATION, dynset::UPDATE);
     ("dynset", update.number(dynset::KEY, key).nest(dynset::EXPRESSION, counter))
-}
-
-/// Pads an interface name to the length that rules compare.
-pub(super) fn padded_link_name(name: &str) -> Vec<u8> {
-    let mut bytes = name.as_bytes().to_vec();
-    bytes.resize(LINK_NAME, 0);
-    bytes
 }
 
 /// Calls `take` with each key of a set, its byte count and its packet count.

@@ -14,7 +14,7 @@ use std::{
 use netlink_packet_core::NLM_F_CREATE;
 use netnode_plan::{
     host::{
-        firewall::{Expr, Field, Meta},
+        firewall::{Expr, Field, Meta, encode_link_name},
         links::Netns,
         overlay::VXLAN,
     },
@@ -175,7 +175,7 @@ fn rule(version: &IpVersion, name: &str) -> RuleBuilder {
     let ethertype = Attributes::default().number(expr::META_KEY, expr::PROTOCOL);
     // Frames from the tunnel are counted by the host that sent them.
     let mut rule = RuleBuilder::default()
-        .match_meta(Meta::InLink, false, &counting::padded_link_name(VXLAN))
+        .match_meta(Meta::InLink, false, &encode_link_name(VXLAN))
         .raw(("meta", ethertype.number(expr::META_DREG, scratch)))
         .compare(true, &version.ethertype);
     if name == version.opened {

@@ -10,6 +10,7 @@ use netnode_plan::host::firewall::{
 use super::{
     body, decode, dump,
     numbers::{GETCHAIN, GETRULE, INET, IP, IP6, UNSPEC, chain, expr, rule},
+    read_rules,
 };
 use crate::linux::{
     attributes::{AttributeReader, Attributes},
@@ -42,15 +43,7 @@ pub(super) fn read_tables(socket: &mut Socket) -> io::Result<(Vec<Other>, Vec<Fo
         if !table.chains.contains_key(ENGINE_USER) {
             continue;
         }
-        for bytes in
-            dump(socket, family, GETRULE, Attributes::default().text(rule::TABLE, ENGINE_TABLE))?
-        {
-            if let Some((chain, rule)) = body(&bytes).and_then(decode::rule)
-                && let Some(chain) = table.chains.get_mut(&chain)
-            {
-                chain.rules.push(rule);
-            }
-        }
+        read_rules(socket, family, ENGINE_TABLE, &mut table)?;
         let user = UserChain::of(&read_chain(socket, family, ENGINE_USER)?);
         others.push(Other { scope, table, user });
     }

@@ -61,7 +61,7 @@ pub use self::{
 use super::{
     attributes::{AttributeReader, Attributes},
     namespace::inside,
-    socket::{RawMessage, Socket},
+    socket::{RawMessage, Socket, kept_changing},
 };
 
 /// Maximum number of attempts to get a consistent read while the ruleset is changing.
@@ -98,10 +98,7 @@ pub(super) fn read_ruleset(
         }
         now = after;
     }
-    Err(io::Error::new(
-        io::ErrorKind::Interrupted,
-        "the nftables ruleset kept changing while it was being read",
-    ))
+    Err(kept_changing("the nftables ruleset"))
 }
 
 /// Applies the edits in one transaction, which fails if the ruleset's generation is no longer `generation`.
@@ -193,13 +190,7 @@ fn read_own_table(socket: &mut Socket, layer: Layer) -> io::Result<Option<Table>
         let chain = read.and_then(|read| decode::chain(family, read));
         ours.chains.extend(chain.map(|(name, base)| (name, Chain { base, rules: Vec::new() })));
     }
-    for bytes in dump(socket, family, GETRULE, Attributes::default().text(rule::TABLE, TABLE))? {
-        if let Some((chain, rule)) = body(&bytes).and_then(decode::rule)
-            && let Some(chain) = ours.chains.get_mut(&chain)
-        {
-            chain.rules.push(rule);
-        }
-    }
+    read_rules(socket, family, TABLE, &mut ours)?;
     for bytes in dump(socket, family, GETSET, Attributes::default().text(set::TABLE, TABLE))? {
         ours.sets.extend(body(&bytes).and_then(decode::set));
     }
@@ -207,6 +198,17 @@ fn read_own_table(socket: &mut Socket, layer: Layer) -> io::Result<Option<Table>
         read_elements(set, || elements(socket, family, TABLE, name))?;
     }
     Ok(Some(ours))
+}
+
+/// Reads the rules of the table `name` into the chains that `into` already has.
+fn read_rules(socket: &mut Socket, family: u8, name: &str, into: &mut Table) -> io::Result<()> {
+    let all = dump(socket, family, GETRULE, Attributes::default().text(rule::TABLE, name))?;
+    for (chain, rule) in all.iter().filter_map(|bytes| decode::rule(body(bytes)?)) {
+        if let Some(chain) = into.chains.get_mut(&chain) {
+            chain.rules.push(rule);
+        }
+    }
+    Ok(())
 }
 
 /// Reads a set's elements. A large set is dumped in parts, and the kernel finds the beginning of the next part by
@@ -228,10 +230,7 @@ fn read_elements(
             return Ok(());
         }
     }
-    Err(io::Error::new(
-        io::ErrorKind::Interrupted,
-        "an nftables set kept changing while it was being read",
-    ))
+    Err(kept_changing("an nftables set"))
 }
 
 /// Dumps the elements of a set.

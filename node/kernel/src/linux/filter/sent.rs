@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, io, net::Ipv4Addr};
 
 use netlink_packet_core::NLM_F_CREATE;
 use netnode_plan::{
-    host::firewall::{Field, Meta},
+    host::firewall::{Field, Meta, encode_link_name},
     wireguard::LINK,
 };
 
@@ -38,7 +38,7 @@ impl SentCounter {
     pub fn start() -> io::Result<Self> {
         let mut socket = Socket::netfilter()?;
         let rule = RuleBuilder::default()
-            .match_meta(Meta::OutLink, true, &counting::padded_link_name(LINK))
+            .match_meta(Meta::OutLink, true, &encode_link_name(LINK))
             .raw(counting::load(expr::NETWORK_HEADER, DESTINATION_OFFSET, 4, 1))
             .raw(counting::count(SET, 1));
         let mut transaction = Transaction::replacing_table(IP, TABLE);

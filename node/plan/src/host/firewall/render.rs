@@ -447,7 +447,8 @@ pub(super) fn link(name: &LinkName) -> Vec<u8> {
     encode_link_name(name.as_str())
 }
 
-pub(super) fn encode_link_name(name: &str) -> Vec<u8> {
+/// Pads an interface name to the length that rules compare.
+pub fn encode_link_name(name: &str) -> Vec<u8> {
     let mut bytes: Vec<u8> = name.bytes().collect();
     bytes.resize(LINK_NAME, 0);
     bytes
