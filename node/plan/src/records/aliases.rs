@@ -4,7 +4,6 @@
 //! there are more, the full list is split across rows of a separate table.
 
 use alloc::{string::String, sync::Arc, vec::Vec};
-use core::fmt;
 
 use netdb_gossip_core::identity::Name;
 use serde::{Deserialize, Serialize};
@@ -148,12 +147,6 @@ impl TryFrom<String> for Alias {
 impl From<Alias> for String {
     fn from(alias: Alias) -> Self {
         alias.as_str().into()
-    }
-}
-
-impl fmt::Display for Alias {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&self.0)
     }
 }
 
