@@ -30,7 +30,7 @@ use super::{
     drivers, endpoints, ipam,
     problem::{ApiError, JsonBody, starting_problem, write_problem},
 };
-use crate::networks::{CreateError, RemoveError, api::network, scopes::JoinScopeError};
+use crate::networks::{NetworkError, api::network, scopes::JoinScopeError};
 
 pub(super) async fn list(
     State(control): State<Arc<Control>>,
@@ -93,8 +93,8 @@ pub(super) async fn inspect(
 }
 
 /// Converts a create error, naming the existing network if the names differ only in case.
-fn create_error(control: &Control, error: CreateError) -> ApiError {
-    if let CreateError::Exists { name, id } | CreateError::Local(LocalError::Exists { name, id }) =
+fn create_error(control: &Control, error: NetworkError) -> ApiError {
+    if let NetworkError::Exists { name, id } | NetworkError::Local(LocalError::Exists { name, id }) =
         &error
         && let Some(other) =
             control.networks.catalog().get(*id).filter(|it| it.record.name != *name)
@@ -196,42 +196,43 @@ impl From<FindError> for ApiError {
     }
 }
 
-impl From<CreateError> for ApiError {
-    fn from(error: CreateError) -> Self {
+impl From<NetworkError> for ApiError {
+    fn from(error: NetworkError) -> Self {
         match error {
-            CreateError::Write(error) => write_problem(&error).into(),
-            CreateError::Stopped(stopped) => stopped.into(),
-            CreateError::Request(_)
-            | CreateError::Space(_)
-            | CreateError::NoRoom(_)
-            | CreateError::Local(LocalError::Request(_) | LocalError::NoRoom(_)) => {
+            NetworkError::Find(error) => error.into(),
+            NetworkError::Write(error) => write_problem(&error).into(),
+            NetworkError::Stopped(stopped) => stopped.into(),
+            NetworkError::Request(_)
+            | NetworkError::Space(_)
+            | NetworkError::NoRoom(_)
+            | NetworkError::Local(LocalError::Request(_) | LocalError::NoRoom(_)) => {
                 Problem::new(Code::Invalid, error).into()
             }
-            CreateError::OwnLan(_) | CreateError::Local(LocalError::OwnLan(_)) => {
+            NetworkError::OwnLan(_) | NetworkError::Local(LocalError::OwnLan(_)) => {
                 let hint =
                     "specify a different --subnet, or omit it to allocate a subnet automatically";
                 let problem = Problem::new(Code::Conflict, error).with_hint(hint);
                 Problem { subject: Some(Resource::Subnet), ..problem }.into()
             }
-            CreateError::Vni { .. } => {
+            NetworkError::Vni { .. } => {
                 let problem = Problem::new(Code::Exists, error)
                     .with_hint("specify a different VNI, or omit it to allocate one automatically");
                 Problem { subject: Some(Resource::Vni), ..problem }.into()
             }
-            CreateError::Exists { .. }
-            | CreateError::Claimed { .. }
-            | CreateError::Overlaps(_)
-            | CreateError::Local(LocalError::Exists { .. } | LocalError::Overlaps(_)) => {
+            NetworkError::Exists { .. }
+            | NetworkError::Claimed { .. }
+            | NetworkError::Overlaps(_)
+            | NetworkError::Local(LocalError::Exists { .. } | LocalError::Overlaps(_)) => {
                 Problem::new(Code::Exists, error).into()
             }
-            CreateError::Local(LocalError::NoSubnet(_)) => Problem::new(Code::Full, error).into(),
-            CreateError::Unsupported(_) => Problem::new(Code::Conflict, error).into(),
-            CreateError::File(_) => Problem::new(Code::Storage, error).into(),
-            CreateError::NoPools => starting_problem(error).into(),
-            CreateError::Allocation { ref of, ref why } => {
+            NetworkError::Local(LocalError::NoSubnet(_)) => Problem::new(Code::Full, error).into(),
+            NetworkError::Unsupported(_) => Problem::new(Code::Conflict, error).into(),
+            NetworkError::File(_) => Problem::new(Code::Storage, error).into(),
+            NetworkError::NoPools => starting_problem(error).into(),
+            NetworkError::Allocation { ref of, ref why } => {
                 ipam::allocation_problem(why, of, &error).into()
             }
-            CreateError::Entropy(_) => Problem::new(Code::Internal, error).into(),
+            NetworkError::Entropy(_) => Problem::new(Code::Internal, error).into(),
         }
     }
 }
@@ -243,17 +244,6 @@ impl From<JoinScopeError> for ApiError {
             JoinScopeError::Name(_) | JoinScopeError::Scope(_) => {
                 Problem::new(Code::Conflict, error).into()
             }
-        }
-    }
-}
-
-impl From<RemoveError> for ApiError {
-    fn from(error: RemoveError) -> Self {
-        match error {
-            RemoveError::Find(error) => error.into(),
-            RemoveError::File(error) => Problem::new(Code::Storage, error).into(),
-            RemoveError::Write(error) => write_problem(&error).into(),
-            RemoveError::Stopped(stopped) => stopped.into(),
         }
     }
 }

@@ -43,7 +43,7 @@ use crate::{
         ports::{self, PortError},
     },
     ipam::AllocateError,
-    networks::{CreateError, SpaceName, scopes::JoinScopeError},
+    networks::{NetworkError, SpaceName, scopes::JoinScopeError},
     runtime::state_file::StateFileError,
 };
 
@@ -217,7 +217,7 @@ pub(crate) enum AttachError {
     #[error(transparent)]
     File(#[from] StateFileError),
     #[error("failed to create network {GATEWAY}, which provides external connectivity: {0}")]
-    Gateway(CreateError),
+    Gateway(NetworkError),
     #[error(transparent)]
     Scope(#[from] ScopeError),
     #[error(transparent)]

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     dataplane::planning::{Command, PlanningClient, ports::PortError},
-    networks::{CreateError, Networks},
+    networks::{NetworkError, Networks},
     services::Services,
 };
 
@@ -263,7 +263,7 @@ impl Gateway {
         let request = NetworkRequest::new(Name::new(GATEWAY)?, Driver::Bridge);
         match self.networks.create(request, Path::new(IPV6_SYSCTL_DIR).exists()).await {
             Ok(created) => Ok(created),
-            Err(error @ CreateError::Local(LocalError::Exists { .. })) => {
+            Err(error @ NetworkError::Local(LocalError::Exists { .. })) => {
                 // Either a concurrent attach created the network, or the name belongs to a network without
                 // egress.
                 find().ok_or(AttachError::Gateway(error))

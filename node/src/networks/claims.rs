@@ -9,7 +9,7 @@ use netnode_plan::{
     },
 };
 
-use super::{CreateError, Networks};
+use super::{NetworkError, Networks};
 use crate::cluster::locks::name_claims::Unique;
 
 /// The request topic for VNI and subnet claims. If the coordinator runs an older release without this topic,
@@ -23,7 +23,7 @@ impl Networks {
         id: NetworkId,
         record: &NetworkRecord,
         held: &mut Vec<Claim>,
-    ) -> Result<(), CreateError> {
+    ) -> Result<(), NetworkError> {
         // Claim in a fixed order, so that one of two competing networks wins all claims.
         for claim in claimed_numbers(record) {
             let shown = || holder(&self.tables.catalog.borrow(), &claim);
@@ -33,9 +33,9 @@ impl Networks {
                 catalog.check_overlaps(record)?;
                 return Err(match (claim, catalog.get(by)) {
                     (Claim::Vni(vni), Some(by)) => {
-                        CreateError::Vni { vni, name: by.record.name.clone() }
+                        NetworkError::Vni { vni, name: by.record.name.clone() }
                     }
-                    (claim, _) => CreateError::Claimed { claim, by },
+                    (claim, _) => NetworkError::Claimed { claim, by },
                 });
             }
             held.push(claim);

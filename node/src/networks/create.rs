@@ -12,7 +12,7 @@ use netnode_plan::{
     },
     records::{self, Driver, Feature, INGRESS, NetworkId, NetworkRecord, Pool, Subnet},
     tables::{
-        catalog::{Claim, Listed, Overlap, Scope},
+        catalog::{Claim, FindError, Listed, Overlap, Scope},
         host_nets::{HostNets, OwnLan},
         own_networks::{self, LocalError, SubnetPools},
         request::{NetworkRequest, RequestError},
@@ -31,9 +31,11 @@ use crate::{
     runtime::state_file::StateFileError,
 };
 
-/// Why a network was not created. Nothing changed.
+/// Why a network was not created or removed. Nothing changed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CreateError {
+pub(crate) enum NetworkError {
+    #[error(transparent)]
+    Find(#[from] FindError),
     #[error(transparent)]
     Request(#[from] RequestError),
     #[error(transparent)]
@@ -103,7 +105,7 @@ impl Networks {
         &self,
         request: NetworkRequest,
         ipv6: bool,
-    ) -> Result<(NetworkId, Listed), CreateError> {
+    ) -> Result<(NetworkId, Listed), NetworkError> {
         let options = request.parsed_options();
         if options.is_routed() {
             compat::require(&self.db, Feature::RoutedNetworks).await??;
@@ -130,11 +132,11 @@ impl Networks {
         id: NetworkId,
         request: NetworkRequest,
         ipv6: bool,
-    ) -> Result<NetworkRecord, CreateError> {
+    ) -> Result<NetworkRecord, NetworkError> {
         let (LocalPools { v4, v6 }, host) =
             (self.local_pools, routes::read_with_swarm(&self.db).await?);
         let (created_us, networks) = (self.db.cluster_time().await?.0, self.clone());
-        let create = move |local: &mut LocalNetworks| -> Result<_, CreateError> {
+        let create = move |local: &mut LocalNetworks| -> Result<_, NetworkError> {
             let pools = SubnetPools { v4, v6, host };
             let record =
                 own_networks::record(request, ipv6, &pools, &networks.catalog(), created_us)?;
@@ -152,16 +154,16 @@ impl Networks {
         id: NetworkId,
         request: NetworkRequest,
         ipv6: bool,
-    ) -> Result<NetworkRecord, CreateError> {
+    ) -> Result<NetworkRecord, NetworkError> {
         let name = request.name.clone();
         // The coordinator for the name does not know this host's local networks.
         if let Some(id) = self.catalog().find_name_conflict(&name, Some(Scope::Local)) {
-            return Err(CreateError::Exists { name, id });
+            return Err(NetworkError::Exists { name, id });
         }
         let shown = || holder(&self.tables.catalog.borrow(), &name);
         let holder = NetworkId(self.names.claim_name(&name, id.0, shown).await?);
         if holder != id {
-            return Err(CreateError::Exists { name, id: holder });
+            return Err(NetworkError::Exists { name, id: holder });
         }
         let mut reserved = Reservations::default();
         let created = self.allocate_and_write(id, request, ipv6, &mut reserved).await;
@@ -184,7 +186,7 @@ impl Networks {
         mut request: NetworkRequest,
         ipv6: bool,
         reserved: &mut Reservations,
-    ) -> Result<NetworkRecord, CreateError> {
+    ) -> Result<NetworkRecord, NetworkError> {
         let host = routes::read_with_swarm(&self.db).await?;
         let attaches_host =
             request.name.as_str() == INGRESS || request.parsed_options().is_routed();
@@ -227,11 +229,11 @@ impl Networks {
         host: &HostNets,
         attaches_host: bool,
         reserved: &mut Reservations,
-    ) -> Result<IpNet, CreateError> {
+    ) -> Result<IpNet, NetworkError> {
         // Shortly after startup, the pools and their ranges may not have arrived yet.
         let mut known = self.pools.clone();
         let known = timeout(POOLS_TIMEOUT, known.wait_for(Option::is_some)).await;
-        let pools = known.ok().and_then(|known| *known.ok()?).ok_or(CreateError::NoPools)?;
+        let pools = known.ok().and_then(|known| *known.ok()?).ok_or(NetworkError::NoPools)?;
         let pool = if space == SpaceId::Pool4 { pools.v4 } else { pools.v6 };
         let of = SpaceName::Pool(pool);
         let mut number = self.allocate_number(&of, space, reserved).await?;
@@ -291,7 +293,7 @@ impl Networks {
         of: &SpaceName,
         space: SpaceId,
         reserved: &mut Reservations,
-    ) -> Result<u128, CreateError> {
+    ) -> Result<u128, NetworkError> {
         let number = self.ipam.allocate(space, Requested::Any).await;
         let number = number.map_err(|why| allocation_error(of, why))?;
         reserved.numbers.push((space, number));
@@ -304,11 +306,11 @@ impl Networks {
         space: SpaceId,
         what: &SpaceName,
         subnet: &Subnet,
-    ) -> Result<(), CreateError> {
+    ) -> Result<(), NetworkError> {
         Ok(self.ipam.create_space(space, what, spaces::addresses(subnet)?).await?)
     }
 }
 
-fn allocation_error(of: &SpaceName, why: AllocateError) -> CreateError {
-    CreateError::Allocation { of: Box::new(of.clone()), why }
+fn allocation_error(of: &SpaceName, why: AllocateError) -> NetworkError {
+    NetworkError::Allocation { of: Box::new(of.clone()), why }
 }

@@ -52,10 +52,10 @@ pub(crate) use crate::ipam::SpaceName;
 use crate::{
     cluster::{StartError, compat, locks::name_claims::NameClaims, own_writes::wait_until_visible},
     ipam::{Census, Ipam, Role},
-    runtime::{state_file::StateFileError, stateless, tasks},
+    runtime::{stateless, tasks},
     settings::Settings,
 };
-pub(crate) use create::CreateError;
+pub(crate) use create::NetworkError;
 use local::LocalNetworks;
 pub(crate) use pools::PoolSettings;
 use pools::{LocalPools, PoolsWatch};
@@ -65,19 +65,6 @@ use tables::Tables;
 
 /// The request topic for claims to network names.
 const NAME_CLAIMS_TOPIC: &str = "network-names";
-
-/// Why a network was not removed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum RemoveError {
-    #[error(transparent)]
-    Find(#[from] FindError),
-    #[error(transparent)]
-    File(#[from] StateFileError),
-    #[error(transparent)]
-    Write(#[from] WriteError),
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
-}
 
 /// A cloneable handle to the networks that this host knows.
 #[derive(Clone, Debug)]
@@ -255,7 +242,7 @@ impl Networks {
     }
 
     /// Removes a host-local or cluster-wide network by name, ID or ID prefix.
-    pub(crate) async fn remove(&self, text: &str) -> Result<NetworkId, RemoveError> {
+    pub(crate) async fn remove(&self, text: &str) -> Result<NetworkId, NetworkError> {
         let (id, listed) = self.find(text)?;
         if listed.scope == Scope::Local {
             self.change_local(id, move |local| local.remove(id).map(|_| None)).await??;

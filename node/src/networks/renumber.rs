@@ -7,7 +7,7 @@ use netnode_plan::{
     tables::catalog::Listed,
 };
 
-use super::{CreateError, Networks, SpaceName};
+use super::{NetworkError, Networks, SpaceName};
 use crate::cluster::own_writes::wait_until_visible;
 
 /// Whether the network's VNI conflicts with an older network and may be replaced automatically.
@@ -35,17 +35,21 @@ impl Networks {
     }
 
     /// Allocates a new VNI for a network. Returns `None` if the network no longer needs one.
-    pub(crate) async fn replace_vni(&self, id: NetworkId) -> Result<Option<u32>, CreateError> {
+    pub(crate) async fn replace_vni(&self, id: NetworkId) -> Result<Option<u32>, NetworkError> {
         let taken = self.ipam.allocate(SpaceId::Vni, Requested::Any).await;
         let number =
-            taken.map_err(|why| CreateError::Allocation { of: Box::new(SpaceName::Vni), why })?;
+            taken.map_err(|why| NetworkError::Allocation { of: Box::new(SpaceName::Vni), why })?;
         let written = self.write_vni(id, u32::try_from(number).ok()).await;
         // From now on the row keeps the number in use.
         self.ipam.release(SpaceId::Vni, number).await?;
         written
     }
 
-    async fn write_vni(&self, id: NetworkId, vni: Option<u32>) -> Result<Option<u32>, CreateError> {
+    async fn write_vni(
+        &self,
+        id: NetworkId,
+        vni: Option<u32>,
+    ) -> Result<Option<u32>, NetworkError> {
         let listed = self.catalog().get(id).cloned().filter(has_vni_conflict);
         let Some(Listed { mut record, .. }) = listed else { return Ok(None) };
         let lost = std::mem::replace(&mut record.options.vni, vni);

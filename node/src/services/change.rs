@@ -30,7 +30,7 @@ use crate::{
         locks::row_locks::{LockError, RowLock, Stamp},
         own_writes::wait_until_visible,
     },
-    networks::CreateError,
+    networks::NetworkError,
 };
 
 /// How long to wait for a row that another node has just written.
@@ -107,7 +107,7 @@ pub(crate) enum ChangeError {
     NoRanges { port: PublishedPort, hosts: String },
     /// The ingress network, which forwards published ports between nodes, could not be created.
     #[error("failed to create network {INGRESS} for the routing mesh: {0}")]
-    Ingress(Box<CreateError>),
+    Ingress(Box<NetworkError>),
     #[error("the service has no published port with target port {0}/{1}")]
     NotPublished(u16, Protocol),
     #[error("cannot unpublish part of the range {0}; to unpublish the whole range, specify its first port, \
@@ -318,7 +318,7 @@ impl Services {
         // Another node may have created the network first, and its row may still be in transit.
         let mut catalog = self.networks.watch();
         let there = catalog.wait_for(|catalog| mesh::network(catalog).is_some());
-        let exists = matches!(error, CreateError::Exists { .. });
+        let exists = matches!(error, NetworkError::Exists { .. });
         if exists && matches!(timeout(PROPAGATION_TIMEOUT, there).await, Ok(Ok(_))) {
             return Ok(());
         }
