@@ -39,6 +39,7 @@ mod resolv_conf;
 mod routers;
 mod rows;
 mod sandboxes;
+mod shared;
 mod start;
 mod survey;
 

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use netdb::{Filter, Lifetime, NetDb, Network, NodeId, OwnerState, Stopped, Table, WriteError};
+use netdb::{Filter, Lifetime, Network, NodeId, OwnerState, Stopped, Table, WriteError};
 use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::{
@@ -28,16 +28,12 @@ use netnode_plan::{
 };
 use tokio::{sync::watch, time::sleep};
 
-use super::{AttachError, gate::ChangeGate, sandboxes::SandboxHandles};
+use super::{AttachError, gate::ChangeGate, sandboxes::SandboxHandles, shared::Shared};
 use crate::{
     cluster::tables::delete_if_present,
-    dataplane::planning::{Command, PlanningClient},
-    networks::{
-        Networks,
-        scopes::{self, JoinScopeError, Lease, Scopes},
-    },
+    dataplane::planning::Command,
+    networks::scopes::{self, JoinScopeError, Lease, Scopes},
     runtime::fallbacks::Fallback,
-    services::Services,
 };
 
 const REPAIR: Fallback = Fallback::retried(Cause::Network, "update this host's table rows");
@@ -45,11 +41,8 @@ const REPAIR: Fallback = Fallback::retried(Cause::Network, "update this host's t
 /// Writes this host's rows, and joins and leaves the gossip scopes that contain them.
 #[derive(Debug)]
 pub(crate) struct RowPublisher {
-    db: NetDb,
-    networks: Networks,
-    services: Services,
+    shared: Shared,
     scopes: Scopes,
-    planning: PlanningClient,
     gate: ChangeGate,
     further: watch::Receiver<Vec<IpAddr>>,
     /// The error for each endpoint whose outdated row could not be rewritten.
@@ -58,20 +51,14 @@ pub(crate) struct RowPublisher {
 
 impl RowPublisher {
     pub(super) fn new(
-        db: &NetDb,
-        networks: &Networks,
-        services: &Services,
+        shared: &Shared,
         scopes: &Scopes,
-        planning: &PlanningClient,
         gate: &ChangeGate,
         further: watch::Receiver<Vec<IpAddr>>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            db: db.clone(),
-            networks: networks.clone(),
-            services: services.clone(),
+            shared: shared.clone(),
             scopes: scopes.clone(),
-            planning: planning.clone(),
             gate: gate.clone(),
             further,
             unpublished: watch::Sender::default(),
@@ -99,14 +86,14 @@ impl RowPublisher {
 
     /// Schedules leaving the scope of a network that no longer has endpoints on this host.
     pub(super) fn leave_later_if_unused(&self, network: NetworkId) {
-        if !self.networks.is_host_local(network) && !self.planning.is_used(network) {
+        if !self.shared.networks.is_host_local(network) && !self.shared.planning.is_used(network) {
             self.scopes.leave_later(network);
         }
     }
 
     /// Leaves the scopes of networks whose last endpoint was detached just before the restart.
     pub(super) async fn leave_unused(&self) -> Result<(), Stopped> {
-        for scope in self.db.networks().await? {
+        for scope in self.shared.db.networks().await? {
             if let Ok(network) = scope.name.as_str().parse() {
                 self.scopes.leave_if_idle(network).await;
             }
@@ -127,16 +114,16 @@ impl RowPublisher {
         &self,
         network: NetworkId,
     ) -> Result<BTreeSet<NodeId>, JoinScopeError> {
-        let is_routed = self.networks.is_routed(network);
+        let is_routed = self.shared.networks.is_routed(network);
         let is_used =
-            self.planning.locals().values().any(|it| it.is_on(network) && !it.is_router());
-        let here = is_used.then(|| self.db.id());
+            self.shared.planning.locals().values().any(|it| it.is_on(network) && !it.is_router());
+        let here = is_used.then(|| self.shared.db.id());
         let scope = scopes::name_of(network)?;
-        let known = self.db.known_networks().await?;
+        let known = self.shared.db.known_networks().await?;
         if !known.iter().any(|(name, nodes)| *name == scope && *nodes > 0) {
             return Ok(here.into_iter().collect());
         }
-        let tables = self.scopes.visit(network, self.networks.tables().latest()).await??;
+        let tables = self.scopes.visit(network, self.shared.networks.tables().latest()).await??;
         let rows = tables.of(network).into_iter().flat_map(Rows::with_states);
         let alive = rows.filter(|(.., state)| *state != OwnerState::Failed);
         let alive = alive.filter(|(_, row, _)| !(is_routed && row.netns == HOST));
@@ -150,9 +137,10 @@ impl RowPublisher {
 
     /// Publishes the rows of an endpoint.
     pub(super) async fn publish(&self, id: EndpointId, local: &Local) -> Result<(), AttachError> {
-        let scope = self.db.ensure_attached(scopes::name_of(local.network)?.as_str()).await?;
-        let own = self.db.info().await?.node.member.addr.ip();
-        let snapshot = self.planning.snapshot();
+        let scope =
+            self.shared.db.ensure_attached(scopes::name_of(local.network)?.as_str()).await?;
+        let own = self.shared.db.info().await?.node.member.addr.ip();
+        let snapshot = self.shared.planning.snapshot();
         let tunnels: Vec<IpAddr> = iter::once(own).chain(self.further_addresses()).collect();
         let record = local.record(&tunnels, snapshot.tunnel_mtu);
         let peer = PeerRecord { tunnels, mtu: snapshot.tunnel_mtu };
@@ -189,13 +177,13 @@ impl RowPublisher {
         aliases: &Aliases,
     ) -> Result<(), AttachError> {
         let table = scope.table(ENDPOINT_ALIASES, Lifetime::Owner)?;
-        let own = Filter { owner: Some(self.db.id()), ..table.filter(&id.0) };
-        let rows = self.db.rows(own).await?.into_iter();
+        let own = Filter { owner: Some(self.shared.db.id()), ..table.filter(&id.0) };
+        let rows = self.shared.db.rows(own).await?.into_iter();
         let mut existing: BTreeMap<_, _> = rows.map(|(_, row)| (row.key().to_vec(), row)).collect();
         for (part, record) in aliases.records() {
             let (key, value) = (aliases_key(id, part), records::encode(&record));
             // A row from before the restart expires unless it is written again.
-            let generation = self.db.info().await?.node.member.generation;
+            let generation = self.shared.db.info().await?.node.member.generation;
             let row =
                 existing.remove(&key).filter(|row| row.entry.dot.writer.generation == generation);
             if row.is_none_or(|row| row.value() != value) {
@@ -211,9 +199,10 @@ impl RowPublisher {
     /// Publishes this host's rows on all networks again, with the current tunnel addresses and MTU.
     pub(super) async fn republish_all(&self) {
         let _changing = self.gate.exclusive().await;
-        let locals = self.planning.locals();
+        let locals = self.shared.planning.locals();
         let networks: BTreeSet<NetworkId> = locals.values().map(|local| local.network).collect();
-        for network in networks.into_iter().filter(|network| !self.networks.is_host_local(*network))
+        for network in
+            networks.into_iter().filter(|network| !self.shared.networks.is_host_local(*network))
         {
             if let Err(error) = self.republish_network(network, &locals).await {
                 tracing::warn!(%network, "failed to advertise the network's endpoints again: {error}");
@@ -227,11 +216,11 @@ impl RowPublisher {
         network: NetworkId,
         locals: &Locals,
     ) -> Result<(), AttachError> {
-        let scope = self.db.ensure_attached(scopes::name_of(network)?.as_str()).await?;
+        let scope = self.shared.db.ensure_attached(scopes::name_of(network)?.as_str()).await?;
         for (id, local) in locals.iter().filter(|(_, local)| local.network == network) {
             self.publish(*id, local).await?;
         }
-        if self.networks.is_ingress(network) {
+        if self.shared.networks.is_ingress(network) {
             self.publish_mesh_rows(&scope, &mut mesh::Rows::default()).await?;
         }
         scope.mark_complete().await?;
@@ -240,8 +229,8 @@ impl RowPublisher {
 
     /// Returns the total weight of this host's backends for each service in the routing mesh.
     pub(crate) fn shares(&self) -> BTreeMap<ServiceId, MeshRecord> {
-        let snapshot = self.planning.snapshot();
-        let (catalog, services) = (self.networks.catalog(), self.services.all());
+        let snapshot = self.shared.planning.snapshot();
+        let (catalog, services) = (self.shared.networks.catalog(), self.shared.services.all());
         planner::shares(&services, &catalog, &snapshot.locals)
     }
 
@@ -251,8 +240,8 @@ impl RowPublisher {
         scope: &Network,
         published: &mut mesh::Rows,
     ) -> Result<(), AttachError> {
-        let snapshot = self.planning.snapshot();
-        let (catalog, services) = (self.networks.catalog(), self.services.all());
+        let snapshot = self.shared.planning.snapshot();
+        let (catalog, services) = (self.shared.networks.catalog(), self.shared.services.all());
         let rows = planner::mesh_rows(&services, &catalog, &snapshot.locals, &snapshot.entrances);
         let host = snapshot.setup.record();
         if host != published.host {
@@ -300,9 +289,9 @@ impl RowPublisher {
     }
 
     async fn differing_rows(&self) -> Result<BTreeSet<OwnRow>, Stopped> {
-        let own = self.db.info().await?.node.member.addr.ip();
+        let own = self.shared.db.info().await?.node.member.addr.ip();
         let tunnels: Vec<IpAddr> = iter::once(own).chain(self.further_addresses()).collect();
-        self.planning.request(|reply| Command::CompareRows { tunnels, reply }).await
+        self.shared.planning.request(|reply| Command::CompareRows { tunnels, reply }).await
     }
 
     /// Rewrites or deletes the given rows. Returns the error for each endpoint whose row could not be
@@ -343,7 +332,7 @@ impl RowPublisher {
     ) -> Result<(), AttachError> {
         let (OwnRow::Endpoint(network, _) | OwnRow::Peer(network) | OwnRow::Shares(network)) = row;
         let stays = |local: &Local| local.network == network && existing.contains(&local.netns);
-        let locals = self.planning.locals();
+        let locals = self.shared.planning.locals();
         let mut here = locals.iter().filter(|(_, local)| stays(local));
         match row {
             OwnRow::Endpoint(_, id) => match here.find(|(other, _)| **other == id) {
@@ -387,8 +376,8 @@ impl RowPublisher {
         table: &str,
     ) -> Result<BTreeMap<ServiceId, T>, AttachError> {
         let table = scope.table(table, Lifetime::Owner)?;
-        let own = Filter { owner: Some(self.db.id()), ..table.filter(&[]) };
-        let published = self.db.rows(own).await?.into_iter().filter_map(|(_, row)| {
+        let own = Filter { owner: Some(self.shared.db.id()), ..table.filter(&[]) };
+        let published = self.shared.db.rows(own).await?.into_iter().filter_map(|(_, row)| {
             Some((ServiceId(row.key().try_into().ok()?), records::decode(row.value()).ok()?))
         });
         Ok(published.collect())

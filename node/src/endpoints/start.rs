@@ -23,6 +23,7 @@ use super::{
     resolv_conf::restore_if_unchanged,
     rows::RowPublisher,
     sandboxes::{self, SandboxHandles},
+    shared::Shared,
     survey,
 };
 use crate::{
@@ -61,21 +62,19 @@ impl Endpoints {
             planning::start(db, networks.tables(), settings, &held, (&locals, stored)).await?;
         let (open_gate, ready) = watch::channel(false);
         let gate = ChangeGate::new(ready);
-        let addresses = Addresses::new(db, networks, services, &planning, history);
+        let shared = Shared {
+            db: db.clone(),
+            networks: networks.clone(),
+            services: services.clone(),
+            planning: planning.clone(),
+        };
+        let addresses = Addresses::new(&shared, history);
         let sandboxes = SandboxHandles::new(held.clone(), &planning);
         let endpoints = Self {
             db: db.clone(),
             networks: networks.clone(),
-            rows: RowPublisher::new(
-                db,
-                networks,
-                services,
-                scopes,
-                &planning,
-                &gate,
-                further.clone(),
-            ),
-            gateway: Gateway::new(db, networks, services, &planning, &gate, &addresses, &sandboxes),
+            rows: RowPublisher::new(&shared, scopes, &gate, further.clone()),
+            gateway: Gateway::new(&shared, &gate, &addresses, &sandboxes),
             routers: Arc::default(),
             forwarding: ForwardingTester::new(&planning),
             flows: Flows::new(networks, &planning, state_dir.clone(), held),

@@ -14,7 +14,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use netdb::{NetDb, Stopped};
+use netdb::Stopped;
 use netnode_kernel::holders;
 use netnode_plan::{
     host::planner::{Local, Locals},
@@ -29,16 +29,13 @@ use tokio::{sync::watch, task};
 
 use conflicts::Reports;
 
-use super::{AttachError, AttachRequest};
+use super::{AttachError, AttachRequest, shared::Shared};
 use crate::{
     cluster::members,
-    dataplane::planning::{
-        Command, Edit, PlanningClient, history::History, store::QuarantinedAddress,
-    },
+    dataplane::planning::{Command, Edit, history::History, store::QuarantinedAddress},
     ipam::AllocateError,
-    networks::{Networks, SpaceName},
+    networks::SpaceName,
     runtime::tasks,
-    services::Services,
 };
 
 /// Maximum number of attempts to find an address that is free on the LAN.
@@ -47,30 +44,14 @@ const MAX_PROBE_ATTEMPTS: usize = 8;
 /// Allocates and releases the addresses of this host's endpoints.
 #[derive(Debug)]
 pub(crate) struct Addresses {
-    db: NetDb,
-    networks: Networks,
-    services: Services,
-    planning: PlanningClient,
+    shared: Shared,
     history: watch::Receiver<History>,
     reports: Reports,
 }
 
 impl Addresses {
-    pub(super) fn new(
-        db: &NetDb,
-        networks: &Networks,
-        services: &Services,
-        planning: &PlanningClient,
-        history: watch::Receiver<History>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            db: db.clone(),
-            networks: networks.clone(),
-            services: services.clone(),
-            planning: planning.clone(),
-            history,
-            reports: Reports::default(),
-        })
+    pub(super) fn new(shared: &Shared, history: watch::Receiver<History>) -> Arc<Self> {
+        Arc::new(Self { shared: shared.clone(), history, reports: Reports::default() })
     }
 
     /// Registers the addresses from before the restart with the allocator.
@@ -150,7 +131,7 @@ impl Addresses {
         (named, previous): (&[IpAddr], &[IpAddr]),
         allocated: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Vec<IpNet>, AttachError> {
-        let ipam = self.networks.ipam();
+        let ipam = self.shared.networks.ipam();
         let mut addresses = Vec::new();
         let subnets = &listed.record.subnets;
         let outside = |address: &&IpAddr| !subnets.iter().any(|s| s.prefix.contains(*address));
@@ -207,16 +188,16 @@ impl Addresses {
         address: IpAddr,
         why: &AllocateError,
     ) -> Result<Option<String>, Stopped> {
-        let locals = self.planning.locals();
+        let locals = self.shared.planning.locals();
         let mut here =
             locals.values().filter(|it| it.network == network && it.has_address(address));
         if let (AllocateError::Refused(Refusal::Taken(_)), Some(Local { name, .. })) =
             (why, here.next())
         {
-            let host = members::look_up_host_label(&self.db, self.db.id()).await?;
+            let host = members::look_up_host_label(&self.shared.db, self.shared.db.id()).await?;
             return Ok(Some(format!("{address} is in use by endpoint {name} on {host}")));
         }
-        self.services.describe_holder(network, address, why).await
+        self.shared.services.describe_holder(network, address, why).await
     }
 
     /// Stores and plans an endpoint, and releases the addresses that this change frees.
@@ -226,8 +207,11 @@ impl Addresses {
         local: &Local,
     ) -> Result<(), AttachError> {
         let local = Box::new(local.clone());
-        let freed =
-            self.planning.request(|reply| Command::Edit(Edit::Add { id, local, reply })).await??;
+        let freed = self
+            .shared
+            .planning
+            .request(|reply| Command::Edit(Edit::Add { id, local, reply }))
+            .await??;
         self.release_later(freed);
         Ok(())
     }
@@ -237,7 +221,7 @@ impl Addresses {
         addresses: impl IntoIterator<Item = (NetworkId, IpNet)>,
     ) -> Result<(), Stopped> {
         for (space, number) in self.numbers(addresses) {
-            self.networks.ipam().release(space, number).await?;
+            self.shared.networks.ipam().release(space, number).await?;
         }
         Ok(())
     }
@@ -248,7 +232,7 @@ impl Addresses {
         addresses: impl IntoIterator<Item = (NetworkId, IpNet)>,
     ) -> Result<(), Stopped> {
         let mut unused: BTreeSet<_> = addresses.into_iter().collect();
-        for used in self.planning.snapshot().locals.values().flat_map(Local::all_addresses) {
+        for used in self.shared.planning.snapshot().locals.values().flat_map(Local::all_addresses) {
             unused.remove(&used);
         }
         self.release(unused).await
@@ -261,7 +245,7 @@ impl Addresses {
         }
         let addresses = Arc::clone(self);
         tasks::job("the release of addresses", async move {
-            addresses.planning.wait_reconciled().await;
+            addresses.shared.planning.wait_reconciled().await;
             // An error means that the node is stopping.
             let _ = addresses.release(freed).await;
         });
@@ -272,11 +256,11 @@ impl Addresses {
         &self,
         network: NetworkId,
     ) -> Result<BTreeSet<IpAddr>, Stopped> {
-        let catalog = self.networks.catalog();
+        let catalog = self.shared.networks.catalog();
         let subnets = catalog.get(network).map_or(&[][..], |listed| &listed.record.subnets);
         let spaces = (0..).zip(subnets).map(|(index, _)| SpaceId::Subnet(network, index));
         let borrowed = |ring: &ring::Ring| ring.borrowed().collect::<Vec<_>>();
-        let numbers = self.networks.ipam().map_rings(spaces.collect(), borrowed).await?;
+        let numbers = self.shared.networks.ipam().map_rings(spaces.collect(), borrowed).await?;
         let addresses = subnets.iter().zip(numbers).flat_map(|(subnet, numbers)| {
             numbers.into_iter().flatten().filter_map(|number| address_in(&subnet.prefix, number))
         });
@@ -293,7 +277,7 @@ impl Addresses {
             by_space.entry(space).or_default().push(number);
         }
         for (space, numbers) in by_space {
-            self.networks.ipam().mark_in_use(space, numbers).await?;
+            self.shared.networks.ipam().mark_in_use(space, numbers).await?;
         }
         Ok(())
     }
@@ -301,7 +285,7 @@ impl Addresses {
     /// Keeps explicitly requested addresses on this host, even while no endpoint uses them.
     pub(super) async fn keep_fixed(&self, fixed: Vec<(NetworkId, IpAddr)>) -> Result<(), Stopped> {
         for (space, number) in self.numbers(fixed.into_iter().map(|(on, at)| (on, at.into()))) {
-            self.networks.ipam().keep_fixed(space, number).await?;
+            self.shared.networks.ipam().keep_fixed(space, number).await?;
         }
         Ok(())
     }
@@ -311,7 +295,7 @@ impl Addresses {
         &self,
         addresses: impl IntoIterator<Item = (NetworkId, IpNet)>,
     ) -> BTreeSet<(SpaceId, u128)> {
-        let catalog = self.networks.catalog();
+        let catalog = self.shared.networks.catalog();
         let number_of = |(network, net): (NetworkId, IpNet)| {
             catalog.get(network).map(|listed| listed.numbers(network, [net.addr()]))
         };
