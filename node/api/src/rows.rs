@@ -150,6 +150,14 @@ impl RowQuery {
         self
     }
 
+    /// Selects the keys that start with `prefix`.
+    #[must_use]
+    pub fn with_prefix(mut self, prefix: &Payload) -> Self {
+        let (encoding, text) = prefix.encoded();
+        (self.encoding, self.prefix, self.key) = (encoding, Some(text.into_owned()), None);
+        self
+    }
+
     /// The bytes that keys must start with.
     pub fn prefix_bytes(&self) -> Result<Vec<u8>, DecodeError> {
         self.encoding.decode(self.key.as_ref().or(self.prefix.as_ref()).map_or("", |text| text))

@@ -476,9 +476,9 @@ mod tests {
         let long = command().render_long_help().to_string();
         assert!(short.contains("--state-dir <") && !short.contains("--probe-period <"));
         for setting in SETTINGS {
-            assert!(long.contains(&format!("{} <", flag_of(setting.name))), "{}", setting.name);
-            assert!(short.contains(&flag_of(setting.name)), "{}", setting.name);
-            assert!(long.contains(&variable_of(setting.name)), "{}", setting.name);
+            assert!(long.contains(&format!("{} <", setting.flag())), "{}", setting.name);
+            assert!(short.contains(&setting.flag()), "{}", setting.name);
+            assert!(long.contains(&setting.variable()), "{}", setting.name);
         }
         for sub in command().get_subcommands() {
             let help = sub.get_after_help().map(ToString::to_string).unwrap_or_default();

@@ -22,6 +22,16 @@ pub struct Setting {
 }
 
 impl Setting {
+    /// The command-line flag, such as `--probe-period`.
+    pub fn flag(&self) -> String {
+        flag_of(self.name)
+    }
+
+    /// The environment variable, such as `NETNODE_PROBE_PERIOD`.
+    pub fn variable(&self) -> String {
+        variable_of(self.name)
+    }
+
     /// The name that the manual uses. Output that scripts parse keeps the released `name`.
     pub(crate) fn preferred_name(&self) -> &'static str {
         match self.name {

@@ -102,8 +102,8 @@ fn setting_names_are_unique_and_snake_case() {
     names.sort_unstable();
     names.dedup();
     assert_eq!(names.len(), SETTINGS.len());
-    assert_eq!(table::flag_of("probe_period"), "--probe-period");
-    assert_eq!(table::variable_of("probe_period"), "NETNODE_PROBE_PERIOD");
+    assert_eq!(table::find("probe_period").unwrap().flag(), "--probe-period");
+    assert_eq!(table::find("probe_period").unwrap().variable(), "NETNODE_PROBE_PERIOD");
 }
 
 fn refused(file: &str, variables: &[(&str, &str)], flags: &[(&'static str, &str)]) -> String {

@@ -126,7 +126,6 @@ pub(crate) fn config(out: &mut dyn Write) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::table::{flag_of, variable_of};
 
     #[test]
     fn configuration_reference_is_up_to_date() {
@@ -175,7 +174,7 @@ mod tests {
             }
             for setting in SETTINGS {
                 // fish writes long options without their dashes.
-                let flag = flag_of(setting.name);
+                let flag = setting.flag();
                 assert!(script.contains(flag.trim_start_matches('-')), "{shell}: {flag}");
             }
         }
@@ -194,7 +193,7 @@ mod tests {
         }
         let first = fs::read_to_string(to.join("netnode.1")).unwrap();
         for setting in SETTINGS {
-            assert!(first.contains(&variable_of(setting.name)), "{}", setting.name);
+            assert!(first.contains(&setting.variable()), "{}", setting.name);
         }
         assert!(man(Path::new("/dev/null/x"), &mut Vec::new()).is_err());
     }
