@@ -64,9 +64,7 @@ use cli::{
 };
 use daemon::{logging, setup};
 use observe::metrics;
-use runtime::systemd;
-
-use crate::runtime::stateless;
+use runtime::{systemd, tasks};
 
 /// The names under which earlier releases exported these modules.
 pub use {dataplane as drivers, netnode_kernel as kernel};
@@ -214,7 +212,7 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
                 // The plugin starts first and stops last, because Docker starts no containers while it is
                 // missing.
                 let plugin = docker.clone().map(|config| {
-                    stateless::spawn("the Docker plugin", &config, netnode_docker::run)
+                    tasks::stateless("the Docker plugin", &config, netnode_docker::run)
                 });
                 let socket = resolved.settings.socket.clone();
                 let ran = Box::pin(daemon::run(sources, resolved, logging, docker)).await;

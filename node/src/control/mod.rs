@@ -68,7 +68,7 @@ use crate::{
     diagnose,
     endpoints::clashes,
     observe::journal::{CALLER, Journal},
-    runtime::{stateless, tasks},
+    runtime::tasks,
 };
 pub(crate) use openapi::text as openapi;
 use problem::ApiError;
@@ -141,13 +141,13 @@ impl Control {
 
     /// Spawns the background tasks, which run until the node stops.
     pub(crate) fn spawn_tasks(self: &Arc<Self>) {
-        stateless::spawn("the server for other hosts", self, hosts::serve);
-        stateless::spawn("the server for `why`", self, why::serve);
-        stateless::spawn("the event recorder", self, events::record_events);
-        stateless::spawn("the conflict repair", self, |it| {
+        tasks::stateless("the server for other hosts", self, hosts::serve);
+        tasks::stateless("the server for `why`", self, why::serve);
+        tasks::stateless("the event recorder", self, events::record_events);
+        tasks::stateless("the conflict repair", self, |it| {
             clashes::repair(it.endpoints.clone(), it.services.clone(), it.journal.clone())
         });
-        stateless::spawn("the event journal", &self.journal, Journal::save_continuously);
+        tasks::stateless("the event journal", &self.journal, Journal::save_continuously);
         tasks::job(
             "the startup check",
             diagnose::doctor::check_after_startup(self.components.clone()),

@@ -38,7 +38,7 @@ use crate::{
     endpoints::Endpoints,
     ipam::{Handover, replace},
     networks::{Networks, scopes::Scopes},
-    runtime::{stateless, systemd, tasks, watchdog},
+    runtime::{systemd, tasks, watchdog},
     services::Services,
     settings::{self, MetricsAddress, Resolved, Settings, Sources},
     wireguard::{self, WireGuard},
@@ -100,7 +100,7 @@ pub(crate) async fn run(
     start_monitors(&db, &parts, settings.timings().monitor_period);
     let control = Control::new(parts.clone(), &settings.state_dir, commands, stopping.clone());
     let servers = serve(socket, metrics, &control, &stopping);
-    let log = stateless::spawn("the event logger", &db, events::log);
+    let log = tasks::stateless("the event logger", &db, events::log);
     let status = announce_ready(&db, settings);
     let mut live = LiveSettings { sources, resolved, logging, db: db.clone() };
     let mut watchdog = pin!(watchdog::run(Some(&db)));
@@ -155,14 +155,14 @@ fn announce_ready(db: &NetDb, settings: &Settings) -> String {
 
 /// Spawns the background tasks that detect, log and publish problems until the node stops.
 fn start_monitors(db: &NetDb, parts: &Context, period: Duration) {
-    stateless::spawn("the health check server", parts, |it| {
+    tasks::stateless("the health check server", parts, |it| {
         control::health::serve(it.services, it.endpoints)
     });
-    stateless::spawn("the duplicate detector", db, move |db| duplicates::watch(db, period));
-    stateless::spawn("the connectivity test server", db, back::serve);
-    stateless::spawn("the diagnosis server", parts, |it| remote::serve(it.db, it.endpoints));
-    stateless::spawn("the rejection monitor", db, move |db| refused::watch(db, period));
-    stateless::spawn("the protocol version monitor", db, control::upgrade::watch);
+    tasks::stateless("the duplicate detector", db, move |db| duplicates::watch(db, period));
+    tasks::stateless("the connectivity test server", db, back::serve);
+    tasks::stateless("the diagnosis server", parts, |it| remote::serve(it.db, it.endpoints));
+    tasks::stateless("the rejection monitor", db, move |db| refused::watch(db, period));
+    tasks::stateless("the protocol version monitor", db, control::upgrade::watch);
 }
 
 /// Starts the parts of the node: WireGuard, networks, services, this host's endpoints, DNS and devices.

@@ -23,7 +23,7 @@ use tokio::{task::spawn_blocking, time::sleep};
 use crate::{
     dataplane::planning::{NAMESPACES_DIR, PlanningClient},
     networks::Networks,
-    runtime::stateless,
+    runtime::tasks,
 };
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -100,7 +100,7 @@ impl Flows {
             (state.rates.clone(), is_new)
         });
         if is_new {
-            stateless::spawn("the traffic sampler", self, Self::sample);
+            tasks::stateless("the traffic sampler", self, Self::sample);
         }
         rates
     }

@@ -33,7 +33,7 @@ use crate::{
         store::{QuarantinedAddress, Store},
     },
     networks::{Networks, scopes::Scopes},
-    runtime::{stateless, tasks},
+    runtime::tasks,
     services::Services,
     settings::{Settings, Timings},
 };
@@ -102,7 +102,7 @@ impl Endpoints {
     pub(crate) fn leave_ports_to_docker(&self, inventory: &Inventory) {
         let services = self.networks.tables().services.clone();
         let planning = self.planning.downgrade();
-        stateless::spawn("the Docker port monitor", inventory, move |it| {
+        tasks::stateless("the Docker port monitor", inventory, move |it| {
             docker_ports::follow(it, services.clone(), planning.clone())
         });
     }
@@ -126,15 +126,15 @@ impl Endpoints {
     fn spawn_tasks(&self, services: &Services, timings: &Timings) {
         let Timings { own_rows_period, reconcile_period, .. } = *timings;
         tasks::job("the kernel feature check", warn_missing_features());
-        stateless::spawn("the endpoint mover", self, Self::follow_moves);
-        stateless::spawn("the address monitor", self, Self::detach_reassigned);
-        stateless::spawn("the router manager", self, Self::maintain_routers);
-        stateless::spawn("the drain timer", self, backends::end_drains);
-        stateless::spawn("the egress link manager", self, |it| it.gateway.maintain_links());
-        stateless::spawn("the row repair", self, move |it| {
+        tasks::stateless("the endpoint mover", self, Self::follow_moves);
+        tasks::stateless("the address monitor", self, Self::detach_reassigned);
+        tasks::stateless("the router manager", self, Self::maintain_routers);
+        tasks::stateless("the drain timer", self, backends::end_drains);
+        tasks::stateless("the egress link manager", self, |it| it.gateway.maintain_links());
+        tasks::stateless("the row repair", self, move |it| {
             it.rows.repair_periodically(it.sandboxes, own_rows_period)
         });
-        stateless::spawn("the firewall tester", self, move |it| {
+        tasks::stateless("the firewall tester", self, move |it| {
             it.forwarding.test_periodically(reconcile_period)
         });
         let mesh = MeshMembership::new(self.clone(), services.clone());
@@ -176,11 +176,11 @@ impl Endpoints {
             return;
         }
         ready.send_replace(true);
-        stateless::spawn("the host survey", &self, move |it| {
+        tasks::stateless("the host survey", &self, move |it| {
             let (further, period) = (further.clone(), timings.survey_period);
             survey::watch_host(it.db, it.planning, it.rows, further, period, surveyed.clone())
         });
-        stateless::spawn("the sandbox monitor", &self, Self::follow_sandboxes);
+        tasks::stateless("the sandbox monitor", &self, Self::follow_sandboxes);
         if locals.is_empty() {
             return;
         }

@@ -52,7 +52,7 @@ pub(crate) use crate::ipam::SpaceName;
 use crate::{
     cluster::{StartError, compat, locks::name_claims::NameClaims, own_writes::wait_until_visible},
     ipam::{Census, Ipam, Role},
-    runtime::{stateless, tasks},
+    runtime::tasks,
     settings::Settings,
 };
 pub(crate) use create::NetworkError;
@@ -95,7 +95,7 @@ impl Networks {
         let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
         let table = network.table(NETWORKS, Lifetime::Cluster)?;
         let rules = network.table(POLICY_RULES, Lifetime::Cluster)?;
-        stateless::spawn("the feature advertiser", db, compat::advertise);
+        tasks::stateless("the feature advertiser", db, compat::advertise);
         let ipam = Ipam::start(db, settings.to_ring_config()).await?;
         let pools = pools::start(&network, &ipam, founding, settings.into()).await?;
         let role = if founding.is_some() { Role::Founder } else { Role::Member };

@@ -2,7 +2,6 @@
 
 pub(crate) mod fallbacks;
 pub(crate) mod state_file;
-pub(crate) mod stateless;
 pub(crate) mod systemd;
 pub(crate) mod tasks;
 pub(crate) mod timers;

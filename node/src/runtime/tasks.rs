@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | [`essential`] | state that the whole daemon relies on | the daemon exits, also if the task returns |
 //! | [`exit_on_panic`] | work that can end, but can't be repeated | the daemon exits |
-//! | [`restartable`], [`periodic`] | all other long-running work | the task restarts, and `doctor` reports it |
+//! | [`restartable`], [`stateless`], [`periodic`] | all other long-running work | the task restarts, and `doctor` reports it |
 //! | [`job`] | short work that nothing waits for | `doctor` reports it |
 //!
 //! A task's name is a noun phrase for messages. Like the log, the supervisor belongs to the process.
@@ -74,6 +74,15 @@ pub(crate) fn restartable<S: Send + 'static, T: 'static>(
             }
         }
     })
+}
+
+/// Spawns a [`restartable`] task that gets a new clone of `handles` each time it starts.
+pub(crate) fn stateless<H: Clone + Send + 'static, F: Future + Send + 'static>(
+    name: &'static str,
+    handles: &H,
+    run: impl Fn(H) -> F + Send + 'static,
+) -> JoinHandle<()> {
+    restartable(name, handles.clone(), move |it| Box::pin(run(it.clone())))
 }
 
 /// Spawns a [`restartable`] task that waits for `period` before each `step`, until `step` returns `None`.

@@ -50,7 +50,7 @@ pub(crate) use switch::SwitchError;
 
 use crate::{
     Failure,
-    runtime::{stateless, tasks},
+    runtime::tasks,
     settings::{Endpoint, Resolved, Settings},
 };
 
@@ -139,7 +139,7 @@ impl WireGuard {
             Self { db: db.clone(), table, host, view, status, outside, names, further, is_copied };
         let stages = stages::Stages::start(&this, want, advertise).await.map_err(Failure::new)?;
         tasks::restartable("the WireGuard switch", stages, |it| Box::pin(it.run()));
-        stateless::spawn("the WireGuard name resolver", &this, move |it| {
+        tasks::stateless("the WireGuard name resolver", &this, move |it| {
             names::run(it, resolve.clone())
         });
         publish::start(&this, keys, (Store::new(&settings.state_dir), stored), copied);

@@ -1,3 +1,5 @@
+//! Tests of the supervisor. `node/tests/daemon/supervision.rs` tests the real process.
+
 use tokio::sync::mpsc;
 
 use super::*;
