@@ -67,7 +67,10 @@ pub(super) fn check_storage(info: &Info) -> Option<Finding> {
 
 /// Reports the daemon's tasks that are stalled or have recently panicked.
 pub(super) fn failed_tasks() -> impl Iterator<Item = Finding> {
-    watchdog::stall().into_iter().chain(tasks::recent_panics()).map(|what| fault(Cause::Down, what))
+    watchdog::stall()
+        .into_iter()
+        .chain(tasks::recent_panics())
+        .map(|what| fault(Cause::Container, what))
 }
 
 /// Warns about the failed operations that the daemon carries on without.
