@@ -63,12 +63,12 @@ fn the_watchdog_trips_only_while_a_task_is_stalled() {
         hear(&manager, "WATCHDOG=1");
     }
 
-    let stall = host.path("the table reader.stall");
+    let stall = host.path("the planner.stall");
     fs::write(&stall, "").unwrap();
     manager.set_read_timeout(Some(LIMIT * 2)).unwrap();
     until("the notifications stop", || manager.recv(&mut [0; 64]).is_err());
-    until("the log names the task", || {
-        host.log().contains("the table reader has made no progress")
+    until("doctor names the task", || {
+        host.ctl("doctor").out.contains("the planner has made no progress")
     });
 
     fs::remove_file(stall).unwrap();

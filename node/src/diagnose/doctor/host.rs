@@ -17,7 +17,7 @@ use tokio::task::spawn_blocking;
 use super::{Inputs, fault, network_fault, warning, with_command};
 use crate::{
     diagnose::Context,
-    runtime::{fallbacks, tasks, watchdog},
+    runtime::{fallbacks, tasks},
 };
 
 /// The warning threshold for free space in the state directory. A single network may need this much.
@@ -65,12 +65,9 @@ pub(super) fn check_storage(info: &Info) -> Option<Finding> {
     Some(fault(Cause::Disk, format!("failed to save {unsaved} change(s) to disk: {error}")))
 }
 
-/// Reports the daemon's tasks that are stalled or have recently panicked.
+/// Reports the daemon's tasks that have recently panicked.
 pub(super) fn failed_tasks() -> impl Iterator<Item = Finding> {
-    watchdog::stall()
-        .into_iter()
-        .chain(tasks::recent_panics())
-        .map(|what| fault(Cause::Container, what))
+    tasks::recent_panics().into_iter().map(|what| fault(Cause::Container, what))
 }
 
 /// Warns about the failed operations that the daemon carries on without.

@@ -46,6 +46,7 @@ use self::{
     reach::Reach,
 };
 use super::Context;
+use crate::runtime::watchdog;
 
 /// The delay before the startup diagnosis, which lets other hosts set up their tunnels.
 const STARTUP_DELAY: Duration = Duration::from_secs(15);
@@ -66,6 +67,9 @@ impl From<Finding> for ReportedFinding {
 
 /// Runs the full diagnosis, which takes a few seconds.
 pub(crate) async fn examine(context: &Context) -> Result<Diagnosis, Stopped> {
+    if let Some(findings) = if_stalled() {
+        return Ok(Diagnosis { findings, members: 0, down: 0, paths: 0 });
+    }
     // The checks of the host read the results of the tests, whereas the other checks can run meanwhile.
     let before = Inputs::full(context, Reach::default()).await?;
     let (paths, reach, of_containers) = tokio::join!(
@@ -87,13 +91,24 @@ pub(crate) async fn examine(context: &Context) -> Result<Diagnosis, Stopped> {
 
 /// Runs all passive checks, for `netdbctl status`.
 pub(crate) async fn passive_findings(context: &Context) -> Result<Vec<Finding>, Stopped> {
+    if let Some(findings) = if_stalled() {
+        return Ok(findings);
+    }
     let inputs = Inputs::passive(context).await?;
     Ok(sort_findings(inputs.run(&[Host, Node, Containers, Services]).await?))
 }
 
 /// Runs the passive checks for this host's report to a dashboard.
 pub(crate) async fn own_findings(context: &Context) -> Result<Vec<ReportedFinding>, Stopped> {
+    if let Some(findings) = if_stalled() {
+        return Ok(findings.into_iter().map(Into::into).collect());
+    }
     Inputs::passive(context).await?.run(&[Host, Node, Containers]).await
+}
+
+/// Reports a stalled task in place of all other checks, which might wait for that task indefinitely.
+fn if_stalled() -> Option<Vec<Finding>> {
+    watchdog::stall().map(|what| vec![fault(Cause::Container, what)])
 }
 
 /// Returns the warnings in the node's status.
