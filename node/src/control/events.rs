@@ -125,21 +125,21 @@ impl EventStream {
 
 /// Records events that no API request causes, such as membership changes and endpoints that terminate or
 /// fail. Runs until the node stops.
-pub(crate) async fn record_events(control: Arc<Control>) {
+pub(crate) async fn record_events(control: Arc<Control>, rejected_joins: &mut u64) {
     let Ok(mut events) = control.db.events().await else { return };
     let (mut shown, mut ends) =
         (control.endpoints.watch(), control.endpoints.sandboxes.watch_ended());
     let mut given_away = control.endpoints.addresses.watch_reassigned();
     let (mut members, mut faults) = (BTreeMap::new(), BTreeMap::new());
-    let (mut rejected_joins, mut joins) = (0, interval(JOIN_CHECK_INTERVAL));
+    let mut joins = interval(JOIN_CHECK_INTERVAL);
     loop {
         tokio::select! {
             _ = joins.tick() => {
                 let Ok(stats) = control.db.stats().await else { return };
                 let Ok(known) = control.db.members().await else { return };
                 retain_members(&mut members, &known);
-                let news = stats.transport.joins_refused.saturating_sub(rejected_joins);
-                rejected_joins = stats.transport.joins_refused;
+                let news = stats.transport.joins_refused.saturating_sub(*rejected_joins);
+                *rejected_joins = stats.transport.joins_refused;
                 if news > 0 {
                     let what = format!("refused {news} because the join token was invalid, expired or for a \
                      different cluster");

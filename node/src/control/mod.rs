@@ -143,7 +143,9 @@ impl Control {
     pub(crate) fn spawn_tasks(self: &Arc<Self>) {
         tasks::stateless("the server for other hosts", self, hosts::serve);
         tasks::stateless("the server for `why`", self, why::serve);
-        tasks::stateless("the event recorder", self, events::record_events);
+        tasks::restartable("the event recorder", (Arc::clone(self), 0), |(it, rejected_joins)| {
+            Box::pin(events::record_events(it.clone(), rejected_joins))
+        });
         tasks::stateless("the conflict repair", self, |it| {
             clashes::repair(it.endpoints.clone(), it.services.clone(), it.journal.clone())
         });

@@ -53,7 +53,7 @@ const NO_CLUSTER_HINT: &str = "run `netnode init` to create a cluster, or `netno
      existing cluster";
 
 /// The hint shown when an essential task has failed.
-const FAILED_HINT: &str = "start netnode again, which systemd does automatically. If the log shows no other cause, please report this as a bug";
+const FAILED_HINT: &str = "if the log shows no other cause, please report this as a bug";
 
 /// The signals that netnode handles.
 pub(crate) struct Signals {
@@ -190,7 +190,7 @@ async fn start_components(
     let endpoints = endpoints
         .map_err(|error| Failure::new(format!("failed to initialise endpoints: {error}")))?;
     let inventory = docker.as_ref().map(|docker| docker.inventory.clone());
-    if let Some(inventory) = &inventory {
+    if let Some(inventory) = inventory.clone() {
         endpoints.leave_ports_to_docker(inventory);
     }
     let dns = Dns::start(db, &networks, &endpoints, settings, inventory.unwrap_or_default());

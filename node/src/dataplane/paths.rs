@@ -270,9 +270,9 @@ impl PathTester {
     }
 
     fn spawn_receiver(&self, network: NetworkId, socket: PathSocket) -> Socket {
-        let (socket, packets) = (Arc::new(socket), self.packets.clone());
-        let from = Arc::clone(&socket);
-        let receive_task = tasks::job("a path test's receiver", async move {
+        let socket = Arc::new(socket);
+        let handles = (Arc::clone(&socket), self.packets.clone());
+        let receive = move |(from, packets): (Arc<PathSocket>, mpsc::Sender<_>)| async move {
             while let Ok(packet) = from.receive().await {
                 if packets.send((network, Some(packet))).await.is_err() {
                     return;
@@ -280,7 +280,8 @@ impl PathTester {
             }
             // An error means that the node is stopping.
             let _ = packets.send((network, None)).await;
-        });
+        };
+        let receive_task = tasks::stateless("a path test's receiver", &handles, receive);
         Socket { socket, receive_task: receive_task.abort_handle() }
     }
 

@@ -68,11 +68,9 @@ pub(super) struct LastInputs {
 
 impl UpdateTask {
     /// Runs until the node stops.
-    pub(super) async fn run(&mut self) -> Result<(), Stopped> {
+    pub(super) async fn run(mut self) -> Result<(), Stopped> {
         let mut tick = ticks(SANDBOX_CHECK_INTERVAL);
         let (synced_tx, mut synced) = mpsc::channel(SYNCED_QUEUE_LEN);
-        // After a restart, the old tasks would report to the old channel.
-        self.sync_tasks.clear();
         self.apply_table_changes();
         loop {
             let tables = &mut self.tables;

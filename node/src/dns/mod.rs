@@ -144,7 +144,8 @@ impl Dns {
             sync_tasks: BTreeMap::new(),
             stop_requests,
         };
-        tasks::restartable("the DNS driver", update_task, |it| Box::pin(it.run()));
+        // The task applies only changes, so a restart would miss the rest of the interrupted update.
+        tasks::exit_on_panic("the DNS driver", update_task.run());
         Ok(Self { settings, store, forwarder, statuses, stop })
     }
 

@@ -17,13 +17,14 @@ pub(super) async fn follow(
     inventory: Inventory,
     mut services: watch::Receiver<Arc<Services>>,
     planning: mpsc::WeakSender<Command>,
+    last_sent: &mut DockerPorts,
 ) -> Option<()> {
-    let (mut versions, mut last_sent) = (inventory.ports_version(), DockerPorts::default());
+    let mut versions = inventory.ports_version();
     loop {
         let version = *versions.borrow_and_update();
         let (docker_ports, all) = (inventory.read().ports(), services.borrow_and_update().clone());
         let ports = shared_ports(&docker_ports, &all);
-        if ports != last_sent {
+        if ports != *last_sent {
             last_sent.clone_from(&ports);
             let (released, done) = oneshot::channel();
             planning.upgrade()?.send(Command::DockerPorts { ports, released }).await.ok()?;

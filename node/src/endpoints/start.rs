@@ -30,6 +30,7 @@ use crate::{
     cluster::StartError,
     dataplane::planning::{
         self, Command, StoredEndpoints,
+        ports::DockerPorts,
         store::{QuarantinedAddress, Store},
     },
     networks::{Networks, scopes::Scopes},
@@ -99,11 +100,16 @@ impl Endpoints {
 
     /// Spawns the task that releases a service's port while Docker publishes it for a container of that
     /// service.
-    pub(crate) fn leave_ports_to_docker(&self, inventory: &Inventory) {
+    pub(crate) fn leave_ports_to_docker(&self, inventory: Inventory) {
         let services = self.networks.tables().services.clone();
         let planning = self.planning.downgrade();
-        tasks::stateless("the Docker port monitor", inventory, move |it| {
-            docker_ports::follow(it, services.clone(), planning.clone())
+        tasks::restartable("the Docker port monitor", DockerPorts::default(), move |sent| {
+            Box::pin(docker_ports::follow(
+                inventory.clone(),
+                services.clone(),
+                planning.clone(),
+                sent,
+            ))
         });
     }
 

@@ -25,7 +25,9 @@ fn start() -> (Host, UnixDatagram) {
 
 #[test]
 fn a_panic_in_an_essential_task_stops_the_daemon() {
-    for task in ["the planner", "the allocator", "the table reader", "the table store"] {
+    for task in
+        ["the planner", "the allocator", "the table reader", "the table store", "the DNS driver"]
+    {
         let (mut host, manager) = start();
         fs::write(host.path(&format!("{task}.panic")), "").unwrap();
         hear(&manager, "STOPPING=1");
