@@ -19,7 +19,7 @@ use netnode_api::{
     hosts::{Action, EventsQuery, HostEvent, Kind},
 };
 use netnode_plan::records::NetworkId;
-use tokio::time::{interval, sleep};
+use tokio::time::sleep;
 
 use super::{
     Control, convert, endpoints, find,
@@ -28,7 +28,7 @@ use super::{
     stopped,
     stream::{self, Source, respond, sse_event},
 };
-use crate::{cluster::clock, observe::journal::is_provisional};
+use crate::{cluster::clock, observe::journal::is_provisional, runtime::timers};
 
 /// Maximum number of events in one poll of all hosts, and the minimum quota per host.
 const MAX_EVENTS_PER_POLL: usize = 20_000;
@@ -131,7 +131,7 @@ pub(crate) async fn record_events(control: Arc<Control>, rejected_joins: &mut u6
         (control.endpoints.watch(), control.endpoints.sandboxes.watch_ended());
     let mut given_away = control.endpoints.addresses.watch_reassigned();
     let (mut members, mut faults) = (BTreeMap::new(), BTreeMap::new());
-    let mut joins = interval(JOIN_CHECK_INTERVAL);
+    let mut joins = timers::ticks(JOIN_CHECK_INTERVAL);
     loop {
         tokio::select! {
             _ = joins.tick() => {

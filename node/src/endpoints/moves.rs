@@ -10,10 +10,13 @@ use netnode_plan::{
     records::{EndpointId, EndpointRecord, NetworkId},
     tables::Rows,
 };
-use tokio::time::{interval, timeout};
+use tokio::time::timeout;
 
 use super::{AttachError, Endpoints, attach::Identity};
-use crate::{cluster::members, runtime::fallbacks::Fallback};
+use crate::{
+    cluster::members,
+    runtime::{fallbacks::Fallback, timers},
+};
 
 const DETACH: Fallback = Fallback::degraded(
     "remove the endpoint after it moved to another host",
@@ -47,7 +50,7 @@ impl Endpoints {
     ) -> Result<Identity, AttachError> {
         // During concurrent moves, the old row may already be deleted while the new host's row has not
         // arrived yet.
-        let mut polls = interval(ROW_ARRIVAL_TIMEOUT / ROW_POLLS);
+        let mut polls = timers::ticks(ROW_ARRIVAL_TIMEOUT / ROW_POLLS);
         for _ in 0..ROW_POLLS {
             polls.tick().await;
             if let Some(identity) = self.find_remote(network, name).await? {

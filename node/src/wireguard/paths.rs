@@ -12,11 +12,7 @@ use netnode_plan::wireguard::{
     Announcement, DEFAULT_PORT, Device, Keys, MAX_MTU, Member, Output, PeerPath, Peers,
     SENT_PERIOD, Stage, TICK,
 };
-use tokio::{
-    sync::watch,
-    task::spawn_blocking,
-    time::{Instant, interval},
-};
+use tokio::{sync::watch, task::spawn_blocking, time::Instant};
 
 use super::{
     host::{Host, Obstacle, Uplink},
@@ -26,7 +22,7 @@ use super::{
     rows::ClusterView,
     store::{StoredState, UnderlayInfo},
 };
-use crate::runtime::{fallbacks::Fallback, tasks};
+use crate::runtime::{fallbacks::Fallback, tasks, timers};
 
 const REMOVE: Fallback = Fallback::note(
     Cause::WireGuard,
@@ -126,7 +122,7 @@ pub(super) async fn start(
 
 impl PathTask {
     async fn run(&mut self, sender: &watch::Sender<Arc<LinkStatus>>) -> Option<()> {
-        let mut ticks = interval(TICK);
+        let mut ticks = timers::ticks(TICK);
         let mut notices = None;
         loop {
             let is_wanted = *self.inputs.wanted.borrow() > Stage::Off;

@@ -54,7 +54,9 @@ fn other_tasks_restart_after_a_panic_and_doctor_reports_them() {
     });
     // Only the restarted task can return this event to another host.
     b.ok("network create after-the-panic");
-    until("the task serves requests again", || a.ok("events").contains("after-the-panic"));
+    until("the task serves requests again", || {
+        a.ok("events --since 1h --no-follow").contains("after-the-panic")
+    });
 }
 
 #[test]
