@@ -27,11 +27,6 @@ pub(crate) fn host_name_in(members: &[MemberInfo], node: NodeId) -> String {
     members.iter().find(|info| info.member.id == node).map_or_else(|| node.to_string(), host_name)
 }
 
-/// Formats a node whose name is unknown as "host ID".
-pub(crate) fn host_id_label(node: NodeId) -> String {
-    format!("host {node}")
-}
-
 /// Formats one or more host names as "host a" or "hosts a and b".
 pub(crate) fn host_list(names: impl ExactSizeIterator<Item = String>) -> String {
     let noun = if names.len() == 1 { "host" } else { "hosts" };

@@ -19,7 +19,7 @@ use super::{
     names::Names,
     problem::{ApiError, JsonBody},
 };
-use crate::cluster::members::{host_id_label, short_list};
+use crate::cluster::members::short_list;
 
 pub(super) async fn evict(
     State(control): State<Arc<Control>>,
@@ -38,11 +38,9 @@ pub(super) async fn evict(
     let mut untrusting = control.db.not_obeying().await?;
     untrusting.retain(|node| !out.contains(node));
     if !force && !untrusting.is_empty() {
-        let hosts = short_list(
-            untrusting
-                .iter()
-                .map(|node| names.of(*node).map_or_else(|| host_id_label(*node), str::to_owned)),
-        );
+        let name =
+            |node: &NodeId| names.of(*node).map_or_else(|| format!("host {node}"), str::to_owned);
+        let hosts = short_list(untrusting.iter().map(name));
         let problem = Problem::new(
             Code::Conflict,
             format!(

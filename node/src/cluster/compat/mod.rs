@@ -31,9 +31,12 @@ use netnode_plan::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::{
-    members::{host_list, host_name},
-    rpc,
+use crate::{
+    cluster::{
+        members::{host_list, host_name},
+        rpc,
+    },
+    runtime::timers::Retry,
 };
 
 /// The first protocol version whose releases support port ranges.
@@ -86,8 +89,8 @@ async fn write_in_order(cluster: impl Future<Output = ()>, owner: impl Future<Ou
 }
 
 async fn write_row(db: &NetDb, lifetime: Lifetime) {
-    let key = db.id().0;
-    loop {
+    let (key, mut retry) = (db.id().0, Retry::every(RETRY_DELAY));
+    while retry.next().await {
         let Ok(Some(network)) = db.network(CLUSTER_NETWORK).await else { return };
         let Ok(table) = network.table(FEATURES, lifetime) else { return };
         let Ok(rows) = db.rows(table.filter(&key)).await else { return };
@@ -97,7 +100,6 @@ async fn write_row(db: &NetDb, lifetime: Lifetime) {
         if is_stored || table.upsert(key, Feature::ADVERTISED.to_vec()).await.is_ok() {
             break;
         }
-        sleep(RETRY_DELAY).await;
     }
 }
 

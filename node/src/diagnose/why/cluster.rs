@@ -19,10 +19,7 @@ use super::{
     remote::{self, RemoteCheck},
     run_probe,
 };
-use crate::{
-    cluster::members::{host_id_label, host_label},
-    diagnose::Context,
-};
+use crate::{cluster::members::host_name_in, diagnose::Context};
 
 pub(super) struct Cluster {
     pub(super) context: Context,
@@ -78,7 +75,7 @@ impl Cluster {
 
     /// Formats a node as "host NAME".
     pub(super) fn host(&self, node: NodeId) -> String {
-        self.member(node).map_or_else(|| host_id_label(node), host_label)
+        format!("host {}", host_name_in(&self.members, node))
     }
 
     pub(super) fn is_down(&self, node: NodeId) -> bool {
