@@ -3,14 +3,14 @@
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
-    io,
+    io::{self, ErrorKind::NotFound},
     net::IpAddr,
     path::PathBuf,
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
-use netnode_api::traffic::Flow;
+use netnode_api::{doctor::Cause, traffic::Flow};
 use netnode_kernel::{FlowCount, FlowCounter, FlowCounters, Sandboxes};
 use netnode_plan::{
     host::{links::Netns, planner::Local},
@@ -23,8 +23,11 @@ use tokio::{task::spawn_blocking, time::sleep};
 use crate::{
     dataplane::planning::{NAMESPACES_DIR, PlanningClient},
     networks::Networks,
-    runtime::tasks,
+    runtime::{fallbacks::Fallback, tasks},
 };
+
+const READ_DENIED: Fallback =
+    Fallback::note(Cause::Kernel, "read the counters of denied packets", "they are shown as 0");
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Sampling stops this long after the last request.
@@ -117,10 +120,11 @@ impl Flows {
             FlowCounters::new(&self.state_dir.join(NAMESPACES_DIR), self.sandboxes.clone()).ok()?;
         let mut namespaces = BTreeMap::new();
         let mut count = |netns, chain: String| {
-            // A network's namespace is missing until its first endpoint has been set up.
-            let chains = namespaces
-                .entry(netns)
-                .or_insert_with_key(|it| kernel.denied(it).unwrap_or_default());
+            let chains = namespaces.entry(netns).or_insert_with_key(|it| match kernel.denied(it) {
+                // A network's namespace is missing until its first endpoint has been set up.
+                Err(error) if error.kind() == NotFound => BTreeMap::new(),
+                counts => READ_DENIED.check(counts).unwrap_or_default(),
+            });
             chains.get(&chain).copied().unwrap_or(0)
         };
         let mut all = BTreeMap::new();
