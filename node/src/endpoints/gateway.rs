@@ -23,9 +23,9 @@ use super::{
     AttachError,
     addresses::Addresses,
     attach::{new_id, random_mac},
+    env::Env,
     gate::ChangeGate,
     sandboxes::SandboxHandles,
-    shared::Shared,
 };
 use crate::{
     dataplane::planning::{Command, ports::PortError},
@@ -41,7 +41,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Decides which containers get an egress link, and allocates those links.
 #[derive(Debug)]
 pub(super) struct Gateway {
-    shared: Shared,
+    env: Env,
     gate: ChangeGate,
     addresses: Arc<Addresses>,
     sandboxes: Arc<SandboxHandles>,
@@ -49,13 +49,13 @@ pub(super) struct Gateway {
 
 impl Gateway {
     pub(super) fn new(
-        shared: &Shared,
+        env: &Env,
         gate: &ChangeGate,
         addresses: &Arc<Addresses>,
         sandboxes: &Arc<SandboxHandles>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            shared: shared.clone(),
+            env: env.clone(),
             gate: gate.clone(),
             addresses: Arc::clone(addresses),
             sandboxes: Arc::clone(sandboxes),
@@ -70,7 +70,7 @@ impl Gateway {
         local: &mut Local,
         allocated: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<(), AttachError> {
-        let catalog = self.shared.networks.catalog();
+        let catalog = self.env.networks.catalog();
         let sandbox = local.netns.clone();
         let mut container = self.locals_in(&sandbox);
         container.insert(id, local.clone());
@@ -93,10 +93,10 @@ impl Gateway {
 
     /// Allocates an egress link if the container will need one after endpoint `id` is detached.
     pub(super) async fn replacement_link(&self, id: EndpointId) -> Option<EgressLink> {
-        let sandbox = self.shared.planning.local(id)?.netns;
+        let sandbox = self.env.planning.local(id)?.netns;
         let mut container = self.locals_in(&sandbox);
         let gone = container.remove(&id)?;
-        let catalog = self.shared.networks.catalog();
+        let catalog = self.env.networks.catalog();
         settle(&mut container, &sandbox, &catalog, gone.egress_link.clone().map(|link| (id, link)));
         if !container.values().any(|local| lacks_link(local, &catalog)) {
             return None;
@@ -118,11 +118,11 @@ impl Gateway {
     ) -> Result<EgressLink, AttachError> {
         let (network, listed) = self.ensure_network().await?;
         let addresses = self.addresses.allocate(network, &listed, (&[], &[]), allocated).await?;
-        let catalog = self.shared.networks.catalog();
+        let catalog = self.env.networks.catalog();
         for local in container.values() {
             if let Some(listed) = catalog.get(local.network) {
                 let here = addresses.iter().map(|address| (network, *address));
-                self.shared.networks.check_no_overlap((local.network, &listed.record), here)?;
+                self.env.networks.check_no_overlap((local.network, &listed.record), here)?;
             }
         }
         let sandbox =
@@ -135,14 +135,13 @@ impl Gateway {
         // left behind when it moved away.
         let names_link =
             |local: &Local| local.egress_link.as_ref()?.id.filter(|id| container.contains_key(id));
-        let is_taken =
-            self.shared.planning.locals().values().any(|local| names_link(local).is_some());
-        let id = if is_taken { Some(new_id(&self.shared.db).await?) } else { None };
+        let is_taken = self.env.planning.locals().values().any(|local| names_link(local).is_some());
+        let id = if is_taken { Some(new_id(&self.env.db).await?) } else { None };
         Ok(EgressLink { network, interface, addresses, mac: random_mac()?, id })
     }
 
     fn locals_in(&self, sandbox: &str) -> Locals {
-        self.shared.planning.locals().filtered(|_, local| local.netns == sandbox)
+        self.env.planning.locals().filtered(|_, local| local.netns == sandbox)
     }
 
     /// Adds missing egress links until the node stops. A link can be missing after an error or an interrupted
@@ -151,9 +150,8 @@ impl Gateway {
     /// A container whose interface was set up by its runtime already has a default route. It gets a link only
     /// if its service publishes ports, which are forwarded through that link.
     pub(super) async fn maintain_links(self: Arc<Self>) {
-        let (mut snapshot, mut services) =
-            (self.shared.planning.watch(), self.shared.services.watch());
-        let mut catalog = self.shared.networks.watch();
+        let (mut snapshot, mut services) = (self.env.planning.watch(), self.env.services.watch());
+        let mut catalog = self.env.networks.watch();
         if self.gate.wait_open().await.is_err() {
             return;
         }
@@ -171,7 +169,7 @@ impl Gateway {
             let needs_retry = !errors.is_empty() || !is_settled;
             if errors != reported {
                 reported.clone_from(&errors);
-                if self.shared.planning.send(Command::EgressErrors(errors)).await.is_err() {
+                if self.env.planning.send(Command::EgressErrors(errors)).await.is_err() {
                     return;
                 }
             }
@@ -191,7 +189,7 @@ impl Gateway {
     /// egress.
     async fn recompute_egress(&self) -> Result<(), AttachError> {
         let _changing = self.gate.exclusive().await;
-        let (catalog, locals) = (self.shared.networks.catalog(), self.shared.planning.locals());
+        let (catalog, locals) = (self.env.networks.catalog(), self.env.planning.locals());
         let mut containers: BTreeMap<&str, Locals> = BTreeMap::new();
         for (id, local) in locals.iter() {
             containers.entry(&local.netns).or_default().insert(*id, local.clone());
@@ -209,8 +207,8 @@ impl Gateway {
     /// Adds all missing egress links, and returns the error for each sandbox where that failed.
     async fn add_missing_links(&self) -> BTreeMap<String, String> {
         let mut errors = BTreeMap::new();
-        let (catalog, services) = (self.shared.networks.catalog(), self.shared.services.all());
-        let locals = self.shared.planning.locals();
+        let (catalog, services) = (self.env.networks.catalog(), self.env.services.all());
+        let locals = self.env.planning.locals();
         for (id, local) in locals.iter().filter(|(_, local)| needs_link(local, &catalog, &services))
         {
             if let Err(error) = self.add_missing_link(*id).await {
@@ -221,9 +219,9 @@ impl Gateway {
     }
 
     async fn add_missing_link(&self, id: EndpointId) -> Result<(), AttachError> {
-        let (catalog, services) = (self.shared.networks.catalog(), self.shared.services.all());
+        let (catalog, services) = (self.env.networks.catalog(), self.env.services.all());
         let lacking = || {
-            let container = self.shared.planning.local(id);
+            let container = self.env.planning.local(id);
             let container = container.filter(|local| needs_link(local, &catalog, &services))?;
             let siblings = self.locals_in(&container.netns);
             let has_none = siblings.values().all(|other| other.egress_link.is_none());
@@ -249,13 +247,12 @@ impl Gateway {
     async fn ensure_network(&self) -> Result<(NetworkId, Listed), AttachError> {
         let is_gateway =
             |listed: &Listed| listed.scope == Scope::Local && listed.record.driver.is_bridge();
-        let find =
-            || self.shared.networks.find(GATEWAY).ok().filter(|(_, listed)| is_gateway(listed));
+        let find = || self.env.networks.find(GATEWAY).ok().filter(|(_, listed)| is_gateway(listed));
         if let Some(found) = find() {
             return Ok(found);
         }
         let request = NetworkRequest::new(Name::new(GATEWAY)?, Driver::Bridge);
-        match self.shared.networks.create(request, Path::new(IPV6_SYSCTL_DIR).exists()).await {
+        match self.env.networks.create(request, Path::new(IPV6_SYSCTL_DIR).exists()).await {
             Ok(created) => Ok(created),
             Err(error @ NetworkError::Local(LocalError::Exists { .. })) => {
                 // Either a concurrent attach created the network, or the name belongs to a network without

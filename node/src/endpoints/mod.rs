@@ -28,6 +28,7 @@ mod detach;
 mod device_gateways;
 mod docker_ports;
 mod ended;
+mod env;
 mod flows;
 mod forwarding;
 mod gate;
@@ -39,7 +40,6 @@ mod resolv_conf;
 mod routers;
 mod rows;
 mod sandboxes;
-mod shared;
 mod start;
 mod survey;
 

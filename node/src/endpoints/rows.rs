@@ -28,7 +28,7 @@ use netnode_plan::{
 };
 use tokio::{sync::watch, time::sleep};
 
-use super::{AttachError, gate::ChangeGate, sandboxes::SandboxHandles, shared::Shared};
+use super::{AttachError, env::Env, gate::ChangeGate, sandboxes::SandboxHandles};
 use crate::{
     cluster::tables::delete_if_present,
     dataplane::planning::Command,
@@ -41,7 +41,7 @@ const REPAIR: Fallback = Fallback::retried(Cause::Network, "update this host's t
 /// Writes this host's rows, and joins and leaves the gossip scopes that contain them.
 #[derive(Debug)]
 pub(crate) struct RowPublisher {
-    shared: Shared,
+    env: Env,
     scopes: Scopes,
     gate: ChangeGate,
     further: watch::Receiver<Vec<IpAddr>>,
@@ -51,13 +51,13 @@ pub(crate) struct RowPublisher {
 
 impl RowPublisher {
     pub(super) fn new(
-        shared: &Shared,
+        env: &Env,
         scopes: &Scopes,
         gate: &ChangeGate,
         further: watch::Receiver<Vec<IpAddr>>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            shared: shared.clone(),
+            env: env.clone(),
             scopes: scopes.clone(),
             gate: gate.clone(),
             further,
@@ -86,14 +86,14 @@ impl RowPublisher {
 
     /// Schedules leaving the scope of a network that no longer has endpoints on this host.
     pub(super) fn leave_later_if_unused(&self, network: NetworkId) {
-        if !self.shared.networks.is_host_local(network) && !self.shared.planning.is_used(network) {
+        if !self.env.networks.is_host_local(network) && !self.env.planning.is_used(network) {
             self.scopes.leave_later(network);
         }
     }
 
     /// Leaves the scopes of networks whose last endpoint was detached just before the restart.
     pub(super) async fn leave_unused(&self) -> Result<(), Stopped> {
-        for scope in self.shared.db.networks().await? {
+        for scope in self.env.db.networks().await? {
             if let Ok(network) = scope.name.as_str().parse() {
                 self.scopes.leave_if_idle(network).await;
             }
@@ -114,16 +114,16 @@ impl RowPublisher {
         &self,
         network: NetworkId,
     ) -> Result<BTreeSet<NodeId>, JoinScopeError> {
-        let is_routed = self.shared.networks.is_routed(network);
+        let is_routed = self.env.networks.is_routed(network);
         let is_used =
-            self.shared.planning.locals().values().any(|it| it.is_on(network) && !it.is_router());
-        let here = is_used.then(|| self.shared.db.id());
+            self.env.planning.locals().values().any(|it| it.is_on(network) && !it.is_router());
+        let here = is_used.then(|| self.env.db.id());
         let scope = scopes::name_of(network)?;
-        let known = self.shared.db.known_networks().await?;
+        let known = self.env.db.known_networks().await?;
         if !known.iter().any(|(name, nodes)| *name == scope && *nodes > 0) {
             return Ok(here.into_iter().collect());
         }
-        let tables = self.scopes.visit(network, self.shared.networks.tables().latest()).await??;
+        let tables = self.scopes.visit(network, self.env.networks.tables().latest()).await??;
         let rows = tables.of(network).into_iter().flat_map(Rows::with_states);
         let alive = rows.filter(|(.., state)| *state != OwnerState::Failed);
         let alive = alive.filter(|(_, row, _)| !(is_routed && row.netns == HOST));
@@ -137,10 +137,9 @@ impl RowPublisher {
 
     /// Publishes the rows of an endpoint.
     pub(super) async fn publish(&self, id: EndpointId, local: &Local) -> Result<(), AttachError> {
-        let scope =
-            self.shared.db.ensure_attached(scopes::name_of(local.network)?.as_str()).await?;
-        let own = self.shared.db.info().await?.node.member.addr.ip();
-        let snapshot = self.shared.planning.snapshot();
+        let scope = self.env.db.ensure_attached(scopes::name_of(local.network)?.as_str()).await?;
+        let own = self.env.db.info().await?.node.member.addr.ip();
+        let snapshot = self.env.planning.snapshot();
         let tunnels: Vec<IpAddr> = iter::once(own).chain(self.further_addresses()).collect();
         let record = local.record(&tunnels, snapshot.tunnel_mtu);
         let peer = PeerRecord { tunnels, mtu: snapshot.tunnel_mtu };
@@ -177,13 +176,13 @@ impl RowPublisher {
         aliases: &Aliases,
     ) -> Result<(), AttachError> {
         let table = scope.table(ENDPOINT_ALIASES, Lifetime::Owner)?;
-        let own = Filter { owner: Some(self.shared.db.id()), ..table.filter(&id.0) };
-        let rows = self.shared.db.rows(own).await?.into_iter();
+        let own = Filter { owner: Some(self.env.db.id()), ..table.filter(&id.0) };
+        let rows = self.env.db.rows(own).await?.into_iter();
         let mut existing: BTreeMap<_, _> = rows.map(|(_, row)| (row.key().to_vec(), row)).collect();
         for (part, record) in aliases.records() {
             let (key, value) = (aliases_key(id, part), records::encode(&record));
             // A row from before the restart expires unless it is written again.
-            let generation = self.shared.db.info().await?.node.member.generation;
+            let generation = self.env.db.info().await?.node.member.generation;
             let row =
                 existing.remove(&key).filter(|row| row.entry.dot.writer.generation == generation);
             if row.is_none_or(|row| row.value() != value) {
@@ -199,10 +198,10 @@ impl RowPublisher {
     /// Publishes this host's rows on all networks again, with the current tunnel addresses and MTU.
     pub(super) async fn republish_all(&self) {
         let _changing = self.gate.exclusive().await;
-        let locals = self.shared.planning.locals();
+        let locals = self.env.planning.locals();
         let networks: BTreeSet<NetworkId> = locals.values().map(|local| local.network).collect();
         for network in
-            networks.into_iter().filter(|network| !self.shared.networks.is_host_local(*network))
+            networks.into_iter().filter(|network| !self.env.networks.is_host_local(*network))
         {
             if let Err(error) = self.republish_network(network, &locals).await {
                 tracing::warn!(%network, "failed to advertise the network's endpoints again: {error}");
@@ -216,11 +215,11 @@ impl RowPublisher {
         network: NetworkId,
         locals: &Locals,
     ) -> Result<(), AttachError> {
-        let scope = self.shared.db.ensure_attached(scopes::name_of(network)?.as_str()).await?;
+        let scope = self.env.db.ensure_attached(scopes::name_of(network)?.as_str()).await?;
         for (id, local) in locals.iter().filter(|(_, local)| local.network == network) {
             self.publish(*id, local).await?;
         }
-        if self.shared.networks.is_ingress(network) {
+        if self.env.networks.is_ingress(network) {
             self.publish_mesh_rows(&scope, &mut mesh::Rows::default()).await?;
         }
         scope.mark_complete().await?;
@@ -229,8 +228,8 @@ impl RowPublisher {
 
     /// Returns the total weight of this host's backends for each service in the routing mesh.
     pub(crate) fn shares(&self) -> BTreeMap<ServiceId, MeshRecord> {
-        let snapshot = self.shared.planning.snapshot();
-        let (catalog, services) = (self.shared.networks.catalog(), self.shared.services.all());
+        let snapshot = self.env.planning.snapshot();
+        let (catalog, services) = (self.env.networks.catalog(), self.env.services.all());
         planner::shares(&services, &catalog, &snapshot.locals)
     }
 
@@ -240,8 +239,8 @@ impl RowPublisher {
         scope: &Network,
         published: &mut mesh::Rows,
     ) -> Result<(), AttachError> {
-        let snapshot = self.shared.planning.snapshot();
-        let (catalog, services) = (self.shared.networks.catalog(), self.shared.services.all());
+        let snapshot = self.env.planning.snapshot();
+        let (catalog, services) = (self.env.networks.catalog(), self.env.services.all());
         let rows = planner::mesh_rows(&services, &catalog, &snapshot.locals, &snapshot.entrances);
         let host = snapshot.setup.record();
         if host != published.host {
@@ -289,9 +288,9 @@ impl RowPublisher {
     }
 
     async fn differing_rows(&self) -> Result<BTreeSet<OwnRow>, Stopped> {
-        let own = self.shared.db.info().await?.node.member.addr.ip();
+        let own = self.env.db.info().await?.node.member.addr.ip();
         let tunnels: Vec<IpAddr> = iter::once(own).chain(self.further_addresses()).collect();
-        self.shared.planning.request(|reply| Command::CompareRows { tunnels, reply }).await
+        self.env.planning.request(|reply| Command::CompareRows { tunnels, reply }).await
     }
 
     /// Rewrites or deletes the given rows. Returns the error for each endpoint whose row could not be
@@ -332,7 +331,7 @@ impl RowPublisher {
     ) -> Result<(), AttachError> {
         let (OwnRow::Endpoint(network, _) | OwnRow::Peer(network) | OwnRow::Shares(network)) = row;
         let stays = |local: &Local| local.network == network && existing.contains(&local.netns);
-        let locals = self.shared.planning.locals();
+        let locals = self.env.planning.locals();
         let mut here = locals.iter().filter(|(_, local)| stays(local));
         match row {
             OwnRow::Endpoint(_, id) => match here.find(|(other, _)| **other == id) {
@@ -376,8 +375,8 @@ impl RowPublisher {
         table: &str,
     ) -> Result<BTreeMap<ServiceId, T>, AttachError> {
         let table = scope.table(table, Lifetime::Owner)?;
-        let own = Filter { owner: Some(self.shared.db.id()), ..table.filter(&[]) };
-        let published = self.shared.db.rows(own).await?.into_iter().filter_map(|(_, row)| {
+        let own = Filter { owner: Some(self.env.db.id()), ..table.filter(&[]) };
+        let published = self.env.db.rows(own).await?.into_iter().filter_map(|(_, row)| {
             Some((ServiceId(row.key().try_into().ok()?), records::decode(row.value()).ok()?))
         });
         Ok(published.collect())

@@ -15,6 +15,7 @@ use super::{
     Endpoints,
     addresses::Addresses,
     backends, docker_ports,
+    env::Env,
     flows::Flows,
     forwarding::ForwardingTester,
     gate::ChangeGate,
@@ -23,7 +24,6 @@ use super::{
     resolv_conf::restore_if_unchanged,
     rows::RowPublisher,
     sandboxes::{self, SandboxHandles},
-    shared::Shared,
     survey,
 };
 use crate::{
@@ -63,19 +63,19 @@ impl Endpoints {
             planning::start(db, networks.tables(), settings, &held, (&locals, stored)).await?;
         let (open_gate, ready) = watch::channel(false);
         let gate = ChangeGate::new(ready);
-        let shared = Shared {
+        let env = Env {
             db: db.clone(),
             networks: networks.clone(),
             services: services.clone(),
             planning: planning.clone(),
         };
-        let addresses = Addresses::new(&shared, history);
+        let addresses = Addresses::new(&env, history);
         let sandboxes = SandboxHandles::new(held.clone(), &planning);
         let endpoints = Self {
             db: db.clone(),
             networks: networks.clone(),
-            rows: RowPublisher::new(&shared, scopes, &gate, further.clone()),
-            gateway: Gateway::new(&shared, &gate, &addresses, &sandboxes),
+            rows: RowPublisher::new(&env, scopes, &gate, further.clone()),
+            gateway: Gateway::new(&env, &gate, &addresses, &sandboxes),
             routers: Arc::default(),
             forwarding: ForwardingTester::new(&planning),
             flows: Flows::new(networks, &planning, state_dir.clone(), held),

@@ -70,7 +70,7 @@ impl Addresses {
     /// each endpoint whose address is also a virtual IP.
     pub(crate) fn conflict_warnings(&self) -> Vec<String> {
         let mut reports = self.reports.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        reports.retain(|report| self.shared.planning.find(report.network, &report.name).is_none());
+        reports.retain(|report| self.env.planning.find(report.network, &report.name).is_none());
         let hidden = self.vip_clashes().into_iter().map(|VipClash { endpoint, name, address, .. }| {
             format!(
                 "endpoint {endpoint} is unreachable until service {name}, which also uses {address}, is allocated a \
@@ -99,7 +99,7 @@ impl Addresses {
 
     /// Returns the local endpoints whose address is also a service's virtual IP.
     fn vip_clashes(&self) -> Vec<VipClash> {
-        let (services, locals) = (self.shared.services.all(), self.shared.planning.locals());
+        let (services, locals) = (self.env.services.all(), self.env.planning.locals());
         let of_local = |local: &Local| {
             let network = local.network;
             local.addresses.iter().map(IpNet::addr).find_map(|address| {
@@ -121,7 +121,7 @@ impl Addresses {
             return Ok(Vec::new());
         }
         let users = self.other_users(network).await?;
-        let locals = self.shared.planning.locals();
+        let locals = self.env.planning.locals();
         let mut reassigned = Vec::new();
         for (id, local) in locals.iter().filter(|(_, local)| local.network == network) {
             let lost = local.addresses.iter().map(IpNet::addr).find_map(|address| {
@@ -145,7 +145,7 @@ impl Addresses {
     /// Records and broadcasts why an endpoint was detached.
     pub(crate) fn report_detached(&self, Reassigned { local, address, user, .. }: Reassigned) {
         let network = local.network;
-        let (name, catalog) = (local.name.clone(), self.shared.networks.catalog());
+        let (name, catalog) = (local.name.clone(), self.env.networks.catalog());
         let Some(listed) = catalog.get(network) else { return };
         let remedy = local.how_to_reattach(&listed.record.name, false);
         let message = format!(
@@ -166,15 +166,15 @@ impl Addresses {
         network: NetworkId,
     ) -> Result<BTreeMap<IpAddr, (Option<EndpointId>, String)>, Stopped> {
         let mut users = BTreeMap::new();
-        let rows = self.shared.networks.tables().latest().await?;
+        let rows = self.env.networks.tables().latest().await?;
         let records = rows.of(network).into_iter().flat_map(Rows::endpoints);
         for ((_, id), Row { record, .. }) in
-            records.filter(|(_, r)| r.live && r.owner != self.shared.db.id())
+            records.filter(|(_, r)| r.live && r.owner != self.env.db.id())
         {
             let user = (Some(id), format!("endpoint {}", record.name));
             users.extend(record.addresses.iter().map(|net| (net.addr(), user.clone())));
         }
-        for (_, service) in self.shared.services.all().on(network) {
+        for (_, service) in self.env.services.all().on(network) {
             let user = (None, format!("service {}", service.record.name));
             users.extend(service.record.vips.iter().map(|vip| (*vip, user.clone())));
         }

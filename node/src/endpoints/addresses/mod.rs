@@ -29,7 +29,7 @@ use tokio::{sync::watch, task};
 
 use conflicts::Reports;
 
-use super::{AttachError, AttachRequest, shared::Shared};
+use super::{AttachError, AttachRequest, env::Env};
 use crate::{
     cluster::members,
     dataplane::planning::{Command, Edit, history::History, store::QuarantinedAddress},
@@ -44,14 +44,14 @@ const MAX_PROBE_ATTEMPTS: usize = 8;
 /// Allocates and releases the addresses of this host's endpoints.
 #[derive(Debug)]
 pub(crate) struct Addresses {
-    shared: Shared,
+    env: Env,
     history: watch::Receiver<History>,
     reports: Reports,
 }
 
 impl Addresses {
-    pub(super) fn new(shared: &Shared, history: watch::Receiver<History>) -> Arc<Self> {
-        Arc::new(Self { shared: shared.clone(), history, reports: Reports::default() })
+    pub(super) fn new(env: &Env, history: watch::Receiver<History>) -> Arc<Self> {
+        Arc::new(Self { env: env.clone(), history, reports: Reports::default() })
     }
 
     /// Registers the addresses from before the restart with the allocator.
@@ -131,7 +131,7 @@ impl Addresses {
         (named, previous): (&[IpAddr], &[IpAddr]),
         allocated: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Vec<IpNet>, AttachError> {
-        let ipam = self.shared.networks.ipam();
+        let ipam = self.env.networks.ipam();
         let mut addresses = Vec::new();
         let subnets = &listed.record.subnets;
         let outside = |address: &&IpAddr| !subnets.iter().any(|s| s.prefix.contains(*address));
@@ -188,16 +188,16 @@ impl Addresses {
         address: IpAddr,
         why: &AllocateError,
     ) -> Result<Option<String>, Stopped> {
-        let locals = self.shared.planning.locals();
+        let locals = self.env.planning.locals();
         let mut here =
             locals.values().filter(|it| it.network == network && it.has_address(address));
         if let (AllocateError::Refused(Refusal::Taken(_)), Some(Local { name, .. })) =
             (why, here.next())
         {
-            let host = members::look_up_host_label(&self.shared.db, self.shared.db.id()).await?;
+            let host = members::look_up_host_label(&self.env.db, self.env.db.id()).await?;
             return Ok(Some(format!("{address} is in use by endpoint {name} on {host}")));
         }
-        self.shared.services.describe_holder(network, address, why).await
+        self.env.services.describe_holder(network, address, why).await
     }
 
     /// Stores and plans an endpoint, and releases the addresses that this change frees.
@@ -208,7 +208,7 @@ impl Addresses {
     ) -> Result<(), AttachError> {
         let local = Box::new(local.clone());
         let freed = self
-            .shared
+            .env
             .planning
             .request(|reply| Command::Edit(Edit::Add { id, local, reply }))
             .await??;
@@ -221,7 +221,7 @@ impl Addresses {
         addresses: impl IntoIterator<Item = (NetworkId, IpNet)>,
     ) -> Result<(), Stopped> {
         for (space, number) in self.numbers(addresses) {
-            self.shared.networks.ipam().release(space, number).await?;
+            self.env.networks.ipam().release(space, number).await?;
         }
         Ok(())
     }
@@ -232,7 +232,7 @@ impl Addresses {
         addresses: impl IntoIterator<Item = (NetworkId, IpNet)>,
     ) -> Result<(), Stopped> {
         let mut unused: BTreeSet<_> = addresses.into_iter().collect();
-        for used in self.shared.planning.snapshot().locals.values().flat_map(Local::all_addresses) {
+        for used in self.env.planning.snapshot().locals.values().flat_map(Local::all_addresses) {
             unused.remove(&used);
         }
         self.release(unused).await
@@ -245,7 +245,7 @@ impl Addresses {
         }
         let addresses = Arc::clone(self);
         tasks::job("the release of addresses", async move {
-            addresses.shared.planning.wait_reconciled().await;
+            addresses.env.planning.wait_reconciled().await;
             // An error means that the node is stopping.
             let _ = addresses.release(freed).await;
         });
@@ -256,11 +256,11 @@ impl Addresses {
         &self,
         network: NetworkId,
     ) -> Result<BTreeSet<IpAddr>, Stopped> {
-        let catalog = self.shared.networks.catalog();
+        let catalog = self.env.networks.catalog();
         let subnets = catalog.get(network).map_or(&[][..], |listed| &listed.record.subnets);
         let spaces = (0..).zip(subnets).map(|(index, _)| SpaceId::Subnet(network, index));
         let borrowed = |ring: &ring::Ring| ring.borrowed().collect::<Vec<_>>();
-        let numbers = self.shared.networks.ipam().map_rings(spaces.collect(), borrowed).await?;
+        let numbers = self.env.networks.ipam().map_rings(spaces.collect(), borrowed).await?;
         let addresses = subnets.iter().zip(numbers).flat_map(|(subnet, numbers)| {
             numbers.into_iter().flatten().filter_map(|number| address_in(&subnet.prefix, number))
         });
@@ -277,7 +277,7 @@ impl Addresses {
             by_space.entry(space).or_default().push(number);
         }
         for (space, numbers) in by_space {
-            self.shared.networks.ipam().mark_in_use(space, numbers).await?;
+            self.env.networks.ipam().mark_in_use(space, numbers).await?;
         }
         Ok(())
     }
@@ -285,7 +285,7 @@ impl Addresses {
     /// Keeps explicitly requested addresses on this host, even while no endpoint uses them.
     pub(super) async fn keep_fixed(&self, fixed: Vec<(NetworkId, IpAddr)>) -> Result<(), Stopped> {
         for (space, number) in self.numbers(fixed.into_iter().map(|(on, at)| (on, at.into()))) {
-            self.shared.networks.ipam().keep_fixed(space, number).await?;
+            self.env.networks.ipam().keep_fixed(space, number).await?;
         }
         Ok(())
     }
@@ -295,7 +295,7 @@ impl Addresses {
         &self,
         addresses: impl IntoIterator<Item = (NetworkId, IpNet)>,
     ) -> BTreeSet<(SpaceId, u128)> {
-        let catalog = self.shared.networks.catalog();
+        let catalog = self.env.networks.catalog();
         let number_of = |(network, net): (NetworkId, IpNet)| {
             catalog.get(network).map(|listed| listed.numbers(network, [net.addr()]))
         };

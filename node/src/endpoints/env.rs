@@ -6,7 +6,7 @@ use crate::{dataplane::planning::PlanningClient, networks::Networks, services::S
 
 /// Access to the cluster's tables and to this host's stored endpoints.
 #[derive(Clone, Debug)]
-pub(super) struct Shared {
+pub(super) struct Env {
     pub(super) db: NetDb,
     pub(super) networks: Networks,
     pub(super) services: Services,
