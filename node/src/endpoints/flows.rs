@@ -266,7 +266,7 @@ fn read_counters(
             Entry::Vacant(new) => match sockets.start(*network) {
                 Ok(counter) => new.insert((counter, Counts::new())),
                 // A macvlan network has no bridge, and the bridge of a new network may not exist yet.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                Err(error) if error.kind() == NotFound => continue,
                 Err(error) => return Err(error),
             },
         };
