@@ -36,8 +36,15 @@ impl Client {
     /// # Errors
     /// The name or the type is invalid.
     pub async fn look_up(&self, name: &str, kind: &str) -> Result<Answered, LookupError> {
-        let answer = self.answer(&Answered::question(name, kind)?, Via::Tcp).await;
-        Ok(Answered::parse(&answer.unwrap_or_default()))
+        let question = Answered::question(name, kind)?;
+        let mut answer = self.answer(&question, Via::Udp).await.unwrap_or_default();
+        if Message::from_vec(&answer).is_ok_and(|message| message.metadata.truncation) {
+            answer = self.answer(&question, Via::Tcp).await.unwrap_or_default();
+        }
+        let answered = Answered::parse(&answer);
+        // The engine's resolver passes on the flags of its upstream.
+        let authoritative = answered.authoritative && !self.is_external(&question);
+        Ok(Answered { authoritative, ..answered })
     }
 }
 

@@ -3,7 +3,7 @@
 #[cfg(test)]
 pub(crate) mod fake;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// The address family of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +41,29 @@ pub enum Certainty {
     Unknown,
 }
 
+/// The resolvers for the names that neither the tables nor the engine's resolver answer. A failure of these
+/// resolvers is final.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Upstreams {
+    /// The host's resolvers, through the shared forwarder and its cache.
+    Host,
+    /// The sandbox's own resolvers, in order.
+    Own(Vec<Server>),
+    /// No other resolver, because the engine is running and forwards the sandbox's queries.
+    EngineOnly,
+    /// The engine's API is about to report the sandbox's resolvers.
+    Pending,
+}
+
+/// One of a sandbox's own resolvers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Server {
+    /// The resolver's address and port.
+    pub address: SocketAddr,
+    /// Whether queries are sent from the sandbox's namespace instead of the host's.
+    pub is_in_sandbox: bool,
+}
+
 /// The names visible to one sandbox, according to the current tables.
 ///
 /// Called while answering a batch of queries, so it must be quick and must not wait.
@@ -58,9 +81,14 @@ pub trait Names: Send + Sync + 'static {
     /// The TTL of answers from the tables in seconds, including negative ones.
     fn ttl(&self) -> u32;
 
-    /// Whether other names may be forwarded to the host's resolvers: not if all networks of the sandbox
+    /// Whether other names may be forwarded to upstream resolvers: not if all networks of the sandbox
     /// are internal.
     fn may_forward(&self) -> bool;
+
+    /// The sandbox's upstream resolvers. `is_restricted` is set if it has egress rules.
+    fn upstreams(&self, _is_restricted: bool) -> Upstreams {
+        Upstreams::Host
+    }
 
     /// Whether answers from the tables are final.
     fn certainty(&self) -> Certainty {

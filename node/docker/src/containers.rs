@@ -132,6 +132,10 @@ pub(crate) async fn container_info(env: &Env, container: &Container) -> Result<C
     let is_internal = |id: &str| networks.iter().any(|it| it.id == id && it.spec.internal);
     let mut info = ContainerInfo::from_container(container, is_ours, is_internal);
     info.bypasses = bypasses(container, |id| env.state.is_overlay(id));
+    // The settings only add detail, so a failure must not keep the container from being registered.
+    let dns = env.engine.dns_settings().await;
+    env.notes.record_attempt("read Docker's version", dns.as_ref().err());
+    info.dns = Some(dns.unwrap_or_default().with_servers(&container.host_config.dns));
     Ok(info)
 }
 

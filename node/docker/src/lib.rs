@@ -94,6 +94,7 @@ use tokio::sync::watch;
 
 use access::Policies;
 pub use differences::{Difference, differences};
+pub use engine::DnsSettings;
 use env::Env;
 use error::Result;
 pub use events::FORGOTTEN_AFTER;

@@ -26,16 +26,17 @@ use netnode_plan::{
 pub use fake::Fake;
 pub use linux::{DeviceGateways, GatewaySetup};
 pub use linux::{
-    DnsSockets, DomainSets, EGRESS, Ends, FlowCount, FlowCounter, FlowCounters, Freshness, Hold,
-    HostChanges, LinkSetup, Linux, MarkedLink, MissingFeature, Namespace, NamespaceId, PathSocket,
-    PathSockets, ProcessRoot, Sandboxes, SeenWireGuard, SentCounter, Taken, Uplinks, WireGuardLink,
-    Xfrm, ask_engine, bridge_tracking, bridge_tracking_advice, conntrack_fill, docker_gateway,
-    docker_uses_nftables, end_dns_redirect, end_host_dns_redirect, foreign_links, guard_engine,
-    has_ipsec, has_v6, holders, host_nets, host_setup, is_dns_redirected, is_dockers_mount,
-    is_roots_port, listeners_in, listening_ports, missing_feature, missing_features,
-    missing_modules_advice, missing_sctp, open_dns_sockets, open_sandbox, outside_peers, peer_at,
-    rejects_marked, remove_temporary_tables, reuse_dns_sockets, server_ports, socket_in, supports,
-    swarm_nets, test_firewalls, trace_packet, unprivileged_ports, uplinks,
+    DnsSockets, DomainSets, EGRESS, ENGINE_RESOLVER, Ends, FlowCount, FlowCounter, FlowCounters,
+    Freshness, Hold, HostChanges, LinkSetup, Linux, MarkedLink, MissingFeature, Namespace,
+    NamespaceId, PathSocket, PathSockets, ProcessRoot, Sandboxes, SeenWireGuard, SentCounter,
+    Taken, Uplinks, WireGuardLink, Xfrm, bridge_tracking, bridge_tracking_advice,
+    connect_to_resolver, conntrack_fill, docker_gateway, docker_uses_nftables, end_dns_redirect,
+    end_host_dns_redirect, foreign_links, guard_engine, has_ipsec, has_v6, holders, host_nets,
+    host_setup, is_dns_redirected, is_dockers_mount, is_roots_port, listeners_in, listening_ports,
+    missing_feature, missing_features, missing_modules_advice, missing_sctp, open_dns_sockets,
+    open_sandbox, outside_peers, peer_at, rejects_marked, remove_temporary_tables,
+    reuse_dns_sockets, server_ports, socket_in, supports, swarm_nets, test_firewalls, trace_packet,
+    unprivileged_ports, uplinks,
 };
 
 /// Access to a host's kernel. The methods block, so never call them on an async worker thread.

@@ -1,9 +1,10 @@
 //! Applies Docker's lookup rules to containers that the Docker plugin has attached. These containers may also
 //! be on Docker's own networks.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
-use netnode_docker::{Index, KEY, Resolution, Resolver};
+use netnode_dns::{Server, Upstreams};
+use netnode_docker::{DnsSettings, Index, KEY, Resolution, Resolver};
 use netnode_plan::{
     host::{
         dns::{Part, Verdict, View, Zones},
@@ -11,6 +12,11 @@ use netnode_plan::{
     },
     records::{Family, NetworkId},
 };
+
+use crate::settings::DEFAULT_DNS;
+
+/// Docker ignores the servers after the third.
+const MAX_SERVERS: usize = 3;
 
 /// The endpoints that the plugin has attached to one sandbox.
 #[derive(Clone, Debug, Default)]
@@ -81,6 +87,39 @@ impl DescribedContainer<'_> {
                 .is_some_and(|zone| zone.has_endpoints(name))
         })
     }
+}
+
+/// The resolvers that Docker would ask if it were running, each from the same namespace. `host` lists the servers in
+/// the host's `resolv.conf`.
+pub(super) fn upstreams_without_engine(dns: &DnsSettings, host: &[SocketAddr]) -> Upstreams {
+    if !dns.servers.is_empty() {
+        return own_servers(dns, |_| true);
+    }
+    let server = |address: &SocketAddr| {
+        let needs_host = address.ip().is_loopback() || address.is_ipv6();
+        Server { address: *address, is_in_sandbox: !dns.uses_host_namespace && !needs_host }
+    };
+    Upstreams::Own(host.iter().take(MAX_SERVERS).map(server).collect())
+}
+
+/// The resolvers of a container with egress rules. Those rules keep port 53 closed, so queries leave from the
+/// container only for a server that is in the container itself or on one of its networks.
+pub(super) fn restricted_upstreams(
+    dns: &DnsSettings,
+    is_on_network: impl Fn(IpAddr) -> bool,
+) -> Upstreams {
+    if dns.servers.is_empty() {
+        return Upstreams::Host;
+    }
+    own_servers(dns, |address| address.is_loopback() || is_on_network(address))
+}
+
+fn own_servers(dns: &DnsSettings, is_in_sandbox: impl Fn(IpAddr) -> bool) -> Upstreams {
+    let server = |at: &IpAddr| Server {
+        address: SocketAddr::new(*at, DEFAULT_DNS.port()),
+        is_in_sandbox: is_in_sandbox(*at),
+    };
+    Upstreams::Own(dns.servers.iter().take(MAX_SERVERS).map(server).collect())
 }
 
 /// Writes the addresses of one family to `out`, rotated by `order`.

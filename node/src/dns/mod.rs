@@ -31,6 +31,7 @@ use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::Arc, time
 use netdb::{NetDb, Stopped};
 use netnode_dns::{Forwarder, Stats, resolv_conf};
 use netnode_docker::Inventory;
+use netnode_kernel::Sandboxes;
 use netnode_plan::records::NetworkId;
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -107,6 +108,7 @@ pub(crate) struct Dns {
     settings: Arc<Settings>,
     store: Arc<NameStore>,
     forwarder: Forwarder,
+    sandboxes: Sandboxes,
     statuses: watch::Receiver<ServerStatuses>,
     stop: mpsc::Sender<oneshot::Sender<()>>,
 }
@@ -146,7 +148,7 @@ impl Dns {
         };
         // The task applies only changes, so a restart would miss the rest of the interrupted update.
         tasks::exit_on_panic("the DNS driver", update_task.run());
-        Ok(Self { settings, store, forwarder, statuses, stop })
+        Ok(Self { settings, store, forwarder, sandboxes: endpoints.sandboxes(), statuses, stop })
     }
 
     /// Generates the contents of a sandbox's `resolv.conf`.

@@ -2,11 +2,12 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use netnode_dns::{Answered, Client, LookupError};
+use netnode_dns::{Access, Answered, Client, LookupError};
 use netnode_docker::Resolution;
+use netnode_kernel::ENGINE_RESOLVER;
 use netnode_plan::{host::dns::Part, records::NetworkId};
 
-use super::{Dns, store::SandboxNames};
+use super::{Dns, servers::socket_opener, store::SandboxNames};
 
 /// A network that a sandbox is on.
 #[derive(Clone, Debug)]
@@ -28,6 +29,13 @@ pub(crate) struct ExplainedLookup {
 }
 
 impl Dns {
+    /// The resolvers that receive a sandbox's external names, unless it uses netnode's own upstream resolvers.
+    pub(crate) fn own_resolvers(&self, sandbox: &str) -> Option<Vec<SocketAddr>> {
+        let is_open = matches!(*self.store.policies.subscribe(sandbox).borrow(), Access::Open);
+        let sandbox = (sandbox.to_owned(), Vec::new());
+        SandboxNames::new(&self.store, &self.settings, sandbox, 0).own_resolvers(!is_open)
+    }
+
     /// Resolves a name on behalf of the sandbox with this namespace path and these networks.
     pub(crate) async fn explain(
         &self,
@@ -36,9 +44,14 @@ impl Dns {
         kind: &str,
     ) -> Result<ExplainedLookup, LookupError> {
         let access = self.store.policies.subscribe(&sandbox.0);
+        let (netns, own) = (self.sandboxes.find(&sandbox.0), self.own_resolvers(&sandbox.0));
         let names = Arc::new(SandboxNames::new(&self.store, &self.settings, sandbox, 0));
-        let client =
+        let mut client =
             Client::new(Arc::clone(&names) as _, self.forwarder.clone()).with_access(access);
+        if let Ok(netns) = netns {
+            let engine = self.settings.listen.filter(|at| *at == ENGINE_RESOLVER);
+            client = client.with_sandbox(socket_opener(netns), engine);
+        }
         let answered = client.look_up(name, kind).await?;
         let asked = name.trim_end_matches('.').to_ascii_lowercase();
         let parts = names.with_scope(|scope| {
@@ -49,7 +62,8 @@ impl Dns {
             }
         });
         let may_forward = netnode_dns::Names::may_forward(&*names);
-        let resolvers = if may_forward { self.forwarder.upstreams() } else { Vec::new() };
+        let resolvers = own.unwrap_or_else(|| self.forwarder.upstreams());
+        let resolvers = if may_forward { resolvers } else { Vec::new() };
         Ok(ExplainedLookup { answered, networks: names.attached_networks(), parts, resolvers })
     }
 }

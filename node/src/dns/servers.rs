@@ -15,10 +15,11 @@ use std::{
 
 use futures_util::{StreamExt, stream};
 use netnode_api::doctor::Cause;
-use netnode_dns::{Client, Forwarder, wire::Via};
+use netnode_dns::{Client, Forwarder, OpenSocket, wire::Via};
 use netnode_kernel::{
-    DnsSockets, Namespace, NamespaceId, Sandboxes as OpenSandboxes, ask_engine, end_dns_redirect,
-    guard_engine, is_dns_redirected, open_dns_sockets, reuse_dns_sockets,
+    DnsSockets, ENGINE_RESOLVER, Namespace, NamespaceId, Sandboxes as OpenSandboxes,
+    connect_to_resolver, end_dns_redirect, guard_engine, is_dns_redirected, open_dns_sockets,
+    reuse_dns_sockets,
 };
 use netnode_plan::records::NetworkId;
 use tokio::{
@@ -282,11 +283,12 @@ impl Servers {
         let names =
             SandboxNames::new(&self.store, &self.settings, (path.clone(), networks.clone()), order);
         let names = Arc::new(names);
-        let mut client = Client::new(Arc::clone(&names) as _, self.forwarder.clone())
-            .with_access(self.store.policies.subscribe(&path));
-        if sockets.precede_engine(at) {
-            client = client.with_engine(Arc::new(move |via| ask_engine(&netns, via == Via::Tcp)));
-        }
+        let client = Client::new(Arc::clone(&names) as _, self.forwarder.clone())
+            .with_access(self.store.policies.subscribe(&path))
+            .with_sandbox(
+                socket_opener(netns),
+                sockets.precede_engine(at).then_some(ENGINE_RESOLVER),
+            );
         let DnsSockets { udp, tcp, redirect, rejection } = sockets;
         REDIRECT.clear(&path);
         REDIRECT_NESTED.clear(&path);
@@ -357,6 +359,11 @@ impl PendingServer {
             task::spawn_blocking(move || open(&netns, at, &fd_store_name(netns.id()), saved));
         (self, opened.await.map_err(io::Error::other).flatten())
     }
+}
+
+/// Opens the sockets for queries that are sent from a sandbox.
+pub(super) fn socket_opener(netns: Arc<Namespace>) -> OpenSocket {
+    Arc::new(move |to, via| connect_to_resolver(&netns, to, via == Via::Tcp))
 }
 
 /// The name of a sandbox's sockets in the service manager's descriptor store.

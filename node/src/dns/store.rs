@@ -3,7 +3,7 @@
 use std::{
     borrow::Cow,
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::{
         Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -12,8 +12,9 @@ use std::{
 };
 
 use ipnet::IpNet;
-use netnode_dns::{Certainty, Family, Names, Verdict};
+use netnode_dns::{Certainty, Family, Names, Upstreams, Verdict};
 use netnode_docker::{Inventory, Resolution};
+use netnode_kernel::ENGINE_RESOLVER;
 use netnode_plan::{
     host::{
         dns::{self, Hostname, SearchList, Searches, Seat, View, Zone, Zones},
@@ -55,6 +56,8 @@ struct NameData {
     removed: BTreeSet<NetworkId>,
     /// The search domains from the host's `resolv.conf`.
     search_domains: Vec<String>,
+    /// The name servers from the same file.
+    name_servers: Vec<SocketAddr>,
     /// The host names of sandboxes, by their paths.
     hostnames: BTreeMap<String, Hostname>,
     /// The containers that the Docker plugin has attached, by namespace path.
@@ -139,6 +142,11 @@ impl NameStore {
     /// Replaces the host's DNS search domains.
     pub(super) fn set_search_domains(&self, domains: Vec<String>) {
         self.write().search_domains = domains;
+    }
+
+    /// Replaces the name servers from the host's `resolv.conf`.
+    pub(super) fn set_name_servers(&self, servers: Vec<SocketAddr>) {
+        self.write().name_servers = servers;
     }
 
     /// Records whether a network's tables are in sync.
@@ -274,6 +282,35 @@ impl SandboxNames {
         self.networks().iter().filter_map(seen).collect()
     }
 
+    /// The resolvers that receive the sandbox's external names, also while Docker forwards them. `None` stands for
+    /// the forwarder's resolvers.
+    pub(super) fn own_resolvers(&self, is_restricted: bool) -> Option<Vec<SocketAddr>> {
+        match self.select_upstreams(is_restricted, false) {
+            Upstreams::Own(servers) => Some(servers.iter().map(|it| it.address).collect()),
+            _ => None,
+        }
+    }
+
+    fn select_upstreams(&self, is_restricted: bool, uses_engine: bool) -> Upstreams {
+        let data = self.store.read();
+        let Some(container) = data.containers.get(&self.path) else { return Upstreams::Host };
+        let index = self.store.inventory.read();
+        if uses_engine && !is_restricted && index.is_connected() {
+            return Upstreams::EngineOnly;
+        }
+        let described = container.find_description(&index);
+        match described.as_ref().and_then(|it| it.resolver.dns_settings()) {
+            Some(dns) if is_restricted => docker::restricted_upstreams(dns, |address| {
+                let networks = self.networks();
+                let own = networks.iter().filter_map(|(id, _)| data.networks.get(id));
+                own.flat_map(|network| &network.subnets).any(|subnet| subnet.contains(&address))
+            }),
+            Some(dns) => docker::upstreams_without_engine(dns, &data.name_servers),
+            None if is_restricted => Upstreams::Pending,
+            None => Upstreams::EngineOnly,
+        }
+    }
+
     fn networks(&self) -> RwLockReadGuard<'_, Vec<(NetworkId, bool)>> {
         self.networks.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -315,6 +352,10 @@ impl Names for SandboxNames {
         let data = self.store.read();
         self.networks().iter().any(|(id, _)| data.networks.get(id).is_none_or(|on| !on.internal))
             || data.device_gateways.contains(&self.path)
+    }
+
+    fn upstreams(&self, is_restricted: bool) -> Upstreams {
+        self.select_upstreams(is_restricted, self.settings.listen == Some(ENGINE_RESOLVER))
     }
 
     fn certainty(&self) -> Certainty {

@@ -30,9 +30,11 @@ pub(super) fn forwarder(settings: &Settings, store: &Arc<NameStore>) -> Forwarde
     let read = move || {
         let text = read_host_resolv_conf();
         store.set_search_domains(resolv_conf::search_domains(&text));
+        let is_ours = |address: IpAddr| ours.is_some_and(|ours| ours.ip() == address);
+        let servers = resolv_conf::upstreams(&text, is_ours, interface_index);
+        store.set_name_servers(servers.clone());
         if follows {
-            let is_ours = |address: IpAddr| ours.is_some_and(|ours| ours.ip() == address);
-            following.set_upstreams(resolv_conf::upstreams(&text, is_ours, interface_index));
+            following.set_upstreams(servers);
         }
     };
     read();

@@ -1,46 +1,41 @@
-//! Queries the container engine's embedded resolver, which knows the names on a container's other networks.
+//! Relays queries to the container engine's embedded resolver, which knows the names on a container's other
+//! networks and forwards the rest to the container's upstream resolvers.
 //!
-//! The responses are specific to one container, so they must never be cached or shared between sandboxes.
+//! Queries and responses pass unchanged and over the client's transport, so the container gets the same result as
+//! without netnode. The responses are specific to one container, so they must never be cached or shared.
 
-use std::{
-    io,
-    os::fd::OwnedFd,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{io, net::SocketAddr, sync::Mutex, time::Duration};
 
-use tokio::{sync::Semaphore, task::spawn_blocking, time::Instant};
+use tokio::time::{Instant, timeout};
 
 use super::{
-    answer::QuestionResult,
-    exchange::{Attempt, OpenSocket, Question, Resolver, exchange},
+    exchange::{Resolver, send_over_tcp},
     lock,
-    query::ForwardedQuery,
+    sandbox::Sandbox,
 };
-use crate::{counters::Counters, wire::Via};
+use crate::wire::Via;
 
-/// Response timeout, doubled for TCP. After it, the query goes to the host's resolvers, which the engine also
-/// forwards to.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before an absent resolver is tried again. The engine starts it when the container joins a network.
 const ABSENT_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of sockets being opened concurrently per sandbox. Each occupies a thread.
-const MAX_CONCURRENT_OPENS: usize = 4;
 
 /// The embedded resolver of one sandbox, which may start or stop at any time.
 pub(crate) struct Engine {
-    open: OpenSocket,
-    opening: Arc<Semaphore>,
+    address: SocketAddr,
     absent_until: Mutex<Option<Instant>>,
 }
 
+/// The result of relaying a query.
+pub(crate) enum Relayed {
+    /// The resolver's response, which may be an error.
+    Response(Vec<u8>),
+    TimedOut,
+    /// The sandbox has no reachable resolver.
+    Absent,
+}
+
 impl Engine {
-    pub(crate) fn new(open: OpenSocket) -> Self {
-        Self {
-            open,
-            opening: Arc::new(Semaphore::new(MAX_CONCURRENT_OPENS)),
-            absent_until: Mutex::default(),
-        }
+    pub(crate) fn new(address: SocketAddr) -> Self {
+        Self { address, absent_until: Mutex::default() }
     }
 
     /// Returns false if the resolver was recently found to be absent.
@@ -48,39 +43,35 @@ impl Engine {
         lock(&self.absent_until).is_none_or(|end| end <= Instant::now())
     }
 
-    /// Opens a socket that is connected to the resolver.
-    pub(super) async fn open(&self, via: Via) -> io::Result<OwnedFd> {
-        let turn = Arc::clone(&self.opening).acquire_owned().await;
-        // An earlier query in the same burst may have found the resolver absent.
-        if !self.may_answer() {
-            return Err(io::ErrorKind::ConnectionRefused.into());
-        }
-        let open = Arc::clone(&self.open);
-        let opening = spawn_blocking(move || {
-            let _turn = turn;
-            open(via)
-        });
-        opening.await?
-    }
-
-    /// Sends a query to the resolver. Returns `None` on a refusal, error or timeout.
-    pub(crate) async fn ask(&self, asked: &ForwardedQuery) -> Option<Vec<u8>> {
-        let question = Question::from_query(asked)?;
-        let limits = [1, 2].map(|times| Instant::now() + RESPONSE_TIMEOUT * times).into();
-        // Discard the counts, because the metrics describe only the host's resolvers.
-        let counters = Counters::default();
-        let resolver = Resolver::Engine(self);
-        match exchange(resolver, &question, false, limits, &mut None, &counters).await {
-            Attempt::Answer(answer) => {
-                let (now, mut out) = (Instant::now().into_std(), Vec::new());
-                QuestionResult::new(answer, now).write_response(asked, now, &mut out);
-                Some(out)
-            }
-            Attempt::Unreachable => {
+    /// Sends a client's query to the resolver, and waits for at most `limit`.
+    pub(crate) async fn relay(
+        &self,
+        sandbox: &Sandbox,
+        (query, via): (&[u8], Via),
+        limit: Duration,
+    ) -> Relayed {
+        let resolver = Resolver::InSandbox(sandbox, self.address);
+        match timeout(limit, send(resolver, query, via)).await {
+            Ok(Ok(response)) => Relayed::Response(response),
+            Ok(Err(_)) => {
                 *lock(&self.absent_until) = Some(Instant::now() + ABSENT_RETRY_DELAY);
-                None
+                Relayed::Absent
             }
-            Attempt::Refused { .. } | Attempt::TimedOut => None,
+            Err(_) => Relayed::TimedOut,
         }
     }
+}
+
+async fn send(resolver: Resolver<'_>, query: &[u8], via: Via) -> io::Result<Vec<u8>> {
+    if via == Via::Tcp {
+        return send_over_tcp(resolver, query).await;
+    }
+    let socket = resolver.connect_udp().await?;
+    socket.send(query).await?;
+    // Waiting first keeps a pending query from holding a buffer for the largest possible datagram.
+    socket.peek(&mut [0]).await?;
+    let mut response = Vec::with_capacity(u16::MAX.into());
+    socket.recv_buf(&mut response).await?;
+    response.shrink_to_fit();
+    Ok(response)
 }

@@ -5,8 +5,6 @@
 use std::{
     io::{self, ErrorKind},
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
-    os::fd::OwnedFd,
-    sync::Arc,
 };
 
 use hickory_proto::{
@@ -21,8 +19,8 @@ use tokio::{
 
 use super::{
     answer::{self, Answer, Parsed},
-    engine::Engine,
     query::ForwardedQuery,
+    sandbox::Sandbox,
 };
 use crate::{
     counters::Counters,
@@ -61,31 +59,31 @@ pub(super) enum Attempt {
     Unreachable,
 }
 
-/// Opens a socket in a sandbox that is connected to the resolver of a container engine there. This may block for a
-/// moment.
-pub type OpenSocket = Arc<dyn Fn(Via) -> io::Result<OwnedFd> + Send + Sync>;
-
 /// The destination of a query.
 #[derive(Clone, Copy)]
 pub(super) enum Resolver<'a> {
-    /// One of the host's resolvers, reached from this process's namespace.
+    /// A resolver that is reached from this process's namespace.
     Upstream(SocketAddr),
-    /// The container engine's resolver inside a sandbox.
-    Engine(&'a Engine),
+    /// A resolver that is reached from a sandbox's namespace.
+    InSandbox(&'a Sandbox, SocketAddr),
 }
 
 impl Resolver<'_> {
-    async fn connect_udp(self) -> io::Result<UdpSocket> {
+    pub(super) async fn connect_udp(self) -> io::Result<UdpSocket> {
         match self {
             Self::Upstream(address) => connected_udp_socket(address).await,
-            Self::Engine(engine) => UdpSocket::from_std(engine.open(Via::Udp).await?.into()),
+            Self::InSandbox(sandbox, address) => {
+                UdpSocket::from_std(sandbox.connect(address, Via::Udp).await?.into())
+            }
         }
     }
 
     async fn connect_tcp(self) -> io::Result<TcpStream> {
         match self {
             Self::Upstream(address) => TcpStream::connect(address).await,
-            Self::Engine(engine) => TcpStream::from_std(engine.open(Via::Tcp).await?.into()),
+            Self::InSandbox(sandbox, address) => {
+                TcpStream::from_std(sandbox.connect(address, Via::Tcp).await?.into())
+            }
         }
     }
 }
@@ -128,7 +126,8 @@ pub(super) async fn exchange(
     let parsed = match timeout_at(until, asking).await {
         Ok(Ok(Parsed::Truncated)) => {
             counters.upstream_truncated.add(1);
-            timeout_at(tcp_deadline, exchange_tcp(resolver, question, id, &message)).await
+            let sent = timeout_at(tcp_deadline, send_over_tcp(resolver, &message)).await;
+            sent.map(|answer| Ok(answer::parse(&question.query, id, &answer?)))
         }
         other => other,
     };
@@ -225,17 +224,12 @@ pub(super) async fn ping(upstream: SocketAddr) -> io::Result<()> {
 }
 
 /// Asks over TCP, with a length before each message (RFC 7766, section 8).
-async fn exchange_tcp(
-    resolver: Resolver<'_>,
-    question: &Question,
-    id: u16,
-    message: &[u8],
-) -> io::Result<Parsed> {
+pub(super) async fn send_over_tcp(resolver: Resolver<'_>, message: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = resolver.connect_tcp().await?;
     let length = u16::try_from(message.len()).map_err(|_| ErrorKind::InvalidInput)?;
     // One write, since some servers don't wait for a second segment.
     stream.write_all(&[&length.to_be_bytes(), message].concat()).await?;
     let mut answer = vec![0; usize::from(stream.read_u16().await?)];
     stream.read_exact(&mut answer).await?;
-    Ok(answer::parse(&question.query, id, &answer))
+    Ok(answer)
 }

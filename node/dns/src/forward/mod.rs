@@ -7,11 +7,13 @@
 
 pub mod answer;
 mod cache;
+mod direct;
 mod engine;
 mod exchange;
 mod query;
 mod quota;
 pub mod resolv_conf;
+mod sandbox;
 #[cfg(test)]
 mod tests;
 mod upstream;
@@ -41,10 +43,12 @@ use self::{
     upstream::Upstream,
 };
 pub(crate) use self::{
-    engine::Engine,
+    direct::ask_servers,
+    engine::{Engine, Relayed},
     quota::{Permit, Quota},
+    sandbox::Sandbox,
 };
-pub use self::{exchange::OpenSocket, query::ForwardedQuery};
+pub use self::{query::ForwardedQuery, sandbox::OpenSocket};
 use crate::{
     counters::{Counters, Stats},
     limits::{Limits, MAX_TRIES},
@@ -146,6 +150,12 @@ impl Forwarder {
             dead.extend(upstream.is_dead(self.0.query_timeout).await.then_some(upstream.address));
         }
         dead
+    }
+
+    /// Makes [`Self::dead_upstreams`] test all upstreams, after a query has failed that another resolver may have
+    /// forwarded to them.
+    pub(crate) fn suspect_upstreams(&self) {
+        lock(&self.0.upstreams).iter().for_each(|upstream| upstream.set_failed(true));
     }
 
     /// Counters of the forwarder and of all its clients.

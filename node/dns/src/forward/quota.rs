@@ -66,6 +66,11 @@ impl Permit {
         timeout_at(self.deadline, self.quota.active.acquire()).await.ok()?.ok()
     }
 
+    /// Like [`Self::activate`], but returns `None` instead of waiting.
+    pub(crate) fn try_activate(&self) -> Option<SemaphorePermit<'_>> {
+        self.quota.active.try_acquire().ok()
+    }
+
     /// Waits for an in-flight slot, from the host-wide pool or the sandbox's reserve. Returns `None` after
     /// the deadline.
     pub(super) async fn acquire_slot(

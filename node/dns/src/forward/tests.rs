@@ -1,11 +1,11 @@
 //! Forwarding over real loopback sockets, to upstreams that are honest, lying, silent, slow or
 //! truncating.
 
+mod sandboxes;
 mod upstream;
 
 use std::{
     net::{SocketAddr, UdpSocket},
-    os::fd::OwnedFd,
     sync::Arc,
     time::Duration,
 };
@@ -18,7 +18,7 @@ use hickory_proto::{
 use tokio::time::timeout;
 
 use self::upstream::Upstream;
-use super::{Forwarder, OpenSocket, Settings};
+use super::{Forwarder, Settings};
 use crate::{
     Client,
     limits::{Limits, MAX_STRAYS, MAX_TRIES, RESERVED},
@@ -553,50 +553,6 @@ async fn runtime_shutdown_removes_its_in_flight_queries() {
     tokio::task::spawn_blocking(move || other.join().unwrap()).await.unwrap();
     assert!(super::lock(&forwarder.0.in_flight).is_empty());
     let _: Arc<_> = forwarder.0;
-}
-
-/// A container engine's resolver at this address, as a sandbox sees it.
-fn engine_at(address: SocketAddr) -> OpenSocket {
-    Arc::new(move |via| {
-        let socket: OwnedFd = if via == Via::Tcp {
-            let stream = std::net::TcpStream::connect(address)?;
-            stream.set_nonblocking(true)?;
-            stream.into()
-        } else {
-            let socket = UdpSocket::bind("127.0.0.1:0")?;
-            socket.connect(address)?;
-            socket.set_nonblocking(true)?;
-            socket.into()
-        };
-        Ok(socket)
-    })
-}
-
-#[tokio::test]
-async fn container_engine_resolver_is_used_only_for_its_own_sandbox() {
-    let (world, engine) = (Upstream::denying().await, Upstream::honest().await);
-    let forwarder = forwarder(&[&world]);
-    let closed = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let [beside, without] =
-        [engine.address, closed].map(|address| client(&forwarder).with_engine(engine_at(address)));
-    for _ in 0..2 {
-        for via in [Via::Udp, Via::Tcp] {
-            assert_eq!(
-                addresses(&send_query(&beside, &question("printer."), via).await.0),
-                ["192.0.2.1"]
-            );
-        }
-        assert_eq!(code(&ask(&without, "printer.").await), ResponseCode::NXDomain);
-        assert_eq!(code(&ask(&client(&forwarder), "printer.").await), ResponseCode::NXDomain);
-    }
-    assert_eq!(engine.count(), 4);
-    let before = world.count();
-    // The engine resolves names on its own networks, even if all of ours are internal.
-    let internal = || Client::new(Arc::new(Fake { may_forward: false }), forwarder.clone());
-    let reply = ask(&internal().with_engine(engine_at(engine.address)), "printer.").await;
-    assert_eq!(addresses(&reply), ["192.0.2.1"]);
-    let reply = ask(&internal().with_engine(engine_at(closed)), "printer.").await;
-    assert_eq!((code(&reply), world.count()), (ResponseCode::NXDomain, before));
 }
 
 #[tokio::test]

@@ -4,6 +4,7 @@
 //! or the cache must never wait for a forwarded query.
 
 mod batch;
+mod external;
 mod provisional;
 mod restricted;
 mod tcp;
@@ -22,10 +23,10 @@ use tokio::{
 
 use crate::{
     Access,
-    forward::{Engine, ForwardedQuery, Forwarder, OpenSocket, Permit, Quota},
+    forward::{Engine, ForwardedQuery, Forwarder, OpenSocket, Permit, Quota, Sandbox},
     limits::{BACKLOG, RECEIVE_BUFFER},
     local::{self, Outcome, Scratch},
-    names::{Certainty, Names},
+    names::{Certainty, Names, Upstreams},
     wire::{Via, ede, rcode, reply},
 };
 
@@ -39,6 +40,7 @@ pub struct Client {
     forwarder: Forwarder,
     quota: Arc<Quota>,
     connections: Arc<Semaphore>,
+    sandbox: Option<Arc<Sandbox>>,
     engine: Option<Arc<Engine>>,
     access: watch::Receiver<Access>,
 }
@@ -53,21 +55,24 @@ enum QueryAction {
     Wait(DeferredQuery),
 }
 
-/// A query that another resolver has to be asked about.
+/// A query that another resolver may have to be asked about.
 struct DeferredQuery {
     asked: ForwardedQuery,
+    /// The query as the client sent it.
+    message: Vec<u8>,
+    via: Via,
     permit: Permit,
-    fallback: Fallback,
+    tables: TableResult,
 }
 
-/// The source of the answer if the container engine's resolver doesn't provide it.
-enum Fallback {
-    /// The host's resolvers.
-    Upstream,
-    /// A prepared negative response, for sandboxes that may not use the host's resolvers.
+/// The result of the first lookup in the tables.
+enum TableResult {
+    /// The name is not in the tables.
+    External,
+    /// The name is not in the tables, and the sandbox has no upstream resolvers. Holds the negative response.
     Denial(Vec<u8>),
-    /// A second lookup of this query in the tables.
-    Tables(Vec<u8>, Via),
+    /// The lookup must be repeated once the sandbox's networks and rules are known.
+    Provisional,
 }
 
 impl Client {
@@ -76,7 +81,7 @@ impl Client {
         let connections = Arc::new(Semaphore::new(forwarder.limits().connections));
         let quota = Arc::new(forwarder.new_quota());
         let (_, access) = watch::channel(Access::Open);
-        Self { names, forwarder, quota, connections, engine: None, access }
+        Self { names, forwarder, quota, connections, sandbox: None, engine: None, access }
     }
 
     /// Applies the sandbox's egress rules, which can change at any time.
@@ -86,11 +91,12 @@ impl Client {
         self
     }
 
-    /// Adds the container engine's embedded resolver, which is tried first for names that are not in the
-    /// tables.
+    /// Lets the server send queries from the sandbox's namespace. `engine` is the address there of the container
+    /// engine's resolver. While that resolver exists, it answers for all names that are not in the tables.
     #[must_use]
-    pub fn with_engine(mut self, open: OpenSocket) -> Self {
-        self.engine = Some(Arc::new(Engine::new(open)));
+    pub fn with_sandbox(mut self, open: OpenSocket, engine: Option<net::SocketAddr>) -> Self {
+        self.sandbox = Some(Arc::new(Sandbox::new(open)));
+        self.engine = engine.map(|address| Arc::new(Engine::new(address)));
         self
     }
 
@@ -140,75 +146,80 @@ impl Client {
         let has_engine = self.engine.as_ref().is_some_and(|engine| engine.may_answer());
         // Check before the lookup, because the engine may describe the container just after it.
         let is_final = !has_engine || self.names.certainty() == Certainty::Final;
-        let (asked, mut fallback) =
-            match local::answer(self.names.as_ref(), query, via, scratch, out) {
-                Outcome::Denied(asked) if has_engine => {
-                    (asked, Fallback::Denial(std::mem::take(out)))
-                }
-                Outcome::Answered | Outcome::Denied(_) => {
-                    let asked =
-                        if is_final { None } else { provisional::to_forwarded_query(query, via) };
-                    let Some(asked) = asked else {
-                        counters.answered_here.add(1);
-                        return QueryAction::Answered;
-                    };
-                    out.clear();
-                    (asked, Fallback::Tables(query.to_vec(), via))
-                }
-                Outcome::Dropped => {
-                    counters.dropped_queries.add(1);
-                    return QueryAction::Dropped;
-                }
-                Outcome::Forward(asked) => (asked, Fallback::Upstream),
-            };
+        let (asked, mut tables) = match local::answer(self.names.as_ref(), query, via, scratch, out)
+        {
+            Outcome::Denied(asked) if has_engine => (asked, TableResult::Denial(out.clone())),
+            Outcome::Answered | Outcome::Denied(_) => {
+                let asked =
+                    if is_final { None } else { provisional::to_forwarded_query(query, via) };
+                let Some(asked) = asked else {
+                    counters.answered_here.add(1);
+                    return QueryAction::Answered;
+                };
+                (asked, TableResult::Provisional)
+            }
+            Outcome::Dropped => {
+                counters.dropped_queries.add(1);
+                return QueryAction::Dropped;
+            }
+            Outcome::Forward(asked) => (asked, TableResult::External),
+        };
+        let is_external = matches!(tables, TableResult::External);
         if !self.is_open() {
             // The name may turn out to be local, once the engine has described the container.
-            fallback = Fallback::Tables(query.to_vec(), via);
-        } else if !has_engine && self.forwarder.answer_from_cache(&asked, out) {
+            tables = TableResult::Provisional;
+        } else if !has_engine
+            && self.names.upstreams(false) == Upstreams::Host
+            && self.forwarder.answer_from_cache(&asked, out)
+        {
             counters.answered_from_cache.add(1);
             return QueryAction::Answered;
         }
         let Some(permit) = self.quota.try_enqueue(self.forwarder.deadline()) else {
-            self.refuse(&asked, out);
+            // A slow upstream may have filled the queue, which must not affect the names in the tables.
+            if is_external {
+                self.refuse(&asked, out);
+            } else {
+                counters.answered_here.add(1);
+            }
             return QueryAction::Answered;
         };
-        QueryAction::Wait(DeferredQuery { asked, permit, fallback })
+        out.clear();
+        QueryAction::Wait(DeferredQuery { asked, message: query.to_vec(), via, permit, tables })
     }
 
-    /// Asks the container engine's resolver, then those of the host.
-    async fn resolve_deferred(
-        &self,
-        DeferredQuery { asked, permit, fallback }: DeferredQuery,
-    ) -> Vec<u8> {
-        let Some(_turn) = permit.activate().await else {
-            let mut out = Vec::new();
-            self.refuse(&asked, &mut out);
-            return out;
-        };
+    /// Completes a provisional lookup in the tables, and otherwise asks the sandbox's upstream.
+    async fn resolve_deferred(&self, query: DeferredQuery) -> Vec<u8> {
+        let DeferredQuery { asked, message, via, permit, tables } = query;
+        let mut out = Vec::new();
         // The futures are boxed, so that a query in the queue takes little memory.
-        let denial = match fallback {
-            Fallback::Upstream => None,
-            Fallback::Denial(denial) => Some(denial),
-            Fallback::Tables(query, via) => {
+        let denial = match tables {
+            TableResult::External => None,
+            TableResult::Denial(denial) => Some(denial),
+            TableResult::Provisional => {
                 Box::pin(self.wait_for_rules(&permit)).await;
-                if let Some(answer) = Box::pin(self.engine_override(&asked)).await {
+                if let Some(answer) = Box::pin(self.engine_override((&message, via), &permit)).await
+                {
                     return answer;
                 }
-                let (names, mut out) = (self.names.as_ref(), Vec::new());
-                match local::answer(names, &query, via, &mut Scratch::default(), &mut out) {
+                let names = self.names.as_ref();
+                match local::answer(names, &message, via, &mut Scratch::default(), &mut out) {
                     Outcome::Answered => {
                         self.forwarder.counters().answered_here.add(1);
                         return out;
                     }
-                    Outcome::Denied(_) => Some(out),
+                    Outcome::Denied(_) => Some(std::mem::take(&mut out)),
                     Outcome::Forward(_) | Outcome::Dropped => None,
                 }
             }
         };
-        if let Some(engine) = &self.engine
-            && self.is_open()
-            && engine.may_answer()
-            && let Some(answer) = Box::pin(engine.ask(&asked)).await
+        let Some(_turn) = permit.activate().await else {
+            self.refuse(&asked, &mut out);
+            return out;
+        };
+        if self.is_open()
+            && let Some(answer) =
+                Box::pin(self.ask_engine((&message, via), &asked, denial.is_some())).await
         {
             return answer;
         }
@@ -216,7 +227,7 @@ impl Client {
         match (denial, access) {
             (_, Access::Pending) => self.not_ready(&asked),
             (Some(denial), _) => denial,
-            (None, Access::Open) => Box::pin(self.forwarder.ask(&asked, &permit)).await,
+            (None, Access::Open) => Box::pin(self.ask_upstreams(&asked, &permit, false)).await,
             (None, Access::Restricted(policy)) => {
                 Box::pin(self.resolve_restricted(&*policy, &asked, &permit)).await
             }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Client;
 use crate::{
-    forward::ForwardedQuery,
+    forward::{ForwardedQuery, Permit, Relayed},
     local::{self, Outcome, Scratch},
     names::{Certainty, Family, Names, Verdict},
     wire::{Via, text},
@@ -21,7 +21,10 @@ use crate::{
 
 /// The longest wait for a pending description, and the interval between two checks.
 const DESCRIPTION_TIMEOUT: Duration = Duration::from_millis(500);
-const CHECK_INTERVAL: Duration = Duration::from_millis(2);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(2);
+/// The longest wait for the engine's resolver. It answers for its own names at once, but forwards other names to an
+/// upstream that may be slow.
+const OWN_RECORD_TIMEOUT: Duration = Duration::from_millis(250);
 /// The TTL of Docker's own records. Its resolver also passes on the records of upstream resolvers.
 const ENGINE_TTL_S: u32 = 600;
 
@@ -56,7 +59,11 @@ pub(super) fn to_forwarded_query(query: &[u8], via: Via) -> Option<ForwardedQuer
 
 impl Client {
     /// Waits briefly for the description. Without it, returns the engine's answer if that takes precedence.
-    pub(super) async fn engine_override(&self, asked: &ForwardedQuery) -> Option<Vec<u8>> {
+    pub(super) async fn engine_override(
+        &self,
+        query: (&[u8], Via),
+        permit: &Permit,
+    ) -> Option<Vec<u8>> {
         let deadline = Instant::now() + DESCRIPTION_TIMEOUT;
         while self.names.certainty() == Certainty::Pending && Instant::now() < deadline {
             sleep(CHECK_INTERVAL).await;
@@ -64,7 +71,12 @@ impl Client {
         if self.names.certainty() == Certainty::Final || !self.is_open() {
             return None;
         }
-        let answer = self.engine.as_ref()?.ask(asked).await?;
+        let (engine, sandbox) = self.engine.as_ref().zip(self.sandbox.as_ref())?;
+        let _turn = permit.try_activate()?;
+        let Relayed::Response(answer) = engine.relay(sandbox, query, OWN_RECORD_TIMEOUT).await
+        else {
+            return None;
+        };
         let (name, addresses) = engine_records(&Message::from_vec(&answer).ok()?)?;
         self.names.prefers_engine(&name, &addresses).then_some(answer)
     }

@@ -42,11 +42,7 @@ impl Client {
             local::deny(&asked.head(), self.names.ttl(), &mut out);
             return out;
         };
-        if self.forwarder.answer_from_cache(asked, &mut out) {
-            counters.answered_from_cache.add(1);
-        } else {
-            out = self.forwarder.ask(asked, permit).await;
-        }
+        out = self.ask_upstreams(asked, permit, true).await;
         let Some((addresses, ttl_s)) = addresses_in(&out) else { return out };
         match timeout_at(permit.deadline(), policy.admit(&name, &addresses, ttl_s)).await {
             Ok(Ok(())) => out,

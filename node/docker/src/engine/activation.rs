@@ -59,7 +59,7 @@ fn is_socket_activated(socket: &Path) -> bool {
 }
 
 /// The process IDs of all engines.
-fn dockerd_pids() -> BTreeSet<u32> {
+pub(super) fn dockerd_pids() -> BTreeSet<u32> {
     let all = fs::read_dir("/proc").into_iter().flatten().flatten();
     let numbers = all.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     let is_engine = |number: &u32| {

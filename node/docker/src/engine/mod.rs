@@ -2,13 +2,17 @@
 //! response size limit.
 
 mod activation;
+mod dns;
 mod objects;
 
 use std::{
     io,
     ops::Range,
     path::{Path, PathBuf},
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -20,8 +24,11 @@ use netnode_api::http;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
-use tokio::{net::UnixStream, time::timeout};
+use tokio::{net::UnixStream, task::spawn_blocking, time::timeout};
 
+use crate::panics::lock;
+
+pub use dns::DnsSettings;
 pub(crate) use objects::{
     Actor, Container, ContainerNetwork, ContainerSummary, EngineNetwork, Event, Ipam, IpamConfig,
     Mount, Spec,
@@ -55,6 +62,8 @@ pub(crate) struct Engine {
     /// Whether the event stream is open, which proves that Docker is running.
     is_up: AtomicBool,
     last_disconnect: LastDisconnect,
+    /// The running engine's DNS settings, once they have been read.
+    dns: Mutex<Option<DnsSettings>>,
 }
 
 impl Engine {
@@ -69,6 +78,22 @@ impl Engine {
                 timeout(within, self.exchange(Method::GET, "/_ping", None)).await,
                 Ok(Ok(_))
             )
+    }
+
+    /// The DNS settings of containers that have no `dns:` key.
+    pub(crate) async fn dns_settings(&self) -> Result<DnsSettings, EngineError> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "PascalCase")]
+        struct Version {
+            version: String,
+        }
+        if let Some(known) = lock(&self.dns).clone() {
+            return Ok(known);
+        }
+        let Version { version } = self.call(Method::GET, "/version", None).await?;
+        let read =
+            spawn_blocking(move || DnsSettings::of_engine(&version)).await.map_err(broken)?;
+        Ok(lock(&self.dns).insert(read).clone())
     }
 
     pub(crate) async fn networks(&self) -> Result<Vec<EngineNetwork>, EngineError> {
@@ -178,6 +203,7 @@ impl Engine {
     /// Records that the event stream has ended.
     pub(crate) fn record_disconnect(&self) {
         self.last_disconnect.record();
+        *lock(&self.dns) = None;
         self.is_up.store(false, Ordering::Relaxed);
     }
 

@@ -143,6 +143,8 @@ impl ContainerSummary {
 pub(crate) struct HostConfig {
     pub(crate) network_mode: String,
     pub(crate) privileged: bool,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) dns: Vec<String>,
     /// The ports that Docker publishes, by `PORT/PROTOCOL` of the container.
     #[serde(deserialize_with = "or_default")]
     pub(crate) port_bindings: BTreeMap<String, Option<Vec<PortBinding>>>,

@@ -10,7 +10,7 @@ use netnode_api::services::PublishedPort;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    engine::{Container, ContainerNetwork},
+    engine::{Container, ContainerNetwork, DnsSettings},
     keys::endpoint_key,
     names::{compose_service, service_spec},
     ports,
@@ -36,6 +36,9 @@ pub(crate) struct ContainerInfo {
     /// The ways in which the container can get around policy rules.
     #[serde(default)]
     pub(crate) bypasses: Vec<String>,
+    /// `None` in an entry that an earlier release saved.
+    #[serde(default)]
+    pub(crate) dns: Option<DnsSettings>,
 }
 
 /// A container on one network.
@@ -93,6 +96,7 @@ impl ContainerInfo {
             ports: docker_ports(container),
             is_unstarted: container.state.status == "created",
             bypasses: Vec::new(),
+            dns: None,
             service,
         }
     }

@@ -7,6 +7,7 @@
 use std::{borrow::Cow, collections::BTreeSet, net::IpAddr};
 
 use super::{ContainerInfo, Index, described::Attachment};
+use crate::DnsSettings;
 
 /// Resolves names from the perspective of one container.
 #[derive(Clone, Copy, Debug)]
@@ -34,6 +35,11 @@ impl Resolver<'_> {
     /// Whether the container is on a Docker-managed network that has DNS names.
     pub fn sees_dockers_names(&self) -> bool {
         self.container.networks.iter().any(|on| !on.names.is_empty())
+    }
+
+    /// The container's upstream resolvers, unless an earlier release described it.
+    pub fn dns_settings(&self) -> Option<&DnsSettings> {
+        self.container.dns.as_ref()
     }
 
     /// The position of an endpoint's network in the lookup order. An unknown endpoint comes last.

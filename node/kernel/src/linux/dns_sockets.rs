@@ -38,7 +38,7 @@ impl DnsSockets {
     }
 
     /// Whether these sockets intercept queries to Docker's embedded resolver, which is then reachable through
-    /// [`ask_engine`](super::ask_engine).
+    /// [`connect_to_resolver`](super::connect_to_resolver).
     pub fn precede_engine(&self, at: SocketAddr) -> bool {
         self.redirect.is_some() && at == filter::ENGINE
     }

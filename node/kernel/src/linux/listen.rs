@@ -10,6 +10,9 @@ use super::{
     socket::Socket, write::change,
 };
 
+/// The address of Docker's embedded resolver in a container.
+pub const ENGINE_RESOLVER: SocketAddr = filter::ENGINE;
+
 /// Opens UDP and TCP sockets on one address in a namespace.
 ///
 /// For a loopback address, this first brings `lo` up, as container runtimes do.
@@ -26,20 +29,22 @@ pub fn open_dns_sockets(netns: &Namespace, at: SocketAddr) -> io::Result<DnsSock
     })?
 }
 
-/// Connects to Docker's embedded resolver in a sandbox, over TCP if `stream` is set and otherwise over UDP.
-/// If there is no resolver, traffic is rejected immediately.
+/// Starts to connect to a resolver from a sandbox, over TCP if `stream` is set and otherwise over UDP. At
+/// [`ENGINE_RESOLVER`], this reaches Docker's embedded resolver, and traffic is rejected if there is none.
 ///
 /// # Errors
-/// The namespace can't be entered, or there is no such resolver.
-pub fn ask_engine(netns: &Namespace, stream: bool) -> io::Result<OwnedFd> {
-    inside(&netns.file, || {
-        let kind = if stream { Type::STREAM } else { Type::DGRAM };
-        let socket = socket2::Socket::new(Domain::IPV4, kind, None)?;
+/// The namespace can't be entered, or has no route to the resolver.
+pub fn connect_to_resolver(netns: &Namespace, to: SocketAddr, stream: bool) -> io::Result<OwnedFd> {
+    let kind = if stream { Type::STREAM } else { Type::DGRAM };
+    let open = || socket2::Socket::new(Domain::for_address(to), kind.nonblocking(), None);
+    let socket = inside(&netns.file, open)??;
+    if to == ENGINE_RESOLVER {
         socket.set_mark(filter::ENGINE_MARK)?;
-        socket.connect(&filter::ENGINE.into())?;
-        socket.set_nonblocking(true)?;
-        Ok(socket.into())
-    })?
+    }
+    match socket.connect(&to.into()) {
+        Err(error) if error.raw_os_error() != Some(nix::libc::EINPROGRESS) => Err(error),
+        _ => Ok(socket.into()),
+    }
 }
 
 /// Blocks all ports at the address of Docker's resolver except `only_port`, or unblocks them if it is `None`.

@@ -395,7 +395,10 @@ impl Checks<'_> {
                 ) =>
             {
                 format!(
-                    "The connection works from {host} itself, so NAT or routing for containers is broken there. If a script has flushed Docker's rules, restart Docker."
+                    "The connection works from {host} itself. Check the firewall and routes inside {}, such as a \
+                     VPN's kill switch. If other containers fail too, NAT is broken on {host}: restart Docker if a \
+                     script has flushed its rules.",
+                    self.source.name
                 )
             }
             _ => format!(

@@ -233,12 +233,21 @@ async fn explain_outside(
         )
         .with_advice("Attach the container to a non-internal network as well.");
     }
-    let upstreams = short_list(upstreams.iter().map(|at| at.ip().to_string()));
+    let own = source.locals.first().and_then(|it| cluster.context.dns.own_resolvers(&it.netns));
+    let own = own.filter(|own| !upstreams.starts_with(own));
+    let upstreams =
+        short_list(own.as_ref().unwrap_or(&upstreams).iter().map(|at| at.ip().to_string()));
     let asked = match foreign {
         None => format!("the upstream resolver {upstreams}"),
         Some(servers) => format!("the resolver {servers}"),
     };
     match failure {
+        Lookup::Failed(status) if own.is_some() => {
+            Step::fail("name", "dead-resolver", format!("{asked} can't resolve {name}: {status}")).with_advice(
+                "Docker chose that resolver, from the container's `dns:` key or from its own settings. Check that it \
+                 is running, and that no VPN or firewall inside the container blocks it.",
+            )
+        }
         Lookup::Failed(status) => {
             let does = if dead.is_empty() {
                 format!("can't resolve {name}: {status}")

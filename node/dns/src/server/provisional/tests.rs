@@ -78,14 +78,14 @@ fn sandbox(certainty: Certainty) -> (Client, Arc<Tables>, Arc<AtomicUsize>) {
             engine.send_to(&reply.to_vec().unwrap(), from).unwrap();
         }
     });
-    let open = move |_| {
+    let open = |address, _| {
         let socket = UdpSocket::bind("127.0.0.1:0")?;
         socket.connect(address)?;
         socket.set_nonblocking(true)?;
         Ok(socket.into())
     };
     let client = Client::new(Arc::clone(&tables) as _, Forwarder::new(Settings::default()));
-    (client.with_engine(Arc::new(open)), tables, count)
+    (client.with_sandbox(Arc::new(open), Some(address)), tables, count)
 }
 
 async fn resolve(client: &Client, name: &str, kind: &str) -> String {
