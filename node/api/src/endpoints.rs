@@ -163,6 +163,24 @@ pub struct ChangeEndpoint {
     /// Reject the request if `policy` can't be enforced. Set this only while an error keeps the container from starting.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub require_enforcement: bool,
+    /// Prepares the container into which the runtime is about to move the interface of a `hand_over` endpoint.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prepare: Option<PrepareContainer>,
+}
+
+/// What a container needs before its process starts. If its network namespace exists, the request returns when the
+/// container is ready. Otherwise, netnode prepares the container as soon as the namespace appears.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PrepareContainer {
+    /// The path of the container's network namespace.
+    pub netns: String,
+    /// Whether the container will be a backend of published ports.
+    #[serde(default)]
+    pub publishes: bool,
+    /// Whether netnode must provide the IPv6 default route, because the runtime's gateway has none.
+    #[serde(default)]
+    pub ipv6_gateway: bool,
 }
 
 /// An endpoint, which is a container's attachment to a network.

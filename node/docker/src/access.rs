@@ -42,8 +42,14 @@ pub(crate) struct Policies {
 }
 
 impl Policies {
-    /// Sets the policy of a joining endpoint. Fails if its rules can't be enforced.
-    pub(crate) async fn admit(&self, env: &Env, join: &Join, endpoint: &Endpoint) -> Result<()> {
+    /// Sets the policy of a joining endpoint. Fails if its rules can't be enforced. Returns the container, if
+    /// Docker's API has identified it.
+    pub(crate) async fn admit(
+        &self,
+        env: &Env,
+        join: &Join,
+        endpoint: &Endpoint,
+    ) -> Result<Option<ContainerSummary>> {
         let key = endpoint_key(&join.endpoint_id);
         let is_serving = env.engine.is_serving(PING_TIMEOUT).await;
         let container = if is_serving {
@@ -51,8 +57,8 @@ impl Policies {
         } else {
             None
         };
-        let policy = if let Some(container) = container {
-            let ContainerSummary { id, labels, .. } = &container;
+        let policy = if let Some(container) = &container {
+            let ContainerSummary { id, labels, .. } = container;
             let mut policy = self.label_policy(env, id, labels).await.policy;
             self.remember_rules(env, id, labels, &policy).await?;
             if tables::has_rows(env, RULES_TABLE).await? {
@@ -81,7 +87,7 @@ impl Policies {
             };
             env.node.change_endpoint(&key, &change).await?;
         }
-        Ok(())
+        Ok(container)
     }
 
     /// Sets the policy of a running container's endpoint, which ends its pending state.

@@ -12,6 +12,7 @@ use crate::{
     engine::{Container, ContainerNetwork},
     env::Env,
     error::{Result, if_found, ignore_not_found, is_not_found},
+    gateway,
     hand_over::HOST_NETNS,
     health::{Health, StopPeriod, health},
     inventory::{ContainerInfo, docker_ports},
@@ -107,7 +108,9 @@ impl Plugin {
         if endpoint.netns == HOST_NETNS && !self.hand_overs.is_running(key) {
             // A restart of netnode interrupted the hand-over.
             let sandbox = container.network_settings.sandbox_key.clone();
-            self.hand_overs.start(&self.env, key.clone(), sandbox);
+            self.hand_overs.start(&self.env, key.clone(), sandbox.clone());
+            let listed = self.env.engine.container_summary(&container.id).await?;
+            gateway::prepare(&self.env, (key, endpoint), &sandbox, listed.as_ref()).await?;
         }
         set_health(&self.env, key, endpoint, health).await?;
         let (labels, host) = (&container.config.labels, &self.env.local_node().await?.name);

@@ -2,7 +2,8 @@
 //!
 //! netnode creates a veth pair and hands one end to Docker, which moves it into the sandbox, renames it and
 //! assigns its addresses. The `Join` response has no gateway, so Docker also connects the container to its
-//! own gateway bridge for egress and published ports.
+//! own gateway bridge for egress and published ports. With a gateway of ours, Docker would leave `ports:` to
+//! the plugin, and `docker ps` and `docker port` could not show them.
 
 use netnode_api::{
     client::ClientError,
@@ -14,6 +15,7 @@ use crate::{
     Plugin,
     env::Env,
     error::{Result, ignore_not_found, is_not_found},
+    gateway,
     hand_over::{HOST_NETNS, attach_request},
     keys::{endpoint_key, placeholder_name, reservation_key},
     networks::{MACVLAN, strip_prefix_len},
@@ -48,8 +50,9 @@ impl Plugin {
     pub(crate) async fn join(&self, request: Join) -> Result<Value> {
         let key = endpoint_key(&request.endpoint_id);
         let endpoint = self.env.node.endpoint(&key).await?;
-        self.policies.admit(&self.env, &request, &endpoint).await?;
+        let container = self.policies.admit(&self.env, &request, &endpoint).await?;
         let Join { network_id, sandbox_key, .. } = request;
+        gateway::prepare(&self.env, (&key, &endpoint), &sandbox_key, container.as_ref()).await?;
         if self.env.state.set_followed(&network_id, false)? {
             self.env.networks_changed.notify_one();
         }

@@ -20,6 +20,7 @@
 //! | --- | --- |
 //! | `socket`, `protocol` | the plugin's HTTP server and its request types |
 //! | `ipam`, `keys` | reserving addresses, and the keys of endpoints |
+//! | `gateway` | what a container needs in addition to Docker's gateway |
 //! | `engine` | a client for the Docker Engine API |
 //! | `state`, `tables` | the plugin's state on disk and in cluster tables |
 //! | `networks`, `plan`, `follow` | mirroring networks between the cluster and Docker |
@@ -50,6 +51,7 @@ mod env;
 mod error;
 mod events;
 mod follow;
+mod gateway;
 mod hand_over;
 mod health;
 mod inventory;

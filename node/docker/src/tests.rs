@@ -90,6 +90,7 @@ fn engine_response(path: &str, labels: &Value) -> Option<Value> {
     let settings = json!({ "Networks": { "net": { "NetworkID": "d1", "EndpointID": "e1" } } });
     Some(match path.split('?').next()? {
         "/_ping" => json!("OK"),
+        "/version" => json!({ "Version": "28.5.2" }),
         "/networks" => json!([{ "Id": "d1", "Name": "net" }]),
         "/networks/d1" => json!({ "Containers": { "c1": { "EndpointID": "e1", "Name": "c1" } } }),
         "/containers/json" => json!([{

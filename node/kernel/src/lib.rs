@@ -32,10 +32,11 @@ pub use linux::{
     Taken, Uplinks, WireGuardLink, Xfrm, bridge_tracking, bridge_tracking_advice,
     connect_to_resolver, conntrack_fill, docker_gateway, docker_uses_nftables, end_dns_redirect,
     end_host_dns_redirect, foreign_links, guard_engine, has_ipsec, has_v6, holders, host_nets,
-    host_setup, is_dns_redirected, is_dockers_mount, is_roots_port, listeners_in, listening_ports,
-    missing_feature, missing_features, missing_modules_advice, missing_sctp, open_dns_sockets,
-    open_sandbox, outside_peers, peer_at, rejects_marked, remove_temporary_tables,
-    reuse_dns_sockets, server_ports, socket_in, supports, swarm_nets, test_firewalls, trace_packet,
+    host_setup, is_dns_redirected, is_dockers_mount, is_roots_port, is_v6_disabled,
+    keep_udp_reply_source, limit_default_routes, listeners_in, listening_ports, missing_feature,
+    missing_features, missing_modules_advice, missing_sctp, open_dns_sockets, open_sandbox,
+    outside_peers, peer_at, rejects_marked, remove_temporary_tables, reuse_dns_sockets,
+    server_ports, socket_in, supports, swarm_nets, test_firewalls, trace_packet,
     unprivileged_ports, uplinks,
 };
 

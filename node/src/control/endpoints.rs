@@ -228,6 +228,7 @@ fn parse_changes(wanted: ChangeEndpoint) -> Result<EndpointChanges, ApiError> {
         netns: wanted.netns,
         policy: wanted.policy.map(fit_policy),
         require_enforcement: wanted.require_enforcement,
+        prepare: wanted.prepare,
     })
 }
 

@@ -390,6 +390,7 @@ impl Endpoints {
             fixed: request.addresses,
             bandwidth: request.bandwidth,
             policy,
+            exit_mtu: listed.record.exit_mtu(),
         };
         self.admit_policy(&local).await?;
         if listed.record.driver.needs_parent() {
@@ -397,22 +398,33 @@ impl Endpoints {
             survey::survey(&self.db, &self.planning, &self.rows).await;
         }
         self.gateway.prepare_egress(id, &mut local, allocated).await?;
-        let mut stored = self.store_and_publish(id, &local, allocated).await;
-        // Retry if a concurrent attach to the same sandbox took the interface name.
+        self.store_with_free_name(id, &mut local, is_auto_named, allocated).await?;
+        self.planning.wait_endpoint(id).await;
+        self.limit_mtu(id).await;
+        match self.get(id) {
+            Some(endpoint) => Ok(endpoint),
+            None => Err(self.explain_disappearance(id, &local).await?.into()),
+        }
+    }
+
+    /// Stores a new endpoint, and retries if a concurrent attach to the same sandbox took its automatic interface name.
+    async fn store_with_free_name(
+        &self,
+        id: EndpointId,
+        local: &mut Local,
+        is_auto_named: bool,
+        allocated: &mut Vec<(NetworkId, IpNet)>,
+    ) -> Result<(), AttachError> {
+        let mut stored = self.store_and_publish(id, local, allocated).await;
         for _ in 0..MAX_NAME_RETRIES {
             let Err(AttachError::Add(AddError::Taken(taken))) = &stored else { break };
             if !is_auto_named || !matches!(taken, Taken::Interface { .. }) {
                 break;
             }
             local.interface = self.sandboxes.choose_interface(&local.netns, None).await?;
-            stored = self.store_and_publish(id, &local, allocated).await;
+            stored = self.store_and_publish(id, local, allocated).await;
         }
-        stored?;
-        self.planning.wait_endpoint(id).await;
-        match self.get(id) {
-            Some(endpoint) => Ok(endpoint),
-            None => Err(self.explain_disappearance(id, &local).await?.into()),
-        }
+        stored
     }
 
     /// Allocates the addresses, MAC address and random ID of a new endpoint.

@@ -4,6 +4,7 @@
 use std::{io, time::Duration};
 
 use netdb::Name;
+use netnode_api::endpoints::PrepareContainer;
 use netnode_kernel::{Hold, open_sandbox};
 use netnode_plan::{
     host::{
@@ -27,7 +28,7 @@ pub(super) const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(10);
 const HAND_OVER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Changes to an endpoint. A field that is `None` is left unchanged.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq)]
 pub(crate) struct Changes {
     pub(crate) name: Option<Name>,
     pub(crate) aliases: Option<Aliases>,
@@ -43,6 +44,7 @@ pub(crate) struct Changes {
     pub(crate) require_enforcement: bool,
     /// The path of the sandbox that the interface was put into, or [`HOST`].
     pub(crate) netns: Option<String>,
+    pub(crate) prepare: Option<PrepareContainer>,
 }
 
 /// The location of an interface after a container runtime has moved it.
@@ -59,11 +61,17 @@ impl Endpoints {
     pub(crate) async fn change(
         &self,
         text: &str,
-        wanted: Changes,
+        mut wanted: Changes,
     ) -> Result<Endpoint, UpdateError> {
         self.gate.wait_open().await.map_err(AttachError::from)?;
         let id = self.resolve(text)?;
         let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
+        if let Some(container) = wanted.prepare.take() {
+            self.prepare_container(id, container).await?;
+            if wanted == Changes::default() {
+                return Ok(self.get(id).ok_or_else(unknown)?);
+            }
+        }
         let require_enforcement = wanted.require_enforcement;
         if let Some(policy) = wanted.policy.clone().filter(|_| require_enforcement) {
             let mut local = self.get(id).ok_or_else(unknown)?.local;
@@ -233,6 +241,7 @@ fn apply(local: &mut Local, wanted: Changes) -> Result<(), UpdateError> {
         policy,
         netns: _,
         require_enforcement: _,
+        prepare: _,
     } = wanted;
     if let Some(policy) = policy {
         local.policy = policy;

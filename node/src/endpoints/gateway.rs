@@ -7,8 +7,12 @@ use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use ipnet::IpNet;
 use netdb::Name;
+use netnode_kernel::is_v6_disabled;
 use netnode_plan::{
-    host::planner::{EgressLink, Local, Locals, lacks_link, settle, unreached},
+    host::{
+        links::Exit,
+        planner::{EgressLink, Local, Locals, lacks_link, settle, unreached},
+    },
     records::{Driver, EndpointId, GATEWAY, NetworkId},
     tables::{
         self,
@@ -30,6 +34,7 @@ use super::{
 use crate::{
     dataplane::planning::{Command, ports::PortError},
     networks::NetworkError,
+    runtime::tasks,
 };
 
 /// Name prefix of the egress interface in a container.
@@ -76,7 +81,7 @@ impl Gateway {
         container.insert(id, local.clone());
         settle(&mut container, &sandbox, &catalog, None);
         if container.values().any(|local| lacks_link(local, &catalog)) {
-            local.egress_link = Some(self.new_link(&container, allocated).await?);
+            local.egress_link = Some(self.new_link(&sandbox, &container, allocated).await?);
             container.insert(id, local.clone());
             settle(&mut container, &sandbox, &catalog, None);
         }
@@ -102,7 +107,7 @@ impl Gateway {
             return None;
         }
         let mut allocated = Vec::new();
-        let link = self.new_link(&container, &mut allocated).await;
+        let link = self.new_link(&sandbox, &container, &mut allocated).await;
         if link.is_err() {
             // [`Self::maintain_links`] retries and reports the error.
             let _ = self.addresses.release(allocated).await;
@@ -113,6 +118,7 @@ impl Gateway {
     /// Allocates an egress link for the container whose endpoints are `container`.
     async fn new_link(
         &self,
+        sandbox: &str,
         container: &Locals,
         allocated: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<EgressLink, AttachError> {
@@ -125,8 +131,6 @@ impl Gateway {
                 self.env.networks.check_no_overlap((local.network, &listed.record), here)?;
             }
         }
-        let sandbox =
-            container.values().next().map(|local| local.netns.as_str()).unwrap_or_default();
         let foreign = self.sandboxes.foreign_interfaces(sandbox).await;
         let own = container.values().map(|local| &local.interface);
         let interface =
@@ -137,18 +141,73 @@ impl Gateway {
             |local: &Local| local.egress_link.as_ref()?.id.filter(|id| container.contains_key(id));
         let is_taken = self.env.planning.locals().values().any(|local| names_link(local).is_some());
         let id = if is_taken { Some(new_id(&self.env.db).await?) } else { None };
-        Ok(EgressLink { network, interface, addresses, mac: random_mac()?, id })
+        // A user who attaches a container to an IPv6 network asks for IPv6. Docker 25 and earlier disable it by default.
+        let wants_v6 =
+            |it: &Local| !it.handed_over && it.addresses.iter().any(|at| at.addr().is_ipv6());
+        let lacks_v6 = !container.values().any(wants_v6) && self.disables_v6(sandbox).await;
+        Ok(EgressLink {
+            id,
+            lacks_v6,
+            ..EgressLink::new(network, interface, addresses, random_mac()?)
+        })
     }
 
+    /// Whether a sandbox's sysctls disable IPv6 on new interfaces.
+    async fn disables_v6(&self, sandbox: &str) -> bool {
+        let Ok(namespace) = self.sandboxes.handles().find(sandbox) else { return false };
+        tasks::blocking(move || is_v6_disabled(&namespace, "default")).await
+    }
+
+    /// The endpoints of a container, including an endpoint of which only the egress link has arrived.
     fn locals_in(&self, sandbox: &str) -> Locals {
-        self.env.planning.locals().filtered(|_, local| local.netns == sandbox)
+        self.env.planning.locals().filtered(|_, local| local.link_sandbox() == sandbox)
+    }
+
+    /// Whether an egress link can give an endpoint external connectivity.
+    pub(super) fn can_serve(&self, local: &Local) -> bool {
+        can_serve(local, &self.env.networks.catalog())
+    }
+
+    /// Gives the container of an endpoint a link next to its runtime's gateway, even if the endpoint's own interface
+    /// has not arrived yet. `has_sysctls` is false if the runtime has not applied the container's sysctls yet.
+    pub(super) async fn add_early_link(
+        &self,
+        id: EndpointId,
+        sandbox: &str,
+        exit: Exit,
+        has_sysctls: bool,
+    ) -> Result<(), AttachError> {
+        let adapt = |link| EgressLink { exit, early_sandbox: Some(sandbox.to_owned()), ..link };
+        let adapt =
+            |link: EgressLink| adapt(EgressLink { lacks_v6: link.lacks_v6 && has_sysctls, ..link });
+        self.add_link(id, sandbox, adapt).await?;
+        // The container may already have had a link, for another network.
+        let container = self.locals_in(sandbox);
+        let lacks_exit =
+            |local: &Local| local.egress_link.as_ref().is_some_and(|it| it.exit < exit);
+        match container.iter().find(|(_, local)| lacks_exit(local)) {
+            Some((owner, _)) => self.change_link(*owner, |link| link.exit = exit).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Changes the properties of an endpoint's egress link.
+    pub(super) async fn change_link(
+        &self,
+        id: EndpointId,
+        change: impl FnOnce(&mut EgressLink),
+    ) -> Result<(), AttachError> {
+        let _changing = self.gate.exclusive().await;
+        let Some(mut local) = self.env.planning.local(id) else { return Ok(()) };
+        local.egress_link.as_mut().map(change);
+        self.addresses.store_endpoint(id, &local).await
     }
 
     /// Adds missing egress links until the node stops. A link can be missing after an error or an interrupted
     /// operation.
     ///
-    /// A container whose interface was set up by its runtime already has a default route. It gets a link only
-    /// if its service publishes ports, which are forwarded through that link.
+    /// A container whose interface was set up by its runtime already has a default route. If its service starts to
+    /// publish ports, it gets a link that carries only their connections.
     pub(super) async fn maintain_links(self: Arc<Self>) {
         let (mut snapshot, mut services) = (self.env.planning.watch(), self.env.services.watch());
         let mut catalog = self.env.networks.watch();
@@ -211,40 +270,47 @@ impl Gateway {
         let locals = self.env.planning.locals();
         for (id, local) in locals.iter().filter(|(_, local)| needs_link(local, &catalog, &services))
         {
-            if let Err(error) = self.add_missing_link(*id).await {
-                errors.insert(local.netns.clone(), error.to_string());
-            }
+            let exit = if local.default_route { Exit::All } else { Exit::Replies };
+            let added = self.add_link(*id, &local.netns, |link| EgressLink { exit, ..link }).await;
+            errors.extend(added.err().map(|error| (local.netns.clone(), error.to_string())));
         }
         errors
     }
 
-    async fn add_missing_link(&self, id: EndpointId) -> Result<(), AttachError> {
-        let (catalog, services) = (self.env.networks.catalog(), self.env.services.all());
+    /// Gives an endpoint a new link in a sandbox, unless the container has a link.
+    async fn add_link(
+        &self,
+        id: EndpointId,
+        sandbox: &str,
+        adapt: impl FnOnce(EgressLink) -> EgressLink,
+    ) -> Result<(), AttachError> {
         let lacking = || {
-            let container = self.env.planning.local(id);
-            let container = container.filter(|local| needs_link(local, &catalog, &services))?;
-            let siblings = self.locals_in(&container.netns);
-            let has_none = siblings.values().all(|other| other.egress_link.is_none());
-            has_none.then_some((container, siblings))
+            let local = self.env.planning.local(id)?;
+            let mut container = self.locals_in(sandbox);
+            container.insert(id, local.clone());
+            let has_none = container.values().all(|other| other.egress_link.is_none());
+            has_none.then_some((local, container))
         };
-        let Some((_, siblings)) = lacking() else { return Ok(()) };
+        let Some((_, container)) = lacking() else { return Ok(()) };
         let mut allocated = Vec::new();
-        let link = self.new_link(&siblings, &mut allocated).await;
+        let link = self.new_link(sandbox, &container, &mut allocated).await.map(adapt);
         let _changing = self.gate.exclusive().await;
         // Check again under the lock, because the endpoints may have changed.
         let put = match (link, lacking()) {
-            (Ok(link), Some((local, _))) => self
-                .addresses
-                .store_endpoint(id, &Local { egress_link: Some(link), ..local })
-                .await
-                .map(|()| allocated.clear()),
+            (Ok(link), Some((local, _)))
+                if local.netns == sandbox
+                    || (local.is_waiting() && link.early_sandbox.is_some()) =>
+            {
+                let local = Local { egress_link: Some(link), ..local };
+                self.addresses.store_endpoint(id, &local).await.map(|()| allocated.clear())
+            }
             (link, _) => link.map(drop),
         };
         self.addresses.release(allocated).await?;
         put
     }
 
-    async fn ensure_network(&self) -> Result<(NetworkId, Listed), AttachError> {
+    pub(super) async fn ensure_network(&self) -> Result<(NetworkId, Listed), AttachError> {
         let is_gateway =
             |listed: &Listed| listed.scope == Scope::Local && listed.record.driver.is_bridge();
         let find = || self.env.networks.find(GATEWAY).ok().filter(|(_, listed)| is_gateway(listed));
@@ -273,8 +339,9 @@ fn needs_link(local: &Local, catalog: &Catalog, services: &tables::services::Ser
         let service = local.backend.as_ref().and_then(|own| services.named(&own.service));
         service.is_some_and(|(_, of)| !of.record.ports.is_empty())
     };
-    // A container runtime sets the default route on interfaces that are handed over to it.
-    let with_default_route = || Local { default_route: true, ..local.clone() };
-    lacks_link(local, catalog)
-        || (local.handed_over && publishes() && lacks_link(&with_default_route(), catalog))
+    lacks_link(local, catalog) || (local.handed_over && publishes() && can_serve(local, catalog))
+}
+
+fn can_serve(local: &Local, catalog: &Catalog) -> bool {
+    lacks_link(&Local { default_route: true, egress_link: None, ..local.clone() }, catalog)
 }

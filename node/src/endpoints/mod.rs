@@ -29,6 +29,8 @@ mod device_gateways;
 mod docker_ports;
 mod ended;
 mod env;
+mod exit_monitor;
+mod exits;
 mod flows;
 mod forwarding;
 mod gate;

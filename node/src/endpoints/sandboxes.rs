@@ -167,7 +167,8 @@ impl SandboxHandles {
                 let snapshot = self.planning.snapshot();
                 // Remaining links can only be removed while the namespace is held.
                 let left = snapshot.left.iter().filter(|left| there.contains(*left));
-                left.chain(snapshot.locals.values().map(|local| &local.netns)).cloned().collect()
+                let used = snapshot.locals.values().map(|local| local.link_sandbox().to_owned());
+                left.cloned().chain(used).collect()
             });
             kept.contains(sandbox)
         });

@@ -137,6 +137,10 @@ impl Endpoints {
         tasks::stateless("the router manager", self, Self::maintain_routers);
         tasks::stateless("the drain timer", self, backends::end_drains);
         tasks::stateless("the egress link manager", self, |it| it.gateway.maintain_links());
+        let monitor = (self.clone(), services.clone());
+        tasks::stateless("the container gateway monitor", &monitor, |(it, of)| {
+            it.monitor_exits(of)
+        });
         tasks::stateless("the row repair", self, move |it| {
             it.rows.repair_periodically(it.sandboxes, own_rows_period)
         });

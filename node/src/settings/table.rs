@@ -242,7 +242,7 @@ pub const SETTINGS: &[Setting] = &[
     setting!(NAMES false "dns_domain" "DOMAIN" dns_domain, "DNS domain for container and service names"),
     setting!(NAMES false "dns_ttl" "TIME" dns_ttl, "Time to live (TTL) of DNS records for containers and services"),
     setting!(NAMES false "dns_resolvers" "ADDRESSES" dns_resolvers,
-        "Upstream resolvers for external names, separated by commas (default: the resolvers in /etc/resolv.conf)"),
+        "Upstream resolvers for external names, separated by commas (default: the resolvers in /etc/resolv.conf). Docker containers use them only with egress rules"),
     setting!(DOCKER false "docker_plugin" "PATH" docker_plugin,
         "Path of the Docker plugin socket, whose file name determines the driver name. The plugin is disabled by \
          default, but the systemd service sets this to /run/docker/plugins/netnode.sock"),

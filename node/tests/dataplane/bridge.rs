@@ -73,6 +73,7 @@ impl Bridge {
             published: vec![],
             reached: vec![],
             shares_ports: false,
+            exit: netnode_plan::host::links::Exit::All,
             kept: Some(Kept::All),
         });
     }

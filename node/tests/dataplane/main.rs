@@ -16,6 +16,7 @@ mod aliases;
 mod attacks;
 mod balance;
 mod bandwidth;
+mod beside_gateway;
 mod bridge;
 mod browser;
 mod changes;

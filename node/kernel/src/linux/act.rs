@@ -383,7 +383,13 @@ fn is_already_applied(action: &Action, error: &io::Error) -> bool {
     let gone = [Errno::ENODEV, Errno::ENOENT, Errno::ESRCH, Errno::EADDRNOTAVAIL];
     if matches!(
         action,
-        Action::Change { change: LinkChange::PutRoute(_) | LinkChange::Restore(_), .. }
+        Action::Change {
+            change: LinkChange::PutRoute(_)
+                | LinkChange::PutTableRoute(..)
+                | LinkChange::AddReplyRule(_)
+                | LinkChange::Restore(_),
+            ..
+        }
     ) {
         return error.raw_os_error() == Some(Errno::EEXIST as i32);
     }
@@ -403,6 +409,7 @@ fn is_already_applied(action: &Action, error: &io::Error) -> bool {
             change,
             LinkChange::RemoveAddress(_)
                 | LinkChange::RemoveRoute(_)
+                | LinkChange::RemoveTableRoute(..)
                 | LinkChange::RemoveFdbRemote(_)
                 | LinkChange::RemoveFdbLocal(_)
                 | LinkChange::RemoveNeighbour(_)

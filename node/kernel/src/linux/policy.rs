@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
-    route::{RouteAttribute, RouteFlags, RouteMessage, RouteProtocol},
+    route::{RouteFlags, RouteMessage, RouteProtocol},
     rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage},
 };
 use netnode_plan::{
@@ -154,11 +154,8 @@ fn message(rule: &Rule) -> RuleMessage {
 
 /// Encodes a route with the `onlink` flag, so that its gateway needs no route of its own.
 fn route_message(index: u32, entry: &TableRoute) -> RouteMessage {
-    let mut message = write::route(index, &entry.route);
-    // Table numbers above 255 don't fit the header, only the attribute.
-    message.header.table = u8::try_from(entry.table).unwrap_or(0);
+    let mut message = write::table_route(index, entry.table, &entry.route);
     message.header.flags = RouteFlags::Onlink;
-    message.attributes.push(RouteAttribute::Table(entry.table));
     message
 }
 

@@ -23,7 +23,7 @@ use netlink_packet_route::{
 use netnode_plan::{
     host::{
         firewall::SOURCE_PORTS,
-        links::{Implied, Kind, Mark, Port, Route, SeenLink, Setting},
+        links::{Implied, Kind, Mark, Port, RECORD_TABLE, REPLY_TABLE, Route, SeenLink, Setting},
     },
     records::{Family, LinkName, Mac, MacvlanMode},
 };
@@ -158,7 +158,10 @@ fn mac(bytes: &[u8]) -> Option<Mac> {
     bytes.try_into().ok().map(Mac)
 }
 
-fn decode_kind(found: &LinkMessage, parent: impl FnOnce() -> Option<LinkName>) -> Option<Kind> {
+pub(super) fn decode_kind(
+    found: &LinkMessage,
+    parent: impl FnOnce() -> Option<LinkName>,
+) -> Option<Kind> {
     let infos = found.attributes.iter().find_map(|attribute| match attribute {
         LinkAttribute::LinkInfo(infos) => Some(infos),
         _ => None,
@@ -292,8 +295,11 @@ fn read_routes(socket: &mut Socket, names: &Parents, links: &mut Links) {
             let Some(link) = own_link_mut(links, names, index) else { continue };
             // Accept the route in any table, because CNI plugins such as `sbr` and `vrf` move routes.
             link.lost.retain(|lost| lost.net() != route.to);
-            if found.header.protocol == RouteProtocol::Other(PROTOCOL) && is_in_main_table(&found) {
-                link.routes.insert(route);
+            match table_of(&found) {
+                _ if found.header.protocol != RouteProtocol::Other(PROTOCOL) => {}
+                _ if is_in_main_table(&found) => link.routes.extend([route]),
+                table @ (REPLY_TABLE | RECORD_TABLE) => link.table_routes.extend([(table, route)]),
+                _ => {}
             }
         }
     }

@@ -180,6 +180,17 @@ pub(super) fn change(index: u32, change: &LinkChange, bridge: Option<u32>) -> Op
         }
         LinkChange::Restore(lost) => restore_implied(index, *lost),
         LinkChange::RemoveRoute(spec) => (RouteNetlinkMessage::DelRoute(route(index, spec)), 0),
+        LinkChange::PutTableRoute(table, spec) => {
+            let flags = if spec.to.addr().is_ipv4() { NLM_F_CREATE } else { replace };
+            (RouteNetlinkMessage::NewRoute(table_route(index, *table, spec)), flags)
+        }
+        LinkChange::RemoveTableRoute(table, spec) => {
+            (RouteNetlinkMessage::DelRoute(table_route(index, *table, spec)), 0)
+        }
+        LinkChange::AddReplyRule(from) => (
+            RouteNetlinkMessage::NewRule(super::exits::reply_rule(*from)),
+            NLM_F_CREATE | NLM_F_EXCL,
+        ),
         LinkChange::PutFdbRemote(mac, to) => put_entry(remote_fdb_entry(index, *mac, Some(*to))),
         LinkChange::RemoveFdbRemote(mac) => delete_entry(remote_fdb_entry(index, *mac, None)),
         LinkChange::PutFdbLocal(mac) => put_entry(local_fdb_entry(index, *mac)),
@@ -260,6 +271,14 @@ pub(super) fn route(index: u32, spec: &Route) -> RouteMessage {
     message.attributes.extend(spec.via.map(|via| RouteAttribute::Gateway(route_address(via))));
     message.attributes.push(RouteAttribute::Oif(index));
     message.attributes.push(RouteAttribute::Priority(spec.metric));
+    message
+}
+
+pub(super) fn table_route(index: u32, table: u32, spec: &Route) -> RouteMessage {
+    let mut message = route(index, spec);
+    // Table numbers above 255 don't fit the header, only the attribute.
+    message.header.table = u8::try_from(table).unwrap_or(0);
+    message.attributes.push(RouteAttribute::Table(table));
     message
 }
 

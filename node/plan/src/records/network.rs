@@ -235,6 +235,11 @@ impl NetworkRecord {
         self.driver.is_tunnelled() && !self.is_routed()
     }
 
+    /// The MTU that the user has chosen for outbound traffic, if that traffic can take another link than the network's.
+    pub fn exit_mtu(&self) -> Option<u32> {
+        self.options.mtu.filter(|_| !self.options.internal && !self.driver.is_on_wire())
+    }
+
     /// Whether netnode can enforce network policies on this network.
     pub fn supports_policies(&self) -> bool {
         self.needs_gateway_link() && self.name.as_str() != INGRESS

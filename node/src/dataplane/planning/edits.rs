@@ -178,9 +178,15 @@ impl Planning {
         let mut freed = match before {
             Some(before) if before.netns == sandbox => {
                 local.default_route = before.default_route;
-                if before.egress_link.is_some() && before.egress_link != local.egress_link {
+                let mac = |local: &Local| local.egress_link.as_ref().map(|link| link.mac);
+                if before.egress_link.is_some() && mac(&before) != mac(&local) {
                     spare = mem::replace(&mut local.egress_link, before.egress_link);
                 }
+                Vec::new()
+            }
+            // The endpoint's interface has followed its gateway link into the sandbox.
+            Some(before) if before.link_sandbox() == sandbox => {
+                local.egress_link = before.egress_link;
                 Vec::new()
             }
             Some(before) => {
@@ -190,6 +196,9 @@ impl Planning {
             }
             None => Vec::new(),
         };
+        if !local.is_waiting() {
+            local.egress_link.iter_mut().for_each(|link| link.early_sandbox = None);
+        }
         self.planner.check(present, id, &Local { egress_link: None, ..local.clone() })?;
         locals.insert(id, local);
         freed.extend(settle(&mut locals, &sandbox, &catalog, spare.map(|link| (id, link))));

@@ -161,13 +161,12 @@ mod tests {
             published: ["[::1]:8080:80/udp", "90-99:90-99", "9:9/sctp"]
                 .map(|p| p.parse().unwrap())
                 .into(),
-            egress_link: Some(EgressLink {
-                network: NetworkId([2; 16]),
-                interface: LinkName::new("gw0").unwrap(),
-                addresses: vec!["172.18.0.2/20".parse().unwrap()],
-                mac: Mac([2, 0, 0, 0, 0, 2]),
-                id: None,
-            }),
+            egress_link: Some(EgressLink::new(
+                NetworkId([2; 16]),
+                LinkName::new("gw0").unwrap(),
+                vec!["172.18.0.2/20".parse().unwrap()],
+                Mac([2, 0, 0, 0, 0, 2]),
+            )),
             backend: Some(Backend::new(name("api"), name("api.1"))),
             drained_s: Some(7),
             resolv_conf: Some(serde_json::from_str(RESOLV_CONF).unwrap()),

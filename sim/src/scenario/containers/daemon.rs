@@ -388,13 +388,12 @@ fn mac(network: u8, place: u8) -> Mac {
 }
 
 fn egress_link(place: u8) -> Option<EgressLink> {
-    Some(EgressLink {
-        network: id(GATEWAY_NETWORK),
-        interface: LinkName::new("gw0").ok()?,
-        addresses: addresses(GATEWAY_NETWORK, place),
-        mac: mac(GATEWAY_NETWORK, place),
-        id: None,
-    })
+    Some(EgressLink::new(
+        id(GATEWAY_NETWORK),
+        LinkName::new("gw0").ok()?,
+        addresses(GATEWAY_NETWORK, place),
+        mac(GATEWAY_NETWORK, place),
+    ))
 }
 
 fn local(network: u8, place: u8, sandbox: &str) -> Option<Local> {

@@ -168,7 +168,14 @@ impl Transaction {
         self.add_chain("nat", name, hook, priority, NLM_F_CREATE);
     }
 
-    fn add_chain(&mut self, kind: &str, name: &str, hook: u32, priority: i32, flags: u16) {
+    pub(super) fn add_chain(
+        &mut self,
+        kind: &str,
+        name: &str,
+        hook: u32,
+        priority: i32,
+        flags: u16,
+    ) {
         let hook =
             Attributes::default().number(chain::HOOKNUM, hook).signed(chain::PRIORITY, priority);
         let chain = encode::add_chain(self.table, name, None).nest(chain::HOOK, hook);

@@ -55,7 +55,7 @@ pub(super) const NAT_CHAIN: &str = "translate";
 pub(super) const CLOSED_SET: &str = "closed";
 /// The hooks `NF_INET_LOCAL_IN` and `NF_INET_LOCAL_OUT`.
 pub(super) const LOCAL_IN: u32 = 1;
-const LOCAL_OUT: u32 = 3;
+pub(super) const LOCAL_OUT: u32 = 3;
 /// Offsets of the ports in a UDP or TCP header.
 pub(super) const SOURCE_PORT: u32 = 0;
 pub(super) const DESTINATION_PORT: u32 = 2;

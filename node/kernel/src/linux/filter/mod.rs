@@ -14,6 +14,7 @@
 //! | `dns_redirect` | redirects port 53 to a sandbox's DNS server |
 //! | `engine_guard` | blocks Docker's resolver in sandboxes with egress rules |
 //! | `resolved` | adds resolved addresses to the sets for domain rules |
+//! | `udp_replies` | corrects the source address of UDP replies in containers with two gateways |
 //! | `numbers` | the kernel's constants |
 
 mod builder;
@@ -32,6 +33,7 @@ mod sent;
 #[cfg(test)]
 mod tests;
 mod trace;
+pub(super) mod udp_replies;
 
 use std::{fs::File, io};
 

@@ -38,7 +38,7 @@ const ORIGINAL_PORTS: &str = "asked-ports";
 const ENTRY_TIMEOUT_MS: u64 = 15_000;
 /// The types by which `nft` prints elements, six bits for each part of a key.
 const PROTOCOL_TYPE: u32 = 12;
-const PORT_TYPE: u32 = 13;
+pub(super) const PORT_TYPE: u32 = 13;
 /// The first of the three registers of a key, and the register of a value.
 const KEY: Register = Register(4);
 const VALUE: Register = Register(8);

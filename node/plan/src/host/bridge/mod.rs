@@ -20,7 +20,8 @@ use crate::{
         lb::Kept,
         links::BRIDGE_PREFIX,
         links::{
-            Interface, Kind, Link, Mark, Netns, Plug, Port, Setting, default_routes, port_name,
+            Exit, Interface, Kind, Link, Mark, Netns, Plug, Port, Setting, default_routes,
+            port_name,
         },
         publish::Published,
     },
@@ -53,6 +54,8 @@ pub struct Endpoint {
     pub shares_ports: bool,
     /// The connections through published ports that survive a conntrack flush. With `None`, all are flushed.
     pub kept: Option<Kept>,
+    /// The outbound traffic that the interface carries, if it provides the default route.
+    pub exit: Exit,
 }
 
 impl Endpoint {
@@ -108,7 +111,7 @@ pub fn plug(network: &Network<'_>, endpoint: &Endpoint) -> Desired {
     let (made, mut end) = plug.ends();
     let Interface { attached, addresses, .. } = interface;
     if attached.default_route && !record.options.internal {
-        end.routes = default_routes(record, addresses, attached);
+        endpoint.exit.add_routes(&mut end, default_routes(record, addresses, attached));
     }
     desired.add_link(Netns::Host, name, made);
     desired.add_link(Netns::of_sandbox(&attached.netns), attached.interface.clone(), end);
@@ -179,6 +182,10 @@ pub(super) fn desired_firewall(
         if network.isolates_by_filter(endpoint) {
             firewall.isolated_ports.extend(port_name(endpoint.interface.id));
         }
+    }
+    for Endpoint { interface, exit, .. } in endpoints {
+        let addresses = interface.addresses.iter().map(IpNet::addr);
+        firewall.replies_only.extend(addresses.filter(|at| !exit.allows_connections(*at)));
     }
     let addresses = endpoints.iter().flat_map(|endpoint| {
         endpoint.interface.addresses.iter().map(|net| (net.addr(), endpoint.kept))

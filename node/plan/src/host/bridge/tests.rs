@@ -49,6 +49,7 @@ fn wanted(record: &NetworkRecord, numbers: &[u8]) -> Desired {
             reached: vec![alloc::format!("172.18.0.{n}/20").parse().unwrap()],
             shares_ports: false,
             kept: Some(Kept::All),
+            exit: Exit::All,
         }
     };
     let endpoints: Vec<Endpoint> = numbers.iter().map(endpoint).collect();

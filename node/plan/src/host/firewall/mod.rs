@@ -44,6 +44,7 @@ mod others;
 mod port_ranges;
 mod ports;
 mod render;
+mod replies;
 mod routed;
 mod table;
 pub mod testing;
@@ -141,6 +142,8 @@ pub struct HostFirewall {
     pub isolated_ports: BTreeSet<LinkName>,
     /// The addresses of all endpoints behind the bridges.
     pub attached: BTreeSet<IpAddr>,
+    /// The addresses among them from which no connection may start.
+    pub replies_only: BTreeSet<IpAddr>,
     /// Marks for replies from addresses that the host routes by source.
     pub uplinks: Uplinks,
     /// Links that attach the host itself to a network, each with that network's egress mode. They are
@@ -414,6 +417,7 @@ impl HostFirewall {
             isolating,
             isolated_ports,
             mut attached,
+            mut replies_only,
             uplinks,
             own_links,
             published,
@@ -437,6 +441,7 @@ impl HostFirewall {
         self.isolating.extend(isolating);
         self.isolated_ports.extend(isolated_ports);
         self.attached.append(&mut attached);
+        self.replies_only.append(&mut replies_only);
         if self.uplinks.marks.is_empty() {
             self.uplinks = uplinks;
         }

@@ -5,6 +5,7 @@
 //! removed.
 
 mod default_route;
+mod exit;
 mod implied;
 mod mark;
 mod plug;
@@ -19,6 +20,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 pub use default_route::default_routes;
+pub use exit::{Exit, RECORD_TABLE, REPLY_TABLE};
 pub use implied::Implied;
 pub use mark::{Mark, NotAMark};
 pub use plug::{Interface, Plug, port_name, waiting_name};
@@ -180,7 +182,7 @@ impl Port {
         Self { learning: false, flood: false, isolated: false, hairpin: false };
 }
 
-/// A route in the main table of a namespace.
+/// A route of a link.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Route {
     /// Destination; a prefix of length 0 is the default route.
@@ -229,7 +231,19 @@ pub enum Setting {
     McastSolicitV6,
 }
 
-/// The desired state of a link. The link is always brought up.
+impl Setting {
+    /// The kernel's default value, for the settings that netnode changes on an existing link in a container.
+    pub fn container_default(self) -> Option<u32> {
+        match self {
+            Self::AcceptRa => Some(1),
+            Self::RetransTime | Self::RetransTimeV6 => Some(1_000),
+            Self::McastSolicit | Self::McastSolicitV6 => Some(3),
+            _ => None,
+        }
+    }
+}
+
+/// The desired state of a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
     /// The network or endpoint that owns the link.
@@ -244,8 +258,10 @@ pub struct Link {
     pub port_of: Option<(LinkName, Port)>,
     /// The IP addresses, with their prefix lengths.
     pub addresses: BTreeSet<IpNet>,
-    /// The routes that use this link.
+    /// The routes in the main table that use this link.
     pub routes: BTreeSet<Route>,
+    /// The routes in [`REPLY_TABLE`] and [`RECORD_TABLE`], each with its table.
+    pub table_routes: BTreeSet<(u32, Route)>,
     /// The desired sysctl values of the link.
     pub settings: BTreeMap<Setting, u32>,
     /// VXLAN forwarding entries, from a MAC address to the tunnel address of its host.
@@ -260,6 +276,8 @@ pub struct Link {
     /// Whether a container runtime moves and configures this end of a veth pair. While the other end exists,
     /// this end is neither recreated nor removed.
     pub handed_over: bool,
+    /// Whether the link must not be brought up yet.
+    pub stays_down: bool,
 }
 
 impl Link {
@@ -278,12 +296,14 @@ impl Link {
             port_of: None,
             addresses: BTreeSet::new(),
             routes: BTreeSet::new(),
+            table_routes: BTreeSet::new(),
             settings: BTreeMap::new(),
             fdb_remote: BTreeMap::new(),
             fdb_local: BTreeSet::new(),
             neighbours: BTreeMap::new(),
             partial: false,
             handed_over: false,
+            stays_down: false,
         }
     }
 
@@ -314,8 +334,10 @@ pub struct SeenLink {
     pub port_of: Option<(LinkName, Port)>,
     /// The IP addresses, and whether netnode added each.
     pub addresses: BTreeMap<IpNet, bool>,
-    /// The routes that netnode added on this link.
+    /// The routes that netnode added on this link, in the main table.
     pub routes: BTreeSet<Route>,
+    /// The routes in [`REPLY_TABLE`] and [`RECORD_TABLE`], each with its table.
+    pub table_routes: BTreeSet<(u32, Route)>,
     /// Kernel-generated routes and addresses that are missing.
     pub lost: BTreeSet<Implied>,
     /// The values of the settings that this kernel supports.

@@ -154,6 +154,7 @@ impl Planner {
             }
         }
         self.plan_other_family_routes(&exits, &mut desired);
+        self.adapt_to_containers(locals, &mut desired);
         (desired, bridge_endpoints)
     }
 

@@ -25,7 +25,7 @@ use crate::{
         desired::Desired,
         host_ports::{HostPorts, NoRoute},
         lb::{Kept, kept},
-        links::{Attached, HOST, Interface, Netns, default_routes},
+        links::{Attached, Exit, HOST, Interface, Link, Netns, Setting, default_routes, port_name},
         publish::Published,
     },
     records::{EndpointId, LinkName, NetworkId, NetworkRecord},
@@ -176,7 +176,7 @@ impl<'a> EgressInterfaces<'a> {
                 Some(out) => EgressInterface {
                     endpoint,
                     network: out.network,
-                    addresses: out.addresses.clone(),
+                    addresses: out.usable_addresses().collect(),
                     secondary,
                 },
                 None if local.default_route && has_host_gateway(local, catalog) => {
@@ -236,7 +236,7 @@ impl<'a> EgressInterfaces<'a> {
             _ if local.network == network => (id, local.attached(), local.mac, &local.addresses),
             None => return None,
             Some(out) => {
-                let (sandbox, interface) = (local.netns.clone(), out.interface.clone());
+                let (sandbox, interface) = (local.link_sandbox().into(), out.interface.clone());
                 let attached = Attached {
                     netns: sandbox,
                     interface,
@@ -267,6 +267,7 @@ impl<'a> EgressInterfaces<'a> {
             reached: exit.map_or(addresses, |exit| &exit.addresses).clone(),
             shares_ports: is_second || of.iter().any(|(id, _)| is_mesh_backend(*id)),
             kept: kept_connections(if of.is_empty() { &own } else { of }),
+            exit: out.map_or(Exit::All, |out| out.exit),
         })
     }
 
@@ -306,6 +307,33 @@ impl Planner {
                 let routes = default_routes(&on.record, &local.addresses, &local.attached());
                 let routes = routes.into_iter().filter(|route| route.to.addr().is_ipv4() == is_v4);
                 link.routes.extend(routes);
+            }
+        }
+    }
+
+    /// Adapts the links of these endpoints to their containers, which control their own sysctls and routes.
+    pub(super) fn adapt_to_containers(&self, locals: &Locals, wanted: &mut Desired) {
+        for (id, local) in locals.iter().filter(|(_, local)| local.link_sandbox() != HOST) {
+            let place = Netns::of_sandbox(local.link_sandbox());
+            for interface in local.interfaces().filter(|_| local.handed_over || local.beside_docker)
+            {
+                wanted
+                    .link_mut(&place, interface)
+                    .into_iter()
+                    .for_each(Link::record_default_routes);
+            }
+            let Some(out) = &local.egress_link else { continue };
+            if let Some(link) = wanted.link_mut(&place, &out.interface).filter(|_| out.lacks_v6) {
+                link.settings.insert(Setting::DisableV6, 1);
+            }
+            // The host's policy rules cover a container only once its endpoint has been handed over.
+            if local.is_waiting()
+                && local.workload(&self.catalog).is_guarded()
+                && let Some(name) = port_name(out.id.unwrap_or(*id))
+                && let Some(port) = wanted.link_mut(&Netns::Host, &name)
+            {
+                port.stays_down = true;
+                port.fdb_local.clear();
             }
         }
     }

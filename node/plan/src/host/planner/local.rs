@@ -13,7 +13,7 @@ use crate::{
     devices,
     host::{
         firewall::Bandwidth,
-        links::{Attached, HOST, Identity, is_waiting},
+        links::{Attached, Exit, HOST, Identity, is_waiting},
         publish::Published,
         routed::router_name,
     },
@@ -87,6 +87,9 @@ pub struct Local {
     /// The endpoint's identity in network policies, and its own rules.
     #[serde(default, skip_serializing_if = "PolicyLabels::is_empty")]
     pub policy: PolicyLabels,
+    /// The MTU of the container's default routes, if the network had the `mtu` option when the endpoint was attached.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exit_mtu: Option<u32>,
 }
 
 /// A sandbox's interface on the host's gateway network, which carries traffic out of the cluster.
@@ -103,6 +106,15 @@ pub struct EgressLink {
     /// The original endpoint's ID, if the link was inherited. Link names are still derived from that ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<EndpointId>,
+    /// The outbound traffic that the link carries.
+    #[serde(default, skip_serializing_if = "Exit::is_all")]
+    pub exit: Exit,
+    /// Whether the container has disabled IPv6, so that the link's IPv6 address is unused.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub lacks_v6: bool,
+    /// The link's sandbox, while the endpoint's own interface is still waiting for the container runtime.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub early_sandbox: Option<String>,
 }
 
 /// A `resolv.conf` that was written for a sandbox, and what is needed to undo that.
@@ -165,6 +177,17 @@ pub enum Taken {
 pub type Locals = CowMap<EndpointId, Local>;
 
 impl EgressLink {
+    /// Creates a link that carries all outbound traffic.
+    pub fn new(network: NetworkId, interface: LinkName, addresses: Vec<IpNet>, mac: Mac) -> Self {
+        let (id, exit, lacks_v6, early_sandbox) = (None, Exit::All, false, None);
+        Self { network, interface, addresses, mac, id, exit, lacks_v6, early_sandbox }
+    }
+
+    /// The addresses at which the container is reachable.
+    pub fn usable_addresses(&self) -> impl Iterator<Item = IpNet> {
+        self.addresses.iter().copied().filter(|net| net.addr().is_ipv4() || !self.lacks_v6)
+    }
+
     /// The link's addresses, each paired with the gateway network's ID.
     pub fn all_addresses(&self) -> impl Iterator<Item = (NetworkId, IpNet)> {
         self.addresses.iter().map(|net| (self.network, *net))
@@ -204,12 +227,19 @@ impl Local {
             fixed: Vec::new(),
             bandwidth: Bandwidth::default(),
             policy: PolicyLabels::default(),
+            exit_mtu: None,
         }
     }
 
     /// Whether the interface is still in the host namespace, waiting for a container runtime.
     pub fn is_waiting(&self) -> bool {
         is_waiting(self.handed_over, &self.netns)
+    }
+
+    /// The sandbox of the endpoint's gateway link, which may get there before the endpoint's own interface.
+    pub fn link_sandbox(&self) -> &str {
+        let early = self.egress_link.as_ref().and_then(|link| link.early_sandbox.as_deref());
+        early.filter(|_| self.is_waiting()).unwrap_or(&self.netns)
     }
 
     /// Whether this is the host's own endpoint on a routed network.
@@ -319,7 +349,7 @@ impl Local {
     }
 
     /// Whether host ports may forward to this endpoint.
-    pub(super) fn may_have_ports(&self) -> bool {
+    pub fn may_have_ports(&self) -> bool {
         self.backend.is_some() || !self.published.is_empty()
     }
 

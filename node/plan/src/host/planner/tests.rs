@@ -99,13 +99,12 @@ fn local(network: NetworkId, n: u8) -> Local {
     let subnet = if network == WEB { "10.0.0" } else { "10.0.1" };
     Local {
         default_route: true,
-        egress_link: Some(EgressLink {
-            network: HOSTED,
-            interface: LinkName::new("gw0").unwrap(),
-            addresses: vec![format!("172.18.0.{n}/24").parse().unwrap()],
-            mac: Mac([2, 0, 0, 0, 1, n]),
-            id: None,
-        }),
+        egress_link: Some(EgressLink::new(
+            HOSTED,
+            LinkName::new("gw0").unwrap(),
+            vec![format!("172.18.0.{n}/24").parse().unwrap()],
+            Mac([2, 0, 0, 0, 1, n]),
+        )),
         backend: n.is_multiple_of(2).then(|| Backend::new(name("api"), name(&format!("api-{n}")))),
         ..Local::new(
             network,

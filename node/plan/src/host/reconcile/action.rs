@@ -165,6 +165,15 @@ pub enum LinkChange {
     PutRoute(Route),
     /// Removes a route.
     RemoveRoute(Route),
+    /// Adds a route to the table with this number.
+    PutTableRoute(u32, Route),
+    /// Removes a route from the table with this number.
+    RemoveTableRoute(u32, Route),
+    /// Adds the rule that selects the reply table for packets from an address. `None` stands for the IPv6 datagrams
+    /// that have no other route, because a UDP server that listens on all addresses replies without a source address.
+    ///
+    /// The rules outlive the link, but have no effect once the table is empty.
+    AddReplyRule(Option<IpAddr>),
     /// Sets the VXLAN forwarding entry of a MAC address: the remote host to tunnel to.
     PutFdbRemote(Mac, IpAddr),
     /// Removes the VXLAN forwarding entry of a MAC address.
@@ -200,6 +209,9 @@ impl fmt::Display for LinkChange {
             Self::Restore(lost) => write!(f, "restore {lost}"),
             Self::PutRoute(route) => write!(f, "add the route to {}", route.to),
             Self::RemoveRoute(route) => write!(f, "remove the route to {}", route.to),
+            Self::PutTableRoute(table, _) => write!(f, "add a route to table {table}"),
+            Self::RemoveTableRoute(table, _) => write!(f, "remove a route from table {table}"),
+            Self::AddReplyRule(_) => f.write_str("add the routing rule for replies"),
             Self::PutFdbRemote(mac, to) => write!(f, "point forwarding entry {mac} to {to}"),
             Self::PutFdbLocal(mac) => write!(f, "add forwarding entry {mac}"),
             Self::RemoveFdbRemote(mac) | Self::RemoveFdbLocal(mac) => {

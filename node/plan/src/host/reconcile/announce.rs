@@ -41,7 +41,7 @@ pub enum ArpForm {
 }
 
 /// A link's namespace, name, desired state and observed state.
-pub(super) type LinkStates<'a> = (&'a Netns, &'a LinkName, &'a Link, Cow<'a, SeenLink>);
+pub(super) type LinkStates<'a> = (&'a Netns, &'a LinkName, Cow<'a, Link>, Cow<'a, SeenLink>);
 
 /// Returns the actions that update neighbour caches after addresses or neighbour entries change.
 pub(super) fn plan(kept: &[LinkStates<'_>], changes: &[Action]) -> Vec<Action> {

@@ -12,9 +12,14 @@ use alloc::{
 };
 use core::{cmp::Ordering, iter};
 
-use super::{Action, LinkChange, announce, fresh::initial_state};
+use ipnet::IpNet;
+
+use super::{Action, LinkChange, announce, container, fresh::initial_state};
 use crate::{
-    host::links::{Kind, LOOPBACK, Link, Links, Mark, Netns, Seen, SeenLink, Setting, Wanted},
+    host::links::{
+        Kind, LOOPBACK, Link, Links, Mark, Netns, REPLY_TABLE, Route, Seen, SeenLink, Setting,
+        Wanted,
+    },
     records::LinkName,
 };
 
@@ -82,6 +87,9 @@ pub fn plan(wanted: &Wanted, seen: &Seen) -> Plan {
             plan.actions.push(Action::AddLink { at, name, link });
         }
         let there = there.map_or_else(|| Cow::Owned(initial_state(link)), Cow::Borrowed);
+        let is_in_container = matches!(at, Netns::Sandbox(_));
+        let link =
+            if is_in_container { container::adapt(link, &there) } else { Cow::Borrowed(link) };
         kept.push((at, name, link, there));
     }
     for (at, name, link, there) in &kept {
@@ -255,7 +263,7 @@ fn property_changes(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
     {
         changes.push(LinkChange::Port(*port));
     }
-    if !there.up && !link.handed_over {
+    if !there.up && !link.handed_over && !link.stays_down {
         changes.push(LinkChange::Up);
     }
     changes
@@ -283,13 +291,7 @@ fn entry_changes(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
     // Restore the kernel's routes first, because our routes need them to reach their gateways.
     let lost = there.lost.iter().filter(|lost| lost.is_needed_by(link));
     changes.extend(lost.copied().map(LinkChange::Restore));
-    // A route through a gateway may in turn need an on-link route of ours.
-    for has_gateway in [false, true] {
-        let new =
-            link.routes.difference(&there.routes).filter(|it| it.via.is_some() == has_gateway);
-        changes.extend(new.cloned().map(LinkChange::PutRoute));
-    }
-    changes.extend(there.routes.difference(&link.routes).cloned().map(LinkChange::RemoveRoute));
+    route_changes(link, there, &mut changes);
     // There may be ten thousand of each: both maps are walked once, in order.
     let mut stale = Vec::new();
     for (mac, wanted, seen) in merge_join(&link.fdb_remote, &there.fdb_remote) {
@@ -323,6 +325,31 @@ fn entry_changes(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
         changes.extend(gone.copied().map(LinkChange::RemoveFdbLocal));
     }
     changes
+}
+
+fn route_changes(link: &Link, there: &SeenLink, changes: &mut Vec<LinkChange>) {
+    // A route through a gateway may in turn need an on-link route of ours.
+    for has_gateway in [false, true] {
+        let new =
+            link.routes.difference(&there.routes).filter(|it| it.via.is_some() == has_gateway);
+        let was_removed =
+            |it: &Route| it.record().is_some_and(|it| there.table_routes.contains(&it));
+        let new = new.filter(|it| !was_removed(it)).cloned();
+        changes.extend(new.map(LinkChange::PutRoute));
+    }
+    changes.extend(there.routes.difference(&link.routes).cloned().map(LinkChange::RemoveRoute));
+    // These routes come last, because each proves that the changes before it were made.
+    for (table, route) in link.table_routes.difference(&there.table_routes) {
+        if *table == REPLY_TABLE && route.to.addr().is_unspecified() {
+            let is_v6 = route.to.addr().is_ipv6();
+            let own = link.addresses.iter().map(IpNet::addr).filter(|at| at.is_ipv6() == is_v6);
+            changes
+                .extend(own.map(Some).chain(is_v6.then_some(None)).map(LinkChange::AddReplyRule));
+        }
+        changes.push(LinkChange::PutTableRoute(*table, route.clone()));
+    }
+    let stale = there.table_routes.difference(&link.table_routes).cloned();
+    changes.extend(stale.map(|(table, route)| LinkChange::RemoveTableRoute(table, route)));
 }
 
 /// Iterates over the union of two maps' keys in order, with the value from each map.

@@ -3,6 +3,7 @@
 
 mod action;
 mod announce;
+mod container;
 mod diff;
 mod filters;
 mod fresh;

@@ -174,6 +174,12 @@ fn apply_change(link: &mut SeenLink, change: &LinkChange) {
         LinkChange::Restore(lost) => drop(link.lost.remove(lost)),
         LinkChange::PutRoute(route) => drop(link.routes.insert(route.clone())),
         LinkChange::RemoveRoute(route) => drop(link.routes.remove(route)),
+        LinkChange::PutTableRoute(table, route) => {
+            link.table_routes.insert((*table, route.clone()));
+        }
+        LinkChange::RemoveTableRoute(table, route) => {
+            link.table_routes.remove(&(*table, route.clone()));
+        }
         LinkChange::PutFdbRemote(mac, tunnel) => {
             let ours = link.fdb_remote.get(mac).is_none_or(|(_, ours)| *ours);
             link.fdb_remote.insert(*mac, (*tunnel, ours));
@@ -185,7 +191,9 @@ fn apply_change(link: &mut SeenLink, change: &LinkChange) {
             link.neighbours.insert(*address, (*mac, true));
         }
         LinkChange::RemoveNeighbour(address) => drop(link.neighbours.remove(address)),
-        // The caches of neighbours and the host's dynamic entries are not modelled.
-        LinkChange::CorrectNeighbour(..) | LinkChange::Announce(..) => {}
+        // Routing rules, the caches of neighbours and the host's dynamic entries are not modelled.
+        LinkChange::AddReplyRule(_)
+        | LinkChange::CorrectNeighbour(..)
+        | LinkChange::Announce(..) => {}
     }
 }

@@ -172,8 +172,11 @@ impl ForwardingTests {
                     remote_addresses(firewall, it).next()
                 } else {
                     // A network policy would reject the packets, and count them as denied.
-                    let attached = firewall.attached.range(it.network()..=it.broadcast()).copied();
-                    let mut candidates = attached.chain(remote_addresses(firewall, it));
+                    let attached = firewall.attached.range(it.network()..=it.broadcast());
+                    let mut exits =
+                        attached.filter(|at| !firewall.replies_only.contains(at)).peekable();
+                    exits.peek()?;
+                    let mut candidates = exits.copied().chain(remote_addresses(firewall, it));
                     candidates.find(|address| !firewall.is_guarded(*address))
                 }
             });

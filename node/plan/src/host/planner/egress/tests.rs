@@ -84,13 +84,12 @@ fn local(n: u8, on: u8, sandbox: u8, gw_priority: i32) -> Local {
 }
 
 fn link(n: u8) -> EgressLink {
-    EgressLink {
-        network: GATEWAY,
-        interface: "gw0".parse().unwrap(),
-        addresses: vec![format!("10.9.0.{n}/16").parse().unwrap()],
-        mac: Mac([2, 0, 0, 0, 1, n]),
-        id: None,
-    }
+    EgressLink::new(
+        GATEWAY,
+        "gw0".parse().unwrap(),
+        vec![format!("10.9.0.{n}/16").parse().unwrap()],
+        Mac([2, 0, 0, 0, 1, n]),
+    )
 }
 
 /// Attaches as the daemon does: with a link if the container needs one.
@@ -184,7 +183,7 @@ fn egress_link_is_unchanged_when_its_first_network_is_detached() {
     let mut links = |locals: &Locals| {
         planner.handle_locals(Arc::new(locals.clone()));
         let links = planner.plan(&Busy::new()).desired.links.clone();
-        let of_gateway = |link: &crate::host::links::Link| link.mark.network == GATEWAY;
+        let of_gateway = |link: &Link| link.mark.network == GATEWAY;
         let all = links.iter().flat_map(|(at, links)| links.iter().map(move |link| (at, link)));
         let all = all.filter(|(_, (_, link))| of_gateway(link));
         all.map(|(at, (name, link))| (at.clone(), (name.clone(), link.clone()))).collect::<Vec<_>>()

@@ -1,0 +1,59 @@
+//! Decides what a starting container needs in addition to Docker's gateway: an interface for the ports in its
+//! `netnode.publish` label, and a route for outbound IPv6.
+
+use netnode_api::endpoints::{ChangeEndpoint, Endpoint, PrepareContainer};
+
+use crate::{engine::ContainerSummary, env::Env, error::Result, names::service_spec};
+
+/// The network that Docker creates for the outbound traffic of a plugin's containers.
+const GATEWAY_NETWORK: &str = "docker_gwbridge";
+
+/// Lets netnode prepare the sandbox of an endpoint. `container` is `None` if Docker's API is unavailable.
+pub(crate) async fn prepare(
+    env: &Env,
+    (key, endpoint): (&str, &Endpoint),
+    netns: &str,
+    container: Option<&ContainerSummary>,
+) -> Result<()> {
+    let has_v6 = endpoint.addresses.iter().any(|address| address.contains(':'));
+    let prepare = PrepareContainer {
+        netns: netns.to_owned(),
+        // A failed lookup must not stop the container. netnode adds a missing interface after the start.
+        publishes: may_publish(env, endpoint, container).await.unwrap_or(false),
+        ipv6_gateway: has_v6 && !has_v6_gateway(env, container).await.unwrap_or(false),
+    };
+    let change = ChangeEndpoint { prepare: Some(prepare), ..ChangeEndpoint::default() };
+    env.node.change_endpoint(key, &change).await?;
+    Ok(())
+}
+
+/// Whether the container may become a backend of published ports. After a reboot, Docker starts containers before
+/// its API answers, so any container on the network of such a service may be one.
+async fn may_publish(
+    env: &Env,
+    endpoint: &Endpoint,
+    container: Option<&ContainerSummary>,
+) -> Result<bool> {
+    let Some(container) = container else {
+        let all = env.node.services().await?;
+        return Ok(all.iter().any(|it| it.network == endpoint.network && !it.ports.is_empty()));
+    };
+    let Some(spec) = service_spec(container.name(), &container.labels) else { return Ok(false) };
+    if !spec.publish.is_empty() {
+        return Ok(true);
+    }
+    // Ports can also be published with `netdbctl`.
+    Ok(!env.node.service(&spec.service).await?.service.ports.is_empty())
+}
+
+/// Whether one of Docker's own networks gives the container an IPv6 default route.
+async fn has_v6_gateway(env: &Env, container: Option<&ContainerSummary>) -> Result<bool> {
+    let Some(container) = container else { return Ok(false) };
+    let mut own = env.engine.networks().await?;
+    own.retain(|network| network.driver != env.driver && !network.spec.internal);
+    let joined = &container.network_settings.networks;
+    // Docker uses its gateway bridge only if the container has no other gateway.
+    let uses_bridge = !own.iter().any(|network| joined.contains_key(&network.spec.name));
+    let is_gateway = |name| joined.contains_key(name) || (uses_bridge && name == GATEWAY_NETWORK);
+    Ok(own.iter().any(|network| network.spec.enable_v6 && is_gateway(&network.spec.name)))
+}

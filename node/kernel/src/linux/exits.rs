@@ -1,0 +1,105 @@
+//! Reads and adjusts the settings that affect a container's outbound traffic.
+
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    net::{IpAddr, Ipv4Addr},
+};
+
+use netlink_packet_core::{NLM_F_ACK, NLM_F_REPLACE, NLM_F_REQUEST};
+use netlink_packet_route::{
+    AddressFamily, IpProtocol, RouteNetlinkMessage,
+    route::{RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteProtocol},
+    rule::{RuleAction, RuleAttribute, RuleMessage},
+};
+use netnode_plan::host::links::{Kind, REPLY_TABLE};
+
+use super::{
+    PROTOCOL, filter, identity::Namespace, links, namespace::inside, read, socket::Socket,
+    write::family_of,
+};
+
+/// The priority of the rules for replies. VPN clients that choose fixed priorities use 98 and above.
+const REPLY_PRIORITY: u32 = 77;
+/// A priority after that of the main table, which is 32766.
+const LAST_RESORT_PRIORITY: u32 = 32_777;
+/// The smallest MTU of an IPv6 route (RFC 8200, section 5).
+const MIN_MTU_V6: u32 = 1_280;
+
+/// Encodes [`LinkChange::AddReplyRule`](netnode_plan::host::reconcile::LinkChange::AddReplyRule).
+pub(super) fn reply_rule(from: Option<IpAddr>) -> RuleMessage {
+    let mut message = RuleMessage::default();
+    (message.header.family, message.header.src_len) =
+        from.map_or((AddressFamily::Inet6, 0), family_of);
+    message.header.action = RuleAction::ToTable;
+    message.attributes = vec![
+        from.map_or(RuleAttribute::IpProtocol(IpProtocol::Udp), RuleAttribute::Source),
+        RuleAttribute::Priority(if from.is_some() { REPLY_PRIORITY } else { LAST_RESORT_PRIORITY }),
+        RuleAttribute::Table(REPLY_TABLE),
+    ];
+    message
+}
+
+/// Makes a sandbox's UDP servers answer requests to `address` from that address, whatever its default route is.
+///
+/// # Errors
+/// The namespace can't be entered, or the kernel rejected the rules.
+pub fn keep_udp_reply_source(sandbox: &Namespace, address: Ipv4Addr) -> io::Result<()> {
+    filter::udp_replies::install(&mut inside(&sandbox.file, Socket::netfilter)??, address)
+}
+
+/// Whether IPv6 is disabled on an interface of a sandbox. The name `default` stands for new interfaces.
+pub fn is_v6_disabled(sandbox: &Namespace, interface: &str) -> bool {
+    let read = || fs::read(format!("/proc/sys/net/ipv6/conf/{interface}/disable_ipv6"));
+    inside(&sandbox.file, read).flatten().is_ok_and(|value| value.starts_with(b"1"))
+}
+
+/// Sets the MTU of a sandbox's default and reply routes over veth links, unless a route already has one. Never adds a route.
+/// Returns whether the sandbox has such a route that another program installed.
+///
+/// Lowering the MTU of Docker's link instead would drop larger incoming packets without an error, or change the MTU of
+/// Docker's bridge for all containers.
+///
+/// # Errors
+/// The namespace can't be entered, or the kernel rejected a change.
+pub fn limit_default_routes(sandbox: &Namespace, mtu: u32) -> io::Result<bool> {
+    let mut socket = inside(&sandbox.file, Socket::route)??;
+    let all = socket.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
+    let is_veth = |link: &links::RawLink| {
+        link.decode().and_then(|link| read::decode_kind(&link, || None)) == Some(Kind::VethEnd)
+    };
+    let veths = links::dump(&mut socket)?.into_iter().filter(is_veth);
+    let veths: BTreeMap<u32, u32> = veths.map(|link| (link.index(), link.mtu())).collect();
+    let (mut has_foreign, mut seen) = (false, Vec::new());
+    for message in all {
+        let RouteNetlinkMessage::NewRoute(mut found) = message else { continue };
+        let Some((index, route)) = read::route(&found) else { continue };
+        let (is_ours, table) =
+            (found.header.protocol == RouteProtocol::Other(PROTOCOL), read::table_of(&found));
+        let is_default = read::is_in_main_table(&found) && route.to.prefix_len() == 0;
+        // A replacement affects the first route with the same metric.
+        let key = (table, route.to, route.metric);
+        if route.via.is_none() || !(is_default || table == REPLY_TABLE) || seen.contains(&key) {
+            continue;
+        }
+        seen.push(key);
+        let Some(link_mtu) = veths.get(&index) else { continue };
+        has_foreign |= !is_ours;
+        let mtu = if route.to.addr().is_ipv6() { mtu.max(MIN_MTU_V6) } else { mtu };
+        let has_metrics =
+            found.attributes.iter().any(|it| matches!(it, RouteAttribute::Metrics(_)));
+        if *link_mtu <= mtu || has_metrics {
+            continue;
+        }
+        found.header.flags &= RouteFlags::Onlink;
+        found.attributes.retain(|it| !matches!(it, RouteAttribute::CacheInfo(_)));
+        found.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)]));
+        let flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_REPLACE;
+        match socket.request(RouteNetlinkMessage::NewRoute(found), flags) {
+            // The container has just removed the route.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            replaced => drop(replaced?),
+        }
+    }
+    Ok(has_foreign)
+}

@@ -1,0 +1,123 @@
+//! Sets up a container's outbound traffic next to its runtime's gateway, and applies the network's MTU to it.
+//!
+//! Docker 28 creates a container's namespace before it calls the plugin, so the container is complete before its process
+//! starts. Older versions create the namespace after their last call. netnode then works in parallel with Docker, which
+//! still has to set up its resolver and move at least two interfaces.
+
+use std::{sync::Arc, time::Duration};
+
+use netnode_api::endpoints::PrepareContainer;
+use netnode_kernel::{
+    ENGINE_RESOLVER, Namespace, limit_default_routes, listeners_in, open_sandbox,
+};
+use netnode_plan::{
+    host::{links::Exit, planner::Local},
+    records::{EndpointId, Protocol},
+};
+
+use super::{AttachError, Endpoints, change::HAND_OVER_TIMEOUT, sandboxes::SandboxError};
+use crate::runtime::{fallbacks::Fallback, tasks, timers::Retry};
+
+/// The interval between checks while a container starts.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+const ADD_LINK: Fallback = Fallback::degraded(
+    "add the interface for published ports and outbound IPv6",
+    "restart the container",
+);
+const LIMIT_MTU: Fallback = Fallback::degraded(
+    "apply the network's MTU to the container's default route",
+    "large outbound packets may be lost",
+);
+
+impl Endpoints {
+    /// Prepares the container into which a runtime is about to move the interface of an endpoint.
+    pub(super) async fn prepare_container(
+        &self,
+        id: EndpointId,
+        PrepareContainer { netns: path, publishes, ipv6_gateway }: PrepareContainer,
+    ) -> Result<(), AttachError> {
+        let Some(local) = self.planning.local(id) else { return Ok(()) };
+        if !local.handed_over {
+            return Err(SandboxError::NotHandedOver(local.name).into());
+        }
+        if let Some(mtu) = local.exit_mtu {
+            tasks::job("the MTU of a new container", limit_new_gateway(path.clone(), mtu));
+        }
+        if !(publishes || ipv6_gateway) || !self.gateway.can_serve(&local) {
+            return Ok(());
+        }
+        let exit = if ipv6_gateway { Exit::Ipv6 } else { Exit::Replies };
+        if open(&path).await.is_some() {
+            self.add_link(id, (&path, exit), true).await;
+            return Ok(());
+        }
+        // Any error occurs again when the link is added.
+        let _ = self.gateway.ensure_network().await;
+        let endpoints = self.clone();
+        tasks::job("the gateway link of a new container", async move {
+            if wait_for_resolver(&path).await {
+                // The runtime applies the container's own sysctls later.
+                endpoints.add_link(id, (&path, exit), false).await;
+            }
+        });
+        Ok(())
+    }
+
+    /// Adds a gateway link. A failure must not stop the container, whose other traffic doesn't need the link.
+    async fn add_link(&self, id: EndpointId, (path, exit): (&str, Exit), has_sysctls: bool) {
+        let added = async {
+            let sandbox = self.open_live_sandbox(path).await?;
+            self.gateway.add_early_link(id, sandbox.name(), exit, has_sysctls).await?;
+            self.planning.wait_reconciled().await;
+            self.limit_mtu(id).await;
+            Ok::<_, AttachError>(())
+        };
+        ADD_LINK.check_for(&id.to_string(), added.await);
+    }
+
+    /// Applies an endpoint's MTU to the default routes that its container has now.
+    pub(super) async fn limit_mtu(&self, id: EndpointId) {
+        let Some(local) = self.planning.local(id) else { return };
+        let Some((sandbox, mtu)) = self.container_of(&local).zip(local.exit_mtu) else { return };
+        let limited = tasks::blocking(move || limit_default_routes(&sandbox, mtu)).await;
+        LIMIT_MTU.check_for(&id.to_string(), limited);
+    }
+
+    /// The namespace of an endpoint's container, unless it is the host's.
+    pub(super) fn container_of(&self, local: &Local) -> Option<Arc<Namespace>> {
+        let sandbox = self.sandboxes.handles().find(local.link_sandbox()).ok();
+        sandbox.filter(|sandbox| !sandbox.is_hosts())
+    }
+}
+
+async fn open(path: &str) -> Option<Namespace> {
+    let path = path.to_owned();
+    tasks::blocking(move || open_sandbox(&path).ok().filter(|it| !it.is_hosts())).await
+}
+
+/// Waits until Docker has started its resolver in a new namespace. Before that step, Docker 25 and earlier disable
+/// IPv6 on all interfaces.
+async fn wait_for_resolver(path: &str) -> bool {
+    let mut retry = Retry::every(START_POLL_INTERVAL).within(HAND_OVER_TIMEOUT * 6);
+    while retry.next().await {
+        let Some(sandbox) = open(path).await else { continue };
+        let servers = tasks::blocking(move || listeners_in(&sandbox, Protocol::Udp)).await;
+        if servers.is_ok_and(|all| all.iter().any(|at| at.ip() == ENGINE_RESOLVER.ip())) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Limits the MTU of Docker's default route as soon as it appears, because a connection keeps the segment size with
+/// which it started. The periodic check reports any error.
+async fn limit_new_gateway(path: String, mtu: u32) {
+    let mut retry = Retry::every(START_POLL_INTERVAL).within(HAND_OVER_TIMEOUT);
+    while retry.next().await {
+        let Some(sandbox) = open(&path).await else { continue };
+        if tasks::blocking(move || limit_default_routes(&sandbox, mtu)).await.unwrap_or(false) {
+            return;
+        }
+    }
+}

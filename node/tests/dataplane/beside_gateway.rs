@@ -1,0 +1,192 @@
+//! The gateway link of a container whose runtime provides the default route, and the sysctls and routes that belong to
+//! the container.
+
+use std::{
+    io::ErrorKind,
+    net::{IpAddr, UdpSocket},
+    path::Path,
+};
+
+use netnode_api::{
+    endpoints::{AttachEndpoint, ChangeEndpoint, Endpoint, PrepareContainer},
+    networks::CreateNetwork,
+    policies::EndpointPolicy,
+    services::{CreateService, PublishedPort},
+};
+
+use crate::{
+    access_host::plug_into_docker,
+    daemon::{Daemon, until},
+    handed_over::take,
+    lab::{by_hand, in_shell, inside, links},
+    outbound::Site,
+    talk::{Call, ask, ask_udp},
+};
+
+/// A host with Docker's gateway bridge, and the service `web`, which publishes port 80 as 8080 for TCP and UDP.
+fn site(test: &str) -> Option<Site> {
+    let site = Site::new(test, 1)?;
+    by_hand(site.host(0), "ip link add docker_gwbridge up type bridge");
+    by_hand(site.host(0), "ip addr add 198.51.100.1/24 dev docker_gwbridge");
+    let port = |protocol: &str| {
+        let (protocol, mode) = (protocol.into(), "ingress".into());
+        PublishedPort { published: 8080, target: 80, protocol, mode, bind: None, count: None }
+    };
+    let (name, network, ports) = ("web".into(), "web".into(), vec![port("tcp"), port("udp")]);
+    let daemon = &site.daemons[0];
+    let wanted = CreateService { name, network, ports, ..CreateService::default() };
+    daemon.ask(daemon.client.create_service(&wanted)).unwrap();
+    Some(site)
+}
+
+/// Makes the requests of Docker's `Join`.
+fn join(daemon: &Daemon, sandbox: &Path, ipv6_gateway: bool, policy: EndpointPolicy) -> Endpoint {
+    let (network, name, netns) = ("web".into(), "app".into(), "host".into());
+    let wanted = AttachEndpoint {
+        network,
+        name,
+        netns,
+        hand_over: true,
+        policy,
+        ..AttachEndpoint::default()
+    };
+    let endpoint = daemon.ask(daemon.client.attach_endpoint(&wanted)).unwrap();
+    let netns = sandbox.to_str().unwrap().into();
+    let prepare = Some(PrepareContainer { netns, publishes: true, ipv6_gateway });
+    let change = ChangeEndpoint { prepare, ..ChangeEndpoint::default() };
+    daemon.ask(daemon.client.change_endpoint(&endpoint.id, &change)).unwrap()
+}
+
+/// Takes Docker's steps after `Join`, and makes the container a backend.
+fn start(site: &Site, sandbox: &Path, endpoint: &Endpoint) {
+    take(site.host(0), endpoint, sandbox);
+    plug_into_docker(site.host(0), sandbox, 2);
+    let (netns, service) = (Some(sandbox.to_str().unwrap().into()), Some("web".into()));
+    let (daemon, change) =
+        (&site.daemons[0], ChangeEndpoint { netns, service, ..ChangeEndpoint::default() });
+    daemon.until_ready(&daemon.ask(daemon.client.change_endpoint(&endpoint.id, &change)).unwrap());
+    until("the port is open", || ask(site.outside(), "192.0.2.1:8080").is_some());
+}
+
+/// Restarts the daemon, and waits until it has compared the container with its plan.
+fn compare_again(site: &mut Site, sandbox: &Path) {
+    site.daemons[0].stop();
+    by_hand(sandbox, "ip link set gw0 mtu 1400");
+    site.daemons[0].start();
+    until("the link is repaired", || by_hand(sandbox, "ip link show gw0").contains("mtu 1500"));
+}
+
+fn defaults(sandbox: &Path) -> String {
+    ["-4", "-6"].map(|family| by_hand(sandbox, &format!("ip {family} route show default"))).concat()
+}
+
+fn link_addresses(sandbox: &Path) -> Vec<IpAddr> {
+    let shown = by_hand(sandbox, "ip -brief address show dev gw0 scope global");
+    shown.split_whitespace().filter_map(|word| word.split('/').next()?.parse().ok()).collect()
+}
+
+#[test]
+fn only_replies_leave_through_the_link_for_published_ports() {
+    let Some(site) = site("only_replies_leave_through_the_link_for_published_ports") else {
+        return;
+    };
+    let sandbox = site.sandbox("app");
+    let endpoint = join(&site.daemons[0], &sandbox, false, EndpointPolicy::default());
+    assert_eq!(
+        (links(&sandbox), defaults(&sandbox)),
+        (vec!["lo".into(), "gw0".into()], String::new())
+    );
+    let link = by_hand(&sandbox, "ip -o link show gw0");
+    start(&site, &sandbox, &endpoint);
+    assert_eq!(by_hand(&sandbox, "ip -o link show gw0"), link, "the link was recreated");
+    assert!(!defaults(&sandbox).contains("gw0"));
+    let [host, outside] = &site.lab.hosts[..] else { panic!("two hosts") };
+    for (to, client) in
+        [("192.0.2.1:8080".into(), &outside.v4), (format!("[{}]:8080", host.v6), &outside.v6)]
+    {
+        let is_seen =
+            |seen: Option<String>| seen.is_some_and(|seen| seen.ends_with(client.as_str()));
+        until("TCP is answered", || is_seen(ask(site.outside(), &to)));
+        until("UDP is answered", || is_seen(ask_udp(site.outside(), &to)));
+    }
+    let server = inside(site.outside(), || UdpSocket::bind("[::]:99").unwrap());
+    let sources = link_addresses(&sandbox);
+    assert_eq!(sources.len(), 2);
+    for (from, to) in sources.into_iter().zip([&outside.v4, &outside.v6]) {
+        let socket = inside(&sandbox, || UdpSocket::bind((from, 0)).unwrap());
+        socket.send_to(b"past the VPN", (to.as_str(), 99)).unwrap();
+    }
+    // This request follows the datagrams on the same path.
+    assert!(ask_udp(site.outside(), "192.0.2.1:8080").is_some());
+    server.set_nonblocking(true).unwrap();
+    assert!(server.recv(&mut [0; 16]).is_err(), "a datagram has left");
+}
+
+#[test]
+fn a_removed_ipv6_default_route_is_not_restored() {
+    let Some(mut site) = site("a_removed_ipv6_default_route_is_not_restored") else { return };
+    let sandbox = site.sandbox("app");
+    let endpoint = join(&site.daemons[0], &sandbox, true, EndpointPolicy::default());
+    assert!(defaults(&sandbox).contains("gw0"));
+    start(&site, &sandbox, &endpoint);
+    let outside = format!("[{}]:80", site.lab.hosts[1].v6);
+    until("IPv6 leads outside", || ask(&sandbox, &outside).is_some());
+    by_hand(&sandbox, "ip -6 route del default");
+    compare_again(&mut site, &sandbox);
+    assert!(!defaults(&sandbox).contains("gw0"));
+}
+
+#[test]
+fn an_early_link_of_a_restricted_container_is_disconnected_until_its_rules_apply() {
+    let test = "an_early_link_of_a_restricted_container_is_disconnected_until_its_rules_apply";
+    let Some(site) = site(test) else { return };
+    let sandbox = site.sandbox("app");
+    let policy = EndpointPolicy { egress: Some("none".into()), ..EndpointPolicy::default() };
+    let endpoint = join(&site.daemons[0], &sandbox, true, policy);
+    assert!(by_hand(&sandbox, "ip link show gw0").contains("NO-CARRIER"));
+    start(&site, &sandbox, &endpoint);
+}
+
+#[test]
+fn an_early_link_is_removed_if_the_container_fails_to_start() {
+    let Some(site) = site("an_early_link_is_removed_if_the_container_fails_to_start") else {
+        return;
+    };
+    let (sandbox, daemon) = (site.sandbox("app"), &site.daemons[0]);
+    let endpoint = join(daemon, &sandbox, true, EndpointPolicy::default());
+    daemon.ask(daemon.client.remove_endpoint(&endpoint.id)).unwrap();
+    assert_eq!(links(&sandbox), ["lo"]);
+}
+
+#[test]
+fn a_containers_sysctls_are_never_overridden() {
+    let Some(mut site) = Site::new("a_containers_sysctls_are_never_overridden", 1) else { return };
+    let sandbox = site.sandbox("app");
+    let endpoint = site.daemons[0].publish("web", "app", &sandbox, &["8080:80"]).unwrap();
+    let sysctls = "net.ipv6.conf.all.disable_ipv6=1 net.ipv6.conf.eth0.accept_ra=2";
+    by_hand(&sandbox, &format!("busybox sysctl -w {sysctls}"));
+    compare_again(&mut site, &sandbox);
+    in_shell(
+        &sandbox,
+        "cd /proc/sys/net/ipv6/conf; grep -q 2 eth0/accept_ra && ! grep 0 */disable_ipv6",
+    );
+    site.daemons[0].until_ready(&endpoint);
+    assert!(ask(site.outside(), "192.0.2.1:8080").is_some());
+    let over_v6 = format!("[{}]:8080", site.lab.hosts[0].v6);
+    let connect = || Call::to(site.outside(), over_v6.parse().unwrap()).err().map(|it| it.kind());
+    until("IPv6 clients are refused", || connect() == Some(ErrorKind::ConnectionRefused));
+    by_hand(&sandbox, "busybox sysctl -w net.ipv6.conf.all.disable_ipv6=0");
+    until("IPv6 works again", || ask(site.outside(), &over_v6).is_some());
+}
+
+#[test]
+fn the_networks_mtu_applies_to_the_default_routes_of_the_gateway_link() {
+    let test = "the_networks_mtu_applies_to_the_default_routes_of_the_gateway_link";
+    let Some(site) = Site::new(test, 1) else { return };
+    let (name, options) = ("small".into(), [("mtu".into(), "1380".into())].into());
+    let wanted = CreateNetwork { name, options, ..CreateNetwork::default() };
+    let (daemon, sandbox) = (&site.daemons[0], site.sandbox("app"));
+    daemon.ask(daemon.client.create_network(&wanted)).unwrap();
+    daemon.attach("small", "app", &sandbox);
+    assert_eq!(defaults(&sandbox).matches("mtu 1380").count(), 2, "{}", defaults(&sandbox));
+}
