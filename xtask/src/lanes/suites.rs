@@ -22,7 +22,7 @@ const SAMPLE_TESTS: &[&str] =
 /// The engine tests that only long runs include: tests that need Debian 13 or 14, and a scenario that takes
 /// minutes.
 const LONG_ENGINE_TESTS: &str =
-    "test(/::new$|debian_13|podman_5|compose_2|old_and_new_engines|^home_lab::/)";
+    "test(/::new$|debian_13|docker_28|podman_5|compose_2|old_and_new_engines|^home_lab::/)";
 
 pub(super) const BUILD: Lane = Lane {
     name: "build",
