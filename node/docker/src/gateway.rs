@@ -3,7 +3,12 @@
 
 use netnode_api::endpoints::{ChangeEndpoint, Endpoint, PrepareContainer};
 
-use crate::{engine::ContainerSummary, env::Env, error::Result, names::service_spec};
+use crate::{
+    engine::ContainerSummary,
+    env::Env,
+    error::{Result, ignore_not_found},
+    names::service_spec,
+};
 
 /// The network that Docker creates for the outbound traffic of a plugin's containers.
 const GATEWAY_NETWORK: &str = "docker_gwbridge";
@@ -23,8 +28,7 @@ pub(crate) async fn prepare(
         ipv6_gateway: has_v6 && !has_v6_gateway(env, container).await.unwrap_or(false),
     };
     let change = ChangeEndpoint { prepare: Some(prepare), ..ChangeEndpoint::default() };
-    env.node.change_endpoint(key, &change).await?;
-    Ok(())
+    ignore_not_found(env.node.change_endpoint(key, &change).await)
 }
 
 /// Whether the container may become a backend of published ports. After a reboot, Docker starts containers before

@@ -67,7 +67,7 @@ impl Endpoints {
         let id = self.resolve(text)?;
         let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
         if let Some(container) = wanted.prepare.take() {
-            self.prepare_container(id, container).await?;
+            wanted.netns = wanted.netns.or(self.prepare_container(id, container).await?);
             if wanted == Changes::default() {
                 return Ok(self.get(id).ok_or_else(unknown)?);
             }

@@ -18,8 +18,13 @@ use netnode_plan::{
 use super::{AttachError, Endpoints, change::HAND_OVER_TIMEOUT, sandboxes::SandboxError};
 use crate::runtime::{fallbacks::Fallback, tasks, timers::Retry};
 
-/// The interval between checks while a container starts.
+/// The interval between searches for a new namespace, which may examine every process.
+const NAMESPACE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The interval between checks of a namespace that Docker is setting up.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The time that Docker has to create a namespace after its last call to the plugin.
+const NAMESPACE_TIMEOUT: Duration = Duration::from_mins(1);
 
 const ADD_LINK: Fallback = Fallback::degraded(
     "add the interface for published ports and outbound IPv6",
@@ -31,37 +36,81 @@ const LIMIT_MTU: Fallback = Fallback::degraded(
 );
 
 impl Endpoints {
-    /// Prepares the container into which a runtime is about to move the interface of an endpoint.
+    /// Prepares the container into which a runtime is about to move the interface of an endpoint. Returns the
+    /// sandbox if the endpoint can be handed over at once, because netnode itself creates the interface there.
     pub(super) async fn prepare_container(
         &self,
         id: EndpointId,
         PrepareContainer { netns: path, publishes, ipv6_gateway }: PrepareContainer,
-    ) -> Result<(), AttachError> {
-        let Some(local) = self.planning.local(id) else { return Ok(()) };
+    ) -> Result<Option<String>, AttachError> {
+        let Some(local) = self.planning.local(id) else { return Ok(None) };
         if !local.handed_over {
             return Err(SandboxError::NotHandedOver(local.name).into());
         }
+        if self
+            .networks
+            .catalog()
+            .get(local.network)
+            .is_some_and(|on| on.record.driver.is_on_wire())
+        {
+            return Ok(open(&path).await.map(|_| path));
+        }
         if let Some(mtu) = local.exit_mtu {
-            tasks::job("the MTU of a new container", limit_new_gateway(path.clone(), mtu));
+            let limit = self.clone().limit_new_gateway(id, path.clone(), mtu);
+            tasks::job("the MTU of a new container", limit);
         }
         if !(publishes || ipv6_gateway) || !self.gateway.can_serve(&local) {
-            return Ok(());
+            return Ok(None);
         }
         let exit = if ipv6_gateway { Exit::Ipv6 } else { Exit::Replies };
         if open(&path).await.is_some() {
             self.add_link(id, (&path, exit), true).await;
-            return Ok(());
+            return Ok(None);
         }
         // Any error occurs again when the link is added.
         let _ = self.gateway.ensure_network().await;
         let endpoints = self.clone();
         tasks::job("the gateway link of a new container", async move {
-            if wait_for_resolver(&path).await {
-                // The runtime applies the container's own sysctls later.
-                endpoints.add_link(id, (&path, exit), false).await;
-            }
+            // Until Docker 25 has started its resolver, it may still disable IPv6 on all interfaces.
+            endpoints.wait_in_sandbox(id, &path, has_engine_resolver).await?;
+            // Docker applies the container's own sysctls later.
+            endpoints.add_link(id, (&path, exit), false).await;
+            Some(())
         });
-        Ok(())
+        Ok(None)
+    }
+
+    /// Limits the MTU of Docker's default route as soon as it appears, because a connection keeps the segment size
+    /// with which it started. The periodic check reports any error.
+    async fn limit_new_gateway(self, id: EndpointId, path: String, mtu: u32) {
+        let is_limited =
+            move |sandbox: &Namespace| limit_default_routes(sandbox, mtu).unwrap_or(false);
+        self.wait_in_sandbox(id, &path, is_limited).await;
+    }
+
+    /// Waits for a new sandbox, and then until `is_done` or a timeout. Returns `None` if the endpoint is removed
+    /// before the sandbox appears.
+    async fn wait_in_sandbox(
+        &self,
+        id: EndpointId,
+        path: &str,
+        is_done: impl Fn(&Namespace) -> bool + Copy + Send + 'static,
+    ) -> Option<()> {
+        let mut retry = Retry::every(NAMESPACE_POLL_INTERVAL).within(NAMESPACE_TIMEOUT);
+        let sandbox = loop {
+            retry.next().await.then(|| self.planning.local(id))??;
+            if let Some(sandbox) = open(path).await {
+                break Arc::new(sandbox);
+            }
+        };
+        let mut retry = Retry::every(START_POLL_INTERVAL).within(HAND_OVER_TIMEOUT);
+        while retry.next().await {
+            let sandbox = Arc::clone(&sandbox);
+            if tasks::blocking(move || is_done(&sandbox)).await {
+                break;
+            }
+        }
+        Some(())
     }
 
     /// Adds a gateway link. A failure must not stop the container, whose other traffic doesn't need the link.
@@ -96,28 +145,7 @@ async fn open(path: &str) -> Option<Namespace> {
     tasks::blocking(move || open_sandbox(&path).ok().filter(|it| !it.is_hosts())).await
 }
 
-/// Waits until Docker has started its resolver in a new namespace. Before that step, Docker 25 and earlier disable
-/// IPv6 on all interfaces.
-async fn wait_for_resolver(path: &str) -> bool {
-    let mut retry = Retry::every(START_POLL_INTERVAL).within(HAND_OVER_TIMEOUT * 6);
-    while retry.next().await {
-        let Some(sandbox) = open(path).await else { continue };
-        let servers = tasks::blocking(move || listeners_in(&sandbox, Protocol::Udp)).await;
-        if servers.is_ok_and(|all| all.iter().any(|at| at.ip() == ENGINE_RESOLVER.ip())) {
-            return true;
-        }
-    }
-    false
-}
-
-/// Limits the MTU of Docker's default route as soon as it appears, because a connection keeps the segment size with
-/// which it started. The periodic check reports any error.
-async fn limit_new_gateway(path: String, mtu: u32) {
-    let mut retry = Retry::every(START_POLL_INTERVAL).within(HAND_OVER_TIMEOUT);
-    while retry.next().await {
-        let Some(sandbox) = open(&path).await else { continue };
-        if tasks::blocking(move || limit_default_routes(&sandbox, mtu)).await.unwrap_or(false) {
-            return;
-        }
-    }
+fn has_engine_resolver(sandbox: &Namespace) -> bool {
+    let servers = listeners_in(sandbox, Protocol::Udp);
+    servers.is_ok_and(|all| all.iter().any(|at| at.ip() == ENGINE_RESOLVER.ip()))
 }

@@ -204,6 +204,19 @@ async fn a_container_starts_with_all_its_interfaces_on_docker_28() {
             [&["run", "--rm", "--network", "ours"], &labels[..], &[IMAGE, "ls", "/sys/class/net"]];
         assert_eq!(machine.docker(&words.concat()).await.unwrap(), "eth0\neth1\ngw0\nlo");
     }
+    let macvlan = [
+        "--opt",
+        "parent=eth0",
+        "--opt",
+        "netnode.driver=macvlan",
+        "--subnet",
+        "192.0.2.0/24",
+        "lan",
+    ];
+    machine.docker(&[&["network", "create"], DRIVERS[1].1, &macvlan].concat()).await.unwrap();
+    let words =
+        ["run", "--rm", "--network", "lan", "--ip", "192.0.2.77", IMAGE, "ls", "/sys/class/net"];
+    assert_eq!(machine.docker(&words).await.unwrap(), "lo\nnn0");
     until("no gateway link is left", async || {
         let links = machine.run(&["ip", "-o", "link", "show", "type", "bridge"]).await?;
         ensure!(!links.contains("nn-br"), "{links}");
