@@ -1,20 +1,25 @@
 //! Implements netavark's `plugin-API.md` for Podman 5. The driver's name is the file name under which the
 //! plugin is installed.
 
-use std::env;
+mod caller;
+mod network;
+
+use std::{
+    env,
+    io::{self, Write},
+};
 
 use netnode_api::{
-    DEFAULT_SOCKET, SOCKET_VARIABLE,
-    client::{Client, ClientError},
+    DEFAULT_SOCKET, SOCKET_VARIABLE, client::Client, doctor::PluginWarnings,
     endpoints::AttachEndpoint,
-    networks::{CreateNetwork, Network},
 };
+use network::{ID_OPTION, PodmanNetwork};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::{
     Response,
-    attach::{Attached, Attachment, find_network, tear_down},
+    attach::{Attached, Attachment, tear_down},
     block_on,
     failure::{Failure, Kind},
     names::{aliases, candidates, key},
@@ -24,30 +29,6 @@ use crate::{
 
 /// The endpoint key prefix.
 const KEY_PREFIX: &str = "netavark";
-/// The Podman network options that this plugin interprets. All others are passed to the netnode driver.
-const NETWORK_OPTION: &str = "netnode.network";
-const DRIVER_OPTION: &str = "netnode.driver";
-/// The option in which the plugin stores the cluster network's ID.
-const ID_OPTION: &str = "netnode.id";
-
-/// Podman's definition of a network.
-#[derive(Deserialize)]
-struct PodmanNetwork {
-    name: String,
-    options: Option<std::collections::BTreeMap<String, String>>,
-    subnets: Option<Vec<PodmanSubnet>>,
-    #[serde(default)]
-    ipv6_enabled: bool,
-    #[serde(default)]
-    internal: bool,
-}
-
-#[derive(Deserialize)]
-struct PodmanSubnet {
-    subnet: String,
-    gateway: Option<String>,
-    lease_range: Option<Value>,
-}
 
 /// The input of `setup` and `teardown`.
 #[derive(Deserialize)]
@@ -101,7 +82,18 @@ pub(crate) fn handle(arguments: &[&str], input: impl Fn() -> Result<Vec<u8>, Fai
 /// Ensures that the cluster network exists, and returns the definition for Podman to store.
 fn create(input: &[u8]) -> Result<Value, Failure> {
     let mut kept: Map<String, Value> = read(input)?;
-    let wanted = read::<PodmanNetwork>(input)?.create_request()?;
+    let asked = read::<PodmanNetwork>(input)?;
+    let mut unsupported = asked.unsupported();
+    // `dns_enabled` can't tell: Podman's Docker API clears it for every plugin's networks.
+    if caller::has_argument("--disable-dns") {
+        let remedy = "to bypass netnode's resolver, mount your own /etc/resolv.conf";
+        unsupported.push(format!("netnode does not support --disable-dns; {remedy}"));
+    }
+    if !unsupported.is_empty() {
+        let message = format!("network {} was not created: {}", asked.name, unsupported.join(". "));
+        return Err(Failure::new(Kind::Unsupported, message));
+    }
+    let wanted = asked.create_request()?;
     let client = client();
     wait_for_daemon(client.socket());
     let network = block_on(async { Ok(client.create_network(&wanted).await?) })?;
@@ -127,9 +119,23 @@ fn setup(input: &[u8], netns: &str) -> Result<Value, Failure> {
     wait_for_daemon(client.socket());
     let attached = block_on(async {
         asked.network.check(&client.networks().await?)?;
+        // An earlier release accepted these settings, and the network's containers must keep starting.
+        let remedy =
+            |why| format!("{why}. The setting is ignored, so recreate the network without it");
+        let ignored = asked.network.unsupported().into_iter().map(remedy).collect();
+        warn(&client, format!("Podman network {}", asked.network.name), ignored).await;
         asked.attachment(netns).attach(&client).await
     })?;
     Ok(status(&attached))
+}
+
+/// Reports warnings to Podman's user and to `doctor`. An empty list withdraws the source's earlier warnings.
+async fn warn(client: &Client, source: String, messages: Vec<String>) {
+    for message in &messages {
+        let _ = writeln!(io::stderr(), "netnode-cni: {source}: {message}");
+    }
+    // A netnode of an earlier release doesn't have this route.
+    let _ = client.set_warnings(&PluginWarnings { source, messages }).await;
 }
 
 fn status(Attached { endpoint, resolver, .. }: &Attached) -> Value {
@@ -147,58 +153,6 @@ fn status(Attached { endpoint, resolver, .. }: &Attached) -> Value {
 fn teardown(input: &[u8]) -> Result<(), Failure> {
     let key = read::<ContainerRequest>(input)?.key();
     block_on(tear_down(client(), &key))
-}
-
-impl PodmanNetwork {
-    fn cluster_name(&self) -> String {
-        self.option(NETWORK_OPTION).unwrap_or_else(|| self.name.clone())
-    }
-
-    /// Rejects a cluster network that was recreated with settings that differ from Podman's definition.
-    fn check(&self, all: &[Network]) -> Result<(), Failure> {
-        let (Some(found), Some(id)) =
-            (find_network(all, &self.cluster_name()), self.option(ID_OPTION))
-        else {
-            return Ok(());
-        };
-        if found.id == id {
-            return Ok(());
-        }
-        // Don't compare subnets, because Podman copied them from the previous cluster network.
-        let (subnets, gateways, ipv6) = (Vec::new(), Vec::new(), false);
-        let wanted = CreateNetwork { subnets, gateways, ipv6, ..self.create_request()? };
-        Ok(wanted.check(found).map_err(ClientError::Refused)?)
-    }
-
-    fn option(&self, name: &str) -> Option<String> {
-        self.options.as_ref()?.get(name).cloned()
-    }
-
-    fn create_request(&self) -> Result<CreateNetwork, Failure> {
-        let subnets: Vec<&PodmanSubnet> = self.subnets.iter().flatten().collect();
-        if subnets.iter().any(|subnet| subnet.lease_range.is_some()) {
-            let message = "netnode does not support setting an IP range through Podman";
-            let hint = "create the network with `netdbctl network create --ip-range` first, then create it in \
-                 Podman without the range";
-            return Err(Failure::new(Kind::Unsupported, message).with_hint(hint));
-        }
-        let options = self.options.iter().flatten();
-        let of_driver = options.filter(|(name, _)| {
-            ![NETWORK_OPTION, DRIVER_OPTION, ID_OPTION].contains(&name.as_str())
-        });
-        Ok(CreateNetwork {
-            name: self.cluster_name(),
-            driver: self.option(DRIVER_OPTION).unwrap_or_default(),
-            subnets: subnets.iter().map(|subnet| subnet.subnet.clone()).collect(),
-            gateways: subnets.iter().filter_map(|subnet| subnet.gateway.clone()).collect(),
-            options: of_driver.map(|(name, value)| (name.clone(), value.clone())).collect(),
-            ipv6: self.ipv6_enabled && !subnets.iter().any(|subnet| subnet.subnet.contains(':')),
-            internal: self.internal,
-            or_existing: true,
-            compare: true,
-            ..CreateNetwork::default()
-        })
-    }
 }
 
 impl ContainerRequest {
@@ -287,32 +241,6 @@ mod tests {
             (request.addresses, request.published),
             (vec!["10.131.0.2".into()], vec!["8080:80/tcp".into()])
         );
-    }
-
-    #[test]
-    fn podman_network_options_are_converted_to_a_create_request() {
-        let text = r#"{"name":"web","options":{"netnode.network":"shop","netnode.driver":"bridge","mtu":"1400"},
-            "subnets":[{"subnet":"10.9.0.0/16"}]}"#;
-        let wanted = read::<PodmanNetwork>(text.as_bytes()).unwrap().create_request().unwrap();
-        assert_eq!((wanted.name.as_str(), wanted.driver.as_str()), ("shop", "bridge"));
-        assert_eq!(wanted.options.into_iter().collect::<Vec<_>>(), [("mtu".into(), "1400".into())]);
-        let ranged = r#"{"name":"web","subnets":[{"subnet":"10.9.0.0/16","lease_range":{}}]}"#;
-        assert!(read::<PodmanNetwork>(ranged.as_bytes()).unwrap().create_request().is_err());
-    }
-
-    #[test]
-    fn recreated_network_must_match_the_podman_configuration() {
-        let asked = |id: &str| {
-            let options = json!({ "encrypted": "", ID_OPTION: id });
-            let text = json!({ "name": "shop", "options": options, "subnets": [{ "subnet": "10.9.0.0/16" }] });
-            read::<PodmanNetwork>(text.to_string().as_bytes()).unwrap()
-        };
-        let there = [network("shop")];
-        assert!(asked(&there[0].id).check(&there).is_ok());
-        let message = asked("another").check(&there).unwrap_err().to_string();
-        assert!(message.ends_with("option encrypted is false, not true"), "{message}");
-        let sealed = [("encrypted".to_owned(), "true".to_owned())].into();
-        assert!(asked("another").check(&[Network { options: sealed, ..network("shop") }]).is_ok());
     }
 
     #[test]

@@ -1,0 +1,62 @@
+//! Calls `netnode-cni` as netavark does, on hosts without Podman 5.
+
+use anyhow::{Result, bail};
+use netdb_tests::{binaries::Binaries, command::run, engines::Engines, node::Node};
+use serde_json::{Value, json};
+
+/// Calls the plugin on a host. Returns its output, or its error message.
+async fn call(engines: &Engines, host: usize, words: &[&str], input: &Value) -> Result<Value> {
+    let mut shell = engines.machines[host].host.command("sh");
+    shell.args(["-c", r#"printf %s "$0" | "$@""#, &input.to_string()]);
+    shell.arg(Binaries::find()?.netnode.with_file_name("netnode-cni")).args(words);
+    shell.env("NETNODE_SOCKET", engines.cluster.nodes[host].client().socket());
+    let output: Value = serde_json::from_str(&run(&mut shell.into()).await?.stdout)?;
+    match output["error"].as_str() {
+        Some(error) => bail!("{error}"),
+        None => Ok(output),
+    }
+}
+
+/// Attaches a container, whose ID and network namespace have its name, to a network of the first host.
+async fn setup(engines: &Engines, network: &Value, name: &str, options: Value) -> Result<Value> {
+    engines.machines[0].shell(&format!("[ -e /run/netns/{name} ] || ip netns add {name}")).await?;
+    let request = json!({
+        "container_id": name, "container_name": name, "network": network,
+        "network_options": { "interface_name": "eth0", "options": options },
+    });
+    call(engines, 0, &["setup", &format!("/run/netns/{name}")], &request).await
+}
+
+/// The findings of `doctor` about Podman.
+pub(crate) async fn notes(node: &Node) -> String {
+    let findings = node.client().doctor().await.unwrap().findings.into_iter();
+    findings.map(|it| it.what).filter(|it| it.starts_with("Podman")).collect::<Vec<_>>().join("\n")
+}
+
+#[tokio::test]
+async fn an_unsupported_setting_creates_no_network_and_stops_no_container() {
+    let test = "an_unsupported_setting_creates_no_network_and_stops_no_container";
+    let Some(engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
+    let node = &engines.cluster.nodes[0];
+    let routes = json!([{ "destination": "10.5.0.0/16", "gateway": "10.0.0.9" }]);
+    for (field, value, named) in [
+        ("routes", routes.clone(), "--route"),
+        ("network_dns_servers", json!(["10.0.0.53"]), "--dns"),
+        ("network_interface", json!("br7"), "--interface-name"),
+        ("ipam_options", json!({ "driver": "dhcp" }), "--ipam-driver"),
+        ("labels", json!({ "netnode.isolate": "true" }), "netnode.isolate"),
+        ("added_later", json!(true), "added_later"),
+    ] {
+        let network = json!({ "name": "shop", field: value });
+        let error = call(&engines, 0, &["create"], &network).await.unwrap_err().to_string();
+        assert!(error.contains(named), "{error}");
+        assert!(node.client().network("shop").await.is_err(), "{field}");
+    }
+    let network = call(&engines, 0, &["create"], &json!({ "name": "shop" })).await.unwrap();
+    let mut stored_earlier = network.clone();
+    stored_earlier["routes"] = routes;
+    setup(&engines, &stored_earlier, "old", Value::Null).await.unwrap();
+    assert!(notes(node).await.contains("network shop: netnode does not support --route"));
+    setup(&engines, &network, "new", Value::Null).await.unwrap();
+    assert_eq!(notes(node).await, "");
+}

@@ -1,0 +1,38 @@
+//! Podman 5 with netnode's networks and its own. `netavark` has the tests that don't need Podman 5.
+
+use anyhow::Result;
+use netdb_tests::engines::{Engines, IMAGE, Machine};
+
+/// Runs Podman with the words of a line.
+async fn podman(machine: &Machine, line: &str) -> Result<String> {
+    machine.podman(&line.split(' ').collect::<Vec<_>>()).await
+}
+
+/// Runs a shell script in a new container.
+async fn run(machine: &Machine, flags: &[&str], script: &str) -> Result<String> {
+    let parent = format!("--cgroup-parent=/{}", machine.cgroup());
+    machine.podman(&[&["run", &parent], flags, &[IMAGE, "sh", "-c", script]].concat()).await
+}
+
+#[tokio::test]
+async fn podman_5_flags_are_applied_or_refused() {
+    let test = "podman_5_flags_are_applied_or_refused";
+    let Some(engines) = Engines::on_debian_13(test, 1).await.unwrap() else { return };
+    let (node, machine) = (&engines.cluster.nodes[0], &engines.machines[0]);
+    machine.set_up_podman(node).await.unwrap();
+    for flag in [
+        "--route=10.5.0.0/16,10.0.0.9",
+        "--dns=10.0.0.53",
+        "--disable-dns",
+        "--interface-name=br7",
+        "--ipam-driver=dhcp",
+    ] {
+        let error = podman(machine, &format!("network create -d netnode {flag} odd")).await;
+        let (error, name) = (format!("{:#}", error.unwrap_err()), flag.split('=').next().unwrap());
+        assert!(error.contains(&format!("netnode does not support {name}")), "{error}");
+        assert!(node.client().network("odd").await.is_err(), "{flag}");
+    }
+    podman(machine, "network create -d netnode --label team=a plain").await.unwrap();
+    run(machine, &["--rm", "--network=plain"], "true").await.unwrap();
+    assert_eq!(crate::netavark::notes(node).await, "");
+}
