@@ -3,15 +3,21 @@
 
 mod caller;
 mod network;
+mod options;
 
 use std::{
+    collections::BTreeMap,
     env,
     io::{self, Write},
 };
 
 use netnode_api::{
-    DEFAULT_SOCKET, SOCKET_VARIABLE, client::Client, doctor::PluginWarnings,
+    DEFAULT_SOCKET, SOCKET_VARIABLE,
+    client::{Client, ClientError},
+    doctor::PluginWarnings,
     endpoints::AttachEndpoint,
+    error::Code,
+    services::CreateService,
 };
 use network::{ID_OPTION, PodmanNetwork};
 use serde::Deserialize;
@@ -57,6 +63,7 @@ struct NetworkOptions {
     interface_name: String,
     static_ips: Option<Vec<String>>,
     static_mac: Option<String>,
+    options: Option<BTreeMap<String, String>>,
 }
 
 /// Handles a netavark invocation, given its command-line arguments.
@@ -124,9 +131,23 @@ fn setup(input: &[u8], netns: &str) -> Result<Value, Failure> {
             |why| format!("{why}. The setting is ignored, so recreate the network without it");
         let ignored = asked.network.unsupported().into_iter().map(remedy).collect();
         warn(&client, format!("Podman network {}", asked.network.name), ignored).await;
-        asked.attachment(netns).attach(&client).await
+        let attached = asked.attachment(netns)?.attach(&client).await?;
+        ensure_service(&client, &attached).await?;
+        Ok(attached)
     })?;
     Ok(status(&attached))
+}
+
+/// Creates the service of an endpoint that is a backend, unless it exists on the endpoint's network.
+async fn ensure_service(client: &Client, attached: &Attached) -> Result<(), Failure> {
+    let Some(backend) = &attached.endpoint.backend else { return Ok(()) };
+    let (name, network) = (backend.service.clone(), attached.network.id.clone());
+    match client.create_service(&CreateService { name, network, ..CreateService::default() }).await
+    {
+        // netnode doesn't attach a backend of a service on another network.
+        Err(ClientError::Refused(problem)) if problem.code == Code::Exists => Ok(()),
+        created => Ok(created.map(drop)?),
+    }
 }
 
 /// Reports warnings to Podman's user and to `doctor`. An empty list withdraws the source's earlier warnings.
@@ -165,14 +186,14 @@ impl ContainerRequest {
         )
     }
 
-    fn attachment(self, netns: &str) -> Attachment {
+    fn attachment(self, netns: &str) -> Result<Attachment, Failure> {
         let key = self.key();
         let options = self.network_options;
         let names = candidates(&self.container_name, &self.container_id, &options.interface_name);
         // A name that is too long for an endpoint can still be an alias.
         let wanted = [self.container_name].into_iter().chain(options.aliases.into_iter().flatten());
         let (aliases, warnings) = aliases(names.first(), wanted);
-        let request = AttachEndpoint {
+        let mut request = AttachEndpoint {
             aliases,
             addresses: options.static_ips.unwrap_or_default(),
             mac: options.static_mac,
@@ -186,7 +207,14 @@ impl ContainerRequest {
             ports_held: true,
             ..AttachEndpoint::default()
         };
-        Attachment { request, names, warnings, network: self.network.cluster_name(), create: None }
+        options::apply(options.options.unwrap_or_default(), &mut request)?;
+        Ok(Attachment {
+            request,
+            names,
+            warnings,
+            network: self.network.cluster_name(),
+            create: None,
+        })
     }
 }
 
@@ -234,7 +262,7 @@ mod tests {
         let asked: ContainerRequest = read(SETUP.as_bytes()).unwrap();
         let key = asked.key();
         assert_eq!(key, format!("netavark:nv1:{}:eth0", asked.container_id));
-        let Attachment { request, names, network, .. } = asked.attachment("/run/netns/x");
+        let Attachment { request, names, network, .. } = asked.attachment("/run/netns/x").unwrap();
         assert_eq!((names[0].as_str(), network.as_str()), ("v1", "nv1"));
         assert_eq!(request.key, Some(key));
         assert_eq!(

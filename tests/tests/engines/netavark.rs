@@ -60,3 +60,34 @@ async fn an_unsupported_setting_creates_no_network_and_stops_no_container() {
     setup(&engines, &network, "new", Value::Null).await.unwrap();
     assert_eq!(notes(node).await, "");
 }
+
+#[tokio::test]
+async fn per_network_options_set_the_rules_and_the_service() {
+    let test = "per_network_options_set_the_rules_and_the_service";
+    let Some(engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
+    let client = engines.cluster.nodes[0].client();
+    let network = call(&engines, 0, &["create"], &json!({ "name": "shop" })).await.unwrap();
+    for (options, remedy) in [
+        // Podman has split `netnode.allow=web:5432,api:80`.
+        (json!({ "netnode.allow": "web:5432", "api:80": "" }), "separate rules with spaces"),
+        (json!({ "netnode.alow": "web" }), "netnode.allow"),
+        (json!({ "netnode.allow": "web:54e2" }), "web:54e2"),
+        (json!({ "netnode.publish": "80" }), "--publish-add"),
+    ] {
+        let error = setup(&engines, &network, "db1", options).await.unwrap_err().to_string();
+        assert!(error.contains(remedy), "{error}");
+        assert_eq!(client.endpoints().await.unwrap(), []);
+    }
+    let options = json!({ "netnode.allow": "web:5432 api", "netnode.egress": "none", "netnode.service": "db" });
+    for name in ["db1", "db2"] {
+        setup(&engines, &network, name, options.clone()).await.unwrap();
+        let endpoint = client.endpoint(&format!("netavark:shop:{name}:eth0")).await.unwrap();
+        assert_eq!(endpoint.policy.allow.unwrap(), "web:5432 api");
+        assert_eq!(endpoint.policy.egress.unwrap(), "none");
+        assert_eq!(endpoint.backend.unwrap().service, "db");
+    }
+    client.service("db").await.unwrap();
+    let other = call(&engines, 0, &["create"], &json!({ "name": "other" })).await.unwrap();
+    let error = setup(&engines, &other, "db3", options).await.unwrap_err().to_string();
+    assert!(error.contains("service db is on network shop"), "{error}");
+}

@@ -1,7 +1,10 @@
 //! Podman 5 with netnode's networks and its own. `netavark` has the tests that don't need Podman 5.
 
 use anyhow::Result;
-use netdb_tests::engines::{Engines, IMAGE, Machine};
+use netdb_tests::{
+    engines::{Engines, IMAGE, Machine},
+    wait::until,
+};
 
 /// Runs Podman with the words of a line.
 async fn podman(machine: &Machine, line: &str) -> Result<String> {
@@ -35,4 +38,22 @@ async fn podman_5_flags_are_applied_or_refused() {
     podman(machine, "network create -d netnode --label team=a plain").await.unwrap();
     run(machine, &["--rm", "--network=plain"], "true").await.unwrap();
     assert_eq!(crate::netavark::notes(node).await, "");
+}
+
+#[tokio::test]
+async fn podman_5_options_restrict_a_container() {
+    let test = "podman_5_options_restrict_a_container";
+    let Some(engines) = Engines::on_debian_13(test, 1).await.unwrap() else { return };
+    let (node, machine) = (&engines.cluster.nodes[0], &engines.machines[0]);
+    machine.set_up_podman(node).await.unwrap();
+    let network = "--network=shop:netnode.service=db,netnode.allow=web:80 api:81";
+    run(machine, &["--detach", network], "httpd -f -h /etc").await.unwrap();
+    let fetch = async |name| {
+        let flags = ["--rm", "--network=shop", "--name", name];
+        run(machine, &flags, "timeout 2 wget -qO- http://db/passwd || exit 1").await
+    };
+    until("web reaches the service", async || fetch("web").await).await.unwrap();
+    fetch("api").await.unwrap_err();
+    let error = run(machine, &["--network=shop:netnode.allow=web:80,api:81"], "true").await;
+    assert!(format!("{:#}", error.unwrap_err()).contains("separate rules with spaces"));
 }
