@@ -9,6 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{endpoints::Endpoint, ipam::SpaceUsage, node::Who};
 
+/// The label of networks and services that were created through Docker, and are removed when no host uses them.
+pub const DOCKER_LABEL: &str = "netnode.docker";
+/// The cluster-wide table that lists which of those networks Podman has, under the key `NETWORK_ID/NODE_ID`.
+pub const PODMAN_CLAIMS_TABLE: &str = "podman-networks";
+
 /// A request to create a network. The fields correspond to the options of `docker network create`.
 #[allow(clippy::struct_excessive_bools, reason = "options, each on its own")]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

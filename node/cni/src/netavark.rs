@@ -2,6 +2,7 @@
 //! plugin is installed.
 
 mod caller;
+mod claims;
 mod network;
 mod options;
 
@@ -103,7 +104,11 @@ fn create(input: &[u8]) -> Result<Value, Failure> {
     let wanted = asked.create_request()?;
     let client = client();
     wait_for_daemon(client.socket());
-    let network = block_on(async { Ok(client.create_network(&wanted).await?) })?;
+    let network = block_on(async {
+        let network = client.create_network(&wanted).await?;
+        claims::claim(&client, &network).await?;
+        Ok(network)
+    })?;
     let subnet = |subnet: &netnode_api::networks::Subnet| json!({ "subnet": subnet.subnet, "gateway": subnet.gateway });
     kept.insert("subnets".to_owned(), network.subnets.iter().map(subnet).collect());
     kept.insert("internal".to_owned(), network.internal.into());
@@ -132,6 +137,8 @@ fn setup(input: &[u8], netns: &str) -> Result<Value, Failure> {
         let ignored = asked.network.unsupported().into_iter().map(remedy).collect();
         warn(&client, format!("Podman network {}", asked.network.name), ignored).await;
         let attached = asked.attachment(netns)?.attach(&client).await?;
+        // An earlier release didn't claim the network when Podman created it. The next start retries a failure.
+        let _ = claims::claim(&client, &attached.network).await;
         ensure_service(&client, &attached).await?;
         Ok(attached)
     })?;

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use netnode_api::networks::PODMAN_CLAIMS_TABLE;
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -108,7 +109,7 @@ async fn apply_step(env: &Env, registry: &Registry, step: Step) -> Result<bool> 
         Step::Remove { id } => return remove_unused_network(env, &id).await,
         Step::Drop { network } => {
             // This fails while the network is still in use.
-            return Ok(drop_network(env, &network).await.is_ok());
+            return Ok(drop_network(env, &network).await.unwrap_or(false));
         }
     }
     Ok(true)
@@ -180,12 +181,19 @@ async fn claims(env: &Env) -> Result<Vec<Claim>> {
     Ok(claims)
 }
 
-/// Removes a plugin-created network from the cluster, along with its idle services.
-async fn drop_network(env: &Env, network: &str) -> Result<()> {
+/// Removes a plugin-created network from the cluster, along with its idle services. Returns false, and keeps the
+/// network, if Podman has it on a host of the cluster.
+async fn drop_network(env: &Env, network: &str) -> Result<bool> {
+    let prefix = format!("{network}/");
+    let rows = tables::rows(env, PODMAN_CLAIMS_TABLE, &prefix).await?;
+    let has_departed = tables::departure_check(env).await?;
+    if !rows.iter().filter_map(|row| row.key.as_text()?.strip_prefix(&prefix)).all(has_departed) {
+        return Ok(false);
+    }
     for service in env.node.services().await? {
         if is_idle(&service) && service.network == network {
             ignore_not_found(env.node.remove_service(&service.id).await)?;
         }
     }
-    ignore_not_found(env.node.remove_network(network).await)
+    ignore_not_found(env.node.remove_network(network).await).map(|()| true)
 }

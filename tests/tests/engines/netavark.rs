@@ -1,7 +1,8 @@
 //! Calls `netnode-cni` as netavark does, on hosts without Podman 5.
 
-use anyhow::{Result, bail};
-use netdb_tests::{binaries::Binaries, command::run, engines::Engines, node::Node};
+use anyhow::{Result, bail, ensure};
+use netdb_tests::{binaries::Binaries, command::run, engines::Engines, node::Node, wait::until};
+use netnode_api::{networks::PODMAN_CLAIMS_TABLE, rows::RowQuery};
 use serde_json::{Value, json};
 
 /// Calls the plugin on a host. Returns its output, or its error message.
@@ -90,4 +91,39 @@ async fn per_network_options_set_the_rules_and_the_service() {
     let other = call(&engines, 0, &["create"], &json!({ "name": "other" })).await.unwrap();
     let error = setup(&engines, &other, "db3", options).await.unwrap_err().to_string();
     assert!(error.contains("service db is on network shop"), "{error}");
+}
+
+#[tokio::test]
+async fn docker_leaves_a_network_that_podman_has() {
+    let test = "docker_leaves_a_network_that_podman_has";
+    let Some(mut engines) = Engines::without_engines(test, 2).await.unwrap() else { return };
+    engines.machines[1].start_docker(&[]).await.unwrap();
+    let [podman, docker] = [0, 1].map(|host| engines.cluster.nodes[host].client());
+    for name in ["shop", "older", "unused"] {
+        let create = ["network", "create", "-d", "netnode", "--ipam-driver", "null", name];
+        engines.machines[1].docker(&create).await.unwrap();
+        until("both hosts have the network", async || Ok(podman.network(name).await?))
+            .await
+            .unwrap();
+    }
+    let shop = call(&engines, 0, &["create"], &json!({ "name": "shop" })).await.unwrap();
+    // Podman stored this network with an earlier release.
+    setup(&engines, &json!({ "name": "older" }), "first", Value::Null).await.unwrap();
+    podman.remove_endpoint("netavark:older:first:eth0").await.unwrap();
+    let table = Some(PODMAN_CLAIMS_TABLE.to_owned());
+    let query = RowQuery { network: Some("_cluster".into()), table, ..RowQuery::default() };
+    let has_claims = async || {
+        ensure!(docker.rows(&query).await?.collect().await?.len() == 2);
+        Ok(())
+    };
+    until("the Docker host has the claims", has_claims).await.unwrap();
+    engines.machines[1].docker(&["network", "rm", "shop", "older", "unused"]).await.unwrap();
+    let is_removed = async || {
+        ensure!(podman.network("unused").await.is_err());
+        Ok(())
+    };
+    until("the unused network is removed", is_removed).await.unwrap();
+    docker.network("older").await.unwrap();
+    assert_eq!(docker.network("shop").await.unwrap().network.id, shop["options"]["netnode.id"]);
+    setup(&engines, &shop, "second", Value::Null).await.unwrap();
 }

@@ -1,0 +1,47 @@
+//! Keeps Docker hosts from removing a cluster network that Podman has on this host.
+//!
+//! Podman doesn't tell a plugin when it removes a network, so a claim lasts as long as the cluster network.
+
+use netnode_api::{
+    Payload,
+    client::{Client, ClientError},
+    networks::{DOCKER_LABEL, Network, PODMAN_CLAIMS_TABLE},
+    rows::{Lifetime, Operation, RowQuery, Write},
+};
+
+/// The gossip scope that every node replicates.
+const CLUSTER_SCOPE: &str = "_cluster";
+
+/// Claims a network if Docker created it, and deletes this host's claims on networks that no longer exist.
+pub(super) async fn claim(client: &Client, network: &Network) -> Result<(), ClientError> {
+    if !network.labels.contains_key(DOCKER_LABEL) {
+        return Ok(());
+    }
+    let own = format!("/{}", client.status().await?.node);
+    let query = RowQuery {
+        network: Some(CLUSTER_SCOPE.to_owned()),
+        table: Some(PODMAN_CLAIMS_TABLE.to_owned()),
+        lifetime: Some(Lifetime::Cluster),
+        ..RowQuery::default()
+    };
+    let rows = client.rows(&query).await?.collect().await?;
+    let claimed: Vec<_> =
+        rows.iter().filter_map(|row| row.key.as_text()?.strip_suffix(&own)).collect();
+    if claimed.contains(&network.id.as_str()) {
+        return Ok(());
+    }
+    let all = client.networks().await?;
+    let stale = claimed.into_iter().filter(|id| all.iter().all(|other| other.id != *id));
+    for (id, is_claimed) in stale.map(|id| (id, false)).chain([(network.id.as_str(), true)]) {
+        let write = Write {
+            network: CLUSTER_SCOPE.to_owned(),
+            table: PODMAN_CLAIMS_TABLE.to_owned(),
+            lifetime: Lifetime::Cluster,
+            operation: if is_claimed { Operation::Upsert } else { Operation::Delete },
+            key: Payload(format!("{id}{own}").into_bytes()),
+            value: is_claimed.then(|| Payload(Vec::new())),
+        };
+        client.write(&write).await?;
+    }
+    Ok(())
+}
