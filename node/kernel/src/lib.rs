@@ -35,8 +35,8 @@ pub use linux::{
     host_setup, is_dns_redirected, is_dockers_mount, is_roots_port, is_v6_disabled,
     keep_udp_reply_source, limit_default_routes, listeners_in, listening_ports, missing_feature,
     missing_features, missing_modules_advice, missing_sctp, open_dns_sockets, open_sandbox,
-    outside_peers, peer_at, rejects_marked, remove_temporary_tables, reuse_dns_sockets,
-    server_ports, socket_in, supports, swarm_nets, test_firewalls, trace_packet,
+    outside_peers, peer_at, redirect_podman, rejects_marked, remove_temporary_tables,
+    reuse_dns_sockets, server_ports, socket_in, supports, swarm_nets, test_firewalls, trace_packet,
     unprivileged_ports, uplinks,
 };
 

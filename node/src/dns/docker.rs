@@ -93,7 +93,7 @@ impl DescribedContainer<'_> {
 /// the host's `resolv.conf`.
 pub(super) fn upstreams_without_engine(dns: &DnsSettings, host: &[SocketAddr]) -> Upstreams {
     if !dns.servers.is_empty() {
-        return own_servers(dns, |_| true);
+        return own_servers(&dns.servers, |_| true);
     }
     let server = |address: &SocketAddr| {
         let needs_host = address.ip().is_loopback() || address.is_ipv6();
@@ -111,15 +111,15 @@ pub(super) fn restricted_upstreams(
     if dns.servers.is_empty() {
         return Upstreams::Host;
     }
-    own_servers(dns, |address| address.is_loopback() || is_on_network(address))
+    own_servers(&dns.servers, |address| address.is_loopback() || is_on_network(address))
 }
 
-fn own_servers(dns: &DnsSettings, is_in_sandbox: impl Fn(IpAddr) -> bool) -> Upstreams {
+pub(super) fn own_servers(servers: &[IpAddr], is_in_sandbox: impl Fn(IpAddr) -> bool) -> Upstreams {
     let server = |at: &IpAddr| Server {
         address: SocketAddr::new(*at, DEFAULT_DNS.port()),
         is_in_sandbox: is_in_sandbox(*at),
     };
-    Upstreams::Own(dns.servers.iter().take(MAX_SERVERS).map(server).collect())
+    Upstreams::Own(servers.iter().take(MAX_SERVERS).map(server).collect())
 }
 
 /// Writes the addresses of one family to `out`, rotated by `order`.

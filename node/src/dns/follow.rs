@@ -9,6 +9,7 @@ use std::{
 };
 
 use netdb::{CLUSTER_NETWORK, NetDb, NodeId, Stopped};
+use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::{
         dns::{OwnerStatus, lookup_order},
@@ -21,6 +22,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
     hostnames::Hostnames,
+    podman,
     servers::{Sandboxes, Servers},
     store::NameStore,
 };
@@ -28,6 +30,7 @@ use crate::{
     dataplane::planning::EndpointsSnapshot,
     networks::tables::Tables,
     runtime::{
+        fallbacks::Fallback,
         tasks,
         timers::{Retry, ticks},
     },
@@ -40,6 +43,17 @@ const SYNC_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Capacity of the channel that reports newly synced networks.
 const SYNCED_QUEUE_LEN: usize = 64;
 
+const WATCH_PODMAN: Fallback = Fallback::note(
+    Cause::Container,
+    "watch the files of Podman's resolver",
+    "names on Podman's own networks resolve up to a second late. Raise the sysctls `fs.inotify.max_user_*`",
+);
+const READ_PODMAN: Fallback = Fallback::note(
+    Cause::Container,
+    "read the files of Podman's resolver",
+    "a container that is also on one of Podman's own networks resolves the names of only one network",
+);
+
 pub(super) struct UpdateTask {
     pub(super) db: NetDb,
     pub(super) tables: Tables,
@@ -47,6 +61,7 @@ pub(super) struct UpdateTask {
     pub(super) store: Arc<NameStore>,
     pub(super) servers: Servers,
     pub(super) hostnames: Hostnames,
+    pub(super) podman: podman::Watcher,
     pub(super) last: LastInputs,
     /// The networks of each sandbox.
     pub(super) sandboxes: Sandboxes,
@@ -92,6 +107,10 @@ impl UpdateTask {
                     self.tables.latest().await?;
                     self.apply_table_changes();
                     self.store.set_synced(network, true);
+                    Ok(())
+                }
+                () = self.podman.changed() => {
+                    self.update_podman_networks().await;
                     Ok(())
                 }
                 Some(done) = self.stop_requests.recv() => {
@@ -192,6 +211,19 @@ impl UpdateTask {
         self.store.set_hostnames(&paths, named);
         paths.extend(new_limits);
         self.servers.reconcile(&self.sandboxes, Some(&paths)).await;
+        if endpoints.values().any(|local| podman::container_id(local).is_some()) {
+            self.update_podman_networks().await;
+        }
+    }
+
+    /// Rereads Podman's own networks, if Podman has containers on netnode's networks.
+    async fn update_podman_networks(&mut self) {
+        if self.store.has_podman_containers() {
+            WATCH_PODMAN.check(self.podman.arm());
+            let networks = READ_PODMAN.check(tasks::blocking(podman::read_networks).await);
+            self.store.set_podman_networks(networks.unwrap_or_default());
+            self.servers.update_podman_redirects().await;
+        }
     }
 
     /// Rechecks every sandbox: a container may have changed its host name, or released the DNS port.
@@ -199,6 +231,7 @@ impl UpdateTask {
         let named = self.hostnames.read(&self.sandboxes, &self.last.locals).await;
         self.store.set_hostnames(self.sandboxes.keys(), named);
         self.servers.reconcile(&self.sandboxes, None).await;
+        self.update_podman_networks().await;
     }
 
     /// Updates the records of local endpoints that changed, and returns their sandboxes.

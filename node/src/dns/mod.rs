@@ -7,6 +7,7 @@
 //! | `follow` | the task that applies changes to rows, networks and sandboxes |
 //! | `handover` | keeps sockets open across a restart |
 //! | `hostnames` | the host names of sandboxes |
+//! | `podman` | the names on Podman's own networks |
 //! | `query` | diagnostic lookups on behalf of a sandbox |
 //! | `servers` | starts and stops the server of each sandbox, and reports failures |
 //! | `store` | the records of all networks, and each sandbox's view of them |
@@ -20,6 +21,7 @@ mod docker;
 mod follow;
 mod handover;
 mod hostnames;
+mod podman;
 mod query;
 mod servers;
 mod store;
@@ -141,6 +143,7 @@ impl Dns {
                 status_tx,
             ),
             hostnames: Hostnames(endpoints.sandboxes()),
+            podman: podman::Watcher::default(),
             last: LastInputs::default(),
             sandboxes: BTreeMap::new(),
             sync_tasks: BTreeMap::new(),

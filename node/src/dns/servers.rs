@@ -6,7 +6,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io, mem,
-    net::{SocketAddr, UdpSocket},
+    net::{IpAddr, SocketAddr, UdpSocket},
     os::fd::OwnedFd,
     sync::Arc,
     thread,
@@ -19,7 +19,7 @@ use netnode_dns::{Client, Forwarder, OpenSocket, wire::Via};
 use netnode_kernel::{
     DnsSockets, ENGINE_RESOLVER, Namespace, NamespaceId, Sandboxes as OpenSandboxes,
     connect_to_resolver, end_dns_redirect, guard_engine, is_dns_redirected, open_dns_sockets,
-    reuse_dns_sockets,
+    redirect_podman, reuse_dns_sockets,
 };
 use netnode_plan::records::NetworkId;
 use tokio::{
@@ -68,6 +68,11 @@ const REDIRECT_NESTED: Fallback = Fallback::degraded(
     "install the DNS rules for nested containers",
     "kind and its pods cannot resolve netnode's names. Upgrade the kernel",
 );
+const REDIRECT_PODMAN: Fallback = Fallback::degraded(
+    "redirect queries for Podman's resolver in the container",
+    "some lookups of netnode's names fail. Use Linux 5.12 or newer with CONFIG_NFT_NAT, or disconnect the \
+     container from Podman's own networks",
+);
 const TAKE_SOCKETS: Fallback = Fallback::note(
     Cause::Container,
     "take over the DNS sockets of the previous netnode process",
@@ -92,6 +97,8 @@ struct Server {
     files: Vec<OwnedFd>,
     /// Whether Docker's resolver is blocked. Initially unknown, because the block outlives netnode.
     is_guarded: Option<bool>,
+    /// The addresses of Podman's resolver that are redirected. Initially unknown, like `is_guarded`.
+    podman_resolvers: Option<Vec<IpAddr>>,
 }
 
 impl Server {
@@ -106,6 +113,19 @@ impl Server {
         self.set_guarded(false).await?;
         let Some(redirect) = self.files.get(2).map(OwnedFd::try_clone) else { return Ok(()) };
         task::spawn_blocking(move || end_dns_redirect(redirect?, at)).await?
+    }
+
+    /// Takes over the queries for these addresses of Podman's resolver.
+    async fn redirect_podman(&mut self, at: SocketAddr, resolvers: Vec<IpAddr>) -> io::Result<()> {
+        if self.podman_resolvers.as_ref() != Some(&resolvers)
+            && let [udp, _tcp, redirect] = &*self.files
+        {
+            let port = UdpSocket::from(udp.try_clone()?).local_addr()?.port();
+            let (redirect, wanted) = (redirect.try_clone()?, resolvers.clone());
+            task::spawn_blocking(move || redirect_podman(redirect, (at, port), &wanted)).await??;
+            self.podman_resolvers = Some(resolvers);
+        }
+        Ok(())
     }
 
     /// Blocks or unblocks Docker's resolver in the sandbox.
@@ -230,6 +250,16 @@ impl Servers {
         }
     }
 
+    /// Redirects the queries of Podman containers that are also on Podman's own networks.
+    pub(super) async fn update_podman_redirects(&mut self) {
+        let Some(at) = self.settings.listen else { return };
+        for (path, resolvers) in self.store.podman_resolvers() {
+            if let Some(server) = self.running.get_mut(&path) {
+                REDIRECT_PODMAN.check_for(&path, server.redirect_podman(at, resolvers).await);
+            }
+        }
+    }
+
     /// Blocks Docker's resolver while the sandbox's rules limit DNS, and publishes the running server's status.
     async fn update_guard(&mut self, path: &str) {
         let Some(server) = self.running.get_mut(path) else { return };
@@ -309,8 +339,14 @@ impl Servers {
             }
             SERVE.check_for(&sandbox, client.serve(udp, tcp).await);
         });
-        let server =
-            Server { namespace, names, task: task.abort_handle(), files, is_guarded: None };
+        let server = Server {
+            namespace,
+            names,
+            task: task.abort_handle(),
+            files,
+            is_guarded: None,
+            podman_resolvers: None,
+        };
         self.running.insert(path, server);
     }
 

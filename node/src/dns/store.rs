@@ -29,6 +29,7 @@ use super::{
     Settings,
     access::Policies,
     docker::{self, Container, DescribedContainer},
+    podman,
     query::AttachedNetwork,
 };
 
@@ -62,8 +63,17 @@ struct NameData {
     hostnames: BTreeMap<String, Hostname>,
     /// The containers that the Docker plugin has attached, by namespace path.
     containers: BTreeMap<String, Container>,
+    /// The endpoints that the netavark plugin has attached, by namespace path.
+    podman_endpoints: BTreeMap<String, podman::Endpoints>,
+    podman_networks: Vec<podman::Network>,
     /// The namespace paths of device gateways, which resolve external names even on internal networks.
     device_gateways: BTreeSet<String>,
+}
+
+impl NameData {
+    fn podman_container(&self, path: &str) -> Option<podman::Container<'_>> {
+        Some(self.podman_endpoints.get(path)?.on(&self.podman_networks))
+    }
 }
 
 /// The DNS records of all networks. The lock is held for one row update or one query at a time.
@@ -81,20 +91,38 @@ impl NameStore {
         Self { inventory, ..Self::default() }
     }
 
-    /// Records which of these sandboxes belong to Docker's plugin or serve devices. `locals` are all their endpoints.
+    /// Records which of these sandboxes belong to a plugin or serve devices. `locals` are all their endpoints.
     pub(super) fn set_containers(&self, sandboxes: &BTreeSet<String>, locals: &Locals) {
-        let NameData { containers, device_gateways, .. } = &mut *self.write();
+        let NameData { containers, podman_endpoints, device_gateways, .. } = &mut *self.write();
         for path in sandboxes {
             containers.remove(path);
+            podman_endpoints.remove(path);
             device_gateways.remove(path);
         }
         for local in locals.values() {
             if let Some(key) = Container::plugin_key(local) {
                 containers.entry(local.netns.clone()).or_default().add(key, local);
+            } else if let Some(id) = podman::container_id(local) {
+                podman_endpoints.entry(local.netns.clone()).or_default().add(id);
             } else if local.is_device_gateway() {
                 device_gateways.insert(local.netns.clone());
             }
         }
+    }
+
+    pub(super) fn has_podman_containers(&self) -> bool {
+        !self.read().podman_endpoints.is_empty()
+    }
+
+    pub(super) fn set_podman_networks(&self, networks: Vec<podman::Network>) {
+        self.write().podman_networks = networks;
+    }
+
+    /// The addresses of Podman's resolver in each Podman container, by namespace path.
+    pub(super) fn podman_resolvers(&self) -> Vec<(String, Vec<IpAddr>)> {
+        let data = self.read();
+        let all = data.podman_endpoints.iter();
+        all.map(|(path, it)| (path.clone(), it.on(&data.podman_networks).resolvers())).collect()
     }
 
     /// Modifies the zones under the write lock.
@@ -293,6 +321,15 @@ impl SandboxNames {
 
     fn select_upstreams(&self, is_restricted: bool, uses_engine: bool) -> Upstreams {
         let data = self.store.read();
+        let is_on_network = |address: IpAddr| {
+            let networks = self.networks();
+            let own = networks.iter().filter_map(|(id, _)| data.networks.get(id));
+            own.flat_map(|network| &network.subnets).any(|subnet| subnet.contains(&address))
+        };
+        if let Some(servers) = data.podman_container(&self.path).and_then(|it| it.upstreams()) {
+            // Like aardvark-dns, ask from the host, which can't reach a server on an overlay.
+            return docker::own_servers(servers, is_on_network);
+        }
         let Some(container) = data.containers.get(&self.path) else { return Upstreams::Host };
         let index = self.store.inventory.read();
         if uses_engine && !is_restricted && index.is_connected() {
@@ -300,11 +337,7 @@ impl SandboxNames {
         }
         let described = container.find_description(&index);
         match described.as_ref().and_then(|it| it.resolver.dns_settings()) {
-            Some(dns) if is_restricted => docker::restricted_upstreams(dns, |address| {
-                let networks = self.networks();
-                let own = networks.iter().filter_map(|(id, _)| data.networks.get(id));
-                own.flat_map(|network| &network.subnets).any(|subnet| subnet.contains(&address))
-            }),
+            Some(dns) if is_restricted => docker::restricted_upstreams(dns, is_on_network),
             Some(dns) => docker::upstreams_without_engine(dns, &data.name_servers),
             None if is_restricted => Upstreams::Pending,
             None => Upstreams::EngineOnly,
@@ -331,6 +364,12 @@ impl Names for SandboxNames {
             (Resolution::Cluster(name), None) => scope.view.addresses(&name, family, order, out),
         });
         let data = self.store.read();
+        let podman = data.podman_container(&self.path).filter(|_| found == dns::Verdict::NotOurs);
+        let found = match podman.and_then(|it| it.addresses(name)) {
+            Some(all) if all.is_empty() => dns::Verdict::NoName,
+            Some(all) => docker::write_rotated(&all, family, order, out),
+            None => found,
+        };
         if data.search_domains.is_empty() {
             return convert_verdict(found);
         }
@@ -341,6 +380,12 @@ impl Names for SandboxNames {
     }
 
     fn pointers(&self, address: IpAddr, out: &mut Vec<String>) -> Verdict {
+        if let Some(names) =
+            self.store.read().podman_container(&self.path).and_then(|it| it.names(address))
+        {
+            out.extend_from_slice(names);
+            return Verdict::Found;
+        }
         convert_verdict(self.with_scope(|scope| scope.view.pointers(address, out)))
     }
 
@@ -352,6 +397,7 @@ impl Names for SandboxNames {
         let data = self.store.read();
         self.networks().iter().any(|(id, _)| data.networks.get(id).is_none_or(|on| !on.internal))
             || data.device_gateways.contains(&self.path)
+            || data.podman_container(&self.path).is_some_and(podman::Container::may_forward)
     }
 
     fn upstreams(&self, is_restricted: bool) -> Upstreams {

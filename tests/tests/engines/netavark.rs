@@ -1,7 +1,20 @@
 //! Calls `netnode-cni` as netavark does, on hosts without Podman 5.
 
+use std::{
+    net::{SocketAddr, UdpSocket},
+    path::Path,
+    thread,
+};
+
 use anyhow::{Result, bail, ensure};
-use netdb_tests::{binaries::Binaries, command::run, engines::Engines, node::Node, wait::until};
+use netdb_tests::{
+    binaries::Binaries,
+    command::run,
+    engines::{Engines, Machine},
+    namespaces::inside,
+    node::Node,
+    wait::until,
+};
 use netnode_api::{networks::PODMAN_CLAIMS_TABLE, rows::RowQuery};
 use serde_json::{Value, json};
 
@@ -126,4 +139,69 @@ async fn docker_leaves_a_network_that_podman_has() {
     docker.network("older").await.unwrap();
     assert_eq!(docker.network("shop").await.unwrap().network.id, shop["options"]["netnode.id"]);
     setup(&engines, &shop, "second", Value::Null).await.unwrap();
+}
+
+/// Starts a resolver in a network namespace. It answers every query with the address `192.0.2.N`, where N is the last
+/// byte of its own address.
+pub(crate) fn start_resolver(namespace: &Path, at: [u8; 4]) {
+    let socket = inside(namespace, || UdpSocket::bind(SocketAddr::from((at, 53))));
+    let (socket, mut query) = (socket.unwrap().unwrap(), [0; 512]);
+    thread::spawn(move || {
+        while let Ok((_, client)) = socket.recv_from(&mut query) {
+            let end = 12 + query[12..].iter().position(|byte| *byte == 0).unwrap() + 5;
+            let header = [0x81, 0x80, 0, 1, 0, 1, 0, 0, 0, 0];
+            let record = [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 0, 0, 4, 192, 0, 2, at[3]];
+            socket
+                .send_to(&[&query[..2], &header, &query[12..end], &record].concat(), client)
+                .unwrap();
+        }
+    });
+}
+
+/// Waits until a resolver gives a container the expected text for a query.
+async fn wait_answer(machine: &Machine, container: &str, query: &str, expected: &str) {
+    let line = format!("nsenter --net=/run/netns/{container} busybox nslookup {query} || true");
+    let answers = async || {
+        let output = machine.shell(&line).await?;
+        ensure!(output.contains(expected), "{output}");
+        Ok(())
+    };
+    until(&format!("{query} gives {expected}"), answers).await.unwrap();
+}
+
+#[tokio::test]
+async fn both_resolvers_of_a_container_know_the_names_of_both_networks() {
+    let test = "both_resolvers_of_a_container_know_the_names_of_both_networks";
+    let Some(engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
+    start_resolver(&engines.machines[0].host.namespace, [127, 0, 0, 77]);
+    let machine = &engines.machines[0];
+    let network = json!({ "name": "shop", "internal": true });
+    let network = call(&engines, 0, &["create"], &network).await.unwrap();
+    for name in ["web", "other"] {
+        setup(&engines, &network, name, Value::Null).await.unwrap();
+    }
+    // Connect `web` to a network of Podman's, on which nothing answers queries.
+    let script = "nsenter --net=/run/netns/web sh -ec \
+        'ip link add eth1 type veth; ip address add 10.89.0.2/24 dev eth1; ip link set eth1 up'
+        mkdir -p /run/containers/networks/aardvark-dns; cd /run/containers/networks/aardvark-dns
+        printf '10.89.0.1,fd89::1 127.0.0.77\nweb 10.89.0.2  web\n1d 10.89.0.3 fd89::3 DB,sql\n' >own";
+    machine.shell(script).await.unwrap();
+    for resolver in ["10.89.0.1", "127.0.0.11"] {
+        for (query, expected) in [
+            ("-type=a other.", "Name:\tother"),
+            ("-type=a db.", "10.89.0.3"),
+            ("-type=aaaa sql.dns.podman.", "fd89::3"),
+            ("-type=ptr 3.0.89.10.in-addr.arpa.", "name = db"),
+            ("-type=a other.dns.podman.", "NXDOMAIN"),
+            ("-type=a nas.example.", "192.0.2.77"),
+        ] {
+            wait_answer(machine, "web", &format!("{query} {resolver}"), expected).await;
+        }
+    }
+    wait_answer(machine, "other", "-type=a db. 127.0.0.11", "NXDOMAIN").await;
+    machine.shell("rm /run/containers/networks/aardvark-dns/own").await.unwrap();
+    wait_answer(machine, "web", "-type=a db. 127.0.0.11", "NXDOMAIN").await;
+    let is_removed =
+        "nsenter --net=/run/netns/web nft list tables >/run/tables && ! grep podman /run/tables";
+    until("the redirect is removed", async || machine.shell(is_removed).await).await.unwrap();
 }

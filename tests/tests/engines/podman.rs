@@ -1,6 +1,6 @@
 //! Podman 5 with netnode's networks and its own. `netavark` has the tests that don't need Podman 5.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use netdb_tests::{
     engines::{Engines, IMAGE, Machine},
     wait::until,
@@ -56,4 +56,37 @@ async fn podman_5_options_restrict_a_container() {
     fetch("api").await.unwrap_err();
     let error = run(machine, &["--network=shop:netnode.allow=web:80,api:81"], "true").await;
     assert!(format!("{:#}", error.unwrap_err()).contains("separate rules with spaces"));
+}
+
+#[tokio::test]
+async fn podman_5_container_resolves_the_names_of_both_kinds_of_network() {
+    let test = "podman_5_container_resolves_the_names_of_both_kinds_of_network";
+    let Some(engines) = Engines::on_debian_13(test, 1).await.unwrap() else { return };
+    let (node, machine) = (&engines.cluster.nodes[0], &engines.machines[0]);
+    machine.set_up_podman(node).await.unwrap();
+    podman(machine, "network create own").await.unwrap();
+    for network in ["shop", "own"] {
+        let flags = ["--detach", "--network", network, "--name", &format!("on-{network}")];
+        run(machine, &flags, "sleep 3600").await.unwrap();
+    }
+    // musl asks all servers at once, so each must know all names.
+    let script = "for server in $(sed -n 's/^nameserver//p' /etc/resolv.conf); do for name in on-shop on-own; do \
+                  nslookup -type=a $name. $server | grep ^Name; done; done | wc -l";
+    for (container, networks, added) in [
+        ("both", "shop,own", None),
+        ("first", "shop", Some("own")),
+        ("second", "own", Some("shop")),
+    ] {
+        let flags = ["--detach", "--name", container, "--network", networks];
+        run(machine, &flags, "sleep 3600").await.unwrap();
+        if let Some(added) = added {
+            podman(machine, &format!("network connect {added} {container}")).await.unwrap();
+        }
+        let resolves = async || {
+            let count = machine.podman(&["exec", container, "sh", "-c", script]).await?;
+            ensure!(count.trim() == "4", "{count}");
+            Ok(())
+        };
+        until(&format!("{container} resolves both names at both servers"), resolves).await.unwrap();
+    }
 }

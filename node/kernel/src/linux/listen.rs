@@ -1,6 +1,10 @@
 //! Opens the sockets of a DNS server inside a sandbox.
 
-use std::{io, net::SocketAddr, os::fd::OwnedFd};
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    os::fd::OwnedFd,
+};
 
 use netnode_plan::host::reconcile::LinkChange;
 use socket2::{Domain, Type};
@@ -62,6 +66,19 @@ pub fn guard_engine(
         None => inside(&netns.file, Socket::netfilter)??,
     };
     filter::guard_engine(&mut socket, only_port)
+}
+
+/// Redirects a sandbox's queries for Podman's `resolvers` to our server, which answers for an address and listens on
+/// a port. `redirect` is a duplicate of [`DnsSockets::redirect`].
+///
+/// # Errors
+/// The kernel rejected the rules.
+pub fn redirect_podman(
+    redirect: OwnedFd,
+    server: (SocketAddr, u16),
+    resolvers: &[IpAddr],
+) -> io::Result<()> {
+    filter::redirect_podman(&mut redirect.into(), server, resolvers)
 }
 
 /// Whether port 53 is still redirected. A container can delete a table that has no owner. `redirect` is a duplicate

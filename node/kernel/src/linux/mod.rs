@@ -87,7 +87,7 @@ pub use firewall_tests::{Freshness, outside_peers, peer_at, test_firewalls, trac
 pub use identity::{Namespace, NamespaceId};
 pub use listen::{
     ENGINE_RESOLVER, connect_to_resolver, end_dns_redirect, end_host_dns_redirect, guard_engine,
-    is_dns_redirected, open_dns_sockets, reuse_dns_sockets,
+    is_dns_redirected, open_dns_sockets, redirect_podman, reuse_dns_sockets,
 };
 pub use listeners::{listeners_in, listening_ports, server_ports};
 pub use modules::{bridge_tracking_advice, missing_modules_advice};

@@ -13,6 +13,7 @@
 //! | `moved_resolver` | DNS in containers that have moved Docker's resolver to another address |
 //! | `dns_redirect` | redirects port 53 to a sandbox's DNS server |
 //! | `engine_guard` | blocks Docker's resolver in sandboxes with egress rules |
+//! | `podman_redirect` | redirects queries for Podman's resolver to a sandbox's DNS server |
 //! | `resolved` | adds resolved addresses to the sets for domain rules |
 //! | `udp_replies` | corrects the source address of UDP replies in containers with two gateways |
 //! | `numbers` | the kernel's constants |
@@ -28,6 +29,7 @@ mod flows;
 mod foreign;
 mod moved_resolver;
 mod numbers;
+mod podman_redirect;
 mod resolved;
 mod sent;
 #[cfg(test)]
@@ -53,6 +55,7 @@ use self::numbers::{
     GETRULE, GETSET, GETSETELEM, GETTABLE, INET, IP, NETDEV, NEWCHAIN, NEWGEN, NEWRULE, NEWSETELEM,
     NFTABLES, UNSPEC, chain, rule, set, table,
 };
+pub(super) use self::podman_redirect::redirect_podman;
 pub(super) use self::resolved::between_admissions;
 pub(super) use self::trace::{has_foreign_chains, legacy_tables, trace};
 pub use self::{
