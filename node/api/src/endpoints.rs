@@ -111,6 +111,10 @@ pub struct AttachEndpoint {
     /// Reject the request if `policy` has an invalid rule. By default, such a rule is stored and allows nothing.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub validate_policy: bool,
+    /// The IP addresses of the resolvers for the container's external names, in place of the host's resolvers. Only the
+    /// first three are used. They are queried from the host, unless they are on one of the container's networks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dns_servers: Vec<String>,
 }
 
 /// The bandwidth limits of an endpoint, from 1,000 to 100,000,000,000 bits per second. Packets that exceed a limit are

@@ -92,6 +92,11 @@ fn create(input: &[u8]) -> Result<Value, Failure> {
     let mut kept: Map<String, Value> = read(input)?;
     let asked = read::<PodmanNetwork>(input)?;
     let mut unsupported = asked.unsupported();
+    // Podman would reject these servers only after the cluster network has been created.
+    if asked.network_dns_servers.iter().flatten().next().is_some() {
+        let remedy = "create the network without it, then run `podman network update --dns-add`";
+        unsupported.push(format!("netnode does not support --dns here; {remedy}"));
+    }
     // `dns_enabled` can't tell: Podman's Docker API clears it for every plugin's networks.
     if caller::has_argument("--disable-dns") {
         let remedy = "to bypass netnode's resolver, mount your own /etc/resolv.conf";
@@ -136,7 +141,10 @@ fn setup(input: &[u8], netns: &str) -> Result<Value, Failure> {
             |why| format!("{why}. The setting is ignored, so recreate the network without it");
         let ignored = asked.network.unsupported().into_iter().map(remedy).collect();
         warn(&client, format!("Podman network {}", asked.network.name), ignored).await;
-        let attached = asked.attachment(netns)?.attach(&client).await?;
+        let (id, name) = (asked.container_id.clone(), asked.container_name.clone());
+        let mut attachment = asked.attachment(netns)?;
+        caller::apply_container_settings(&client, (&id, &name), &mut attachment.request).await;
+        let attached = attachment.attach(&client).await?;
         // An earlier release didn't claim the network when Podman created it. The next start retries a failure.
         let _ = claims::claim(&client, &attached.network).await;
         ensure_service(&client, &attached).await?;
@@ -212,6 +220,7 @@ impl ContainerRequest {
             key: Some(key),
             // Podman keeps the host ports bound while the container runs.
             ports_held: true,
+            dns_servers: self.network.network_dns_servers.clone().unwrap_or_default(),
             ..AttachEndpoint::default()
         };
         options::apply(options.options.unwrap_or_default(), &mut request)?;

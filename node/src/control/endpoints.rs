@@ -267,6 +267,7 @@ fn attach_request(wanted: AttachEndpoint) -> Result<AttachRequest, ApiError> {
         return Err(Problem::new(Code::Invalid, why).into());
     }
     let addresses = wanted.addresses.iter().map(|address| parse("addresses", address));
+    let dns_servers = wanted.dns_servers.iter().map(|address| parse("dns_servers", address));
     let published = wanted.published.iter().map(|port| Ok(port.parse()?));
     Ok(AttachRequest {
         network: wanted.network,
@@ -294,6 +295,7 @@ fn attach_request(wanted: AttachEndpoint) -> Result<AttachRequest, ApiError> {
         ports_held: wanted.ports_held,
         bandwidth: parse_bandwidth(wanted.bandwidth)?,
         policy: parse_policy(wanted.policy, wanted.validate_policy)?,
+        dns_servers: dns_servers.collect::<Result<_, _>>()?,
     })
 }
 

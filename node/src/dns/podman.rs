@@ -81,27 +81,11 @@ impl Network {
     }
 }
 
-/// The endpoints that the netavark plugin has attached to one sandbox.
-#[derive(Debug, Default)]
-pub(super) struct Endpoints {
-    container_id: String,
-}
-
-impl Endpoints {
-    pub(super) fn add(&mut self, container_id: &str) {
-        container_id.clone_into(&mut self.container_id);
-    }
-
-    pub(super) fn on<'a>(&'a self, all: &'a [Network]) -> Container<'a> {
-        Container { id: &self.container_id, all }
-    }
-}
-
 /// A container's view of Podman's networks.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Container<'a> {
-    id: &'a str,
-    all: &'a [Network],
+    pub(super) id: &'a str,
+    pub(super) all: &'a [Network],
 }
 
 impl<'a> Container<'a> {
@@ -125,10 +109,12 @@ impl<'a> Container<'a> {
         self.networks().flat_map(|network| &network.resolvers).copied().collect()
     }
 
-    /// The container's own upstream servers, or else those of a network. `None` stands for the host's resolvers.
-    pub(super) fn upstreams(self) -> Option<&'a [IpAddr]> {
+    /// The container's own upstream servers, or else those of its endpoints or of a network.
+    pub(super) fn upstreams(self, of_endpoints: Option<&'a [IpAddr]>) -> Option<&'a [IpAddr]> {
         let own = self.networks().filter_map(|it| Some(&*it.members.get(self.id)?.upstreams));
-        own.chain(self.networks().map(|it| &*it.upstreams)).find(|it| !it.is_empty())
+        own.chain(of_endpoints)
+            .chain(self.networks().map(|it| &*it.upstreams))
+            .find(|it| !it.is_empty())
     }
 
     /// Whether aardvark-dns would resolve external names for the container.
@@ -152,6 +138,7 @@ pub(super) struct Watcher(Option<AsyncFd<OwnedFd>>);
 impl Watcher {
     /// Watches the directories that exist. Call this before each read.
     pub(super) fn arm(&mut self) -> io::Result<()> {
+        #[allow(deprecated, reason = "the descriptor stays open; its successor is unsafe to call")]
         let events = match &self.0 {
             Some(events) => events,
             None => self.0.insert(AsyncFd::new(inotify::init(

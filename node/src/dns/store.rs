@@ -63,8 +63,10 @@ struct NameData {
     hostnames: BTreeMap<String, Hostname>,
     /// The containers that the Docker plugin has attached, by namespace path.
     containers: BTreeMap<String, Container>,
-    /// The endpoints that the netavark plugin has attached, by namespace path.
-    podman_endpoints: BTreeMap<String, podman::Endpoints>,
+    /// The upstream resolvers that endpoints have chosen, by namespace path.
+    dns_servers: BTreeMap<String, Vec<IpAddr>>,
+    /// The IDs of the containers that the netavark plugin has attached, by namespace path.
+    podman_ids: BTreeMap<String, String>,
     podman_networks: Vec<podman::Network>,
     /// The namespace paths of device gateways, which resolve external names even on internal networks.
     device_gateways: BTreeSet<String>,
@@ -72,7 +74,7 @@ struct NameData {
 
 impl NameData {
     fn podman_container(&self, path: &str) -> Option<podman::Container<'_>> {
-        Some(self.podman_endpoints.get(path)?.on(&self.podman_networks))
+        Some(podman::Container { id: self.podman_ids.get(path)?, all: &self.podman_networks })
     }
 }
 
@@ -93,17 +95,22 @@ impl NameStore {
 
     /// Records which of these sandboxes belong to a plugin or serve devices. `locals` are all their endpoints.
     pub(super) fn set_containers(&self, sandboxes: &BTreeSet<String>, locals: &Locals) {
-        let NameData { containers, podman_endpoints, device_gateways, .. } = &mut *self.write();
+        let NameData { containers, dns_servers, podman_ids, device_gateways, .. } =
+            &mut *self.write();
         for path in sandboxes {
             containers.remove(path);
-            podman_endpoints.remove(path);
+            dns_servers.remove(path);
+            podman_ids.remove(path);
             device_gateways.remove(path);
         }
         for local in locals.values() {
+            if !local.dns_servers.is_empty() {
+                dns_servers.insert(local.netns.clone(), local.dns_servers.clone());
+            }
             if let Some(key) = Container::plugin_key(local) {
                 containers.entry(local.netns.clone()).or_default().add(key, local);
             } else if let Some(id) = podman::container_id(local) {
-                podman_endpoints.entry(local.netns.clone()).or_default().add(id);
+                podman_ids.insert(local.netns.clone(), id.to_owned());
             } else if local.is_device_gateway() {
                 device_gateways.insert(local.netns.clone());
             }
@@ -111,7 +118,7 @@ impl NameStore {
     }
 
     pub(super) fn has_podman_containers(&self) -> bool {
-        !self.read().podman_endpoints.is_empty()
+        !self.read().podman_ids.is_empty()
     }
 
     pub(super) fn set_podman_networks(&self, networks: Vec<podman::Network>) {
@@ -121,8 +128,8 @@ impl NameStore {
     /// The addresses of Podman's resolver in each Podman container, by namespace path.
     pub(super) fn podman_resolvers(&self) -> Vec<(String, Vec<IpAddr>)> {
         let data = self.read();
-        let all = data.podman_endpoints.iter();
-        all.map(|(path, it)| (path.clone(), it.on(&data.podman_networks).resolvers())).collect()
+        let of = |path: &String| Some((path.clone(), data.podman_container(path)?.resolvers()));
+        data.podman_ids.keys().filter_map(of).collect()
     }
 
     /// Modifies the zones under the write lock.
@@ -326,7 +333,10 @@ impl SandboxNames {
             let own = networks.iter().filter_map(|(id, _)| data.networks.get(id));
             own.flat_map(|network| &network.subnets).any(|subnet| subnet.contains(&address))
         };
-        if let Some(servers) = data.podman_container(&self.path).and_then(|it| it.upstreams()) {
+        let chosen = data.dns_servers.get(&self.path).map(Vec::as_slice);
+        if let Some(servers) =
+            data.podman_container(&self.path).map_or(chosen, |it| it.upstreams(chosen))
+        {
             // Like aardvark-dns, ask from the host, which can't reach a server on an overlay.
             return docker::own_servers(servers, is_on_network);
         }

@@ -6,6 +6,7 @@
 
 use std::{io, mem, net::IpAddr, sync::Arc};
 
+use futures_util::future::OptionFuture;
 use ipnet::IpNet;
 use netdb::{AttachError as ScopeError, Name, NameError, NetDb, Stopped, WriteError};
 use netnode_kernel::{has_ipsec, has_v6};
@@ -82,6 +83,7 @@ pub(crate) struct AttachRequest {
     pub(crate) ports_held: bool,
     pub(crate) bandwidth: Bandwidth,
     pub(crate) policy: PolicyLabels,
+    pub(crate) dns_servers: Vec<IpAddr>,
 }
 
 impl AttachRequest {
@@ -105,6 +107,7 @@ impl AttachRequest {
             ports_held: false,
             bandwidth: Bandwidth::default(),
             policy: PolicyLabels::default(),
+            dns_servers: Vec::new(),
         }
     }
 
@@ -363,10 +366,8 @@ impl Endpoints {
             Some(waiting) => waiting,
             None => self.sandboxes.choose_interface(&request.netns, request.interface).await?,
         };
-        let resolv_conf = match request.resolv_conf {
-            Some((path, text)) => Some(prepare_file(&self.planning, path, text).await?),
-            None => None,
-        };
+        let file = request.resolv_conf.map(|(path, text)| prepare_file(&self.planning, path, text));
+        let resolv_conf = OptionFuture::from(file).await.transpose()?;
         let mut local = Local {
             network,
             name: request.name,
@@ -391,6 +392,7 @@ impl Endpoints {
             bandwidth: request.bandwidth,
             policy,
             exit_mtu: listed.record.exit_mtu(),
+            dns_servers: request.dns_servers,
         };
         self.admit_policy(&local).await?;
         if listed.record.driver.needs_parent() {

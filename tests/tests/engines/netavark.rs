@@ -205,3 +205,19 @@ async fn both_resolvers_of_a_container_know_the_names_of_both_networks() {
         "nsenter --net=/run/netns/web nft list tables >/run/tables && ! grep podman /run/tables";
     until("the redirect is removed", async || machine.shell(is_removed).await).await.unwrap();
 }
+
+#[tokio::test]
+async fn a_networks_dns_servers_apply_and_an_undescribed_container_is_reported() {
+    let test = "a_networks_dns_servers_apply_and_an_undescribed_container_is_reported";
+    let Some(mut engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
+    start_resolver(&engines.machines[0].host.namespace, [127, 0, 0, 77]);
+    let mut network = call(&engines, 0, &["create"], &json!({ "name": "shop" })).await.unwrap();
+    network["network_dns_servers"] = json!(["127.0.0.77"]);
+    let id = "a".repeat(64);
+    setup(&engines, &network, &id, Value::Null).await.unwrap();
+    let node = &mut engines.cluster.nodes[0];
+    assert!(notes(node).await.contains("any --dns option is ignored"));
+    node.kill().unwrap();
+    node.start().await.unwrap();
+    wait_answer(&engines.machines[0], &id, "-type=a nas.example. 127.0.0.11", "192.0.2.77").await;
+}

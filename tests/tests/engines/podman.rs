@@ -5,6 +5,9 @@ use netdb_tests::{
     engines::{Engines, IMAGE, Machine},
     wait::until,
 };
+use netnode_api::endpoints::AttachEndpoint;
+
+use crate::netavark::{notes, start_resolver};
 
 /// Runs Podman with the words of a line.
 async fn podman(machine: &Machine, line: &str) -> Result<String> {
@@ -37,7 +40,7 @@ async fn podman_5_flags_are_applied_or_refused() {
     }
     podman(machine, "network create -d netnode --label team=a plain").await.unwrap();
     run(machine, &["--rm", "--network=plain"], "true").await.unwrap();
-    assert_eq!(crate::netavark::notes(node).await, "");
+    assert_eq!(notes(node).await, "");
 }
 
 #[tokio::test]
@@ -89,4 +92,42 @@ async fn podman_5_container_resolves_the_names_of_both_kinds_of_network() {
         };
         until(&format!("{container} resolves both names at both servers"), resolves).await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn podman_5_dns_options_select_the_upstream_resolver() {
+    let test = "podman_5_dns_options_select_the_upstream_resolver";
+    let Some(engines) = Engines::on_debian_13(test, 1).await.unwrap() else { return };
+    let (node, machine) = (&engines.cluster.nodes[0], &engines.machines[0]);
+    machine.set_up_podman(node).await.unwrap();
+    start_resolver(&machine.host.namespace, [127, 0, 0, 77]);
+    start_resolver(&machine.host.namespace, [127, 0, 0, 78]);
+    podman(machine, "network update --dns-add 127.0.0.78 shop").await.unwrap();
+    // The host has no route to a resolver on the overlay.
+    let sandbox = engines.hosts.namespaces.make("resolver").unwrap();
+    let request = AttachEndpoint {
+        network: "shop".into(),
+        name: "resolver".into(),
+        netns: sandbox.display().to_string(),
+        addresses: vec!["10.244.9.79".into()],
+        ..AttachEndpoint::default()
+    };
+    node.client().attach_endpoint(&request).await.unwrap();
+    start_resolver(&sandbox, [10, 244, 9, 79]);
+    let script = "nslookup -type=a nas.example.";
+    for (flag, expected) in [
+        ("--label=netnode.egress=none", "192.0.2.78"),
+        ("--dns=127.0.0.77", "192.0.2.77"),
+        ("--dns=10.244.9.79", "192.0.2.79"),
+    ] {
+        let flags = ["--network=shop", flag, "--name", expected];
+        let first = run(machine, &flags, script).await.unwrap();
+        let second = podman(machine, &format!("start --attach {expected}")).await.unwrap();
+        assert!(first.contains(expected) && second.contains(expected), "{first}{second}");
+    }
+    let notes = notes(node).await;
+    assert!(
+        notes.contains("label netnode.egress is ignored") && notes.lines().count() == 1,
+        "{notes}"
+    );
 }

@@ -1,13 +1,173 @@
 //! Finds out what Podman doesn't tell a plugin, from the Podman process that the plugin works for.
+//!
+//! That process holds the locks of the container and of all networks. Never run a Podman command that needs them, such
+//! as `inspect` or `ps`.
 
-use std::{fs, os::unix::process::parent_id};
+use std::{
+    collections::BTreeMap, error::Error, fs, net::IpAddr, os::unix::process::parent_id,
+    time::Duration,
+};
+
+use netnode_api::{client::Client, doctor::PluginWarnings, endpoints::AttachEndpoint};
+use serde::Deserialize;
+use tokio::{process::Command, time::timeout};
+
+use super::warn;
+
+const DNS_REMEDY: &str = "use `podman network update --dns-add` instead";
+/// The longest wait for Podman's description of a container.
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The length of a container's ID. The containers of a build have other IDs, and Podman can't describe them.
+const ID_LEN: usize = 64;
+/// The Podman commands that can attach a container. Global options, which select the storage, come before them.
+const COMMANDS: [&str; 12] = [
+    "run",
+    "start",
+    "restart",
+    "init",
+    "container",
+    "pod",
+    "network",
+    "kube",
+    "play",
+    "system",
+    "auto-update",
+    "healthcheck",
+];
+
+/// The parts of `podman generate spec` that concern netnode.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Spec {
+    /// The command line that created the container. Podman 5.8 omits the DNS servers from the other fields.
+    container_create_command: Vec<String>,
+    /// The container's own command, with which that line may end.
+    command: Vec<String>,
+    labels: BTreeMap<String, String>,
+}
+
+impl Spec {
+    /// The values of `--dns`, or `None` if the container wasn't created by `podman run` or `podman create`.
+    fn dns_servers(&self) -> Option<Vec<String>> {
+        let line = &self.container_create_command;
+        let line = line.strip_suffix(&*self.command).unwrap_or(line);
+        let values = line.iter().zip(line.iter().skip(1)).filter_map(|(before, word)| {
+            if before == "--dns" { Some(word.as_str()) } else { word.strip_prefix("--dns=") }
+        });
+        let servers =
+            values.flat_map(|list| list.split(',')).filter(|it| it.parse::<IpAddr>().is_ok());
+        line.iter()
+            .any(|word| word == "run" || word == "create")
+            .then(|| servers.map(str::to_owned).collect())
+    }
+}
 
 /// Whether the parent's command line has this argument. For `create`, Podman 5 is the parent.
 pub(super) fn has_argument(argument: &str) -> bool {
     arguments(parent_id()).iter().any(|word| word == argument)
 }
 
+/// Applies `podman run --dns` to a request, and reports the container's settings that have no effect.
+pub(super) async fn apply_container_settings(
+    client: &Client,
+    (id, name): (&str, &str),
+    request: &mut AttachEndpoint,
+) {
+    if id.len() != ID_LEN {
+        return;
+    }
+    let source = format!("Podman container {name}");
+    let spec = match describe(id).await {
+        Ok(spec) => spec,
+        Err(error) => {
+            let message = format!(
+                "any --dns option is ignored; {DNS_REMEDY}. `podman generate spec` failed: {error}"
+            );
+            return warn(client, source, vec![message]).await;
+        }
+    };
+    match spec.dns_servers() {
+        Some(servers) if !servers.is_empty() => request.dns_servers = servers,
+        None if request.dns_servers.is_empty() => {
+            let message = format!(
+                "if you chose DNS servers for a pod, or for a container that was created through the API, they are \
+                 ignored, because Podman doesn't pass them to plugins; {DNS_REMEDY}"
+            );
+            // Most such containers have no servers of their own, so only `doctor` shows this.
+            let _ = client
+                .set_warnings(&PluginWarnings { source: "Podman".into(), messages: vec![message] })
+                .await;
+        }
+        _ => {}
+    }
+    // Labels aren't applied, because rules must not depend on a lookup that may fail.
+    let ours = spec.labels.into_keys().filter(|key| key.starts_with("netnode."));
+    let warning = |key| {
+        format!(
+            "the label {key} is ignored, because Podman doesn't pass labels to plugins; set netnode.allow, \
+             netnode.egress and netnode.service with `--network NETWORK:KEY=VALUE`"
+        )
+    };
+    warn(client, source, ours.map(warning).collect()).await;
+}
+
+/// Reads a container's configuration with the program and the global options of netavark's parent.
+async fn describe(id: &str) -> Result<Spec, Box<dyn Error>> {
+    let status = fs::read_to_string(format!("/proc/{}/status", parent_id()))?;
+    let podman = status
+        .lines()
+        .find_map(|line| line.strip_prefix("PPid:"))
+        .unwrap_or_default()
+        .trim()
+        .parse()?;
+    let program = format!("/proc/{podman}/exe");
+    if !fs::read_link(&program)?
+        .file_name()
+        .is_some_and(|name| name.as_encoded_bytes().starts_with(b"podman"))
+    {
+        return Err("netavark was not started by Podman".into());
+    }
+    let words = arguments(podman);
+    let global = words.iter().position(|word| COMMANDS.contains(&word.as_str())).unwrap_or(0);
+    let mut command = Command::new(program);
+    command.arg0("podman").args(words.iter().take(global));
+    // The last value of an option counts, and the output must not go to the caller's file.
+    command.args([
+        "--out=",
+        "--noout=false",
+        "--log-level=error",
+        "generate",
+        "spec",
+        "--name=false",
+        id,
+    ]);
+    let output = timeout(DESCRIBE_TIMEOUT, command.kill_on_drop(true).output()).await??;
+    if !output.status.success() {
+        return Err(String::from_utf8_lossy(&output.stderr).trim().into());
+    }
+    Ok(serde_json::from_slice(&output.stdout)?)
+}
+
 fn arguments(process: u32) -> Vec<String> {
     let line = fs::read(format!("/proc/{process}/cmdline")).unwrap_or_default();
     String::from_utf8_lossy(&line).split_terminator('\0').skip(1).map(str::to_owned).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dns_servers_come_from_podmans_options_only() {
+        let words = |line: &str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
+        let servers = |line, command| {
+            let (container_create_command, command) = (words(line), words(command));
+            Spec { container_create_command, command, ..Spec::default() }.dns_servers()
+        };
+        let line =
+            "podman run --dns 10.0.0.1,::1 --dns-search a --dns=10.0.0.2 vpn up --dns 10.0.0.3";
+        assert_eq!(servers(line, "up --dns 10.0.0.3"), Some(words("10.0.0.1 ::1 10.0.0.2")));
+        assert_eq!(servers("podman create --dns none bb", "sh"), Some(Vec::new()));
+        assert_eq!(servers("podman system service", "sh"), None);
+    }
 }

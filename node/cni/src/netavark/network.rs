@@ -33,6 +33,8 @@ pub(super) struct PodmanNetwork {
     ipv6_enabled: bool,
     #[serde(default)]
     internal: bool,
+    /// The servers from `podman network update --dns-add`.
+    pub(super) network_dns_servers: Option<Vec<String>>,
     /// The fields that netnode doesn't apply.
     #[serde(flatten)]
     others: Map<String, Value>,
@@ -55,7 +57,6 @@ impl PodmanNetwork {
         let describe = |(field, value): (&String, &Value)| {
             let (setting, remedy) = match field.as_str() {
                 "routes" => ("--route", "add the route inside the container instead"),
-                "network_dns_servers" => ("--dns", "set `dns_resolvers` in netnode instead"),
                 "network_interface" => {
                     ("--interface-name", "a macvlan network takes `-o parent=INTERFACE` instead")
                 }

@@ -244,7 +244,7 @@ async fn explain_outside(
     match failure {
         Lookup::Failed(status) if own.is_some() => {
             Step::fail("name", "dead-resolver", format!("{asked} can't resolve {name}: {status}")).with_advice(
-                "Docker chose that resolver, from the container's `dns:` key or from its own settings. Check that it \
+                "The container engine chose that resolver, from `dns:`, `--dns` or its own settings. Check that it \
                  is running, and that no VPN or firewall inside the container blocks it.",
             )
         }

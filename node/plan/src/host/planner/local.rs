@@ -90,6 +90,9 @@ pub struct Local {
     /// The MTU of the container's default routes, if the network had the `mtu` option when the endpoint was attached.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_mtu: Option<u32>,
+    /// The resolvers for the sandbox's external names. If the list is empty, the host's resolvers are used.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dns_servers: Vec<IpAddr>,
 }
 
 /// A sandbox's interface on the host's gateway network, which carries traffic out of the cluster.
@@ -228,6 +231,7 @@ impl Local {
             bandwidth: Bandwidth::default(),
             policy: PolicyLabels::default(),
             exit_mtu: None,
+            dns_servers: Vec::new(),
         }
     }
 
