@@ -125,7 +125,13 @@ const BOOTS: &[Boot] = &[
         size: Size::Long,
         options: "-t 3000 -d bullseye",
         binary: DATAPLANE,
-        tests: &["access_commands::", "access_dns::", "access_host::", "dns_fallbacks::"],
+        tests: &[
+            "access_commands::",
+            "access_dns::",
+            "access_host::",
+            "beside_gateway::",
+            "dns_fallbacks::",
+        ],
     },
     Boot {
         size: Size::Long,
