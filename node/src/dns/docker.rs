@@ -102,16 +102,17 @@ pub(super) fn upstreams_without_engine(dns: &DnsSettings, host: &[SocketAddr]) -
     Upstreams::Own(host.iter().take(MAX_SERVERS).map(server).collect())
 }
 
-/// The resolvers of a container with egress rules. Those rules keep port 53 closed, so queries leave from the
-/// container only for a server that is in the container itself or on one of its networks.
+/// The resolvers of a container with egress rules. `has_few_names` is set if the rules allow only certain domains.
+/// The answers then decide where the container may connect, so its own routes must not affect the queries.
 pub(super) fn restricted_upstreams(
     dns: &DnsSettings,
+    has_few_names: bool,
     is_on_network: impl Fn(IpAddr) -> bool,
 ) -> Upstreams {
     if dns.servers.is_empty() {
         return Upstreams::Host;
     }
-    own_servers(&dns.servers, |address| address.is_loopback() || is_on_network(address))
+    own_servers(&dns.servers, |at| !has_few_names || at.is_loopback() || is_on_network(at))
 }
 
 pub(super) fn own_servers(servers: &[IpAddr], is_in_sandbox: impl Fn(IpAddr) -> bool) -> Upstreams {

@@ -46,11 +46,11 @@ impl Dns {
         let access = self.store.policies.subscribe(&sandbox.0);
         let (netns, own) = (self.sandboxes.find(&sandbox.0), self.own_resolvers(&sandbox.0));
         let names = Arc::new(SandboxNames::new(&self.store, &self.settings, sandbox, 0));
-        let mut client =
-            Client::new(Arc::clone(&names) as _, self.forwarder.clone()).with_access(access);
+        let mut client = Client::new(Arc::clone(&names) as _, self.forwarder.clone())
+            .with_access(access.clone());
         if let Ok(netns) = netns {
             let engine = self.settings.listen.filter(|at| *at == ENGINE_RESOLVER);
-            client = client.with_sandbox(socket_opener(netns), engine);
+            client = client.with_sandbox(socket_opener(netns, access), engine);
         }
         let answered = client.look_up(name, kind).await?;
         let asked = name.trim_end_matches('.').to_ascii_lowercase();

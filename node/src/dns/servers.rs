@@ -15,13 +15,13 @@ use std::{
 
 use futures_util::{StreamExt, stream};
 use netnode_api::doctor::Cause;
-use netnode_dns::{Client, Forwarder, OpenSocket, wire::Via};
+use netnode_dns::{Access, Client, Forwarder, OpenSocket, wire::Via};
 use netnode_kernel::{
     DnsSockets, ENGINE_RESOLVER, Namespace, NamespaceId, Sandboxes as OpenSandboxes,
-    connect_to_resolver, end_dns_redirect, guard_engine, is_dns_redirected, open_dns_sockets,
-    redirect_podman, reuse_dns_sockets,
+    connect_to_resolver, end_dns_redirect, guard_engine, is_dns_redirected, is_routed_to_host,
+    open_dns_sockets, redirect_podman, reuse_dns_sockets,
 };
-use netnode_plan::records::NetworkId;
+use netnode_plan::{host::links::HOST, records::NetworkId};
 use tokio::{
     runtime::Handle,
     sync::watch,
@@ -316,7 +316,7 @@ impl Servers {
         let client = Client::new(Arc::clone(&names) as _, self.forwarder.clone())
             .with_access(self.store.policies.subscribe(&path))
             .with_sandbox(
-                socket_opener(netns),
+                socket_opener(netns, self.store.policies.subscribe(&path)),
                 sockets.precede_engine(at).then_some(ENGINE_RESOLVER),
             );
         let DnsSockets { udp, tcp, redirect, rejection } = sockets;
@@ -397,9 +397,16 @@ impl PendingServer {
     }
 }
 
-/// Opens the sockets for queries that are sent from a sandbox.
-pub(super) fn socket_opener(netns: Arc<Namespace>) -> OpenSocket {
-    Arc::new(move |to, via| connect_to_resolver(&netns, to, via == Via::Tcp))
+/// Opens the sockets for queries that are sent from a sandbox. Egress rules keep port 53 closed on the host, so a
+/// restricted sandbox's query starts there instead, if the sandbox itself would have let it out.
+pub(super) fn socket_opener(netns: Arc<Namespace>, access: watch::Receiver<Access>) -> OpenSocket {
+    Arc::new(move |to, via| {
+        let is_restricted = matches!(*access.borrow(), Access::Restricted(_));
+        if is_restricted && is_routed_to_host(&netns, to)? {
+            return connect_to_resolver(&Namespace::open(HOST)?, to, via == Via::Tcp);
+        }
+        connect_to_resolver(&netns, to, via == Via::Tcp)
+    })
 }
 
 /// The name of a sandbox's sockets in the service manager's descriptor store.

@@ -347,7 +347,11 @@ impl SandboxNames {
         }
         let described = container.find_description(&index);
         match described.as_ref().and_then(|it| it.resolver.dns_settings()) {
-            Some(dns) if is_restricted => docker::restricted_upstreams(dns, is_on_network),
+            Some(dns) if is_restricted => docker::restricted_upstreams(
+                dns,
+                self.store.policies.limits_names(&self.path),
+                is_on_network,
+            ),
             Some(dns) => docker::upstreams_without_engine(dns, &data.name_servers),
             None if is_restricted => Upstreams::Pending,
             None => Upstreams::EngineOnly,

@@ -4,14 +4,14 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, Ipv4Addr},
+    net::IpAddr,
     time::Duration,
 };
 
 use netnode_api::doctor::Cause;
 use netnode_kernel::{is_v6_disabled, keep_udp_reply_source};
 use netnode_plan::{
-    host::planner::{Local, Locals},
+    host::planner::{EgressLink, Local, Locals},
     records::{EndpointId, Protocol},
     tables,
 };
@@ -31,8 +31,8 @@ const KEEP_SOURCE: Fallback = Fallback::note(
     "a server that listens on all addresses can't answer on published UDP ports. Use `ports:` for that server",
 );
 
-/// Sandboxes, each with the address at which it receives UDP requests.
-type UdpServers = BTreeSet<(String, Ipv4Addr)>;
+/// Sandboxes, each with an address at which it receives UDP requests.
+type UdpServers = BTreeSet<(String, IpAddr)>;
 
 impl Endpoints {
     /// Runs until the node stops.
@@ -110,10 +110,10 @@ fn udp_servers(locals: &Locals, services: &tables::services::Services) -> UdpSer
     let in_docker = || locals.values().filter(|it| it.handed_over || it.beside_docker);
     let in_docker = || in_docker().filter(|local| !local.is_waiting());
     let serving: BTreeSet<&String> = in_docker().filter(serves_udp).map(|it| &it.netns).collect();
-    let with_address =
-        |local: &Local| match local.egress_link.as_ref()?.addresses.iter().min()?.addr() {
-            IpAddr::V4(address) => Some((local.netns.clone(), address)),
-            IpAddr::V6(_) => None,
-        };
-    in_docker().filter(|local| serving.contains(&local.netns)).filter_map(with_address).collect()
+    let mut servers = UdpServers::new();
+    for local in in_docker().filter(|local| serving.contains(&local.netns)) {
+        let addresses = local.egress_link.iter().flat_map(EgressLink::usable_addresses);
+        servers.extend(addresses.map(|net| (local.netns.clone(), net.addr())));
+    }
+    servers
 }

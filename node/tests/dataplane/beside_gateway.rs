@@ -109,6 +109,15 @@ fn only_replies_leave_through_the_link_for_published_ports() {
         until("TCP is answered", || is_seen(ask(site.outside(), &to)));
         until("UDP is answered", || is_seen(ask_udp(site.outside(), &to)));
     }
+    let unreachable = Call::to(&sandbox, format!("[{}]:80", outside.v6).parse().unwrap());
+    assert_eq!(unreachable.err().map(|it| it.kind()), Some(ErrorKind::NetworkUnreachable));
+    // The container also gets an IPv6 gateway from Docker.
+    in_shell(
+        &sandbox,
+        "ip addr add fd00:d::2/64 dev inner nodad && ip route add default via fd00:d::1",
+    );
+    let over_v6 = format!("[{}]:8080", host.v6);
+    until("UDP is still answered", || ask_udp(site.outside(), &over_v6).is_some());
     let server = inside(site.outside(), || UdpSocket::bind("[::]:99").unwrap());
     let sources = link_addresses(&sandbox);
     assert_eq!(sources.len(), 2);
@@ -123,14 +132,25 @@ fn only_replies_leave_through_the_link_for_published_ports() {
 }
 
 #[test]
-fn a_removed_ipv6_default_route_is_not_restored() {
-    let Some(mut site) = site("a_removed_ipv6_default_route_is_not_restored") else { return };
+fn the_ipv6_default_route_is_restored_unless_the_container_removed_it() {
+    let Some(mut site) = site("the_ipv6_default_route_is_restored_unless_the_container_removed_it")
+    else {
+        return;
+    };
     let sandbox = site.sandbox("app");
     let endpoint = join(&site.daemons[0], &sandbox, true, EndpointPolicy::default());
     assert!(defaults(&sandbox).contains("gw0"));
     start(&site, &sandbox, &endpoint);
     let outside = format!("[{}]:80", site.lab.hosts[1].v6);
     until("IPv6 leads outside", || ask(&sandbox, &outside).is_some());
+    // Release 0.2.0 replaces the route after a rollback.
+    site.daemons[0].stop();
+    let route = by_hand(&sandbox, "ip -6 route show default").replace("2048", "512");
+    in_shell(&sandbox, &format!("ip -6 route del default && ip -6 route add {route}"));
+    site.daemons[0].start();
+    until("the route is back", || {
+        defaults(&sandbox).contains("2048") && !defaults(&sandbox).contains("512")
+    });
     by_hand(&sandbox, "ip -6 route del default");
     compare_again(&mut site, &sandbox);
     assert!(!defaults(&sandbox).contains("gw0"));
@@ -180,13 +200,16 @@ fn a_containers_sysctls_are_never_overridden() {
 }
 
 #[test]
-fn the_networks_mtu_applies_to_the_default_routes_of_the_gateway_link() {
-    let test = "the_networks_mtu_applies_to_the_default_routes_of_the_gateway_link";
+fn the_smallest_mtu_applies_to_the_default_routes_of_the_gateway_link() {
+    let test = "the_smallest_mtu_applies_to_the_default_routes_of_the_gateway_link";
     let Some(site) = Site::new(test, 1) else { return };
-    let (name, options) = ("small".into(), [("mtu".into(), "1380".into())].into());
-    let wanted = CreateNetwork { name, options, ..CreateNetwork::default() };
     let (daemon, sandbox) = (&site.daemons[0], site.sandbox("app"));
-    daemon.ask(daemon.client.create_network(&wanted)).unwrap();
-    daemon.attach("small", "app", &sandbox);
-    assert_eq!(defaults(&sandbox).matches("mtu 1380").count(), 2, "{}", defaults(&sandbox));
+    for (mtu, smallest) in [(1400, 1400), (1300, 1300), (1380, 1300)] {
+        let (name, options) = (format!("net{mtu}"), [("mtu".into(), mtu.to_string())].into());
+        let wanted = CreateNetwork { name, options, ..CreateNetwork::default() };
+        daemon.ask(daemon.client.create_network(&wanted)).unwrap();
+        daemon.attach(&wanted.name, "app", &sandbox);
+        let routes = defaults(&sandbox);
+        assert_eq!(routes.matches(&format!("mtu {smallest}")).count(), 2, "{routes}");
+    }
 }

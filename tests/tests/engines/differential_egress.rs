@@ -154,8 +154,15 @@ async fn network_options_apply_to_outbound_traffic_as_on_dockers_bridge(mut engi
     assert_eq!(seen["exits"], "1; 1; from 192.0.2.1, MSS 1328; from 2001:db8::1, MSS 1308");
     assert_eq!(seen["sources without a route"], "");
 
-    // netnode compares every container with its plan when it starts.
     let (node, machine) = (&mut engines.cluster.nodes[0], &engines.machines[0]);
+    machine.docker(&[&["network", "create"], DRIVERS[1].1, &["plain"]].concat()).await.unwrap();
+    let pid = machine.container("moves", &["--network", "ours"], &[]).await.unwrap();
+    for (verb, network) in [("connect", "plain"), ("disconnect", "ours")] {
+        machine.docker(&["network", verb, network, "moves"]).await.unwrap();
+    }
+    assert_eq!(run_in(machine, pid, "ip -6 route show default").await.unwrap(), "");
+
+    // netnode compares every container with its plan when it starts.
     node.terminate().await.unwrap();
     node.start().await.unwrap();
     machine.container("later", &["--network", "ours"], &[]).await.unwrap();

@@ -102,6 +102,15 @@ async fn allowed_names_go_to_the_containers_own_resolver(mut engines: Engines) {
         assert!(run_in(machine, pid, &direct).await.is_err());
         assert_eq!(outside.who_saw("direct"), [""; 0]);
     }
+    // These rules allow every name, but not the resolver's port.
+    let flags = ["--network", "web", "--label", "netnode.egress=internet:443", "--dns", HEALTHY];
+    let pid = machine.container("vpn", &flags, &[]).await.unwrap();
+    assert_eq!(
+        observe(machine, &outside, pid, "open").await,
+        (WEB_V4.into(), vec![HEALTHY.into()])
+    );
+    kill_switch(machine, pid).await;
+    assert_eq!(observe(machine, &outside, pid, "closed").await, ("failed".into(), vec![]));
     let pid = machine.pid("own").await.unwrap();
     look_up(machine, pid, "own.example").await;
     run_in(machine, pid, &format!("curl -sSm5 http://{WEB_V4}/")).await.unwrap();

@@ -3,20 +3,21 @@
 use std::{
     collections::BTreeMap,
     fs, io,
-    net::{IpAddr, Ipv4Addr},
+    net::{IpAddr, SocketAddr, UdpSocket},
 };
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_REPLACE, NLM_F_REQUEST};
 use netlink_packet_route::{
     AddressFamily, IpProtocol, RouteNetlinkMessage,
     route::{RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteProtocol},
-    rule::{RuleAction, RuleAttribute, RuleMessage},
+    rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange},
 };
-use netnode_plan::host::links::{Kind, REPLY_TABLE};
+use netnode_plan::host::links::{Kind, REPLY_TABLE, Route};
+use socket2::{Domain, Socket as Datagrams, Type};
 
 use super::{
-    PROTOCOL, filter, identity::Namespace, links, namespace::inside, read, socket::Socket,
-    write::family_of,
+    PROTOCOL, filter, identity::Namespace, links, namespace::inside, read, route_address,
+    socket::Socket, write::family_of,
 };
 
 /// The priority of the rules for replies. VPN clients that choose fixed priorities use 98 and above.
@@ -37,6 +38,10 @@ pub(super) fn reply_rule(from: Option<IpAddr>) -> RuleMessage {
         RuleAttribute::Priority(if from.is_some() { REPLY_PRIORITY } else { LAST_RESORT_PRIORITY }),
         RuleAttribute::Table(REPLY_TABLE),
     ];
+    // Without any IPv6 route, the kernel gives a new connection the link's address and tries again. That connection
+    // has no source port yet, and must fail at once.
+    let bound = RuleAttribute::SourcePortRange(RulePortRange { start: 1, end: u16::MAX - 1 });
+    message.attributes.extend(from.filter(IpAddr::is_ipv6).map(|_| bound));
     message
 }
 
@@ -44,7 +49,7 @@ pub(super) fn reply_rule(from: Option<IpAddr>) -> RuleMessage {
 ///
 /// # Errors
 /// The namespace can't be entered, or the kernel rejected the rules.
-pub fn keep_udp_reply_source(sandbox: &Namespace, address: Ipv4Addr) -> io::Result<()> {
+pub fn keep_udp_reply_source(sandbox: &Namespace, address: IpAddr) -> io::Result<()> {
     filter::udp_replies::install(&mut inside(&sandbox.file, Socket::netfilter)??, address)
 }
 
@@ -54,8 +59,8 @@ pub fn is_v6_disabled(sandbox: &Namespace, interface: &str) -> bool {
     inside(&sandbox.file, read).flatten().is_ok_and(|value| value.starts_with(b"1"))
 }
 
-/// Sets the MTU of a sandbox's default and reply routes over veth links, unless a route already has one. Never adds a route.
-/// Returns whether the sandbox has such a route that another program installed.
+/// Lowers the MTU of a sandbox's default and reply routes over veth links, and never adds a route. Returns whether
+/// the sandbox has such a route that another program installed.
 ///
 /// Lowering the MTU of Docker's link instead would drop larger incoming packets without an error, or change the MTU of
 /// Docker's bridge for all containers.
@@ -65,11 +70,7 @@ pub fn is_v6_disabled(sandbox: &Namespace, interface: &str) -> bool {
 pub fn limit_default_routes(sandbox: &Namespace, mtu: u32) -> io::Result<bool> {
     let mut socket = inside(&sandbox.file, Socket::route)??;
     let all = socket.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
-    let is_veth = |link: &links::RawLink| {
-        link.decode().and_then(|link| read::decode_kind(&link, || None)) == Some(Kind::VethEnd)
-    };
-    let veths = links::dump(&mut socket)?.into_iter().filter(is_veth);
-    let veths: BTreeMap<u32, u32> = veths.map(|link| (link.index(), link.mtu())).collect();
+    let veths = veth_mtus(&mut socket)?;
     let (mut has_foreign, mut seen) = (false, Vec::new());
     for message in all {
         let RouteNetlinkMessage::NewRoute(mut found) = message else { continue };
@@ -86,14 +87,21 @@ pub fn limit_default_routes(sandbox: &Namespace, mtu: u32) -> io::Result<bool> {
         let Some(link_mtu) = veths.get(&index) else { continue };
         has_foreign |= !is_ours;
         let mtu = if route.to.addr().is_ipv6() { mtu.max(MIN_MTU_V6) } else { mtu };
-        let has_metrics =
-            found.attributes.iter().any(|it| matches!(it, RouteAttribute::Metrics(_)));
-        if *link_mtu <= mtu || has_metrics {
+        let mut metrics = Vec::new();
+        found.attributes.retain_mut(|attribute| {
+            if let RouteAttribute::Metrics(all) = attribute {
+                metrics.append(all);
+            }
+            !matches!(attribute, RouteAttribute::Metrics(_) | RouteAttribute::CacheInfo(_))
+        });
+        let current = metrics.extract_if(.., |it| matches!(it, RouteMetric::Mtu(_))).next();
+        if *link_mtu <= mtu || matches!(current, Some(RouteMetric::Mtu(current)) if current <= mtu)
+        {
             continue;
         }
+        metrics.push(RouteMetric::Mtu(mtu));
+        found.attributes.push(RouteAttribute::Metrics(metrics));
         found.header.flags &= RouteFlags::Onlink;
-        found.attributes.retain(|it| !matches!(it, RouteAttribute::CacheInfo(_)));
-        found.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)]));
         let flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_REPLACE;
         match socket.request(RouteNetlinkMessage::NewRoute(found), flags) {
             // The container has just removed the route.
@@ -102,4 +110,45 @@ pub fn limit_default_routes(sandbox: &Namespace, mtu: u32) -> io::Result<bool> {
         }
     }
     Ok(has_foreign)
+}
+
+/// Whether a sandbox's own datagram to `to` would arrive at the host. It would not if the sandbox's firewall drops it,
+/// or if the route leads into a tunnel or stays on one of the sandbox's networks.
+///
+/// # Errors
+/// The namespace can't be entered, or has no route to the address.
+pub fn is_routed_to_host(sandbox: &Namespace, to: SocketAddr) -> io::Result<bool> {
+    // The test datagram would count as a denied connection if the host itself received it.
+    if !to.ip().is_loopback() && UdpSocket::bind((to.ip(), 0)).is_ok() {
+        return Ok(true);
+    }
+    let open = || {
+        Ok::<_, io::Error>((
+            Socket::route()?,
+            Datagrams::new(Domain::for_address(to), Type::DGRAM, None)?,
+        ))
+    };
+    let (mut socket, test) = inside(&sandbox.file, open)??;
+    let mut message = RouteMessage::default();
+    (message.header.address_family, message.header.destination_prefix_length) = family_of(to.ip());
+    message.attributes.push(RouteAttribute::Destination(route_address(to.ip())));
+    let found = socket.request(RouteNetlinkMessage::GetRoute(message), NLM_F_REQUEST)?;
+    let Some(RouteNetlinkMessage::NewRoute(found)) = found else { return Ok(false) };
+    let Some((index, Route { via: Some(_), .. })) = read::route(&found) else { return Ok(false) };
+    // The empty datagram expires at the host, before its policy rules.
+    if to.is_ipv4() {
+        test.set_ttl_v4(1)?
+    } else {
+        test.set_unicast_hops_v6(1)?
+    }
+    Ok(veth_mtus(&mut socket)?.contains_key(&index) && test.send_to(&[], &to.into()).is_ok())
+}
+
+/// The MTU of each veth link, by index.
+fn veth_mtus(socket: &mut Socket) -> io::Result<BTreeMap<u32, u32>> {
+    let is_veth = |link: &links::RawLink| {
+        link.decode().and_then(|link| read::decode_kind(&link, || None)) == Some(Kind::VethEnd)
+    };
+    let veths = links::dump(socket)?.into_iter().filter(is_veth);
+    Ok(veths.map(|link| (link.index(), link.mtu())).collect())
 }

@@ -78,7 +78,7 @@ pub use capabilities::{
 pub use container::{ProcessRoot, socket_in};
 pub use dns_sockets::DnsSockets;
 pub use docker_gateway::docker_gateway;
-pub use exits::{is_v6_disabled, keep_udp_reply_source, limit_default_routes};
+pub use exits::{is_routed_to_host, is_v6_disabled, keep_udp_reply_source, limit_default_routes};
 pub use filter::{
     DomainSets, FlowCount, FlowCounter, FlowCounters, SentCounter, docker_uses_nftables,
     remove_temporary_tables,

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, mem, sync::Arc};
 use ipnet::IpNet;
 use netnode_api::doctor::Cause;
 use netnode_plan::{
-    host::planner::{EgressLink, Local, Locals, Taken, settle},
+    host::planner::{EgressLink, Local, Locals, Taken, settle, withdraw_ipv6_exit},
     records::{EndpointId, NetworkId},
 };
 use tokio::sync::oneshot;
@@ -192,7 +192,9 @@ impl Planning {
             Some(before) => {
                 (local.default_route, local.egress_link) = (false, None);
                 let link = before.egress_link.map(|link| (id, link));
-                settle(&mut locals, &before.netns, &catalog, link)
+                let freed = settle(&mut locals, &before.netns, &catalog, link);
+                withdraw_ipv6_exit(&mut locals, &before.netns, &catalog);
+                freed
             }
             None => Vec::new(),
         };

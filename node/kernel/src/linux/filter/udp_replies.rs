@@ -6,7 +6,7 @@
 //! The rules remember each client instead of matching the server's port, because an application may also use that
 //! port for its own traffic, which has to follow the default route.
 
-use std::{io, net::Ipv4Addr};
+use std::{io, net::IpAddr};
 
 use netlink_packet_core::NLM_F_CREATE;
 use netnode_plan::host::firewall::{Expr, Header, Meta, Protocol, Register};
@@ -14,67 +14,84 @@ use netnode_plan::host::firewall::{Expr, Header, Meta, Protocol, Register};
 use super::{
     builder::{RuleBuilder, SCRATCH, Transaction},
     dns_redirect::{
-        ADDRESS_TYPE, DESTINATION_OFFSET, DESTINATION_PORT, ENGINE, LOCAL_IN, LOCAL_OUT,
-        SOURCE_OFFSET, SOURCE_PORT, has_chain,
+        ADDRESS_TYPE, DESTINATION_OFFSET, DESTINATION_PORT, LOCAL_IN, LOCAL_OUT, SOURCE_OFFSET,
+        SOURCE_PORT, has_chain,
     },
-    encode::register,
+    encode::{payload, register},
     moved_resolver::PORT_TYPE,
-    numbers::{IP, NEWSET, dynset, set},
+    numbers::{IP, IP6, NEWSET, dynset, expr, set},
 };
 use crate::linux::{attributes::Attributes, socket::Socket};
 
 const TABLE: &str = "netnode-replies";
-/// Holds the address and port of each client, and the server's port. The kernel limits it to 65,535 entries.
+/// Holds the port of each client, the server's port and the client's address. The kernel limits it to 65,535 entries.
 const CLIENTS: &str = "clients";
 const OUTPUT_CHAIN: &str = "out";
 /// How long a client is remembered after its last request. Conntrack's timeout for UDP streams is shorter.
 const CLIENT_TIMEOUT_MS: u64 = 180_000;
 /// A priority before connection tracking, which must see the corrected address.
 const PRIORITY: i32 = -310;
-/// The first of the three registers of a key.
+/// The first register of a key.
 const KEY: Register = Register(4);
+/// The type by which `nft` prints IPv6 addresses.
+const ADDRESS_TYPE_V6: u32 = 8;
 
 /// Installs the rules for requests to `address`, unless the socket's namespace has them.
-pub(in super::super) fn install(socket: &mut Socket, address: Ipv4Addr) -> io::Result<()> {
-    let input_chain = format!("to-{address}");
-    if has_chain(socket, ENGINE, TABLE, &input_chain) {
+pub(in super::super) fn install(socket: &mut Socket, address: IpAddr) -> io::Result<()> {
+    let input_chain = format!("to-{address}").replace(':', "-");
+    if has_chain(socket, (address, 0).into(), TABLE, &input_chain) {
         return Ok(());
     }
-    let mut transaction = Transaction::replacing_table(IP, TABLE);
+    let (family, address_type, bytes, length, (source, destination)) = match address {
+        IpAddr::V4(at) => {
+            (IP, ADDRESS_TYPE, at.octets().to_vec(), 4, (SOURCE_OFFSET, DESTINATION_OFFSET))
+        }
+        IpAddr::V6(at) => (IP6, ADDRESS_TYPE_V6, at.octets().to_vec(), 16, (8, 24)),
+    };
+    let mut transaction = Transaction::replacing_table(family, TABLE);
     let clients = Attributes::default()
         .text(set::TABLE, TABLE)
         .text(set::NAME, CLIENTS)
         .number(set::ID, 1)
         .number(set::FLAGS, set::TIMED | set::DYNAMIC)
-        .number(set::KEY_TYPE, ADDRESS_TYPE << 12 | PORT_TYPE << 6 | PORT_TYPE)
-        .number(set::KEY_LEN, 12)
+        .number(set::KEY_TYPE, PORT_TYPE << 12 | PORT_TYPE << 6 | address_type)
+        .number(set::KEY_LEN, 8 + length)
         .bytes(set::TIMEOUT, &CLIENT_TIMEOUT_MS.to_be_bytes());
     transaction.push(NEWSET, NLM_F_CREATE, clients);
     transaction.add_base_chain(&input_chain, LOCAL_IN, PRIORITY, NLM_F_CREATE);
     // This type of chain routes a packet again after its source has changed.
     transaction.add_chain("route", OUTPUT_CHAIN, LOCAL_OUT, PRIORITY, NLM_F_CREATE);
-    let remember = Attributes::default()
-        .text(dynset::SET, CLIENTS)
-        .number(dynset::OPERATION, dynset::UPDATE)
-        .number(dynset::KEY, register(KEY));
-    let request = RuleBuilder::default()
-        .match_address(DESTINATION_OFFSET, true, &address.octets())
-        .then(&load_key(SOURCE_OFFSET, SOURCE_PORT, DESTINATION_PORT))
-        .raw(("dynset", remember));
-    let reply = load_key(DESTINATION_OFFSET, DESTINATION_PORT, SOURCE_PORT)
+    // A client is forgotten when it switches to another address, such as that of a port that Docker publishes.
+    for (is_ours, operation) in [(true, dynset::UPDATE), (false, dynset::DELETE)] {
+        let change = Attributes::default().text(dynset::SET, CLIENTS);
+        let change = change.number(dynset::OPERATION, operation).number(dynset::KEY, register(KEY));
+        let request = load_key(SOURCE_PORT, DESTINATION_PORT, (source, length));
+        let request = request.match_address(destination, is_ours, &bytes).raw(("dynset", change));
+        transaction.append_rule(&input_chain, request);
+    }
+    let reply = load_key(DESTINATION_PORT, SOURCE_PORT, (destination, length))
         .expr(&Expr::Lookup { set: CLIENTS.into(), key: KEY, into: None })
-        .expr(&Expr::Immediate(address.octets().into(), SCRATCH))
-        .expr(&Expr::WriteV4 { offset: SOURCE_OFFSET, from: SCRATCH });
-    transaction.append_rule(&input_chain, request);
+        .expr(&Expr::Immediate(bytes, SCRATCH));
+    let reply = if address.is_ipv4() {
+        reply.expr(&Expr::WriteV4 { offset: source, from: SCRATCH })
+    } else {
+        let write =
+            payload(Header::Network, source, length).number(expr::PAYLOAD_SREG, register(SCRATCH));
+        reply.raw(("payload", write.number(expr::PAYLOAD_CSUM_FLAGS, expr::PSEUDO_HEADER)))
+    };
     transaction.append_rule(OUTPUT_CHAIN, reply);
     transaction.commit(socket)
 }
 
 /// Matches UDP, and loads the fields at these offsets into [`KEY`].
-fn load_key(client_address: u32, client_port: u32, server_port: u32) -> RuleBuilder {
+fn load_key(
+    client_port: u32,
+    server_port: u32,
+    (client_address, length): (u32, u32),
+) -> RuleBuilder {
     RuleBuilder::default()
         .match_meta(Meta::Protocol, true, &[Protocol::Udp.number()])
-        .load(Header::Network, client_address, 4, KEY)
-        .load(Header::Transport, client_port, 2, Register(KEY.0 + 1))
-        .load(Header::Transport, server_port, 2, Register(KEY.0 + 2))
+        .load(Header::Transport, client_port, 2, KEY)
+        .load(Header::Transport, server_port, 2, Register(KEY.0 + 1))
+        .load(Header::Network, client_address, length, Register(KEY.0 + 2))
 }

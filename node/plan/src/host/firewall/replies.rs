@@ -1,20 +1,22 @@
-//! Drops new connections from the gateway links that may carry only replies.
+//! Rejects new connections from the gateway links that may carry only replies.
 //!
 //! Routes alone don't prevent those connections. Applications such as torrent clients bind a socket to each address of
 //! their container, and would then get past its VPN.
 
+use alloc::vec;
+
 use super::{
-    Ct, Expr, Family, Hook, HostFirewall, Kind, Meta, Set, Table, Verdict,
+    Ct, Expr, Family, Hook, HostFirewall, Kind, Meta, Protocol, Refusal, Set, Table, Verdict,
     render::{
         BRIDGES_SET, FIRST, address, address_field, chain, ct_has, family, load_source,
-        meta_in_set, rule, set_name,
+        match_protocol, meta_in_set, rule, set_name,
     },
     state,
 };
 
 const NAME: &str = "replies-only";
-/// Just after connection tracking (`NF_IP_PRI_CONNTRACK`), so that the host's own ports are covered too.
-const PRIORITY: i32 = -195;
+/// Before other firewalls, which would drop the packet and leave the client waiting.
+const PRIORITY: i32 = -10;
 
 pub(super) fn render(firewall: &HostFirewall, table: &mut Table) {
     if firewall.replies_only.is_empty() {
@@ -26,7 +28,12 @@ pub(super) fn render(firewall: &HostFirewall, table: &mut Table) {
         let listed = Expr::Lookup { set: set_name(NAME, of), key: FIRST, into: None };
         let from = [load_source(of), listed].into();
         let is_new = ct_has(Ct::State, state::NEW);
-        rule(&[is_new, meta_in_set(Meta::InLink, BRIDGES_SET), family(of), from], Verdict::Drop)
+        let parts = [is_new, meta_in_set(Meta::InLink, BRIDGES_SET), family(of), from];
+        rule(&parts, Verdict::Jump(NAME.into()))
     });
-    table.add_chain(NAME, chain(Kind::Filter, Hook::Prerouting, PRIORITY, rules.into()));
+    let reset = [match_protocol(Protocol::Tcp), vec![Expr::Reject(Refusal::Reset)]].concat();
+    table.add_regular_chain(NAME, vec![reset, vec![Expr::Reject(Refusal::Unreachable)]]);
+    for (name, hook) in [("replies-forward", Hook::Forward), ("replies-input", Hook::Input)] {
+        table.add_chain(name, chain(Kind::Filter, hook, PRIORITY, rules.to_vec()));
+    }
 }

@@ -77,6 +77,22 @@ pub fn settle(
     links.map(|(_, link)| link).collect()
 }
 
+/// Takes the IPv6 default route from a container that has left its last IPv6 network with external connectivity.
+pub fn withdraw_ipv6_exit(locals: &mut Locals, sandbox: &str, catalog: &Catalog) {
+    let has_v6 = |local: &Local| local.addresses.iter().any(|net| net.addr().is_ipv6());
+    if sandbox == HOST
+        || sandbox_endpoints(locals, sandbox)
+            .any(|(_, it)| has_v6(it) && needs_gateway_link(it, catalog))
+    {
+        return;
+    }
+    let owner = sandbox_endpoints(locals, sandbox).find(|(_, local)| local.egress_link.is_some());
+    let link = owner.map(|(id, _)| id).and_then(|id| locals.get_mut(&id)?.egress_link.as_mut());
+    if let Some(link) = link.filter(|link| link.exit == Exit::Ipv6) {
+        link.exit = Exit::Replies;
+    }
+}
+
 /// Whether this overlay endpoint provides the default route but has no gateway link yet.
 pub fn lacks_link(local: &Local, catalog: &Catalog) -> bool {
     local.default_route && local.egress_link.is_none() && needs_gateway_link(local, catalog)

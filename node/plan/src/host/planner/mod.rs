@@ -50,7 +50,7 @@ pub use access_host::DockerGateway;
 use access_host::HostAccessPlan;
 use containers::Containers;
 use egress::{EgressInterfaces, locals_with_ports};
-pub use egress::{lacks_link, settle, unreached};
+pub use egress::{lacks_link, settle, unreached, withdraw_ipv6_exit};
 pub use ingress::{mesh_rows, shares};
 pub use local::{EgressLink, Local, Locals, ResolvConf, Taken};
 pub use networks::ETHERNET_MTU;

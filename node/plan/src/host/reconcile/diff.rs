@@ -332,8 +332,12 @@ fn route_changes(link: &Link, there: &SeenLink, changes: &mut Vec<LinkChange>) {
     for has_gateway in [false, true] {
         let new =
             link.routes.difference(&there.routes).filter(|it| it.via.is_some() == has_gateway);
-        let was_removed =
-            |it: &Route| it.record().is_some_and(|it| there.table_routes.contains(&it));
+        // After a rollback, an earlier release may have replaced the route with its own.
+        let is_replaced = |it: &Route| there.routes.iter().any(|other| other.to == it.to);
+        let was_removed = |it: &Route| {
+            it.record().is_some_and(|record| there.table_routes.contains(&record))
+                && !is_replaced(it)
+        };
         let new = new.filter(|it| !was_removed(it)).cloned();
         changes.extend(new.map(LinkChange::PutRoute));
     }
