@@ -137,9 +137,9 @@ pub fn is_routed_to_host(sandbox: &Namespace, to: SocketAddr) -> io::Result<bool
     let Some((index, Route { via: Some(_), .. })) = read::route(&found) else { return Ok(false) };
     // The empty datagram expires at the host, before its policy rules.
     if to.is_ipv4() {
-        test.set_ttl_v4(1)?
+        test.set_ttl_v4(1)?;
     } else {
-        test.set_unicast_hops_v6(1)?
+        test.set_unicast_hops_v6(1)?;
     }
     Ok(veth_mtus(&mut socket)?.contains_key(&index) && test.send_to(&[], &to.into()).is_ok())
 }
