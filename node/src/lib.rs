@@ -15,6 +15,7 @@
 //! | `observe` | metrics and the event journal |
 //! | `endpoints` | this host's endpoints |
 //! | `dns` | the DNS driver, and its servers inside sandboxes |
+//! | `policies` | the gaps in network policies, and the connections that hosts record for them |
 //! | `devices` | laptops and phones that reach a network through WireGuard |
 //! | `diagnose` | `doctor` and `why` |
 //! | `control` | the control API and the dashboard |
@@ -42,6 +43,7 @@ mod ipam;
 mod kubernetes;
 mod networks;
 mod observe;
+mod policies;
 mod runtime;
 mod services;
 pub mod settings;

@@ -38,6 +38,7 @@ pub mod ipam;
 pub mod keys;
 pub mod lb;
 pub mod metrics;
+pub mod naming;
 pub mod networks;
 pub mod node;
 pub mod paths;

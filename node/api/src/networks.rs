@@ -59,7 +59,7 @@ pub struct CreateNetwork {
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub or_existing: bool,
     /// With `or_existing`, fail if the existing network differs from this request. Labels, `attachable` and omitted
-    /// fields are not compared.
+    /// fields are not compared. The option `isolate` is applied to the existing network instead.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub compare: bool,
 }

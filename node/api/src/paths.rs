@@ -23,6 +23,12 @@ pub const POLICIES: &str = "/v1/policies";
 pub const RULES: &str = "/v1/networks/{network}/rules";
 /// Like [`RULES`], but removes the rules.
 pub const REMOVE_RULES: &str = "/v1/networks/{network}/rules/remove";
+/// `GET` with a [`PolicyQuery`](crate::policies::PolicyQuery): [`Denials`](crate::policies::Denials).
+pub const DENIALS: &str = "/v1/policies/denied";
+/// `POST` of [`Learn`](crate::policies::Learn): [`Learning`](crate::policies::Learning).
+pub const LEARNING: &str = "/v1/networks/{network}/learning";
+/// `GET`: [`Suggestion`](crate::policies::Suggestion).
+pub const SUGGESTION: &str = "/v1/networks/{network}/suggestion";
 /// `GET`: a list of [`Endpoint`](crate::endpoints::Endpoint), those of this host. `POST` of an
 /// [`AttachEndpoint`](crate::endpoints::AttachEndpoint): the [`Endpoint`](crate::endpoints::Endpoint).
 pub const ENDPOINTS: &str = "/v1/endpoints";

@@ -76,6 +76,9 @@ pub struct Policies {
     pub policies: Vec<Policy>,
     /// The hosts that did not respond. Their counts are missing, and their labels may be.
     pub silent: Vec<Who>,
+    /// The networks that are learning.
+    #[serde(default)]
+    pub learning: Vec<Learning>,
 }
 
 /// The rules that one origin sets for one direction of a subject.
@@ -93,9 +96,114 @@ pub struct Policy {
     pub rules: Vec<String>,
     /// The number of endpoints that the rules apply to.
     pub endpoints: usize,
-    /// The denied connection attempts of those endpoints in this direction, including retransmissions. An attempt
-    /// counts for every policy that applies to the endpoint.
+    /// The denied connection attempts of those endpoints in this direction, including retransmissions and DNS
+    /// queries. An attempt counts for every policy that applies to the endpoint.
     pub denied: u64,
-    /// Warnings about rules that are invalid or unenforced, and names that match nothing.
+    /// Remarks, such as names that match nothing.
+    pub notes: Vec<String>,
+    /// `enforced`, `unverified` if a host has not reported its containers, `kept` if the network is absent, or else the
+    /// kind of the first gap, such as `published-port`. Empty if this host runs an older release.
+    #[serde(default)]
+    pub status: String,
+    /// The ways around the rules and the mistakes in them, each with its remedy.
+    #[serde(default)]
+    pub gaps: Vec<String>,
+}
+
+impl Policy {
+    /// The status of rules without a gap.
+    pub const ENFORCED: &str = "enforced";
+    /// The status of rules whose containers are not all known.
+    pub const UNVERIFIED: &str = "unverified";
+    /// The status of rules that wait for the next network with their network's name.
+    pub const KEPT: &str = "kept";
+}
+
+/// The connections and DNS queries that policies have denied in the last 24 hours.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Denials {
+    /// The denials on all hosts, starting with the most recent.
+    pub denials: Vec<Denial>,
+    /// The current cluster time, in microseconds since the Unix epoch.
+    pub now_us: u64,
+    /// The reasons why the list may be incomplete.
+    pub notes: Vec<String>,
+    /// The hosts that did not respond.
+    pub silent: Vec<Who>,
+}
+
+/// The denied attempts of one client to reach one server and port.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Denial {
+    /// The network of the restricted container.
+    pub network: String,
+    /// `allow` if the server's rules denied the attempts, or `egress` if the client's rules did.
+    pub direction: String,
+    /// A service, an endpoint or an address.
+    pub client: String,
+    /// A service, an endpoint, an address or a domain name. A domain name is untrusted text from a container.
+    pub server: String,
+    /// The server's port, such as `5432/tcp`. It is `dns` for a DNS query, and `-` for protocols without ports.
+    pub port: String,
+    /// The number of attempts, including retransmissions. During a flood, only some attempts are counted.
+    pub count: u64,
+    /// The cluster time of the last attempt, in microseconds since the Unix epoch.
+    pub last_seen_us: u64,
+}
+
+impl Denial {
+    /// The port of a denied DNS query.
+    pub const DNS: &str = "dns";
+    /// The port of a protocol such as ICMP.
+    pub const NO_PORT: &str = "-";
+}
+
+/// A request to record the connections of a network's containers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Learn {
+    /// The time from now until recording ends, in seconds. Zero ends it immediately. If the network is not learning
+    /// already, its earlier records are discarded.
+    pub duration_s: u64,
+}
+
+/// The period in which a network's connections are recorded.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Learning {
+    /// The name of the network.
+    pub network: String,
+    /// The start of the period, in microseconds since the Unix epoch.
+    pub started_us: u64,
+    /// The end of the period, in microseconds since the Unix epoch.
+    pub until_us: u64,
+    /// The time until the end of the period, in seconds.
+    pub remaining_s: u64,
+    /// The reasons why records may be missing.
+    pub notes: Vec<String>,
+}
+
+/// The labels that allow exactly the recorded connections of a network.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Suggestion {
+    /// The period of the records.
+    pub learning: Learning,
+    /// False if records were dropped. The notes say which.
+    pub is_complete: bool,
+    /// The labels of each service, or of each container that has no service.
+    pub services: Vec<SuggestedLabels>,
+}
+
+/// The suggested labels of one service or container.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct SuggestedLabels {
+    /// The Compose project.
+    pub project: Option<String>,
+    /// The service's name in its Compose file, or else the name of the service or container.
+    pub name: String,
+    /// The value for `netnode.allow`.
+    pub allow: String,
+    /// The value for `netnode.egress`. Absent if egress rules can't be enforced for the container.
+    pub egress: Option<String>,
+    /// The things to check before using the labels.
     pub notes: Vec<String>,
 }

@@ -31,3 +31,15 @@ pub trait Policy: Debug + Send + Sync {
         ttl_s: u32,
     ) -> BoxFuture<'a, io::Result<()>>;
 }
+
+/// Receives the external names that one sandbox asks for. The names are untrusted text, and the methods must not block.
+pub trait Observer: Debug + Send + Sync {
+    /// The sandbox's policy has denied a query.
+    fn denied(&self, name: String);
+
+    /// Whether [`Self::resolved`] should be called, which requires parsing each response.
+    fn wants_answers(&self) -> bool;
+
+    /// A name has these addresses. This is called before the response is sent.
+    fn resolved(&self, name: String, addresses: &[IpAddr]);
+}

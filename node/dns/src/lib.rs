@@ -17,7 +17,7 @@ mod names;
 mod server;
 pub mod wire;
 
-pub use access::{Access, Policy};
+pub use access::{Access, Observer, Policy};
 pub use counters::Stats;
 pub use forward::{Forwarder, OpenSocket, Settings, resolv_conf};
 pub use lookup::{Answered, LookupError};

@@ -17,11 +17,11 @@ use tokio::time::timeout;
 use crate::{
     container_endpoint::ContainerEndpoint,
     deploy_labels::DeployLabels,
-    engine::{Container, ContainerSummary},
+    engine::{Container, ContainerSummary, EngineNetwork},
     env::Env,
     error::{Result, ignore_not_found},
     keys::endpoint_key,
-    names::{Labels, dns_names},
+    names::{EGRESS_LABEL, Labels, dns_names},
     notes::Note,
     policy_labels::LabelPolicy,
     protocol::Join,
@@ -60,6 +60,7 @@ impl Policies {
         let policy = if let Some(container) = &container {
             let ContainerSummary { id, labels, .. } = container;
             let mut policy = self.label_policy(env, id, labels).await.policy;
+            check_other_networks(env, container, &policy).await?;
             self.remember_rules(env, id, labels, &policy).await?;
             if tables::has_rows(env, RULES_TABLE).await? {
                 add_name(env, &mut policy, (container.name(), labels), endpoint).await?;
@@ -150,6 +151,39 @@ async fn joining_container(env: &Env, join: &Join) -> Option<ContainerSummary> {
     let endpoints = env.engine.network(&join.network_id).await.ok()?.containers;
     let endpoint = endpoints.values().find(|it| it.endpoint_id == join.endpoint_id)?;
     env.engine.container_named(&endpoint.name).await.ok()?
+}
+
+/// Refuses a new container that would leave through one of Docker's networks, where its egress rules don't apply. A
+/// container that has run before must survive a restart, so `doctor` reports it instead.
+async fn check_other_networks(
+    env: &Env,
+    container: &ContainerSummary,
+    policy: &EndpointPolicy,
+) -> Result<()> {
+    let allows_all = |list: &str| list.split([',', ' ']).any(|it| it.eq_ignore_ascii_case("any"));
+    let joined = &container.network_settings.networks;
+    if !container.is_new() || joined.len() < 2 || policy.egress.as_deref().is_none_or(allows_all) {
+        return Ok(());
+    }
+    let all = env.engine.networks().await?;
+    let is_joined = |it: &&EngineNetwork| {
+        joined
+            .iter()
+            .any(|(name, on)| on.network_id == it.id || [&it.spec.name, &it.id].contains(&name))
+    };
+    let Some(exit) =
+        all.iter().filter(is_joined).find(|it| it.driver != env.driver && !it.spec.internal)
+    else {
+        return Ok(());
+    };
+    Err(format!(
+        "the label {EGRESS_LABEL} of container {} can't be enforced, because the container is also on network {}, \
+         through which it could reach any destination. Remove the container from that network, make that network \
+         `internal: true`, or remove the label",
+        container.name(),
+        exit.spec.name
+    )
+    .into())
 }
 
 /// Whether rules may apply to an endpoint whose container is unknown.

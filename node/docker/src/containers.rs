@@ -134,7 +134,7 @@ pub(crate) async fn container_info(env: &Env, container: &Container) -> Result<C
     let networks = if needs_order { env.engine.networks().await? } else { Vec::new() };
     let is_internal = |id: &str| networks.iter().any(|it| it.id == id && it.spec.internal);
     let mut info = ContainerInfo::from_container(container, is_ours, is_internal);
-    info.bypasses = bypasses(container, |id| env.state.is_overlay(id));
+    info.bypasses = bypasses(container);
     // The settings only add detail, so a failure must not keep the container from being registered.
     let dns = env.engine.dns_settings().await;
     env.notes.record_attempt("read Docker's version", dns.as_ref().err());

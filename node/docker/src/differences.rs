@@ -10,6 +10,7 @@ use crate::{
     Config,
     engine::{Engine, EngineNetwork},
     networks::{self, NETWORK_OPTION, cluster_name},
+    policy_labels::ignored_network_labels,
     state::{State, StoredState},
 };
 
@@ -29,17 +30,27 @@ pub struct Difference {
     pub is_used: bool,
 }
 
-/// Lists the Docker networks that differ from their cluster networks.
+/// Lists the Docker networks that differ from their cluster networks, and describes their labels that have no effect.
 ///
 /// # Errors
 /// Docker doesn't list its networks. The text says why.
-pub async fn differences(config: &Config, cluster: &[Network]) -> Result<Vec<Difference>, String> {
+pub async fn check_networks(
+    config: &Config,
+    cluster: &[Network],
+) -> Result<(Vec<Difference>, Vec<String>), String> {
     let engine = Engine::new(&config.engine);
     let listed = timeout(LIST_TIMEOUT, engine.networks()).await;
     let all = listed.map_err(|_| "Docker did not respond")?.map_err(|error| error.to_string())?;
     let (driver, stored) = (config.driver(), State::load(&config.state).snapshot());
     let ours = all.iter().filter(|in_docker| in_docker.driver == driver);
-    Ok(ours.filter_map(|in_docker| difference(in_docker, &stored, cluster, &driver)).collect())
+    let ignored = ours
+        .clone()
+        .flat_map(|it| ignored_network_labels(&it.spec.name, &it.spec.labels))
+        .collect();
+    Ok((
+        ours.filter_map(|in_docker| difference(in_docker, &stored, cluster, &driver)).collect(),
+        ignored,
+    ))
 }
 
 fn difference(

@@ -95,7 +95,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use access::Policies;
-pub use differences::{Difference, differences};
+pub use differences::{Difference, check_networks};
 pub use engine::DnsSettings;
 use env::Env;
 use error::Result;
@@ -105,7 +105,7 @@ pub use inventory::{DockerPort, Index, Inventory, Resolution, Resolver};
 pub use keys::KEY;
 pub use lookup::{FoundContainer, find_container, publishing_containers};
 pub use notes::{Note, Notes};
-pub use policy_labels::CheckRules;
+pub use policy_labels::{CheckRules, ignored_network_labels};
 use protocol::read;
 use publish::Publisher;
 use registry::Registry;

@@ -3,7 +3,7 @@
 //! A label that is misspelt, misplaced or too long becomes an invalid rule. Unlike `none`, an invalid rule also
 //! closes published ports, which the label may have been meant to restrict.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use netnode_api::policies::EndpointPolicy;
 
@@ -76,14 +76,24 @@ pub(crate) fn intended_label(key: &str) -> Option<&'static str> {
     })
 }
 
-/// Describes the settings with which a container can get around rules. `is_filtered` takes a Docker network ID.
-pub(crate) fn bypasses(container: &Container, is_filtered: impl Fn(&str) -> bool) -> Vec<String> {
-    let networks = container.network_settings.networks.iter();
-    let networks = networks.filter(|(_, on)| !is_filtered(&on.network_id)).map(|(name, _)| {
-        format!(
-            "it is also on network {name}, where rules don't apply. Disconnect it from that network"
-        )
-    });
+/// Reports the policy labels of a network, which have no effect there.
+pub fn ignored_network_labels<'a>(
+    network: &'a str,
+    labels: &'a BTreeMap<String, String>,
+) -> impl Iterator<Item = String> + 'a {
+    labels.keys().filter_map(move |key| {
+        let remedy = if key.eq_ignore_ascii_case("netnode.isolate") {
+            "Move it to `driver_opts: { isolate: \"true\" }`, or run `netdbctl policy isolate`"
+        } else {
+            intended_label(key)?;
+            "Move it to the services, or use a `netdbctl policy` command with the subject `any`"
+        };
+        Some(format!("the label {key} of network {network} has no effect. {remedy}. Then recreate the network without the label"))
+    })
+}
+
+/// Describes the settings with which a container can get around rules, apart from its networks.
+pub(crate) fn bypasses(container: &Container) -> Vec<String> {
     let privileged = container
         .host_config
         .privileged
@@ -95,7 +105,7 @@ pub(crate) fn bypasses(container: &Container, is_filtered: impl Fn(&str) -> bool
     let sockets = sockets.filter(|path| !path.is_empty()).map(|path| {
         format!("it controls Docker through the mount of {path}. Remove the mount, or use a socket proxy")
     });
-    networks.chain(privileged).chain(sockets).collect()
+    privileged.into_iter().chain(sockets).collect()
 }
 
 #[cfg(test)]

@@ -103,6 +103,11 @@ impl Registry {
             found.filter(|found| definition.name.is_empty() || definition.name == found.name);
         let network = if let Some(found) = found {
             definition.check(found).map_err(ClientError::Refused)?;
+            if definition.isolates() {
+                let existing =
+                    CreateNetwork { name: found.name.clone(), compare: true, ..definition.clone() };
+                env.node.create_network(&existing).await?;
+            }
             found.clone()
         } else {
             if definition.name.is_empty() {

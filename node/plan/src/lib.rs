@@ -10,6 +10,8 @@
 //! | [`wireguard`] | paths between hosts behind NAT | |
 //! | [`devices`] | tunnel addresses of laptops and phones | `records` |
 //! | [`host`] | the desired state of a host: links, packet filters, routes and DNS | `access`, `wireguard` |
+//! | [`exposure`] | the clients that can reach a container, and the gaps in its rules | `host` |
+//! | [`learned`] | the labels that allow recorded connections | `host` |
 #![no_std]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing))]
 
@@ -19,7 +21,9 @@ pub mod access;
 mod collect;
 pub mod cow_map;
 pub mod devices;
+pub mod exposure;
 pub mod host;
+pub mod learned;
 pub mod numbers;
 pub mod records;
 pub mod tables;

@@ -14,7 +14,8 @@ use crate::diagnose::doctor;
 pub(super) async fn doctor(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Diagnosis>, ApiError> {
-    Ok(Json(doctor::examine(&control.components).await?))
+    let policies = async { Ok(control.policy_overview().await?.0) };
+    Ok(Json(doctor::examine(&control.components, policies).await?))
 }
 
 pub(super) async fn list(

@@ -53,6 +53,10 @@ pub(super) enum HostRequest {
     Ways { after: String },
     /// The policy labels and denied connections of the endpoints with an ID greater than `after`.
     Policies { after: Option<EndpointId> },
+    /// The connections that the host has denied since a cluster time, starting at the part with index `from`.
+    Denials { since_us: u64, from: usize },
+    /// Makes the host store the latest connections of its containers, and count a network's observations.
+    Learned { network: String },
 }
 
 /// An endpoint in a response, with a possibly truncated alias list.
@@ -118,8 +122,14 @@ async fn handle(control: &Control, request: Option<HostRequest>) -> Result<Reply
             encode_page(control.own_links().await?.into_iter().filter(|link| link.to > after), true)
         }
         HostRequest::Policies { after } => {
-            let own = control.own_policy_members().await;
+            let own = control.policies.own_members_with_counts().await;
             encode_page(own.iter().filter(|it| Some(it.id) > after), true)
+        }
+        HostRequest::Denials { since_us, from } => {
+            encode_page(control.own_denials(since_us).await.into_iter().skip(from), true)
+        }
+        HostRequest::Learned { network } => {
+            encode_page([control.policies.learning.flush(&network).await?], false)
         }
         HostRequest::Flows => encode_page(control.own_flows(), false),
         HostRequest::Spread => encode_page(control.propagation_histogram().await?, false),
@@ -314,11 +324,6 @@ pub(super) async fn list(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn feature_probe_parses_as_a_host_request() {
-        assert!(rpc::from_json::<HostRequest>(crate::cluster::compat::PROBE).is_some());
-    }
 
     #[test]
     fn pagination_fits_the_size_limit_and_loses_no_items() {

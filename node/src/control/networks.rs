@@ -50,10 +50,14 @@ pub(super) async fn create(
 ) -> Result<Json<Network>, ApiError> {
     let (ipv6, or_existing) = (wanted.ipv6, wanted.or_existing);
     let request = parse_request(&control, wanted.clone())?;
-    let answer = |(id, listed): (NetworkId, Listed)| {
+    let isolates = request.parsed_options().is_isolated();
+    let answer = async |(id, listed): (NetworkId, Listed)| {
         let found = network(id, &listed);
         if wanted.compare {
             wanted.check(&found)?;
+            if isolates {
+                control.isolate(id, &listed.record).await?;
+            }
         }
         Ok(Json(found))
     };
@@ -63,18 +67,21 @@ pub(super) async fn create(
         (or_existing && found.1.record.name == name).then_some(found)
     };
     if let Some(found) = existing() {
-        return answer(found);
+        return answer(found).await;
     }
-    if request.parsed_options().is_isolated() {
+    if isolates {
         control.endpoints.check_rule_support(true, None).await?;
     }
     let (id, listed) = match control.networks.create(request, ipv6).await {
         Ok(created) => created,
         // Another request created it meanwhile.
-        Err(error) => return answer(existing().ok_or_else(|| create_error(&control, error))?),
+        Err(error) => {
+            return answer(existing().ok_or_else(|| create_error(&control, error))?).await;
+        }
     };
     let subject = (Kind::Network, listed.record.name.as_str(), None);
     control.record_event(subject, Action::Created, "created").await;
+    control.record_restored(subject.1, control.networks.catalog().rules(id).count()).await;
     Ok(Json(network(id, &listed)))
 }
 

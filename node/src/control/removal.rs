@@ -14,7 +14,12 @@ use netnode_api::{
 };
 use netnode_plan::tables::catalog::Scope;
 
-use super::{Control, names::Names, problem::ApiError};
+use super::{
+    Control,
+    names::Names,
+    problem::{ApiError, write_problem},
+};
+use crate::observe::journal::is_docker_request;
 
 pub(super) async fn remove(
     State(control): State<Arc<Control>>,
@@ -22,7 +27,13 @@ pub(super) async fn remove(
     query: Result<Query<RemoveNetwork>, QueryRejection>,
 ) -> Result<StatusCode, ApiError> {
     let Query(RemoveNetwork { force }) = query?;
-    let (id, listed) = control.networks.find(&name)?;
+    let (id, listed) = match control.networks.find(&name) {
+        Ok(found) => found,
+        Err(_) if !is_docker_request() && forget_rules(&control, &name).await? => {
+            return Ok(StatusCode::NO_CONTENT);
+        }
+        Err(error) => return Err(error.into()),
+    };
     // Check for absent hosts both before and after the query, because a host may start or stop during it.
     let mut away = control.networks.unreachable_users(id, &listed).await?;
     if control.endpoints.device_gateway(id).is_some() {
@@ -48,14 +59,42 @@ pub(super) async fn remove(
     if !away.is_empty() && !force {
         return Err(maybe_in_use_error(&name, &away).into());
     }
-    control.networks.remove(&name).await?;
+    let kept = if is_docker_request() {
+        control.networks.keep_rules(id, listed.record.name.as_str()).await
+    } else {
+        control.networks.remove_kept_rules(listed.record.name.as_str(), |_| true).await.map(|_| 0)
+    };
+    let kept = kept.map_err(|error| write_problem(&error))?;
+    control.networks.remove(&id.to_string()).await?;
     let what = match away.as_slice() {
+        [] if kept > 0 => {
+            "removed; its policy rules are kept for the next network with its name".to_owned()
+        }
         [] => "removed".to_owned(),
         away => format!("removed by force, although {} did not respond", away.join(", ")),
     };
     let action = if away.is_empty() { Action::Removed } else { Action::ForceRemoved };
     control.record_event((Kind::Network, listed.record.name.as_str(), None), action, &what).await;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Deletes the rules that are kept for an absent network, and returns whether there were any.
+async fn forget_rules(control: &Control, name: &str) -> Result<bool, Problem> {
+    let removed = control
+        .networks
+        .remove_kept_rules(name, |_| true)
+        .await
+        .map_err(|error| write_problem(&error))?;
+    if removed {
+        control
+            .record_event(
+                (Kind::Network, name, None),
+                Action::Other,
+                "had its kept policy rules removed",
+            )
+            .await;
+    }
+    Ok(removed)
 }
 
 /// The error for a network that still has endpoints on these nodes.

@@ -38,6 +38,7 @@ use crate::{
     endpoints::Endpoints,
     ipam::{Handover, replace},
     networks::{Networks, scopes::Scopes},
+    policies::Policies,
     runtime::{systemd, tasks, watchdog},
     services::Services,
     settings::{self, MetricsAddress, Resolved, Settings, Sources},
@@ -193,9 +194,11 @@ async fn start_components(
     if let Some(inventory) = inventory.clone() {
         endpoints.leave_ports_to_docker(inventory);
     }
-    let dns = Dns::start(db, &networks, &endpoints, settings, inventory.unwrap_or_default());
+    let inventory = inventory.unwrap_or_default();
+    let dns = Dns::start(db, &networks, &endpoints, settings, inventory.clone());
     let dns =
         dns.map_err(|error| Failure::new(format!("failed to start the DNS server: {error}")))?;
+    let policies = Policies::start(db, (&networks, &endpoints, &dns), inventory, state_dir).await;
     let devices = Devices::start(&networks, &endpoints, settings).map_err(Failure::new)?;
     let contacts = Contacts::start(db, state_dir, settings.timings().monitor_period * 2);
     Ok(Context {
@@ -203,6 +206,7 @@ async fn start_components(
         networks,
         services,
         endpoints,
+        policies: policies.map_err(Failure::new)?,
         dns,
         devices,
         wireguard,

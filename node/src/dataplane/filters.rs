@@ -6,12 +6,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem,
     net::IpAddr,
 };
 
 use netnode_kernel::{Failure, Kernel, KernelError};
 use netnode_plan::host::{
-    firewall::{self, ConntrackFlush, Edits, Firewall, next_generation},
+    firewall::{self, ConntrackFlush, Edits, Firewall, Layer, next_generation},
     lb::Balance,
     links::{Netns, Seen},
     reconcile::Action,
@@ -24,6 +25,12 @@ use super::view::KernelView;
 pub(super) struct FilterCache {
     applied: BTreeMap<Netns, AppliedFilter>,
     flush: Option<ConntrackFlush>,
+    /// Whether the host's rules were repaired after the last conntrack flush was planned.
+    pub(super) rules_were_missing: bool,
+    /// Whether the host had our `inet` table at the last read.
+    has_host_table: bool,
+    /// The number of times that the table has disappeared while it was needed.
+    pub(super) removals: u32,
 }
 
 /// The ruleset that was last applied to a sandbox.
@@ -133,6 +140,7 @@ impl FilterCache {
         wanted: &firewall::Wanted,
         rules_were_missing: bool,
     ) -> Option<Action> {
+        let rules_were_missing = rules_were_missing | mem::take(&mut self.rules_were_missing);
         let now = ConntrackFlush::of(wanted.host()?);
         let mut ends = self.flush.as_ref().and_then(|before| now.ends_of(before));
         if ends.is_none() && rules_were_missing {
@@ -143,6 +151,16 @@ impl FilterCache {
             return None;
         };
         Some(Action::FlushConntrack { at: Netns::Host, flush })
+    }
+
+    /// Notices when another program has removed the host's rules.
+    pub(super) fn observe_host(&mut self, found: &firewall::Seen, wanted: &firewall::Wanted) {
+        let has_table =
+            found.get(&Netns::Host).is_some_and(|it| it.ours.contains_key(&Layer::Packets));
+        let is_needed =
+            wanted.host().is_some_and(|it| !it.bridges.is_empty() || it.host_access.is_some());
+        let was_there = mem::replace(&mut self.has_host_table, has_table && is_needed);
+        self.removals = self.removals.wrapping_add((was_there && is_needed && !has_table).into());
     }
 
     /// Records that the planned conntrack flush succeeded.

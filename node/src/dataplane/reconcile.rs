@@ -92,6 +92,7 @@ fn compare(
         // Install firewall rules before creating the links that they protect.
         let filters = read_host_firewall(kernel, &wanted.firewalls, seen)?;
         report.pending = plan_filters(&wanted.firewalls, &filters, seen);
+        filter_cache.observe_host(&filters, &wanted.firewalls);
         let rules_were_missing = !report.pending.is_empty();
         let plan = view.plan(&wanted.links);
         report.obstacles = plan.obstacles;
@@ -264,6 +265,25 @@ impl Comparer {
         self.settled = None;
         let view = KernelView::read_all(kernel, wanted)?;
         self.compare_with(kernel, wanted, view)
+    }
+
+    /// Restores the host's rules ahead of a full comparison if they include policies, because denied clients can
+    /// connect until then. That comparison reports any error.
+    pub(super) fn restore_policies(&mut self, kernel: &mut impl Kernel) {
+        let Some(ConvergedState { view, wanted, .. }) = &self.settled else { return };
+        if wanted.firewalls.host().is_some_and(|it| it.host_access.is_some())
+            && let Ok(filters) = read_host_firewall(kernel, &wanted.firewalls, view.seen())
+        {
+            self.filter_cache.observe_host(&filters, &wanted.firewalls);
+            let actions = plan_filters(&wanted.firewalls, &filters, view.seen());
+            self.filter_cache.rules_were_missing |= !actions.is_empty();
+            kernel.act(&actions);
+        }
+    }
+
+    /// The number of times that another program has removed the host's rules.
+    pub(super) fn flushes(&self) -> u32 {
+        self.filter_cache.removals
     }
 
     /// Reconciles after reading the shared namespaces and the next batch of sandboxes. Reads everything if

@@ -26,7 +26,7 @@ pub const RETRY: Duration = Duration::from_millis(50);
 /// The delay before a new desired state is applied, which combines a burst of changes.
 pub const DEBOUNCE: Duration = Duration::from_millis(1);
 
-/// Minimum delay before a repair. It limits the load if another program keeps reverting our changes.
+/// Minimum delay before a full repair. It limits the load if another program keeps reverting our changes.
 pub const REPAIR_DELAY: Duration = Duration::from_millis(10);
 
 /// Sends the desired state. Only the latest matters, so a slow kernel never makes a queue grow.
@@ -39,6 +39,8 @@ pub struct Comparison {
     pub wanted: Arc<Desired>,
     /// The result, or the error that prevented reading the kernel.
     pub report: Result<Report, KernelError>,
+    /// The number of times so far that another program has removed the host's rules.
+    pub flushes: u32,
 }
 
 /// How much kernel state a comparison reads.
@@ -73,9 +75,10 @@ pub async fn run<K: Kernel + 'static>(
                 Scan::Changed => Comparer::follow,
             };
             let report = rejections.reconcile((&mut working, &mut comparer), &wanted, scan);
-            (working, comparer, rejections, Comparison { wanted, report })
+            let comparison = Comparison { wanted, report, flushes: comparer.flushes() };
+            (working, comparer, rejections, comparison)
         });
-        let (mut back, comparer, rejections, comparison) = done.await;
+        let (mut back, mut comparer, rejections, comparison) = done.await;
         if scan != Scan::Changed {
             last_scan = Instant::now();
         }
@@ -109,6 +112,7 @@ pub async fn run<K: Kernel + 'static>(
                 Err(_) => return,
             },
             () = back.changed_by_others() => {
+                (back, comparer) = restore_policies(back, comparer).await;
                 time::sleep(REPAIR_DELAY).await;
                 Scan::All
             }
@@ -117,6 +121,17 @@ pub async fn run<K: Kernel + 'static>(
         };
         kernel = Some((back, comparer, rejections));
     }
+}
+
+async fn restore_policies<K: Kernel + 'static>(
+    mut kernel: K,
+    mut comparer: Comparer,
+) -> (K, Comparer) {
+    tasks::blocking(move || {
+        comparer.restore_policies(&mut kernel);
+        (kernel, comparer)
+    })
+    .await
 }
 
 #[cfg(test)]

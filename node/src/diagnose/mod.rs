@@ -14,7 +14,7 @@ use netnode_docker::FoundContainer;
 pub(crate) use self::doctor::plugin_warnings::WarningStore;
 use crate::{
     cluster::contacts::Contacts, devices::Devices, dns::Dns, endpoints::Endpoints,
-    networks::Networks, services::Services, wireguard::WireGuard,
+    networks::Networks, policies::Policies, services::Services, wireguard::WireGuard,
 };
 
 /// Handles to the daemon's components, which diagnoses examine and API handlers use.
@@ -25,6 +25,7 @@ pub(crate) struct Context {
     pub(crate) services: Services,
     pub(crate) endpoints: Endpoints,
     pub(crate) dns: Dns,
+    pub(crate) policies: Policies,
     pub(crate) devices: Arc<Devices>,
     pub(crate) wireguard: WireGuard,
     pub(crate) contacts: Contacts,

@@ -3,7 +3,10 @@
 use std::{
     io::{self, ErrorKind},
     net::{IpAddr, SocketAddr},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
@@ -12,6 +15,7 @@ use netnode_dns::Answered;
 use netnode_kernel::{Namespace, socket_in};
 use netnode_plan::{
     host::{checksum::checksum, links::HOST},
+    learned::PROBE_PORTS,
     records::Protocol,
 };
 use serde::{Deserialize, Serialize};
@@ -33,6 +37,8 @@ const PING_ATTEMPTS: usize = 3;
 const DNS_ATTEMPTS: usize = 5;
 /// The buffer size in bytes, which fits an EDNS response or any ping reply.
 const RECEIVE_BUFFER_SIZE: usize = 4096;
+
+static NEXT_PROBE_PORT: AtomicUsize = AtomicUsize::new(0);
 
 /// The result of a connection or a ping.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -155,6 +161,7 @@ pub(super) async fn look_up(
 
 async fn connect(from: &Arc<Namespace>, to: SocketAddr) -> io::Result<ProbeResult> {
     let socket = open_socket(from, to.ip(), Type::STREAM, socket2::Protocol::TCP).await?;
+    bind_probe_port(&socket, to);
     let started = Instant::now();
     timeout(CONNECT_TIMEOUT, TcpSocket::from_std_stream(socket.into()).connect(to)).await??;
     Ok(success_result(started))
@@ -176,7 +183,8 @@ async fn ping(from: &Arc<Namespace>, to: IpAddr) -> io::Result<ProbeResult> {
         (socket2::Protocol::ICMPV6, 128, 129)
     };
     let socket = connected_socket(from, (to, 0).into(), Type::RAW, protocol).await?;
-    let message = |sum: [u8; 2]| [&[request, 0][..], &sum, b"nn\0\x01", PAYLOAD].concat();
+    let id = PROBE_PORTS.start.to_be_bytes();
+    let message = |sum: [u8; 2]| [&[request, 0][..], &sum, &id, &[0, 1], PAYLOAD].concat();
     let message = message(checksum(&message([0; 2])));
     // An IPv4 raw socket also receives the IP header.
     let is_reply = |bytes: &[u8]| {
@@ -218,8 +226,20 @@ async fn connected_socket(
     protocol: socket2::Protocol,
 ) -> io::Result<UdpSocket> {
     let socket = open_socket(from, to.ip(), kind, protocol).await?;
+    if kind == Type::DGRAM {
+        bind_probe_port(&socket, to);
+    }
     socket.connect(&to.into())?;
     UdpSocket::from_std(socket.into())
+}
+
+/// Binds a socket to a port that `policy learn` ignores. If all of them are taken, the kernel chooses another port.
+fn bind_probe_port(socket: &socket2::Socket, to: SocketAddr) {
+    let any: IpAddr = if to.is_ipv4() { [0_u8; 4].into() } else { [0_u8; 16].into() };
+    // Rotating ports keep a probe from following the conntrack entry of an earlier probe.
+    let start = NEXT_PROBE_PORT.fetch_add(1, Ordering::Relaxed) % PROBE_PORTS.len();
+    let mut ports = PROBE_PORTS.cycle().skip(start).take(PROBE_PORTS.len());
+    ports.any(|port| socket.bind(&SocketAddr::new(any, port).into()).is_ok());
 }
 
 async fn open_socket(

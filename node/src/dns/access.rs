@@ -57,7 +57,7 @@ impl Policies {
     ) -> BTreeSet<String> {
         let mut workloads: BTreeMap<&String, Workload> = BTreeMap::new();
         for local in locals.values() {
-            workloads.entry(&local.netns).or_default().add_egress_of(&local.workload(catalog));
+            workloads.entry(&local.netns).or_default().add_rules_of(&local.workload(catalog));
         }
         let (mut sandboxes, mut changed) = (self.sandboxes(), BTreeSet::new());
         for path in paths {

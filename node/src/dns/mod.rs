@@ -7,6 +7,7 @@
 //! | `follow` | the task that applies changes to rows, networks and sandboxes |
 //! | `handover` | keeps sockets open across a restart |
 //! | `hostnames` | the host names of sandboxes |
+//! | `lookups` | the queries that `policy denied` and `policy suggest` show |
 //! | `podman` | the names on Podman's own networks |
 //! | `query` | diagnostic lookups on behalf of a sandbox |
 //! | `servers` | starts and stops the server of each sandbox, and reports failures |
@@ -21,6 +22,7 @@ mod docker;
 mod follow;
 mod handover;
 mod hostnames;
+mod lookups;
 mod podman;
 mod query;
 mod servers;
@@ -50,6 +52,7 @@ use crate::{
 };
 use follow::{LastInputs, UpdateTask};
 use hostnames::Hostnames;
+pub(crate) use lookups::{Lookups, Resolved};
 pub(crate) use query::{AttachedNetwork, ExplainedLookup};
 use servers::Servers;
 use store::NameStore;
@@ -202,6 +205,11 @@ impl Dns {
     /// Returns all upstream resolvers, and the subset that failed recently and is still unresponsive.
     pub(crate) async fn dead_upstreams(&self) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
         (self.forwarder.upstreams(), self.forwarder.dead_upstreams().await)
+    }
+
+    /// The denied queries and resolved names of all sandboxes.
+    pub(crate) fn lookups(&self) -> &Lookups {
+        &self.store.lookups
     }
 
     /// The address of the resolver in each sandbox.

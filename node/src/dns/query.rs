@@ -36,6 +36,11 @@ impl Dns {
         SandboxNames::new(&self.store, &self.settings, sandbox, 0).own_resolvers(!is_open)
     }
 
+    /// The resolvers that receive a sandbox's external names.
+    pub(crate) fn resolvers_of(&self, sandbox: &str) -> Vec<SocketAddr> {
+        self.own_resolvers(sandbox).unwrap_or_else(|| self.forwarder.upstreams())
+    }
+
     /// Resolves a name on behalf of the sandbox with this namespace path and these networks.
     pub(crate) async fn explain(
         &self,
@@ -44,7 +49,7 @@ impl Dns {
         kind: &str,
     ) -> Result<ExplainedLookup, LookupError> {
         let access = self.store.policies.subscribe(&sandbox.0);
-        let (netns, own) = (self.sandboxes.find(&sandbox.0), self.own_resolvers(&sandbox.0));
+        let (netns, resolvers) = (self.sandboxes.find(&sandbox.0), self.resolvers_of(&sandbox.0));
         let names = Arc::new(SandboxNames::new(&self.store, &self.settings, sandbox, 0));
         let mut client = Client::new(Arc::clone(&names) as _, self.forwarder.clone())
             .with_access(access.clone());
@@ -62,7 +67,6 @@ impl Dns {
             }
         });
         let may_forward = netnode_dns::Names::may_forward(&*names);
-        let resolvers = own.unwrap_or_else(|| self.forwarder.upstreams());
         let resolvers = if may_forward { resolvers } else { Vec::new() };
         Ok(ExplainedLookup { answered, networks: names.attached_networks(), parts, resolvers })
     }

@@ -32,6 +32,7 @@ use tokio::{
 use super::{
     ServerStatuses, Settings,
     handover::{self, SavedSockets},
+    lookups::SandboxObserver,
     store::{NameStore, SandboxNames},
     worker::Worker,
 };
@@ -313,7 +314,10 @@ impl Servers {
         let names =
             SandboxNames::new(&self.store, &self.settings, (path.clone(), networks.clone()), order);
         let names = Arc::new(names);
+        let observer =
+            SandboxObserver { lookups: Arc::clone(&self.store.lookups), sandbox: path.clone() };
         let client = Client::new(Arc::clone(&names) as _, self.forwarder.clone())
+            .with_observer(Arc::new(observer))
             .with_access(self.store.policies.subscribe(&path))
             .with_sandbox(
                 socket_opener(netns, self.store.policies.subscribe(&path)),

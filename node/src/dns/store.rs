@@ -86,6 +86,7 @@ pub(super) struct NameStore {
     synced: watch::Sender<BTreeSet<NetworkId>>,
     inventory: Inventory,
     pub(super) policies: Policies,
+    pub(super) lookups: Arc<super::Lookups>,
 }
 
 impl NameStore {

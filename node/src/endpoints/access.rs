@@ -14,15 +14,12 @@ use netnode_plan::{
         links::{HOST, Netns},
         planner::Local,
     },
-    records::{EndpointId, Feature, NetworkRecord},
+    records::{EndpointId, NetworkRecord},
 };
 use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{AttachError, Endpoints};
-use crate::{
-    cluster::compat::{self, Unsupported},
-    dataplane::planning::EndpointsSnapshot,
-};
+use crate::{cluster::compat::Unsupported, dataplane::planning::EndpointsSnapshot};
 
 /// How long a starting container waits for its rules. Docker abandons a request after 30 s.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -72,17 +69,14 @@ impl Unenforceable {
 }
 
 impl Endpoints {
-    /// Refuses a new endpoint whose rules would not be enforced.
+    /// Refuses a new endpoint whose rules this host can't enforce. An older release on another host is no reason,
+    /// because Docker doesn't retry a refused restart.
     pub(super) async fn admit_policy(&self, local: &Local) -> Result<(), AttachError> {
         self.check_policy(local).await?;
         if local.bandwidth.egress_bps.is_some()
             && spawn_blocking(|| supports(Capability::EgressLimits)).await.is_ok_and(|it| !it)
         {
             return Err(Unenforceable::EgressLimit.into());
-        }
-        if local.policy.has_rules() {
-            let supported = compat::require_of_running(&self.db, Feature::Policies).await?;
-            supported.map_err(Unenforceable::from)?;
         }
         Ok(())
     }
@@ -176,6 +170,15 @@ impl Endpoints {
         };
         let own = snapshot.rejected.iter().filter(move |((at, feature), _)| concerns(at, *feature));
         own.map(|((_, feature), why)| (*feature, why))
+    }
+
+    /// The error with which the kernel has rejected an endpoint's policy rules.
+    pub(crate) fn policy_rejection(&self, id: EndpointId, local: &Local) -> Option<String> {
+        let snapshot = self.planning.snapshot();
+        let mut rejected = self.rejections(&snapshot, id, local);
+        rejected
+            .find(|(feature, _)| *feature == FilterFeature::Policies)
+            .map(|(_, why)| why.clone())
     }
 
     /// Fails if the kernel has rejected the rules for an endpoint's policies, own published ports or bandwidth limits.

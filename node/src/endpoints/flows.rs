@@ -44,7 +44,7 @@ type Rates = Result<Vec<Flow>, String>;
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Denied {
     ingress: u64,
-    egress: u64,
+    pub(crate) egress: u64,
 }
 
 impl Denied {

@@ -1,20 +1,27 @@
 //! Converts an endpoint's policy between the API type and the record, and describes the endpoints of any host as
 //! subjects of policies.
 
-use netdb::Name;
+use std::net::IpAddr;
+
+use netdb::{Name, OwnerState};
 use netnode_api::{
     endpoints::Endpoint,
     error::{Code, Problem},
+    hosts::Kind,
     policies::EndpointPolicy,
 };
 use netnode_plan::{
     access::{Identity, Workload, entries, normalise},
-    records::{Backend, EndpointId, NetworkId, PolicyLabels, Record},
-    tables::catalog::Catalog,
+    exposure::OtherNetwork,
+    host::{planner::Local, publish::Published},
+    learned::Subject,
+    records::{Backend, EndpointId, EndpointRecord, NetworkId, PolicyLabels, Record},
+    tables::{Holder, Rows, catalog::Catalog},
 };
 use serde::{Deserialize, Serialize};
 
 use super::Denied;
+use crate::observe::journal::is_provisional;
 
 /// The properties of an endpoint, on any host, that matter to policies.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -25,6 +32,26 @@ pub(crate) struct Member {
     pub(crate) service: Option<Name>,
     pub(crate) labels: PolicyLabels,
     pub(crate) denied: Denied,
+    /// `None` for the host's own endpoint, or if the host runs 0.2.0 or has not responded.
+    #[serde(default)]
+    pub(crate) details: Option<Details>,
+}
+
+/// The properties of an endpoint's container that only its host knows.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Details {
+    /// Identifies the container on its host.
+    pub(crate) sandbox: String,
+    pub(crate) is_docker: bool,
+    pub(crate) published: Vec<Published>,
+    pub(crate) docker_ports: Vec<Published>,
+    /// The container's networks that Docker manages.
+    pub(crate) other_networks: Vec<OtherNetwork>,
+    /// The reason why the host can't enforce the endpoint's rules.
+    pub(crate) obstacle: Option<String>,
+    /// The error with which the kernel has rejected those rules.
+    pub(crate) rejection: Option<String>,
 }
 
 impl Member {
@@ -37,13 +64,63 @@ impl Member {
             service: endpoint.backend.as_ref().and_then(|it| Name::new(&it.service).ok()),
             labels: fit_policy(endpoint.policy.clone()),
             denied: Denied::default(),
+            details: None,
         })
     }
 
-    pub(crate) fn workload(&self, catalog: &Catalog) -> Workload {
+    pub(crate) fn of_local(id: EndpointId, local: &Local) -> Self {
+        Self::of_record(id, &local.record(&[], 0), local.policy.clone())
+    }
+
+    pub(crate) fn of_row(rows: &Rows, holder: Holder) -> Option<Self> {
+        let labels = rows.labels(holder).cloned().unwrap_or_default();
+        Some(Self::of_record(holder.1, rows.endpoint(holder)?.0, labels))
+    }
+
+    /// The endpoint that has an address, preferably on a host that is up.
+    pub(crate) fn at(rows: &Rows, address: IpAddr) -> Option<Self> {
+        let all = rows
+            .with_states()
+            .filter(|(_, it, _)| it.addresses.iter().any(|it| it.addr() == address));
+        Self::of_row(rows, all.min_by_key(|(.., state)| *state == OwnerState::Failed)?.0)
+    }
+
+    fn of_record(id: EndpointId, record: &EndpointRecord, labels: PolicyLabels) -> Self {
+        let (network, name) = (record.network, record.name.clone());
+        let service = record.backend.as_ref().map(|it| it.service.clone());
+        Self { id, network, name, service, labels, denied: Denied::default(), details: None }
+    }
+
+    pub(crate) fn identity(&self) -> Identity {
         let backend = self.service.clone().map(|service| Backend::new(service, self.name.clone()));
-        let identity = Identity::new(&self.name, backend.as_ref(), Some(&self.labels));
-        Workload::new(identity, Some(&self.labels), self.network, catalog)
+        Identity::new(&self.name, backend.as_ref(), Some(&self.labels))
+    }
+
+    pub(crate) fn workload(&self, catalog: &Catalog) -> Workload {
+        Workload::new(self.identity(), Some(&self.labels), self.network, catalog)
+    }
+
+    /// The containers that share their labels with this endpoint's. Returns `None` until Docker has revealed the name.
+    pub(crate) fn learned_subject(&self) -> Option<Subject> {
+        let PolicyLabels { project, services, .. } = &self.labels;
+        let in_project = services
+            .iter()
+            .filter_map(|it| it.strip_prefix(project.as_deref()?)?.strip_prefix('_'));
+        // The list may also have the container's own name, which is longer.
+        if let Some(name) = in_project.min_by_key(|it| it.len()) {
+            return Some(Subject { project: project.clone(), name: name.to_owned() });
+        }
+        let service =
+            services.first().cloned().or_else(|| Some(self.service.as_ref()?.to_string()));
+        let name = service.unwrap_or_else(|| self.name.to_string());
+        (!is_provisional(Kind::Endpoint, &name)).then_some(Subject { project: None, name })
+    }
+
+    /// Like [`Self::subject`], but the same on all networks of a container.
+    pub(crate) fn plain_subject(&self) -> String {
+        let subject = self.subject();
+        let mut declared = self.labels.services.iter().map(|it| it.to_ascii_lowercase());
+        declared.find(|it| subject.starts_with(&format!("{it}."))).unwrap_or(subject)
     }
 
     /// The best name for the endpoint in a rule. A service outlasts its containers.

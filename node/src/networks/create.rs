@@ -110,9 +110,6 @@ impl Networks {
         if options.is_routed() {
             compat::require(&self.db, Feature::RoutedNetworks).await??;
         }
-        if options.is_isolated() {
-            compat::require(&self.db, Feature::Policies).await??;
-        }
         let mut id = [0; 16];
         getrandom::fill(&mut id)?;
         let id = match request.driver {
@@ -217,6 +214,8 @@ impl Networks {
             self.create_space(SpaceId::Subnet(id, index), &what, subnet).await?;
             reserved.created_spaces = index + 1;
         }
+        // No host may see the network without its rules.
+        self.copy_kept_rules(id, &record).await?;
         self.table.create(id.0, records::encode(&record)).await?;
         wait_until_visible(&self.tables.catalog, |catalog| catalog.get(id).is_some()).await;
         Ok(record)

@@ -40,7 +40,7 @@ use netnode_plan::{
         spaces::{SpaceId, vnis},
         usage::percent,
     },
-    records::{NETWORKS, NetworkId, NetworkRecord, POLICY_RULES, ROUTES},
+    records::{KEPT_RULES, NETWORKS, NetworkId, NetworkRecord, POLICY_RULES, ROUTES},
     tables::{
         catalog::{Catalog, Claim, FindError, Listed, Overlap, Scope, claimed_numbers},
         host_nets::{OwnLan, overlap},
@@ -72,6 +72,8 @@ pub(crate) struct Networks {
     db: NetDb,
     table: Table,
     rules: Table,
+    /// The rules of networks that Docker has removed.
+    kept: Table,
     ipam: Ipam,
     pools: PoolsWatch,
     /// The routes that each host has published.
@@ -119,6 +121,7 @@ impl Networks {
             db,
             table,
             rules,
+            kept: network.table(KEPT_RULES, Lifetime::Cluster)?,
             ipam,
             pools,
             host_routes,

@@ -1,9 +1,15 @@
 //! Stores the policy rules that commands add to a network.
+//!
+//! When Docker removes a network, as in `docker compose down`, its rules are *kept* under its name. They are copied to
+//! the ID of the next network with that name, where every release that has policies finds them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use netdb::{Stopped, WriteError};
-use netnode_plan::records::{NetworkId, StoredRule};
+use netdb::{Stopped, Watch, WriteError};
+use netnode_plan::{
+    records::{NetworkId, NetworkRecord, StoredRule},
+    tables::catalog::Scope,
+};
 
 use super::Networks;
 use crate::cluster::tables::delete_if_present;
@@ -61,6 +67,96 @@ impl Networks {
         }
         self.tables.latest().await?;
         Ok(())
+    }
+
+    /// The kept rules by network name. Those of a network that still exists, after an interrupted removal, are omitted.
+    pub(crate) async fn kept_rules(&self) -> Result<BTreeMap<String, Vec<StoredRule>>, Stopped> {
+        let (catalog, mut all) = (self.catalog(), BTreeMap::<_, Vec<_>>::new());
+        for (name, rule) in self.kept_rows().await? {
+            if catalog.get(rule.network).is_none() {
+                all.entry(name).or_default().push(rule);
+            }
+        }
+        Ok(all)
+    }
+
+    /// Returns `None` if the node has stopped.
+    pub(crate) async fn watch_kept_rules(&self) -> Option<Watch> {
+        self.kept.watch().await.ok()
+    }
+
+    /// The networks for whose names rules are kept.
+    pub(crate) async fn heirs_of_kept_rules(
+        &self,
+    ) -> Result<Vec<(NetworkId, NetworkRecord)>, Stopped> {
+        let kept = self.kept_rules().await?;
+        let found = kept.keys().filter_map(|name| {
+            self.find(name).ok().filter(|(_, it)| it.record.name.as_str() == name)
+        });
+        let heirs =
+            found.filter(|(_, it)| it.scope == Scope::Cluster && it.record.supports_policies());
+        Ok(heirs.map(|(id, it)| (id, it.record)).collect())
+    }
+
+    /// Keeps the current rules of a network that is about to be removed, and returns their number.
+    pub(crate) async fn keep_rules(
+        &self,
+        network: NetworkId,
+        name: &str,
+    ) -> Result<usize, WriteError> {
+        let rules: BTreeSet<_> = self.catalog().rules(network).cloned().collect();
+        self.remove_kept_rules(name, |it| it.network == network && !rules.contains(it)).await?;
+        for rule in &rules {
+            self.kept.upsert(rule.key(), name.to_owned()).await?;
+        }
+        Ok(rules.len())
+    }
+
+    /// Copies the rules that are kept for a network's name to its ID, and returns the number of new rules.
+    pub(crate) async fn copy_kept_rules(
+        &self,
+        network: NetworkId,
+        record: &NetworkRecord,
+    ) -> Result<usize, WriteError> {
+        let kept = self
+            .kept_rules()
+            .await?
+            .remove(record.name.as_str())
+            .filter(|_| record.supports_policies());
+        let mut count = 0;
+        for rule in kept.into_iter().flatten() {
+            let key = StoredRule { network, ..rule }.key();
+            if self.rules.get_one(&key).await?.is_none() {
+                self.rules.upsert(key, "").await?;
+                count += 1;
+            }
+        }
+        if count > 0 {
+            self.tables.latest().await?;
+        }
+        Ok(count)
+    }
+
+    /// Deletes the selected rules that are kept for a name, and returns whether there were any.
+    pub(crate) async fn remove_kept_rules(
+        &self,
+        name: &str,
+        is_selected: impl Fn(&StoredRule) -> bool,
+    ) -> Result<bool, WriteError> {
+        let mut rows = self.kept_rows().await?;
+        rows.retain(|(network, rule)| network == name && is_selected(rule));
+        for (_, rule) in &rows {
+            delete_if_present(&self.kept, &rule.key()).await?;
+        }
+        Ok(!rows.is_empty())
+    }
+
+    async fn kept_rows(&self) -> Result<Vec<(String, StoredRule)>, Stopped> {
+        let rows = self.kept.list(b"").await?;
+        let decode = |row: &netdb::Row| {
+            String::from_utf8(row.value().to_vec()).ok().zip(StoredRule::from_key(row.key()))
+        };
+        Ok(rows.iter().filter_map(decode).collect())
     }
 
     /// Deletes the rules of all networks whose removal this host has seen, including rules that were added

@@ -101,6 +101,7 @@ fn example(operation: &str) -> (&'static str, String) {
         "addRules" | "removeRules" => {
             ("", json!({ "subject": "web", "egress": ["lan"] }).to_string())
         }
+        "learn" => ("", json!({ "duration_s": 60 }).to_string()),
         "updateService" => ("", json!({ "label": { "tier": "front" } }).to_string()),
         "ipamReclaim" => ("", json!({ "nodes": ["c"], "check": true }).to_string()),
         "evict" => ("", json!({ "nodes": ["b"], "check": true }).to_string()),
@@ -124,7 +125,7 @@ fn example(operation: &str) -> (&'static str, String) {
 fn turn(operation: &str) -> u8 {
     match operation {
         "attach" | "createNetwork" | "rotateKeys" => 0,
-        "write" | "load" | "createService" | "addRules" => 1,
+        "write" | "load" | "createService" | "addRules" | "learn" => 1,
         "detach" | "removeRules" | "removeService" | "forgetAuthority" => 3,
         "removeNetwork" => 4,
         "leave" => 5,

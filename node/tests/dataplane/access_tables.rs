@@ -230,7 +230,7 @@ impl Site {
         };
         let may_leave = client.container.is_none_or(|index| {
             let to = case.to.ip();
-            let zone = Zone::of(to, &underlay(self.containers[index].host));
+            let zone = Zone::of(to, &underlay(self.containers[index].host), &[]);
             let port = Some((case.protocol(), case.to.port()));
             self.workload(index).allows(Connection::Outbound { to, zone, name: None }, port)
         });

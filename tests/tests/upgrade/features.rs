@@ -62,27 +62,16 @@ async fn upgrade(Releases { released, current }: Releases) -> Result<()> {
         "endpoint attach --network shop --name job --egress none --netns {}",
         netns.display()
     );
-    // Version 2d38d57 refuses the probe like a host that is still starting, so only `doctor` reports it.
-    if old.client().upgrade().await.is_ok_and(|versions| versions.speaks > 1) {
-        until("the old host serves requests", async || {
-            ensure!(new.client().all_endpoints().await?.silent.is_empty());
-            Ok(())
-        })
-        .await?;
-        let error = say(new, &attach).await.unwrap_err().to_string();
-        ensure!(error.contains("require a newer netnode"), "{error}");
-    }
-    // After a power cut, the host still counts as alive for a while.
-    old.kill()?;
+    // The old host keeps neither a container nor an isolated Compose project from starting.
+    say(new, "network create --isolate closed").await?;
     say(new, &attach).await?;
     say(new, "policy rm shop db --all").await?;
     Ok(())
 }
 
 /// One command for each feature.
-fn commands() -> [String; 3] {
-    [&format!("{CREATE} one"), "network create --isolate two", "policy egress shop db none"]
-        .map(str::to_owned)
+fn commands() -> [String; 2] {
+    [&format!("{CREATE} one"), "policy egress shop db none"].map(str::to_owned)
 }
 
 async fn is_refused(new: &Node, old: &Node) -> Result<()> {

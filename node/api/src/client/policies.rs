@@ -5,7 +5,7 @@ use hyper::Method;
 use super::{Client, ClientError, json};
 use crate::{
     paths,
-    policies::{ChangeRules, ChangedRules, Policies},
+    policies::{ChangeRules, ChangedRules, Denials, Learn, Learning, Policies, Suggestion},
 };
 
 impl Client {
@@ -13,6 +13,22 @@ impl Client {
     pub async fn policies(&self, network: Option<&str>) -> Result<Policies, ClientError> {
         let query = network.map(|network| ("network", network));
         self.get(&paths::with_query(paths::POLICIES, query.as_slice())).await
+    }
+
+    /// Lists the connections and DNS queries that policies have recently denied on all hosts.
+    pub async fn denials(&self, network: Option<&str>) -> Result<Denials, ClientError> {
+        let query = network.map(|network| ("network", network));
+        self.get(&paths::with_query(paths::DENIALS, query.as_slice())).await
+    }
+
+    /// Starts, extends or stops recording the connections of a network.
+    pub async fn learn(&self, network: &str, learn: &Learn) -> Result<Learning, ClientError> {
+        self.call(Method::POST, &paths::of_network(paths::LEARNING, network), json(learn)?).await
+    }
+
+    /// Returns the labels that allow the recorded connections of a network.
+    pub async fn suggestion(&self, network: &str) -> Result<Suggestion, ClientError> {
+        self.get(&paths::of_network(paths::SUGGESTION, network)).await
     }
 
     /// Adds rules to a network. Adding an existing rule has no effect.

@@ -10,14 +10,15 @@ const DOCKER_OPTION_NAMES: [(&str, &str); 2] = [
     ("com.docker.network.driver.mtu", "mtu"),
     ("com.docker.network.driver.overlay.vxlanid_list", "vni"),
 ];
+const ISOLATE: &str = "isolate";
 /// Options that are on or off.
-const FLAGS: [&str; 4] = ["encrypted", "isolate", "masquerade", "routed"];
+const FLAGS: [&str; 4] = ["encrypted", ISOLATE, "masquerade", "routed"];
 /// Shown in place of an option that is not set.
 const UNSET: &str = "not set";
 
 impl CreateNetwork {
     /// Lists how `network` differs from this request, as `OPTION is VALUE, not VALUE`. Ignores labels,
-    /// `attachable`, and settings that the request omits.
+    /// `attachable`, settings that the request omits, and [`Self::isolates`], which can be applied to any overlay.
     pub fn differences(&self, network: &Network) -> Vec<String> {
         let mut all = Vec::new();
         let mut compare = |what: &str, actual: &str, wanted: &str| {
@@ -41,6 +42,9 @@ impl CreateNetwork {
         }
         for (name, wanted) in &self.options {
             let (name, wanted) = normalize_option(name, wanted);
+            if name == ISOLATE && self.isolates() {
+                continue;
+            }
             let set = network.options.iter().map(|(name, value)| normalize_option(name, value));
             let actual =
                 set.into_iter().find_map(|(other, value)| (other == name).then_some(value));
@@ -69,6 +73,11 @@ impl CreateNetwork {
             compare(&format!("aux-address {name}"), &actual, &normalize_address(wanted));
         }
         all
+    }
+
+    /// Whether the request turns the option `isolate` on.
+    pub fn isolates(&self) -> bool {
+        self.options.get(ISOLATE).is_some_and(|value| normalize_option(ISOLATE, value).1 == "true")
     }
 
     /// Rejects a network that [differs](Self::differences) from this request.

@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use crate::{
-    Access,
+    Access, Observer,
     forward::{Engine, ForwardedQuery, Forwarder, OpenSocket, Permit, Quota, Sandbox},
     limits::{BACKLOG, RECEIVE_BUFFER},
     local::{self, Outcome, Scratch},
@@ -43,6 +43,7 @@ pub struct Client {
     sandbox: Option<Arc<Sandbox>>,
     engine: Option<Arc<Engine>>,
     access: watch::Receiver<Access>,
+    observer: Option<Arc<dyn Observer>>,
 }
 
 /// The next step for a query.
@@ -81,13 +82,29 @@ impl Client {
         let connections = Arc::new(Semaphore::new(forwarder.limits().connections));
         let quota = Arc::new(forwarder.new_quota());
         let (_, access) = watch::channel(Access::Open);
-        Self { names, forwarder, quota, connections, sandbox: None, engine: None, access }
+        Self {
+            names,
+            forwarder,
+            quota,
+            connections,
+            sandbox: None,
+            engine: None,
+            access,
+            observer: None,
+        }
     }
 
     /// Applies the sandbox's egress rules, which can change at any time.
     #[must_use]
     pub fn with_access(mut self, access: watch::Receiver<Access>) -> Self {
         self.access = access;
+        self
+    }
+
+    /// Reports the sandbox's denied queries and external answers.
+    #[must_use]
+    pub fn with_observer(mut self, observer: Arc<dyn Observer>) -> Self {
+        self.observer = Some(observer);
         self
     }
 
@@ -173,6 +190,7 @@ impl Client {
             && self.forwarder.answer_from_cache(&asked, out)
         {
             counters.answered_from_cache.add(1);
+            self.observe(&asked, out);
             return QueryAction::Answered;
         }
         let Some(permit) = self.quota.try_enqueue(self.forwarder.deadline()) else {
@@ -221,17 +239,20 @@ impl Client {
             && let Some(answer) =
                 Box::pin(self.ask_engine((&message, via), &asked, denial.is_some())).await
         {
+            self.observe(&asked, &answer);
             return answer;
         }
         let access = self.access.borrow().clone();
-        match (denial, access) {
+        let answer = match (denial, access) {
             (_, Access::Pending) => self.not_ready(&asked),
             (Some(denial), _) => denial,
             (None, Access::Open) => Box::pin(self.ask_upstreams(&asked, &permit, false)).await,
             (None, Access::Restricted(policy)) => {
                 Box::pin(self.resolve_restricted(&*policy, &asked, &permit)).await
             }
-        }
+        };
+        self.observe(&asked, &answer);
+        answer
     }
 
     /// Answers a query beyond the sandbox's quota.

@@ -37,7 +37,10 @@ impl Client {
     ) -> Vec<u8> {
         let (counters, mut out) = (self.forwarder.counters(), Vec::new());
         let name = asked.query().map(|query| text::of_labels(query.name.iter()));
-        let Some(name) = name.filter(|name| policy.may_resolve(name)) else {
+        let Some(name) = name.clone().filter(|name| policy.may_resolve(name)) else {
+            if let Some((observer, name)) = self.observer.as_ref().zip(name) {
+                observer.denied(name);
+            }
             counters.denied_by_policy.add(1);
             local::deny(&asked.head(), self.names.ttl(), &mut out);
             return out;
@@ -47,6 +50,15 @@ impl Client {
         match timeout_at(permit.deadline(), policy.admit(&name, &addresses, ttl_s)).await {
             Ok(Ok(())) => out,
             _ => self.not_ready(asked),
+        }
+    }
+
+    /// Passes the addresses in a response to the observer, if it wants them.
+    pub(super) fn observe(&self, asked: &ForwardedQuery, response: &[u8]) {
+        if let Some(observer) = self.observer.as_ref().filter(|it| it.wants_answers())
+            && let Some((query, (addresses, _))) = asked.query().zip(addresses_in(response))
+        {
+            observer.resolved(text::of_labels(query.name.iter()), &addresses);
         }
     }
 

@@ -133,6 +133,11 @@ impl ContainerSummary {
         matches!(self.state.as_str(), "running" | "paused")
     }
 
+    /// Whether the container has never run.
+    pub(crate) fn is_new(&self) -> bool {
+        self.state == "created"
+    }
+
     pub(crate) fn is_paused(&self) -> bool {
         self.state == "paused"
     }
@@ -153,6 +158,7 @@ pub(crate) struct HostConfig {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct PortBinding {
+    pub(crate) host_ip: String,
     /// Empty or a range if Docker chooses a free port.
     pub(crate) host_port: String,
 }
@@ -208,6 +214,9 @@ pub(crate) struct NetworkSettings {
     pub(crate) sandbox_key: String,
     #[serde(deserialize_with = "or_default")]
     pub(crate) networks: BTreeMap<String, ContainerNetwork>,
+    /// The ports that Docker has published, including those that it chose. Only an inspection has them.
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) ports: BTreeMap<String, Option<Vec<PortBinding>>>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]

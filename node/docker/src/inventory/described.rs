@@ -18,6 +18,9 @@ use crate::{
 
 /// Docker's default network, on which containers have no names.
 const DEFAULT_BRIDGE: &str = "bridge";
+/// The limits of [`ContainerInfo::bound_ports`], which other hosts request: its length, and the size of one range.
+const MAX_BOUND_RANGES: usize = 512;
+const MAX_RANGE_LEN: u16 = 1024;
 
 /// A container's entry in the inventory. All DNS names are in lower case.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +35,9 @@ pub(crate) struct ContainerInfo {
     /// The networks in DNS lookup order; empty unless the container is running.
     pub(super) networks: Vec<Attachment>,
     pub(super) ports: Vec<PublishedPort>,
+    /// All ports that Docker has published, as `[ADDRESS:]FIRST-LAST:FIRST-LAST/PROTOCOL`.
+    #[serde(default)]
+    pub(super) bound_ports: Vec<String>,
     pub(super) is_unstarted: bool,
     /// The ways in which the container can get around policy rules.
     #[serde(default)]
@@ -51,6 +57,9 @@ pub(super) struct Attachment {
     /// The container's DNS names, if Docker manages the network.
     pub(super) names: BTreeSet<String>,
     pub(super) addresses: Vec<IpAddr>,
+    /// Known only if the container is also on one of netnode's networks.
+    #[serde(default)]
+    pub(super) is_internal: bool,
 }
 
 impl ContainerInfo {
@@ -80,6 +89,7 @@ impl ContainerInfo {
                 network_name: network.to_ascii_lowercase(),
                 names: names.map(|name| name.to_ascii_lowercase()).collect(),
                 addresses: on.addresses(),
+                is_internal: is_internal(&on.network_id),
                 endpoint_key,
             }
         };
@@ -94,6 +104,7 @@ impl ContainerInfo {
             links: links.collect(),
             networks: joined.iter().map(attachment).collect(),
             ports: docker_ports(container),
+            bound_ports: bound_ports(container),
             is_unstarted: container.state.status == "created",
             bypasses: Vec::new(),
             dns: None,
@@ -131,4 +142,45 @@ pub(crate) fn docker_ports(container: &Container) -> Vec<PublishedPort> {
         );
     }
     all
+}
+
+/// Combines the ports that Docker has published into ranges.
+fn bound_ports(container: &Container) -> Vec<String> {
+    let mut ports = BTreeSet::new();
+    for (port, bindings) in &container.network_settings.ports {
+        let (target, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
+        for binding in bindings.iter().flatten() {
+            let address =
+                match binding.host_ip.parse().ok().filter(|it: &IpAddr| !it.is_unspecified()) {
+                    Some(IpAddr::V4(at)) => format!("{at}:"),
+                    Some(IpAddr::V6(at)) => format!("[{at}]:"),
+                    None => String::new(),
+                };
+            let numbers = binding.host_port.parse::<u16>().ok().zip(target.parse::<u16>().ok());
+            ports.extend(numbers.map(|numbers| ((address, protocol), numbers)));
+        }
+    }
+    let mut ranges: Vec<(_, (u16, u16), u16)> = Vec::new();
+    for (kind, (host, target)) in ports {
+        match ranges.last_mut() {
+            Some((of, first, more))
+                if *of == kind
+                    && *more + 1 < MAX_RANGE_LEN
+                    && [host - first.0, target.wrapping_sub(first.1)] == [*more + 1; 2] =>
+            {
+                *more += 1;
+            }
+            _ => ranges.push((kind, (host, target), 0)),
+        }
+    }
+    let ranges = ranges.into_iter().take(MAX_BOUND_RANGES).map(
+        |((address, protocol), (host, target), more)| {
+            format!(
+                "{address}{host}-{}:{target}-{}/{protocol}",
+                host + more,
+                target.saturating_add(more)
+            )
+        },
+    );
+    ranges.collect()
 }

@@ -168,6 +168,17 @@ impl Index {
             .collect()
     }
 
+    /// The ports that Docker has published for an endpoint's container, and the container's networks that Docker
+    /// manages, each with whether it has external connectivity.
+    pub fn other_paths(&self, key: &str) -> (&[String], Vec<(&str, bool)>) {
+        let Some(container) = self.by_endpoint.get(key).and_then(|id| self.containers.get(id))
+        else {
+            return Default::default();
+        };
+        let networks = container.networks.iter().filter(|it| it.endpoint_key.is_none());
+        (&container.bound_ports, networks.map(|it| (&*it.network_name, !it.is_internal)).collect())
+    }
+
     /// The ports that Docker publishes for service containers, including stopped containers.
     pub fn ports(&self) -> Vec<DockerPort> {
         let any = self

@@ -169,3 +169,20 @@ fn the_file_does_not_replace_newer_descriptions() {
     inventory.load(&path);
     assert!(inventory.read().containers.keys().eq(["new"]));
 }
+
+#[test]
+fn published_ports_are_combined_into_ranges_for_each_address_and_protocol() {
+    let (inventory, mut web) =
+        (Inventory::default(), container("web", 1, &["a_shared", "b_internal", "c"], &json!({})));
+    let on = |address: &str, port: &str| json!({ "HostIp": address, "HostPort": port });
+    web["NetworkSettings"]["Ports"] = json!({
+        "80/tcp": [on("0.0.0.0", "8080"), on("::", "8080")], "81/tcp": [on("0.0.0.0", "8081")],
+        "82/udp": [on("0.0.0.0", "8082")], "83/tcp": [on("::1", "8083")], "84/tcp": null,
+    });
+    put(&inventory, web);
+    let index = inventory.read();
+    let (ports, mut networks) = index.other_paths("docker:app-web-1@a_shared");
+    assert_eq!(ports, ["8080-8081:80-81/tcp", "8082-8082:82-82/udp", "[::1]:8083-8083:83-83/tcp"]);
+    networks.sort_unstable();
+    assert_eq!(networks, [("b_internal", false), ("c", true)]);
+}

@@ -1,5 +1,5 @@
-//! Deletes conntrack entries that contradict the current rules, and adds entries for firewall tests, through
-//! ctnetlink.
+//! Deletes conntrack entries that contradict the current rules, adds entries for firewall tests, and lists
+//! connections, through ctnetlink.
 
 use std::{
     collections::BTreeSet,
@@ -15,6 +15,7 @@ use netlink_packet_route::{
 };
 use netnode_plan::{
     host::firewall::Flow,
+    learned::Tracked,
     records::{Family, Protocol},
 };
 use nix::errno::Errno;
@@ -40,6 +41,7 @@ const HEADER_LEN: usize = 4;
 const TUPLE_ORIG: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
 const STATUS: u16 = 3;
+const PROTOINFO: u16 = 4;
 const TIMEOUT: u16 = 7;
 const ID: u16 = 12;
 const TUPLE_IP: u16 = 1;
@@ -51,6 +53,14 @@ const IP_V6_DST: u16 = 4;
 const PROTO_NUMBER: u16 = 1;
 const PROTO_SRC_PORT: u16 = 2;
 const PROTO_DST_PORT: u16 = 3;
+const PROTO_ICMP_ID: u16 = 4;
+const PROTO_ICMP_V6_ID: u16 = 7;
+const PROTOINFO_TCP: u16 = 1;
+const TCP_FLAGS_ORIGINAL: u16 = 4;
+/// The TCP flag of a connection that was open before it was tracked (`IP_CT_TCP_FLAG_BE_LIBERAL`).
+const PICKED_UP: u8 = 1 << 3;
+/// The status bit of a connection that has completed its handshake (`IPS_ASSURED`).
+const ASSURED: u32 = 1 << 2;
 /// The status bit of a connection that has seen a reply (`IPS_SEEN_REPLY`).
 const SEEN_REPLY: u32 = 1 << 1;
 /// Timeout of an entry that is added for a test, in seconds.
@@ -89,6 +99,38 @@ pub(super) fn delete_matching(
             return Ok(());
         }
     }
+}
+
+/// Passes the namespace's connections to `take` with their IDs, except for those without a complete handshake.
+pub(super) fn for_each_connection(
+    socket: &mut Socket,
+    mut take: impl FnMut(u32, Tracked),
+) -> io::Result<()> {
+    if count_entries(socket) == Some(0) {
+        return Ok(());
+    }
+    let decode = |bytes: &[u8]| {
+        let read = AttributeReader(bytes.get(HEADER_LEN..)?);
+        let flow = decode_flow(read)?;
+        let tcp = read.nested(PROTOINFO).and_then(|it| it.nested(PROTOINFO_TCP));
+        let flags = tcp.and_then(|it| it.get(TCP_FLAGS_ORIGINAL)?.first().copied());
+        let original = read.nested(TUPLE_ORIG)?;
+        let ports =
+            [PROTO_SRC_PORT, PROTO_ICMP_ID, PROTO_ICMP_V6_ID].map(|it| decode_port(original, it));
+        let source_port = ports.into_iter().max()?;
+        let is_picked_up = flags.is_some_and(|it| it & PICKED_UP != 0);
+        let has_handshake =
+            [Protocol::Tcp, Protocol::Sctp].map(Protocol::number).contains(&flow.protocol);
+        // One exchange, such as a keepalive, doesn't make an older connection assured.
+        let is_open = read.number(STATUS)? & ASSURED != 0 || (is_picked_up && flow.is_answered);
+        (is_open || !has_handshake)
+            .then_some((read.number(ID)?, Tracked { flow, source_port, is_picked_up }))
+    };
+    socket.stream_raw(message(GET, &[0, 0, 0, 0]), |bytes| {
+        if let Some((id, connection)) = decode(bytes) {
+            take(id, connection);
+        }
+    })
 }
 
 /// Adds a UDP connection, so that a test packet counts as its reply.
@@ -149,20 +191,7 @@ pub(super) fn own_addresses(namespace: &File) -> io::Result<BTreeSet<IpAddr>> {
 /// Builds the request that deletes an entry, if the entry matches `should_delete`.
 fn delete_request(bytes: &[u8], should_delete: impl Fn(&Flow) -> bool) -> Option<RawMessage> {
     let read = AttributeReader(bytes.get(HEADER_LEN..)?);
-    let (original, back) = (read.nested(TUPLE_ORIG)?, read.nested(TUPLE_REPLY)?);
-    let front = decode_address(original, IP_V4_DST, IP_V6_DST)?;
-    let to = decode_address(back, IP_V4_SRC, IP_V6_SRC)?;
-    let protocol = *original.nested(TUPLE_PROTO)?.get(PROTO_NUMBER)?.first()?;
-    let front = SocketAddr::new(front, decode_port(original, PROTO_DST_PORT));
-    let flow = Flow {
-        protocol,
-        from: decode_address(original, IP_V4_SRC, IP_V6_SRC)?,
-        front,
-        to: SocketAddr::new(to, decode_port(back, PROTO_SRC_PORT)),
-        back: decode_address(back, IP_V4_DST, IP_V6_DST)?,
-        is_answered: read.number(STATUS).is_some_and(|status| status & SEEN_REPLY != 0),
-    };
-    if !should_delete(&flow) {
+    if !should_delete(&decode_flow(read)?) {
         return None;
     }
     // Include the ID, because a new connection may have reused the tuple.
@@ -170,6 +199,22 @@ fn delete_request(bytes: &[u8], should_delete: impl Fn(&Flow) -> bool) -> Option
     let which = which.bytes(ID, read.get(ID)?).end();
     let family = *bytes.first()?;
     Some(message(DELETE, &[&[family, 0, 0, 0], which.as_slice()].concat()))
+}
+
+fn decode_flow(read: AttributeReader<'_>) -> Option<Flow> {
+    let (original, back) = (read.nested(TUPLE_ORIG)?, read.nested(TUPLE_REPLY)?);
+    let front = decode_address(original, IP_V4_DST, IP_V6_DST)?;
+    let to = decode_address(back, IP_V4_SRC, IP_V6_SRC)?;
+    let protocol = *original.nested(TUPLE_PROTO)?.get(PROTO_NUMBER)?.first()?;
+    let front = SocketAddr::new(front, decode_port(original, PROTO_DST_PORT));
+    Some(Flow {
+        protocol,
+        from: decode_address(original, IP_V4_SRC, IP_V6_SRC)?,
+        front,
+        to: SocketAddr::new(to, decode_port(back, PROTO_SRC_PORT)),
+        back: decode_address(back, IP_V4_DST, IP_V6_DST)?,
+        is_answered: read.number(STATUS).is_some_and(|status| status & SEEN_REPLY != 0),
+    })
 }
 
 fn decode_address(tuple: AttributeReader<'_>, v4: u16, v6: u16) -> Option<IpAddr> {

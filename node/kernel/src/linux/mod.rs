@@ -80,8 +80,8 @@ pub use dns_sockets::DnsSockets;
 pub use docker_gateway::docker_gateway;
 pub use exits::{is_routed_to_host, is_v6_disabled, keep_udp_reply_source, limit_default_routes};
 pub use filter::{
-    DomainSets, FlowCount, FlowCounter, FlowCounters, SentCounter, docker_uses_nftables,
-    remove_temporary_tables,
+    ConnectionTracker, DenialLog, DeniedPacket, DomainSets, FlowCount, FlowCounter, FlowCounters,
+    SentCounter, docker_uses_nftables, remove_temporary_tables,
 };
 pub use firewall_tests::{Freshness, outside_peers, peer_at, test_firewalls, trace_packet};
 pub use identity::{Namespace, NamespaceId};

@@ -11,10 +11,15 @@ use netlink_packet_core::NLM_F_REQUEST;
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
     address::{AddressAttribute, AddressMessage, AddressScope},
-    link::{LinkAttribute, LinkMessage},
+    link::{LinkAttribute, LinkFlags, LinkMessage},
     route::{RouteAttribute, RouteMessage, RouteProtocol, RouteType, RouteVia},
 };
-use netnode_plan::{host::links::Mark, records::LinkName, tables::host_nets::HostNets};
+use netnode_plan::{
+    access::{PRIVATE, RESERVED},
+    host::links::Mark,
+    records::LinkName,
+    tables::host_nets::HostNets,
+};
 
 use super::{
     GROUP, KernelError, PROTOCOL, identity::Namespace, namespace::inside, read, socket::Socket,
@@ -22,6 +27,8 @@ use super::{
 
 /// Where Docker's engine mounts network namespaces.
 const DOCKER_NETNS_DIR: &str = "/run/docker/netns";
+/// A shorter prefix is part of a default route.
+const MIN_LAN_PREFIX_LEN: u8 = 8;
 
 /// Reads the host's addresses, routes and gateways that netnode does not manage.
 ///
@@ -97,28 +104,56 @@ fn is_ours(link: &LinkMessage) -> bool {
     })
 }
 
+/// The networks outside the private ranges that are directly connected through a link with neighbour discovery.
+/// The routes of a tunnel have no gateway either, but lead to the internet.
+pub(super) fn public_lans(socket: &mut Socket) -> io::Result<Vec<IpNet>> {
+    let mut links = BTreeMap::<u32, Vec<IpNet>>::new();
+    for found in foreign_routes(socket)?.filter(|it| next_hops(&it.attributes).is_empty()) {
+        let link = found.attributes.iter().find_map(|attribute| match attribute {
+            RouteAttribute::Oif(index) => Some(*index),
+            _ => None,
+        });
+        let is_public = |to: &IpNet| !PRIVATE.iter().chain(&RESERVED).any(|it| it.contains(to));
+        let to = destination(&found).filter(|to| to.prefix_len() >= MIN_LAN_PREFIX_LEN);
+        if let Some((link, to)) = link.zip(to.filter(is_public)) {
+            links.entry(link).or_default().push(to);
+        }
+    }
+    let tunnel = LinkFlags::Pointopoint | LinkFlags::Noarp | LinkFlags::Loopback;
+    links.retain(|index, _| {
+        unmanaged_link(socket, *index).is_some_and(|link| !link.header.flags.intersects(tunnel))
+    });
+    Ok(IpNet::aggregate(&links.into_values().flatten().collect()))
+}
+
 /// Returns the destinations (except default routes) and next hops of the routes that netnode does not manage.
 fn routes(socket: &mut Socket) -> io::Result<(Vec<IpNet>, BTreeSet<IpAddr>)> {
     let (mut to, mut via) = (Vec::new(), BTreeSet::new());
-    let mut message = RouteMessage::default();
-    message.header.address_family = AddressFamily::Unspec;
-    for message in socket.dump(&RouteNetlinkMessage::GetRoute(message))? {
-        let RouteNetlinkMessage::NewRoute(found) = message else { continue };
-        let header = &found.header;
-        let ours = header.protocol == RouteProtocol::Other(PROTOCOL);
-        if header.kind != RouteType::Unicast || ours {
-            continue;
-        }
+    for found in foreign_routes(socket)? {
         via.extend(next_hops(&found.attributes));
-        let len = header.destination_prefix_length;
-        let destination = found.attributes.iter().find_map(|attribute| match attribute {
-            RouteAttribute::Destination(address) => read::ip(address),
-            _ => None,
-        });
-        let destination = destination.and_then(|to| IpNet::new(to, len).ok());
-        to.extend(destination.filter(|_| len > 0));
+        to.extend(destination(&found).filter(|to| to.prefix_len() > 0));
     }
     Ok((to, via))
+}
+
+/// The unicast routes that netnode does not manage.
+fn foreign_routes(socket: &mut Socket) -> io::Result<impl Iterator<Item = RouteMessage> + use<>> {
+    let mut message = RouteMessage::default();
+    message.header.address_family = AddressFamily::Unspec;
+    let all = socket.dump(&RouteNetlinkMessage::GetRoute(message))?;
+    Ok(all.into_iter().filter_map(|message| {
+        let RouteNetlinkMessage::NewRoute(found) = message else { return None };
+        let is_ours = found.header.protocol == RouteProtocol::Other(PROTOCOL);
+        (found.header.kind == RouteType::Unicast && !is_ours).then_some(found)
+    }))
+}
+
+fn destination(route: &RouteMessage) -> Option<IpNet> {
+    let address = route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Destination(address) => read::ip(address),
+        _ => None,
+    });
+    IpNet::new(address?, route.header.destination_prefix_length).ok()
 }
 
 /// Returns a route's gateways, including all next hops of a multipath route.

@@ -34,15 +34,18 @@ pub fn host_setup() -> Result<HostSetup, KernelError> {
     let read = || -> io::Result<HostSetup> {
         let mut socket = Socket::route()?;
         let addresses = nets::addresses(&mut socket)?.into_iter().map(|(_, net)| net).collect();
+        let lans = nets::public_lans(&mut socket)?;
         let rules =
             Family::BOTH.into_iter().flat_map(|of| read_foreign_rules(&mut socket, of)).collect();
         let lacks_timeouts = !supports(Capability::HalfClosed);
         Ok(HostSetup {
             addresses,
+            lans,
             rules,
             filters_bridges: filters_bridges(),
             bridge_tracking: bridge_tracking(),
             lacks_timeouts,
+            lacks_log: !supports(Capability::DenialLog),
         })
     };
     read().map_err(|error| KernelError::new("read the host's addresses and routing rules", error))

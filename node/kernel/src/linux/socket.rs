@@ -3,7 +3,7 @@
 use std::{
     io,
     ops::ControlFlow,
-    os::fd::{AsRawFd, OwnedFd},
+    os::fd::{AsRawFd, OwnedFd, RawFd},
 };
 
 use netlink_packet_core::{
@@ -64,6 +64,12 @@ pub(super) struct RawMessage {
 impl From<Socket> for OwnedFd {
     fn from(socket: Socket) -> Self {
         socket.fd
+    }
+}
+
+impl AsRawFd for Socket {
+    fn as_raw_fd(&self) -> RawFd {
+        self.fd.as_raw_fd()
     }
 }
 

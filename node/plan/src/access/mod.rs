@@ -124,10 +124,7 @@ impl Workload {
                 })
             }),
             Connection::Published(address) => self.ingress.as_ref().is_none_or(|rules| {
-                // A published port is public unless a rule names addresses for it, as an invalid rule might.
-                let is_public = rules.invalid.is_empty()
-                    && !rules.peers(port).any(|it| matches!(it, Source::Block(_)));
-                is_public || rules.peers(port).any(|source| source.contains(address))
+                rules.is_public(port) || rules.peers(port).any(|source| source.contains(address))
             }),
             Connection::Outbound { to, zone, name } => self.egress.as_ref().is_none_or(|rules| {
                 rules.peers(port).any(|target| match target {
@@ -170,15 +167,20 @@ impl Workload {
         }
     }
 
-    /// Adds the egress rules of another endpoint of the same container. A container has one path to external
-    /// destinations, which is restricted if any of its endpoints is.
-    pub fn add_egress_of(&mut self, other: &Self) {
-        self.is_pending |= other.is_pending;
-        match (&mut self.egress, &other.egress) {
-            (Some(own), Some(more)) => own.valid.extend(more.valid.iter().cloned()),
-            (own @ None, more) => own.clone_from(more),
-            (Some(_), None) => {}
+    /// Adds the rules of another endpoint of the same container. A container has one path to and from external
+    /// addresses, which is restricted if any of its endpoints is.
+    pub fn add_rules_of(&mut self, other: &Self) {
+        fn add<P: Clone + Ord>(own: &mut Option<Rules<P>>, more: Option<&Rules<P>>) {
+            if let (Some(own), Some(more)) = (&mut *own, more) {
+                own.valid.extend(more.valid.iter().cloned());
+                own.invalid.extend(more.invalid.iter().cloned());
+            } else if own.is_none() {
+                *own = more.cloned();
+            }
         }
+        self.is_pending |= other.is_pending;
+        add(&mut self.ingress, other.ingress.as_ref());
+        add(&mut self.egress, other.egress.as_ref());
     }
 }
 
@@ -229,8 +231,15 @@ impl<P: Ord + FromStr<Err = &'static str>> Rules<P> {
     }
 
     /// The peers of the rules that apply to a port.
-    fn peers(&self, port: Option<(Protocol, u16)>) -> impl Iterator<Item = &P> {
+    pub(crate) fn peers(&self, port: Option<(Protocol, u16)>) -> impl Iterator<Item = &P> {
         self.valid.iter().filter(move |rule| rule.covers(port)).map(|rule| &rule.peer)
+    }
+}
+
+impl Rules<Source> {
+    /// A published port is public unless a rule names addresses for it, as an invalid rule might.
+    pub(crate) fn is_public(&self, port: Option<(Protocol, u16)>) -> bool {
+        self.invalid.is_empty() && !self.peers(port).any(|it| matches!(it, Source::Block(_)))
     }
 }
 

@@ -92,11 +92,31 @@ pub fn normalise(direction: Direction, entry: &str) -> Result<String, RuleError>
 }
 
 impl<P> Rule<P> {
+    /// The rule for one port, or for all traffic if `port` is `None`.
+    pub fn on(peer: P, port: Option<(Protocol, u16)>) -> Self {
+        Self {
+            peer,
+            ports: port.map(|(protocol, port)| Ports { protocol, first: port, last: port }),
+        }
+    }
+
     /// Whether the rule applies to a server port, which is `None` for protocols without ports.
     pub fn covers(&self, port: Option<(Protocol, u16)>) -> bool {
-        self.ports.is_none_or(|Ports { protocol, first, last }| {
-            port.is_some_and(|(of, port)| of == protocol && (first..=last).contains(&port))
+        self.ports.is_none_or(|ports| ports.contains(port))
+    }
+}
+
+impl Ports {
+    /// Whether the range has a port.
+    pub fn contains(self, port: Option<(Protocol, u16)>) -> bool {
+        port.is_some_and(|(of, port)| {
+            of == self.protocol && (self.first..=self.last).contains(&port)
         })
+    }
+
+    /// Whether two ranges have a port in common.
+    pub fn overlaps(self, other: Self) -> bool {
+        self.protocol == other.protocol && self.first <= other.last && other.first <= self.last
     }
 }
 

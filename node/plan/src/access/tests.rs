@@ -70,7 +70,8 @@ fn egress_zones_exclude_each_other() {
     ] {
         let job = workload("job", None, Some(rules), &Catalog::default());
         for (index, to) in all.iter().map(|it| it.parse().unwrap()).enumerate() {
-            let connection = Connection::Outbound { to, zone: Zone::of(to, &host), name: None };
+            let connection =
+                Connection::Outbound { to, zone: Zone::of(to, &host, &[]), name: None };
             assert_eq!(job.allows(connection, HTTP), expected.contains(&index), "{rules}: {to}");
         }
     }

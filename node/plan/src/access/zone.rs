@@ -17,8 +17,8 @@ pub enum Zone {
     Internet,
 }
 
-/// Unspecified, loopback, link-local and multicast addresses. Cloud metadata services are link-local.
-pub const RESERVED: [IpNet; 7] = [
+/// Unspecified, loopback, link-local and multicast addresses, and the cloud metadata services that aren't link-local.
+pub const RESERVED: [IpNet; 11] = [
     v4(0, 0, 8),
     v4(127, 0, 8),
     v4(169, 254, 16),
@@ -26,20 +26,26 @@ pub const RESERVED: [IpNet; 7] = [
     v6(0, 64),
     v6(0xfe80, 10),
     v6(0xff00, 8),
+    // Alibaba, Azure, Amazon and Google.
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)), 32),
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)), 32),
+    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)), 128),
+    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)), 128),
 ];
 /// Private (RFC 1918), shared (RFC 6598, which Tailscale uses) and unique local (RFC 4193) addresses.
 pub const PRIVATE: [IpNet; 5] =
     [v4(10, 0, 8), v4(100, 64, 10), v4(172, 16, 12), v4(192, 168, 16), v6(0xfc00, 7)];
 
 impl Zone {
-    /// Classifies an address. `host` lists the host's addresses with their prefix lengths.
-    pub fn of(address: IpAddr, host: &[IpNet]) -> Self {
+    /// Classifies an address. `host` lists the host's addresses with their prefix lengths, and `lans` lists
+    /// further networks to which the host has on-link routes.
+    pub fn of(address: IpAddr, host: &[IpNet], lans: &[IpNet]) -> Self {
         let is_in = |blocks: &[IpNet]| blocks.iter().any(|block| block.contains(&address));
         if host.iter().any(|own| own.addr() == address) {
             Self::Host
         } else if is_in(&RESERVED) {
             Self::Reserved
-        } else if is_in(&PRIVATE) || is_in(host) {
+        } else if is_in(&PRIVATE) || is_in(host) || is_in(lans) {
             Self::Lan
         } else {
             Self::Internet

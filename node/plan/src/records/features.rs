@@ -16,11 +16,13 @@ pub enum Feature {
     RoutedNetworks = 1,
     /// The `isolate` option, and ingress and egress rules.
     Policies = 2,
+    /// Recording connections for `netdbctl policy suggest`.
+    Learning = 3,
 }
 
 impl Feature {
     /// The value of the row that this release advertises.
-    pub const ADVERTISED: [u8; 1] = [Self::Policies as u8];
+    pub const ADVERTISED: [u8; 1] = [Self::Learning as u8];
 
     /// Whether a node that advertises `row` supports this feature.
     pub fn is_in(self, row: &[u8]) -> bool {
@@ -33,6 +35,7 @@ impl fmt::Display for Feature {
         f.write_str(match self {
             Self::RoutedNetworks => "routed networks",
             Self::Policies => "network policies",
+            Self::Learning => "suggested rules",
         })
     }
 }

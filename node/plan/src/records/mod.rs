@@ -7,6 +7,7 @@
 //! | [`ENDPOINT_ALIASES`] | the network | owner | endpoint ID, part | [`AliasesRecord`] |
 //! | [`ENDPOINT_POLICIES`] | the network | owner | endpoint ID | [`PolicyLabels`] |
 //! | [`POLICY_RULES`] | cluster network | cluster | [`StoredRule`] | nothing |
+//! | [`KEPT_RULES`] | cluster network | cluster | [`StoredRule`] | the network's name |
 //! | [`SERVICES`] | cluster network | cluster | service ID | [`ServiceRecord`] |
 //! | [`POOLS`] | cluster network | cluster | [`POOL4_KEY`], [`POOL6_KEY`] | [`Pool`] |
 //! | [`ROUTES`] | cluster network | owner | [`ROUTES_KEY`] | [`RoutesRecord`] |
@@ -78,8 +79,8 @@ pub use network::{
 };
 pub use peer::{MAX_TUNNELS, PeerError, PeerRecord};
 pub use policy::{
-    Direction, ENDPOINT_POLICIES, MAX_RULES_LEN, POLICY_RULES, PolicyError, PolicyLabels,
-    StoredRule,
+    Direction, ENDPOINT_POLICIES, KEPT_RULES, MAX_RULES_LEN, POLICY_RULES, PolicyError,
+    PolicyLabels, StoredRule,
 };
 pub use pool::{ParsePoolError, Pool, PoolError, Pools, address_in, number_in};
 pub use port_range::{MAX_RANGE, MAX_SHIFTED, PortRange, RANGE_LABEL, RangeError};

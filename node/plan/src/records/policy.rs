@@ -15,6 +15,9 @@ use super::{NetworkId, Record};
 pub const ENDPOINT_POLICIES: &str = "endpoint-policies";
 /// Table whose keys are [`StoredRule`]s. Earlier releases replicate it without decoding it.
 pub const POLICY_RULES: &str = "policy-rules";
+/// Table of the rules of networks that Docker has removed. The keys are [`StoredRule`]s with the ID of such a network,
+/// and each value is its name. Earlier releases replicate it without decoding it.
+pub const KEPT_RULES: &str = "kept-policy-rules";
 /// Maximum length of a list of rules, in bytes.
 pub const MAX_RULES_LEN: usize = 4096;
 /// Maximum number of service names of an endpoint.

@@ -294,6 +294,11 @@ impl Protocol {
             Self::Sctp => 132,
         }
     }
+
+    /// The protocol with this IANA number, if it has ports.
+    pub fn from_number(number: u8) -> Option<Self> {
+        [Self::Tcp, Self::Udp, Self::Sctp].into_iter().find(|it| it.number() == number)
+    }
 }
 
 /// The text could not be parsed as a [`ServiceMode`].

@@ -32,17 +32,12 @@ use netnode_plan::{
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    cluster::{
-        members::{host_list, host_name},
-        rpc,
-    },
+    cluster::members::{host_list, host_name},
     runtime::timers::Retry,
 };
 
 /// The first protocol version whose releases support port ranges.
 const MIN_PORT_RANGE_PROTOCOL: u8 = 4;
-/// A request that gets an empty response from the releases that have no features.
-pub(crate) const PROBE: &[u8] = br#"{"policies":{"after":null}}"#;
 /// How long to wait for the row of a host that has just started.
 const ADVERTISEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -63,14 +58,6 @@ pub(crate) struct Unsupported {
 
 /// The outcome of a check. The outer error means that this node has stopped.
 type Checked<E = Unsupported> = Result<Result<(), E>, Stopped>;
-
-/// The hosts that a check covers.
-#[derive(Clone, Copy)]
-enum Hosts {
-    All,
-    /// The running hosts. A row from before their last start is enough, unless they respond like an earlier release.
-    Running,
-}
 
 /// Writes this host's rows. Retries until that succeeds or the node stops.
 pub(crate) async fn advertise(db: NetDb) {
@@ -105,12 +92,7 @@ async fn write_row(db: &NetDb, lifetime: Lifetime) {
 
 /// Checks that every host supports `feature`, including hosts that are switched off.
 pub(crate) async fn require(db: &NetDb, feature: Feature) -> Checked {
-    wait_for(|| check_hosts(db, feature, Hosts::All)).await
-}
-
-/// Like [`require`], for starting a container, which must not depend on a host that is off or has just booted.
-pub(crate) async fn require_of_running(db: &NetDb, feature: Feature) -> Checked {
-    wait_for(|| check_hosts(db, feature, Hosts::Running)).await
+    wait_for(|| check(db, feature)).await
 }
 
 /// Repeats a check of other hosts until it passes, or until a host that has just started has had time to
@@ -130,10 +112,16 @@ pub(crate) async fn wait_for<E, F: Future<Output = Checked<E>>>(
 
 /// Like [`require`], but doesn't wait for hosts that have just started.
 pub(crate) async fn check(db: &NetDb, feature: Feature) -> Checked {
-    check_hosts(db, feature, Hosts::All).await
+    let lacking = hosts_without(db, feature).await?;
+    let hosts = host_list(lacking.iter().map(|(_, name)| name.to_string()));
+    Ok(if lacking.is_empty() { Ok(()) } else { Err(Unsupported { feature, hosts }) })
 }
 
-async fn check_hosts(db: &NetDb, feature: Feature, hosts: Hosts) -> Checked {
+/// The hosts whose release lacks `feature`, including hosts that are switched off.
+pub(crate) async fn hosts_without(
+    db: &NetDb,
+    feature: Feature,
+) -> Result<Vec<(NodeId, Name)>, Stopped> {
     let running = supporters(db, feature, Lifetime::Owner).await?;
     let recorded = supporters(db, feature, Lifetime::Cluster).await?;
     let (members, roster) = (db.members().await?, db.roster().await?);
@@ -142,32 +130,10 @@ async fn check_hosts(db: &NetDb, feature: Feature, hosts: Hosts) -> Checked {
         let is_gone = roster.nodes.get(node).is_some_and(|it| it.is_given_up || it.has_left);
         let is_alive =
             members.iter().any(|it| it.member.id == *node && it.state == MemberState::Alive);
-        let [is_running, is_recorded] =
-            [&running, &recorded].map(|rows| rows.contains(&node.0[..]));
-        let passes = match hosts {
-            Hosts::All if is_alive => is_running,
-            Hosts::All => is_recorded,
-            Hosts::Running => !is_alive || is_running,
-        };
-        *node != db.id() && !is_gone && !passes
+        let rows = if is_alive { &running } else { &recorded };
+        *node != db.id() && !is_gone && !rows.contains(&node.0[..])
     });
-    if matches!(hosts, Hosts::Running) {
-        // By its rows alone, a downgraded host looks like a host that has just started.
-        let unsure =
-            lacking.iter().map(|(node, _)| *node).filter(|it| recorded.contains(&it.0[..]));
-        let answers = rpc::ask_all(unsure.collect::<Vec<_>>(), rpc::MAX_CONCURRENT_HOSTS, |node| {
-            predates_features(db, node)
-        });
-        let answers = answers.await;
-        lacking.retain(|(node, _)| !answers.contains(&(*node, false)));
-    }
-    let hosts = host_list(lacking.iter().map(|(_, name)| name.to_string()));
-    Ok(if lacking.is_empty() { Ok(()) } else { Err(Unsupported { feature, hosts }) })
-}
-
-/// Whether a host responds like an earlier release. A host that is off or still starting doesn't respond.
-async fn predates_features(db: &NetDb, node: NodeId) -> bool {
-    db.ask(node, rpc::HOSTS_TOPIC, PROBE.to_vec()).await.is_ok_and(|response| response.is_empty())
+    Ok(lacking)
 }
 
 /// The keys of the rows that advertise `feature`.

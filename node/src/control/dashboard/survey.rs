@@ -13,7 +13,7 @@ use netdb::{MemberState, NodeId, Stopped};
 use netnode_api::{
     hosts::{HostEvent, Kind},
     node,
-    policies::Policy,
+    policies::{Denial, Policy},
     traffic::Flow,
 };
 use serde::Serialize;
@@ -47,6 +47,8 @@ const MIN_EVENTS_PER_HOST: usize = 20;
 const MAX_FLOWS: usize = 1_000;
 /// Maximum number of policies sent to a page. Those with the most denied connections are kept.
 const MAX_POLICIES: usize = 200;
+/// How long a denied connection is shown. Clients wait up to 64 seconds between retransmissions.
+const DENIALS_US: u64 = 70_000_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Survey {
@@ -85,6 +87,7 @@ struct RoundSummary {
     is_examining: bool,
     flows: Vec<Flow>,
     policies: Vec<Policy>,
+    denials: Vec<Denial>,
     uncounted: Vec<Line>,
     /// The names of containers that don't listen on a published port.
     closed: Vec<Line>,
@@ -122,7 +125,7 @@ impl Survey {
         let now_us = clock::now_us(&control.db).await;
         if self.next.is_none_or(|next| next <= Instant::now()) {
             self.poll_hosts(control, now_us).await?;
-            self.poll_policies(control).await?;
+            self.poll_policies(control, now_us).await?;
         }
         let after = if after > self.version { 0 } else { after };
         let hosts = self.hosts.values().filter_map(|it| {
@@ -214,12 +217,14 @@ impl Survey {
     }
 
     /// Collects the counts of denied connections. A cluster without rules gets no additional requests.
-    async fn poll_policies(&mut self, control: &Control) -> Result<(), Stopped> {
+    async fn poll_policies(&mut self, control: &Control, now_us: u64) -> Result<(), Stopped> {
         let has_labels = self.hosts.values().flat_map(|it| &it.endpoints).any(|it| it.has_rules);
         if has_labels || control.networks.catalog().has_policies() {
-            self.latest.policies = control.policies(None).await?.policies;
+            self.latest.policies = control.list_policies().await?.policies;
             self.latest.policies.sort_by_key(|it| std::cmp::Reverse(it.denied));
             self.latest.policies.truncate(MAX_POLICIES);
+            self.latest.denials = control.denials(now_us.saturating_sub(DENIALS_US)).await?.denials;
+            self.latest.denials.truncate(MAX_POLICIES);
         }
         Ok(())
     }

@@ -1,9 +1,19 @@
-//! API handlers that add, remove and list the rules of network policies. `listing` builds the list from the
-//! endpoints of all hosts.
+//! API handlers that add, remove and list the rules of network policies.
+//!
+//! | Module | Purpose |
+//! | --- | --- |
+//! | `names` | resolves the names in commands |
+//! | `lasting` | restores the rules of recreated networks |
+//! | `records` | denied connections, learning and suggested labels |
 
-mod listing;
+pub(super) mod lasting;
+mod names;
+pub(super) mod records;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use axum::{
     Json,
@@ -14,23 +24,24 @@ use netnode_api::{
     error::{Code, Problem},
     hosts::{Action, Kind},
     node::Who,
-    policies::{ChangeRules, ChangedRules, Policies, PolicyQuery},
+    policies::{ChangeRules, ChangedRules, Policies, Policy, PolicyQuery},
 };
 use netnode_plan::{
-    access::{NONE, Rules, Source, entries, normalise},
-    records::{Direction, Feature, NetworkId, StoredRule},
+    access::{ANY_SUBJECT, NONE, Rules, Source, entries, normalise},
+    records::{Direction, Feature, NetworkId, NetworkRecord, StoredRule},
 };
 
-use self::listing::NetworkView;
+use self::names::Resolver;
 use super::{
-    Control, endpoints,
+    Control,
     hosts::{HostRequest, HostResponses},
     problem::{ApiError, JsonBody, write_problem},
 };
 use crate::{
-    cluster::compat,
+    cluster::{clock, compat},
     endpoints::{Unenforceable, policy_labels::Member},
     networks::AddRulesError,
+    policies::listing::{HostMembers, HostState, Overview},
 };
 
 pub(super) async fn list(
@@ -38,8 +49,15 @@ pub(super) async fn list(
     query: Result<Query<PolicyQuery>, QueryRejection>,
 ) -> Result<Json<Policies>, ApiError> {
     let Query(PolicyQuery { network }) = query?;
-    let only = network.map(|name| control.networks.find(&name)).transpose()?;
-    Ok(Json(control.policies(only.map(|(id, _)| id)).await?))
+    let mut all = control.list_policies().await?;
+    if let Some(text) = network {
+        let is_known = all.policies.iter().any(|it| it.network == text);
+        let name =
+            if is_known { text } else { control.networks.find(&text)?.1.record.name.to_string() };
+        all.policies.retain(|it| it.network == name);
+        all.learning.retain(|it| it.network == name);
+    }
+    Ok(Json(all))
 }
 
 pub(super) async fn add(
@@ -47,11 +65,14 @@ pub(super) async fn add(
     Path(network): Path<String>,
     JsonBody(wanted): JsonBody<ChangeRules>,
 ) -> Result<Json<ChangedRules>, ApiError> {
-    let (wanted, (id, listed)) = (check_change(wanted)?, control.networks.find(&network)?);
-    let mut rules = BTreeSet::new();
-    for rule in requested_rules(id, &wanted) {
-        let text = normalise(rule.direction, &rule.rule).map_err(invalid)?;
-        rules.insert(StoredRule { rule: text, ..rule });
+    let (id, listed) = control.networks.find(&network)?;
+    let (resolver, mut rules) = (control.resolver(id).await?, BTreeSet::new());
+    for requested in requested_rules(id, &wanted) {
+        for rule in resolver.resolve(&requested)? {
+            check_subject(&rule.subject)?;
+            let text = normalise(rule.direction, &rule.rule).map_err(invalid)?;
+            rules.insert(StoredRule { rule: text, ..rule });
+        }
     }
     if rules.is_empty() || wanted.all {
         return Err(invalid("specify the rules to add; the rule `none` allows nothing"));
@@ -60,9 +81,10 @@ pub(super) async fn add(
     let egress = Rules::parse(wanted.egress.iter().map(String::as_str));
     control.endpoints.check_rule_support(!wanted.allow.is_empty(), egress).await?;
     compat::require(&control.db, Feature::Policies).await?.map_err(Unenforceable::from)?;
-    control.add_accepted_rules(id, &wanted.subject, &rules).await?;
-    let view = control.finish_change(id, &wanted.subject, "added").await?;
-    Ok(Json(view.changed(&wanted.subject, view.warnings_for_added(&rules))))
+    control.add_accepted_rules(id, &rules).await?;
+    let (subjects, overview) = control.finish_change(&listed.record, &rules, "added").await?;
+    let view = overview.network(id);
+    Ok(Json(view.changed(&subjects, view.warnings_for_added(&rules))))
 }
 
 pub(super) async fn remove(
@@ -70,49 +92,111 @@ pub(super) async fn remove(
     Path(network): Path<String>,
     JsonBody(wanted): JsonBody<ChangeRules>,
 ) -> Result<Json<ChangedRules>, ApiError> {
-    let (wanted, (id, _)) = (check_change(wanted)?, control.networks.find(&network)?);
-    let subject = &wanted.subject;
-    let stored: BTreeSet<_> = control.networks.catalog().rules_for(id, subject).cloned().collect();
+    let (id, listed) = match control.networks.find(&network) {
+        Ok(found) => found,
+        Err(error) => {
+            return remove_kept(&control, &network, &wanted)
+                .await?
+                .map(Json)
+                .ok_or_else(|| error.into());
+        }
+    };
+    let stored = control.networks.catalog().rules(id).cloned().collect();
+    let rules = select_stored((id, &network), &stored, &wanted, &control.resolver(id).await?)?;
+    // Kept rules that are still waiting to be deleted would come back.
+    let name = listed.record.name.as_str();
+    let is_removed =
+        |kept: &StoredRule| rules.contains(&StoredRule { network: id, ..kept.clone() });
+    control
+        .networks
+        .remove_kept_rules(name, is_removed)
+        .await
+        .map_err(|error| write_problem(&error))?;
+    control.networks.remove_rules(&rules).await.map_err(|error| write_problem(&error))?;
+    control.apply_rules(id).await?;
+    let (subjects, overview) = control.finish_change(&listed.record, &rules, "removed").await?;
+    let view = overview.network(id);
+    let directions: BTreeSet<_> = rules.iter().map(|it| (&it.subject, it.direction)).collect();
+    let warnings =
+        directions.into_iter().filter_map(|(subject, it)| view.warning_if_open(subject, it));
+    let endpoints = control.endpoints.select(|_, local| local.network == id);
+    let rejected =
+        endpoints.iter().find_map(|it| control.endpoints.check_accepted(it.id, &it.local).err());
+    Ok(Json(view.changed(&subjects, warnings.chain(rejected.map(|it| it.to_string())).collect())))
+}
+
+/// Removes rules of a network that Docker has removed. Returns `None` if no rules are kept for that name.
+async fn remove_kept(
+    control: &Control,
+    network: &str,
+    wanted: &ChangeRules,
+) -> Result<Option<ChangedRules>, ApiError> {
+    let Some(kept) = control.networks.kept_rules().await?.remove(network) else { return Ok(None) };
+    let id = NetworkId([0; 16]);
+    let unbound = |rule: &StoredRule| StoredRule { network: id, ..rule.clone() };
+    let stored = kept.iter().map(unbound).collect();
+    let rules = select_stored((id, network), &stored, wanted, &Resolver(Vec::new()))?;
+    let removed =
+        control.networks.remove_kept_rules(network, |it| rules.contains(&unbound(it))).await;
+    removed.map_err(|error| write_problem(&error))?;
+    let subject = wanted.subject.to_ascii_lowercase();
+    let what = format!("had kept policy rules for {subject} removed");
+    control.record_event((Kind::Network, network, None), Action::Other, &what).await;
+    let [allow, egress] = [Direction::Ingress, Direction::Egress].map(|direction| {
+        let left = stored
+            .difference(&rules)
+            .filter(|it| it.subject == subject && it.direction == direction);
+        left.map(|it| it.rule.clone()).collect()
+    });
+    Ok(Some(ChangedRules { allow, egress, warnings: Vec::new() }))
+}
+
+/// Finds the stored rules that a request means. The names in the request are resolved only if they aren't stored.
+fn select_stored(
+    (id, network): (NetworkId, &str),
+    stored: &BTreeSet<StoredRule>,
+    wanted: &ChangeRules,
+    resolver: &Resolver,
+) -> Result<BTreeSet<StoredRule>, ApiError> {
+    let subject = wanted.subject.to_ascii_lowercase();
     let not_found = |what: &str| {
         Problem::new(Code::NotFound, format!("{subject} has no stored {what} on network {network}")).with_hint(
             "run `netdbctl policy ls` to list the rules; to remove a label's rule, recreate the container without it",
         )
     };
-    let mut rules = if wanted.all { stored.clone() } else { BTreeSet::new() };
-    for mut rule in requested_rules(id, &wanted) {
-        // A later release may have stored a rule that this release can't parse.
-        rule.rule = normalise(rule.direction, &rule.rule).unwrap_or(rule.rule);
-        if !stored.contains(&rule) {
+    let is_stored = stored.iter().any(|it| it.subject == subject);
+    let subjects =
+        if is_stored { [subject.clone()].into() } else { resolver.names(&subject, None)? };
+    subjects.iter().try_for_each(|it| check_subject(it))?;
+    let of_subjects = stored.iter().filter(|it| wanted.all && subjects.contains(&it.subject));
+    let mut rules: BTreeSet<_> = of_subjects.cloned().collect();
+    // A later release may have stored a rule that this release can't parse.
+    let canonical = |it: StoredRule| StoredRule {
+        rule: normalise(it.direction, &it.rule).unwrap_or(it.rule),
+        ..it
+    };
+    for rule in requested_rules(id, wanted).into_iter().map(canonical) {
+        let meant =
+            if stored.contains(&rule) { vec![rule.clone()] } else { resolver.resolve(&rule)? };
+        let found: Vec<_> =
+            meant.into_iter().map(canonical).filter(|it| stored.contains(it)).collect();
+        if found.is_empty() {
             return Err(not_found(&format!("{} rule {}", rule.direction, rule.rule)).into());
         }
-        rules.insert(rule);
+        rules.extend(found);
     }
-    if rules.is_empty() {
-        return Err(if wanted.all {
-            not_found("rules").into()
-        } else {
-            invalid("specify the rules to remove")
-        });
+    match (rules.is_empty(), wanted.all) {
+        (false, _) => Ok(rules),
+        (true, true) => Err(not_found("rules").into()),
+        (true, false) => Err(invalid("specify the rules to remove")),
     }
-    control.networks.remove_rules(&rules).await.map_err(|error| write_problem(&error))?;
-    control.apply_rules(id).await?;
-    let view = control.finish_change(id, subject, "removed").await?;
-    let directions: BTreeSet<_> = rules.iter().map(|it| it.direction).collect();
-    let warnings = directions.into_iter().filter_map(|it| view.warning_if_open(subject, it));
-    let endpoints = control.endpoints.select(|_, local| local.network == id);
-    let rejected =
-        endpoints.iter().find_map(|it| control.endpoints.check_accepted(it.id, &it.local).err());
-    Ok(Json(view.changed(subject, warnings.chain(rejected.map(|it| it.to_string())).collect())))
 }
 
-/// Validates a request, and normalises its subject.
-fn check_change(mut wanted: ChangeRules) -> Result<ChangeRules, ApiError> {
-    wanted.subject.make_ascii_lowercase();
-    match wanted.subject.parse() {
-        Ok(Source::Any | Source::Name(_)) if wanted.subject != NONE => Ok(wanted),
+fn check_subject(subject: &str) -> Result<(), ApiError> {
+    match subject.parse() {
+        Ok(Source::Any | Source::Name(_)) if subject != NONE => Ok(()),
         _ => Err(invalid(format!(
-            "invalid subject {:?}: expected a service, an endpoint or any",
-            wanted.subject
+            "invalid subject {subject:?}: expected a service, an endpoint or any"
         ))),
     }
 }
@@ -123,7 +207,12 @@ fn requested_rules(network: NetworkId, wanted: &ChangeRules) -> Vec<StoredRule> 
         [(Direction::Ingress, &wanted.allow), (Direction::Egress, &wanted.egress)]
     {
         for rule in lists.iter().flat_map(|list| entries(list)).map(str::to_owned) {
-            rules.push(StoredRule { network, subject: wanted.subject.clone(), direction, rule });
+            rules.push(StoredRule {
+                network,
+                subject: wanted.subject.to_ascii_lowercase(),
+                direction,
+                rule,
+            });
         }
     }
     rules
@@ -134,47 +223,99 @@ fn invalid(message: impl std::fmt::Display) -> ApiError {
 }
 
 impl Control {
-    /// Lists the policies of one network, or of all networks.
-    pub(super) async fn policies(&self, only: Option<NetworkId>) -> Result<Policies, Stopped> {
-        let ((members, silent), catalog) = (self.policy_members().await?, self.networks.catalog());
-        let networks = catalog.iter().filter(|(id, _)| only.is_none_or(|only| only == *id));
-        let mut policies: Vec<_> = networks
-            .flat_map(|(id, _)| NetworkView::new(Arc::clone(&catalog), id, &members).policies())
-            .collect();
+    /// Lists the policies of all networks, including the rules that are kept for absent networks.
+    pub(super) async fn list_policies(&self) -> Result<Policies, Stopped> {
+        let (overview, silent) = self.policy_overview().await?;
+        let mut policies: Vec<_> = overview.policies().into_iter().map(|it| it.policy).collect();
+        let mut kept = BTreeMap::<_, BTreeSet<_>>::new();
+        for (network, rules) in self.networks.kept_rules().await? {
+            for StoredRule { subject, direction, rule, .. } in rules {
+                kept.entry((network.clone(), subject, direction)).or_default().insert(rule);
+            }
+        }
+        policies.extend(kept.into_iter().map(|((network, subject, direction), rules)| Policy {
+            network,
+            subject,
+            direction: direction.to_string(),
+            origin: "command".to_owned(),
+            rules: rules.into_iter().collect(),
+            status: Policy::KEPT.to_owned(),
+            ..Policy::default()
+        }));
         policies.sort_by_cached_key(|it| {
             (it.network.clone(), it.subject.clone(), it.direction.clone())
         });
-        Ok(Policies { policies, silent })
-    }
-
-    /// The endpoints of this host with their counts, sorted by ID.
-    pub(super) async fn own_policy_members(&self) -> Vec<Member> {
-        let denied = self.endpoints.flows.denied().await;
-        let member = |it: &crate::endpoints::Endpoint| {
-            let member = Member::new(&endpoints::to_api(self, it))?;
-            Some(Member { denied: denied.get(&it.id).copied().unwrap_or_default(), ..member })
-        };
-        self.endpoints.list().iter().filter_map(member).collect()
+        let (sessions, now_us) =
+            (self.policies.learning.sessions().await?, clock::now_us(&self.db).await);
+        let running = sessions.into_iter().filter(|(_, it)| it.until_us > now_us);
+        let learning =
+            running.map(|(network, it)| records::learning_to_api(network, it, now_us)).collect();
+        Ok(Policies { policies, silent, learning })
     }
 
     /// The endpoints of all hosts, and the hosts for which only replicated rows are available.
-    async fn policy_members(&self) -> Result<(Vec<Member>, Vec<Who>), Stopped> {
+    pub(super) async fn policy_overview(&self) -> Result<(Overview, Vec<Who>), Stopped> {
         let next = |_, last: Option<&Member>| HostRequest::Policies { after: last.map(|it| it.id) };
-        let own = self.own_policy_members().await;
-        let HostResponses { names, items, silent } =
+        let own = self.policies.own_members_with_counts().await;
+        let HostResponses { names, mut items, silent } =
             self.query_hosts_if(|state| state == MemberState::Alive, own, next).await?;
-        let mut members: Vec<Member> = items.into_iter().flat_map(|(_, all)| all).collect();
-        let ids = members.iter().map(|it| it.id.to_string()).collect();
+        let ids = items.iter().flat_map(|(_, all)| all).map(|it| it.id.to_string()).collect();
         let absent = self.endpoints_from_rows(&silent, &ids).await?;
-        members.extend(absent.iter().filter_map(|(_, endpoint)| Member::new(endpoint)));
-        Ok((members, names.all(silent)))
+        items.extend(silent.iter().map(|node| {
+            let own = absent.iter().filter(|(host, _)| host == node);
+            (*node, own.filter_map(|(_, endpoint)| Member::new(endpoint)).collect())
+        }));
+        let old = compat::hosts_without(&self.db, Feature::Policies).await?;
+        let hosts = items.into_iter().map(|(node, members)| {
+            let state = match node {
+                _ if node == self.db.id() => HostState::Own,
+                _ if members.iter().any(|it| it.details.is_some()) => HostState::Responded,
+                _ if names.name_if_up(node).is_none() => HostState::Down,
+                _ if silent.contains(&node) && old.iter().any(|(it, _)| *it == node) => {
+                    HostState::Old
+                }
+                _ => HostState::Unverified,
+            };
+            HostMembers { name: names.name_or_id(node), state, members }
+        });
+        Ok((Overview::new(self.networks.catalog(), hosts.collect()), names.all(silent)))
+    }
+
+    /// Closes the containers of an existing network, as the option `isolate` does for a new network.
+    pub(super) async fn isolate(
+        &self,
+        network: NetworkId,
+        record: &NetworkRecord,
+    ) -> Result<(), ApiError> {
+        let (subject, rule) = (ANY_SUBJECT.to_owned(), NONE.to_owned());
+        let rule = StoredRule { network, subject, direction: Direction::Ingress, rule };
+        if record.options.is_isolated()
+            || self.networks.catalog().rules(network).any(|it| *it == rule)
+        {
+            return Ok(());
+        }
+        Unenforceable::check_network(record)?;
+        self.endpoints.check_rule_support(true, None).await?;
+        self.add_accepted_rules(network, &[rule].into()).await?;
+        self.record_event(
+            (Kind::Network, record.name.as_str(), None),
+            Action::Other,
+            "was isolated",
+        )
+        .await;
+        Ok(())
+    }
+
+    async fn resolver(&self, network: NetworkId) -> Result<Resolver, Stopped> {
+        let (mut all, network) = (self.all_endpoints().await?.endpoints, network.to_string());
+        all.retain(|it| it.endpoint.network == network);
+        Ok(Resolver(all))
     }
 
     /// Stores rules, and removes them again if this host's kernel rejects them for an endpoint of the subject.
     async fn add_accepted_rules(
         &self,
         network: NetworkId,
-        subject: &str,
         rules: &BTreeSet<StoredRule>,
     ) -> Result<(), ApiError> {
         let before = self.networks.catalog();
@@ -189,8 +330,9 @@ impl Control {
         else {
             return Ok(());
         };
-        let added =
-            rules.iter().filter(|rule| before.rules_for(network, subject).all(|it| it != *rule));
+        let added = rules
+            .iter()
+            .filter(|rule| before.rules_for(network, &rule.subject).all(|it| it != *rule));
         self.networks
             .remove_rules(&added.cloned().collect())
             .await
@@ -208,20 +350,18 @@ impl Control {
         Ok(())
     }
 
-    /// Records a change of rules, and returns the network's policies.
+    /// Records a change of rules, and returns their subjects and the state after the change.
     async fn finish_change(
         &self,
-        network: NetworkId,
-        subject: &str,
+        network: &NetworkRecord,
+        rules: &BTreeSet<StoredRule>,
         verb: &str,
-    ) -> Result<NetworkView, Stopped> {
-        let catalog = self.networks.catalog();
-        if let Some(listed) = catalog.get(network) {
-            let what = format!("had policy rules for {subject} {verb}");
-            let changed = (Kind::Network, listed.record.name.as_str(), None);
-            self.record_event(changed, Action::Other, &what).await;
-        }
-        Ok(NetworkView::new(catalog, network, &self.policy_members().await?.0))
+    ) -> Result<(BTreeSet<String>, Overview), Stopped> {
+        let subjects: BTreeSet<_> = rules.iter().map(|it| it.subject.clone()).collect();
+        let what =
+            format!("had policy rules for {} {verb}", Vec::from_iter(subjects.clone()).join(", "));
+        self.record_event((Kind::Network, network.name.as_str(), None), Action::Other, &what).await;
+        Ok((subjects, self.policy_overview().await?.0))
     }
 }
 

@@ -98,6 +98,24 @@ pub(super) fn policy_routes() -> Vec<Route> {
             ("removeRules", "Remove policy rules from a network"),
             control::policies::remove,
         ),
+        Route::new(
+            GET,
+            paths::DENIALS,
+            ("denials", "List the connections and DNS queries that policies have recently denied"),
+            control::policies::records::denied,
+        ),
+        Route::new(
+            POST,
+            paths::LEARNING,
+            ("learn", "Start, extend or stop recording the connections of a network"),
+            control::policies::records::learn,
+        ),
+        Route::new(
+            GET,
+            paths::SUGGESTION,
+            ("suggestion", "Get the labels that allow the recorded connections of a network"),
+            control::policies::records::suggest,
+        ),
     ]
 }
 

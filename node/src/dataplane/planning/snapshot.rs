@@ -2,14 +2,17 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::Arc,
 };
 
 use netdb::NodeId;
 use netnode_plan::{
+    access::Zone,
     host::{
         desired::Desired,
         firewall::testing::Blocked,
+        links::{Links, Netns},
         mesh::IngressPorts,
         planner::{Locals, MeshPorts, Planner, State},
         policy::{Fit, HostSetup},
@@ -37,6 +40,8 @@ pub(crate) struct EndpointsSnapshot {
     pub(crate) filter_error: Option<String>,
     /// The features whose rules the kernel rejects.
     pub(crate) rejected: Arc<Rejected>,
+    /// The number of times that netnode has restored the host's rules after another program removed them.
+    pub(crate) flushes: u32,
     /// Sandboxes that may still contain netnode's links or rules.
     pub(crate) left: BTreeSet<String>,
     /// Local endpoints that have moved, with their new nodes.
@@ -75,6 +80,13 @@ pub(crate) struct Forwarding {
 }
 
 impl EndpointsSnapshot {
+    /// Classifies an external address as the egress rules of this host do.
+    pub(crate) fn zone_of(&self, address: IpAddr) -> Zone {
+        let links = self.desired.links.get(&Netns::Host).into_iter().flat_map(Links::values);
+        let host = links.flat_map(|it| &it.addresses).chain(&self.setup.addresses);
+        Zone::of(address, &host.copied().collect::<Vec<_>>(), &self.setup.lans)
+    }
+
     /// The snapshot before the first plan.
     pub(super) fn initial(planner: &Planner, has_entrances: bool) -> Arc<Self> {
         let (locals, tunnel_mtu) = (Arc::clone(planner.locals()), planner.host().tunnel_mtu());

@@ -75,7 +75,9 @@ impl Planning {
     /// Updates the snapshot with the ingress ports that the kernel forwards. Other nodes use a port as soon
     /// as it is advertised, so advertising it earlier would cause refused connections.
     pub(super) fn publish_ingress_ports(&self) {
-        let Some(Comparison { wanted, report: Ok(report) }) = &self.reconciler.last else { return };
+        let Some(Comparison { wanted, report: Ok(report), .. }) = &self.reconciler.last else {
+            return;
+        };
         let host = wanted.firewalls.host().filter(|_| report.is_at_its_end());
         let Some(host) = host else { return };
         let fronts = host.published.keys().filter(|front| host.is_entrance(front));
@@ -118,7 +120,7 @@ impl Planning {
         let states = Arc::new(BTreeMap::from_iter(states));
         let settled = comparison.report.as_ref().is_ok_and(Report::is_at_its_end);
         let filter_error = comparison.report.as_ref().ok().and_then(Report::filter_error);
-        let before = Arc::clone(&self.snapshot.borrow().rejected);
+        let (flushes, before) = (comparison.flushes, Arc::clone(&self.snapshot.borrow().rejected));
         let rejected = comparison
             .report
             .as_ref()
@@ -136,6 +138,7 @@ impl Planning {
                 settled,
                 filter_error,
                 rejected,
+                flushes,
                 left,
                 ..EndpointsSnapshot::clone(snapshot)
             });

@@ -301,6 +301,7 @@ impl Planning {
             paths: self.paths.summary(&self.planner),
             desired: Arc::clone(&plan.desired),
             filter_error: self.snapshot.borrow().filter_error.clone(),
+            flushes: self.snapshot.borrow().flushes,
             rejected: Arc::clone(&self.snapshot.borrow().rejected),
             forwarding: Arc::clone(&self.snapshot.borrow().forwarding),
         };

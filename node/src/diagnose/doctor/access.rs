@@ -1,53 +1,61 @@
-//! Reports policy rules that are invalid, or that this host or an older host can't enforce.
+//! Reports the gaps in policies, policy labels that have no effect, and hosts that can't enforce policies.
 
 use netdb::Stopped;
 use netnode_api::doctor::{Cause, Finding};
+use netnode_docker::ignored_network_labels;
 use netnode_plan::{
-    access::{entries, normalise},
-    records::{Feature, PolicyLabels, StoredRule},
+    records::{Feature, PolicyLabels},
     tables::Rows,
 };
 
-use super::fault;
-use crate::{cluster::compat, diagnose::Context};
+use super::{Inputs, fault, network_fault};
+use crate::{
+    cluster::{compat, members::host_name_in},
+    diagnose::Context,
+    networks::api,
+    policies::listing::{HostMembers, HostState, Listed, Overview},
+};
 
-pub(super) async fn examine(context: &Context) -> Result<Vec<Finding>, Stopped> {
-    let Context { db, networks, endpoints, .. } = context;
+/// Maximum number of gaps in one diagnosis.
+const MAX_GAPS: usize = 20;
+
+pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
+    let Context { db, networks, endpoints, policies, .. } = inputs.context;
     let (catalog, tables) = (networks.catalog(), networks.tables().rows.borrow().clone());
     let mut faults = Vec::new();
-    for endpoint in endpoints.list() {
-        let (local, name) = (&endpoint.local, &endpoint.local.name);
-        if let Err(why) = endpoints.check_policy(local).await {
-            faults.push(format!("the policy rules of {name} cannot be applied: {why}"));
-        }
-        // The Docker plugin reports the labels of its containers.
-        let is_docker = local.key.as_ref().is_some_and(|key| key.starts_with(netnode_docker::KEY));
-        for (direction, list) in local.policy.lists().filter(|_| !is_docker) {
-            if let Some(error) = entries(list).find_map(|it| normalise(direction, it).err()) {
-                faults.push(format!(
-                    "the label netnode.{direction} of {name} has an {error}. That rule allows nothing; correct the \
-                     label and recreate the container"
-                ));
-            }
-        }
-    }
     for (id, listed) in catalog.iter() {
-        for StoredRule { subject, direction, rule, .. } in catalog.rules(id) {
-            if let Err(error) = normalise(*direction, rule) {
-                faults.push(format!(
-                    "{subject} on network {} has an {error}. That rule allows nothing; upgrade this host, or remove \
-                     the rule with `netdbctl policy rm`",
-                    listed.record.name
-                ));
-            }
-        }
+        let network = api::network(id, listed);
+        let ignored = ignored_network_labels(&network.name, &network.labels);
+        faults.extend(ignored.map(|what| network_fault(Cause::Network, &network.name, what)));
     }
-    if (catalog.has_policies() || tables.iter().any(|(_, rows)| has_rules(rows)))
+    let has_own_rules = catalog.has_policies()
+        || endpoints.planning.locals().values().any(|it| it.policy.has_rules());
+    if (has_own_rules || tables.iter().any(|(_, rows)| has_rules(rows)))
         && let Err(error) = compat::check(db, Feature::Policies).await?
     {
-        faults.push(format!("policy rules exist, but not every host enforces them: {error}"));
+        let what = format!("policy rules exist, but not every host enforces them: {error}");
+        faults.push(fault(Cause::Network, what));
     }
-    Ok(faults.into_iter().map(|what| fault(Cause::Network, what)).collect())
+    // The full diagnosis adds the gaps of all hosts instead.
+    if has_own_rules && inputs.is_passive() {
+        let (name, members) =
+            (host_name_in(&inputs.members, db.id()), policies.own_members().await);
+        faults.extend(gaps(&Overview::new(
+            catalog,
+            vec![HostMembers { name, state: HostState::Own, members }],
+        )));
+    }
+    Ok(faults)
+}
+
+pub(super) fn gaps(overview: &Overview) -> Vec<Finding> {
+    let all = overview.policies().into_iter().flat_map(|Listed { faults, .. }| faults);
+    let mut all = Vec::from_iter(all.collect::<std::collections::BTreeSet<_>>());
+    if let Some(more @ 1..) = all.len().checked_sub(MAX_GAPS) {
+        all.truncate(MAX_GAPS);
+        all.push(format!("policies have {more} more gaps; run `netdbctl policy ls` to list them"));
+    }
+    all.into_iter().map(|what| fault(Cause::Network, what)).collect()
 }
 
 fn has_rules(rows: &Rows) -> bool {

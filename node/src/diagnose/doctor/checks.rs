@@ -51,7 +51,7 @@ const CHECKS: &[Check] = &[
     Check(Passive, Node, |it| later(roster::check_minority(it))),
     Check(Passive, Node, |it| later(identity::copied_hosts(it))),
     Check(Passive, Host, |it| later(networks::check_routed(it.context))),
-    Check(Passive, Host, |it| later(access::examine(it.context))),
+    Check(Passive, Host, |it| later(access::examine(it))),
     Check(Passive, Host, |it| now(networks::conflicts(&it.context.networks.catalog()))),
     Check(Passive, Host, |it| now(ports::contested_ports(&it.context.endpoints))),
     Check(Passive, Node, |it| later(settings::examine(it))),
@@ -85,7 +85,7 @@ enum Mode {
     SendsPackets,
 }
 
-/// What a check examines, which decides where its findings appear.
+/// The subject of a check, which decides where its findings appear.
 #[derive(PartialEq, Eq)]
 pub(super) enum Scope {
     /// The host. Faults are also logged after startup.
@@ -134,6 +134,10 @@ impl<'a> Inputs<'a> {
             }
         }
         Ok(try_join_all(running).await?.concat())
+    }
+
+    pub(super) fn is_passive(&self) -> bool {
+        self.is_passive
     }
 
     /// Whether cached firewall tests are good enough for this run.

@@ -59,10 +59,11 @@ pub(super) async fn findings(inputs: &Inputs<'_>) -> Vec<Finding> {
     let all: Vec<_> = catalog.iter().map(|(id, listed)| api::network(id, listed)).collect();
     // An error means that the node is stopping, which ends the diagnosis anyway.
     let mut notes = local_service_notes(inputs).await.unwrap_or_default();
-    let differences = netnode_docker::differences(docker, &all).await.unwrap_or_else(|error| {
-        notes.extend(unreachable_engine(context, &error));
-        Vec::new()
-    });
+    let (differences, ignored) =
+        netnode_docker::check_networks(docker, &all).await.unwrap_or_else(|error| {
+            notes.extend(unreachable_engine(context, &error));
+            Default::default()
+        });
     notes.extend(docker.notes.all());
     notes.extend(blocked_containers(context, &docker.inventory));
     notes.extend(policy_bypasses(context, &docker.inventory));
@@ -75,7 +76,13 @@ pub(super) async fn findings(inputs: &Inputs<'_>) -> Vec<Finding> {
         notes.push(Note { what, is_fault: false });
     }
     let of_note = |Note { what, is_fault }| Finding { is_fault, ..fault(Cause::Container, what) };
-    differences.into_iter().map(mismatch_finding).chain(notes.into_iter().map(of_note)).collect()
+    let ignored = ignored.into_iter().map(|what| fault(Cause::Network, what));
+    differences
+        .into_iter()
+        .map(mismatch_finding)
+        .chain(ignored)
+        .chain(notes.into_iter().map(of_note))
+        .collect()
 }
 
 /// The fault of an Engine API that is unavailable although Docker has endpoints.

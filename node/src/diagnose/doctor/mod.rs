@@ -46,7 +46,7 @@ use self::{
     reach::Reach,
 };
 use super::Context;
-use crate::runtime::watchdog;
+use crate::{policies::listing::Overview, runtime::watchdog};
 
 /// The delay before the startup diagnosis, which lets other hosts set up their tunnels.
 const STARTUP_DELAY: Duration = Duration::from_secs(15);
@@ -65,20 +65,25 @@ impl From<Finding> for ReportedFinding {
     }
 }
 
-/// Runs the full diagnosis, which takes a few seconds.
-pub(crate) async fn examine(context: &Context) -> Result<Diagnosis, Stopped> {
+/// Runs the full diagnosis, which takes a few seconds. `policies` collects the endpoints of all hosts.
+pub(crate) async fn examine(
+    context: &Context,
+    policies: impl Future<Output = Result<Overview, Stopped>>,
+) -> Result<Diagnosis, Stopped> {
     if let Some(findings) = if_stalled() {
         return Ok(Diagnosis { findings, members: 0, down: 0, paths: 0 });
     }
     // The checks of the host read the results of the tests, whereas the other checks can run meanwhile.
     let before = Inputs::full(context, Reach::default()).await?;
-    let (paths, reach, of_containers) = tokio::join!(
+    let (policies, paths, reach, of_containers) = tokio::join!(
+        policies,
         context.endpoints.test_paths(BTreeSet::new()),
         reach::test(context, before.members.clone()),
         before.run(&[Containers, Services])
     );
     let after = Inputs::full(context, reach).await?;
-    let findings = sort_findings([after.run(&[Host, Node]).await?, of_containers?].concat());
+    let gaps = access::gaps(&policies?).into_iter().map(Into::into).collect();
+    let findings = sort_findings([after.run(&[Host, Node]).await?, of_containers?, gaps].concat());
     // Gossip takes a while to notice that a host is down.
     let down = reach::down(&after).await?;
     let is_up = |info: &&MemberInfo| {

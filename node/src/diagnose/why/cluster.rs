@@ -137,9 +137,7 @@ impl Container {
 
     /// Returns all DNS names of the container.
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
-        let Endpoint { name, aliases, backend, .. } = &self.endpoint;
-        let of_backend = backend.iter().flat_map(|it| [&it.task, &it.service]);
-        [name].into_iter().chain(aliases).chain(of_backend).map(String::as_str)
+        self.endpoint.names()
     }
 
     pub(super) fn has_name(&self, name: &str) -> bool {

@@ -36,6 +36,7 @@ use netdb::{NodeId, Stopped};
 use netnode_api::{
     error::{Code, Problem},
     hosts::AllEndpoints,
+    naming::select_on_hosts,
     why::{Explanation, OUTSIDE, Step, WhyRequest},
 };
 use serde_json::{Value, json};
@@ -150,9 +151,16 @@ async fn check(
         let message = format!("FROM and TO must be 1 to {MAX_TEXT} characters long");
         return Err(Problem::new(Code::Invalid, message).into());
     }
-    let to: Destination =
-        request.to.parse().map_err(|why: String| Problem::new(Code::Invalid, why))?;
-    let cluster = Cluster::read(context, endpoints.await?).await?;
+    let parse =
+        |text: &str| text.parse::<Destination>().map_err(|why| Problem::new(Code::Invalid, why));
+    let (text, ports) = request.to.split_at(request.to.find(':').unwrap_or(request.to.len()));
+    let (mut to, all) = (parse(&request.to.replacen('@', ".", 1))?, endpoints.await?);
+    if text.contains('@') {
+        let found = select_on_hosts(&all.endpoints, text).first().map(|it| it.name.clone());
+        let unknown = || Problem::new(Code::NotFound, format!("container {text} not found"));
+        to = parse(&format!("{}{ports}", found.ok_or_else(unknown)?))?;
+    }
+    let cluster = Cluster::read(context, all).await?;
     let progress = if request.from == OUTSIDE {
         outside::check(&cluster, &to, is_forwarded).await?
     } else if to.host.is_empty() {

@@ -10,10 +10,9 @@ use ipnet::IpNet;
 use netnode_api::{endpoints::Endpoint, why::Step};
 use netnode_plan::{
     access::{
-        self, ANY_SUBJECT, Connection, NONE, Ports, Rule, Target, Workload, Zone, entries,
-        normalise,
+        self, ANY_SUBJECT, Connection, NONE, Rule, Target, Workload, Zone, entries, normalise,
     },
-    host::links::{HOST, Links, Netns},
+    host::links::HOST,
     records::{Direction, NetworkId, NetworkRecord, Protocol},
     tables::catalog::Catalog,
 };
@@ -69,11 +68,7 @@ pub(super) fn egress(
     to: &Destination,
 ) -> Option<Step> {
     let subject = Subject::client(cluster, source)?;
-    let snapshot = cluster.context.endpoints.planning.snapshot();
-    let links = snapshot.desired.links.get(&Netns::Host).into_iter().flat_map(Links::values);
-    let host: Vec<IpNet> =
-        links.flat_map(|it| &it.addresses).chain(&snapshot.setup.addresses).copied().collect();
-    let zone = Zone::of(address, &host);
+    let zone = cluster.context.endpoints.planning.snapshot().zone_of(address);
     let is_allowed =
         subject.workload.allows(Connection::Outbound { to: address, zone, name }, server_port(to));
     let peer = name
@@ -159,13 +154,7 @@ impl Subject {
         let mut workloads = members.iter().map(|it| it.workload(&catalog));
         let mut workload = workloads.next()?;
         for other in workloads {
-            workload.add_egress_of(&other);
-            workload.ingress =
-                workload.ingress.into_iter().chain(other.ingress).reduce(|mut all, more| {
-                    all.valid.extend(more.valid);
-                    all.invalid.extend(more.invalid);
-                    all
-                });
+            workload.add_rules_of(&other);
         }
         let is_restricted = match direction {
             Direction::Ingress => workload.ingress.is_some(),
@@ -258,8 +247,7 @@ fn describe_port(to: &Destination) -> String {
 }
 
 fn rule_for(peer: String, port: Option<(Protocol, u16)>) -> String {
-    let ports = port.map(|(protocol, port)| Ports { protocol, first: port, last: port });
-    Rule { peer, ports }.to_string()
+    Rule::on(peer, port).to_string()
 }
 
 /// Spells a name as in an egress rule, if a rule can refer to it.

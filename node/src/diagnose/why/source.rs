@@ -18,9 +18,6 @@ use super::{
 };
 use crate::{cluster::members::short_list, endpoints::policy_labels::Member};
 
-/// Minimum length of an ID prefix that selects a container.
-const MIN_ID_PREFIX: usize = 4;
-
 /// The local container from which the connection is tested.
 pub(super) struct Source {
     pub(super) name: String,
@@ -127,14 +124,10 @@ async fn find_device_gateway<'a>(
 
 fn select<'a>(cluster: &'a Cluster, name: &str, host: Option<NodeId>) -> Option<&'a Container> {
     let candidates = cluster.containers.iter().filter(|it| host.is_none_or(|host| it.node == host));
-    let candidates = candidates.filter(|it| {
-        it.has_name(name)
-            || (name.len() >= MIN_ID_PREFIX && it.endpoint.id.starts_with(name))
-            || name.parse().is_ok_and(|address| it.has_address(address))
-    });
-    candidates.min_by_key(|it| {
-        (it.endpoint.name != name, cluster.is_down(it.node), it.node != cluster.own)
-    })
+    let matches = candidates.filter_map(|it| Some((it.endpoint.matches(name)?, it)));
+    let best =
+        matches.min_by_key(|(how, it)| (*how, cluster.is_down(it.node), it.node != cluster.own));
+    best.map(|(_, it)| it)
 }
 
 fn local_source(cluster: &Cluster, found: &Container) -> Result<Source, Progress> {

@@ -50,9 +50,9 @@ pub(super) fn relabel(hosts: &mut Hosts, world: &mut World) {
 pub(super) fn may_leave(daemon: &Daemon, client: &Workload, to: IpAddr) -> bool {
     let mut container = access::Workload::default();
     for local in daemon.locals.values().filter(|local| local.netns == client.sandbox) {
-        container.add_egress_of(&local.workload(&daemon.catalog));
+        container.add_rules_of(&local.workload(&daemon.catalog));
     }
-    let zone = Zone::of(to, &daemon::underlay_addresses(client.host));
+    let zone = Zone::of(to, &daemon::underlay_addresses(client.host), &[]);
     container.allows(Connection::Outbound { to, zone, name: None }, SERVER_PORT)
 }
 

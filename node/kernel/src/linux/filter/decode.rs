@@ -10,6 +10,7 @@ use netnode_plan::{
 };
 
 use super::{
+    denied,
     encode::{concat_len, concat_type_id, field_type_id},
     numbers::{LIST_ELEM, NETDEV, chain, data, expr, object, rule, set, verdict},
 };
@@ -142,7 +143,9 @@ fn expression(name: &str, read: AttributeReader<'_>) -> Option<Expr> {
         },
         "payload" => payload(read)?,
         "bitwise" => mask(read)?,
+        "limit" if denied::is_rate_limit(read) => Expr::WithinLogRate,
         "limit" => rate_limit(read)?,
+        "log" if denied::is_log(read) => Expr::Log(read.text(expr::LOG_PREFIX)?.to_owned()),
         "range" => port_range(read)?,
         "target" => Expr::Other(read.text(expr::TARGET_NAME)?.to_owned()),
         "hash" => hash(read)?,

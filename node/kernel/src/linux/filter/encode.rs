@@ -12,7 +12,7 @@ use netnode_plan::{
 
 use super::{
     builder::RuleBuilder,
-    family, foreign, message,
+    denied, family, foreign, message,
     numbers::{
         DELCHAIN, DELRULE, DELSET, DELSETELEM, DELTABLE, LIST_ELEM, NEWCHAIN, NEWOBJ, NEWRULE,
         NEWSET, NEWSETELEM, NEWTABLE, chain, data, expr, object, rule, set, table, verdict,
@@ -293,6 +293,8 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
         Expr::SnatV4(from) => ("nat", snat_v4(*from)),
         Expr::WriteV4 { offset, from } => ("payload", write_v4(*offset, *from)),
         Expr::OverRate(rate) => ("limit", rate_limit(*rate)),
+        Expr::WithinLogRate => ("limit", denied::rate_limit()),
+        Expr::Log(prefix) => ("log", denied::log(prefix)),
         Expr::Masquerade => ("masq", new()),
         Expr::Untracked => ("notrack", new()),
         Expr::KeepHalfClosed => ("objref", timeout_policy()),

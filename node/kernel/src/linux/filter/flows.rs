@@ -24,6 +24,7 @@ use netnode_plan::{
 use super::{
     builder::{RuleBuilder, SCRATCH, Transaction},
     counting::{self, load},
+    denied::DenialLog,
     encode::register,
     numbers::{BRIDGE, NEWSET, expr},
 };
@@ -116,6 +117,16 @@ impl FlowCounters {
     pub fn denied(&self, netns: &Netns) -> io::Result<BTreeMap<String, u64>> {
         let namespace = self.0.open(netns)?;
         super::denied::read(&namespace)
+    }
+
+    /// Subscribes to the packets that policies deny in a namespace. Returns `before` if the namespace is the same.
+    ///
+    /// # Errors
+    /// The namespace doesn't exist, or another program uses netnode's log group.
+    pub fn denial_log(&self, netns: &Netns, before: Option<DenialLog>) -> io::Result<DenialLog> {
+        let namespace = self.0.open(netns)?;
+        let id = NamespaceId::of(&namespace.metadata()?);
+        before.filter(|it| it.at == id).map_or_else(|| DenialLog::open(&namespace), Ok)
     }
 
     /// Installs the counting table on a network's bridge.

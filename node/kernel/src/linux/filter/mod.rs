@@ -6,7 +6,8 @@
 //! | `builder` | builds rules and transactions |
 //! | `counting` | building blocks for tables that count packets |
 //! | `flows` | on-demand traffic counters by source and destination |
-//! | `denied` | counters of connections that policies denied |
+//! | `denied` | counters and headers of connections that policies denied |
+//! | `tracking` | turns on connection tracking in a sandbox, and reads its connections |
 //! | `sent` | counters of packets sent to each host over WireGuard |
 //! | `foreign` | reads iptables' filter tables |
 //! | `trace` | traces test packets through the host's firewalls |
@@ -35,6 +36,7 @@ mod sent;
 #[cfg(test)]
 mod tests;
 mod trace;
+mod tracking;
 pub(super) mod udp_replies;
 
 use std::{fs::File, io};
@@ -59,9 +61,11 @@ pub(super) use self::podman_redirect::redirect_podman;
 pub(super) use self::resolved::between_admissions;
 pub(super) use self::trace::{has_foreign_chains, legacy_tables, trace};
 pub use self::{
+    denied::{DenialLog, DeniedPacket},
     flows::{FlowCount, FlowCounter, FlowCounters},
     resolved::DomainSets,
     sent::SentCounter,
+    tracking::ConnectionTracker,
 };
 use super::{
     attributes::{AttributeReader, Attributes},

@@ -270,6 +270,8 @@ pub(super) mod expr {
     pub(in super::super) const LIMIT_BURST: u16 = 3;
     pub(in super::super) const LIMIT_TYPE: u16 = 4;
     pub(in super::super) const LIMIT_FLAGS: u16 = 5;
+    pub(in super::super) const LOG_GROUP: u16 = 1;
+    pub(in super::super) const LOG_PREFIX: u16 = 2;
     /// `NFT_LIMIT_PKT_BYTES`, and `NFT_LIMIT_F_INV`.
     pub(in super::super) const LIMIT_PKT_BYTES: u32 = 1;
     pub(in super::super) const LIMIT_INVERT: u32 = 1;

@@ -1,13 +1,45 @@
 //! The parts of rules that the policies of the host and of overlays have in common.
 
-use alloc::{vec, vec::Vec};
+use alloc::{format, vec, vec::Vec};
 
 use super::{
-    Ct, Expr, Rule,
-    render::{FIRST, ct_has, equals, protocol},
+    Ct, Expr, Rule, Verdict,
+    render::{FIRST, ct_has, equals, protocol, rule},
     state,
 };
-use crate::access::Ports;
+use crate::{access::Ports, records::EndpointId};
+
+/// Identifies the rule that has logged a packet, next to the ID of the restricted endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeniedPath {
+    /// A connection to the endpoint over its network.
+    Overlay,
+    /// A connection to one of the container's published ports.
+    Published,
+    /// A connection to an external destination.
+    Outbound,
+    /// A connection to a published port of the host. The packet already has the address of that port's container.
+    Translated,
+}
+
+impl DeniedPath {
+    const ALL: [Self; 4] = [Self::Overlay, Self::Published, Self::Outbound, Self::Translated];
+
+    /// Parses the prefix of a logged packet.
+    pub fn parse(prefix: &str) -> Option<(EndpointId, Self)> {
+        let (name, id) = prefix.split_once(' ')?;
+        id.parse().ok().zip(Self::ALL.into_iter().find(|it| it.name() == name))
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Overlay => "overlay",
+            Self::Published => "published",
+            Self::Outbound => "outbound",
+            Self::Translated => "translated",
+        }
+    }
+}
 
 /// Matches connections whose `port` is among `ports`. `None` matches all connections.
 pub(super) fn match_ports(ports: Option<Ports>, port: Ct) -> Vec<Expr> {
@@ -23,4 +55,15 @@ pub(super) fn match_ports(ports: Option<Ports>, port: Ct) -> Vec<Expr> {
 
 pub(super) fn count_attempts() -> Rule {
     [ct_has(Ct::State, state::NEW), vec![Expr::counter()]].concat()
+}
+
+pub(super) fn log_attempts(id: EndpointId, path: DeniedPath) -> Rule {
+    let log = Expr::Log(format!("{} {id}", path.name()));
+    [ct_has(Ct::State, state::NEW), vec![Expr::WithinLogRate, log]].concat()
+}
+
+/// The rules of a chain that denies inbound connections.
+pub(super) fn drop_attempts(id: EndpointId, path: DeniedPath, lacks_log: bool) -> Vec<Rule> {
+    let log = (!lacks_log).then(|| log_attempts(id, path));
+    [count_attempts()].into_iter().chain(log).chain([rule(&[], Verdict::Drop)]).collect()
 }

@@ -3,7 +3,7 @@
 //! A kernel may know every expression of a feature, and still reject one of them at a certain hook. The rules are
 //! therefore rendered by the code that renders a host's rules.
 
-use alloc::{string::String, sync::Arc, vec};
+use alloc::{string::String, vec};
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4};
 
 use super::{
@@ -37,6 +37,8 @@ pub enum Capability {
     Policies,
     /// Egress rules with domains.
     Domains,
+    /// The logging of denied packets.
+    DenialLog,
     /// Ingress rules on an overlay.
     Ingress(BridgeTracking),
 }
@@ -72,9 +74,13 @@ impl Capability {
                 host.sandbox.limits.insert(link.clone(), limited);
             }
             Self::Policies => {
-                host.host_access = Some(host_access(link, "internet:80-81, lan, host"));
+                host.host_access = Some(host_access(link, "internet:80-81, lan, host").into());
             }
-            Self::Domains => host.host_access = Some(host_access(link, "example.com")),
+            Self::Domains => host.host_access = Some(host_access(link, "example.com").into()),
+            Self::DenialLog => {
+                let access = HostAccess { lacks_log: false, ..host_access(link, "none") };
+                host.host_access = Some(access.into());
+            }
             Self::Ingress(tracking) => {
                 return Firewall::Overlay(Some(overlay_access(link, tracking)));
             }
@@ -83,7 +89,7 @@ impl Capability {
     }
 }
 
-fn host_access(link: &LinkName, egress: &str) -> Arc<HostAccess> {
+fn host_access(link: &LinkName, egress: &str) -> HostAccess {
     let addresses = vec![ADDRESS_V4.into(), ADDRESS_V6.into()];
     let container = GuardedContainer {
         ports: vec![HostPort {
@@ -97,7 +103,12 @@ fn host_access(link: &LinkName, egress: &str) -> Arc<HostAccess> {
         is_pending: false,
     };
     let containers = [(String::new(), container)].into();
-    Arc::new(HostAccess { containers, hold: Some(PortHold::default()), ..HostAccess::default() })
+    HostAccess {
+        containers,
+        hold: Some(PortHold::default()),
+        lacks_log: true,
+        ..HostAccess::default()
+    }
 }
 
 fn overlay_access(link: &LinkName, tracking: BridgeTracking) -> OverlayAccess {
@@ -115,6 +126,7 @@ fn overlay_access(link: &LinkName, tracking: BridgeTracking) -> OverlayAccess {
         binds_addresses: true,
         tracking: Some(tracking),
         ports: [(ENDPOINT, port)].into(),
+        lacks_log: true,
         ..OverlayAccess::default()
     }
 }

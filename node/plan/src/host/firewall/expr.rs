@@ -102,13 +102,17 @@ pub enum Expr {
     },
     /// Matches packets beyond this many bytes per second.
     OverRate(u64),
+    /// Matches packets up to the rate at which a rule may log them.
+    WithinLogRate,
+    /// Passes the packet's headers to netnode, with this prefix.
+    Log(String),
     /// Exempts the packet from connection tracking.
     Untracked,
     /// Gives a new TCP connection the timeout policy [`HALF_CLOSED`](super::HALF_CLOSED). The policy is created with the rule.
     KeepHalfClosed,
     /// Issues a verdict for the packet.
     Verdict(Verdict),
-    /// A counter or log expression, which doesn't affect the verdict.
+    /// A counter, or the log expression of another program, which doesn't affect the verdict.
     Aside(String),
     /// Drops the packet and notifies its sender.
     Reject(Refusal),

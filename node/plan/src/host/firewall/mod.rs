@@ -68,6 +68,7 @@ pub use access_host::{
     PortHold, domain_set,
 };
 pub use access_overlay::{BridgeTracking, Clients, OverlayAccess, OverlayPort, PortMode};
+pub use access_rules::DeniedPath;
 pub use balance::{balanced, slots};
 pub use bandwidth::{Bandwidth, Limited};
 pub use barrier::{Barrier, MAX_BARRIERS, Opening};

@@ -169,7 +169,15 @@ impl Planner {
         for port in containers.values().flat_map(|container| &container.ports) {
             other_ports.remove(&port.name);
         }
-        HostAccess { containers, other_ports, host_addresses, hold: self.port_hold() }
+        let (lans, lacks_log) = (self.setup.lans.clone(), self.setup.lacks_log);
+        HostAccess {
+            containers,
+            other_ports,
+            host_addresses,
+            lans,
+            hold: self.port_hold(),
+            lacks_log,
+        }
     }
 
     fn port_hold(&self) -> Option<PortHold> {

@@ -113,6 +113,7 @@ impl Planner {
             ports,
             members,
             is_partial: !self.heard,
+            lacks_log: self.setup.lacks_log,
         }
     }
 

@@ -19,7 +19,9 @@ impl Planner {
     pub fn handle_setup(&mut self, setup: HostSetup) {
         self.outdated.all |= self.setup.filters_bridges != setup.filters_bridges
             || self.setup.bridge_tracking != setup.bridge_tracking
-            || self.setup.lacks_timeouts != setup.lacks_timeouts;
+            || self.setup.lacks_timeouts != setup.lacks_timeouts
+            || self.setup.lacks_log != setup.lacks_log
+            || self.setup.lans != setup.lans;
         self.stale |= *self.setup != setup;
         self.setup = Arc::new(setup);
     }

@@ -15,6 +15,9 @@ use crate::{
 pub struct HostSetup {
     /// Addresses of links that are not ours, each with its prefix length.
     pub addresses: BTreeSet<IpNet>,
+    /// The public networks to which the host has on-link routes. Its addresses don't reveal them if they are /32 or
+    /// /128, as DHCP assigns them for IPv6.
+    pub lans: Vec<IpNet>,
     /// Routing rules that are not ours, in the kernel's order.
     pub rules: Vec<ForeignRule>,
     /// Whether `br_netfilter` is on, in a kernel that has tables of the family `bridge`.
@@ -23,6 +26,8 @@ pub struct HostSetup {
     pub bridge_tracking: Option<BridgeTracking>,
     /// Whether the kernel lacks timeout policies for conntrack.
     pub lacks_timeouts: bool,
+    /// Whether the kernel is unable to pass denied packets to netnode.
+    pub lacks_log: bool,
 }
 
 impl HostSetup {

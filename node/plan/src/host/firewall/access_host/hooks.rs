@@ -50,11 +50,11 @@ pub(super) fn render(access: &HostAccess, firewall: &HostFirewall, table: &mut T
     }
     for (sandbox, container) in &access.containers {
         if let Some((id, allowed)) = &container.egress {
-            rules::render_egress(*id, sandbox, allowed, &access.host_addresses, table);
+            rules::render_egress(*id, sandbox, allowed, access, table);
             add_jumps(table, EGRESS_MAP, container.addresses(), &format!("egress-{id}"));
         }
         if let Some((id, allowed)) = &container.ingress {
-            rules::render_inbound(*id, container.addresses(), allowed, table);
+            rules::render_inbound(*id, container.addresses(), allowed, access, table);
             add_jumps(table, INBOUND_MAP, container.addresses(), &format!("inbound-{id}"));
             for port in container.ports.iter().filter(|port| port.bridge == HostBridge::Docker) {
                 add_jumps(

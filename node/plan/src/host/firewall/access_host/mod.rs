@@ -38,8 +38,12 @@ pub struct HostAccess {
     pub other_ports: BTreeSet<LinkName>,
     /// The host's addresses with their prefix lengths, which define the zones `host` and `lan`.
     pub host_addresses: BTreeSet<IpNet>,
+    /// Further directly connected networks, which belong to the zone `lan`.
+    pub lans: Vec<IpNet>,
     /// Set while a guarded container may get a port on Docker's gateway bridge.
     pub hold: Option<PortHold>,
+    /// Whether denied packets are only counted, because the kernel can't log them.
+    pub lacks_log: bool,
 }
 
 /// A container that is restricted in either direction, or whose rules are still unknown.

@@ -6,7 +6,7 @@
 //! | `egress-ID`, `egress-lan-ID` | decide outbound connections by their original destination |
 //! | `inbound-ID` | denies forwarded connections that didn't come through a published port |
 //! | `clients-ID` | limits published ports to address blocks |
-//! | `denied-ID`, `denied-published-ID` | count; separate, so that the counts survive changes of the rules |
+//! | `denied-ID`, `denied-published-ID` | count and log; separate, so that the counts survive changes of the rules |
 
 use alloc::{
     collections::BTreeSet,
@@ -20,14 +20,16 @@ use core::net::IpAddr;
 use ipnet::IpNet;
 use sha2::{Digest, Sha256};
 
-use super::ports::in_set;
+use super::{HostAccess, ports::in_set};
 use crate::{
     access::{Domain, PRIVATE, RESERVED, Rules, Source, Target},
     host::firewall::{
         self, Ct, Expr, Refusal, Set, Table, Verdict,
-        access_rules::{count_attempts, match_ports},
+        access_rules::{DeniedPath, count_attempts, drop_attempts, log_attempts, match_ports},
         mesh::match_direction,
-        render::{FIRST, address_field, equals, family_of, match_subnet, protocol, rule, set_name},
+        render::{
+            FIRST, address_field, ct_has, equals, family_of, match_subnet, protocol, rule, set_name,
+        },
         status,
     },
     records::{EndpointId, Family, Protocol},
@@ -48,7 +50,7 @@ pub(super) fn render_egress(
     id: EndpointId,
     sandbox: &str,
     allowed: &Rules<Target>,
-    host: &BTreeSet<IpNet>,
+    host: &HostAccess,
     table: &mut Table,
 ) {
     let (denied, lan_chain) = (format!("denied-{id}"), format!("egress-lan-{id}"));
@@ -94,7 +96,8 @@ pub(super) fn render_egress(
     }
     if has_zones {
         rules.extend(to_host().map(deny));
-        let public = host.iter().filter(|net| !PRIVATE.iter().any(|it| it.contains(*net)));
+        let connected = host.host_addresses.iter().chain(&host.lans);
+        let public = connected.filter(|net| !PRIVATE.iter().any(|it| it.contains(*net)));
         let blocks: BTreeSet<IpNet> = public.map(IpNet::trunc).chain(PRIVATE).collect();
         rules.extend(
             blocks.iter().map(|it| rule(&[to_block(it)], Verdict::Goto(lan_chain.clone()))),
@@ -105,20 +108,31 @@ pub(super) fn render_egress(
     }
     rules.push(deny(Vec::new()));
     table.add_regular_chain(format!("egress-{id}"), rules);
-    let reject = vec![
-        count_attempts(),
+    table.add_regular_chain(denied, reject_attempts(id, host.lacks_log));
+}
+
+/// The rules of the chain that denies outbound connections.
+fn reject_attempts(id: EndpointId, lacks_log: bool) -> Vec<firewall::Rule> {
+    let mut reject = vec![count_attempts()];
+    if !lacks_log {
+        let translated = ct_has(Ct::Status, status::DNAT);
+        reject.push([match_untranslated(), log_attempts(id, DeniedPath::Outbound)].concat());
+        reject.push([translated, log_attempts(id, DeniedPath::Translated)].concat());
+    }
+    reject.extend([
         // A reset to the server would close the conntrack entry before the container gets its own reset.
         rule(&[match_direction(1).into()], Verdict::Drop),
         vec![protocol(FIRST), equals(vec![Protocol::Tcp.number()]), Expr::Reject(Refusal::Reset)],
         vec![Expr::Reject(Refusal::Prohibited)],
-    ];
-    table.add_regular_chain(denied, reject);
+    ]);
+    reject
 }
 
 pub(super) fn render_inbound(
     id: EndpointId,
     own: impl Iterator<Item = IpAddr>,
     allowed: &Rules<Source>,
+    host: &HostAccess,
     table: &mut Table,
 ) {
     let (denied, clients) = (format!("denied-published-{id}"), format!("clients-{id}"));
@@ -147,7 +161,7 @@ pub(super) fn render_inbound(
     rules.extend(limited.into_iter().map(to_ports).map(deny));
     table.add_regular_chain(format!("inbound-{id}"), inbound);
     table.add_regular_chain(clients, rules);
-    table.add_regular_chain(denied, vec![count_attempts(), rule(&[], Verdict::Drop)]);
+    table.add_regular_chain(denied, drop_attempts(id, DeniedPath::Published, host.lacks_log));
 }
 
 /// Matches connections without DNAT.

@@ -9,7 +9,7 @@
 //! | `decide` | selects the chain of the connection's server |
 //! | `untracked` | drops packets of restricted endpoints that belong to no known connection |
 //! | `allow-ID-v4` | the rules of one endpoint |
-//! | `denied-ID` | counts and drops; separate, so that the count survives changes of the rules |
+//! | `denied-ID` | counts, logs and drops; separate, so that the count survives changes of the rules |
 
 use alloc::{collections::BTreeSet, format, vec, vec::Vec};
 
@@ -23,7 +23,7 @@ use crate::{
     access::{self, Group},
     host::firewall::{
         Ct, Expr, Field, Header, LINK_NAME, Layer, Rule, Set, Table, Verdict,
-        access_rules::{count_attempts, match_ports},
+        access_rules::{DeniedPath, drop_attempts, match_ports},
         render::{
             FIRST, address, address_field, ct_has, encode_link_name, equals, family, family_of,
             load, load_source, match_subnet, protocol, register_after, rule, set_name,
@@ -75,8 +75,7 @@ pub(super) fn render_endpoints(access: &OverlayAccess, table: &mut Table) {
             rules.push(rule(&[], Verdict::Goto(denied.clone())));
             table.add_regular_chain(allow, rules);
         }
-        let rules = vec![count_attempts(), rule(&[], Verdict::Drop)];
-        table.add_regular_chain(denied, rules);
+        table.add_regular_chain(denied, drop_attempts(*id, DeniedPath::Overlay, access.lacks_log));
     }
 }
 

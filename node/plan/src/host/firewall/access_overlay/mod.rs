@@ -49,6 +49,8 @@ pub struct OverlayAccess {
     /// Whether rows of other hosts may be missing, as after a start. The kernel then keeps its address
     /// bindings, and the identities of unlisted addresses.
     pub is_partial: bool,
+    /// Whether denied packets are only counted, because the kernel can't log them.
+    pub lacks_log: bool,
 }
 
 /// The bridge port of a local endpoint.
@@ -104,11 +106,13 @@ impl OverlayAccess {
     /// Computes the edits from `before` without the kernel's tables, visiting only the ports and members that
     /// changed. `generation` is that of the ruleset. Returns `None` if a full comparison is required.
     pub fn edits_since(&self, before: &Self, generation: u32) -> Option<Edits> {
-        let shape = |it: &Self| (it.binds_addresses, it.tracking, it.is_partial, it.is_enforced());
+        let shape = |it: &Self| {
+            (it.binds_addresses, it.tracking, it.is_partial, it.is_enforced(), it.lacks_log)
+        };
         if shape(self) != shape(before) || self.is_partial || !self.is_enforced() {
             return None;
         }
-        let empty = Self { tracking: self.tracking, ..Self::default() };
+        let empty = Self { tracking: self.tracking, lacks_log: self.lacks_log, ..Self::default() };
         let (mut old, mut new) = (empty.clone(), empty);
         for (id, was, is) in self.ports.differences(&before.ports) {
             old.ports.extend(was.map(|port| (*id, port.clone())));

@@ -1,0 +1,134 @@
+//! Decides which containers a name on the command line refers to. All commands use these rules.
+
+use std::net::IpAddr;
+
+use crate::{endpoints::Endpoint, hosts::HostEndpoint};
+
+/// A shorter ID prefix is too easily confused with a name such as `db`.
+pub const MIN_ID_PREFIX: usize = 4;
+
+/// The way in which a name refers to an endpoint, starting with the most specific.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Match {
+    /// The endpoint's name.
+    Name,
+    /// The name in `docker ps`. The endpoints of Compose containers are named `CONTAINER.HOST`.
+    Container,
+    /// The name of its service, with or without the Compose project.
+    Service,
+    /// Any other DNS name.
+    Alias,
+    /// One of its addresses.
+    Address,
+    /// A prefix of its ID.
+    Id,
+}
+
+impl Endpoint {
+    /// All DNS names of the endpoint.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        let of_backend = self.backend.iter().flat_map(|it| [&it.task, &it.service]);
+        [&self.name].into_iter().chain(&self.aliases).chain(of_backend).map(String::as_str)
+    }
+
+    /// The full name of the endpoint's service, if `name` refers to that service.
+    pub fn service_named(&self, name: &str) -> Option<&str> {
+        let qualified = self.policy.project.as_ref().map(|project| format!("{project}_{name}"));
+        let is_it = |service: &&String| {
+            qualified
+                .as_deref()
+                .into_iter()
+                .chain([name])
+                .any(|it| it.eq_ignore_ascii_case(service))
+        };
+        let mut all = self.policy.services.iter().chain(self.backend.iter().map(|it| &it.service));
+        all.find(is_it).map(String::as_str)
+    }
+
+    /// Returns how `name` refers to the endpoint, if it does.
+    pub fn matches(&self, name: &str) -> Option<Match> {
+        let is_dns_name = self.names().any(|own| own.eq_ignore_ascii_case(name));
+        let address = |text: &str| text.split('/').next()?.parse::<IpAddr>().ok();
+        let is_address = |at| self.addresses.iter().any(|own| address(own) == Some(at));
+        if self.name == name {
+            Some(Match::Name)
+        } else if is_dns_name && self.name.strip_prefix(name).is_some_and(|it| it.starts_with('.'))
+        {
+            Some(Match::Container)
+        } else if self.service_named(name).is_some() {
+            Some(Match::Service)
+        } else if is_dns_name {
+            Some(Match::Alias)
+        } else if name.parse().is_ok_and(is_address) {
+            Some(Match::Address)
+        } else {
+            (name.len() >= MIN_ID_PREFIX && self.id.starts_with(name)).then_some(Match::Id)
+        }
+    }
+}
+
+/// Selects the endpoints to which a name refers most specifically.
+pub fn select<'a>(all: impl IntoIterator<Item = &'a Endpoint>, name: &str) -> Vec<&'a Endpoint> {
+    let all: Vec<_> = all.into_iter().filter_map(|it| Some((it.matches(name)?, it))).collect();
+    let best = all.iter().map(|(how, _)| *how).min();
+    all.into_iter().filter(|(how, _)| Some(*how) == best).map(|(_, it)| it).collect()
+}
+
+/// Like [`select`], for `NAME` or `NAME@HOST`.
+pub fn select_on_hosts<'a>(
+    all: impl IntoIterator<Item = &'a HostEndpoint>,
+    text: &str,
+) -> Vec<&'a Endpoint> {
+    let (name, host) = text.split_once('@').map_or((text, None), |(name, host)| (name, Some(host)));
+    let is_there = |it: &&HostEndpoint| {
+        host.is_none_or(|host| {
+            it.host.name.as_ref().is_some_and(|it| it.eq_ignore_ascii_case(host))
+        })
+    };
+    select(all.into_iter().filter(is_there).map(|it| &it.endpoint), name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{node::Who, policies::EndpointPolicy};
+
+    #[test]
+    fn the_most_specific_kind_of_name_selects_the_endpoints() {
+        let compose = |host: &str| HostEndpoint {
+            host: Who { id: String::new(), name: Some(host.into()) },
+            endpoint: Endpoint {
+                name: format!("shop-web-1.{host}"),
+                aliases: ["shop-web-1", "web", "www"].map(String::from).into(),
+                policy: EndpointPolicy {
+                    project: Some("shop".into()),
+                    services: vec!["shop_web".into()],
+                    ..EndpointPolicy::default()
+                },
+                ..Endpoint::default()
+            },
+        };
+        let mut plain = compose("c");
+        plain.endpoint = Endpoint {
+            id: "abcdef".into(),
+            name: "www".into(),
+            addresses: vec!["10.0.0.2/24".into()],
+            ..Endpoint::default()
+        };
+        let all = [compose("a"), compose("b"), plain];
+        let found =
+            |text| -> Vec<_> { select_on_hosts(&all, text).iter().map(|it| &*it.name).collect() };
+        for text in ["shop-web-1", "web", "Shop_Web"] {
+            assert_eq!(found(text), ["shop-web-1.a", "shop-web-1.b"], "{text}");
+        }
+        for text in ["shop-web-1.b", "shop-web-1@b", "web@B", "www@b"] {
+            assert_eq!(found(text), ["shop-web-1.b"], "{text}");
+        }
+        for text in ["www", "abcd", "10.0.0.2"] {
+            assert_eq!(found(text), ["www"], "{text}");
+        }
+        for text in ["", "abc", "shop", "web@c"] {
+            assert_eq!(found(text), [""; 0], "{text}");
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! Turns the connections of containers into observations, and observations into the labels that allow them.
+
+#[cfg(test)]
+mod tests;
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    format,
+    string::{String, ToString},
+    vec::Vec,
+};
+use core::{
+    net::{IpAddr, SocketAddr},
+    ops::Range,
+};
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    access::{NONE, Rule, Source, Target, Zone, normalise},
+    host::firewall::Flow,
+    records::{Direction, MAX_RULES_LEN, NetworkId, Protocol},
+};
+
+/// The source ports and ping IDs of netnode's own test connections. They are above Linux's default range of client
+/// ports, so the server's host can recognise them too.
+pub const PROBE_PORTS: Range<u16> = 64_000..64_512;
+
+/// An entry of a container's connection tracking.
+#[derive(Clone, Copy, Debug)]
+pub struct Tracked {
+    /// The addresses and the server's port.
+    pub flow: Flow,
+    /// The client's port, or the ID of a ping.
+    pub source_port: u16,
+    /// Whether the TCP connection is older than tracking, so that its client and server may be swapped.
+    pub is_picked_up: bool,
+}
+
+/// The addresses that tell the connections of one container apart.
+#[derive(Clone, Debug, Default)]
+pub struct Sandbox {
+    /// The container's addresses on overlays.
+    pub overlays: BTreeMap<IpAddr, NetworkId>,
+    /// The container's addresses on netnode's gateway bridge.
+    pub gateway: Vec<IpAddr>,
+    /// The host's addresses on Docker's gateway bridge.
+    pub docker_gateway: Vec<IpNet>,
+    /// The upstream resolvers, which netnode asks on behalf of a restricted container.
+    pub resolvers: Vec<SocketAddr>,
+    /// The ports of the container's TCP servers.
+    pub listening: BTreeSet<u16>,
+}
+
+/// The other end of a connection that rules apply to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Peer {
+    /// A client on one of the container's overlays.
+    Client(NetworkId, IpAddr),
+    /// A server outside the container's networks.
+    Destination(IpAddr),
+}
+
+/// The containers that get the same labels.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Subject {
+    /// The Compose project.
+    pub project: Option<String>,
+    /// The service's name in the Compose file, or else the name of the service or container.
+    pub name: String,
+}
+
+/// Something that a host has observed about a subject.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Fact {
+    /// A container was running.
+    Running,
+    /// A connection needed this ingress rule.
+    Allow(String),
+    /// A connection needed this egress rule.
+    Egress(String),
+    /// This ingress rule keeps a published port as open as it is.
+    Published(String),
+    /// The container resolved this name.
+    Resolved(String),
+    /// The container had external connectivity through this network, to which egress rules don't apply.
+    LeadsOut(String),
+    /// The user should read this text before using the labels.
+    Note(String),
+    /// Connections were not recorded, for this reason.
+    Dropped(String),
+}
+
+/// The labels for one subject.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Labels {
+    /// The value of `netnode.allow`.
+    pub allow: String,
+    /// The value of `netnode.egress`, unless that label can't be enforced.
+    pub egress: Option<String>,
+    /// The things that the user should check.
+    pub notes: Vec<String>,
+}
+
+impl Sandbox {
+    /// The peer and the server's port of a connection. Returns `None` if no label decides the connection, or if
+    /// netnode has made it.
+    pub fn classify(&self, tracked: Tracked) -> Option<(Peer, Option<(Protocol, u16)>)> {
+        let Tracked { flow, source_port, is_picked_up } = tracked;
+        let (mut client, mut server) = (SocketAddr::new(flow.from, source_port), flow.front);
+        // A container may masquerade the connections of others.
+        let mut source = flow.back;
+        let is_own = |at: IpAddr| self.overlays.contains_key(&at) || self.is_exit(at);
+        let is_swapped = if is_own(client.ip()) {
+            self.listening.contains(&client.port())
+        } else {
+            !self.listening.contains(&server.port())
+        };
+        if is_picked_up && is_swapped {
+            (client, server, source) = (server, client, server.ip());
+        }
+        if PROBE_PORTS.contains(&client.port()) {
+            return None;
+        }
+        let peer = match self.overlays.get(&server.ip()) {
+            Some(_) if self.overlays.contains_key(&client.ip()) => return None,
+            Some(network) => Peer::Client(*network, client.ip()),
+            None if !self.is_exit(source) || self.is_exit(server.ip()) => return None,
+            None if self.resolvers.contains(&server) => return None,
+            None => Peer::Destination(server.ip()),
+        };
+        Some((peer, Protocol::from_number(flow.protocol).map(|it| (it, server.port()))))
+    }
+
+    /// Whether an address belongs to a container on a gateway bridge.
+    fn is_exit(&self, at: IpAddr) -> bool {
+        self.gateway.contains(&at)
+            || self.docker_gateway.iter().any(|host| host.contains(&at) && host.addr() != at)
+    }
+}
+
+impl Subject {
+    /// The name by which the rules of `server` refer to this subject, unless that name is a keyword.
+    pub fn name_for(&self, server: &Self) -> Option<String> {
+        let qualified = self.project.as_ref().map(|project| format!("{project}_{}", self.name));
+        let short =
+            (self.project.is_none() || self.project == server.project).then(|| self.name.clone());
+        let names = short.into_iter().chain(qualified).map(|it| it.to_ascii_lowercase());
+        names.into_iter().find(|it| it != NONE && matches!(it.parse(), Ok(Source::Name(_))))
+    }
+}
+
+impl Fact {
+    /// The fact for a connection from a client with this name or address.
+    pub fn inbound(client: &str, port: Option<(Protocol, u16)>) -> Self {
+        match port {
+            Some(_) => Self::Allow(Rule::on(client, port).to_string()),
+            None => Self::without_port("from", client),
+        }
+    }
+
+    /// The facts for a connection to an address that these names resolved to. Names come from containers, so only
+    /// a plain domain name becomes a rule.
+    pub fn outbound(
+        (address, zone): (IpAddr, Zone),
+        names: &[&str],
+        port: Option<(Protocol, u16)>,
+    ) -> Vec<Self> {
+        let domains = names.iter().filter(|_| zone != Zone::Reserved).filter_map(|it| domain(it));
+        let (mut peers, mut facts): (Vec<_>, _) = (domains.collect(), Vec::new());
+        if peers.is_empty() {
+            peers.push(if zone == Zone::Host { "host".into() } else { address.to_string() });
+            let note = match (zone, names) {
+                (Zone::Internet, []) => Some(
+                    "netnode saw no DNS query for the public addresses in its rules. If they belong to domain names, \
+                     restart the container while learning, or write the names"
+                        .into(),
+                ),
+                (Zone::Reserved, _) | (_, []) => None,
+                (_, [name, ..]) => Some(format!(
+                    "it found {address} by the name {name:?}, which no rule can contain. Use a full domain name"
+                )),
+            };
+            facts.extend(note.map(Self::Note));
+        }
+        facts.extend(peers.iter().map(|peer| match port {
+            Some(_) => Self::Egress(Rule::on(peer, port).to_string()),
+            None => Self::without_port("to", peer),
+        }));
+        facts
+    }
+
+    /// The fact for a successful DNS query, if a rule can contain the name.
+    pub fn resolved(name: &str) -> Option<Self> {
+        domain(name).map(Self::Resolved)
+    }
+
+    fn without_port(preposition: &str, peer: &str) -> Self {
+        Self::Note(format!(
+            "traffic without ports, such as pings, {preposition} {peer} is left out, because the rule `{peer}` would \
+             also allow every port"
+        ))
+    }
+}
+
+impl Labels {
+    /// The labels that allow exactly these facts. The facts come from other hosts, so invalid rules are ignored.
+    pub fn new(facts: &BTreeSet<Fact>) -> Self {
+        let (mut allow, mut egress, mut notes) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        let mut has_egress = true;
+        for fact in facts {
+            match fact {
+                Fact::Allow(rule) => allow.extend(normalise(Direction::Ingress, rule)),
+                Fact::Egress(rule) => egress.extend(normalise(Direction::Egress, rule)),
+                Fact::Published(rule) => {
+                    allow.extend(normalise(Direction::Ingress, rule));
+                    notes.extend(rule.strip_prefix("any:").map(|port| {
+                        format!("port {port} is published. If it shouldn't be public, stop publishing it, and remove {rule}")
+                    }));
+                }
+                Fact::LeadsOut(network) => {
+                    has_egress = false;
+                    notes.push(format!(
+                        "netnode.egress is left out, because it can't be enforced on network {network}"
+                    ));
+                }
+                Fact::Note(text) => notes.push(text.clone()),
+                Fact::Dropped(why) => notes.push(format!("connections are missing, because {why}")),
+                Fact::Running | Fact::Resolved(_) => {}
+            }
+        }
+        let used: BTreeSet<_> = egress.iter().filter_map(|it| it.split(':').next()).collect();
+        let unused = facts.iter().filter_map(|fact| match fact {
+            Fact::Resolved(name) if has_egress && !used.contains(&**name) => domain(name),
+            _ => None,
+        });
+        let unused = unused.collect::<Vec<_>>().join(", ");
+        if !unused.is_empty() {
+            notes.push(format!(
+                "it resolved {unused} without connecting. Add NAME:PORT if it needs such a name"
+            ));
+        }
+        let [allow, egress] = [allow, egress].map(|rules| {
+            if rules.is_empty() { NONE.into() } else { Vec::from_iter(rules).join(", ") }
+        });
+        if allow.len().max(egress.len()) > MAX_RULES_LEN {
+            notes.push(format!(
+                "a label is longer than {MAX_RULES_LEN} bytes, so it would allow nothing. Shorten it with port ranges, \
+                 wildcards or `internet`"
+            ));
+        }
+        Self { allow, egress: has_egress.then_some(egress), notes }
+    }
+}
+
+/// Spells a name as in an egress rule, if the rule would match only that name.
+fn domain(name: &str) -> Option<String> {
+    let target = name.to_ascii_lowercase().parse().ok();
+    target
+        .filter(|it| matches!(it, Target::Domain(_)) && !name.contains('*'))
+        .map(|it| it.to_string())
+}

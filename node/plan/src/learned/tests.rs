@@ -1,0 +1,117 @@
+//! Tests of the way from tracked connections to labels.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::access::{Rules, entries};
+
+const NETWORK: NetworkId = NetworkId([1; 16]);
+const HTTPS: Option<(Protocol, u16)> = Some((Protocol::Tcp, 443));
+
+fn classify(from: &str, to: &str, is_picked_up: bool) -> Option<String> {
+    let sandbox = Sandbox {
+        overlays: [("10.0.0.2".parse().unwrap(), NETWORK)].into(),
+        gateway: Vec::new(),
+        docker_gateway: ["172.18.0.1/16".parse().unwrap()].into(),
+        resolvers: ["192.168.1.1:53".parse().unwrap()].into(),
+        listening: [50_000].into(),
+    };
+    let [from, to]: [SocketAddr; 2] = [from, to].map(|it| it.parse().unwrap());
+    let (protocol, back) = (Protocol::Tcp.number(), from.ip());
+    let flow = Flow { protocol, from: back, front: to, to, back, is_answered: true };
+    let (peer, port) =
+        sandbox.classify(Tracked { flow, source_port: from.port(), is_picked_up })?;
+    Some(match peer {
+        Peer::Client(_, address) => format!("from {}", Rule::on(address, port)),
+        Peer::Destination(address) => format!("to {}", Rule::on(address, port)),
+    })
+}
+
+#[test]
+fn only_the_connections_that_labels_decide_are_recorded() {
+    for (from, to, expected) in [
+        ("10.0.0.3:900", "10.0.0.2:50000", Some("from 10.0.0.3:50000")),
+        ("172.18.0.2:40000", "203.0.113.1:443", Some("to 203.0.113.1:443")),
+        ("172.18.0.2:40000", "172.18.0.1:22", Some("to 172.18.0.1:22")),
+        // The server's host records a connection within the network.
+        ("10.0.0.2:40000", "10.0.0.3:80", None),
+        ("10.0.0.2:40000", "10.0.0.2:80", None),
+        ("127.0.0.1:40000", "127.0.0.11:53", None),
+        ("172.18.0.2:40000", "192.168.1.1:53", None),
+        // A visitor of a published port, and one of netnode's probes.
+        ("203.0.113.1:40000", "172.18.0.2:80", None),
+        ("10.0.0.3:64000", "10.0.0.2:80", None),
+    ] {
+        assert_eq!(classify(from, to, false).as_deref(), expected, "{from} to {to}");
+    }
+}
+
+#[test]
+fn the_listening_side_of_an_older_connection_is_its_server() {
+    for (client, server, expected) in [
+        ("10.0.0.3:900", "10.0.0.2:50000", Some("from 10.0.0.3:50000")),
+        ("172.18.0.2:900", "203.0.113.1:443", Some("to 203.0.113.1:443")),
+        ("10.0.0.2:40000", "10.0.0.3:5432", None),
+    ] {
+        for (from, to) in [(client, server), (server, client)] {
+            assert_eq!(classify(from, to, true).as_deref(), expected, "{from} to {to}");
+        }
+    }
+}
+
+#[test]
+fn a_client_is_named_in_full_outside_its_project_and_if_its_name_is_a_keyword() {
+    let of =
+        |project: &str, name: &str| Subject { project: Some(project.into()), name: name.into() };
+    for (client, expected) in [
+        (of("shop", "Web"), "web"),
+        (of("blog", "web"), "blog_web"),
+        (of("shop", "any"), "shop_any"),
+        (of("shop", "none"), "shop_none"),
+    ] {
+        assert_eq!(client.name_for(&of("shop", "db")).unwrap(), expected);
+    }
+    assert_eq!(Subject { project: None, name: "project".into() }.name_for(&of("a", "b")), None);
+}
+
+#[test]
+fn labels_allow_the_facts_and_explain_the_rest() {
+    let address = "203.0.113.1".parse().unwrap();
+    let mut facts = BTreeSet::from([Fact::Running]);
+    assert_eq!(Labels::new(&facts).egress.unwrap(), NONE);
+    facts.extend([Fact::inbound("web", HTTPS), Fact::inbound("monitor", None)]);
+    facts.extend(Fact::outbound((address, Zone::Internet), &["API.example.org"], HTTPS));
+    facts.extend(Fact::outbound((address, Zone::Host), &[], HTTPS));
+    facts.extend(["api.example.org", "cdn.example.org"].into_iter().filter_map(Fact::resolved));
+    facts.extend([Fact::Published("any:80".into()), Fact::Allow("web\" }".into())]);
+    let Labels { allow, egress, notes } = Labels::new(&facts);
+    assert_eq!([allow, egress.unwrap()], ["any:80, web:443", "api.example.org:443, host:443"]);
+    let expected =
+        ["port 80 is published", "pings, from monitor", "resolved cdn.example.org without"];
+    assert!(
+        notes.len() == 3 && notes.iter().zip(expected).all(|(it, part)| it.contains(part)),
+        "{notes:?}"
+    );
+    facts.insert(Fact::LeadsOut("bridge".into()));
+    assert_eq!(Labels::new(&facts).egress, None);
+}
+
+proptest! {
+    #[test]
+    fn a_name_from_a_container_never_allows_more_than_one_destination_and_port(
+        name in r"(any|internet|none|\*|a|example|org|1|::|/0|[.,: \n\x22\\]|\PC){1,6}"
+    ) {
+        let address = "203.0.113.1".parse().unwrap();
+        let facts = Fact::outbound((address, Zone::Internet), &[&name], HTTPS);
+        let label = Labels::new(&facts.into_iter().collect()).egress.unwrap();
+        prop_assert_eq!(entries(&label).count(), 1);
+        let rule = Rules::<Target>::parse([&*label]).unwrap().valid.pop_first().unwrap();
+        prop_assert_eq!(rule.ports, Rule::on((), HTTPS).ports);
+        let is_exact = match rule.peer {
+            Target::Block(block) => block == IpNet::from(address),
+            Target::Domain(_) => !label.contains('*'),
+            _ => false,
+        };
+        prop_assert!(is_exact, "{}", label);
+    }
+}

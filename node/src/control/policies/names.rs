@@ -1,0 +1,75 @@
+//! Translates the names in a `policy` command into the names that rules compare. Hosts enforce only the names of
+//! endpoints and services, so that an alias can't give a container access.
+
+use std::collections::BTreeSet;
+
+use netnode_api::{
+    error::{Code, Problem},
+    hosts::HostEndpoint,
+    naming::select_on_hosts,
+};
+use netnode_plan::{
+    access::{Group, NONE, Source},
+    records::{Direction, StoredRule},
+};
+
+use crate::{cluster::members::short_list, endpoints::policy_labels::Member};
+
+/// The endpoints of one network on all hosts.
+pub(super) struct Resolver(pub(super) Vec<HostEndpoint>);
+
+impl Resolver {
+    /// Resolves the subject and the client of a rule. A container's name may stand for an endpoint on each host.
+    pub(super) fn resolve(&self, rule: &StoredRule) -> Result<Vec<StoredRule>, Problem> {
+        let (client, ports) = rule.rule.split_at(rule.rule.find(':').unwrap_or(rule.rule.len()));
+        let mut all = Vec::new();
+        for subject in self.names(&rule.subject, None)? {
+            let project = self.members_named(&subject).find_map(|it| it.labels.project);
+            let clients = match rule.direction {
+                Direction::Ingress => self.names(client, project.as_deref())?,
+                Direction::Egress => [client.to_owned()].into(),
+            };
+            all.extend(clients.iter().map(|client| StoredRule {
+                subject: subject.clone(),
+                rule: format!("{client}{ports}"),
+                ..rule.clone()
+            }));
+        }
+        Ok(all)
+    }
+
+    /// The names for `text` in a rule of a container in `project`. Text that refers to no running container is kept.
+    pub(super) fn names(
+        &self,
+        text: &str,
+        project: Option<&str>,
+    ) -> Result<BTreeSet<String>, Problem> {
+        let lower = text.to_ascii_lowercase();
+        let is_name =
+            text.contains('@') || (lower != NONE && matches!(lower.parse(), Ok(Source::Name(_))));
+        let qualified = project.map(|project| format!("{project}_{lower}").to_ascii_lowercase());
+        let is_known =
+            qualified.iter().chain([&lower]).any(|it| self.members_named(it).next().is_some());
+        // A name for a future container must not be mistaken for the start of an ID.
+        let mut found = select_on_hosts(&self.0, text);
+        found.retain(|it| !it.id.starts_with(text) || it.id == text);
+        if !is_name || is_known || found.is_empty() {
+            return Ok([text.to_owned()].into());
+        }
+        let services = found.iter().filter_map(|it| Member::new(it)).map(|it| it.subject());
+        let services: BTreeSet<_> = services.collect();
+        if services.len() > 1 {
+            let message =
+                format!("{text} is ambiguous: it matches {}", short_list(services.into_iter()));
+            return Err(Problem::new(Code::Conflict, message).with_hint("use one of these names"));
+        }
+        let names = found.iter().map(|it| it.service_named(text).unwrap_or(&it.name));
+        Ok(names.map(str::to_ascii_lowercase).collect())
+    }
+
+    fn members_named(&self, name: &str) -> impl Iterator<Item = Member> {
+        let group = Group::Name(name.to_owned());
+        let members = self.0.iter().filter_map(|it| Member::new(&it.endpoint));
+        members.filter(move |it| it.identity().0.contains(&group))
+    }
+}

@@ -1,0 +1,210 @@
+//! API handlers for the connections that hosts record: those that rules have denied, and those of networks that learn.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use axum::{
+    Json,
+    extract::{Path, Query, State, rejection::QueryRejection},
+};
+use netdb::{MemberState, Stopped};
+use netnode_api::{
+    error::{Code, Problem},
+    hosts::{Action, Kind},
+    policies::{Denial, Denials, Learn, Learning, PolicyQuery, SuggestedLabels, Suggestion},
+};
+use netnode_plan::{
+    learned::{Fact, Labels},
+    records::Feature,
+};
+use serde::{Deserialize, Serialize};
+
+use super::invalid;
+use crate::{
+    cluster::{clock, compat, members::host_list},
+    control::{
+        Control,
+        hosts::{HostRequest, HostResponses},
+        problem::{ApiError, JsonBody, write_problem},
+    },
+    endpoints::Unenforceable,
+    policies::learning::{MAX_DURATION, Session},
+    runtime::timers::Retry,
+};
+
+/// How long to wait for the observations that other hosts have just written.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// One item of a host's response to [`HostRequest::Denials`].
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(in crate::control) enum DenialPart {
+    Denial(Denial),
+    Note(String),
+}
+
+pub(in crate::control) async fn denied(
+    State(control): State<Arc<Control>>,
+    query: Result<Query<PolicyQuery>, QueryRejection>,
+) -> Result<Json<Denials>, ApiError> {
+    let Query(PolicyQuery { network }) = query?;
+    let mut all = control.denials(0).await?;
+    if let Some(text) = network {
+        // The records outlast their network.
+        let is_known = all.denials.iter().any(|it| it.network == text);
+        let name =
+            if is_known { text } else { control.networks.find(&text)?.1.record.name.to_string() };
+        all.denials.retain(|it| it.network == name);
+    }
+    Ok(Json(all))
+}
+
+pub(in crate::control) async fn learn(
+    State(control): State<Arc<Control>>,
+    Path(network): Path<String>,
+    JsonBody(Learn { duration_s }): JsonBody<Learn>,
+) -> Result<Json<Learning>, ApiError> {
+    let duration = Duration::from_secs(duration_s);
+    if duration > MAX_DURATION {
+        let days = MAX_DURATION.as_secs() / 86_400;
+        return Err(invalid(format!("a network can learn for at most {days} days at a time")));
+    }
+    let name = if duration.is_zero() {
+        control.learned_network(&network).await?.0
+    } else {
+        let (_, listed) = control.networks.find(&network)?;
+        Unenforceable::check_network(&listed.record)?;
+        listed.record.name.to_string()
+    };
+    let session = control.policies.learning.learn_for(&name, duration).await;
+    let session =
+        session.map_err(|error| write_problem(&error))?.ok_or_else(|| never_learned(&name))?;
+    let what = if duration.is_zero() { "stopped learning" } else { "started learning" };
+    control.record_event((Kind::Network, &name, None), Action::Other, what).await;
+    let notes = control.flush_observations(&name).await?;
+    let now_us = clock::now_us(&control.db).await;
+    Ok(Json(Learning { notes, ..learning_to_api(name, session, now_us) }))
+}
+
+pub(in crate::control) async fn suggest(
+    State(control): State<Arc<Control>>,
+    Path(network): Path<String>,
+) -> Result<Json<Suggestion>, ApiError> {
+    let (name, session) = control.learned_network(&network).await?;
+    let mut notes = control.flush_observations(&name).await?;
+    let (mut services, mut is_complete) = (Vec::new(), true);
+    for (subject, facts) in control.policies.learning.observations(&name, session).await? {
+        is_complete &= !facts.iter().any(|it| matches!(it, Fact::Dropped(_)));
+        let Labels { allow, egress, notes: own } = Labels::new(&facts);
+        if subject.name.is_empty() {
+            notes.extend(own);
+        } else {
+            let (project, name) = (subject.project, subject.name);
+            services.push(SuggestedLabels { project, name, allow, egress, notes: own });
+        }
+    }
+    let now_us = clock::now_us(&control.db).await;
+    let learning = Learning { notes, ..learning_to_api(name, session, now_us) };
+    Ok(Json(Suggestion { learning, is_complete, services }))
+}
+
+pub(super) fn learning_to_api(network: String, session: Session, now_us: u64) -> Learning {
+    let Session { started_us, until_us } = session;
+    let remaining_s = until_us.saturating_sub(now_us).div_ceil(1_000_000);
+    Learning { network, started_us, until_us, remaining_s, notes: Vec::new() }
+}
+
+fn never_learned(network: &str) -> Problem {
+    Problem::new(Code::NotFound, format!("network {network} has no recorded connections"))
+        .with_hint(format!("run `netdbctl policy learn {network}`, and use your application"))
+}
+
+impl Control {
+    /// This host's denials since a cluster time, each with its index for pagination.
+    pub(in crate::control) async fn own_denials(&self, since_us: u64) -> Vec<(usize, DenialPart)> {
+        let (all, notes) = self.policies.denials.list(&self.db).await;
+        let recent = all.into_iter().filter(|it| it.last_seen_us >= since_us);
+        notes
+            .into_iter()
+            .map(DenialPart::Note)
+            .chain(recent.map(DenialPart::Denial))
+            .enumerate()
+            .collect()
+    }
+
+    /// Combines the denials of all hosts since a cluster time, starting with the most recent.
+    pub(in crate::control) async fn denials(&self, since_us: u64) -> Result<Denials, Stopped> {
+        let next = |_, last: Option<&(usize, DenialPart)>| HostRequest::Denials {
+            since_us,
+            from: last.map_or(0, |(index, _)| index.saturating_add(1)),
+        };
+        let HostResponses { names, items, silent } =
+            self.query_hosts(self.own_denials(since_us).await, next).await?;
+        let (mut merged, mut notes) = (BTreeMap::new(), Vec::new());
+        for (node, parts) in items {
+            for (_, part) in parts {
+                match part {
+                    DenialPart::Note(note) => {
+                        notes.push(format!("host {}: {note}", names.name_or_short_id(node)));
+                    }
+                    DenialPart::Denial(it) => {
+                        let key = [&it.network, &it.direction, &it.client, &it.server, &it.port]
+                            .map(String::clone);
+                        let sum = merged.entry(key).or_insert(Denial { count: 0, ..it });
+                        sum.count = sum.count.saturating_add(it.count);
+                        sum.last_seen_us = sum.last_seen_us.max(it.last_seen_us);
+                    }
+                }
+            }
+        }
+        let mut denials: Vec<_> = merged.into_values().collect();
+        denials.sort_by_key(|it| std::cmp::Reverse(it.last_seen_us));
+        Ok(Denials {
+            denials,
+            now_us: clock::now_us(&self.db).await,
+            notes,
+            silent: names.all(silent),
+        })
+    }
+
+    /// Finds the session of a network, which may be absent after `docker compose down`.
+    async fn learned_network(&self, text: &str) -> Result<(String, Session), ApiError> {
+        let mut sessions = self.policies.learning.sessions().await?;
+        let name = if sessions.contains_key(text) {
+            text.to_owned()
+        } else {
+            self.networks.find(text)?.1.record.name.to_string()
+        };
+        let session = sessions.remove(&name).ok_or_else(|| never_learned(&name))?;
+        Ok((name, session))
+    }
+
+    /// Makes all hosts read their containers, and waits for their rows. Describes the hosts whose records are missing.
+    async fn flush_observations(&self, network: &str) -> Result<Vec<String>, Stopped> {
+        let (learning, mut notes) = (&self.policies.learning, Vec::new());
+        let next = |_, _: Option<&usize>| HostRequest::Learned { network: network.to_owned() };
+        let own = vec![learning.flush(network).await?];
+        let HostResponses { names, items, mut silent } =
+            self.query_hosts_if(|state| state == MemberState::Alive, own, next).await?;
+        let expected = items.into_iter().flat_map(|(_, counts)| counts).max().unwrap_or(0);
+        let mut retry = Retry::every(POLL_INTERVAL).within(REPLICATION_TIMEOUT);
+        while retry.next().await && learning.count(network).await? < expected {}
+        if learning.count(network).await? < expected {
+            notes.push("some records of other hosts have not arrived yet; try again".to_owned());
+        }
+        let old = compat::hosts_without(&self.db, Feature::Learning).await?;
+        silent.retain(|node| old.iter().all(|(other, _)| other != node));
+        if !old.is_empty() {
+            let hosts = host_list(old.iter().map(|(_, name)| name.to_string()));
+            notes
+                .push(format!("the containers on {hosts} are not recorded; upgrade netnode there"));
+        }
+        if !silent.is_empty() {
+            let hosts = host_list(silent.iter().map(|node| names.name_or_short_id(*node)));
+            notes.push(format!(
+                "{hosts} did not respond, so recent records from there may be missing"
+            ));
+        }
+        Ok(notes)
+    }
+}

@@ -1,0 +1,119 @@
+//! Collects the queries that egress rules deny and, while a network learns, the addresses that containers resolve.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    mem,
+    net::IpAddr,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use netnode_dns::Observer;
+use tokio::{sync::Notify, time::Instant};
+
+/// Maximum number of denied queries that wait to be recorded. Further queries are only counted in the metrics.
+const MAX_DENIED: usize = 1024;
+/// The limits at which the least recently resolved name of a sandbox, or the oldest address of a name, is forgotten.
+const MAX_NAMES: usize = 512;
+const MAX_ADDRESSES: usize = 64;
+
+/// The recent addresses of each name.
+pub(crate) type Resolved = BTreeMap<String, VecDeque<IpAddr>>;
+
+/// The observations of all DNS servers on this host.
+#[derive(Debug, Default)]
+pub(crate) struct Lookups {
+    /// The sandbox and name of each denied query.
+    denied: Mutex<Vec<(String, String)>>,
+    has_denied: Notify,
+    /// Applies to all sandboxes, because a new container resolves names before it is known to be learning.
+    is_recording: AtomicBool,
+    resolved: Mutex<BTreeMap<String, Names>>,
+}
+
+type Names = BTreeMap<String, (Instant, VecDeque<IpAddr>)>;
+
+/// Passes the observations of one sandbox's server to [`Lookups`].
+#[derive(Debug)]
+pub(super) struct SandboxObserver {
+    pub(super) lookups: Arc<Lookups>,
+    pub(super) sandbox: String,
+}
+
+impl Lookups {
+    /// Waits for denied queries, and returns them with their sandboxes. Cancel-safe.
+    pub(crate) async fn denied(&self) -> Vec<(String, String)> {
+        self.has_denied.notified().await;
+        mem::take(&mut lock(&self.denied))
+    }
+
+    pub(crate) fn set_recording(&self, is_recording: bool) {
+        self.is_recording.store(is_recording, Ordering::Relaxed);
+    }
+
+    pub(crate) fn resolved(&self, sandbox: &str) -> Resolved {
+        let all = lock(&self.resolved);
+        let names = all.get(sandbox).into_iter().flatten();
+        names.map(|(name, (_, addresses))| (name.clone(), addresses.clone())).collect()
+    }
+
+    /// Forgets the names of all sandboxes for which `is_kept` returns false.
+    pub(crate) fn retain(&self, is_kept: impl Fn(&str) -> bool) {
+        lock(&self.resolved).retain(|sandbox, _| is_kept(sandbox));
+    }
+}
+
+impl Observer for SandboxObserver {
+    fn denied(&self, name: String) {
+        let mut denied = lock(&self.lookups.denied);
+        if denied.len() < MAX_DENIED {
+            denied.push((self.sandbox.clone(), name));
+        }
+        self.lookups.has_denied.notify_one();
+    }
+
+    fn wants_answers(&self) -> bool {
+        self.lookups.is_recording.load(Ordering::Relaxed)
+    }
+
+    fn resolved(&self, name: String, addresses: &[IpAddr]) {
+        let (mut all, now) = (lock(&self.lookups.resolved), Instant::now());
+        let names = all.entry(self.sandbox.clone()).or_default();
+        let (at, known) = names.entry(name).or_insert((now, VecDeque::new()));
+        *at = now;
+        known.retain(|it| !addresses.contains(it));
+        known.extend(addresses);
+        known.drain(..known.len().saturating_sub(MAX_ADDRESSES));
+        if names.len() > MAX_NAMES {
+            let oldest = names.iter().min_by_key(|(_, (at, _))| *at).map(|(name, _)| name.clone());
+            names.remove(&oldest.unwrap_or_default());
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_container_cannot_grow_the_records_beyond_their_limits() {
+        let observer = SandboxObserver { lookups: Arc::default(), sandbox: "box".into() };
+        let addresses: Vec<IpAddr> = (0..=255).map(|last| [192, 0, 2, last].into()).collect();
+        for number in 0..=MAX_DENIED {
+            observer.denied(number.to_string());
+            observer.resolved(number.to_string(), &addresses);
+        }
+        let resolved = observer.lookups.resolved("box");
+        assert_eq!(
+            (observer.lookups.denied().await.len(), resolved.len()),
+            (MAX_DENIED, MAX_NAMES)
+        );
+        assert_eq!(resolved[&MAX_DENIED.to_string()].len(), MAX_ADDRESSES);
+    }
+}

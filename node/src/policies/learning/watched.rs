@@ -1,0 +1,235 @@
+//! Reads the connections, DNS queries and published ports of one container. Reading blocks the thread.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::IpAddr,
+};
+
+use ipnet::IpNet;
+use netnode_kernel::{ConnectionTracker, Namespace, host_nets, listeners_in};
+use netnode_plan::{
+    access::{Connection, Rule, Source, Workload},
+    exposure::{Container, target_of},
+    host::{
+        firewall::{Bind, DOCKER_GATEWAY_BRIDGE},
+        planner::Local,
+    },
+    learned::{Fact, Peer, Sandbox, Subject},
+    records::{EndpointId, NetworkId, Protocol},
+};
+
+use crate::{
+    dns::{Dns, Resolved},
+    endpoints::policy_labels::Member,
+    policies::members::{self, LocalMembers},
+};
+
+/// Maximum number of distinct peers and ports in one read of a container.
+const MAX_PEERS: usize = 1024;
+
+type Port = Option<(Protocol, u16)>;
+
+/// A container on a network that learns.
+#[derive(Default)]
+pub(super) struct Watched {
+    /// The names of its networks that learn.
+    networks: BTreeSet<String>,
+    /// Its endpoints. They stay after a detach, because Docker disconnects a container before the last read.
+    locals: BTreeMap<EndpointId, Local>,
+    tracker: Option<ConnectionTracker>,
+}
+
+/// The state of the host that is the same for all containers.
+pub(super) struct Surroundings {
+    members: LocalMembers,
+    dns: Dns,
+    docker_gateway: Result<Vec<IpNet>, String>,
+}
+
+/// The result of one read.
+#[derive(Default)]
+pub(super) struct Reading {
+    facts: BTreeSet<Fact>,
+    clients: Vec<(NetworkId, IpAddr, Port)>,
+}
+
+impl Surroundings {
+    pub(super) fn read(members: LocalMembers, dns: Dns) -> Self {
+        let docker_gateway = host_nets().map_err(|error| error.to_string()).map(|host| {
+            let own = host.addresses.into_iter();
+            own.filter(|(link, _)| link.as_str() == DOCKER_GATEWAY_BRIDGE)
+                .map(|(_, it)| it)
+                .collect()
+        });
+        Self { members, dns, docker_gateway }
+    }
+}
+
+impl Reading {
+    /// Completes the facts with the names of the clients.
+    pub(super) fn into_facts(
+        mut self,
+        name_of: impl Fn(NetworkId, IpAddr) -> Option<String>,
+    ) -> BTreeSet<Fact> {
+        for (network, address, port) in self.clients {
+            let client = name_of(network, address).unwrap_or_else(|| address.to_string());
+            self.facts.insert(Fact::inbound(&client, port));
+        }
+        self.facts
+    }
+}
+
+impl Watched {
+    pub(super) fn update(&mut self, networks: BTreeSet<String>, locals: &[(EndpointId, &Local)]) {
+        self.networks = networks;
+        for (id, local) in locals {
+            self.locals.retain(|_, it| it.network != local.network);
+            self.locals.insert(*id, Local::clone(local));
+        }
+    }
+
+    pub(super) fn is_on(&self, network: &str) -> bool {
+        self.networks.contains(network)
+    }
+
+    /// Returns `None` until Docker has revealed the container's name.
+    pub(super) fn subject(&self) -> Option<Subject> {
+        self.locals.iter().find_map(|(id, local)| Member::of_local(*id, local).learned_subject())
+    }
+
+    /// Makes the next read include the connections that earlier reads have returned.
+    pub(super) fn read_again(&mut self) {
+        self.tracker.iter_mut().for_each(ConnectionTracker::rewind);
+    }
+
+    pub(super) fn read(&mut self, path: &str, around: &Surroundings) -> Reading {
+        let catalog = around.members.networks.catalog();
+        let own: Vec<_> =
+            self.locals.iter().map(|(id, it)| around.members.describe(*id, it)).collect();
+        let container = members::container(&catalog, "", &own.iter().collect::<Vec<_>>());
+        let mut reading = Reading { facts: describe(&container), clients: Vec::new() };
+        let peers = self.read_peers(path, around).unwrap_or_else(|error| {
+            reading.facts.insert(Fact::Dropped(format!("netnode failed to read them: {error}")));
+            BTreeSet::new()
+        });
+        if peers.len() > MAX_PEERS {
+            reading
+                .facts
+                .insert(Fact::Dropped(format!("it had more than {MAX_PEERS} peers at once")));
+        }
+        // A name is resolved before its connection, so the names are read last.
+        let (resolved, workload) = (around.dns.lookups().resolved(path), container.workload());
+        reading.facts.extend(resolved.keys().filter_map(|name| Fact::resolved(name)));
+        for (peer, port) in peers {
+            match peer {
+                Peer::Client(network, address) => reading.clients.push((network, address, port)),
+                Peer::Destination(to) => {
+                    reading.facts.extend(outbound(around, &workload, &resolved, (to, port)));
+                }
+            }
+        }
+        reading
+    }
+
+    fn read_peers(
+        &mut self,
+        path: &str,
+        around: &Surroundings,
+    ) -> io::Result<BTreeSet<(Peer, Port)>> {
+        let (namespace, mut peers) =
+            (around.members.endpoints.sandboxes().find(path), BTreeSet::new());
+        let has_name = self.subject().is_some();
+        let mut sandbox = self.addresses(path, around)?;
+        let tracker = match (&mut self.tracker, &namespace) {
+            (Some(tracker), _) => tracker,
+            (none, Ok(namespace)) => none.insert(ConnectionTracker::start(namespace)?),
+            // The container has ended.
+            (None, Err(_)) => return Ok(peers),
+        };
+        // The servers matter only for connections that are older than tracking.
+        let mut unread: Option<&Namespace> = namespace.as_deref().ok();
+        if has_name {
+            tracker.read_new(|connection| {
+                if let Some(namespace) = unread.take_if(|_| connection.is_picked_up) {
+                    let servers = listeners_in(namespace, Protocol::Tcp).into_iter().flatten();
+                    sandbox.listening = servers.map(|it| it.port()).collect();
+                }
+                if peers.len() <= MAX_PEERS {
+                    peers.extend(sandbox.classify(connection));
+                }
+            })?;
+        }
+        Ok(peers)
+    }
+
+    fn addresses(&self, path: &str, around: &Surroundings) -> io::Result<Sandbox> {
+        let catalog = around.members.networks.catalog();
+        let mut sandbox = Sandbox {
+            docker_gateway: around.docker_gateway.clone().map_err(io::Error::other)?,
+            resolvers: around.dns.resolvers_of(path),
+            ..Sandbox::default()
+        };
+        for local in self.locals.values() {
+            let own = local.addresses.iter().map(IpNet::addr);
+            match catalog.get(local.network).map(|it| &it.record) {
+                Some(record) if record.driver.is_bridge() => sandbox.gateway.extend(own),
+                Some(record) if !record.supports_policies() => {}
+                _ => sandbox.overlays.extend(own.map(|it| (it, local.network))),
+            }
+            let gateway = local.egress_link.iter().flat_map(|it| &it.addresses);
+            sandbox.gateway.extend(gateway.map(IpNet::addr));
+        }
+        Ok(sandbox)
+    }
+}
+
+/// The facts that follow from a container's networks and published ports.
+fn describe(container: &Container) -> BTreeSet<Fact> {
+    let (mut facts, Workload { ingress: rules, is_pending, .. }) =
+        (BTreeSet::from([Fact::Running]), container.workload());
+    for network in &container.other_networks {
+        let name = &network.name;
+        facts.insert(Fact::Note(format!(
+            "it is also on network {name}, where netnode.allow doesn't apply"
+        )));
+        facts.extend(network.leads_out.then(|| Fact::LeadsOut(name.clone())));
+    }
+    for published in container.all_published() {
+        if is_pending || matches!(published.front.bind, Bind::Address(at) if at.is_loopback()) {
+            continue;
+        }
+        // A port that is limited to address blocks must stay limited.
+        let ports = target_of(published);
+        let limits = rules.iter().flat_map(|it| &it.valid).filter(|it| {
+            matches!(it.peer, Source::Block(_)) && it.ports.is_none_or(|it| it.overlaps(ports))
+        });
+        let mut limits: Vec<_> = limits.map(ToString::to_string).collect();
+        if limits.is_empty() {
+            limits.push(Rule { peer: Source::Any, ports: Some(ports) }.to_string());
+        }
+        facts.extend(limits.into_iter().map(Fact::Published));
+    }
+    facts
+}
+
+/// The facts for an outbound connection. The container also tracks the datagrams that its rules deny.
+fn outbound(
+    around: &Surroundings,
+    workload: &Workload,
+    resolved: &Resolved,
+    (to, port): (IpAddr, Port),
+) -> Vec<Fact> {
+    let zone = around.members.endpoints.planning.snapshot().zone_of(to);
+    let names: Vec<&str> =
+        resolved.iter().filter(|(_, all)| all.contains(&to)).map(|(name, _)| &**name).collect();
+    let mut candidates = names.iter().copied().map(Some).chain([None]);
+    let has_handshake = port.is_some_and(|(protocol, _)| protocol != Protocol::Udp);
+    if has_handshake
+        || candidates.any(|name| workload.allows(Connection::Outbound { to, zone, name }, port))
+    {
+        Fact::outbound((to, zone), &names, port)
+    } else {
+        Vec::new()
+    }
+}

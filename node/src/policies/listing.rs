@@ -1,0 +1,396 @@
+//! Describes the rules of each network, the endpoints that they apply to, and their gaps. This module does no I/O.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use netnode_api::policies::{ChangedRules, Policy};
+use netnode_plan::{
+    access::{ANY_SUBJECT, Group, Identity, NONE, Rule, Source, Workload, entries, normalise},
+    exposure::{self, detached_port},
+    records::{Direction, EndpointId, NetworkId, StoredRule},
+    tables::catalog::Catalog,
+};
+
+use super::members;
+use crate::{
+    cluster::members::{host_list, short_list},
+    endpoints::{Unenforceable, policy_labels::Member},
+};
+
+/// The endpoints of one host.
+pub(crate) struct HostMembers {
+    pub(crate) name: String,
+    pub(crate) state: HostState,
+    pub(crate) members: Vec<Member>,
+}
+
+/// How much is known about a host's endpoints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum HostState {
+    /// This host.
+    Own,
+    Responded,
+    /// The host reports neither published ports nor other networks, because it runs 0.2.0 or did not respond.
+    Unverified,
+    /// The host's release doesn't enforce policies.
+    Old,
+    /// The host is off, so its containers are no gap.
+    Down,
+}
+
+/// The rules of one origin for one direction of a subject.
+pub(crate) struct Listed {
+    pub(crate) policy: Policy,
+    /// The gaps that no other check of `doctor` reports.
+    pub(crate) faults: Vec<String>,
+}
+
+/// The endpoints of some hosts, and the gaps of their containers.
+pub(crate) struct Overview {
+    catalog: Arc<Catalog>,
+    hosts: Vec<HostMembers>,
+    gaps: BTreeMap<EndpointId, Vec<exposure::Gap>>,
+}
+
+/// A network with its endpoints.
+pub(crate) struct NetworkView<'a> {
+    all: &'a Overview,
+    catalog: &'a Catalog,
+    id: NetworkId,
+    members: Vec<Entry<'a>>,
+    /// The groups that have at least one endpoint.
+    groups: BTreeSet<Group>,
+}
+
+struct Entry<'a> {
+    host: &'a HostMembers,
+    member: &'a Member,
+    workload: Workload,
+}
+
+type Selected<'a> = Vec<&'a Entry<'a>>;
+
+/// The kind and description of each gap, and whether another check of `doctor` reports it.
+type Gaps = BTreeSet<(&'static str, String, bool)>;
+
+impl Overview {
+    pub(crate) fn new(catalog: Arc<Catalog>, hosts: Vec<HostMembers>) -> Self {
+        let mut sandboxes = BTreeMap::<_, Vec<&Member>>::new();
+        let running = hosts
+            .iter()
+            .enumerate()
+            .filter(|(_, it)| !matches!(it.state, HostState::Old | HostState::Down));
+        for (index, host) in running {
+            for member in &host.members {
+                let sandbox = member
+                    .details
+                    .as_ref()
+                    .map_or_else(|| member.id.to_string(), |it| it.sandbox.clone());
+                sandboxes.entry((index, &host.name, sandbox)).or_default().push(member);
+            }
+        }
+        let containers =
+            sandboxes.iter().map(|((_, host, _), own)| members::container(&catalog, host, own));
+        let sandboxes: Vec<_> = sandboxes.values().collect();
+        let mut gaps = BTreeMap::<_, Vec<_>>::new();
+        for gap in exposure::gaps(&containers.collect::<Vec<_>>()) {
+            for member in sandboxes.get(gap.container).into_iter().copied().flatten() {
+                gaps.entry(member.id).or_default().push(gap.clone());
+            }
+        }
+        Self { catalog, hosts, gaps }
+    }
+
+    pub(crate) fn network(&self, id: NetworkId) -> NetworkView<'_> {
+        let (catalog, mut members) = (&*self.catalog, Vec::new());
+        for host in &self.hosts {
+            let on_network = host.members.iter().filter(|it| it.network == id);
+            members.extend(on_network.map(|member| Entry {
+                host,
+                member,
+                workload: member.workload(catalog),
+            }));
+        }
+        let groups = members.iter().flat_map(|it| &it.workload.identity.0).cloned().collect();
+        NetworkView { all: self, catalog, id, members, groups }
+    }
+
+    /// Lists the policies of all networks.
+    pub(crate) fn policies(&self) -> Vec<Listed> {
+        self.catalog.iter().flat_map(|(id, _)| self.network(id).policies()).collect()
+    }
+}
+
+impl NetworkView<'_> {
+    /// Lists the policies. The containers of a service share an entry if their labels are equal.
+    pub(crate) fn policies(&self) -> Vec<Listed> {
+        let Some(record) = self.catalog.get(self.id).map(|it| &it.record) else {
+            return Vec::new();
+        };
+        let mut found = BTreeMap::<_, Selected<'_>>::new();
+        if record.options.is_isolated() {
+            let key =
+                (ANY_SUBJECT.to_owned(), Direction::Ingress, "isolate", vec![NONE.to_owned()]);
+            found.insert(key, self.select(ANY_SUBJECT));
+        }
+        let stored: BTreeSet<_> =
+            self.catalog.rules(self.id).map(|it| (&it.subject, it.direction)).collect();
+        for (subject, direction) in stored {
+            let key = (subject.clone(), direction, "command", self.stored(subject, direction));
+            found.insert(key, self.select(subject));
+        }
+        for entry @ Entry { member, .. } in &self.members {
+            for (direction, list) in member.labels.lists() {
+                let mut rules: Vec<_> = entries(list).map(str::to_owned).collect();
+                rules.extend(rules.is_empty().then(|| NONE.to_owned()));
+                found.entry((member.subject(), direction, "label", rules)).or_default().push(entry);
+            }
+        }
+        let policies = found.into_iter().map(|((subject, direction, origin, rules), selected)| {
+            let mut gaps = self.container_gaps((&subject, direction), &selected);
+            gaps.extend(mistakes((&subject, direction, origin), &rules, &selected));
+            let unsupported = Unenforceable::check_network(record).err();
+            gaps.extend(unsupported.map(|why| ("unsupported", format!("{subject}: {why}"), false)));
+            let notes = rules.iter().flat_map(|rule| self.notes(&subject, direction, rule, &selected));
+            let mut notes: BTreeSet<_> = notes.collect();
+            let unverified = hosts_in(HostState::Unverified, selected.iter().copied());
+            let status = match (gaps.first(), &unverified) {
+                (Some((kind, ..)), _) => kind,
+                (None, Some(_)) => Policy::UNVERIFIED,
+                (None, None) => Policy::ENFORCED,
+            };
+            notes.extend(unverified.map(|hosts| {
+                format!("its published ports and other networks on {hosts} are unknown, because netnode there is older or did not respond")
+            }));
+            let denied = selected.iter().map(|it| it.member.denied.of(direction));
+            let policy = Policy {
+                network: record.name.to_string(),
+                subject,
+                direction: direction.to_string(),
+                origin: origin.to_owned(),
+                rules,
+                endpoints: selected.len(),
+                denied: denied.fold(0, u64::saturating_add),
+                notes: notes.into_iter().collect(),
+                status: status.to_owned(),
+                gaps: gaps.iter().map(|(_, text, _)| text.clone()).collect(),
+            };
+            let faults = gaps.into_iter().filter(|(.., is_reported)| !is_reported);
+            Listed { policy, faults: faults.map(|(_, text, _)| text).collect() }
+        });
+        policies.collect()
+    }
+
+    /// The gaps that the selected containers and their hosts open. Replicas with the same gap share an entry.
+    fn container_gaps(
+        &self,
+        (subject, direction): (&str, Direction),
+        selected: &Selected<'_>,
+    ) -> Gaps {
+        let mut found = BTreeMap::<_, BTreeSet<String>>::new();
+        for Entry { host, member, .. } in selected {
+            let own = self.all.gaps.get(&member.id).into_iter().flatten();
+            let own = own.filter(|it| {
+                it.direction == direction && (it.affects_all_rules || subject != ANY_SUBJECT)
+            });
+            let mut gaps: Vec<_> = own.map(|it| (it.kind, it.text.clone(), false)).collect();
+            if let Some(details) = &member.details {
+                let reasons = [
+                    (&details.obstacle, false),
+                    (&details.rejection, host.state == HostState::Own),
+                ];
+                gaps.extend(reasons.into_iter().filter_map(|(why, is_reported)| {
+                    Some((
+                        "host-error",
+                        format!("its policy rules cannot be applied: {}", why.as_ref()?),
+                        is_reported,
+                    ))
+                }));
+            }
+            for gap in gaps {
+                found.entry((member.plain_subject(), gap)).or_default().insert(host.name.clone());
+            }
+        }
+        let found = found.into_iter().map(|((name, (kind, text, is_reported)), hosts)| {
+            (kind, format!("{name} on {}: {text}", host_list(hosts.into_iter())), is_reported)
+        });
+        // An older host also lets its containers use the addresses of allowed clients.
+        let affected = if direction == Direction::Ingress {
+            self.members.iter().collect()
+        } else {
+            selected.clone()
+        };
+        let old = hosts_in(HostState::Old, affected.into_iter()).map(|hosts| {
+            (
+                "old-host",
+                format!("{subject}: netnode on {hosts} doesn't enforce policies; upgrade it"),
+                true,
+            )
+        });
+        found.chain(old).collect()
+    }
+
+    pub(crate) fn changed(
+        &self,
+        subjects: &BTreeSet<String>,
+        warnings: Vec<String>,
+    ) -> ChangedRules {
+        let [allow, egress] = [Direction::Ingress, Direction::Egress].map(|direction| {
+            let all = subjects.iter().flat_map(|it| self.stored(it, direction));
+            all.collect::<BTreeSet<_>>().into_iter().collect()
+        });
+        ChangedRules { allow, egress, warnings }
+    }
+
+    pub(crate) fn warnings_for_added(&self, rules: &BTreeSet<StoredRule>) -> Vec<String> {
+        let is_changed = |it: &Policy| {
+            rules.iter().any(|rule| {
+                it.subject == rule.subject && it.direction == rule.direction.to_string()
+            })
+        };
+        let changed = self.policies().into_iter().map(|it| it.policy).filter(is_changed);
+        let mut warnings: BTreeSet<_> = changed.flat_map(|it| it.gaps).collect();
+        for StoredRule { subject, direction, rule, .. } in rules {
+            warnings.extend(self.notes(subject, *direction, rule, &self.select(subject)));
+            if rule == NONE
+                && subject != ANY_SUBJECT
+                && self.permissions(subject, *direction).values().any(|it| *it > Some(0))
+            {
+                warnings.insert(format!(
+                    "`none` does not override the other {direction} rules of {subject}, which `netdbctl policy ls` lists"
+                ));
+            }
+        }
+        warnings.into_iter().collect()
+    }
+
+    /// Returns a warning if nothing restricts a direction of some of the subject's endpoints.
+    pub(crate) fn warning_if_open(&self, subject: &str, direction: Direction) -> Option<String> {
+        let mut open = self.permissions(subject, direction);
+        open.retain(|_, count| count.is_none());
+        let network = &self.catalog.get(self.id).filter(|_| !open.is_empty())?.record.name;
+        let (peers, arguments) = match direction {
+            Direction::Ingress => ("client", format!("none {subject}")),
+            Direction::Egress => ("destination", format!("{subject} none")),
+        };
+        Some(format!(
+            "no {direction} rule is left for {}, so every {peers} is allowed. To allow nothing instead, run \
+             `netdbctl policy {direction} {network} {arguments}`",
+            short_list(open.into_keys())
+        ))
+    }
+
+    /// Counts the valid rules of each of the subject's endpoints, or of a future endpoint if it has none. `None`
+    /// means that the direction is unrestricted.
+    fn permissions(&self, subject: &str, direction: Direction) -> BTreeMap<String, Option<usize>> {
+        let count = |workload: &Workload| match direction {
+            Direction::Ingress => workload.ingress.as_ref().map(|it| it.valid.len()),
+            Direction::Egress => workload.egress.as_ref().map(|it| it.valid.len()),
+        };
+        let selected = self.select(subject);
+        if selected.is_empty() {
+            let identity = Identity([Group::Name(subject.to_owned())].into());
+            let future = Workload::new(identity, None, self.id, self.catalog);
+            return [(subject.to_owned(), count(&future))].into();
+        }
+        selected.iter().map(|it| (it.member.name.to_string(), count(&it.workload))).collect()
+    }
+
+    /// Reports a rule whose subject or client matches nothing.
+    fn notes(
+        &self,
+        subject: &str,
+        direction: Direction,
+        rule: &str,
+        selected: &Selected<'_>,
+    ) -> Vec<String> {
+        let mut notes = Vec::new();
+        if selected.is_empty() && subject != ANY_SUBJECT {
+            notes.push(self.describe_unmatched(subject));
+        }
+        if direction == Direction::Ingress
+            && !rule.eq_ignore_ascii_case(NONE)
+            && let Ok(Rule { peer: source @ Source::Name(name), .. }) = &rule.parse()
+        {
+            let groups = selected.iter().flat_map(|it| it.workload.groups(source));
+            if !groups.chain([Group::Name(name.clone())]).any(|it| self.groups.contains(&it)) {
+                notes.push(self.describe_unmatched(name));
+            }
+        }
+        notes
+    }
+
+    fn describe_unmatched(&self, name: &str) -> String {
+        // Compose prefixes the names of services with their project.
+        let suffix = format!("_{name}");
+        let mut names = self.members.iter().flat_map(|it| it.workload.identity.names());
+        // The endpoints of Compose containers are named after their hosts too.
+        let prefix = format!("{name}.");
+        let hint = names
+            .find(|it| it.ends_with(&suffix) || it.starts_with(&prefix))
+            .map(|it| format!("; did you mean {it}?"));
+        format!(
+            "{name} matches no running container or service on the network{}",
+            hint.unwrap_or_default()
+        )
+    }
+
+    fn select(&self, subject: &str) -> Selected<'_> {
+        let group = Group::Name(subject.to_owned());
+        self.members
+            .iter()
+            .filter(|it| subject == ANY_SUBJECT || it.workload.identity.0.contains(&group))
+            .collect()
+    }
+
+    fn stored(&self, subject: &str, direction: Direction) -> Vec<String> {
+        let rules = self.catalog.rules_for(self.id, subject);
+        rules.filter(|it| it.direction == direction).map(|it| it.rule.clone()).collect()
+    }
+}
+
+/// The gaps that the text of the rules reveals.
+fn mistakes(
+    (subject, direction, origin): (&str, Direction, &str),
+    rules: &[String],
+    selected: &Selected<'_>,
+) -> Gaps {
+    let (place, remedy) = if origin == "label" {
+        (
+            format!("the label netnode.{direction} of {subject}"),
+            "correct the label and recreate the container",
+        )
+    } else {
+        (
+            format!("the {direction} list of {subject}"),
+            "upgrade this host, or remove the rule with `netdbctl policy rm`",
+        )
+    };
+    let detached = detached_port(direction, rules).filter(|_| origin == "label");
+    if let Some(text) = detached {
+        return [("missing-colon", format!("{place} is too permissive: {text}"), false)].into();
+    }
+    // The Docker plugin reports the labels of the services on its host.
+    let is_own_docker = |it: &&Entry<'_>| {
+        it.host.state == HostState::Own && it.member.details.as_ref().is_some_and(|it| it.is_docker)
+    };
+    let is_reported = origin == "label" && selected.iter().any(is_own_docker);
+    let invalid = rules.iter().find_map(|rule| {
+        let error = normalise(direction, rule).err()?;
+        // The plugin replaces a label that it can't use with such a marker.
+        Some(match rule.strip_prefix('(').and_then(|it| it.strip_suffix("-label)")) {
+            Some(mistake) => format!("{place} is {mistake}, so it allows nothing; {remedy}"),
+            None => format!("{place} has an {error}. That rule allows nothing; {remedy}"),
+        })
+    });
+    invalid.map(|text| ("invalid-rule", text, is_reported)).into_iter().collect()
+}
+
+/// Names the hosts of these endpoints that are in a state.
+fn hosts_in<'a>(state: HostState, entries: impl Iterator<Item = &'a Entry<'a>>) -> Option<String> {
+    let hosts: BTreeSet<_> =
+        entries.filter(|it| it.host.state == state).map(|it| it.host.name.clone()).collect();
+    (!hosts.is_empty()).then(|| host_list(hosts.into_iter()))
+}

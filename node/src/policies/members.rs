@@ -1,0 +1,79 @@
+//! Describes this host's endpoints for policies, and combines the endpoints of any host into containers.
+
+use std::collections::BTreeSet;
+
+use netnode_docker::{Inventory, KEY};
+use netnode_plan::{
+    exposure::{Container, OtherNetwork, Overlay},
+    host::{links::HOST, planner::Local, publish::Published},
+    records::EndpointId,
+    tables::catalog::Catalog,
+};
+
+use crate::{
+    endpoints::{
+        Endpoints,
+        policy_labels::{Details, Member},
+    },
+    networks::Networks,
+};
+
+/// The sources of information about this host's containers.
+#[derive(Clone)]
+pub(super) struct LocalMembers {
+    pub(super) networks: Networks,
+    pub(super) endpoints: Endpoints,
+    pub(super) inventory: Inventory,
+}
+
+impl LocalMembers {
+    pub(super) fn describe(&self, id: EndpointId, local: &Local) -> Member {
+        let services = self.networks.tables().services.borrow().clone();
+        let service = local.backend.as_ref().and_then(|it| services.named(&it.service));
+        let of_service = service.iter().flat_map(|(_, it)| &it.record.ports).copied();
+        let mut details = Details {
+            sandbox: if local.netns == HOST { id.to_string() } else { local.netns.clone() },
+            published: of_service.map(Published::from).chain(local.published.clone()).collect(),
+            ..Details::default()
+        };
+        if let Some(key) = local.key.as_deref().filter(|key| key.starts_with(KEY)) {
+            let index = self.inventory.read();
+            let (ports, networks) = index.other_paths(key);
+            details.is_docker = true;
+            details.docker_ports = ports.iter().filter_map(|it| it.parse().ok()).collect();
+            let other =
+                |(name, leads_out): (&str, _)| OtherNetwork { name: name.into(), leads_out };
+            details.other_networks = networks.into_iter().map(other).collect();
+        }
+        let is_container = local.netns != HOST || local.is_waiting();
+        Member { details: Some(details).filter(|_| is_container), ..Member::of_local(id, local) }
+    }
+}
+
+/// Combines the endpoints of one sandbox.
+pub(super) fn container(catalog: &Catalog, host: &str, members: &[&Member]) -> Container {
+    let mut container = Container { host: host.to_owned(), ..Container::default() };
+    let mut published = BTreeSet::new();
+    for member in members {
+        let network = (member.network, catalog);
+        match Overlay::new(network, member.subject(), member.identity(), &member.labels) {
+            Some(overlay) => container.overlays.push(overlay),
+            None => container.other_networks.extend(catalog.get(member.network).map(|listed| {
+                // Egress rules also apply on netnode's own bridges.
+                let record = &listed.record;
+                let leads_out = !record.options.internal && !record.driver.is_bridge();
+                OtherNetwork { name: record.name.to_string(), leads_out }
+            })),
+        }
+        if let Some(details) = &member.details {
+            published.extend(details.published.iter().cloned());
+            container.docker_ports.clone_from(&details.docker_ports);
+            for other in &details.other_networks {
+                if !container.other_networks.contains(other) {
+                    container.other_networks.push(other.clone());
+                }
+            }
+        }
+    }
+    Container { published: published.into_iter().collect(), ..container }
+}
