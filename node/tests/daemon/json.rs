@@ -32,7 +32,7 @@ const EVICTIONS: [&str; 3] = ["authority create", "authority import", "authority
 const WIREGUARD: [&str; 3] = ["wireguard on", "device add", "device rm"];
 
 /// A command line for each command, in an order that works.
-const COMMAND_LINES: [&str; 63] = [
+const COMMAND_LINES: [&str; 67] = [
     "status",
     "version",
     "members",
@@ -42,7 +42,11 @@ const COMMAND_LINES: [&str; 63] = [
     "network inspect web",
     "policy allow web proxy api:80",
     "policy egress web api none",
+    "policy isolate web",
     "policy ls",
+    "policy denied",
+    "policy learn web",
+    "policy suggest web",
     "policy rm web api --all",
     "device ls",
     "ipam usage",

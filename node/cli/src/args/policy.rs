@@ -31,7 +31,49 @@ pub(crate) enum Policy {
         #[command(flatten)]
         json: Json,
     },
-    /// List the rules from labels and commands, with counts of denied connections
+    /// Close all containers of a network to clients that have no rule
+    #[command(after_help = help::ISOLATE)]
+    Isolate {
+        /// Network name, ID or ID prefix
+        network: String,
+        /// Open the containers that have no rules again
+        #[arg(long)]
+        off: bool,
+        #[command(flatten)]
+        json: Json,
+    },
+    /// List the connections and DNS queries that were recently denied on any host
+    #[command(after_help = help::DENIED)]
+    Denied {
+        /// List only the denials of this network
+        #[arg(long, short)]
+        network: Option<String>,
+        #[command(flatten)]
+        format: Format,
+    },
+    /// Record the connections of a network's containers, without blocking any
+    #[command(after_help = help::LEARN)]
+    Learn {
+        /// Network name, ID or ID prefix
+        network: String,
+        /// Stop recording after this time, for example 30m, 24h or 7d
+        #[arg(long = "for", value_name = "TIME", default_value = "24h", value_parser = super::keys::parse_duration_secs)]
+        duration: u64,
+        /// Stop recording now, and keep the records
+        #[arg(long, conflicts_with = "duration")]
+        stop: bool,
+        #[command(flatten)]
+        json: Json,
+    },
+    /// Print the Compose labels that allow exactly the recorded connections
+    #[command(after_help = help::SUGGEST)]
+    Suggest {
+        /// Network name, ID or ID prefix
+        network: String,
+        #[command(flatten)]
+        json: Json,
+    },
+    /// List the rules from labels and commands, and whether they are enforced
     #[command(alias = "list", after_help = help::LS)]
     Ls {
         /// List only the rules of this network

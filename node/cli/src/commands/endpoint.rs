@@ -94,7 +94,7 @@ async fn detach(args: Detach, client: &Client, io: &mut Io<'_>) -> Result<(), Fa
             let is_name_only = name.is_some();
             let name = name.or(args.endpoint).unwrap_or_default();
             let endpoint = lookup::find(client, &name, network.as_deref()).await?;
-            if is_name_only && !lookup::has_name(&endpoint, &name) {
+            if !lookup::is_meant_for_removal(&endpoint, &name, is_name_only) {
                 return Err(lookup::not_found(&name, None).into());
             }
             client.remove_endpoint(&endpoint.id).await?;

@@ -26,6 +26,10 @@ const BACKEND_COLUMNS: [Column; 7] = [
 
 pub(super) async fn run(command: Lb, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
     let Lb::Show { service, endpoint, json } = command;
+    let service = match service {
+        Some(text) => Some(super::service::resolve(client, text).await?),
+        None => None,
+    };
     let shown = client.lb(endpoint.as_deref(), service.as_deref()).await?;
     if json.json {
         return print_json(io, &shown);

@@ -18,6 +18,7 @@ mod load;
 mod network;
 mod node;
 mod policy;
+mod policy_records;
 mod rows;
 mod scope;
 mod service;

@@ -1,11 +1,16 @@
 //! The `policy` commands, which add, remove and list the rules of network policies.
 
+use std::collections::BTreeSet;
+
 use netnode_api::{
     client::Client,
     policies::{ChangeRules, Policy as ApiPolicy},
 };
 
-use super::{hosts::warn_unresponsive, print_fields, print_json, print_list, print_notes};
+use super::{
+    hosts::warn_unresponsive, policy_records as records, print_fields, print_json, print_list,
+    print_notes,
+};
 use crate::{
     Io,
     args::{
@@ -18,13 +23,14 @@ use crate::{
     text,
 };
 
-const COLUMNS: [Column; 7] = [
+const COLUMNS: [Column; 8] = [
     Column::new("NETWORK", 7),
     Column::new("SUBJECT", 8),
     Column::new("TYPE", 6),
     Column::new("RULES", 12).essential(),
     Column::new("ORIGIN", 7),
     Column::new("ENDPOINTS", 4).right().low_priority(),
+    Column::new("STATUS", 8).essential(),
     Column::new("DENIED", 6).essential().right(),
 ];
 
@@ -32,6 +38,27 @@ pub(super) async fn run(command: Policy, client: &Client, io: &mut Io<'_>) -> Re
     let (changed, json) = match command {
         Policy::Ls { network, format } => {
             return list(client, io, network.as_deref(), format).await;
+        }
+        Policy::Denied { network, format } => {
+            return records::denied(client, io, network.as_deref(), format).await;
+        }
+        Policy::Learn { network, duration, stop, json } => {
+            return records::learn(
+                client,
+                io,
+                (&network, if stop { 0 } else { duration }),
+                json.json,
+            )
+            .await;
+        }
+        Policy::Suggest { network, json } => {
+            return records::suggest(client, io, &network, json.json).await;
+        }
+        Policy::Isolate { network, off: false, json } => {
+            (client.add_rules(&network, &ingress_rule("none", "any")?).await?, json)
+        }
+        Policy::Isolate { network, off: true, json } => {
+            (client.remove_rules(&network, &ingress_rule("none", "any")?).await?, json)
         }
         Policy::Allow { network, client: from, server, json } => {
             (client.add_rules(&network, &ingress_rule(&from, &server)?).await?, json)
@@ -85,6 +112,14 @@ async fn list(
     let all = client.policies(network).await?;
     print_list(io, format, &COLUMNS, &all.policies, cells)?;
     print_notes(io, format, all.policies.iter().map(|it| (&it.subject, &it.notes)))?;
+    if !format.json && !format.jsonl {
+        for gap in all.policies.iter().flat_map(|it| &it.gaps).collect::<BTreeSet<_>>() {
+            writeln!(io.err, "fault: {}", text::escape_controls(gap))?;
+        }
+    }
+    for learning in &all.learning {
+        writeln!(io.err, "{}.", records::describe(learning))?;
+    }
     warn_unresponsive(io, &all.silent)
 }
 
@@ -97,6 +132,11 @@ fn cells(policy: &ApiPolicy) -> Vec<Cell> {
         Cell::new(policy.rules.join(" ")),
         Cell::new(&*policy.origin),
         Cell::new(policy.endpoints.to_string()),
+        Cell::new(&*policy.status).tone(if policy.gaps.is_empty() {
+            Tone::Dimmed
+        } else {
+            Tone::Warning
+        }),
         Cell::new(policy.denied.to_string()).tone(tone),
     ]
 }

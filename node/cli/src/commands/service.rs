@@ -1,9 +1,12 @@
 //! Services: creating, listing, inspecting, changing and removing them.
 
+use std::collections::BTreeSet;
+
 use netnode_api::{
     client::{Client, ClientError},
     endpoints::EndpointState,
     error::{Code, Problem},
+    naming::{MIN_ID_PREFIX, select_on_hosts},
     rows::RowState,
     services::{
         Backend, ClosedPort, CreateService, Hindered, PublishedPort, Service as ApiService,
@@ -64,6 +67,7 @@ pub(super) async fn run(command: Service, client: &Client, io: &mut Io<'_>) -> R
             print_notes(io, format, services.iter().map(|one| (&one.name, &one.notes)))
         }
         Service::Ps { service, format } => {
+            let service = resolve(client, service).await?;
             let backends = client.service(&service).await?.backends.ok_or_else(|| {
                 let message = format!(
                     "failed to list the backends of {service}: no host on its network responded"
@@ -74,7 +78,7 @@ pub(super) async fn run(command: Service, client: &Client, io: &mut Io<'_>) -> R
             print_list(io, format, &BACKEND_SUMMARY_COLUMNS, &backends, backend_summary)
         }
         Service::Inspect { service, wide, json } => {
-            let detail = client.service(&service).await?;
+            let detail = client.service(&resolve(client, service).await?).await?;
             if json.json { print_json(io, &detail) } else { inspect(io, &detail, wide) }
         }
         Service::Update(options) => update(options, client, io).await,
@@ -83,6 +87,38 @@ pub(super) async fn run(command: Service, client: &Client, io: &mut Io<'_>) -> R
             remove_each(io, &services, json.json, remove).await
         }
     }
+}
+
+/// Translates an alias of a service, or the name of one of its containers, into the service's name. Any other text is
+/// kept, so that the daemon resolves IDs and reports unknown names.
+pub(super) async fn resolve(client: &Client, text: String) -> Result<String, ClientError> {
+    let services = client.services().await?;
+    let is_id = |it: &ApiService| text.len() >= MIN_ID_PREFIX && it.id.starts_with(&text);
+    if services.iter().any(|it| it.name == text || is_id(it)) {
+        return Ok(text);
+    }
+    let has_alias = |it: &&ApiService| {
+        it.labels
+            .get("netnode.aliases")
+            .is_some_and(|all| all.split(',').any(|it| it.eq_ignore_ascii_case(&text)))
+    };
+    let mut names: BTreeSet<_> =
+        services.iter().filter(has_alias).map(|it| it.name.clone()).collect();
+    if names.is_empty() {
+        let all = client.all_endpoints().await?.endpoints;
+        let backends =
+            select_on_hosts(&all, &text).into_iter().filter_map(|it| it.backend.as_ref());
+        names.extend(backends.map(|it| it.service.clone()));
+    }
+    // On each further network, a Compose service is named `SERVICE.NETWORK`.
+    let first = names.first().cloned().unwrap_or(text.clone());
+    if names.iter().skip(1).all(|it| it.starts_with(&format!("{first}."))) {
+        return Ok(first);
+    }
+    let message = format!("{text} is ambiguous: it matches {}", Vec::from_iter(names).join(", "));
+    Err(ClientError::Refused(
+        Problem::new(Code::Conflict, message).with_hint("use one of these names"),
+    ))
 }
 
 async fn create(options: Create, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
@@ -120,11 +156,12 @@ async fn update(options: Update, client: &Client, io: &mut Io<'_>) -> Result<(),
         publish_on: options.publish_on,
         health_port: options.health_port,
     };
-    let service = client.update_service(&options.service, &request).await?;
+    let name = resolve(client, options.service).await?;
+    let service = client.update_service(&name, &request).await?;
     if options.json.json {
         return print_json(io, &service);
     }
-    Ok(writeln!(io.out, "{}", text::escaped(&options.service))?)
+    Ok(writeln!(io.out, "{}", text::escaped(&name))?)
 }
 
 fn cells(service: &ApiService) -> Vec<Cell> {

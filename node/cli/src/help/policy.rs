@@ -8,7 +8,8 @@ the rules in the labels netnode.allow and netnode.egress.
 Examples:
   netdbctl policy allow shop web db:5432
   netdbctl policy egress shop db none
-  netdbctl policy ls";
+  netdbctl policy ls
+  netdbctl policy denied";
 
 pub(crate) const ALLOW: &str = "\
 A published port stays public unless a rule names an address block for it. Use
@@ -28,8 +29,9 @@ Examples:
   netdbctl policy egress shop web '*.example.org:443'";
 
 pub(crate) const LS: &str = "\
-DENIED counts the attempts that no rule allowed, including retransmissions, for
-the subject's running containers on all hosts.
+STATUS is `enforced`, or names a gap that is explained below the table. DENIED
+counts the attempts that no rule allowed, including retransmissions, for the
+subject's running containers on all hosts.
 
 Examples:
   netdbctl policy ls
@@ -42,3 +44,35 @@ add the rule `none` first.
 Examples:
   netdbctl policy rm shop db --allow web:5432
   netdbctl policy rm shop job --all";
+
+pub(crate) const ISOLATE: &str = "\
+This adds the rule `none` for the subject `any`. It has the same effect as the
+network option `isolate`, and published ports stay open.
+
+Examples:
+  netdbctl policy isolate shop_default
+  netdbctl policy isolate shop_default --off";
+
+pub(crate) const DENIED: &str = "\
+TYPE is the label that lacks a rule: the server's netnode.allow, or the client's
+netnode.egress. Each host keeps its records for 24 hours, or until it restarts.
+
+Examples:
+  netdbctl policy denied
+  netdbctl policy denied --network shop_default --json";
+
+pub(crate) const LEARN: &str = "\
+Repeat the command to extend the period. After the period has ended, the records
+are kept for 7 days, or until the network learns again.
+
+Examples:
+  netdbctl policy learn shop_default
+  netdbctl policy learn shop_default --for 7d
+  netdbctl policy learn shop_default --stop";
+
+pub(crate) const SUGGEST: &str = "\
+The output is a Compose file. Read its notes, and copy the labels to your own
+file on every host.
+
+Examples:
+  netdbctl policy suggest shop_default";

@@ -8,16 +8,15 @@ use netnode_api::{
     client::{Client, ClientError},
     endpoints::Endpoint,
     error::{Code, Problem},
+    naming::{MIN_ID_PREFIX, Match, select},
 };
 
 use crate::{commands::host_name, failure::Failure};
 
 /// Limits how long the search on other hosts can delay an error message.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
-/// A shorter ID prefix is too easily confused with a name such as `db`.
-const MIN_ID_PREFIX: usize = 4;
 
-/// Finds an endpoint on this host by its name, key, ID, ID prefix or Docker container name.
+/// Finds an endpoint on this host by its key, or by any [name](netnode_api::naming).
 pub(crate) async fn find(
     client: &Client,
     name: &str,
@@ -54,7 +53,7 @@ pub(crate) async fn run_for_container<F: Future<Output = Result<(), Failure>>>(
         Ok(endpoint) => endpoint.id,
         Err(error @ ClientError::Refused(Problem { code: Code::Conflict, .. })) => {
             let local = client.endpoints().await?;
-            match filter_by_name(&local, name).as_slice() {
+            match select(&local, name).as_slice() {
                 [first, rest @ ..] if rest.iter().all(|it| it.netns == first.netns) => {
                     first.name.clone()
                 }
@@ -79,27 +78,30 @@ async fn filter_by_network(
     Ok(endpoints)
 }
 
-/// Whether `name` is the endpoint's name or its container's. Docker endpoints are named `CONTAINER.HOST`.
-pub(super) fn has_name(endpoint: &Endpoint, name: &str) -> bool {
-    endpoint.name.strip_prefix(name).is_some_and(|rest| {
-        rest.is_empty() || (rest.starts_with('.') && endpoint.aliases.iter().any(|it| it == name))
-    })
-}
-
-/// The endpoints with this exact name or, if there are none, with this container name.
-fn filter_by_name<'a>(endpoints: &'a [Endpoint], name: &str) -> Vec<&'a Endpoint> {
-    let is_exact = endpoints.iter().any(|it| it.name == name);
-    endpoints
-        .iter()
-        .filter(|it| if is_exact { it.name == name } else { has_name(it, name) })
-        .collect()
+/// Whether `text` is specific enough to remove the endpoint that it has found. A service, an alias or an address may
+/// have passed to another container since a script recorded it.
+pub(super) fn is_meant_for_removal(endpoint: &Endpoint, text: &str, is_name_only: bool) -> bool {
+    match endpoint.matches(text) {
+        Some(Match::Name | Match::Container) => true,
+        Some(Match::Service | Match::Alias | Match::Address) => false,
+        // The daemon also finds an endpoint by its key.
+        Some(Match::Id) | None => !is_name_only,
+    }
 }
 
 fn find_unique<'a>(
     endpoints: &'a [Endpoint],
     name: &str,
 ) -> Result<Option<&'a Endpoint>, ClientError> {
-    let matches = filter_by_name(endpoints, name);
+    let matches = select(endpoints, name);
+    if matches.iter().any(|it| matches.first().is_some_and(|first| first.name != it.name)) {
+        let names = Vec::from_iter(matches.iter().map(|it| &*it.name).collect::<BTreeSet<_>>());
+        let problem = Problem::new(
+            Code::Conflict,
+            format!("{name} is ambiguous: it matches {}", names.join(", ")),
+        );
+        return Err(ClientError::Refused(problem.with_hint("use one of these names")));
+    }
     let networks: Vec<_> = matches.iter().map(|it| network_of(it)).collect();
     let [first, _, ..] = networks.as_slice() else { return Ok(matches.first().copied()) };
     let message = format!("endpoint {name} exists on several networks: {}", networks.join(", "));
@@ -129,7 +131,8 @@ pub(super) async fn refine_not_found(
 async fn search_other_hosts(client: &Client, name: &str, network: Option<&str>) -> Option<Problem> {
     let all = tokio::time::timeout(SEARCH_TIMEOUT, client.all_endpoints()).await.ok()?.ok()?;
     let is_match = |endpoint: &Endpoint| {
-        has_name(endpoint, name) && network.is_none_or(|network| network_of(endpoint) == network)
+        endpoint.matches(name).is_some()
+            && network.is_none_or(|network| network_of(endpoint) == network)
     };
     let matches = all.endpoints.iter().filter(|found| is_match(&found.endpoint));
     let hosts: BTreeSet<_> = matches.map(|found| host_name(&found.host)).collect();
