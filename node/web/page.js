@@ -99,7 +99,7 @@ function copy(text, button) {
 
 // The cluster. `/overview` sends endpoints and events only where they have changed.
 
-const cluster = { version: 0, skew: 0, hosts: [], endpoints: new Map(), events: [], networks: [], services: [], flows: [], policies: [], problems: [], closed: [] };
+const cluster = { version: 0, skew: 0, hosts: [], endpoints: new Map(), events: [], networks: [], services: [], flows: [], policies: [], denials: [], problems: [], closed: [] };
 const hostOf = (id) => cluster.byId.get(id) ?? { id, name: id.slice(0, 8) };
 const colour = (network) => `c${Math.min(7, cluster.colours.get(network) ?? 7)}`;
 const dot = (network) => make('i', { class: `dot ${colour(network)}`, title: network });
@@ -151,7 +151,11 @@ function learn(overview, allNetworks, services) {
   }).sort(byName);
   const boxes = new Map(cluster.hosts.flatMap((host) => host.containers.flatMap(boxesOf)));
   const boxOf = (network, name) => boxes.get(`${network} ${name}`) ?? `${network} ${name}`;
-  cluster.flows = cluster.flows.map((flow) => ({ ...flow, ends: [flow.from, flow.to], from: boxOf(flow.network, flow.from), to: boxOf(flow.network, flow.to) }));
+  // Addresses and domain names share one box.
+  const endOf = (network, name) => (boxes.has(`${network} ${name}`) ? name : 'elsewhere');
+  const denied = cluster.denials.map(({ network, client, server }) =>
+    ({ network, from: endOf(network, client), to: endOf(network, server), bytes_per_s: 0, opened_per_1000_s: 0, isDenied: true }));
+  cluster.flows = [...cluster.flows, ...denied].map((flow) => ({ ...flow, ends: [flow.from, flow.to], from: boxOf(flow.network, flow.from), to: boxOf(flow.network, flow.to) }));
 }
 
 // A box in the graph is `NETWORK NAME`, so two stacks may use one name. On all its networks a container has one box, that of its service.
@@ -206,6 +210,7 @@ const CAUSES = {
   checksums: ['Packets have wrong checksums on %', 'wrong checksums'],
   routes: ['A network overlaps other routes on %', 'routes overlap'],
   network: ['A network has a problem on %', 'network problem'],
+  kernel: ['The kernel lacks a feature on %', 'kernel feature missing'],
   endpoint: ['Containers have no network on %', 'containers without network'],
   port: ['A published port doesn’t work on %', 'port problem'],
   container: ['Containers or services need attention on %', 'container problem'],
@@ -281,13 +286,16 @@ function showVerdict() {
 
 function conversations(flows) {
   // Neighbour discovery and the like go to no container.
-  const isChatter = (flow) => flow.ends.includes('elsewhere') && !flow.opened_per_1000_s && flow.bytes_per_s < 500;
+  const isChatter = (flow) => !flow.isDenied && flow.ends.includes('elsewhere') && !flow.opened_per_1000_s && flow.bytes_per_s < 500;
   const pairs = Map.groupBy(flows.filter((flow) => flow.from !== flow.to && !isChatter(flow)), (flow) => [flow.network, ...[flow.from, flow.to].sort()].join(' '));
   return [...pairs.values()].map((both) => {
     // Without new connections, the one that sends less is taken for the caller.
     const [caller] = both.toSorted((one, other) => other.opened_per_1000_s - one.opened_per_1000_s || one.bytes_per_s - other.bytes_per_s);
-    return { ...caller, bytes: sum(both, (flow) => flow.bytes_per_s) };
-  }).sort((one, other) => other.bytes - one.bytes);
+    const denied = both.find((flow) => flow.isDenied);
+    // The denied attempts are traffic too, but only an allowed connection has traffic in both directions.
+    const isAnswered = new Set(both.filter((flow) => flow.bytes_per_s).map((flow) => flow.from)).size > 1;
+    return { ...(denied ?? caller), bytes: sum(both, (flow) => flow.bytes_per_s), denial: denied && (isAnswered ? 'partly denied' : 'denied') };
+  }).sort((one, other) => Boolean(other.denial) - Boolean(one.denial) || other.bytes - one.bytes);
 }
 
 // Sorts names into layers. An arrow that skips layers gets a free place in each of them, so it runs behind no box.
@@ -379,9 +387,9 @@ function drawArrows() {
     return box(name).side + (box(name).breadth * (all.indexOf(edge) + 1)) / (all.length + 1);
   };
   const [lines, labels] = [[], []];
-  const isLost = ({ to }) => boxes.get(to).classList.contains('bad');
+  const isLost = ({ to, denial }) => denial || boxes.get(to).classList.contains('bad');
   const failure = ({ to }) => (cluster.services.some((it) => `${it.network_name} ${it.name}` === to && it.ready > it.blocked) ? 'partly fails' : 'fails');
-  const label = (edge) => (isLost(edge) ? failure(edge) : rate(edge.bytes));
+  const label = (edge) => edge.denial ?? (isLost(edge) ? failure(edge) : rate(edge.bytes));
   const isFree = ([x, y]) => labels.every((it) => Math.abs(it.x - x) > 62 || Math.abs(it.y - y) > 16);
   for (const edge of arrows) {
     const width = Math.max(1.5, Math.log10(edge.bytes) - 2) ** 1.25;
@@ -409,20 +417,27 @@ function drawArrows() {
 
 // Policies, sorted by the number of denied connections
 
-function policyRow({ network, subject, direction, origin, rules, denied, notes }) {
+function policyRow({ network, subject, direction, origin, rules, denied, notes, gaps }) {
   const isInbound = direction === 'allow';
   const allowed = origin === 'isolate' ? 'only what other rules allow' : rules.join(', ');
   return make('tr', {},
     make('td', {}, dot(network), ' ', subject === 'any' ? `all on ${network}` : subject),
     make('td', {}, said(`${denied.toLocaleString('en')} ${isInbound ? 'inbound' : 'outbound'}`, denied ? 'doubtful' : '')),
-    make('td', {}, allowed, ' ', make('small', {}, `(${origin})`), each(notes.map((note) => said(note, 'doubtful')))));
+    make('td', {}, allowed, ' ', make('small', {}, `(${origin})`), each([...gaps.map((gap) => said(gap, 'bad')), ...notes.map((note) => said(note, 'doubtful'))])));
+}
+
+function denialRow({ network, client, server, port, count: attempts }) {
+  return make('tr', {}, make('td', {}, dot(network), ' ', client), make('td', {}, server), make('td', {}, port), make('td', {}, attempts.toLocaleString('en')));
 }
 
 function showPolicies({ has, hosts }) {
   const isShown = (network) => hosts.some((host) => host.containers.some((it) => it.endpoints.some((on) => on.network === network)));
   const all = cluster.policies.filter(({ network, subject }) => has(network, subject) || (subject === 'any' && isShown(network)));
+  const denials = cluster.denials.filter(({ network, client, server }) => has(network, client) || has(network, server));
   byId('policies').parentElement.hidden = !all.length;
   show('policies',
+    denials.length > 0 && make('table', {}, make('tr', {}, ['Denied client', 'Server', 'Port', 'Attempts'].map((title) => make('th', {}, title))), denials.slice(0, MOST.policies).map(denialRow)),
+    denials.length > MOST.policies && faint(prose(`And ${denials.length - MOST.policies} more: run \`netdbctl policy denied\`.`)),
     all.length > 0 && make('table', {}, make('tr', {}, ['Containers', 'Denied', 'Allowed'].map((title) => make('th', {}, title))), all.slice(0, MOST.policies).map(policyRow)),
     all.length > MOST.policies && faint(prose(`And ${all.length - MOST.policies} more: run \`netdbctl policy ls\`.`)));
 }

@@ -368,6 +368,20 @@ fn denied_traffic(lab: &Lab, daemon: &Daemon, browser: &Browser) {
     assert_eq!(ask(&job, "192.0.2.1:80"), None);
     shows(browser, &["Denied traffic", "internet:443", "wbe matches no"]);
     until("the attempt is counted", || !browser.text().contains("\t0 outbound"));
+    let (client, endpoints) = (lab.namespace("client"), daemon.ask(daemon.client.endpoints()));
+    daemon.attach("jobs", "client", &client);
+    let endpoint = endpoints.unwrap().into_iter().find(|it| it.name == "job").unwrap();
+    let server = SocketAddr::new(addresses(&endpoint)[0], 5432);
+    until("the denied connections are drawn as denied", || {
+        inside(&client, || TcpStream::connect_timeout(&server, Duration::from_millis(200)))
+            .unwrap_err();
+        let spoken = browser.run("return document.querySelector('.graph svg')?.ariaLabel");
+        let has = |arrow| spoken.to_string().contains(arrow);
+        has("client to job: denied") && has("job to elsewhere: denied")
+    });
+    shows(browser, &["client\tjob\t5432/tcp"]);
     browser.picture("denied");
+    run("endpoint detach client");
     run("endpoint detach job");
+    shows(browser, &["7 containers"]);
 }
