@@ -21,7 +21,7 @@ use crate::{
 
 /// Runs a command, asserts its exit code and parts of its output, and returns stdout followed by stderr.
 #[track_caller]
-fn run(site: &Site, host: usize, line: &str, code: u8, parts: &[&str]) -> String {
+pub(crate) fn run(site: &Site, host: usize, line: &str, code: u8, parts: &[&str]) -> String {
     let words: Vec<&str> = line.split_whitespace().collect();
     let (exit, out, err) = netdbctl_with_errors(&site.lab, host, &site.daemons[host], &words);
     let text = out + &err;
@@ -31,7 +31,7 @@ fn run(site: &Site, host: usize, line: &str, code: u8, parts: &[&str]) -> String
 
 /// Attaches a new container that answers on port 80.
 #[track_caller]
-fn attach(site: &Site, host: usize, name: &str, flags: &str) -> PathBuf {
+pub(crate) fn attach(site: &Site, host: usize, name: &str, flags: &str) -> PathBuf {
     let sandbox = site.sandbox(&format!("{name}{host}"));
     run(
         site,
@@ -48,7 +48,7 @@ fn policies(daemon: &Daemon) -> Vec<Policy> {
 }
 
 /// Sends a connection request without waiting for its timeout.
-fn knock(from: &Path, to: &str) {
+pub(crate) fn knock(from: &Path, to: &str) {
     inside(from, || {
         drop(TcpStream::connect_timeout(&to.parse().unwrap(), Duration::from_millis(20)));
     });
@@ -128,7 +128,7 @@ fn invalid_rules_reject_an_attach_but_block_a_running_containers_traffic() {
         daemon.ask(daemon.client.change_endpoint("job", &change)).unwrap();
         assert_eq!(ask(&job, "192.0.2.2:80").is_some(), is_open, "{label:.9}");
     }
-    run(&site, 0, "policy ls", 0, &["note: job: invalid rule \"lna\""]);
+    run(&site, 0, "policy ls", 0, &["invalid-rule", "of job has an invalid rule \"lna\""]);
     run(&site, 0, "doctor", 1, &["netnode.egress of job"]);
 }
 

@@ -11,6 +11,7 @@ mod access_commands;
 mod access_dns;
 mod access_host;
 mod access_overlay;
+mod access_records;
 mod access_tables;
 mod aliases;
 mod attacks;

@@ -64,4 +64,6 @@ mod outside;
 mod plugin_startup;
 mod podman;
 mod policies;
+mod policy_exposure;
+mod policy_stack;
 mod why;

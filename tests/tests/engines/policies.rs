@@ -96,7 +96,7 @@ async fn check_starts(machine: &Machine, node: &Node) {
     machine.docker(&["network", "connect", "plain", "late"]).await.unwrap();
     let endpoints = node.client().endpoints().await.unwrap();
     assert!(endpoints.iter().any(|it| it.policy.allow.as_deref() == Some("job")));
-    wait_finding(node, "late can bypass its policy rules: it is also on network bridge").await;
+    wait_gap(node, "late on host n1: it is also on network bridge, where rules don't apply").await;
     wait_finding(node, "the mount of /run/docker.sock").await;
 
     machine
@@ -106,6 +106,33 @@ async fn check_starts(machine: &Machine, node: &Node) {
     let flags = ["--network=local", "--label=netnode.egress=none"];
     let error = format!("{:#}", machine.container("refused", &flags, &[]).await.unwrap_err());
     assert!(error.contains("does not support policies"), "{error}");
+    check_second_network(machine, node).await;
+}
+
+/// Egress rules don't apply on Docker's own networks.
+async fn check_second_network(machine: &Machine, node: &Node) {
+    let start = async |name: &str, other: &str| {
+        let create =
+            format!("docker create --name {name} --network plain -l netnode.egress=none {IMAGE}");
+        machine
+            .shell(&format!(
+                "{create} && docker network connect {other} {name} && docker start {name}"
+            ))
+            .await
+    };
+    let error = format!("{:#}", start("leaky", "bridge").await.unwrap_err());
+    assert!(error.contains("the container is also on network bridge"), "{error}");
+    machine.docker(&["network", "create", "--internal", "inner"]).await.unwrap();
+    start("tight", "inner").await.unwrap();
+    // A container that has run keeps starting.
+    machine.shell("docker network connect bridge tight && docker restart -t0 tight").await.unwrap();
+    wait_gap(node, "tight on host n1: it is also on network bridge, through which").await;
+    machine.docker(&["rm", "--force", "leaky", "tight"]).await.unwrap();
+
+    let flags = ["null", "--label=netnode.allow=web", "labelled"];
+    machine.docker(&[&CREATE[..], &flags].concat()).await.unwrap();
+    wait_gap(node, "the label netnode.allow of network labelled has no effect").await;
+    machine.docker(&["network", "rm", "labelled"]).await.unwrap();
 }
 
 async fn check_power_cut(machine: &mut Machine, node: &mut Node) {
@@ -192,7 +219,7 @@ async fn check_truth_table([docker, podman]: [&Machine; 2], node: &Node) {
 }
 
 /// A script that prints the servers that accept a connection, in sorted order.
-fn probe(servers: &str) -> String {
+pub(crate) fn probe(servers: &str) -> String {
     format!(
         "for to in {servers}; do nc -w 1 ${{to%:*}} ${{to#*:}} -e echo && echo $to & done | sort"
     )
@@ -209,8 +236,16 @@ async fn wait_log(machine: &Machine, container: &str, expected: &[&str]) {
 }
 
 pub(crate) async fn wait_finding(node: &Node, text: &str) {
+    wait_cause(node, Cause::Container, text).await;
+}
+
+async fn wait_gap(node: &Node, text: &str) {
+    wait_cause(node, Cause::Network, text).await;
+}
+
+async fn wait_cause(node: &Node, cause: Cause, text: &str) {
     until(&format!("doctor reports {text:?}"), async || {
-        let all = findings(node, Cause::Container).await.join("\n");
+        let all = findings(node, cause).await.join("\n");
         ensure!(all.contains(text), "{all}");
         Ok(())
     })

@@ -129,6 +129,7 @@ const BOOTS: &[Boot] = &[
             "access_commands::",
             "access_dns::",
             "access_host::",
+            "access_records::",
             "beside_gateway::",
             "dns_fallbacks::",
         ],
