@@ -4,7 +4,7 @@
 //! without. Samples alternate between the two networks, so that noise affects both alike.
 
 use std::{
-    net::{SocketAddr, TcpListener, TcpStream},
+    net::{SocketAddr, TcpListener, TcpStream, UdpSocket},
     path::{Path, PathBuf},
     process::ExitCode,
     time::{Duration, Instant},
@@ -17,7 +17,10 @@ use netdb_tests::{
     namespaces::inside,
     wait::WAIT_TIMEOUT,
 };
-use netnode_api::{endpoints::AttachEndpoint, policies::EndpointPolicy};
+use netnode_api::{
+    endpoints::AttachEndpoint,
+    policies::{EndpointPolicy, Learn},
+};
 use rustix::net::sockopt::set_socket_linger;
 use tokio::{runtime::Runtime, time::sleep};
 
@@ -29,7 +32,8 @@ use super::{
 };
 use crate::process::scheduled;
 
-pub(super) const ABOUT: &str = "network policies: the cost of a connection, and of rule updates";
+pub(super) const ABOUT: &str =
+    "network policies: the cost of a connection, of rule updates and of records";
 
 /// The time limit, excluding the build.
 const LIMIT: Duration = Duration::from_mins(10);
@@ -44,6 +48,8 @@ const SERVERS: usize = 20;
 const CONNECTIONS_PER_SAMPLE: u32 = 100;
 /// The time that a host gets to receive and apply one change.
 const UPDATE_TIME: Duration = Duration::from_millis(50);
+/// How long the CPU time of the records is measured. The daemon's periodic comparison runs twice in that time.
+const RECORDS_TIME: Duration = Duration::from_secs(20);
 /// The service of all clients. It sorts after the other services, so its rule is evaluated last.
 const CLIENTS: &str = "web";
 const PORT: u16 = 80;
@@ -96,6 +102,15 @@ async fn measure(testbed: &Testbed, rounds: u16) -> Result<Vec<Line>> {
             samples.push(time_connection(client, server)?);
         }
     }
+    let mut learning = Vec::new();
+    for _ in 0..rounds {
+        let ((client, server), mut times) = (&pairs[0], Vec::new());
+        for duration_s in [LIMIT.as_secs(), 0] {
+            networks[0].learn(duration_s).await?;
+            times.push(time_connection(client, server)?);
+        }
+        learning.extend(times.first().zip(times.last()).map(|(with, without)| with / without));
+    }
     eprintln!("containers start and stop next to {CONTAINERS} others");
     for network in &networks {
         for number in 1..SERVERS {
@@ -113,13 +128,15 @@ async fn measure(testbed: &Testbed, rounds: u16) -> Result<Vec<Line>> {
             stops.push(stop);
         }
     }
+    eprintln!("records of denied and learned connections");
+    let records = measure_records(&networks, &pairs[1], &learning).await?;
     let time = |what, samples: &[f64]| Line::new(what, Unit::Microseconds, samples);
     let compare = |[plain, restricted]: &[Vec<f64>; 2], by: fn((&f64, &f64)) -> f64| {
         restricted.iter().zip(plain).map(by).collect::<Vec<_>>()
     };
     let added = |samples| compare(samples, |(with, without)| (with - without).max(0.0));
     let ratios = compare(&connections, |(with, without)| with / without);
-    Ok(vec![
+    let rules = vec![
         time("connection, no rules", &connections[0]),
         time("connection, 50 rules", &connections[1]),
         Line::new("connection, 50 rules / no rules", Unit::Share, &ratios)
@@ -129,7 +146,44 @@ async fn measure(testbed: &Testbed, rounds: u16) -> Result<Vec<Line>> {
             .aim(UPDATE_TARGET_US),
         time("remote container stops: CPU, no rules", &stops[0]),
         time("remote container stops: added by 1,000 rules", &added(&stops)).aim(UPDATE_TARGET_US),
-    ])
+    ];
+    Ok(rules.into_iter().chain(records).collect())
+}
+
+/// Measures netnode's CPU time per second: during a flood of denied packets, and on the clients' host while it learns.
+async fn measure_records(
+    [plain, restricted]: &[Network<'_>; 2],
+    (client, server): &(PathBuf, TcpListener),
+    learning: &[f64],
+) -> Result<Vec<Line>> {
+    let cpu_us_per_s = async |host: usize, load: &dyn Fn() -> Result<()>| {
+        let pid = plain.testbed.node(host)?.pid().context("netnode has stopped")?;
+        let (before, began) = (scheduled(pid)?.ran, Instant::now());
+        while began.elapsed() < RECORDS_TIME {
+            load()?;
+        }
+        let used = scheduled(pid)?.ran.saturating_sub(before);
+        anyhow::Ok([used.as_secs_f64() * 1e6 / began.elapsed().as_secs_f64()])
+    };
+    let (socket, to) = (inside(client, || UdpSocket::bind("0.0.0.0:0"))??, server.local_addr()?);
+    let flood = || Ok(socket.send_to(b"?", to).map(drop)?);
+    let idle = || {
+        std::thread::sleep(RECORDS_TIME);
+        Ok(())
+    };
+    let time = |what, samples: [f64; 1]| Line::new(what, Unit::Microseconds, &samples);
+    let mut lines = vec![
+        Line::new("connection, learning / not learning", Unit::Share, learning),
+        time("CPU per second, idle", cpu_us_per_s(restricted.server_host, &idle).await?),
+        time(
+            "CPU per second, flood of denied packets",
+            cpu_us_per_s(restricted.server_host, &flood).await?,
+        ),
+        time("CPU per second, 180 containers not learning", cpu_us_per_s(0, &idle).await?),
+    ];
+    plain.learn(LIMIT.as_secs()).await?;
+    lines.push(time("CPU per second, 180 containers learning", cpu_us_per_s(0, &idle).await?));
+    Ok(lines)
 }
 
 struct Network<'a> {
@@ -152,6 +206,11 @@ impl Network<'_> {
         let is_dropped = probe.is_err_and(|error| error.kind() == std::io::ErrorKind::TimedOut);
         ensure!(is_dropped || !self.has_rules, "these programs do not enforce network policies");
         Ok((client, server))
+    }
+
+    async fn learn(&self, duration_s: u64) -> Result<()> {
+        self.testbed.node(0)?.client().learn(self.name, &Learn { duration_s }).await?;
+        Ok(())
     }
 
     /// Starts a server whose rules all have the same port, so that each rule needs a lookup of the client.
