@@ -101,8 +101,8 @@ pub struct Policy {
     pub denied: u64,
     /// Remarks, such as names that match nothing.
     pub notes: Vec<String>,
-    /// `enforced`, `unverified` if a host has not reported its containers, `kept` if the network is absent, or else the
-    /// kind of the first gap, such as `published-port`. Empty if this host runs an older release.
+    /// `enforced`, `unused` if no running container has the rules, `unverified` if a host has not reported its
+    /// containers, `kept` if the network is absent, or else the kind of the first gap, such as `published-port`.
     #[serde(default)]
     pub status: String,
     /// The ways around the rules and the mistakes in them, each with its remedy.
@@ -115,6 +115,8 @@ impl Policy {
     pub const ENFORCED: &str = "enforced";
     /// The status of rules whose containers are not all known.
     pub const UNVERIFIED: &str = "unverified";
+    /// The status of rules that apply to no running container.
+    pub const UNUSED: &str = "unused";
     /// The status of rules that wait for the next network with their network's name.
     pub const KEPT: &str = "kept";
 }

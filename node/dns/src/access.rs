@@ -40,6 +40,6 @@ pub trait Observer: Debug + Send + Sync {
     /// Whether [`Self::resolved`] should be called, which requires parsing each response.
     fn wants_answers(&self) -> bool;
 
-    /// A name has these addresses. This is called before the response is sent.
+    /// A name has these addresses, or other records if the list is empty. This is called before the response is sent.
     fn resolved(&self, name: String, addresses: &[IpAddr]);
 }

@@ -178,8 +178,8 @@ async fn check_other_networks(
     };
     Err(format!(
         "the label {EGRESS_LABEL} of container {} can't be enforced, because the container is also on network {}, \
-         through which it could reach any destination. Remove the container from that network, make that network \
-         `internal: true`, or remove the label",
+         through which it could reach any destination. Remove the container from that network, or remove the \
+         label",
         container.name(),
         exit.spec.name
     )

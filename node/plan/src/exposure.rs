@@ -53,6 +53,8 @@ pub struct Overlay {
     workload: Workload,
     /// The ingress rules for this container, without those for the whole network.
     own: Option<Rules<Source>>,
+    /// The directions in which a command has added a rule for this container.
+    stored: BTreeSet<Direction>,
 }
 
 /// A network on which ingress rules don't apply.
@@ -60,8 +62,18 @@ pub struct Overlay {
 pub struct OtherNetwork {
     /// The network's name.
     pub name: String,
-    /// Whether the network has external connectivity to which egress rules don't apply.
-    pub leads_out: bool,
+    /// The destinations that the container can reach through the network, regardless of its egress rules.
+    pub exit: Option<Exit>,
+}
+
+/// The destinations behind a network that doesn't apply egress rules.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Exit {
+    /// The container's host, which has an address even on Docker's internal bridges.
+    Host,
+    /// Every destination.
+    Anywhere,
 }
 
 /// A way to a container.
@@ -99,7 +111,7 @@ pub struct Gap {
 
 /// Finds the gaps in the rules of these containers, which may be on different hosts.
 pub fn gaps(containers: &[Container]) -> Vec<Gap> {
-    let mut gaps = different_labels(containers);
+    let mut gaps = different_replicas(containers);
     for (container, it) in containers.iter().enumerate() {
         let gap = |direction, (kind, text)| {
             let affects_all_rules = direction == Direction::Egress;
@@ -132,12 +144,14 @@ impl Overlay {
     ) -> Option<Self> {
         let record = &catalog.get(id).filter(|it| it.record.supports_policies())?.record;
         let names = identity.names().filter(|name| *name != ANY_SUBJECT);
-        let stored = names.flat_map(|name| catalog.rules_for(id, name));
-        let stored = stored.filter(|it| it.direction == Direction::Ingress).map(|it| &*it.rule);
-        let own = Rules::parse(stored.chain(labels.allow.as_deref()));
+        let rules: Vec<_> = names.flat_map(|name| catalog.rules_for(id, name)).collect();
+        let ingress =
+            rules.iter().filter(|it| it.direction == Direction::Ingress).map(|it| &*it.rule);
+        let own = Rules::parse(ingress.chain(labels.allow.as_deref()));
+        let stored = rules.iter().map(|it| it.direction).collect();
         let workload = Workload::new(identity, Some(labels), id, catalog);
         let (network, labels) = (record.name.to_string(), labels.clone());
-        Some(Self { id, network, subject, labels, workload, own })
+        Some(Self { id, network, subject, labels, workload, own, stored })
     }
 
     /// The canonical rules of a label, or `None` if the label is missing.
@@ -215,7 +229,7 @@ impl Container {
 
     /// Docker publishes its ports through a network with its own gateway if the container has one.
     fn unfiltered_network_of(&self, published: &Published) -> Option<&str> {
-        let mut exits = self.other_networks.iter().filter(|it| it.leads_out);
+        let mut exits = self.other_networks.iter().filter(|it| it.exit == Some(Exit::Anywhere));
         exits.next().filter(|_| self.docker_ports.contains(published)).map(|it| &*it.name)
     }
 
@@ -226,9 +240,9 @@ impl Container {
     /// Finds the paths on which everyone can reach a port that the container's own rules reserve for some clients.
     /// The rules for a whole network, such as `isolate`, say nothing about a container's other paths.
     fn ingress_gaps(&self) -> Vec<(&'static str, String)> {
-        let Some(restricted) = self.overlays.iter().find(|it| it.own.is_some()) else {
+        if self.overlays.iter().all(|it| it.own.is_none()) {
             return Vec::new();
-        };
+        }
         let (rules, mut gaps) = (self.workload().ingress, Vec::<(Path<'_>, _)>::new());
         let is_for_all = |port| rules.iter().any(|it| it.peers(port).any(|it| *it == Source::Any));
         let allows_nothing = self.own_rules().next().is_none();
@@ -243,9 +257,7 @@ impl Container {
                         Some(self.open_port(to, port))
                     }
                     (Path::Published(to), Some(port)) => self.host_port_in_rule(to, port),
-                    (Path::Network(name), _) if is_reserved => {
-                        Some(self.open_network(name, &restricted.subject))
-                    }
+                    (Path::Network(name), _) if is_reserved => Some(self.open_network(name)),
                     _ => None,
                 };
                 gaps.extend(gap.map(|gap| (path, gap)));
@@ -298,15 +310,21 @@ impl Container {
         let is_target = self.all_published().any(|it| target_of(it).contains(outer));
         let rule = self.own_rules().find(|it| !is_target && it.covers(outer))?;
         let meant = Rule::on(&rule.peer, Some((protocol, port)));
+        let is_name = !matches!(rule.peer, Source::Block(_) | Source::Any);
+        let more = if is_name {
+            ", and stop publishing the port or limit it to an address block"
+        } else {
+            ""
+        };
         let text = format!(
             "the rule `{rule}` names the host's port, so {published} is published to everyone. Rules refer to the \
-             container's port; write `{meant}`"
+             container's port; write `{meant}`{more}"
         );
         Some(("host-port", text))
     }
 
-    fn open_network(&self, name: &str, subject: &str) -> (&'static str, String) {
-        if self.overlays.iter().any(|it| it.network == name) {
+    fn open_network(&self, name: &str) -> (&'static str, String) {
+        if let Some(Overlay { subject, .. }) = self.overlays.iter().find(|it| it.network == name) {
             let text = format!(
                 "no rule restricts it on network {name}, so every container there can connect. Run `netdbctl policy \
                  allow {name} none {subject}`, and then allow its clients on that network"
@@ -321,16 +339,20 @@ impl Container {
     }
 
     fn egress_gaps(&self) -> impl Iterator<Item = (&'static str, String)> {
-        let everything = Rule { peer: Target::Any, ports: None };
-        let is_restricted =
-            self.workload().egress.is_some_and(|it| !it.valid.contains(&everything));
-        self.other_networks.iter().filter(move |it| is_restricted && it.leads_out).map(|it| {
+        let rules = self.workload().egress;
+        let denies =
+            move |peer| rules.as_ref().is_some_and(|it| !it.valid.contains(&Rule::on(peer, None)));
+        self.other_networks.iter().filter_map(move |it| {
+            let (what, remedy) = match it.exit.filter(|_| denies(Target::Any))? {
+                Exit::Anywhere => ("any destination", ""),
+                Exit::Host if denies(Target::Host) => ("its host", ", or accept that with the rule `host`"),
+                Exit::Host => return None,
+            };
             let text = format!(
-                "it is also on network {}, through which it can reach any destination. Remove it from that network, \
-                 or make the network `internal: true`",
+                "it is also on network {}, through which it can reach {what}. Remove it from that network{remedy}",
                 it.name
             );
-            ("other-network", text)
+            Some(("other-network", text))
         })
     }
 }
@@ -341,32 +363,41 @@ pub fn target_of(published: &Published) -> Ports {
     Ports { protocol: published.front.protocol, first: published.to, last }
 }
 
-/// Finds the replicas whose labels differ, as after `docker compose up` on only one host.
-fn different_labels(containers: &[Container]) -> Vec<Gap> {
+/// Finds the replicas whose labels differ, as after `docker compose up` on only one host, and the rules from commands
+/// that restrict only some replicas.
+fn different_replicas(containers: &[Container]) -> Vec<Gap> {
     let mut services = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
     for (index, container) in containers.iter().enumerate() {
         for overlay in &container.overlays {
             for direction in [Direction::Ingress, Direction::Egress] {
+                let label = overlay.label(direction);
+                let has_only_commands = label.is_none() && overlay.stored.contains(&direction);
                 let variants = services.entry((overlay.id, &overlay.subject, direction));
-                let replicas = variants.or_default().entry(overlay.label(direction));
+                let replicas = variants.or_default().entry((label, has_only_commands));
                 replicas.or_default().push((index, container.host.as_str()));
             }
         }
     }
     let mut gaps = Vec::new();
-    for ((.., direction), variants) in services {
-        for (label, replicas) in variants.iter().filter(|(label, _)| label.is_some()) {
-            // A missing label comes first.
-            let Some((other, there)) = variants.iter().find(|(other, _)| *other != label) else {
+    for ((_, subject, direction), variants) in services {
+        for (variant, replicas) in variants.iter().filter(|(it, _)| **it != (None, false)) {
+            // The replicas without rules come first.
+            let Some((other, there)) = variants.iter().find(|(other, _)| *other != variant) else {
                 continue;
             };
             let hosts: BTreeSet<_> = there.iter().map(|(_, host)| *host).collect();
             let hosts = Vec::from_iter(hosts).join(", ");
-            let how = if other.is_some() { "a different" } else { "no" };
-            let text = format!(
-                "its replicas on {hosts} have {how} netnode.{direction} label. Use the same labels on every host, \
-                 and recreate the containers, for example with `docker compose up -d`"
-            );
+            let text = if variant.0 == other.0 {
+                format!(
+                    "a command restricts it, but not its replicas on {hosts}. Repeat the command for {subject}"
+                )
+            } else {
+                let how = if other.0.is_some() { "a different" } else { "no" };
+                format!(
+                    "its replicas on {hosts} have {how} netnode.{direction} label. Use the same labels on every host, \
+                     and recreate the containers, for example with `docker compose up -d`"
+                )
+            };
             gaps.extend(replicas.iter().map(|(container, _)| Gap {
                 container: *container,
                 direction,

@@ -81,6 +81,14 @@ pub enum Fact {
     Allow(String),
     /// A connection needed this egress rule.
     Egress(String),
+    /// A connection needed this egress rule for a public address, whose name is unknown.
+    Unnamed(String),
+    /// A connection to this address and port used a name, which has its own rule.
+    Named(String),
+    /// A client whose name is unknown has connected, as this ingress rule for its address says.
+    Stranger(String),
+    /// The host with this ID has recorded connections.
+    Recorded(String),
     /// This ingress rule keeps a published port as open as it is.
     Published(String),
     /// The container resolved this name.
@@ -170,20 +178,20 @@ impl Fact {
     ) -> Vec<Self> {
         let domains = names.iter().filter(|_| zone != Zone::Reserved).filter_map(|it| domain(it));
         let (mut peers, mut facts): (Vec<_>, _) = (domains.collect(), Vec::new());
-        if peers.is_empty() {
+        let by_address = port.map(|_| Rule::on(address, port).to_string());
+        if !peers.is_empty() {
+            facts.extend(by_address.map(Self::Named));
+        } else if let Some(rule) = by_address.filter(|_| zone == Zone::Internet && names.is_empty())
+        {
+            return [Self::Unnamed(rule)].into();
+        } else {
             peers.push(if zone == Zone::Host { "host".into() } else { address.to_string() });
-            let note = match (zone, names) {
-                (Zone::Internet, []) => Some(
-                    "netnode saw no DNS query for the public addresses in its rules. If they belong to domain names, \
-                     restart the container while learning, or write the names"
-                        .into(),
-                ),
-                (Zone::Reserved, _) | (_, []) => None,
-                (_, [name, ..]) => Some(format!(
-                    "it found {address} by the name {name:?}, which no rule can contain. Use a full domain name"
-                )),
-            };
-            facts.extend(note.map(Self::Note));
+            facts.extend(names.first().filter(|_| zone != Zone::Reserved).map(|name| {
+                Self::Note(format!(
+                    "it found {address} by the name {name:?}, which no rule can contain, so that name will stop \
+                     resolving. Use a full domain name"
+                ))
+            }));
         }
         facts.extend(peers.iter().map(|peer| match port {
             Some(_) => Self::Egress(Rule::on(peer, port).to_string()),
@@ -194,7 +202,7 @@ impl Fact {
 
     /// The fact for a successful DNS query, if a rule can contain the name.
     pub fn resolved(name: &str) -> Option<Self> {
-        domain(name).map(Self::Resolved)
+        domain(name).filter(|it| it.rsplit('.').next() != Some("arpa")).map(Self::Resolved)
     }
 
     fn without_port(preposition: &str, peer: &str) -> Self {
@@ -209,11 +217,14 @@ impl Labels {
     /// The labels that allow exactly these facts. The facts come from other hosts, so invalid rules are ignored.
     pub fn new(facts: &BTreeSet<Fact>) -> Self {
         let (mut allow, mut egress, mut notes) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
-        let mut has_egress = true;
+        let (mut has_egress, is_named) =
+            (true, |rule: &String| facts.contains(&Fact::Named(rule.clone())));
         for fact in facts {
             match fact {
                 Fact::Allow(rule) => allow.extend(normalise(Direction::Ingress, rule)),
-                Fact::Egress(rule) => egress.extend(normalise(Direction::Egress, rule)),
+                Fact::Egress(rule) | Fact::Unnamed(rule) if !is_named(rule) => {
+                    egress.extend(normalise(Direction::Egress, rule));
+                }
                 Fact::Published(rule) => {
                     allow.extend(normalise(Direction::Ingress, rule));
                     notes.extend(rule.strip_prefix("any:").map(|port| {
@@ -228,19 +239,12 @@ impl Labels {
                 }
                 Fact::Note(text) => notes.push(text.clone()),
                 Fact::Dropped(why) => notes.push(format!("connections are missing, because {why}")),
-                Fact::Running | Fact::Resolved(_) => {}
+                _ => {}
             }
         }
-        let used: BTreeSet<_> = egress.iter().filter_map(|it| it.split(':').next()).collect();
-        let unused = facts.iter().filter_map(|fact| match fact {
-            Fact::Resolved(name) if has_egress && !used.contains(&**name) => domain(name),
-            _ => None,
-        });
-        let unused = unused.collect::<Vec<_>>().join(", ");
-        if !unused.is_empty() {
-            notes.push(format!(
-                "it resolved {unused} without connecting. Add NAME:PORT if it needs such a name"
-            ));
+        notes.extend(strangers(facts, &allow));
+        if has_egress {
+            notes.extend(missing_names(facts, &egress));
         }
         let [allow, egress] = [allow, egress].map(|rules| {
             if rules.is_empty() { NONE.into() } else { Vec::from_iter(rules).join(", ") }
@@ -253,6 +257,47 @@ impl Labels {
         }
         Self { allow, egress: has_egress.then_some(egress), notes }
     }
+}
+
+/// Describes the unknown clients of the ports that no rule opens. Their addresses may pass to any container.
+fn strangers<'a>(
+    facts: &'a BTreeSet<Fact>,
+    allow: &'a BTreeSet<String>,
+) -> impl Iterator<Item = String> + 'a {
+    facts.iter().filter_map(|fact| {
+        let Fact::Stranger(rule) = fact else { return None };
+        let (address, port) = rule.rsplit_once(':')?;
+        let is_open = allow.iter().any(|it| it.rsplit_once(':').is_some_and(|(_, it)| it == port));
+        (!is_open).then(|| {
+            format!(
+                "an unknown client at {address} connected to port {port}. Add a rule with its name"
+            )
+        })
+    })
+}
+
+/// Describes the names that will stop resolving under these egress rules.
+fn missing_names(
+    facts: &BTreeSet<Fact>,
+    egress: &BTreeSet<String>,
+) -> impl Iterator<Item = String> + use<> {
+    let used: BTreeSet<_> = egress.iter().filter_map(|it| it.split(':').next()).collect();
+    let unused = facts.iter().filter_map(|fact| match fact {
+        Fact::Resolved(name) if !used.contains(&**name) => domain(name),
+        _ => None,
+    });
+    let unused = unused.collect::<Vec<_>>().join(", ");
+    let unused = (!unused.is_empty()).then(|| {
+        format!("it resolved {unused} without connecting. Add NAME:PORT if it needs such a name")
+    });
+    let has_unnamed =
+        facts.iter().any(|it| matches!(it, Fact::Unnamed(rule) if egress.contains(rule)));
+    let unnamed = has_unnamed.then(|| {
+        "netnode saw no DNS query for the public addresses in its rules. If it uses names for them, those names will stop \
+         resolving; restart the container while learning, or write the names"
+            .into()
+    });
+    unused.into_iter().chain(unnamed)
 }
 
 /// Spells a name as in an egress rule, if the rule would match only that name.

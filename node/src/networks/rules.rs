@@ -162,14 +162,30 @@ impl Networks {
     /// Deletes the rules of all networks whose removal this host has seen, including rules that were added
     /// during a removal. A rule of an unknown network stays, because it may have arrived before its network.
     pub(super) async fn remove_orphaned_rules(&self) -> Result<(), WriteError> {
+        self.remove_rules(&self.orphaned_rules().await?).await
+    }
+
+    pub(crate) async fn orphaned_rules(&self) -> Result<BTreeSet<StoredRule>, Stopped> {
         let (rows, catalog) = (self.db.rows(self.rules.filter(&[])).await?, self.catalog());
-        let orphans = rows
-            .iter()
-            .filter_map(|(_, row)| StoredRule::from_key(&row.entry.row.key))
+        let all = rows.iter().filter_map(|(_, row)| StoredRule::from_key(&row.entry.row.key));
+        Ok(all
             .filter(|it| {
                 catalog.get(it.network).is_none() && self.name_of_removed(it.network).is_some()
             })
-            .collect();
-        self.remove_rules(&orphans).await
+            .collect())
+    }
+
+    /// Keeps the rules that the remover of their network has missed, as it does during a partition.
+    pub(crate) async fn keep_orphaned_rules(
+        &self,
+        only: BTreeSet<StoredRule>,
+    ) -> Result<(), WriteError> {
+        let rules = &self.orphaned_rules().await? & &only;
+        for (rule, name) in
+            rules.iter().filter_map(|it| Some((it, self.name_of_removed(it.network)?)))
+        {
+            self.kept.upsert(rule.key(), name.to_string()).await?;
+        }
+        self.remove_rules(&rules).await
     }
 }

@@ -151,6 +151,9 @@ impl NetworkView<'_> {
         let policies = found.into_iter().map(|((subject, direction, origin, rules), selected)| {
             let mut gaps = self.container_gaps((&subject, direction), &selected);
             gaps.extend(mistakes((&subject, direction, origin), &rules, &selected));
+            if origin == "command" {
+                gaps.extend(self.missed_containers(&subject, &selected));
+            }
             let unsupported = Unenforceable::check_network(record).err();
             gaps.extend(unsupported.map(|why| ("unsupported", format!("{subject}: {why}"), false)));
             let notes = rules.iter().flat_map(|rule| self.notes(&subject, direction, rule, &selected));
@@ -159,6 +162,7 @@ impl NetworkView<'_> {
             let status = match (gaps.first(), &unverified) {
                 (Some((kind, ..)), _) => kind,
                 (None, Some(_)) => Policy::UNVERIFIED,
+                (None, None) if selected.is_empty() => Policy::UNUSED,
                 (None, None) => Policy::ENFORCED,
             };
             notes.extend(unverified.map(|hosts| {
@@ -230,6 +234,39 @@ impl NetworkView<'_> {
             )
         });
         found.chain(old).collect()
+    }
+
+    /// The gaps of a command that misses the containers for which it was probably meant.
+    fn missed_containers(&self, subject: &str, selected: &Selected<'_>) -> Gaps {
+        let Some(name) = self.catalog.get(self.id).map(|it| &it.record.name) else {
+            return Gaps::new();
+        };
+        let similar =
+            self.similar_name(subject).filter(|_| selected.is_empty() && subject != ANY_SUBJECT);
+        let misnamed = similar.map(|meant| {
+            let text = format!(
+                "the rules for {subject} on network {name} don't apply to {meant}. Add them for {meant}, and run \
+                 `netdbctl policy rm {name} {subject} --all`"
+            );
+            ("wrong-name", text, false)
+        });
+        let namesakes = self
+            .catalog
+            .called_like(name)
+            .filter(|(id, it)| *id != self.id && it.record.name == *name);
+        let open = namesakes.map(|(id, _)| self.all.network(id)).find(|other| {
+            self.catalog.rules_for(other.id, subject).next().is_none()
+                && !other.select(subject).is_empty()
+        });
+        let open = open.map(|other| {
+            let id = other.id.short();
+            let text = format!(
+                "the rules for {subject} don't apply on network {id}, which is also named {name}. Repeat the commands \
+                 with that ID"
+            );
+            ("other-network", text, false)
+        });
+        misnamed.into_iter().chain(open).collect()
     }
 
     pub(crate) fn changed(
@@ -322,15 +359,15 @@ impl NetworkView<'_> {
         notes
     }
 
-    fn describe_unmatched(&self, name: &str) -> String {
-        // Compose prefixes the names of services with their project.
-        let suffix = format!("_{name}");
+    fn similar_name(&self, name: &str) -> Option<&str> {
+        // Compose prefixes the names of services with their project, and netnode appends the host to its containers.
+        let (suffix, prefix) = (format!("_{name}"), format!("{name}."));
         let mut names = self.members.iter().flat_map(|it| it.workload.identity.names());
-        // The endpoints of Compose containers are named after their hosts too.
-        let prefix = format!("{name}.");
-        let hint = names
-            .find(|it| it.ends_with(&suffix) || it.starts_with(&prefix))
-            .map(|it| format!("; did you mean {it}?"));
+        names.find(|it| it.ends_with(&suffix) || it.starts_with(&prefix))
+    }
+
+    fn describe_unmatched(&self, name: &str) -> String {
+        let hint = self.similar_name(name).map(|it| format!("; did you mean {it}?"));
         format!(
             "{name} matches no running container or service on the network{}",
             hint.unwrap_or_default()

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use netnode_docker::{Inventory, KEY};
 use netnode_plan::{
-    exposure::{Container, OtherNetwork, Overlay},
+    exposure::{Container, Exit, OtherNetwork, Overlay},
     host::{links::HOST, planner::Local, publish::Published},
     records::EndpointId,
     tables::catalog::Catalog,
@@ -41,8 +41,10 @@ impl LocalMembers {
             let (ports, networks) = index.other_paths(key);
             details.is_docker = true;
             details.docker_ports = ports.iter().filter_map(|it| it.parse().ok()).collect();
-            let other =
-                |(name, leads_out): (&str, _)| OtherNetwork { name: name.into(), leads_out };
+            let other = |(name, leads_out): (&str, _)| OtherNetwork {
+                name: name.into(),
+                exit: Some(if leads_out { Exit::Anywhere } else { Exit::Host }),
+            };
             details.other_networks = networks.into_iter().map(other).collect();
         }
         let is_container = local.netns != HOST || local.is_waiting();
@@ -62,7 +64,10 @@ pub(super) fn container(catalog: &Catalog, host: &str, members: &[&Member]) -> C
                 // Egress rules also apply on netnode's own bridges.
                 let record = &listed.record;
                 let leads_out = !record.options.internal && !record.driver.is_bridge();
-                OtherNetwork { name: record.name.to_string(), leads_out }
+                OtherNetwork {
+                    name: record.name.to_string(),
+                    exit: leads_out.then_some(Exit::Anywhere),
+                }
             })),
         }
         if let Some(details) = &member.details {

@@ -84,6 +84,7 @@ fn stored_rules_are_validated_bounded_and_removed() {
     assert_eq!(policies(&site.daemons[0]), []);
 
     run(&site, 0, "network create --isolate shop", 0, &[]);
+    run(&site, 0, "policy isolate shop --off", 3, &["stays isolated"]);
     run(&site, 0, "policy allow shop api db", 0, &[]);
     assert_eq!(run(&site, 0, "policy rm shop db --all", 0, &[]), "", "db is still isolated");
     run(&site, 0, "policy egress shop any none", 0, &[]);
@@ -204,4 +205,30 @@ fn why_names_the_rules_and_suggests_a_label() {
         &["network web has the egress rules \"lan:80\" for app"],
     );
     assert!(policies(&site.daemons[0]).iter().all(|it| it.endpoints == 1 && it.notes.is_empty()));
+}
+
+#[test]
+fn a_rule_that_was_added_while_another_host_removed_its_network_is_kept() {
+    let test = "a_rule_that_was_added_while_another_host_removed_its_network_is_kept";
+    let Some(mut site) = Site::new(test, 2) else { return };
+    until("both hosts support rules", || {
+        netdbctl_with_errors(
+            &site.lab,
+            0,
+            &site.daemons[0],
+            &["policy", "allow", "web", "none", "job"],
+        )
+        .0 == 0
+    });
+    until("the other host has the rule", || policies(&site.daemons[1]).len() == 1);
+    site.daemons[1].stop();
+    run(&site, 0, "policy allow web none db", 0, &[]);
+    site.daemons[0].stop();
+    site.daemons[1].start();
+    run(&site, 1, "network rm --force web", 0, &[]);
+    site.daemons[0].start();
+    until(
+        "only the missed rule is kept",
+        || matches!(&policies(&site.daemons[1])[..], [it] if it.subject == "db" && it.status == Policy::KEPT),
+    );
 }

@@ -127,7 +127,15 @@ fn learned_connections_outlast_their_containers_and_hosts() {
     site.daemons[1].kill();
     site.daemons[0].stop();
     site.daemons[0].start();
-    run(&site, 0, "policy suggest web", 0, &expected);
+    let output = run(&site, 0, "policy suggest web", 0, &expected);
+    assert!(
+        output.contains("host n0 recorded only part of the time")
+            && !output.contains("recorded nothing"),
+        "{output}"
+    );
+    run(&site, 0, "policy learn web --stop", 0, &[]);
+    run(&site, 0, "policy learn web", 0, &[]);
+    run(&site, 0, "policy suggest web", 0, &["recorded nothing"]);
 }
 
 #[test]

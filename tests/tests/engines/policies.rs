@@ -124,6 +124,7 @@ async fn check_second_network(machine: &Machine, node: &Node) {
     assert!(error.contains("the container is also on network bridge"), "{error}");
     machine.docker(&["network", "create", "--internal", "inner"]).await.unwrap();
     start("tight", "inner").await.unwrap();
+    wait_gap(node, "network inner, through which it can reach its host").await;
     // A container that has run keeps starting.
     machine.shell("docker network connect bridge tight && docker restart -t0 tight").await.unwrap();
     wait_gap(node, "tight on host n1: it is also on network bridge, through which").await;

@@ -23,7 +23,7 @@ use netdb_tests::{
 use netnode_api::policies::{ChangeRules, Policy};
 use netnode_plan::{
     access::{Group, Identity},
-    exposure::{self, Clients, Container, OtherNetwork, Overlay, Path as Way},
+    exposure::{self, Clients, Container, Exit, OtherNetwork, Overlay, Path as Way},
     records::{
         Direction, Driver, NetworkId, NetworkOptions, NetworkRecord, PolicyLabels, Protocol,
         StoredRule,
@@ -275,7 +275,7 @@ impl Spec {
         let overlay = |name| {
             Overlay::new((network_id(name), catalog), self.name.clone(), identity.clone(), &labels)
         };
-        let bridge = |name: &str| OtherNetwork { name: name.into(), leads_out: true };
+        let bridge = |name: &str| OtherNetwork { name: name.into(), exit: Some(Exit::Anywhere) };
         Container {
             host: String::new(),
             overlays: overlays.into_iter().filter_map(overlay).collect(),

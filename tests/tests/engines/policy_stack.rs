@@ -151,7 +151,18 @@ async fn rules_from_commands_and_isolation_outlast_compose_down() {
     say(node, "policy isolate shop_default --off").await.unwrap();
     compose(STACK, "up --detach web db cache").await;
     reaches("web", &["cache:80", "db:5432"]).await;
+    // A name that matched nothing while its service was stopped is reported once the service runs.
+    compose(STACK, "stop cache").await;
+    say(node, "policy allow shop_default none cache").await.unwrap();
+    compose(STACK, "start cache").await;
+    until("the rule is reported", async || {
+        ensure!(say(node, "policy ls").await?.contains("don't apply to shop_cache"));
+        Ok(())
+    })
+    .await
+    .unwrap();
     compose(STACK, "down").await;
+    say(node, "policy rm shop_default db --all").await.unwrap();
     say(node, "network rm shop_default").await.unwrap();
     assert_eq!(node.client().policies(None).await.unwrap().policies, []);
 }

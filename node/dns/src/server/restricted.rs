@@ -53,11 +53,13 @@ impl Client {
         }
     }
 
-    /// Passes the addresses in a response to the observer, if it wants them.
+    /// Passes a response that has any records to the observer, if it wants them.
     pub(super) fn observe(&self, asked: &ForwardedQuery, response: &[u8]) {
         if let Some(observer) = self.observer.as_ref().filter(|it| it.wants_answers())
-            && let Some((query, (addresses, _))) = asked.query().zip(addresses_in(response))
+            && let Some(query) = asked.query()
+            && Message::from_vec(response).is_ok_and(|it| !it.answers.is_empty())
         {
+            let (addresses, _) = addresses_in(response).unwrap_or_default();
             observer.resolved(text::of_labels(query.name.iter()), &addresses);
         }
     }

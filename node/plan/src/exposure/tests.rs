@@ -80,7 +80,10 @@ fn a_public_proxy_on_an_isolated_network_is_not_a_gap() {
 #[test]
 fn a_rule_from_a_command_leaves_the_servers_other_overlay_open() {
     let catalog = catalog(&[("db", "web:5432")]);
-    let overlays = [SHOP, BACK].map(|id| overlay((id, &catalog), None, None)).into();
+    let [mut shop, back] = [SHOP, BACK].map(|id| overlay((id, &catalog), None, None));
+    // A Compose service has a longer name on each further network.
+    shop.subject = "db.shop".into();
+    let overlays = vec![shop, back];
     let [Gap { text, .. }] = &gaps(&[Container { overlays, ..Container::default() }])[..] else {
         panic!("expected one gap");
     };
@@ -89,20 +92,23 @@ fn a_rule_from_a_command_leaves_the_servers_other_overlay_open() {
 
 #[test]
 fn a_docker_network_is_a_gap_in_each_direction_that_it_opens() {
-    for (allow, egress, leads_out, expected) in [
-        (Some("web"), Some("none"), true, &[Direction::Ingress, Direction::Egress][..]),
-        (Some("web"), Some("none"), false, &[Direction::Ingress]),
-        (None, Some("lan"), true, &[Direction::Egress]),
-        (Some("any"), Some("any"), true, &[]),
-        (None, None, true, &[]),
+    let (host, anywhere) = (Some(Exit::Host), Some(Exit::Anywhere));
+    for (allow, egress, exit, expected) in [
+        (Some("web"), Some("none"), anywhere, &[Direction::Ingress, Direction::Egress][..]),
+        (Some("web"), Some("none"), None, &[Direction::Ingress]),
+        (None, Some("host"), anywhere, &[Direction::Egress]),
+        (None, Some("host:22"), host, &[Direction::Egress]),
+        (None, Some("host"), host, &[]),
+        (Some("any"), Some("any"), anywhere, &[]),
+        (None, None, anywhere, &[]),
     ] {
         let container = Container {
             overlays: vec![overlay((SHOP, &catalog(&[])), allow, egress)],
-            other_networks: vec![OtherNetwork { name: "bridge".into(), leads_out }],
+            other_networks: vec![OtherNetwork { name: "bridge".into(), exit }],
             ..Container::default()
         };
         let found: Vec<_> = gaps(&[container]).iter().map(|it| it.direction).collect();
-        assert_eq!(found, expected, "{allow:?} {egress:?} {leads_out}");
+        assert_eq!(found, expected, "{allow:?} {egress:?} {exit:?}");
     }
 }
 
@@ -111,7 +117,9 @@ fn an_address_block_does_not_limit_a_port_that_docker_publishes_through_its_own_
     let mut container = db(Some("192.168.1.0/24:80"), "8080:80");
     container.docker_ports.push("8081:80".parse().unwrap());
     assert_eq!(kinds(&[container.clone()]), [""; 0]);
-    container.other_networks.push(OtherNetwork { name: "bridge".into(), leads_out: true });
+    container
+        .other_networks
+        .push(OtherNetwork { name: "bridge".into(), exit: Some(Exit::Anywhere) });
     let found = gaps(&[container]);
     assert!(matches!(&found[..], [_, it] if it.text.contains("as 8081:80/tcp")), "{found:?}");
 }
@@ -123,6 +131,22 @@ fn replicas_differ_in_their_rules_and_not_in_their_spelling() {
     let found = gaps(&[on("a", Some("web:80")), on("b", None)]);
     assert!(matches!(&found[..], [it] if it.text.contains("on b have no netnode.allow")));
     assert_eq!(kinds(&[on("a", Some("web:80")), on("b", Some("web"))]), ["replicas-differ"; 2]);
+}
+
+#[test]
+fn a_rule_for_one_replica_leaves_the_others_open() {
+    let catalog = catalog(&[("db-1.a", "none")]);
+    let replica = |name: &str| {
+        let identity = Identity([Group::Name(name.into())].into());
+        let overlay =
+            Overlay::new((SHOP, &catalog), "shop_db".into(), identity, &PolicyLabels::default());
+        Container { overlays: overlay.into_iter().collect(), ..Container::default() }
+    };
+    let found = gaps(&["db-1.a", "db-1.b"].map(replica));
+    assert!(
+        matches!(&found[..], [it] if it.text.ends_with("the command for shop_db")),
+        "{found:?}"
+    );
 }
 
 #[test]

@@ -96,6 +96,19 @@ fn labels_allow_the_facts_and_explain_the_rest() {
     assert_eq!(Labels::new(&facts).egress, None);
 }
 
+#[test]
+fn a_name_replaces_its_address_and_an_unknown_client_gets_no_rule() {
+    let to = ("203.0.113.1".parse().unwrap(), Zone::Internet);
+    let mut facts: BTreeSet<_> = Fact::outbound(to, &[], HTTPS).into_iter().collect();
+    facts.insert(Fact::Stranger("10.0.0.9:443".into()));
+    let Labels { allow, egress, notes } = Labels::new(&facts);
+    assert_eq!((&*allow, egress.as_deref(), notes.len()), (NONE, Some("203.0.113.1:443"), 2));
+    facts.extend(Fact::outbound(to, &["example.org"], HTTPS));
+    facts.insert(Fact::inbound("job", HTTPS));
+    let Labels { allow, egress, notes } = Labels::new(&facts);
+    assert_eq!((&*allow, egress.as_deref(), notes.len()), ("job:443", Some("example.org:443"), 0));
+}
+
 proptest! {
     #[test]
     fn a_name_from_a_container_never_allows_more_than_one_destination_and_port(

@@ -28,8 +28,11 @@ pub(in crate::control) async fn restore_kept_rules(control: Arc<Control>) -> Opt
         let is_new =
             |created_us: u64| Duration::from_micros(now_us.abs_diff(created_us)) < SYNC_DELAY;
         let mut is_done = RESTORE.check(control.restore_rules(is_new).await);
-        while is_done != Some(true) {
+        while is_done != Some(true) || !control.networks.orphaned_rules().await.ok()?.is_empty() {
+            // The rules of a removed network may be about to be deleted.
+            let orphans = control.networks.orphaned_rules().await.ok()?;
             sleep(SYNC_DELAY).await;
+            RESTORE.check(control.networks.keep_orphaned_rules(orphans).await);
             is_done = RESTORE.check(control.restore_rules(|_| true).await);
         }
         tokio::select! {

@@ -102,7 +102,15 @@ pub(super) async fn remove(
         }
     };
     let stored = control.networks.catalog().rules(id).cloned().collect();
-    let rules = select_stored((id, &network), &stored, &wanted, &control.resolver(id).await?)?;
+    let rules = select_stored((id, &network), &stored, &wanted, &control.resolver(id).await?);
+    let ends_isolation = wanted.subject == ANY_SUBJECT && wanted.allow == [NONE];
+    let isolation = (ends_isolation && listed.record.options.is_isolated()).then(|| {
+        format!("network {network} stays isolated until you recreate it without the option isolate")
+    });
+    let rules = rules.map_err(|error| match &isolation {
+        Some(why) => Problem::new(Code::NotFound, why).into(),
+        None => error,
+    })?;
     // Kept rules that are still waiting to be deleted would come back.
     let name = listed.record.name.as_str();
     let is_removed =
@@ -122,7 +130,8 @@ pub(super) async fn remove(
     let endpoints = control.endpoints.select(|_, local| local.network == id);
     let rejected =
         endpoints.iter().find_map(|it| control.endpoints.check_accepted(it.id, &it.local).err());
-    Ok(Json(view.changed(&subjects, warnings.chain(rejected.map(|it| it.to_string())).collect())))
+    let warnings = warnings.chain(isolation).chain(rejected.map(|it| it.to_string()));
+    Ok(Json(view.changed(&subjects, warnings.collect())))
 }
 
 /// Removes rules of a network that Docker has removed. Returns `None` if no rules are kept for that name.
@@ -134,12 +143,19 @@ async fn remove_kept(
     let Some(kept) = control.networks.kept_rules().await?.remove(network) else { return Ok(None) };
     let id = NetworkId([0; 16]);
     let unbound = |rule: &StoredRule| StoredRule { network: id, ..rule.clone() };
-    let stored = kept.iter().map(unbound).collect();
-    let rules = select_stored((id, network), &stored, wanted, &Resolver(Vec::new()))?;
+    let (stored, short): (BTreeSet<_>, _) =
+        (kept.iter().map(unbound).collect(), wanted.subject.to_ascii_lowercase());
+    // No container is left that could tell the full name of a Compose service.
+    let named = stored
+        .iter()
+        .map(|it| &it.subject)
+        .filter(|it| **it == short || it.ends_with(&format!("_{short}")));
+    let subject = named.min_by_key(|it| it.len()).unwrap_or(&short).clone();
+    let wanted = ChangeRules { subject: subject.clone(), ..wanted.clone() };
+    let rules = select_stored((id, network), &stored, &wanted, &Resolver(Vec::new()))?;
     let removed =
         control.networks.remove_kept_rules(network, |it| rules.contains(&unbound(it))).await;
     removed.map_err(|error| write_problem(&error))?;
-    let subject = wanted.subject.to_ascii_lowercase();
     let what = format!("had kept policy rules for {subject} removed");
     control.record_event((Kind::Network, network, None), Action::Other, &what).await;
     let [allow, egress] = [Direction::Ingress, Direction::Egress].map(|direction| {

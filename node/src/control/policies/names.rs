@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use netnode_api::{
     error::{Code, Problem},
     hosts::HostEndpoint,
-    naming::select_on_hosts,
+    naming::{Match, select_on_hosts},
 };
 use netnode_plan::{
     access::{Group, NONE, Source},
@@ -14,6 +14,9 @@ use netnode_plan::{
 };
 
 use crate::{cluster::members::short_list, endpoints::policy_labels::Member};
+
+/// The length of the IDs that `netdbctl ps` prints.
+const SHORT_ID_LEN: usize = 12;
 
 /// The endpoints of one network on all hosts.
 pub(super) struct Resolver(pub(super) Vec<HostEndpoint>);
@@ -52,7 +55,7 @@ impl Resolver {
             qualified.iter().chain([&lower]).any(|it| self.members_named(it).next().is_some());
         // A name for a future container must not be mistaken for the start of an ID.
         let mut found = select_on_hosts(&self.0, text);
-        found.retain(|it| !it.id.starts_with(text) || it.id == text);
+        found.retain(|it| it.matches(text) != Some(Match::Id) || text.len() >= SHORT_ID_LEN);
         if !is_name || is_known || found.is_empty() {
             return Ok([text.to_owned()].into());
         }

@@ -6,21 +6,24 @@ use axum::{
     Json,
     extract::{Path, Query, State, rejection::QueryRejection},
 };
-use netdb::{MemberState, Stopped};
+use netdb::{MemberInfo, MemberState, Stopped};
 use netnode_api::{
     error::{Code, Problem},
     hosts::{Action, Kind},
     policies::{Denial, Denials, Learn, Learning, PolicyQuery, SuggestedLabels, Suggestion},
 };
 use netnode_plan::{
-    learned::{Fact, Labels},
+    learned::{Fact, Labels, Subject},
     records::Feature,
 };
 use serde::{Deserialize, Serialize};
 
 use super::invalid;
 use crate::{
-    cluster::{clock, compat, members::host_list},
+    cluster::{
+        clock, compat,
+        members::{host_list, host_name},
+    },
     control::{
         Control,
         hosts::{HostRequest, HostResponses},
@@ -93,7 +96,21 @@ pub(in crate::control) async fn suggest(
     let (name, session) = control.learned_network(&network).await?;
     let mut notes = control.flush_observations(&name).await?;
     let (mut services, mut is_complete) = (Vec::new(), true);
-    for (subject, facts) in control.policies.learning.observations(&name, session).await? {
+    let observations = control.policies.learning.observations(&name, session).await?;
+    let has_recorded = |host: &&MemberInfo| {
+        let of_hosts = observations.get(&Subject::default());
+        of_hosts.is_some_and(|it| it.contains(&Fact::Recorded(host.member.id.to_string())))
+    };
+    let members = control.db.members().await?;
+    let hosts = members.iter().filter(|it| it.state != MemberState::Left);
+    let absent: Vec<_> = hosts.filter(|it| !has_recorded(it)).map(host_name).collect();
+    if !absent.is_empty() {
+        let hosts = host_list(absent.into_iter());
+        notes.push(format!(
+            "{hosts} recorded nothing, so these labels deny any clients that run only there"
+        ));
+    }
+    for (subject, facts) in observations {
         is_complete &= !facts.iter().any(|it| matches!(it, Fact::Dropped(_)));
         let Labels { allow, egress, notes: own } = Labels::new(&facts);
         if subject.name.is_empty() {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use netdb::Stopped;
+use netdb::{NodeId, Stopped};
 use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::links::HOST,
@@ -24,7 +24,7 @@ use super::{
     watched::{Surroundings, Watched},
 };
 use crate::{
-    cluster::clock,
+    cluster::{clock, members::host_name_in},
     dns::Dns,
     endpoints::policy_labels::Member,
     policies::members::LocalMembers,
@@ -36,6 +36,8 @@ const STORE: Fallback =
 
 /// The interval between reads. The kernel keeps a reset connection for only 10 seconds.
 const READ_INTERVAL: Duration = Duration::from_secs(4);
+/// A host that hears of a session later than this was off or disconnected.
+const MAX_JOIN_DELAY: Duration = Duration::from_secs(30);
 const EXPIRY_INTERVAL: Duration = Duration::from_hours(1);
 /// The limits of the facts that a host adds to a session: of each kind for one subject, and in total.
 const MAX_FACTS_OF_KIND: usize = 128;
@@ -123,7 +125,11 @@ impl Recorder {
         for (network, session) in running {
             if !self.sessions.contains_key(&network) {
                 let known = self.learning.observations(&network, session).await?;
-                self.sessions.insert(network, Running { session, known, unsaved: Vec::new() });
+                let mut joined = Running { session, known, unsaved: Vec::new() };
+                let db = &self.learning.db;
+                joined.join(db.id(), &host_name_in(&db.members().await?, db.id()), now_us);
+                joined.save(&self.learning, &network).await;
+                self.sessions.insert(network, joined);
                 self.watched.values_mut().for_each(Watched::read_again);
             }
         }
@@ -206,9 +212,8 @@ impl Recorder {
         self.follow_clients();
         for (watched, reading) in all.values().zip(found) {
             let Some(subject) = watched.subject() else { continue };
-            let facts = reading.into_facts(|network, address| {
-                self.clients.get(&(network, address))?.name_for(&subject)
-            });
+            let facts = reading
+                .into_facts(&subject, |network, address| self.clients.get(&(network, address)));
             for (_, running) in self.sessions.iter_mut().filter(|(name, _)| watched.is_on(name)) {
                 for fact in &facts {
                     running.add(&subject, fact);
@@ -223,6 +228,21 @@ impl Recorder {
 }
 
 impl Running {
+    /// Records that this host takes part, and whether it has missed some of the session.
+    fn join(&mut self, node: NodeId, host: &str, now_us: u64) {
+        let (all, recorded) = (Subject::default(), Fact::Recorded(node.to_string()));
+        let is_late =
+            Duration::from_micros(now_us.saturating_sub(self.session.started_us)) > MAX_JOIN_DELAY;
+        if is_late || self.known.get(&all).is_some_and(|it| it.contains(&recorded)) {
+            let note = format!(
+                "host {host} recorded only part of the time, because netnode was stopped or disconnected"
+            );
+            self.add(&all, &Fact::Note(note));
+        }
+        self.known.entry(all.clone()).or_default().insert(recorded.clone());
+        self.unsaved.push((all, recorded));
+    }
+
     /// Adds a fact or, at a limit, the fact that records were dropped.
     fn add(&mut self, subject: &Subject, fact: &Fact) {
         let known = self.known.get(subject);
@@ -236,7 +256,10 @@ impl Running {
             (Subject::default(), Fact::Dropped(format!("a network keeps only {MAX_FACTS} records")))
         } else if of_kind.count() < MAX_FACTS_OF_KIND {
             (subject.clone(), fact.clone())
-        } else if matches!(fact, Fact::Resolved(_) | Fact::Note(_) | Fact::Dropped(_)) {
+        } else if matches!(
+            fact,
+            Fact::Resolved(_) | Fact::Named(_) | Fact::Note(_) | Fact::Dropped(_)
+        ) {
             return;
         } else {
             let why = format!("a service keeps only {MAX_FACTS_OF_KIND} rules in each direction");

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use netnode_kernel::{ConnectionTracker, Namespace, host_nets, listeners_in};
 use netnode_plan::{
     access::{Connection, Rule, Source, Workload},
-    exposure::{Container, target_of},
+    exposure::{Container, Exit, target_of},
     host::{
         firewall::{Bind, DOCKER_GATEWAY_BRIDGE},
         planner::Local,
@@ -23,6 +23,7 @@ use crate::{
     dns::{Dns, Resolved},
     endpoints::policy_labels::Member,
     policies::members::{self, LocalMembers},
+    settings::DEFAULT_DNS,
 };
 
 /// Maximum number of distinct peers and ports in one read of a container.
@@ -68,13 +69,25 @@ impl Surroundings {
 
 impl Reading {
     /// Completes the facts with the names of the clients.
-    pub(super) fn into_facts(
+    pub(super) fn into_facts<'a>(
         mut self,
-        name_of: impl Fn(NetworkId, IpAddr) -> Option<String>,
+        server: &Subject,
+        client_at: impl Fn(NetworkId, IpAddr) -> Option<&'a Subject>,
     ) -> BTreeSet<Fact> {
         for (network, address, port) in self.clients {
-            let client = name_of(network, address).unwrap_or_else(|| address.to_string());
-            self.facts.insert(Fact::inbound(&client, port));
+            let client = client_at(network, address);
+            let Some(name) = client.and_then(|it| it.name_for(server)) else {
+                self.facts
+                    .extend(port.map(|_| Fact::Stranger(Rule::on(address, port).to_string())));
+                continue;
+            };
+            if server.project.is_some() && client.is_some_and(|it| it.project.is_none()) {
+                let note = format!(
+                    "{name} is not from Compose. Delete its rule if it was a one-off container"
+                );
+                self.facts.insert(Fact::Note(note));
+            }
+            self.facts.insert(Fact::inbound(&name, port));
         }
         self.facts
     }
@@ -147,13 +160,24 @@ impl Watched {
             // The container has ended.
             (None, Err(_)) => return Ok(peers),
         };
-        // The servers matter only for connections that are older than tracking.
-        let mut unread: Option<&Namespace> = namespace.as_deref().ok();
+        // The container's servers are read only for the connections that depend on them.
+        let [mut unread, mut unasked]: [Option<&Namespace>; 2] = [namespace.as_deref().ok(); 2];
         if has_name {
             tracker.read_new(|connection| {
                 if let Some(namespace) = unread.take_if(|_| connection.is_picked_up) {
                     let servers = listeners_in(namespace, Protocol::Tcp).into_iter().flatten();
                     sandbox.listening = servers.map(|it| it.port()).collect();
+                }
+                // A DNS server in the container may use the same upstream resolvers as netnode.
+                if let Some(namespace) =
+                    unasked.take_if(|_| sandbox.resolvers.contains(&connection.flow.front))
+                {
+                    let mut servers = listeners_in(namespace, Protocol::Udp).into_iter().flatten();
+                    if servers
+                        .any(|it| it.port() == DEFAULT_DNS.port() && it.ip() != DEFAULT_DNS.ip())
+                    {
+                        sandbox.resolvers.clear();
+                    }
                 }
                 if peers.len() <= MAX_PEERS {
                     peers.extend(sandbox.classify(connection));
@@ -193,7 +217,7 @@ fn describe(container: &Container) -> BTreeSet<Fact> {
         facts.insert(Fact::Note(format!(
             "it is also on network {name}, where netnode.allow doesn't apply"
         )));
-        facts.extend(network.leads_out.then(|| Fact::LeadsOut(name.clone())));
+        facts.extend((network.exit == Some(Exit::Anywhere)).then(|| Fact::LeadsOut(name.clone())));
     }
     for published in container.all_published() {
         if is_pending || matches!(published.front.bind, Bind::Address(at) if at.is_loopback()) {
