@@ -7,7 +7,7 @@ use std::{
     future::pending,
     io::{self, ErrorKind::NotFound},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::Duration,
 };
 
@@ -74,6 +74,8 @@ struct Recorder {
     members: LocalMembers,
     dns: Dns,
     namespaces: PathBuf,
+    /// Opened once, because finding the mounts takes milliseconds.
+    kernel: Arc<OnceLock<io::Result<FlowCounters>>>,
 }
 
 impl Denials {
@@ -83,6 +85,7 @@ impl Denials {
             members: members.clone(),
             dns: dns.clone(),
             namespaces: state_dir.join(NAMESPACES_DIR),
+            kernel: Arc::default(),
         };
         tasks::stateless("the recorder of denied connections", &recorder, Recorder::run);
         recorder.denials
@@ -214,24 +217,25 @@ impl Recorder {
         let is_restricted = |at: &Netns| matches!(firewalls.get(at), Some(Firewall::Overlay(Some(it))) if it.tracking.is_some());
         let wanted: BTreeSet<_> = networks.filter(is_restricted).chain([Netns::Host]).collect();
         let (folder, sandboxes) = (self.namespaces.clone(), self.members.endpoints.sandboxes());
+        let kernel = Arc::clone(&self.kernel);
         let (logs, error) = tasks::blocking(move || {
             let (mut logs, mut error) = (BTreeMap::new(), None);
-            let kernel = match FlowCounters::new(&folder, sandboxes) {
+            let kernel = match kernel.get_or_init(|| FlowCounters::new(&folder, sandboxes)) {
                 Ok(kernel) => kernel,
-                Err(error) => return (logs, Some(error)),
+                Err(error) => return (logs, Some(error.to_string())),
             };
             for at in wanted {
                 match kernel.denial_log(&at, before.remove(&at)) {
                     Ok(log) => drop(logs.insert(at, log)),
                     // A network's namespace is missing until its first endpoint has been set up.
                     Err(missing) if missing.kind() == NotFound => {}
-                    Err(other) => error = Some(other),
+                    Err(other) => error = Some(other.to_string()),
                 }
             }
             (logs, error)
         })
         .await;
-        self.set_obstacle(error.map(|it| it.to_string()));
+        self.set_obstacle(error);
         logs
     }
 

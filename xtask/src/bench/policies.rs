@@ -102,8 +102,10 @@ async fn measure(testbed: &Testbed, rounds: u16) -> Result<Vec<Line>> {
             samples.push(time_connection(client, server)?);
         }
     }
-    let mut learning = Vec::new();
-    for _ in 0..rounds {
+    // Release 0.2.0 has no records.
+    let (has_records, mut learning) =
+        (testbed.node(0)?.client().denials(None).await.is_ok(), Vec::new());
+    for _ in (0..rounds).filter(|_| has_records) {
         let ((client, server), mut times) = (&pairs[0], Vec::new());
         for duration_s in [LIMIT.as_secs(), 0] {
             networks[0].learn(duration_s).await?;
@@ -129,7 +131,11 @@ async fn measure(testbed: &Testbed, rounds: u16) -> Result<Vec<Line>> {
         }
     }
     eprintln!("records of denied and learned connections");
-    let records = measure_records(&networks, &pairs[1], &learning).await?;
+    let records = if has_records {
+        measure_records(&networks, &pairs[1], &learning).await?
+    } else {
+        Vec::new()
+    };
     let time = |what, samples: &[f64]| Line::new(what, Unit::Microseconds, samples);
     let compare = |[plain, restricted]: &[Vec<f64>; 2], by: fn((&f64, &f64)) -> f64| {
         restricted.iter().zip(plain).map(by).collect::<Vec<_>>()

@@ -234,10 +234,10 @@ impl Running {
         let is_late =
             Duration::from_micros(now_us.saturating_sub(self.session.started_us)) > MAX_JOIN_DELAY;
         if is_late || self.known.get(&all).is_some_and(|it| it.contains(&recorded)) {
-            let note = format!(
+            let text = format!(
                 "host {host} recorded only part of the time, because netnode was stopped or disconnected"
             );
-            self.add(&all, &Fact::Note(note));
+            self.add(&all, &Fact::Note(text));
         }
         self.known.entry(all.clone()).or_default().insert(recorded.clone());
         self.unsaved.push((all, recorded));
