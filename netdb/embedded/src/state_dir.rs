@@ -34,9 +34,9 @@ pub enum StateDirError {
     NotADirectory(PathBuf),
     /// The path belongs to another user, who could read the keys.
     #[error(
-        "{} belongs to user {owner}, but this process runs as user {us}; run as the owner, or change the \
-         owner with `chown`",
-        path.display()
+        "{} belongs to user {owner}, but this process runs as user {us}; {}",
+        path.display(),
+        if *owner == 0 { "run the command with sudo" } else { "run as the owner, or change the owner with `chown`" }
     )]
     NotOwner {
         /// The directory or file.

@@ -56,7 +56,7 @@ pub async fn run_with_version(
     let matches = command.try_get_matches_from(args::join_prefer_local_value(args));
     let args = match matches.and_then(|matches| Args::from_arg_matches(&matches)) {
         Ok(args) => args,
-        Err(error) => return report_clap_error(&error, io),
+        Err(error) => return report_clap_error(&refer_to_daemon(error), io),
     };
     io.terminal = io.terminal.with_color(args.color);
     let client = Client::new(&args.socket).with_timeout(Duration::from_secs(args.timeout));
@@ -70,6 +70,20 @@ pub async fn run_with_version(
             failure.code()
         }
     }
+}
+
+/// Replaces the error for a command that belongs to `netnode`.
+fn refer_to_daemon(error: clap::Error) -> clap::Error {
+    use clap::error::ContextKind::{InvalidArg, InvalidSubcommand};
+    let typed = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+    let text = match typed(InvalidSubcommand).as_str() {
+        "init" => "to create a cluster, run `netnode init` instead",
+        _ if typed(InvalidArg).starts_with("ndb1-") => {
+            "to join a cluster, run `netnode join TOKEN ADDRESS` instead"
+        }
+        _ => return error,
+    };
+    clap::Error::raw(error.kind(), format!("{text}\n"))
 }
 
 /// Prints clap's help, version or usage error, and returns the exit code.

@@ -38,6 +38,17 @@ async fn invalid_arguments_exit_with_a_usage_error() {
 }
 
 #[tokio::test]
+async fn commands_of_the_daemon_name_that_program() {
+    for (line, advice) in [
+        ("netdbctl init", "`netnode init`"),
+        ("netdbctl join ndb1-abc 192.0.2.1", "`netnode join TOKEN"),
+    ] {
+        let (code, _, error) = run_line(line).await;
+        assert!(code == exit::USAGE && error.contains(advice), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn unreachable_daemon_has_its_own_exit_code() {
     let (code, out, err) = run_line("netdbctl --socket /nonexistent/s members").await;
     assert_eq!((code, out.as_str()), (exit::UNREACHABLE, ""));

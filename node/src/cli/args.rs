@@ -195,7 +195,7 @@ pub(crate) fn parse(
     args: impl IntoIterator<Item = OsString>,
     version: &'static str,
 ) -> Result<CommandLine, clap::Error> {
-    let matches = command().version(version).try_get_matches_from(args)?;
+    let matches = command().version(version).try_get_matches_from(args).map_err(refer_to_client)?;
     let (deepest, action) = match matches.subcommand() {
         Some(("init", sub)) => {
             let protocol = sub.get_one("protocol").copied().unwrap_or(LAST_VERSION);
@@ -274,6 +274,19 @@ pub(crate) fn command() -> Command {
                 .after_help(KUBERNETES_HELP),
         )
         .subcommands(generator_commands().map(without_settings))
+}
+
+/// Replaces the error for a command that belongs to `netdbctl`.
+fn refer_to_client(error: clap::Error) -> clap::Error {
+    const COMMANDS: &str = "status doctor why hosts members ps network service policy endpoint device token leave dashboard events";
+    let typed = error.get(clap::error::ContextKind::InvalidSubcommand).map(ToString::to_string);
+    let Some(name) = typed.filter(|typed| COMMANDS.split(' ').any(|it| it == typed)) else {
+        return error;
+    };
+    clap::Error::raw(
+        error.kind(),
+        format!("netnode has no command {name}; run `netdbctl {name}` instead\n"),
+    )
 }
 
 /// Hides the settings flags from the help of a command that ignores them. The flags are still accepted.
