@@ -208,7 +208,7 @@ const CAUSES = {
   'cut-off': ['No other host is reachable from %', 'cut off'],
   mtu: ['Large packets are being lost to or from %', 'loses large packets'],
   checksums: ['Packets have wrong checksums on %', 'wrong checksums'],
-  routes: ['A network overlaps other routes on %', 'routes overlap'],
+  routes: ['Routes need attention on %', 'routing problem'],
   network: ['A network has a problem on %', 'network problem'],
   kernel: ['The kernel lacks a feature on %', 'kernel feature missing'],
   endpoint: ['Containers have no network on %', 'containers without network'],
@@ -474,6 +474,7 @@ function showServices({ services }) {
 function trouble(host) {
   const problem = cluster.problems.find((it) => it.is_fault && it.hosts.includes(host.id));
   if (problem) return ['bad', CAUSES[problem.cause]?.[1] ?? 'trouble'];
+  if (host.is_shut_down) return ['doubtful', 'shut down'];
   if (host.state !== 'alive') return ['doubtful', { suspect: 'not responding', restarting: 'netnode is stopped' }[host.state] ?? host.state];
   return host.is_silent ? ['doubtful', 'no report'] : [];
 }

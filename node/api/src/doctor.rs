@@ -20,6 +20,24 @@ pub struct Diagnosis {
     pub down: usize,
     /// The number of tunnel paths tested. Encrypted and unencrypted paths to the same host are counted separately.
     pub paths: usize,
+    /// The probes that were sent from containers and to published ports.
+    #[serde(default)]
+    pub tested: Tested,
+}
+
+/// The number of probes of each kind in a diagnosis.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Tested {
+    /// The containers in the sample.
+    pub containers: usize,
+    /// Their lookups of a container's name.
+    pub names: usize,
+    /// Their successful probes of the host's gateways and resolver.
+    pub exits: usize,
+    /// Their pings of containers on other hosts.
+    pub peers: usize,
+    /// The connections to published ports. Each IP version counts separately.
+    pub ports: usize,
 }
 
 /// Warnings that a plugin reports about its own configuration.
@@ -98,7 +116,7 @@ pub enum Cause {
     Mtu,
     /// Packets arrive with invalid checksums.
     Checksums,
-    /// A network's subnet overlaps an existing route on this host.
+    /// A network's subnet overlaps an existing route, or containers can't reach the host's gateway or resolver.
     Routes,
     /// Containers use a network that was removed, or that differs from its definition in the container engine.
     Network,

@@ -99,6 +99,9 @@ pub struct Member {
     pub conflict: bool,
     /// Whether this is the host that handled the request.
     pub is_self: bool,
+    /// If the host is down after an orderly shutdown, the time of that shutdown in microseconds since the Unix epoch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shut_down_us: Option<u64>,
 }
 
 /// The ID and name of a host.

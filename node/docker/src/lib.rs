@@ -103,7 +103,7 @@ pub use events::FORGOTTEN_AFTER;
 use hand_over::HandOvers;
 pub use inventory::{DockerPort, Index, Inventory, Resolution, Resolver};
 pub use keys::KEY;
-pub use lookup::{FoundContainer, find_container, publishing_containers};
+pub use lookup::{FoundContainer, find_container, publishing_containers, running_containers};
 pub use notes::{Note, Notes};
 pub use policy_labels::{CheckRules, ignored_network_labels};
 use protocol::read;

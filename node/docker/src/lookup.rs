@@ -1,6 +1,10 @@
 //! Looks up the state, networks and published ports of Docker containers for diagnostics.
 
-use std::{collections::BTreeSet, net::IpAddr, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -8,6 +12,7 @@ use tokio::time::timeout;
 use crate::{
     Config,
     engine::{ContainerSummary, Engine},
+    keys::endpoint_key,
     names::{SHORT_ID_LEN, compose_service},
 };
 
@@ -29,6 +34,12 @@ pub struct FoundContainer {
     pub shares_network_of: Option<String>,
     /// The ports that Docker publishes, as `[ADDRESS:]PUBLISHED:TARGET/PROTOCOL`.
     pub ports: BTreeSet<String>,
+    /// The networks with netnode's driver, each with the key that the container's endpoint should have.
+    #[serde(default)]
+    pub endpoints: BTreeMap<String, String>,
+    /// Whether the container whose network namespace it shares has been restarted or removed since it started.
+    #[serde(default)]
+    pub is_stranded: bool,
 }
 
 /// The container with this name, id or Compose service, preferably a running one. `None` if the engine does not answer.
@@ -39,7 +50,48 @@ pub async fn find_container(config: &Config, name: &str) -> Option<FoundContaine
             || compose_service(&it.labels).is_some_and(|service| service.eq_ignore_ascii_case(name))
             || (name.len() >= SHORT_ID_LEN && it.id.starts_with(name))
     });
-    named.max_by_key(|it| it.is_running()).map(|it| describe(it, &all))
+    let found = named.max_by_key(|it| it.is_running())?;
+    examine(config, [found].into_iter(), &all).await.pop()
+}
+
+/// The running containers.
+pub async fn running_containers(config: &Config) -> Vec<FoundContainer> {
+    let all = list(config).await;
+    examine(config, all.iter().filter(|it| it.is_running()), &all).await
+}
+
+/// Describes containers with the details that need further requests.
+async fn examine<'a>(
+    config: &Config,
+    selected: impl Iterator<Item = &'a ContainerSummary>,
+    all: &[ContainerSummary],
+) -> Vec<FoundContainer> {
+    let (engine, driver, mut found) = (Engine::new(&config.engine), config.driver(), Vec::new());
+    let networks =
+        timeout(TIMEOUT, engine.networks()).await.ok().and_then(Result::ok).unwrap_or_default();
+    let started = async |id| {
+        let state = timeout(TIMEOUT, engine.container(id)).await.ok()?.ok()?.state;
+        humantime::parse_rfc3339(&state.started_at).ok()
+    };
+    for container in selected {
+        let mut described = describe(container, all);
+        for (name, on) in &container.network_settings.networks {
+            let is_ours = networks.iter().any(|it| it.id == on.network_id && it.driver == driver);
+            described
+                .endpoints
+                .extend(is_ours.then(|| (name.clone(), endpoint_key(&on.endpoint_id))));
+        }
+        // Docker gives a container a new namespace at each start.
+        if let Some(owner) = container.host_config.network_mode.strip_prefix("container:") {
+            let is_gone =
+                !all.iter().any(|it| it.is_running() && (it.id == owner || it.name() == owner));
+            let times = started(owner).await.zip(started(&container.id).await);
+            described.is_stranded = container.is_running()
+                && (is_gone || times.is_some_and(|(owner, own)| owner > own));
+        }
+        found.push(described);
+    }
+    found
 }
 
 /// The containers that have published ports.
@@ -72,5 +124,7 @@ fn describe(container: &ContainerSummary, all: &[ContainerSummary]) -> FoundCont
         networks: container.network_settings.networks.keys().cloned().collect(),
         shares_network_of: owner.map(name_of),
         ports: ports.collect(),
+        endpoints: BTreeMap::new(),
+        is_stranded: false,
     }
 }

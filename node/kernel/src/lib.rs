@@ -26,17 +26,18 @@ use netnode_plan::{
 pub use fake::Fake;
 pub use linux::{
     ConnectionTracker, DenialLog, DeniedPacket, DnsSockets, DomainSets, EGRESS, ENGINE_RESOLVER,
-    Ends, FlowCount, FlowCounter, FlowCounters, Freshness, Hold, HostChanges, LinkSetup, Linux,
-    MarkedLink, MissingFeature, Namespace, NamespaceId, PathSocket, PathSockets, ProcessRoot,
-    Sandboxes, SeenWireGuard, SentCounter, Taken, Uplinks, WireGuardLink, Xfrm, bridge_tracking,
-    bridge_tracking_advice, connect_to_resolver, conntrack_fill, docker_gateway,
-    docker_uses_nftables, end_dns_redirect, end_host_dns_redirect, foreign_links, guard_engine,
-    has_ipsec, has_v6, holders, host_nets, host_setup, is_dns_redirected, is_dockers_mount,
-    is_roots_port, is_routed_to_host, is_v6_disabled, keep_udp_reply_source, limit_default_routes,
-    listeners_in, listening_ports, missing_feature, missing_features, missing_modules_advice,
-    missing_sctp, open_dns_sockets, open_sandbox, outside_peers, peer_at, redirect_podman,
-    rejects_marked, remove_temporary_tables, reuse_dns_sockets, server_ports, socket_in, supports,
-    swarm_nets, test_firewalls, trace_packet, unprivileged_ports, uplinks,
+    Ends, FlowCount, FlowCounter, FlowCounters, Freshness, Hold, Hop, HopLink, HostChanges,
+    LinkSetup, Linux, MarkedLink, MissingFeature, Namespace, NamespaceId, PathSocket, PathSockets,
+    ProcessRoot, Sandboxes, SeenWireGuard, SentCounter, Taken, Uplinks, WireGuardLink, Xfrm,
+    bridge_tracking, bridge_tracking_advice, connect_to_resolver, conntrack_fill, default_gateways,
+    docker_gateway, docker_uses_nftables, end_dns_redirect, end_host_dns_redirect, environment_in,
+    foreign_links, guard_engine, has_ipsec, has_v6, holders, host_flows, host_link, host_nets,
+    host_setup, is_dns_redirected, is_dockers_mount, is_roots_port, is_routed_to_host,
+    is_v6_disabled, keep_udp_reply_source, limit_default_routes, listeners_in, listening_ports,
+    missing_feature, missing_features, missing_modules_advice, missing_sctp, next_hop,
+    open_dns_sockets, open_sandbox, outside_peers, peer_at, redirect_podman, rejects_marked,
+    remove_temporary_tables, reuse_dns_sockets, server_ports, socket_in, supports, swarm_nets,
+    test_firewalls, trace_packet, unprivileged_ports, uplinks,
 };
 pub use linux::{DeviceGateways, GatewaySetup};
 

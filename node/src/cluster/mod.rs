@@ -7,6 +7,7 @@ pub(crate) mod locks;
 pub(crate) mod members;
 pub(crate) mod own_writes;
 pub(crate) mod rpc;
+pub(crate) mod shutdowns;
 pub(crate) mod tables;
 
 use std::io;

@@ -60,7 +60,14 @@ pub(super) async fn members(
     let route = |info: &MemberInfo| routes.get(&info.member.id).map(ToString::to_string);
     let status = control.wireguard.status();
     let path = |info: &MemberInfo| super::wireguard::path_to(&status, info.member.id, &members);
+    let shut_down = crate::cluster::shutdowns::list(&control.db, &members).await?;
     let shown = |info: &MemberInfo| Member {
+        name: info
+            .name
+            .as_ref()
+            .or(shut_down.get(&info.member.id).map(|it| &it.name))
+            .map(ToString::to_string),
+        shut_down_us: shut_down.get(&info.member.id).map(|it| it.at_us),
         route: route(info),
         way: path(info),
         ..convert::member(info, this)

@@ -142,6 +142,7 @@ pub(super) fn member(info: &MemberInfo, this: NodeId) -> node::Member {
         rtt_us: info.rtt.map(|rtt| u64::try_from(rtt.as_micros()).unwrap_or(u64::MAX)),
         conflict: info.conflict,
         is_self: info.member.id == this,
+        shut_down_us: None,
     }
 }
 

@@ -201,7 +201,9 @@ async fn start_components(
     let policies = Policies::start(db, (&networks, &endpoints, &dns), inventory, state_dir).await;
     let devices = Devices::start(&networks, &endpoints, settings).map_err(Failure::new)?;
     let contacts = Contacts::start(db, state_dir, settings.timings().monitor_period * 2);
+    tasks::stateless("the record of the last shutdown", db, crate::cluster::shutdowns::withdraw);
     Ok(Context {
+        unsynced: crate::diagnose::Unsynced::start(db),
         db: db.clone(),
         networks,
         services,
@@ -328,6 +330,9 @@ async fn stop_node(
         let stopped = match end {
             ExitReason::Signalled | ExitReason::Failed(_) => {
                 dns.hand_over().await;
+                if matches!(end, ExitReason::Signalled) {
+                    crate::cluster::shutdowns::record(db).await;
+                }
                 let how = stop_reason().await;
                 tracing::info!(?how, "stopping");
                 db.stop(how).await

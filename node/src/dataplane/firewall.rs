@@ -29,11 +29,7 @@ pub(crate) fn closed(
     let mut packets = Vec::new();
     let mut kind = PacketKind::First;
     for opening in openings {
-        let (transport, port) = match *opening {
-            Opening::Udp(port) => (Transport::Udp, port),
-            Opening::Tcp(port) => (Transport::Tcp, port),
-            Opening::Esp => (Transport::Esp, 0),
-        };
+        let (transport, port) = transport_of(*opening);
         packets.extend(peers.iter().map(|Peer { address, link, own }| {
             let (link, client, server) = (link.clone(), *address, SocketAddr::new(*own, port));
             TestPacket { link, client, server, transport, kind }
@@ -49,4 +45,34 @@ pub(crate) fn closed(
         (!is_enough).then(|| (*opening, dropper.clone()))
     });
     Ok(closed.collect())
+}
+
+/// Returns the `openings` to which a firewall keeps this host from sending. Blocks the thread.
+pub(crate) fn closed_outbound(
+    peers: &[Peer],
+    openings: &[Opening],
+    freshness: Freshness,
+) -> io::Result<Vec<(Opening, Dropper)>> {
+    let packets = openings.iter().flat_map(|opening| {
+        let (transport, port) = transport_of(*opening);
+        peers.iter().map(move |Peer { address, link, own }| {
+            let (link, client, server) = (link.clone(), *own, SocketAddr::new(*address, port));
+            TestPacket { link, client, server, transport, kind: PacketKind::Outgoing }
+        })
+    });
+    let outcomes = test_firewalls(&packets.collect::<Vec<_>>(), freshness)?;
+    let results = openings.iter().zip(outcomes.chunks(peers.len().max(1)));
+    Ok(results
+        .filter_map(|(opening, all)| {
+            Some((*opening, all.iter().find_map(Outcome::foreign_dropper)?.clone()))
+        })
+        .collect())
+}
+
+fn transport_of(opening: Opening) -> (Transport, u16) {
+    match opening {
+        Opening::Udp(port) => (Transport::Udp, port),
+        Opening::Tcp(port) => (Transport::Tcp, port),
+        Opening::Esp => (Transport::Esp, 0),
+    }
 }

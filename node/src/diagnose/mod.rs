@@ -4,6 +4,7 @@ pub(crate) mod doctor;
 pub(crate) mod duplicates;
 mod endpoint_state;
 mod probe;
+mod way_out;
 pub(crate) mod why;
 
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use std::sync::Arc;
 use netdb::{MemberInfo, NetDb, NodeId};
 use netnode_docker::FoundContainer;
 
-pub(crate) use self::doctor::plugin_warnings::WarningStore;
+pub(crate) use self::doctor::{plugin_warnings::WarningStore, sync::Unsynced};
 use crate::{
     cluster::contacts::Contacts, devices::Devices, dns::Dns, endpoints::Endpoints,
     networks::Networks, policies::Policies, services::Services, wireguard::WireGuard,
@@ -29,6 +30,7 @@ pub(crate) struct Context {
     pub(crate) devices: Arc<Devices>,
     pub(crate) wireguard: WireGuard,
     pub(crate) contacts: Contacts,
+    pub(crate) unsynced: Unsynced,
     /// The Docker plugin's configuration, if the plugin is enabled.
     pub(crate) docker: Option<netnode_docker::Config>,
     pub(crate) plugin_warnings: WarningStore,

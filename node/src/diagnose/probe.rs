@@ -14,9 +14,10 @@ use netdb::{NetDb, NodeId, Stopped, may_name};
 use netnode_dns::Answered;
 use netnode_kernel::{Namespace, socket_in};
 use netnode_plan::{
-    host::{checksum::checksum, links::HOST},
+    host::{checksum::checksum, links::HOST, planner::Local},
     learned::PROBE_PORTS,
     records::Protocol,
+    tables::catalog::Catalog,
 };
 use serde::{Deserialize, Serialize};
 use socket2::Type;
@@ -39,6 +40,22 @@ const DNS_ATTEMPTS: usize = 5;
 const RECEIVE_BUFFER_SIZE: usize = 4096;
 
 static NEXT_PROBE_PORT: AtomicUsize = AtomicUsize::new(0);
+
+/// A point in the sequence of probes, which tells the conntrack entries of later probes from those of earlier ones.
+#[derive(Clone, Copy)]
+pub(super) struct Since(usize);
+
+impl Since {
+    pub(super) fn now() -> Self {
+        Self(NEXT_PROBE_PORT.load(Ordering::Relaxed))
+    }
+
+    /// Whether a later probe has used this source port or ping ID.
+    pub(super) fn has_port(self, port: u16) -> bool {
+        let later = PROBE_PORTS.cycle().skip(self.0 % PROBE_PORTS.len());
+        later.take(Self::now().0.wrapping_sub(self.0).min(PROBE_PORTS.len())).any(|it| it == port)
+    }
+}
 
 /// The result of a connection or a ping.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,10 +113,32 @@ pub(super) async fn probe(
     protocol: Protocol,
 ) -> ProbeResult {
     let result = match (port, protocol) {
-        (None, _) => ping(from, address).await,
+        (None, _) => ping(from, address, 0, PING_ATTEMPTS).await,
         (Some(port), Protocol::Udp) => probe_udp(from, (address, port).into()).await,
         (Some(port), _) => connect(from, (address, port).into()).await,
     };
+    settle(result)
+}
+
+/// Sends pings with IP packets of at least `size` bytes.
+pub(super) async fn ping_with(
+    from: &Arc<Namespace>,
+    to: IpAddr,
+    size: u32,
+    attempts: usize,
+) -> ProbeResult {
+    settle(ping(from, to, size, attempts).await)
+}
+
+/// A container's addresses that don't lead to a bridge of the host.
+pub(super) fn overlay_addresses(catalog: &Catalog, locals: &[Local]) -> Vec<IpAddr> {
+    let others = locals
+        .iter()
+        .filter(|it| catalog.get(it.network).is_none_or(|on| !on.record.driver.is_bridge()));
+    others.flat_map(|it| &it.addresses).map(ipnet::IpNet::addr).collect()
+}
+
+fn settle(result: io::Result<ProbeResult>) -> ProbeResult {
     result.unwrap_or_else(|error| match error.kind() {
         ErrorKind::ConnectionRefused => ProbeResult::Refused,
         ErrorKind::TimedOut => ProbeResult::TimedOut,
@@ -113,8 +152,13 @@ pub(super) async fn probe(
 
 /// Connects from the host's own namespace.
 pub(super) async fn from_host(to: SocketAddr, protocol: Protocol) -> ProbeResult {
+    on_host(to.ip(), Some(to.port()), protocol).await
+}
+
+/// Like [`probe`], from the host's own namespace.
+pub(super) async fn on_host(address: IpAddr, port: Option<u16>, protocol: Protocol) -> ProbeResult {
     match Namespace::open(HOST) {
-        Ok(host) => probe(&Arc::new(host), to.ip(), Some(to.port()), protocol).await,
+        Ok(host) => probe(&Arc::new(host), address, port, protocol).await,
         Err(error) => ProbeResult::Failed(error.to_string()),
     }
 }
@@ -148,9 +192,19 @@ pub(super) async fn look_up(
     name: &str,
     kind: &str,
 ) -> io::Result<Answered> {
+    look_up_with(from, resolver, (name, kind), DNS_ATTEMPTS).await
+}
+
+/// Like [`look_up`], with one attempt per second.
+pub(super) async fn look_up_with(
+    from: &Arc<Namespace>,
+    resolver: SocketAddr,
+    (name, kind): (&str, &str),
+    attempts: usize,
+) -> io::Result<Answered> {
     let query = Answered::question(name, kind).map_err(|_| ErrorKind::InvalidInput)?;
     let socket = connected_socket(from, resolver, Type::DGRAM, socket2::Protocol::UDP).await?;
-    for _ in 0..DNS_ATTEMPTS {
+    for _ in 0..attempts {
         socket.send(&query).await?;
         if let Some(answer) = receive(&socket).await? {
             return Ok(Answered::parse(&answer));
@@ -175,7 +229,12 @@ async fn probe_udp(from: &Arc<Namespace>, to: SocketAddr) -> io::Result<ProbeRes
 }
 
 /// Sends echo requests (RFC 792, RFC 4443). The kernel calculates the checksum of `ICMPv6`.
-async fn ping(from: &Arc<Namespace>, to: IpAddr) -> io::Result<ProbeResult> {
+async fn ping(
+    from: &Arc<Namespace>,
+    to: IpAddr,
+    size: u32,
+    attempts: usize,
+) -> io::Result<ProbeResult> {
     const PAYLOAD: &[u8] = b"netdbctl why";
     let (protocol, request, reply) = if to.is_ipv4() {
         (socket2::Protocol::ICMPV4, 8, 0)
@@ -183,15 +242,18 @@ async fn ping(from: &Arc<Namespace>, to: IpAddr) -> io::Result<ProbeResult> {
         (socket2::Protocol::ICMPV6, 128, 129)
     };
     let socket = connected_socket(from, (to, 0).into(), Type::RAW, protocol).await?;
-    let id = PROBE_PORTS.start.to_be_bytes();
-    let message = |sum: [u8; 2]| [&[request, 0][..], &sum, &id, &[0, 1], PAYLOAD].concat();
+    let id = next_probe_port().to_be_bytes();
+    let headers = if to.is_ipv4() { 28 } else { 48 };
+    let padding = vec![0; (size as usize).saturating_sub(headers + PAYLOAD.len())];
+    let message =
+        |sum: [u8; 2]| [&[request, 0][..], &sum, &id, &[0, 1], &padding, PAYLOAD].concat();
     let message = message(checksum(&message([0; 2])));
     // An IPv4 raw socket also receives the IP header.
     let is_reply = |bytes: &[u8]| {
         let start = bytes.len().checked_sub(message.len());
         bytes.ends_with(PAYLOAD) && start.and_then(|start| bytes.get(start)) == Some(&reply)
     };
-    for _ in 0..PING_ATTEMPTS {
+    for _ in 0..attempts {
         let started = Instant::now();
         socket.send(&message).await?;
         while let Some(bytes) =
@@ -236,10 +298,15 @@ async fn connected_socket(
 /// Binds a socket to a port that `policy learn` ignores. If all of them are taken, the kernel chooses another port.
 fn bind_probe_port(socket: &socket2::Socket, to: SocketAddr) {
     let any: IpAddr = if to.is_ipv4() { [0_u8; 4].into() } else { [0_u8; 16].into() };
-    // Rotating ports keep a probe from following the conntrack entry of an earlier probe.
-    let start = NEXT_PROBE_PORT.fetch_add(1, Ordering::Relaxed) % PROBE_PORTS.len();
-    let mut ports = PROBE_PORTS.cycle().skip(start).take(PROBE_PORTS.len());
-    ports.any(|port| socket.bind(&SocketAddr::new(any, port).into()).is_ok());
+    PROBE_PORTS
+        .clone()
+        .any(|_| socket.bind(&SocketAddr::new(any, next_probe_port()).into()).is_ok());
+}
+
+/// Rotating ports and ping IDs keep a probe from following the conntrack entry of an earlier probe.
+fn next_probe_port() -> u16 {
+    let number = NEXT_PROBE_PORT.fetch_add(1, Ordering::Relaxed) % PROBE_PORTS.len();
+    PROBE_PORTS.clone().nth(number).unwrap_or(PROBE_PORTS.start)
 }
 
 async fn open_socket(

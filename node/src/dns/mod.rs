@@ -207,6 +207,11 @@ impl Dns {
         (self.forwarder.upstreams(), self.forwarder.dead_upstreams().await)
     }
 
+    /// The host's upstream resolvers.
+    pub(crate) fn upstreams(&self) -> Vec<SocketAddr> {
+        self.forwarder.upstreams()
+    }
+
     /// The denied queries and resolved names of all sandboxes.
     pub(crate) fn lookups(&self) -> &Lookups {
         &self.store.lookups

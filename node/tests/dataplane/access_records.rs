@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The addresses of an endpoint, in brackets where a port needs them.
-fn addresses_of(site: &Site, host: usize, name: &str) -> [String; 2] {
+pub(crate) fn addresses_of(site: &Site, host: usize, name: &str) -> [String; 2] {
     let daemon = &site.daemons[host];
     let all = addresses(&daemon.ask(daemon.client.endpoint(name)).unwrap());
     [all[0].to_string(), format!("[{}]", all[1])]

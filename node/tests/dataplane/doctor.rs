@@ -128,7 +128,10 @@ fn blocked_gossip_is_reported_as_one_firewall_fault_and_fixed() {
     assert!(matches!(&found[..], [only] if only.cause == Cause::Firewall), "{found:?}");
     let (code, out) = typed(&lab, 2, &daemons[2], &["--fix"]);
     assert_eq!(code, 0, "{out}");
-    assert!(out.ends_with("no faults: 2 other hosts up, 0 tunnels tested\n"), "{out}");
+    assert!(
+        out.contains("no faults: 2 other hosts up, 0 tunnels tested; no running container"),
+        "{out}"
+    );
 }
 
 #[test]

@@ -64,6 +64,7 @@ mod neighbours;
 mod one_number;
 mod one_vni;
 mod outbound;
+mod outcomes;
 mod outer;
 mod overlay;
 mod own_rows;

@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use netdb_tests::{engines::Engines, node::Node, wait::until};
 
-use crate::docker::CREATE;
+use crate::{docker::CREATE, outside::Outside};
 
 /// Asserts the exit code of a command, and a part of its output.
 async fn expect(node: &Node, line: &str, code: i32, text: &str) {
@@ -58,4 +58,126 @@ async fn dockers_ports_gateway_and_states_are_explained() {
     machine.shell(&format!("{chain} && {rule}")).await.unwrap();
     expect(node, "why app 192.0.2.200:80", 1, "inet f/f on host").await;
     expect(node, "doctor", 1, "blocks outbound traffic from Docker containers").await;
+}
+
+on_old_and_new_docker!(a_broken_way_out_is_told_from_a_firewall, 1);
+async fn a_broken_way_out_is_told_from_a_firewall(mut engines: Engines) {
+    let outside = Outside::start(&mut engines);
+    let (machine, node) = (&engines.machines[0], &engines.cluster.nodes[0]);
+    machine.docker(&[&CREATE[..], &["null", "shop"]].concat()).await.unwrap();
+    let pid = machine.container("app", &["--network=shop"], &[]).await.unwrap();
+    let is_healthy = async || {
+        node.netdbctl(&["why", "app", "http://www.example/path"]).await?.succeeded()?;
+        node.netdbctl(&["doctor"]).await?.succeeded()
+    };
+    let said = until("the container has a way out", is_healthy).await.unwrap().stdout;
+    assert!(said.contains("tested DNS, the way out from 1 container"), "{said}");
+
+    let gateway =
+        machine.shell("ip -4 -o address show docker_gwbridge | awk '{ print $4 }'").await.unwrap();
+    let port = machine
+        .shell("ip -o link show master docker_gwbridge | awk -F '[ @]' '{ print $2 }'")
+        .await
+        .unwrap();
+    let vpn = "ip link add vpn up type veth peer name vpn1 && ip link set vpn1 up && ip route add default dev vpn table 52 && \
+               ip route add throw 192.0.2.0/24 table 52 && ip route add throw 198.51.100.0/24 table 52 && ip rule add pref 5270 lookup 52";
+    for (fault, repair, cause) in [
+        (
+            &*format!("ip address del {gateway} dev docker_gwbridge"),
+            &*format!("ip address add {gateway} dev docker_gwbridge"),
+            "has lost the gateway address",
+        ),
+        (
+            &format!("ip link set {port} nomaster"),
+            &format!("ip link set {port} master docker_gwbridge"),
+            "is not on any bridge",
+        ),
+        (vpn, "ip rule del pref 5270", "replies for bridge docker_gwbridge are routed to vpn"),
+        (
+            "iptables-save -t nat >nat && iptables -t nat -F POSTROUTING",
+            "iptables-restore <nat",
+            "leave without NAT",
+        ),
+    ] {
+        machine
+            .run(&["sh", "-c", &format!("cd {} && {fault}", machine.folder().display())])
+            .await
+            .unwrap();
+        tokio::join!(
+            expect(node, "why app 198.51.100.1:80", 1, cause),
+            expect(node, "doctor", 1, cause)
+        );
+        machine
+            .run(&["sh", "-c", &format!("cd {} && {repair}", machine.folder().display())])
+            .await
+            .unwrap();
+        until("the repair works", is_healthy).await.unwrap();
+    }
+
+    expect(node, "why app 198.51.100.1:81", 1, "refuses that port, also for the host").await;
+    machine.shell("ip route delete default").await.unwrap();
+    expect(node, "why app 198.51.100.1:80", 1, "the host has no route").await;
+    machine.shell(&format!("ip route add default via {}", outside.host.address)).await.unwrap();
+
+    let drop = |rule: &str| {
+        let chain = "add table inet t; add chain inet t in { type filter hook input priority 0; }; flush chain inet t in";
+        assert!(
+            outside
+                .host
+                .command("nft")
+                .arg(format!("{chain}; add rule inet t in {rule} drop"))
+                .status()
+                .unwrap()
+                .success()
+        );
+    };
+    drop("meta length gt 1400");
+    expect(node, "why app 198.51.100.1:80", 0, "packets of 1500 bytes are lost").await;
+    drop("th dport { 53, 80 }");
+    tokio::join!(
+        expect(node, "why app other.example:80", 1, "the upstream resolver 192.0.2.254"),
+        expect(
+            node,
+            "why app 198.51.100.1:80",
+            1,
+            "The cause is unknown. The packets were last seen leaving eth0"
+        ),
+    );
+    drop("th dport 9");
+    // A container's own firewall is not a fault of the host.
+    crate::outside::kill_switch(machine, pid).await;
+    expect(node, "why app 198.51.100.1:80", 1, "never reach host").await;
+    expect(node, "doctor", 0, "no faults").await;
+}
+
+#[tokio::test]
+async fn containers_without_their_network_and_proxy_variables_are_reported() {
+    let engines =
+        Engines::start("containers_without_their_network_and_proxy_variables_are_reported", 1)
+            .await;
+    let Some(engines) = engines.unwrap() else { return };
+    let (machine, node) = (&engines.machines[0], &engines.cluster.nodes[0]);
+    machine.docker(&[&CREATE[..], &["null", "shop"]].concat()).await.unwrap();
+    machine.container("web", &["--network=shop"], &["httpd", "-f"]).await.unwrap();
+    machine
+        .container("vpn", &["--network=shop", "--env=HTTP_PROXY=http://proxy"], &[])
+        .await
+        .unwrap();
+    machine.container("sidecar", &["--network=container:vpn"], &[]).await.unwrap();
+    let is_healthy = async || node.netdbctl(&["why", "sidecar", "web:80"]).await?.succeeded();
+    until("the sidecar connects", is_healthy).await.unwrap();
+    expect(node, "why vpn http://web/", 0, "Add web to NO_PROXY").await;
+
+    machine.docker(&["restart", "-t0", "vpn"]).await.unwrap();
+    expect(node, "why sidecar web:80", 1, "lost its network when container vpn").await;
+    expect(node, "doctor", 1, "run `docker restart sidecar`").await;
+    machine.docker(&["restart", "-t0", "sidecar"]).await.unwrap();
+    until("the sidecar connects again", is_healthy).await.unwrap();
+
+    node.netdbctl(&["endpoint", "detach", "web"]).await.unwrap().succeeded().unwrap();
+    expect(node, "why web vpn", 1, "has no endpoint on network shop").await;
+    expect(node, "doctor", 1, "run `docker restart web`").await;
+    machine.docker(&["restart", "-t0", "web"]).await.unwrap();
+    until("the server is back", is_healthy).await.unwrap();
+    expect(node, "doctor", 0, "no faults").await;
 }

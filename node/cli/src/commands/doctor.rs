@@ -8,7 +8,7 @@ use std::{
 
 use netnode_api::{
     client::Client,
-    doctor::{Cause, Diagnosis, FIX, Finding},
+    doctor::{Cause, Diagnosis, FIX, Finding, Tested},
 };
 use tokio::time::sleep;
 
@@ -67,7 +67,7 @@ fn print(io: &mut Io<'_>, diagnosis: &Diagnosis) -> Result<(), Failure> {
         writeln!(io.out, "{label}: {}", text::escape_controls(&finding.told()))?;
     }
     if !diagnosis.findings.iter().any(|finding| finding.is_fault) {
-        writeln!(io.out, "{}", healthy_summary(diagnosis))?;
+        writeln!(io.out, "{}; {}", healthy_summary(diagnosis), describe_tests(diagnosis.tested))?;
     }
     Ok(())
 }
@@ -101,6 +101,23 @@ fn healthy_summary(&Diagnosis { members, down, paths, .. }: &Diagnosis) -> Strin
             format!("no faults on this host; {down} of {} other hosts {are} down", members + down)
         }
     }
+}
+
+/// Says which real packets the absence of faults rests on.
+fn describe_tests(Tested { containers, names, exits, peers, ports }: Tested) -> String {
+    if containers == 0 {
+        return "no running container to test".to_owned();
+    }
+    let kinds = [(names, "DNS"), (exits, "the way out"), (peers, "other hosts' containers")];
+    let kinds: Vec<_> =
+        kinds.iter().filter(|(count, _)| *count > 0).map(|(_, what)| *what).collect();
+    let kinds = if kinds.is_empty() { "nothing".to_owned() } else { kinds.join(", ") };
+    let ports = if ports > 0 {
+        format!(", and {}", text::counted(ports, "published port"))
+    } else {
+        String::new()
+    };
+    format!("tested {kinds} from {}{ports}", text::counted(containers, "container"))
 }
 
 /// Whether any fault may clear once gossip detects that connectivity is restored.

@@ -114,10 +114,7 @@ pub(super) fn for_each_connection(
         let flow = decode_flow(read)?;
         let tcp = read.nested(PROTOINFO).and_then(|it| it.nested(PROTOINFO_TCP));
         let flags = tcp.and_then(|it| it.get(TCP_FLAGS_ORIGINAL)?.first().copied());
-        let original = read.nested(TUPLE_ORIG)?;
-        let ports =
-            [PROTO_SRC_PORT, PROTO_ICMP_ID, PROTO_ICMP_V6_ID].map(|it| decode_port(original, it));
-        let source_port = ports.into_iter().max()?;
+        let source_port = decode_source_port(read)?;
         let is_picked_up = flags.is_some_and(|it| it & PICKED_UP != 0);
         let has_handshake =
             [Protocol::Tcp, Protocol::Sctp].map(Protocol::number).contains(&flow.protocol);
@@ -131,6 +128,21 @@ pub(super) fn for_each_connection(
             take(id, connection);
         }
     })
+}
+
+/// Lists the namespace's connections that match, given their source ports.
+pub(super) fn find(
+    socket: &mut Socket,
+    is_match: impl Fn(&Flow, u16) -> bool,
+) -> io::Result<Vec<Flow>> {
+    let mut found = Vec::new();
+    let decode = |bytes: &[u8]| {
+        let read = AttributeReader(bytes.get(HEADER_LEN..)?);
+        let source_port = decode_source_port(read)?;
+        decode_flow(read).filter(|it| is_match(it, source_port))
+    };
+    socket.stream_raw(message(GET, &[0, 0, 0, 0]), |bytes| found.extend(decode(bytes)))?;
+    Ok(found)
 }
 
 /// Adds a UDP connection, so that a test packet counts as its reply.
@@ -215,6 +227,15 @@ fn decode_flow(read: AttributeReader<'_>) -> Option<Flow> {
         back: decode_address(back, IP_V4_DST, IP_V6_DST)?,
         is_answered: read.number(STATUS).is_some_and(|status| status & SEEN_REPLY != 0),
     })
+}
+
+/// The client's port, or the ID of a ping.
+fn decode_source_port(read: AttributeReader<'_>) -> Option<u16> {
+    let original = read.nested(TUPLE_ORIG)?;
+    [PROTO_SRC_PORT, PROTO_ICMP_ID, PROTO_ICMP_V6_ID]
+        .map(|it| decode_port(original, it))
+        .into_iter()
+        .max()
 }
 
 fn decode_address(tuple: AttributeReader<'_>, v4: u16, v6: u16) -> Option<IpAddr> {

@@ -72,6 +72,17 @@ impl ProcessRoot {
     }
 }
 
+/// The environment of a container's process in the namespace, as entries that end with a zero byte.
+pub fn environment_in(namespace: &Namespace) -> Option<String> {
+    let (process, mut bytes) = (Processes::default().find_in(namespace, true)?, Vec::new());
+    File::open(format!("/proc/{}/environ", process.pid))
+        .ok()?
+        .take(MAX_FILE_BYTES)
+        .read_to_end(&mut bytes)
+        .ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
 /// Opens a non-blocking socket in a namespace, for the IP version of an address.
 ///
 /// # Errors

@@ -12,12 +12,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use netlink_packet_core::NLM_F_REQUEST;
-use netlink_packet_route::{
-    RouteNetlinkMessage,
-    link::LinkMessage,
-    route::{RouteAttribute, RouteMessage, RouteType},
-};
 use netnode_plan::{
     host::firewall::{
         next_generation,
@@ -26,7 +20,7 @@ use netnode_plan::{
     records::Family,
 };
 
-use super::{filter, nets, read, route_address, socket::Socket, write};
+use super::{filter, hops, nets, socket::Socket};
 
 /// Addresses of AS112, the internet's sink for stray traffic (RFC 7534). They stand for the internet, because firewalls often
 /// drop the ranges that are reserved for documentation. No packet is sent there.
@@ -147,6 +141,12 @@ pub fn outside_peers() -> Vec<Peer> {
     peers
 }
 
+/// The host's routers towards the internet, except for those with link-local addresses.
+pub fn default_gateways() -> Vec<IpAddr> {
+    let Ok(mut socket) = Socket::route() else { return Vec::new() };
+    INTERNET.into_iter().filter_map(|it| route(&mut socket, it)?.1).collect()
+}
+
 /// Looks up the link and source address for reaching `address`. Returns `None` if there is no route, or the
 /// address is local.
 pub fn peer_at(address: IpAddr) -> Option<Peer> {
@@ -155,24 +155,8 @@ pub fn peer_at(address: IpAddr) -> Option<Peer> {
 
 /// Looks up the route to an address. Also returns the gateway, unless that is link-local.
 fn route(socket: &mut Socket, address: IpAddr) -> Option<(Peer, Option<IpAddr>)> {
-    let mut message = RouteMessage::default();
-    let header = &mut message.header;
-    (header.address_family, header.destination_prefix_length) = write::family_of(address);
-    message.attributes.push(RouteAttribute::Destination(route_address(address)));
-    let answer = socket.request(RouteNetlinkMessage::GetRoute(message), NLM_F_REQUEST).ok()?;
-    let Some(RouteNetlinkMessage::NewRoute(route)) = answer else { return None };
-    let (mut own, mut router, mut request) = (None, None, LinkMessage::default());
-    for attribute in &route.attributes {
-        match attribute {
-            RouteAttribute::PrefSource(source) => own = read::ip(source),
-            RouteAttribute::Gateway(gateway) => router = read::ip(gateway),
-            RouteAttribute::Oif(index) => request.header.index = *index,
-            _ => {}
-        }
-    }
-    let answer = socket.request(RouteNetlinkMessage::GetLink(request), NLM_F_REQUEST).ok()?;
-    let Some(RouteNetlinkMessage::NewLink(link)) = answer else { return None };
+    let hop = hops::look_up(socket, address).filter(|it| !it.is_local)?;
     let is_global = |at: &IpAddr| !matches!(at, IpAddr::V6(at) if at.is_unicast_link_local());
-    let peer = Peer { address, link: read::name(&link)?, own: own.filter(is_global)? };
-    (route.header.kind == RouteType::Unicast).then_some((peer, router.filter(is_global)))
+    let peer = Peer { address, link: hop.link.name, own: hop.source.filter(is_global)? };
+    Some((peer, hop.gateway.filter(is_global)))
 }

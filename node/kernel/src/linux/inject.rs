@@ -6,6 +6,7 @@
 
 use std::{
     io,
+    net::{IpAddr, SocketAddr},
     os::fd::{AsRawFd, OwnedFd},
 };
 
@@ -16,6 +17,7 @@ use nix::{
     libc,
     sys::socket::{AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType, sendto, socket},
 };
+use socket2::{Domain, Type};
 
 use super::{
     LOOPBACK,
@@ -107,6 +109,16 @@ impl Drop for Injector {
         // Filters that remain match no other traffic, and the next test removes them.
         let _ = self.netlink.request_raw(removal);
     }
+}
+
+/// Sends an IP packet as if a process of the host had sent it.
+pub(super) fn send_from_host(to: IpAddr, packet: &[u8]) -> io::Result<()> {
+    let to = SocketAddr::new(to, 0);
+    let socket =
+        socket2::Socket::new(Domain::for_address(to), Type::RAW, Some(libc::IPPROTO_RAW.into()))?;
+    // A dropped packet makes the call fail, and the trace tells why.
+    let _ = socket.send_to(packet, &to.into());
+    Ok(())
 }
 
 /// Returns the locally administered source MAC prefix that marks frames for the link with this index.

@@ -17,6 +17,7 @@ mod filter;
 mod firewall_tests;
 mod forwarding;
 mod generic;
+mod hops;
 mod hostnames;
 mod identity;
 mod index;
@@ -75,7 +76,7 @@ pub use capabilities::{
     EGRESS, MissingFeature, bridge_tracking, conntrack_fill, has_v6, missing_feature,
     missing_features, missing_sctp, supports, unprivileged_ports,
 };
-pub use container::{ProcessRoot, socket_in};
+pub use container::{ProcessRoot, environment_in, socket_in};
 pub use dns_sockets::DnsSockets;
 pub use docker_gateway::docker_gateway;
 pub use exits::{is_routed_to_host, is_v6_disabled, keep_udp_reply_source, limit_default_routes};
@@ -83,7 +84,10 @@ pub use filter::{
     ConnectionTracker, DenialLog, DeniedPacket, DomainSets, FlowCount, FlowCounter, FlowCounters,
     SentCounter, docker_uses_nftables, remove_temporary_tables,
 };
-pub use firewall_tests::{Freshness, outside_peers, peer_at, test_firewalls, trace_packet};
+pub use firewall_tests::{
+    Freshness, default_gateways, outside_peers, peer_at, test_firewalls, trace_packet,
+};
+pub use hops::{Hop, HopLink, host_flows, host_link, next_hop};
 pub use identity::{Namespace, NamespaceId};
 pub use listen::{
     ENGINE_RESOLVER, connect_to_resolver, end_dns_redirect, end_host_dns_redirect, guard_engine,

@@ -23,7 +23,7 @@ use super::{
     verdict::{self, HostFindings, Line, Problem},
 };
 use crate::{
-    cluster::{clock, compat::text},
+    cluster::{clock, compat::text, shutdowns},
     control::{
         Control, convert,
         hosts::{HostRequest, HostResponses},
@@ -78,6 +78,7 @@ struct Host {
     state: node::MemberState,
     /// Whether the host is alive but sent no report.
     is_silent: bool,
+    is_shut_down: bool,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -169,20 +170,20 @@ impl Survey {
         };
         let HostResponses { names, items, silent } = control.query_hosts(report, next).await?;
         let absent = control.endpoints_from_rows(&silent, &BTreeSet::new()).await?;
+        let shut_down = shutdowns::list(&control.db, &members).await?;
 
         // There is no `await` below, so a cancelled request cannot leave a round half applied.
         self.version += 1;
         let (mut before, mut down) = (std::mem::take(&mut self.hosts), BTreeSet::new());
         for info in &members {
-            let (node, state) = (info.member.id, convert::member_state(info.state));
-            let name = names.name_or_short_id(node);
-            let is_silent = info.state == MemberState::Alive && silent.contains(&node);
+            let node = info.member.id;
             let host = Host {
                 id: node.to_string(),
-                name,
+                name: names.name_or_short_id(node),
                 address: info.member.addr.to_string(),
-                state,
-                is_silent,
+                state: convert::member_state(info.state),
+                is_silent: info.state == MemberState::Alive && silent.contains(&node),
+                is_shut_down: shut_down.contains_key(&node),
             };
             down.extend((info.state == MemberState::Failed).then(|| node.to_string()));
             self.hosts.insert(
@@ -211,7 +212,8 @@ impl Survey {
         self.events.truncate(MAX_EVENTS);
         self.latest.flows = sum_flows(std::mem::take(&mut self.latest.flows));
         self.latest.flows.truncate(MAX_FLOWS);
-        self.latest.problems = verdict::problems(&own.to_string(), &found, &down);
+        let problems = verdict::problems(&own.to_string(), &found, &down);
+        self.latest.problems = verdict::excuse(problems, &shut_down);
         self.next = Some(Instant::now() + self.poll_interval(members.len()));
         Ok(())
     }

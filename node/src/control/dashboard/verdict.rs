@@ -116,6 +116,22 @@ pub(super) fn problems(
     all
 }
 
+/// Removes the hosts that were shut down in an orderly way from the hosts that are down.
+pub(super) fn excuse<T>(
+    mut problems: Vec<Problem>,
+    shut_down: &BTreeMap<netdb::NodeId, T>,
+) -> Vec<Problem> {
+    problems.retain_mut(|problem| {
+        let is_down = problem.cause == Cause::Down && problem.lines.is_empty();
+        let commands = problem.commands.iter_mut().map(|it| &mut it.hosts);
+        for hosts in commands.chain([&mut problem.hosts]).filter(|_| is_down) {
+            hosts.retain(|it| !it.parse().is_ok_and(|node| shut_down.contains_key(&node)));
+        }
+        !is_down || !problem.hosts.is_empty()
+    });
+    problems
+}
+
 /// Returns the hosts that most of the faulty paths have in common.
 fn common_hosts(
     found: &BTreeMap<String, HostFindings>,

@@ -66,6 +66,9 @@ const CHECKS: &[Check] = &[
     Check(Passive, Containers, |it| now(it.context.plugin_warnings.findings())),
     Check(Passive, Containers, |it| later(resolvers::examine(&it.context.dns).map(Ok))),
     Check(Passive, Containers, |_| now(host::failed_operations())),
+    Check(Passive, Containers, |it| later(docker::stranded_containers(it.context).map(Ok))),
+    Check(Passive, Host, |it| later(it.context.unsynced.examine(&it.context.db))),
+    Check(Passive, Services, |it| later(cut_off::shut_down_hosts(it))),
     Check(Passive, Services, |it| later(services::examine(&it.context.services).map(Ok))),
 ];
 
@@ -96,7 +99,7 @@ pub(super) enum Scope {
     StatusOnly,
     /// This host's containers and devices, and whatever they depend on.
     Containers,
-    /// The cluster's services. The dashboard omits these findings, because every host would report them.
+    /// The cluster's services and hosts. The dashboard omits these findings, because every host would report them.
     Services,
 }
 

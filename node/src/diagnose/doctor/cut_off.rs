@@ -6,8 +6,11 @@ use netdb::{DEFAULT_PORT, MemberInfo, MemberState, Stopped};
 use netnode_api::doctor::{Cause, Finding};
 use netnode_plan::host::firewall::Opening;
 
-use super::{Inputs, fault, refused};
-use crate::diagnose::Context;
+use super::{Inputs, fault, refused, warning};
+use crate::{cluster::shutdowns, diagnose::Context};
+
+/// Maximum number of notes about hosts that were shut down.
+const MAX_SHUTDOWNS: usize = 8;
 
 /// Like [`examine`], but reports nothing if this host's own firewall is the cause.
 pub(super) async fn examine_unless_blocked(
@@ -33,7 +36,7 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Option<Finding>, Stop
             address.ip(),
             as_argument(address)
         ),
-        (None, None) if info.node.isolated => {
+        (None, None) if info.node.isolated && !are_all_shut_down(inputs).await? => {
             "this host is isolated: no other host in the cluster is responding. If another host has changed its \
              address, get a token with `netdbctl token show` on that host, then run `netnode join TOKEN ADDRESS` on \
              this host"
@@ -42,6 +45,25 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Option<Finding>, Stop
         (None, None) => return Ok(None),
     };
     Ok(Some(fault(Cause::CutOff, what)))
+}
+
+/// Returns a note about each host that is down after an orderly shutdown.
+pub(super) async fn shut_down_hosts(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
+    let all = shutdowns::list(&inputs.context.db, &inputs.members)
+        .await?
+        .into_values()
+        .take(MAX_SHUTDOWNS);
+    Ok(all.map(|it| warning(Cause::Down, format!("host {} {}", it.name, it.describe()))).collect())
+}
+
+async fn are_all_shut_down(
+    Inputs { context: Context { db, .. }, members, .. }: &Inputs<'_>,
+) -> Result<bool, Stopped> {
+    let others = members
+        .iter()
+        .filter(|it| it.member.id != db.id() && it.state != MemberState::Left)
+        .count();
+    Ok(others > 0 && shutdowns::list(db, members).await?.len() == others)
 }
 
 /// Formats an address for `netnode join`, omitting the default port.

@@ -4,17 +4,18 @@ use std::collections::BTreeSet;
 
 use netdb::{CLUSTER_NETWORK, Filter, Lifetime, MemberState, Name, NetDb, NodeId, Stopped};
 use netnode_api::{
-    doctor::{Cause, Finding},
+    doctor::{Cause, Finding, Place},
     services::PublishedPort,
 };
 use netnode_docker::{Difference, Inventory, KEY, Note, USAGE, Usages, listed_as};
 use netnode_plan::{host::publish::Published, records::ServiceRecord};
 
-use super::{Inputs, fault, network_fault};
+use super::{Inputs, fault, network_fault, with_command};
 use crate::{diagnose::Context, networks::api};
 
 /// Maximum number of container findings in one diagnosis.
 const MAX_FINDINGS: usize = 20;
+const STOP_TIME: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// Reads the usage rows that each host's Docker plugin publishes, for one service or for all services.
 pub(crate) async fn usages(db: &NetDb, only: Option<&ServiceRecord>) -> Result<Usages, Stopped> {
@@ -83,6 +84,41 @@ pub(super) async fn findings(inputs: &Inputs<'_>) -> Vec<Finding> {
         .chain(ignored)
         .chain(notes.into_iter().map(of_note))
         .collect()
+}
+
+/// Reports the running containers that lack an endpoint on one of netnode's networks, or that were left in the old
+/// namespace of such a container.
+pub(super) async fn stranded_containers(context: &Context) -> Vec<Finding> {
+    let Some(docker) = &context.docker else { return Vec::new() };
+    let look = async || {
+        let all = netnode_docker::running_containers(docker).await;
+        let keys: BTreeSet<_> =
+            context.endpoints.list().into_iter().filter_map(|it| it.local.key).collect();
+        let is_ours =
+            |name: &&String| all.iter().any(|it| it.name == **name && !it.endpoints.is_empty());
+        let reasons = all.iter().filter_map(|it| {
+            let lost = it.endpoints.iter().find(|(_, key)| !keys.contains(*key));
+            let lost = lost.map(|(network, _)| format!("has no endpoint on network {network}"));
+            let owner = it.shares_network_of.as_ref().filter(|_| it.is_stranded).filter(is_ours);
+            Some((
+                it.name.clone(),
+                lost.or(owner.map(|it| format!("lost its network when {it} restarted")))?,
+            ))
+        });
+        reasons.collect::<BTreeSet<_>>()
+    };
+    let mut found = look().await;
+    if !found.is_empty() {
+        // Docker lists a container as running until it has disconnected it.
+        tokio::time::sleep(STOP_TIME).await;
+        found = &found & &look().await;
+    }
+    let finding = |(name, why): (String, String)| {
+        let found =
+            fault(Cause::Endpoint, format!("the Docker container {name} is running, but {why}"));
+        with_command(found, Place::Here, format!("docker restart {name}"))
+    };
+    found.into_iter().take(MAX_FINDINGS).map(finding).collect()
 }
 
 /// The fault of an Engine API that is unavailable although Docker has endpoints.

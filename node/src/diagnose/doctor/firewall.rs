@@ -61,6 +61,10 @@ impl FirewallTest {
         self.closed.iter().any(|it| it.opening == opening)
     }
 
+    pub(super) fn blocks_outbound(&self) -> bool {
+        self.closed.iter().any(BlockedPort::is_outbound)
+    }
+
     /// Whether a firewall blocks the port, and netnode knows which rule would open it.
     pub(super) fn lacks_rule(&self, opening: Opening) -> bool {
         self.findings.iter().flat_map(|it| &it.rule).any(|rule| rule.opening == opening)
@@ -77,8 +81,14 @@ pub(crate) struct RequiredPort {
 }
 
 impl BlockedPort {
+    /// Whether the firewall drops this host's own packets to that port of other hosts.
+    pub(crate) fn is_outbound(&self) -> bool {
+        self.dropper.hook == Hook::Output
+    }
+
     pub(super) fn finding(&self, purpose: &str, is_fault: bool) -> Finding {
-        let what = format!("{} blocks {}, which {purpose}", self.dropper.name(), self.opening);
+        let way = if self.is_outbound() { "outgoing traffic to " } else { "" };
+        let what = format!("{} blocks {way}{}, which {purpose}", self.dropper.name(), self.opening);
         let command = self.dropper.open_port(self.opening, self.is_inside);
         Finding { is_fault, ..fault_with_fix(what, command) }
     }
@@ -222,8 +232,19 @@ pub(crate) fn blocked_ports_for(
             Senders::NonMembers(peers.filter(|it| it.own.is_ipv4() == own.is_ipv4()).collect())
         }
     };
-    let closed = firewall::closed(&senders, openings, freshness)?.into_iter();
+    let mut closed = firewall::closed(&senders, openings, freshness)?;
+    if let Senders::Members(peers) = &senders {
+        // The port that follows ESP is used only inside of IPsec.
+        let plain =
+            openings.iter().position(|it| *it == Opening::Esp).map_or(openings.len(), |at| at + 1);
+        closed.extend(firewall::closed_outbound(
+            peers,
+            openings.get(..plain).unwrap_or_default(),
+            freshness,
+        )?);
+    }
     Ok(closed
+        .into_iter()
         .map(|(opening, dropper)| BlockedPort { opening, dropper, is_inside: is_inside(own) })
         .collect())
 }
@@ -231,7 +252,11 @@ pub(crate) fn blocked_ports_for(
 /// Warns about forwarding before the first container exists, when it cannot be tested. A firewall manager
 /// that blocks our ports has not been set up for netnode, and blocks forwarding by default.
 pub(crate) fn predict_blocked_forwarding(closed: &[BlockedPort]) -> Option<Finding> {
-    let manager = closed.iter().map(|it| &it.dropper).find(|dropper| dropper.is_managed())?;
+    let manager = closed
+        .iter()
+        .filter(|it| !it.is_outbound())
+        .map(|it| &it.dropper)
+        .find(|dropper| dropper.is_managed())?;
     let manager = Dropper { hook: Hook::Forward, ..manager.clone() };
     let what =
         format!("by default, {} also blocks outbound traffic from containers", manager.name());

@@ -17,8 +17,10 @@ mod kernel;
 pub(crate) mod keys;
 pub(super) mod listeners;
 mod networks;
+mod outcomes;
 pub(super) mod plugin_warnings;
 mod ports;
+mod published;
 pub(crate) mod reach;
 pub(crate) mod refused;
 pub(crate) mod remote;
@@ -28,12 +30,13 @@ mod routing;
 mod saved_ruleset;
 mod services;
 pub(crate) mod settings;
+pub(super) mod sync;
 mod wireguard;
 
 use std::{collections::BTreeSet, fmt::Display, time::Duration};
 
 use netdb::{MemberInfo, MemberState, Stopped};
-use netnode_api::doctor::{Cause, Diagnosis, Finding, Place};
+use netnode_api::doctor::{Cause, Diagnosis, Finding, Place, Tested};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -71,19 +74,35 @@ pub(crate) async fn examine(
     policies: impl Future<Output = Result<Overview, Stopped>>,
 ) -> Result<Diagnosis, Stopped> {
     if let Some(findings) = if_stalled() {
-        return Ok(Diagnosis { findings, members: 0, down: 0, paths: 0 });
+        return Ok(Diagnosis { findings, ..Diagnosis::default() });
     }
     // The checks of the host read the results of the tests, whereas the other checks can run meanwhile.
     let before = Inputs::full(context, Reach::default()).await?;
-    let (policies, paths, reach, of_containers) = tokio::join!(
+    let (outcomes, (closed_ports, ports), policies, paths, reach, of_containers) = tokio::join!(
+        Box::pin(outcomes::test(&before)),
+        Box::pin(published::test(context)),
         policies,
         context.endpoints.test_paths(BTreeSet::new()),
         reach::test(context, before.members.clone()),
         before.run(&[Containers, Services])
     );
     let after = Inputs::full(context, reach).await?;
-    let gaps = access::gaps(&policies?).into_iter().map(Into::into).collect();
-    let findings = sort_findings([after.run(&[Host, Node]).await?, of_containers?, gaps].concat());
+    let mut found = [after.run(&[Host, Node]).await?, of_containers?].concat();
+    // A fault of a firewall, a tunnel or a port explains the probes that have failed for an unknown reason.
+    let has_cause = found.iter().any(|it| it.finding.is_fault && it.finding.cause <= Cause::Port);
+    let symptoms = outcomes
+        .symptoms
+        .into_iter()
+        .chain(closed_ports)
+        .filter(|_| !has_cause && after.reach.is_complete());
+    found.extend(
+        access::gaps(&policies?)
+            .into_iter()
+            .chain(outcomes.explained)
+            .chain(symptoms)
+            .map(Into::into),
+    );
+    let findings = sort_findings(found);
     // Gossip takes a while to notice that a host is down.
     let down = reach::down(&after).await?;
     let is_up = |info: &&MemberInfo| {
@@ -91,7 +110,13 @@ pub(crate) async fn examine(
         info.state == MemberState::Alive && node != context.db.id() && !down.contains(&node)
     };
     let members = before.members.iter().filter(is_up).count();
-    Ok(Diagnosis { findings, members, down: down.len(), paths: paths?.len() })
+    Ok(Diagnosis {
+        findings,
+        members,
+        down: down.len(),
+        paths: paths?.len(),
+        tested: Tested { ports, ..outcomes.tested },
+    })
 }
 
 /// Runs all passive checks, for `netdbctl status`.

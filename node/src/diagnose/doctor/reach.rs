@@ -19,7 +19,7 @@ use super::{
 use crate::{
     cluster::{
         members::{host_list, host_name},
-        rpc,
+        rpc, shutdowns,
     },
     diagnose::{Context, probe::is_port_open},
 };
@@ -55,6 +55,15 @@ pub(super) struct Reach {
     remote_findings: Vec<Finding>,
     /// The members that reject this host. Set only if no other member responds.
     pub(super) refused_by: Option<String>,
+}
+
+impl Reach {
+    /// Whether every member that gossip considers alive has responded.
+    pub(super) fn is_complete(&self) -> bool {
+        self.members
+            .iter()
+            .all(|it| it.state != MemberState::Alive || !self.down.contains(&it.member.id))
+    }
 }
 
 /// Connects to the other members, and asks some of them to connect back.
@@ -107,7 +116,10 @@ pub(super) async fn path_faults(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Sto
     let (firewall, endpoints) = (inputs.firewall().await?, &inputs.context.endpoints);
     let is_closed = endpoints.tunnel_openings().iter().flatten().any(|it| firewall.blocks(*it));
     let all = endpoints.path_advice();
-    Ok(all.iter().map(finding_from_advice).filter(|it| !(is_closed && it.is_safe)).collect())
+    let is_explained = |it: &Finding| {
+        is_closed && (it.is_safe || (it.cause == Cause::Blocked && firewall.blocks_outbound()))
+    };
+    Ok(all.iter().map(finding_from_advice).filter(|it| !is_explained(it)).collect())
 }
 
 fn finding_from_advice(Advice { cause, what, remedy }: &Advice) -> Finding {
@@ -144,15 +156,8 @@ async fn check_reachability(context: &Context, members: &[MemberInfo]) -> Reach 
         info.state == MemberState::Failed && in_use.contains(&info.member.addr)
     };
     let replaced: Vec<_> = others.extract_if(.., |info| is_replaced(info)).collect();
-    let (connected, silent) = probe(db, &others).await;
-    let select = |alive: bool, open: bool| {
-        let is_match = |info: &&&MemberInfo| {
-            let is_up = !matches!(info.state, MemberState::Failed | MemberState::Suspect);
-            let answers = is_up && !silent.contains(&info.member.id);
-            answers == alive && connected.contains(&info.member.id) == open
-        };
-        others.iter().filter(is_match).copied().collect::<Vec<_>>()
-    };
+    let probed = probe(db, &others).await;
+    let select = |alive, open| select(&others, &probed, (alive, open));
     let (mut no_tcp, mut no_udp, down) =
         (select(true, false), select(false, true), select(false, false));
     // A member may have begun or finished a restart during the probes.
@@ -183,7 +188,10 @@ async fn check_reachability(context: &Context, members: &[MemberInfo]) -> Reach 
             .retain(|info| !answers.get(&info.member.id).is_some_and(HostDiagnosis::explains_loss));
     }
     let hanging = hung_warning(&hung).filter(|_| refused_by.is_none());
-    let unreached = [replaced_warning(&replaced), hanging, down_warning(&down)];
+    let shut_down = shutdowns::list(db, members).await.unwrap_or_default();
+    let vanished: Vec<_> =
+        down.iter().copied().filter(|it| !shut_down.contains_key(&it.member.id)).collect();
+    let unreached = [replaced_warning(&replaced), hanging, down_warning(&vanished)];
     Reach {
         no_tcp: describe_blocked(&no_tcp, |port| {
             format!("cannot be reached on TCP port {port}, which is needed to join and sync")
@@ -197,6 +205,19 @@ async fn check_reachability(context: &Context, members: &[MemberInfo]) -> Reach 
         refused_by,
         ..Reach::default()
     }
+}
+
+/// Selects the members by whether they gossip, and by whether their TCP port is open.
+fn select<'a>(
+    others: &[&'a MemberInfo],
+    (connected, silent): &(BTreeSet<NodeId>, BTreeSet<NodeId>),
+    wanted: (bool, bool),
+) -> Vec<&'a MemberInfo> {
+    let is_match = |info: &&MemberInfo| {
+        let is_up = !matches!(info.state, MemberState::Failed | MemberState::Suspect);
+        (is_up && !silent.contains(&info.member.id), connected.contains(&info.member.id)) == wanted
+    };
+    others.iter().copied().filter(is_match).collect()
 }
 
 /// Returns the members that accept TCP connections, and the members that do not respond over UDP.

@@ -103,7 +103,12 @@ async fn own_diagnosis(
 ) -> Result<HostDiagnosis, Stopped> {
     let openings = missing.opening(db.local_addr().port()).into_iter().collect();
     let closed = firewall::closed(db, Some(requester), openings, Freshness::Recent).await?;
-    let barriers = closed.iter().flatten().filter_map(|it| it.dropper.barrier()).collect();
+    let barriers = closed
+        .iter()
+        .flatten()
+        .filter(|it| !it.is_outbound())
+        .filter_map(|it| it.dropper.barrier())
+        .collect();
     let broken = endpoints.list().into_iter().filter_map(|endpoint| match endpoint.state {
         State::Pending(why) | State::Error(why) => Some((endpoint.local.network, truncate(&why))),
         State::Ready | State::Conflict(_) => None,

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, net::SocketAddr};
 
 use netdb::{MemberState, NodeId, Stopped};
 use netnode_api::{endpoints::EndpointState, why::Step};
+use netnode_kernel::Freshness;
 use netnode_plan::{
     host::{
         lb::Idle,
@@ -24,7 +25,11 @@ use crate::{
     cluster::members::short_list,
     diagnose::{
         Context,
-        doctor::listeners::{self, NoListener},
+        doctor::{
+            firewall::{BlockedPort, closed},
+            listeners::{self, NoListener},
+            reach::unresponsive_members,
+        },
         host_name,
         probe::{ProbeResult, format_millis, from_host},
     },
@@ -140,13 +145,21 @@ pub(super) async fn check_paths(
     }
     let responding = &hosts & &alive_hosts(&cluster.context).await?;
     let focus = responding.into_iter().map(|node| Path { node, encrypted }).collect();
-    let tested = cluster.context.endpoints.test_paths(focus).await?;
+    let (tested, silent) = tokio::join!(
+        cluster.context.endpoints.test_paths(focus),
+        unresponsive_members(&cluster.context.db, hosts.iter().copied())
+    );
+    let tested = tested?;
     // A host that has just gone down has no path faults, and gossip notices the failure only during the test.
-    let alive = alive_hosts(&cluster.context).await?;
+    let alive = &alive_hosts(&cluster.context).await? - &silent;
     let (shown, mut steps) = (cluster.context.endpoints.watch().borrow().clone(), Vec::new());
     for node in hosts {
         let route = format!("{} to {}", cluster.host(cluster.own), cluster.host(node));
         if let Some(faults) = shown.paths.by_path.get(&Path { node, encrypted }) {
+            if let Some(step) = check_outbound(cluster, node, encrypted).await? {
+                steps.push(step);
+                continue;
+            }
             let is_lossy = shown.paths.lossy.contains(&Path { node, encrypted });
             steps.extend(
                 faults.iter().map(|it| path_fault_step(cluster, node, &route, is_lossy, it)),
@@ -182,6 +195,23 @@ pub(super) async fn check_paths(
     }
     steps.dedup();
     Ok(steps)
+}
+
+/// Checks whether this host's firewall drops its own tunnel packets, which the path tests take for loss on the way.
+async fn check_outbound(
+    cluster: &Cluster,
+    node: NodeId,
+    encrypted: bool,
+) -> Result<Option<Step>, Stopped> {
+    let [plain, sealed] = cluster.context.endpoints.tunnel_openings();
+    let openings = if encrypted { sealed } else { plain };
+    let tested = closed(&cluster.context.db, Some(node), openings, Freshness::Now);
+    Ok(tested.await?.into_iter().flatten().find(BlockedPort::is_outbound).map(|closed| {
+        let (own, subject) =
+            (cluster.host(cluster.own), format!("outgoing traffic to {}", closed.opening));
+        super::firewall::failure("path", &closed.dropper.name(), &own, &subject)
+            .with_advice(format!("Run `netdbctl doctor --fix` on {own}."))
+    }))
 }
 
 async fn alive_hosts(context: &Context) -> Result<BTreeSet<NodeId>, Stopped> {

@@ -3,12 +3,13 @@
 use std::{
     fs,
     net::{IpAddr, SocketAddr},
+    sync::Arc,
 };
 
 use futures_util::future::join_all;
 use netdb::{Stopped, may_name};
 use netnode_api::why::Step;
-use netnode_kernel::peer_at;
+use netnode_kernel::{Hop, next_hop, peer_at};
 use netnode_plan::{
     host::{firewall::testing::Outcome, planner::Local},
     records::{LinkName, NetworkId, ServiceRecord},
@@ -19,12 +20,15 @@ use super::{
     backends,
     cluster::{Cluster, Container},
     destination::Destination,
-    firewall, missing, name, policy,
+    external, firewall, missing, name, policy, proxy,
     source::Source,
 };
 use crate::{
     cluster::members::short_list,
-    diagnose::probe::{self, ProbeResult},
+    diagnose::{
+        doctor::reach::unresponsive_members,
+        probe::{self, ProbeResult},
+    },
 };
 
 /// The port used in the firewall test when the destination has no port.
@@ -186,6 +190,7 @@ impl Checks<'_> {
         network: NetworkId,
     ) -> Result<(), Stopped> {
         let (cluster, protocol) = (self.cluster, self.to.protocol);
+        self.steps.extend(proxy::check(self.source, &self.to.host).await);
         self.steps.extend(backends::fault_steps(cluster, all));
         let check = |server: &&Container| {
             policy::ingress(cluster, (self.source, server), (address, self.to))
@@ -250,6 +255,9 @@ impl Checks<'_> {
     ) -> Step {
         let (name, source) = (&container.endpoint.name, &self.source.name);
         let detail = self.describe_probe(&format!("{name} ({})", self.to.describe(at)), probed);
+        if let Some(step) = self.check_route(at).await {
+            return step;
+        }
         // With `br_netfilter`, the host's firewall sees the packets within a bridge.
         let is_filtered = fs::read("/proc/sys/net/bridge/bridge-nf-call-iptables")
             .is_ok_and(|it| it.starts_with(b"1"));
@@ -266,8 +274,12 @@ impl Checks<'_> {
             return step;
         }
         let Some(listeners) = listeners else {
+            let other = [container.node].into_iter().filter(|it| *it != self.cluster.own);
+            if !unresponsive_members(&self.cluster.context.db, other).await.is_empty() {
+                return missing::explain_host_down(self.cluster, "path", container).await;
+            }
             let advice = format!(
-                "Check that {name} listens on 0.0.0.0 on that port, and that no firewall rule \
+                "The cause is unknown. Check that {name} listens on 0.0.0.0 on that port, and that no firewall rule \
                  inside the container blocks it."
             );
             return Step::fail("connect", "connection", detail).with_advice(advice);
@@ -281,11 +293,39 @@ impl Checks<'_> {
             )
         } else {
             format!(
-                "The path between the hosts works. Check the firewall rules, routes and \
+                "The cause is unknown. The path between the hosts works, so check the firewall rules, routes and \
                  interfaces inside {name} and {source}."
             )
         };
         Step::fail("connect", "inside-container", detail).with_advice(advice)
+    }
+
+    /// Checks that the source sends the packets for a container through its interface on their network.
+    async fn check_route(&self, to: IpAddr) -> Option<Step> {
+        let Source { name, locals, .. } = self.source;
+        let own =
+            &locals.iter().find(|it| it.addresses.iter().any(|net| net.contains(&to)))?.addresses;
+        let detail = match self.next_hop(to).await {
+            None => format!("{name} has no route to {to}"),
+            Some(hop)
+                if !hop.link.is_tunnel && own.iter().any(|it| Some(it.addr()) == hop.source) =>
+            {
+                return None;
+            }
+            Some(hop) => format!(
+                "{name} routes {to} to {} instead of its interface on that network",
+                hop.link.name
+            ),
+        };
+        let advice = format!(
+            "Check `ip rule` and `ip route` inside {name}. If it runs a VPN, exempt the network's subnet."
+        );
+        Some(Step::fail("path", "no-route", detail).with_advice(advice))
+    }
+
+    async fn next_hop(&self, to: IpAddr) -> Option<Hop> {
+        let namespace = Arc::clone(&self.source.namespace);
+        spawn_blocking(move || next_hop(Some(&namespace), to)).await.ok()?
     }
 
     /// Checks a connection to a loopback address, which refers to the source container itself.
@@ -337,7 +377,7 @@ impl Checks<'_> {
                 &self.cluster.describe(other),
                 other.network(),
             )),
-            (None, None) => None,
+            (None, None) => self.hidden_by_hosts_file(address).filter(|_| !origin.is_empty()),
         };
         if let Some(step) = step {
             return self.steps.push(step);
@@ -348,6 +388,23 @@ impl Checks<'_> {
         ));
         let name = (self.to.address().is_none() && origin.is_empty()).then_some(&**host);
         self.check_egress(address, name, probed).await;
+    }
+
+    fn hidden_by_hosts_file(&self, address: IpAddr) -> Option<Step> {
+        let name = &self.to.host;
+        let hidden = self
+            .cluster
+            .containers
+            .iter()
+            .find(|it| it.has_name(name) && self.source.shares_network(it))?;
+        let detail = format!(
+            "the container's /etc/hosts maps {name} to {address}, which hides {}",
+            self.cluster.describe(hidden)
+        );
+        Some(
+            Step::fail("name", "unknown-address", detail)
+                .with_advice("Remove the entry from `extra_hosts` or `--add-host`."),
+        )
     }
 
     /// Checks the policy, route and firewall for an external address. `name` is the name that DNS resolved to it.
@@ -361,51 +418,23 @@ impl Checks<'_> {
             Some(step) if step.is_failure() => return self.steps.push(step),
             step => self.steps.extend(step),
         }
-        if probed == ProbeResult::NoRoute {
+        // The host reports its own missing route with the same error.
+        if probed == ProbeResult::NoRoute && self.next_hop(address).await.is_none() {
             return self.steps.push(self.no_route_step(address));
         }
-        let traced = if matches!(probed, ProbeResult::Answered(_)) {
-            None
-        } else {
-            self.trace(address).await
-        };
-        let (firewall, outcome) = traced.unzip();
-        self.steps.extend(firewall);
         let mut step = self.connection_step(address, &probed);
-        if probed.is_failure() && self.has_no_failure() {
-            step = step.with_advice(self.advice_beyond_firewall(address, outcome).await);
+        if matches!(probed, ProbeResult::Answered(_)) {
+            self.steps.extend(external::check_mtu(self.source, address).await);
+        } else {
+            let (port, protocol) = (self.to.port, self.to.protocol);
+            let on_host = (&probed, probe::on_host(address, port, protocol));
+            let (cause, advice) =
+                external::explain((self.cluster, self.source), (address, port, protocol), on_host)
+                    .await;
+            self.steps.extend(cause);
+            step.advice = advice.filter(|_| probed.is_failure() && self.has_no_failure());
         }
         self.steps.push(step);
-    }
-
-    /// Returns advice for a connection that fails although this host's firewall allows it.
-    async fn advice_beyond_firewall(&self, address: IpAddr, outcome: Option<Outcome>) -> String {
-        let host = self.cluster.host(self.cluster.own);
-        match (outcome, self.to.port) {
-            (Some(Outcome::Delivered), _) => {
-                format!(
-                    "This address belongs to {host}. Check that a process listens on it, and not \
-                     only on 127.0.0.1."
-                )
-            }
-            (Some(Outcome::Forwarded), Some(port))
-                if matches!(
-                    probe::from_host((address, port).into(), self.to.protocol).await,
-                    ProbeResult::Answered(_)
-                ) =>
-            {
-                format!(
-                    "The connection works from {host} itself. Check the firewall and routes inside {}, such as a \
-                     VPN's kill switch. If other containers fail too, NAT is broken on {host}: restart Docker if a \
-                     script has flushed its rules.",
-                    self.source.name
-                )
-            }
-            _ => format!(
-                "The destination may be down, not listening on that port, or behind a firewall. \
-                 Also check `ip route get {address}` on {host}."
-            ),
-        }
     }
 
     /// Explains why the container has no route to an outside address.

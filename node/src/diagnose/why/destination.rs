@@ -88,6 +88,37 @@ impl fmt::Display for Destination {
     }
 }
 
+/// The ports of the URL schemes that are common in the settings of containers.
+const SCHEMES: [(&str, u16); 14] = [
+    ("http", 80),
+    ("ws", 80),
+    ("https", 443),
+    ("wss", 443),
+    ("postgres", 5432),
+    ("postgresql", 5432),
+    ("mysql", 3306),
+    ("redis", 6379),
+    ("mongodb", 27017),
+    ("amqp", 5672),
+    ("mqtt", 1883),
+    ("smtp", 25),
+    ("ssh", 22),
+    ("ldap", 389),
+];
+
+/// Reduces a URL to `HOST:PORT`, so that no message repeats its password. Other text is kept.
+pub(super) fn without_url(text: &str) -> String {
+    let Some((scheme, rest)) = text.split_once("://") else { return text.to_owned() };
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    let host = authority.rsplit('@').next().unwrap_or_default();
+    let has_port = host.rsplit(']').next().is_some_and(|it| it.contains(':'));
+    match SCHEMES.iter().find(|(name, _)| name.eq_ignore_ascii_case(scheme)) {
+        Some((_, port)) if !has_port => format!("{host}:{port}"),
+        _ if scheme.eq_ignore_ascii_case("udp") => format!("{host}/udp"),
+        _ => host.to_owned(),
+    }
+}
+
 fn strip_brackets(text: &str) -> &str {
     text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text)
 }
@@ -95,6 +126,19 @@ fn strip_brackets(text: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_url_is_reduced_to_its_host_and_port() {
+        for (url, expected) in [
+            ("http://api/health?a=b:1", "api:80"),
+            ("postgres://user:p@ss@db/shop", "db:5432"),
+            ("HTTPS://[fd00::5]", "[fd00::5]:443"),
+            ("grpc://[fd00::5]:9000#top", "[fd00::5]:9000"),
+            ("db@a:53/udp", "db@a:53/udp"),
+        ] {
+            assert_eq!(without_url(url), expected);
+        }
+    }
 
     #[test]
     fn destination_is_a_name_or_address_with_an_optional_port() {

@@ -3,18 +3,18 @@
 use std::net::{IpAddr, SocketAddr};
 
 use netnode_api::why::Step;
-use netnode_kernel::{Freshness, trace_packet};
+use netnode_kernel::Freshness;
 use netnode_plan::{
     host::firewall::{
         Hook,
-        testing::{Dropper, Outcome, PacketKind, TestPacket, Tool, Traffic, Transport},
+        testing::{Dropper, Outcome, Tool, Traffic},
     },
     host::links::BRIDGE_PREFIX,
     records::{LinkName, Protocol},
 };
 use tokio::task::spawn_blocking;
 
-use crate::diagnose::Context;
+use crate::diagnose::{Context, way_out};
 
 /// Traces a connection's first packet through this host's firewalls, as if it had arrived on `link`.
 pub(super) async fn trace(
@@ -23,10 +23,9 @@ pub(super) async fn trace(
     server: SocketAddr,
     protocol: Protocol,
 ) -> Outcome {
-    let transport = if protocol == Protocol::Udp { Transport::Udp } else { Transport::Tcp };
-    let packet = TestPacket { link, client, server, transport, kind: PacketKind::First };
-    let traced = spawn_blocking(|| trace_packet(packet)).await;
-    traced.ok().and_then(Result::ok).unwrap_or(Outcome::Unknown)
+    spawn_blocking(move || way_out::trace(link, client, server, protocol))
+        .await
+        .unwrap_or(Outcome::Unknown)
 }
 
 /// Builds the failed step of `check` for a firewall on `host` that blocks the traffic that `subject` describes.

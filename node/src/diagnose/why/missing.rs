@@ -4,8 +4,9 @@
 use netdb::NodeId;
 use netnode_api::why::Step;
 use netnode_docker::FoundContainer;
-use netnode_kernel::Freshness;
+use netnode_kernel::{Freshness, peer_at};
 use netnode_plan::host::firewall::Opening;
+use tokio::task::spawn_blocking;
 
 use super::{
     cluster::{Cluster, Container},
@@ -13,7 +14,7 @@ use super::{
     remote::RemoteCheck,
 };
 use crate::{
-    cluster::{members::short_list, rpc},
+    cluster::{members::short_list, rpc, shutdowns},
     diagnose::doctor::firewall::closed,
 };
 
@@ -32,16 +33,29 @@ pub(super) async fn explain_host_down(
         closed(&cluster.context.db, Some(container.node), vec![Opening::Udp(port)], Freshness::Now)
             .await;
     if let Some(closed) = tested.into_iter().flatten().flatten().next() {
-        let (own, subject) = (cluster.host(cluster.own), format!("UDP port {port} from {host}"));
+        let way = if closed.is_outbound() { "to" } else { "from" };
+        let (own, subject) = (cluster.host(cluster.own), format!("UDP port {port} {way} {host}"));
         return firewall::failure(check, &closed.dropper.name(), &own, &subject)
             .with_advice(format!("Run `netdbctl doctor --fix` on {own}."));
     }
-    Step::fail(
-        check,
-        "host-down",
-        format!("{} is on {host}, which is down", container.endpoint.name),
-    )
-    .with_advice("Start that host. If it is running, run `netdbctl doctor` there.")
+    let shut_down =
+        shutdowns::list(&cluster.context.db, &cluster.members).await.unwrap_or_default();
+    let name = &container.endpoint.name;
+    let step =
+        |what: &str| Step::fail(check, "host-down", format!("{name} is on {host}, which {what}"));
+    if let Some(shutdown) = shut_down.get(&container.node) {
+        return step(&shutdown.describe()).with_advice("Start that host.");
+    }
+    let address = cluster.member(container.node).map(|it| it.member.addr.ip());
+    let peer = spawn_blocking(move || peer_at(address?)).await.ok().flatten();
+    let route = peer.map(|it| {
+        format!(", and check that {} is the right interface for {}", it.link, it.address)
+    });
+    let advice = format!(
+        "Start that host. If it is running, run `netdbctl doctor` there{}.",
+        route.unwrap_or_default()
+    );
+    step("is down or unreachable").with_advice(advice)
 }
 
 /// Finds a Docker container by name on any host, preferring a running container.
@@ -73,7 +87,18 @@ pub(super) fn explain_docker_container(
         return fail("not-running", "is not running")
             .with_advice("Run `docker logs` on that host to see why the container stopped.");
     }
+    let restart = "Restart the container on that host.";
+    if let Some(network) = found.endpoints.keys().next() {
+        return fail("endpoint", &format!("is running, but has no endpoint on network {network}"))
+            .with_advice(restart);
+    }
     if let Some(owner) = &found.shares_network_of {
+        if found.is_stranded {
+            let what = format!("lost its network when container {owner} was stopped or restarted");
+            return fail("endpoint", &what).with_advice(
+                "Recreate the container, as with `docker compose up -d --force-recreate`.",
+            );
+        }
         return fail("no-common-network", &format!("uses the network of container {owner}"))
             .with_advice(format!("Use the name {owner} instead."));
     }

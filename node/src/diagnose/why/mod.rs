@@ -15,6 +15,8 @@
 //! | `backends` | checking the containers behind a destination |
 //! | `policy` | checking network policies |
 //! | `firewall` | tracing test packets through this host's firewalls |
+//! | `external` | following packets to an outside address |
+//! | `proxy` | checking the source's proxy variables |
 //! | `container` | the checks for a connection from a container |
 //! | `publications` | finding the published port that a destination refers to |
 //! | `outside` | the checks for a published port |
@@ -23,11 +25,13 @@ mod backends;
 mod cluster;
 mod container;
 mod destination;
+mod external;
 mod firewall;
 mod missing;
 mod name;
 mod outside;
 mod policy;
+mod proxy;
 mod publications;
 mod remote;
 mod source;
@@ -147,6 +151,7 @@ async fn check(
     endpoints: impl Future<Output = Result<AllEndpoints, Stopped>>,
     is_forwarded: bool,
 ) -> Result<(Cluster, Progress), WhyError> {
+    let request = &WhyRequest::new(&request.from, destination::without_url(&request.to));
     if request.from.is_empty() || request.from.len().max(request.to.len()) > MAX_TEXT {
         let message = format!("FROM and TO must be 1 to {MAX_TEXT} characters long");
         return Err(Problem::new(Code::Invalid, message).into());

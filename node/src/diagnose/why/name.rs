@@ -11,23 +11,31 @@ use futures_util::future::join_all;
 use netnode_api::why::Step;
 use netnode_dns::{Answered, resolv_conf};
 use netnode_kernel::{Namespace, ProcessRoot};
-use netnode_plan::host::planner::Local;
+use netnode_plan::{
+    host::{links::HOST, planner::Local},
+    records::Protocol,
+};
 use tokio::task::spawn_blocking;
 
 use super::{
     cluster::{Cluster, Container, service_has_name, service_names},
     destination::Destination,
-    missing, policy,
+    external, missing, policy,
     source::Source,
 };
 use crate::{
     cluster::members::{host_list, host_name, short_list},
-    diagnose::{doctor::resolvers::ADVICE, probe},
+    diagnose::{
+        doctor::resolvers::ADVICE,
+        probe::{self, ProbeResult},
+    },
 };
 
 /// Maximum number of search domains and name servers tried, as in musl and glibc.
 const MAX_DOMAINS: usize = 6;
 const MAX_SERVERS: usize = 3;
+/// The number of queries to a server that needs no other server to answer.
+const DIRECT_ATTEMPTS: usize = 2;
 
 /// The result of a successful name lookup.
 pub(super) struct Resolved {
@@ -164,8 +172,8 @@ async fn explain(
     failure: &Lookup,
 ) -> Step {
     let name = &*to.host;
-    let uses_ours =
-        servers.first().is_some_and(|server| is_netnode_resolver(cluster, source, *server));
+    let first = servers.first().copied();
+    let uses_ours = first.is_some_and(|server| is_netnode_resolver(cluster, source, server));
     let servers = short_list(servers.iter().map(|at| at.ip().to_string()));
     let short =
         name.trim_end_matches('.').trim_end_matches(&format!(".{}", cluster.context.dns.domain()));
@@ -197,7 +205,7 @@ async fn explain(
              `--resolv-conf`, and do not mount another file over /etc/resolv.conf."
         ));
     }
-    if matches!(failure, Lookup::NoAnswer) {
+    if matches!(failure, Lookup::NoAnswer) && !is_resolver_alive(cluster, source, first).await {
         return Step::fail("resolver", "resolver-blocked", format!("{} gets no response from netnode's resolver at {servers}", source.name))
             .with_advice("Check that no firewall rule inside the container blocks port 53, and run `netdbctl doctor` on its host.");
     }
@@ -211,6 +219,38 @@ async fn explain(
         return step;
     }
     explain_outside(cluster, source, name, (!uses_ours).then_some(&servers), failure).await
+}
+
+/// Whether netnode's resolver answers for a name that needs no upstream resolver.
+async fn is_resolver_alive(cluster: &Cluster, source: &Source, server: Option<SocketAddr>) -> bool {
+    let (name, Some(server)) =
+        (format!("{}.{}", source.name, cluster.context.dns.domain()), server)
+    else {
+        return false;
+    };
+    probe::look_up_with(&source.namespace, server, (&name, "A"), DIRECT_ATTEMPTS).await.is_ok()
+}
+
+/// Asks an upstream resolver directly. Returns a step if it answers the host, but the container can't reach it.
+async fn check_way_to(cluster: &Cluster, source: &Source, resolver: SocketAddr) -> Option<Step> {
+    let host = Arc::new(Namespace::open(HOST).ok().filter(|_| !resolver.ip().is_loopback())?);
+    let ask = |from| probe::look_up_with(from, resolver, (".", "NS"), DIRECT_ATTEMPTS);
+    let (Ok(_), Err(_)) = tokio::join!(ask(&host), ask(&source.namespace)) else { return None };
+    let results = (&ProbeResult::TimedOut, std::future::ready(ProbeResult::Sent));
+    let (step, advice) = external::explain(
+        (cluster, source),
+        (resolver.ip(), Some(resolver.port()), Protocol::Udp),
+        results,
+    )
+    .await;
+    let detail = format!(
+        "the upstream resolver {} answers the host, but not {}",
+        resolver.ip(),
+        source.name
+    );
+    step.filter(Step::is_failure).or(Some(
+        Step::fail("name", "dead-resolver", detail).with_advice(advice.unwrap_or_default()),
+    ))
 }
 
 /// Explains why an outside name doesn't resolve. `foreign` names the container's resolvers if it doesn't use netnode's.
@@ -235,6 +275,12 @@ async fn explain_outside(
     }
     let own = source.locals.first().and_then(|it| cluster.context.dns.own_resolvers(&it.netns));
     let own = own.filter(|own| !upstreams.starts_with(own));
+    let first = own.as_ref().unwrap_or(&upstreams).first().filter(|_| foreign.is_none());
+    if let (Some(resolver), Lookup::Failed(_) | Lookup::NoAnswer) = (first, failure)
+        && let Some(step) = check_way_to(cluster, source, *resolver).await
+    {
+        return step;
+    }
     let upstreams =
         short_list(own.as_ref().unwrap_or(&upstreams).iter().map(|at| at.ip().to_string()));
     let asked = match foreign {
@@ -242,6 +288,7 @@ async fn explain_outside(
         Some(servers) => format!("the resolver {servers}"),
     };
     match failure {
+        Lookup::NoAnswer => Step::fail("name", "dead-resolver", format!("{asked} is not responding")).with_advice(format!("{ADVICE}.")),
         Lookup::Failed(status) if own.is_some() => {
             Step::fail("name", "dead-resolver", format!("{asked} can't resolve {name}: {status}")).with_advice(
                 "The container engine chose that resolver, from `dns:`, `--dns` or its own settings. Check that it \

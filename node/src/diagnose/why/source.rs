@@ -16,7 +16,9 @@ use super::{
     cluster::{Cluster, Container},
     missing, policy,
 };
-use crate::{cluster::members::short_list, endpoints::policy_labels::Member};
+use crate::{
+    cluster::members::short_list, diagnose::probe::Since, endpoints::policy_labels::Member,
+};
 
 /// The local container from which the connection is tested.
 pub(super) struct Source {
@@ -30,6 +32,8 @@ pub(super) struct Source {
     pub(super) networks: String,
     /// The diagnostic steps about the source container, which begin the explanation.
     pub(super) steps: Vec<Step>,
+    /// The start of the probes.
+    pub(super) since: Since,
 }
 
 impl Source {
@@ -71,7 +75,10 @@ pub(super) async fn find(
     {
         // A sidecar shares the network namespace of another container.
         let (node, container) = &in_docker;
-        let owner = container.shares_network_of.as_ref().filter(|_| container.is_running);
+        let owner = container
+            .shares_network_of
+            .as_ref()
+            .filter(|_| container.is_running && !container.is_stranded);
         found = owner.and_then(|owner| select(cluster, owner, Some(*node)));
         if found.is_none() {
             return Ok(
@@ -165,5 +172,5 @@ fn local_source(cluster: &Cluster, found: &Container) -> Result<Source, Progress
     let members = all.iter().filter_map(|it| Member::new(&it.endpoint)).collect();
     let locals = cluster.context.endpoints.select(|_, local| local.netns == *netns);
     let locals = locals.into_iter().map(|it| it.local).collect();
-    Ok(Source { name, namespace, locals, members, networks, steps })
+    Ok(Source { name, namespace, locals, members, networks, steps, since: Since::now() })
 }

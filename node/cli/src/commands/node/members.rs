@@ -46,10 +46,22 @@ pub(in crate::commands) async fn members(
     print(io, format, &members, Some(&stats))?;
     let has_problem = |it: &Member| {
         it.conflict
-            || matches!(it.state, MemberState::Failed | MemberState::Suspect)
+            || (matches!(it.state, MemberState::Failed | MemberState::Suspect)
+                && it.shut_down_us.is_none())
             || stats.link(it).is_some_and(|link| link.cut_off)
     };
     let problems = members.iter().filter(|member| has_problem(member)).count();
+    for member in members.iter().filter(|_| io.terminal.width.is_some()) {
+        if let Some((name, at_us)) = member.name.as_deref().zip(member.shut_down_us) {
+            let time = text::timestamp(at_us);
+            let [date, minute] = [0..10, 11..16].map(|part| time.get(part).unwrap_or_default());
+            writeln!(
+                io.out,
+                "Host {} was shut down at {minute} UTC on {date}.",
+                text::escaped(name)
+            )?;
+        }
+    }
     if problems > 0 && io.terminal.width.is_some() {
         let subject = if problems == 1 { "host needs" } else { "hosts need" };
         writeln!(io.out, "{problems} {subject} attention. Run `netdbctl doctor` for details.")?;

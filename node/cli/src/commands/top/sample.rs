@@ -160,6 +160,7 @@ pub(super) mod tests {
 
     pub(in super::super) fn member(name: &str, state: MemberState, rtt_us: Option<u64>) -> Member {
         Member {
+            shut_down_us: None,
             id: format!("{name:0<32}"),
             name: Some(name.to_owned()),
             address: "127.0.0.1:1".to_owned(),

@@ -23,7 +23,7 @@ use super::{
 use crate::linux::{
     attributes::{AttributeReader, Attributes},
     conntrack,
-    inject::Injector,
+    inject::{self, Injector},
     socket::Socket,
 };
 
@@ -51,7 +51,11 @@ pub(in super::super) fn trace(packets: &[TestPacket]) -> io::Result<Vec<Outcome>
             if packet.kind == PacketKind::Reply {
                 conntrack::add_udp(&mut table.0, packet.client_end(number), packet.server)?;
             }
-            if injector.inject(&packet.link, &packet.encode(number, nonce))? {
+            let bytes = packet.encode(number, nonce);
+            if packet.kind == PacketKind::Outgoing {
+                inject::send_from_host(packet.server.ip(), &bytes)?;
+            }
+            if packet.kind == PacketKind::Outgoing || injector.inject(&packet.link, &bytes)? {
                 sent.push((number, packet, outcome));
             }
             // One packet can cause hundreds of events.

@@ -111,8 +111,8 @@ impl Dropper {
         matches!(self.tool, Tool::Firewalld { .. } | Tool::Ufw)
     }
 
-    /// Returns the command that allows inbound traffic. With `is_inside`, the rule is limited to the
-    /// WireGuard link if the tool supports that.
+    /// Returns the command that allows inbound traffic, or outbound traffic if that was dropped. With `is_inside`, the
+    /// rule is limited to the WireGuard link if the tool supports that.
     pub fn open_port(&self, opening: Opening, is_inside: bool) -> Option<String> {
         self.barrier()?;
         let (protocol, port) = match opening {
@@ -120,9 +120,18 @@ impl Dropper {
             Opening::Tcp(port) => ("tcp", Some(port)),
             Opening::Esp => ("esp", None),
         };
+        let is_out = self.hook == Hook::Output;
+        let [way, ufw_link, flag, key] = if is_out {
+            ["out ", "out on", "-o", "oifname"]
+        } else {
+            ["", "in on", "-i", "iifname"]
+        };
+        let ufw_link = if is_inside { format!("{ufw_link} {LINK} ") } else { way.into() };
         let on = |word: &str| if is_inside { format!("{word} {LINK} ") } else { String::new() };
         let to = |words: &str| port.map(|port| format!("{words} {port} ")).unwrap_or_default();
         Some(match (&self.tool, port) {
+            // Only a policy that the administrator has written filters the host's own packets.
+            (Tool::Firewalld { .. }, _) if is_out => return None,
             (Tool::Firewalld { zone }, _) => {
                 let zone = zone.as_deref().filter(|zone| is_shell_safe(zone));
                 let zone = zone.map(|zone| format!("--zone={zone} ")).unwrap_or_default();
@@ -133,23 +142,25 @@ impl Dropper {
                 )
             }
             // Prepend the rule, so that it precedes any deny rules.
-            (Tool::Ufw, Some(port)) if !is_inside => format!("ufw prepend allow {port}/{protocol}"),
-            (Tool::Ufw, Some(port)) => {
-                format!("ufw prepend allow {}proto {protocol} to any port {port}", on("in on"))
+            (Tool::Ufw, Some(port)) if !is_inside => {
+                format!("ufw prepend allow {way}{port}/{protocol}")
             }
-            (Tool::Ufw, None) => format!("ufw prepend allow {}proto esp from any", on("in on")),
+            (Tool::Ufw, Some(port)) => {
+                format!("ufw prepend allow {ufw_link}proto {protocol} to any port {port}")
+            }
+            (Tool::Ufw, None) => format!("ufw prepend allow {ufw_link}proto esp from any"),
             (Tool::Iptables { .. }, _) => {
                 format!(
                     "{} {}-p {protocol} {}-j ACCEPT",
                     self.insert_command(),
-                    on("-i"),
+                    on(flag),
                     to("--dport")
                 )
             }
             _ => {
                 let what = port
                     .map_or("meta l4proto esp".into(), |port| format!("{protocol} dport {port}"));
-                format!("{} {}{what} accept", self.insert_command(), on("iifname"))
+                format!("{} {}{what} accept", self.insert_command(), on(key))
             }
         })
     }
@@ -225,6 +236,7 @@ impl Dropper {
                 let chain = match self.hook {
                     Hook::Prerouting => "PREROUTING",
                     Hook::Forward => "FORWARD",
+                    Hook::Output => "OUTPUT",
                     _ => "INPUT",
                 };
                 format!("{}{table} -I {chain}", self.name())

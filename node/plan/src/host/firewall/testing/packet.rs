@@ -13,7 +13,7 @@
 //! | `publish` | prerouting, dstnat - 10 | selects the backend of a published port |
 //! | `routing`, `input`, `forward`, `postrouting` | | show in the trace how far a packet came |
 //! | `delivered`, `forwarded` | input and postrouting, last | drop the packets that have passed |
-//! | `errors` | output, first | drops the ICMP errors and resets of firewalls that reject them |
+//! | `output` | output, first | switches tracing on for the host's own packets, and drops the ICMP errors and resets of firewalls that reject them |
 
 use alloc::{vec, vec::Vec};
 use core::net::{IpAddr, SocketAddr};
@@ -40,6 +40,7 @@ pub(super) const START: &str = "start";
 pub(super) const ROUTING: &str = "routing";
 pub(super) const INPUT: &str = "input";
 pub(super) const FORWARD: &str = "forward";
+pub(super) const OUTPUT: &str = "output";
 pub(super) const POSTROUTING: &str = "postrouting";
 pub(super) const DELIVERED: &str = "delivered";
 pub(super) const FORWARDED: &str = "forwarded";
@@ -94,6 +95,8 @@ pub enum PacketKind {
     Decrypted,
     /// The server's reply by UDP. The connection has to be entered into connection tracking first.
     Reply,
+    /// The first packet of a connection that the host itself opens. No link receives it.
+    Outgoing,
 }
 
 impl TestPacket {
@@ -164,16 +167,17 @@ pub fn test_chains(packets: &[TestPacket], nonce: [u8; 8]) -> Vec<(&'static str,
         match packet.kind {
             PacketKind::Decrypted => decrypt.push([is_it, set_port(packet.server.port())].concat()),
             PacketKind::Published(to) => publish.push([is_it, dnat_rule(to)].concat()),
-            PacketKind::First | PacketKind::Reply => {}
+            PacketKind::First | PacketKind::Reply | PacketKind::Outgoing => {}
         }
     }
-    let trace = vec![Expr::Immediate(vec![1], FIRST), Expr::Put(Target::Trace, FIRST)];
+    let trace = [is_test(), vec![Expr::Immediate(vec![1], FIRST), Expr::Put(Target::Trace, FIRST)]]
+        .concat();
     // An ICMP error has 8 bytes of header, and then the packet with its IPv4 or IPv6 header.
     let errors = [20, 40].map(|header| drop(has(8 + header + NONCE_OFFSET, &nonce)));
     let reset = drop(has(8, &sequence_number(nonce).wrapping_add(1).to_be_bytes()));
     let filter = |hook, priority, rules| chain(Kind::Filter, hook, priority, rules);
     let mut chains = vec![
-        (START, filter(Hook::Prerouting, FIRST_PRIORITY, vec![[is_test(), trace].concat()])),
+        (START, filter(Hook::Prerouting, FIRST_PRIORITY, vec![trace.clone()])),
         ("decrypt", filter(Hook::Prerouting, RAW + 5, decrypt)),
         (ROUTING, filter(Hook::Prerouting, LAST_PRIORITY, Vec::new())),
         (INPUT, filter(Hook::Input, FIRST_PRIORITY, Vec::new())),
@@ -182,8 +186,12 @@ pub fn test_chains(packets: &[TestPacket], nonce: [u8; 8]) -> Vec<(&'static str,
         (DELIVERED, filter(Hook::Input, LAST_PRIORITY, vec![drop(is_test())])),
         (FORWARDED, filter(Hook::Postrouting, LAST_PRIORITY, vec![drop(is_test())])),
         (
-            "errors",
-            filter(Hook::Output, FIRST_PRIORITY, errors.into_iter().chain([reset]).collect()),
+            OUTPUT,
+            filter(
+                Hook::Output,
+                FIRST_PRIORITY,
+                errors.into_iter().chain([reset, trace]).collect(),
+            ),
         ),
     ];
     // A NAT chain switches connection tracking on.

@@ -4,7 +4,7 @@ use alloc::{collections::BTreeSet, format, string::String};
 
 use super::{
     Dropper, TEST_TABLE, Tool,
-    packet::{DELIVERED, FORWARD, FORWARDED, INPUT, POSTROUTING, ROUTING, START},
+    packet::{DELIVERED, FORWARD, FORWARDED, INPUT, OUTPUT, POSTROUTING, ROUTING, START},
 };
 use crate::{
     host::firewall::{ENGINE_USER, Hook, Scope, TABLE, USER},
@@ -55,7 +55,7 @@ impl Outcome {
     /// Interprets the events of one packet, in their order.
     pub fn of(events: &[TraceEvent], family: Family, legacy: &LegacyTables) -> Self {
         let is_mark = |event: &TraceEvent| {
-            let marks = [START, ROUTING, INPUT, FORWARD, POSTROUTING, DELIVERED, FORWARDED];
+            let marks = [START, ROUTING, INPUT, FORWARD, OUTPUT, POSTROUTING, DELIVERED, FORWARDED];
             event.table == TEST_TABLE && marks.contains(&event.chain.as_str())
         };
         let last = events.iter().rposition(is_mark).and_then(|at| events.get(at..));
@@ -66,6 +66,7 @@ impl Outcome {
             ROUTING => return Self::Unrouted,
             INPUT => Hook::Input,
             FORWARD => Hook::Forward,
+            OUTPUT => Hook::Output,
             POSTROUTING => Hook::Postrouting,
             _ => Hook::Prerouting,
         };
@@ -98,7 +99,8 @@ fn identify_tool(drop: &TraceEvent, events: &[TraceEvent]) -> Tool {
     let is_iptables = *scope != Scope::Inet && ["filter", "mangle", "raw"].contains(&&**table);
     // The chains of iptables are upper case, and those of hand-written nft tables with the same name are not.
     let has_iptables_chain = |event: &TraceEvent| {
-        event.table == *table && ["INPUT", "FORWARD", "PREROUTING"].contains(&event.chain.as_str())
+        event.table == *table
+            && ["INPUT", "FORWARD", "OUTPUT", "PREROUTING"].contains(&event.chain.as_str())
     };
     match (table.as_str(), chain.as_str()) {
         (TABLE, USER) | (_, ENGINE_USER) => Tool::User { chain: chain.clone() },
@@ -134,7 +136,7 @@ impl LegacyTables {
     /// The tool that probably dropped a packet whose trace stops at a hook without a verdict.
     fn identify_tool(&self, hook: &Hook, family: Family, events: &[TraceEvent]) -> Option<Tool> {
         let tables: &[&str] = match hook {
-            Hook::Input | Hook::Forward => &["filter", "mangle"],
+            Hook::Input | Hook::Forward | Hook::Output => &["filter", "mangle"],
             _ => &["raw", "mangle"],
         };
         let table =

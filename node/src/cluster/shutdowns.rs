@@ -1,0 +1,97 @@
+//! Records that a host has stopped netnode in an orderly way, so that other hosts don't report its absence as a fault.
+//!
+//! A host writes its row as it stops, and deletes the row when it starts again. The rows are persistent, so they outlast a
+//! restart of their reader. Earlier releases replicate the table without reading it.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use netdb::{MemberInfo, MemberState, NetDb, NodeId, Stopped, WriteError};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use super::{
+    clock,
+    members::host_name_in,
+    rpc,
+    tables::{cluster_table, delete_if_present, text_by_node},
+};
+
+const TABLE: &str = "host-shutdowns";
+/// How long a stopping host waits for its disk.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The start of the year 10,000, which RFC 3339 can't express.
+const MAX_TIME_US: u64 = 253_402_300_800_000_000;
+
+/// The last shutdown of a host that is down.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Shutdown {
+    /// The host's name, which a restarted host doesn't know otherwise.
+    pub(crate) name: netdb::Name,
+    /// The cluster time.
+    pub(crate) at_us: u64,
+}
+
+impl Shutdown {
+    /// Describes the shutdown as the end of a sentence about its host.
+    pub(crate) fn describe(&self) -> String {
+        let time =
+            humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_micros(self.at_us))
+                .to_string();
+        let [date, minute] = [0..10, 11..16].map(|part| time.get(part).unwrap_or_default());
+        format!("was shut down at {minute} UTC on {date}")
+    }
+}
+
+/// Records that this host is stopping. If that fails, the other hosts report it as they report a crash.
+pub(crate) async fn record(db: &NetDb) {
+    let write = async {
+        let name = netdb::Name::new(&host_name_in(&db.members().await.ok()?, db.id())).ok()?;
+        let row = rpc::to_json(&Shutdown { name, at_us: clock::now_us(db).await });
+        cluster_table(db, TABLE).await.ok()?.upsert(db.id().0, row).await.ok()
+    };
+    if !matches!(timeout(WRITE_TIMEOUT, write).await, Ok(Some(_))) {
+        tracing::warn!("failed to tell the other hosts that this host is shutting down");
+    }
+}
+
+/// Deletes this host's row, also if it arrives later from a host that kept it while this host's disk was restored. Runs
+/// until the node stops.
+pub(crate) async fn withdraw(db: NetDb) -> Option<()> {
+    let table = cluster_table(&db, TABLE).await.ok()?;
+    let (mut changes, began_us) = (table.watch().await.ok()?, clock::now_us(&db).await);
+    loop {
+        let own = table.get_one(db.id().0).await.ok()?;
+        // A later row is that of the current shutdown.
+        if own
+            .and_then(|row| rpc::from_json::<Shutdown>(row.value()))
+            .is_some_and(|it| it.at_us <= began_us)
+            && let Err(error @ WriteError::Refused(_)) = delete_if_present(&table, &db.id().0).await
+        {
+            tracing::warn!(%error, "failed to delete the record of this host's last shutdown");
+        }
+        changes.next().await?;
+    }
+}
+
+/// The members that are down after an orderly shutdown.
+pub(crate) async fn list(
+    db: &NetDb,
+    members: &[MemberInfo],
+) -> Result<BTreeMap<NodeId, Shutdown>, Stopped> {
+    let is_down = |node| {
+        members.iter().any(|it| {
+            it.member.id == node
+                && matches!(it.state, MemberState::Failed | MemberState::Restarting)
+        })
+    };
+    let rows = text_by_node(&cluster_table(db, TABLE).await?)
+        .await?
+        .into_iter()
+        .filter(|(node, _)| is_down(*node));
+    let rows =
+        rows.filter_map(|(node, text)| Some((node, rpc::from_json::<Shutdown>(text.as_bytes())?)));
+    Ok(rows.filter(|(_, it)| it.at_us < MAX_TIME_US).collect())
+}

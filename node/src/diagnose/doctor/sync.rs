@@ -1,0 +1,72 @@
+//! Reports the scopes whose tables don't synchronise although other hosts have them.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use netdb::{Name, NetDb, Stopped};
+use netnode_api::doctor::{Cause, Finding};
+use tokio::time::Instant;
+
+use super::fault;
+use crate::runtime::tasks;
+
+const MAX_DELAY: Duration = Duration::from_secs(30);
+const PERIOD: Duration = Duration::from_secs(10);
+
+/// The time since which each scope has been waiting for a running host.
+#[derive(Clone, Default)]
+pub(crate) struct Unsynced(Arc<Mutex<BTreeMap<Name, Instant>>>);
+
+impl Unsynced {
+    pub(crate) fn start(db: &NetDb) -> Self {
+        let unsynced = Self::default();
+        tasks::periodic(
+            "the check of table synchronisation",
+            PERIOD,
+            (unsynced.clone(), db.clone()),
+            |(it, db)| Box::pin(async { it.examine(db).await.ok().map(drop) }),
+        );
+        unsynced
+    }
+
+    /// Records the state of the scopes, and returns a fault if some have waited for too long.
+    pub(super) async fn examine(&self, db: &NetDb) -> Result<Option<Finding>, Stopped> {
+        let scopes = db.networks().await?;
+        Ok(self
+            .waiting_for(scopes.iter().filter(|it| !it.synced && it.peers > 0).map(|it| &it.name)))
+    }
+
+    fn waiting_for<'a>(&self, scopes: impl Iterator<Item = &'a Name>) -> Option<Finding> {
+        let mut since = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        *since = scopes
+            .map(|name| (name.clone(), since.get(name).copied().unwrap_or_else(Instant::now)))
+            .collect();
+        let waited_s =
+            since.values().map(Instant::elapsed).max().filter(|it| *it >= MAX_DELAY)?.as_secs();
+        let what = format!(
+            "tables have not synchronised with a running host for {waited_s} seconds, so containers on other hosts may be \
+             unreachable. Run `netdbctl scope ls`, and check that large TCP transfers work between the hosts"
+        );
+        Some(fault(Cause::Blocked, what))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_scope_that_keeps_waiting_is_a_fault() {
+        let (unsynced, [one, two]) =
+            (Unsynced::default(), ["one", "two"].map(|it| Name::new(it).unwrap()));
+        for (scope, is_fault) in [(&one, false), (&two, false), (&one, false), (&one, true)] {
+            assert_eq!(unsynced.waiting_for([scope].into_iter()).is_some(), is_fault);
+            advance(MAX_DELAY).await;
+        }
+    }
+}
