@@ -248,10 +248,10 @@ async fn ping(
     let message =
         |sum: [u8; 2]| [&[request, 0][..], &sum, &id, &[0, 1], &padding, PAYLOAD].concat();
     let message = message(checksum(&message([0; 2])));
-    // An IPv4 raw socket also receives the IP header.
+    // An IPv4 raw socket also receives the IP header. Until it is connected, it receives the replies to other pings too.
     let is_reply = |bytes: &[u8]| {
-        let start = bytes.len().checked_sub(message.len());
-        bytes.ends_with(PAYLOAD) && start.and_then(|start| bytes.get(start)) == Some(&reply)
+        let own = bytes.len().checked_sub(message.len()).and_then(|start| bytes.get(start..));
+        own.is_some_and(|it| it.first() == Some(&reply) && it.get(4..) == message.get(4..))
     };
     for _ in 0..attempts {
         let started = Instant::now();
