@@ -117,6 +117,8 @@ async fn is_whole(node: &Node, said_by_old: &Path) {
         let mut policies = node.client().policies(None).await.unwrap().policies;
         // The container `web` was running when the state was archived.
         for policy in &mut policies {
+            // Release 0.2.0 reports no status.
+            assert_eq!(std::mem::take(&mut policy.status), Policy::UNUSED);
             policy
                 .notes
                 .retain(|it| it != "web matches no running container or service on the network");
