@@ -132,7 +132,7 @@ function learn(overview, allNetworks, services) {
   cluster.networks = [...networks.toSorted((one, other) => one.created_us - other.created_us), ...[...local].map((name) => ({ name, driver: 'local to its host' }))];
   cluster.colours = new Map(cluster.networks.map(({ name }, place) => [name, place]));
   const ofService = Map.groupBy(endpoints, (it) => `${it.network} ${it.service}`);
-  const blocked = new Set(cluster.problems.filter((it) => it.blocks).flatMap((it) => it.hosts));
+  cluster.blocked = new Set(cluster.problems.filter((it) => it.blocks).flatMap((it) => it.hosts));
   const isClosed = ({ name, host }) => cluster.closed.some((it) => it.host === host.id && it.what === name);
   cluster.services = services.map((service) => {
     const reported = ofService.get(`${service.network_name} ${service.name}`) ?? [];
@@ -143,7 +143,7 @@ function learn(overview, allNetworks, services) {
       if (it.host.state === 'failed') return 'host down';
       if (it.fault) return 'no network';
       if (!it.serves) return 'not ready';
-      if (blocked.has(it.host.id)) return 'unreachable';
+      if (cluster.blocked.has(it.host.id)) return 'unreachable';
       return isClosed(it) ? 'not listening' : '';
     };
     const backends = reported.map((it) => ({ ...it, trouble: troubleOf(it) })).sort((one, other) => Boolean(other.trouble) - Boolean(one.trouble) || byName(one, other));
@@ -345,7 +345,8 @@ function talker(box, boxes) {
   const note = service ? readiness(service) : containers.length ? `on ${listed(containers.map(({ host }) => host.name), 'host')}` : '';
   const hasNamesake = [...boxes].some((other) => other !== box && partsOf(other)[1] === name);
   const tone = service ? toneOf(service) : '';
-  return choice(subject, { class: `talker ${colour(network)} ${tone}`, 'data-name': box, title: `${name}, network ${network}` },
+  const hosts = (service?.reported ?? containers).map(({ host }) => host.id).join(' ');
+  return choice(subject, { class: `talker ${colour(network)} ${tone}`, 'data-name': box, 'data-hosts': hosts, title: `${name}, network ${network}` },
     make('b', {}, name), hasNamesake && make('small', {}, network), make('small', { class: tone && `said ${tone}` }, note));
 }
 
@@ -387,8 +388,13 @@ function drawArrows() {
     return box(name).side + (box(name).breadth * (all.indexOf(edge) + 1)) / (all.length + 1);
   };
   const [lines, labels] = [[], []];
-  const isLost = ({ to, denial }) => denial || boxes.get(to).classList.contains('bad');
-  const failure = ({ to }) => (cluster.services.some((it) => `${it.network_name} ${it.name}` === to && it.ready > it.blocked) ? 'partly fails' : 'fails');
+  // Every connection between the two boxes needs a blocked tunnel.
+  const isCutOff = ({ from, to }) => {
+    const [here, there] = [from, to].map((name) => boxes.get(name).dataset.hosts.split(' '));
+    return here.every((one) => there.every((other) => one && other && one !== other && (cluster.blocked.has(one) || cluster.blocked.has(other))));
+  };
+  const isLost = (edge) => edge.denial || isCutOff(edge) || boxes.get(edge.to).classList.contains('bad');
+  const failure = ({ from, to }) => (!isCutOff({ from, to }) && cluster.services.some((it) => `${it.network_name} ${it.name}` === to && it.ready > it.blocked) ? 'partly fails' : 'fails');
   const label = (edge) => edge.denial ?? (isLost(edge) ? failure(edge) : rate(edge.bytes));
   const isFree = ([x, y]) => labels.every((it) => Math.abs(it.x - x) > 62 || Math.abs(it.y - y) > 16);
   for (const edge of arrows) {

@@ -1,5 +1,6 @@
 //! The diagnosis of a host: findings, their causes, and commands that help.
 
+pub use netnode_fix::{Allow, Arguments, Firewall, Fix, Opening, Step};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -64,9 +65,12 @@ pub struct Finding {
     /// The hosts on which to run the command.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub place: Option<Place>,
-    /// Whether `netdbctl doctor --fix` runs the command automatically.
+    /// Whether `netdbctl doctor --fix` applies the remedy automatically.
     #[serde(default)]
     pub is_safe: bool,
+    /// The firewall rules that a safe command adds. `netdbctl doctor --fix` builds its own commands from them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fixes: Vec<Fix>,
     /// The name of the network that the fault affects, if the fault is specific to one network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,

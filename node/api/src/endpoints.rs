@@ -213,6 +213,9 @@ pub struct Endpoint {
     pub mac: String,
     /// The host ports that are forwarded to the endpoint, as `[ADDRESS:|INTERFACE:]HOSTPORT:PORT/PROTOCOL`.
     pub published: Vec<String>,
+    /// The host ports that Docker publishes for the endpoint's container, in the same format.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub docker_ports: Vec<String>,
     /// Whether the endpoint provides the container's default route.
     pub default_route: bool,
     /// The gateway priority. Among a container's endpoints with external connectivity, the endpoint with the highest

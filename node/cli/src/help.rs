@@ -159,6 +159,9 @@ Examples:
   netdbctl config show --json | jq '.[] | select(.origin.by != \"default\")'";
 
 pub(crate) const COMPLETIONS: &str = "\
+The names of containers, networks and services are completed if your user can
+access the control socket.
+
 Examples:
   netdbctl completions bash > /etc/bash_completion.d/netdbctl
   netdbctl completions zsh > /usr/local/share/zsh/site-functions/_netdbctl

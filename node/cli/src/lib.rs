@@ -9,6 +9,7 @@
 
 pub mod args;
 mod commands;
+pub mod completion;
 mod failure;
 mod help;
 mod layout;

@@ -5,6 +5,7 @@ use std::{io, process::ExitCode};
 use netnode_cli::{Io, run_with_version};
 
 fn main() -> ExitCode {
+    netnode_cli::completion::complete_if_asked();
     let (mut out, mut err) = (io::stdout().lock(), io::stderr().lock());
     let mut input = io::stdin().lock();
     let terminal = netnode_cli::terminal::Terminal::detect();

@@ -56,18 +56,11 @@ async fn unreachable_daemon_has_its_own_exit_code() {
 }
 
 #[tokio::test]
-async fn completions_include_commands_and_flags_for_every_shell() {
-    let words = ["status", "metrics", "peers", "--keep-going", "--jsonl"];
+async fn every_shell_has_a_script_that_asks_netdbctl_for_completions() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let (code, out, err) = run_line(&format!("netdbctl completions {shell}")).await;
         assert_eq!((code, err.as_str()), (exit::OK, ""));
-        for word in words {
-            // fish writes long options without their dashes.
-            assert!(
-                out.contains(word.trim_start_matches('-')),
-                "{word} is not in that for {shell}"
-            );
-        }
+        assert!(out.contains(completion::VARIABLE), "{shell}: {out}");
     }
     assert_eq!(run_line("netdbctl completions ksh93").await.0, exit::USAGE);
 }

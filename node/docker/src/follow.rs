@@ -12,6 +12,7 @@ use crate::{
     error::{CallError, Result, ignore_not_found},
     networks::MANAGED_LABEL,
     plan::{Claim, Snapshot, Step, steps},
+    reattach,
     registry::Registry,
     services::is_idle,
     state::StoredNetwork,
@@ -31,9 +32,15 @@ const MAX_ROUNDS: usize = 8;
 /// Keeps Docker's networks in sync with the cluster's. Never returns.
 pub(crate) async fn follow_networks(env: &Env, registry: &Registry) {
     let reconcile = async {
+        let mut has_reattached = false;
         loop {
             // A timeout triggers a reconciliation too.
             let _ = timeout(RECONCILE_INTERVAL, env.networks_changed.notified()).await;
+            // This runs in the same task, because a reconciliation may remove a network without containers.
+            reattach::resume(env).await;
+            if !has_reattached {
+                has_reattached = reattach::reattach_lost(env, registry).await.unwrap_or(false);
+            }
             let failed = match reconcile_networks(env, registry).await {
                 Ok(failed) => failed,
                 // If Docker is down, the event loop signals `networks_changed` after it has reconnected.
@@ -118,7 +125,11 @@ async fn apply_step(env: &Env, registry: &Registry, step: Step) -> Result<bool> 
 /// Removes a Docker network that is a duplicate or no longer exists in the cluster. A network that
 /// containers refer to is kept, and is recreated in the cluster when one of them starts.
 async fn remove_unused_network(env: &Env, id: &str) -> Result<bool> {
-    if !tables::is_synced(env).await? || !env.engine.containers_on(id).await?.is_empty() {
+    let is_awaited = env.state.reattachments().iter().any(|it| it.network == id);
+    if is_awaited
+        || !tables::is_synced(env).await?
+        || !env.engine.containers_on(id).await?.is_empty()
+    {
         return Ok(false);
     }
     env.engine.remove_network(id).await?;

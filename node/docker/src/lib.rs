@@ -68,6 +68,7 @@ mod ports;
 mod protocol;
 mod publish;
 mod queue;
+mod reattach;
 mod registry;
 mod retry;
 mod review;

@@ -29,6 +29,19 @@ pub(crate) struct StoredState {
     pub(crate) stops: BTreeMap<String, StopPeriod>,
     /// The IDs of containers with policy labels, each with the keys that it has under `deploy.labels` only.
     pub(crate) restricted: BTreeMap<String, BTreeSet<String>>,
+    /// The containers that must be connected to a network again.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) reattachments: Vec<Reattachment>,
+}
+
+/// A container that is about to be disconnected from a Docker network, or that has not been connected again.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Reattachment {
+    pub(crate) container: String,
+    pub(crate) name: String,
+    pub(crate) network: String,
+    /// The user's settings, in the format of the Engine API.
+    pub(crate) settings: serde_json::Value,
 }
 
 /// The link between a Docker network and its cluster network.
@@ -70,6 +83,10 @@ pub(crate) struct State {
 }
 
 impl State {
+    pub(crate) fn reattachments(&self) -> Vec<Reattachment> {
+        lock(&self.stored).reattachments.clone()
+    }
+
     /// Loads the saved state. An unreadable file counts as empty, because the Engine API can restore most of
     /// it.
     pub(crate) fn load(path: &Path) -> Self {

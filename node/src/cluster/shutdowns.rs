@@ -5,6 +5,7 @@
 
 use std::{
     collections::BTreeMap,
+    sync::atomic::{AtomicBool, Ordering},
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -24,6 +25,9 @@ const TABLE: &str = "host-shutdowns";
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The start of the year 10,000, which RFC 3339 can't express.
 const MAX_TIME_US: u64 = 253_402_300_800_000_000;
+
+/// Whether this process has begun to stop, so that the row is its own.
+static IS_STOPPING: AtomicBool = AtomicBool::new(false);
 
 /// The last shutdown of a host that is down.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -47,6 +51,7 @@ impl Shutdown {
 
 /// Records that this host is stopping. If that fails, the other hosts report it as they report a crash.
 pub(crate) async fn record(db: &NetDb) {
+    IS_STOPPING.store(true, Ordering::Relaxed);
     let write = async {
         let name = netdb::Name::new(&host_name_in(&db.members().await.ok()?, db.id())).ok()?;
         let row = rpc::to_json(&Shutdown { name, at_us: clock::now_us(db).await });
@@ -61,13 +66,10 @@ pub(crate) async fn record(db: &NetDb) {
 /// until the node stops.
 pub(crate) async fn withdraw(db: NetDb) -> Option<()> {
     let table = cluster_table(&db, TABLE).await.ok()?;
-    let (mut changes, began_us) = (table.watch().await.ok()?, clock::now_us(&db).await);
+    let mut changes = table.watch().await.ok()?;
     loop {
-        let own = table.get_one(db.id().0).await.ok()?;
-        // A later row is that of the current shutdown.
-        if own
-            .and_then(|row| rpc::from_json::<Shutdown>(row.value()))
-            .is_some_and(|it| it.at_us <= began_us)
+        if table.get_one(db.id().0).await.ok()?.is_some()
+            && !IS_STOPPING.load(Ordering::Relaxed)
             && let Err(error @ WriteError::Refused(_)) = delete_if_present(&table, &db.id().0).await
         {
             tracing::warn!(%error, "failed to delete the record of this host's last shutdown");

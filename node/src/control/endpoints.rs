@@ -318,6 +318,7 @@ pub(super) fn to_api(control: &Control, endpoint: &endpoints::Endpoint) -> Endpo
         addresses: local.addresses.iter().map(ToString::to_string).collect(),
         mac: local.mac.to_string(),
         published: local.published.iter().chain(hosted).map(ToString::to_string).collect(),
+        docker_ports: control.docker_ports(local.key.as_deref()),
         default_route: local.default_route,
         gw_priority: local.gw_priority,
         mtu: *mtu,

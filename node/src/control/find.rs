@@ -149,8 +149,8 @@ fn match_endpoint(
     let Endpoint { id, name, aliases, addresses, mac, backend, key, .. } = &endpoint;
     let backend = backend.as_ref().map(|backend| [&backend.task, &backend.service]);
     let mut called = [name].into_iter().chain(aliases).chain(backend.into_iter().flatten());
-    let port =
-        endpoint.published.iter().find(|port| port.parse().is_ok_and(|it| term.matches_port(&it)));
+    let mut ports = endpoint.published.iter().chain(&endpoint.docker_ports);
+    let port = ports.find(|port| port.parse().is_ok_and(|it| term.matches_port(&it)));
     let is_match = called.any(|name| term.matches_name(name))
         || term.matches_id(id)
         || term.matches_name(mac)

@@ -204,6 +204,7 @@ async fn start_components(
     tasks::stateless("the record of the last shutdown", db, crate::cluster::shutdowns::withdraw);
     Ok(Context {
         unsynced: crate::diagnose::Unsynced::start(db),
+        has_had_default_route: Arc::default(),
         db: db.clone(),
         networks,
         services,

@@ -149,6 +149,7 @@ impl PathTester {
         requests: &mut Requests,
         received: &mut mpsc::Receiver<ReceivedPacket>,
     ) {
+        let mut described_tests = self.handled_tests;
         loop {
             let due = self.paths.poll_timeout().into_iter().chain(self.losses.poll_timeout()).min();
             let due = due.map(|at| self.started + Duration::from_micros(at.0));
@@ -197,7 +198,10 @@ impl PathTester {
             self.drain_outputs();
             let retried = self.paths.take_retried();
             self.measure_loss(retried);
-            if self.paths.take_changed() | self.losses.take_changed() {
+            // A requested test may follow a change to this host's firewall, which the description of a fault names.
+            let is_requested =
+                std::mem::replace(&mut described_tests, self.handled_tests) != self.handled_tests;
+            if self.paths.take_changed() | self.losses.take_changed() | is_requested {
                 self.disable_faulty_offload().await;
                 self.publish_faults().await;
             }

@@ -3,11 +3,14 @@
 pub(crate) mod doctor;
 pub(crate) mod duplicates;
 mod endpoint_state;
+mod inside;
+mod obstacle;
 mod probe;
+mod uplink;
 mod way_out;
 pub(crate) mod why;
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::AtomicBool};
 
 use netdb::{MemberInfo, NetDb, NodeId};
 use netnode_docker::FoundContainer;
@@ -31,12 +34,24 @@ pub(crate) struct Context {
     pub(crate) wireguard: WireGuard,
     pub(crate) contacts: Contacts,
     pub(crate) unsynced: Unsynced,
+    /// Whether this host has had a default route since the daemon started.
+    pub(crate) has_had_default_route: Arc<AtomicBool>,
     /// The Docker plugin's configuration, if the plugin is enabled.
     pub(crate) docker: Option<netnode_docker::Config>,
     pub(crate) plugin_warnings: WarningStore,
 }
 
 impl Context {
+    /// The ports that Docker publishes for the container of the endpoint with this key.
+    pub(crate) fn docker_ports(&self, key: Option<&str>) -> Vec<String> {
+        let ports = self
+            .docker
+            .as_ref()
+            .zip(key)
+            .map(|(docker, key)| docker.inventory.read().other_paths(key).0.to_vec());
+        ports.unwrap_or_default()
+    }
+
     /// The containers of this host whose ports Docker publishes.
     async fn docker_publishers(&self) -> Vec<FoundContainer> {
         let Some(docker) = &self.docker else { return Vec::new() };

@@ -33,6 +33,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
 /// The retry interval for pings and DNS queries, and the time that a UDP probe waits for an error.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const PING_ATTEMPTS: usize = 3;
+/// The port of [`knock`] (discard, RFC 863).
+pub(super) const CLOSED_PORT: u16 = 9;
 /// The number of attempts per DNS query. They must outlast netnode's resolver, which reports a failure after
 /// 4.5 seconds.
 const DNS_ATTEMPTS: usize = 5;
@@ -130,6 +132,14 @@ pub(super) async fn ping_with(
     settle(ping(from, to, size, attempts).await)
 }
 
+/// Connects to a port that is probably closed. A refusal is an answer too.
+pub(super) async fn knock(from: &Arc<Namespace>, to: IpAddr) -> ProbeResult {
+    match timeout(2 * REPLY_TIMEOUT, probe(from, to, Some(CLOSED_PORT), Protocol::Tcp)).await {
+        Ok(ProbeResult::Refused) => ProbeResult::Sent,
+        result => result.unwrap_or(ProbeResult::TimedOut),
+    }
+}
+
 /// A container's addresses that don't lead to a bridge of the host.
 pub(super) fn overlay_addresses(catalog: &Catalog, locals: &[Local]) -> Vec<IpAddr> {
     let others = locals
@@ -177,12 +187,6 @@ pub(super) async fn connect_back_address(
     let source = db.source_of(member).await?.map(|at| at.ip().to_canonical());
     let own = db.info().await?.node.member.addr.ip();
     Ok(source.filter(|source| may_name(own, *source)))
-}
-
-/// Returns the source address that a container would use for `to`, without sending anything.
-pub(super) async fn source_address(from: &Arc<Namespace>, to: SocketAddr) -> Option<IpAddr> {
-    let socket = connected_socket(from, to, Type::DGRAM, socket2::Protocol::UDP).await.ok()?;
-    Some(socket.local_addr().ok()?.ip())
 }
 
 /// Asks a resolver for the records of one type.

@@ -8,20 +8,28 @@ use std::{
     sync::Arc,
 };
 
-use netnode_kernel::{Hop, Namespace, host_flows, host_link, next_hop, trace_packet};
+use netnode_kernel::{
+    Hop, HopLink, Namespace, Neighbour, flows_in, forwarded_hop, host_link, host_nets, neighbour,
+    next_hop, trace_packet,
+};
 use netnode_plan::{
     host::firewall::{
-        DOCKER_GATEWAY_BRIDGE,
-        testing::{Dropper, Outcome, PacketKind, TestPacket, Transport},
+        Flow, Hook,
+        testing::{Dropper, LINK_PREFIX, Outcome, PacketKind},
     },
     records::{LinkName, Protocol},
 };
 use tokio::task::spawn_blocking;
 
-use super::probe::Since;
+use super::{
+    inside::{self, Connection, Role},
+    obstacle::Obstacle,
+    probe::Since,
+    uplink,
+};
 
 /// The port with which the failure of a ping is traced.
-const TRACED_PORT: u16 = 443;
+pub(super) const TRACED_PORT: u16 = 443;
 const RESTART_DOCKER: &str = "Run `systemctl restart docker`";
 
 /// A probe that has just failed.
@@ -46,29 +54,28 @@ impl FailedProbe {
 /// The place at which a packet ends.
 #[derive(Clone, Debug)]
 pub(super) enum End {
-    /// The packet doesn't leave the container, or leaves it through a tunnel with this name.
-    Container(Option<LinkName>),
+    /// The container's own settings stop the packet or its reply.
+    Container(Obstacle),
+    /// The packet enters a tunnel inside the container.
+    Tunnel(LinkName),
+    /// The packet leaves the container for this bridge, but the host doesn't track it.
+    Bridge(LinkName),
+    /// The destination is another machine on this bridge.
+    Bridged(LinkName),
     /// A link, address, route or NAT rule of the host is wrong.
     Obstacle(Obstacle),
     /// A firewall drops the packet after it has arrived on this bridge.
     Firewall(Dropper, LinkName),
+    /// A firewall drops the reply.
+    ReplyDropped(Dropper),
     /// The packet reaches the host itself.
     Delivered,
-    /// The packet leaves the host on this interface.
-    Left(LinkName),
+    /// The packet leaves the host on this route.
+    Left(Hop),
     /// The reply reaches the host, but not the container's socket.
     Returned,
     /// The packet doesn't pass through a bridge of the host, or the tests are inconclusive.
     Unknown,
-}
-
-/// A fault of the host, described without the names of the host and the container.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Obstacle {
-    /// The cause in the JSON output of `why`.
-    pub(super) cause: &'static str,
-    pub(super) what: String,
-    pub(super) advice: String,
 }
 
 /// Follows the packets of a probe that has just failed. `overlays` are the container's addresses that don't lead
@@ -82,34 +89,53 @@ pub(super) async fn follow(
     let work = move || {
         let hop = next_hop(Some(&container), probe.to).filter(|it| !it.is_local)?;
         if hop.link.is_tunnel {
-            return Some(End::Container(Some(hop.link.name)));
+            return Some(End::Tunnel(hop.link.name));
         }
         let client = hop.source.filter(|it| !overlays.contains(it))?;
-        Some(match check_links(&hop, client, probe.to)? {
-            Ok(bridge) => pass_host(bridge, client, probe),
-            Err(obstacle) => End::Obstacle(obstacle),
-        })
+        let connection =
+            Connection { client, server: probe.traced(), is_udp: probe.protocol == Protocol::Udp };
+        let bridge = match check_links(&container, &hop, connection) {
+            Ok(bridge) => bridge,
+            Err(end) => return Some(end),
+        };
+        let end = pass_host(&bridge, connection, probe);
+        if matches!(end, End::Obstacle(_) | End::Firewall(..) | End::ReplyDropped(_)) {
+            return Some(end);
+        }
+        Some(
+            inside::check_firewall(&container, (&hop, Role::Client), connection)
+                .map_or(end, End::Container),
+        )
     };
-    spawn_blocking(work).await.ok().flatten().unwrap_or(End::Unknown)
+    match spawn_blocking(work).await.ok().flatten().unwrap_or(End::Unknown) {
+        End::Left(hop) if !probe.is_refused => {
+            uplink::check_hop(hop.clone(), probe.to).await.map_or(End::Left(hop), End::Obstacle)
+        }
+        end => end,
+    }
 }
 
-/// Traces a connection's first packet through this host's firewalls, as if it had arrived on `link`. Blocks the thread.
-pub(super) fn trace(
-    link: LinkName,
-    client: IpAddr,
-    server: SocketAddr,
-    protocol: Protocol,
-) -> Outcome {
-    let transport = if protocol == Protocol::Udp { Transport::Udp } else { Transport::Tcp };
-    trace_packet(TestPacket { link, client, server, transport, kind: PacketKind::First })
-        .unwrap_or(Outcome::Unknown)
+/// Traces a packet through this host's firewalls, as if it had arrived on `link`. Blocks the thread.
+pub(super) fn trace(link: &LinkName, connection: Connection, kind: PacketKind) -> Outcome {
+    trace_packet(connection.packet(link, kind)).unwrap_or(Outcome::Unknown)
 }
 
-/// Checks the veth pair, the bridge, its address and the route back, and returns the bridge.
-fn check_links(hop: &Hop, client: IpAddr, to: IpAddr) -> Option<Result<LinkName, Obstacle>> {
+/// Checks the veth pair, the bridge, its address and the route back. Returns the bridge.
+fn check_links(container: &Namespace, hop: &Hop, connection: Connection) -> Result<HopLink, End> {
+    let (client, to) = (connection.client, connection.server.ip());
     let fail =
-        |cause, what, advice: &str| Some(Err(Obstacle { cause, what, advice: advice.to_owned() }));
-    let port = host_link(hop.link.peer?).filter(|it| it.peer == Some(hop.link.index))?;
+        |cause, what: String, advice: &str| Err(End::Obstacle(Obstacle::new(cause, what, advice)));
+    let Some(port) = hop.link.peer.and_then(host_link).filter(|it| it.peer == Some(hop.link.index))
+    else {
+        let what = format!(
+            "packets for {to} are routed to {}, which doesn't lead to the host",
+            hop.link.name
+        );
+        let obstacle =
+            Obstacle::new("no-route", what, "Check `ip rule` and `ip route` there, and any VPN");
+        // An interface that is no veth may be another program's macvlan.
+        return Err(hop.link.peer.map_or(End::Unknown, |_| End::Container(obstacle)));
+    };
     let Some(bridge) = port.bridge.filter(|_| port.is_running).and_then(host_link) else {
         let how = if port.is_running { "is not on any bridge" } else { "is down" };
         return fail(
@@ -118,7 +144,7 @@ fn check_links(hop: &Hop, client: IpAddr, to: IpAddr) -> Option<Result<LinkName,
             "Restart the container",
         );
     };
-    let name = bridge.name;
+    let name = &bridge.name;
     if !bridge.is_running {
         return fail(
             "link",
@@ -126,96 +152,189 @@ fn check_links(hop: &Hop, client: IpAddr, to: IpAddr) -> Option<Result<LinkName,
             &format!("Run `ip link set {name} up`"),
         );
     }
-    let is_hosts = |address| next_hop(None, address).is_some_and(|it| it.is_local);
-    match hop.gateway {
-        Some(IpAddr::V6(gateway)) if gateway.is_unicast_link_local() => {}
-        Some(gateway) if !is_hosts(gateway) => {
-            let advice = format!(
-                "{RESTART_DOCKER}, and keep NetworkManager and systemd-networkd away from the bridge"
-            );
-            return fail(
-                "gateway",
-                format!("bridge {name} has lost the gateway address {gateway}"),
-                &advice,
-            );
-        }
-        None if !is_hosts(to) => {
-            let what = format!(
-                "{to} is in the subnet of bridge {name}, so packets for it never leave that bridge"
-            );
-            let advice = "If the address belongs to another machine, recreate the bridge's network with another subnet";
-            return fail("subnet-overlap", what, advice);
-        }
-        _ => {}
+    if let Some(end) = check_gateway(container, (hop, &bridge), connection) {
+        return Err(end);
     }
     let back = next_hop(None, client).map(|it| it.link.name);
-    if back.as_ref() != Some(&name) {
+    if back.as_ref() != Some(name) {
         let way = back.map_or("have no route".to_owned(), |link| format!("are routed to {link}"));
         let advice = "Look for a VPN's rule or a missing route with `ip rule` and `ip route show table all`, and \
                       exempt the bridge's subnet from the VPN";
         return fail("reverse-route", format!("replies for bridge {name} {way}"), advice);
     }
-    Some(Ok(name))
+    Ok(bridge)
+}
+
+/// Checks that the container's next hop is the host.
+fn check_gateway(
+    container: &Namespace,
+    (hop, bridge): (&Hop, &HopLink),
+    connection: Connection,
+) -> Option<End> {
+    let (to, name) = (connection.server.ip(), &bridge.name);
+    let is_hosts = |address| next_hop(None, address).is_some_and(|it| it.is_local);
+    Some(
+        match (hop.gateway, neighbour(Some(container), hop.link.index, hop.gateway.unwrap_or(to))) {
+            (Some(gateway), Some(Neighbour::Static(mac)))
+                if Some(mac) != bridge.mac && is_hosts(gateway) =>
+            {
+                let what = format!(
+                    "a static neighbour entry sends the packets for the gateway {gateway} to {mac}"
+                );
+                let advice =
+                    format!("Run `ip neighbour delete {gateway} dev {}` there", hop.link.name);
+                End::Container(Obstacle::new("inside-container", what, advice))
+            }
+            (Some(IpAddr::V6(gateway)), _) if gateway.is_unicast_link_local() => return None,
+            (gateway, _) if is_hosts(gateway.unwrap_or(to)) => return None,
+            (Some(gateway), _) => {
+                if let Some(right) = gateway_on(name, connection.client) {
+                    let what = format!(
+                        "the route to {to} leads to {gateway} instead of the gateway {right}"
+                    );
+                    return Some(End::Container(Obstacle::new(
+                        "no-route",
+                        what,
+                        "Check `ip route` there",
+                    )));
+                }
+                let what = format!("bridge {name} has lost the gateway address {gateway}");
+                let advice = format!(
+                    "{RESTART_DOCKER}, and keep NetworkManager and systemd-networkd away from the bridge"
+                );
+                End::Obstacle(Obstacle::new("gateway", what, advice))
+            }
+            (None, Some(Neighbour::Silent)) => {
+                let what = format!(
+                    "{to} is in the subnet of bridge {name}, where no container has that address"
+                );
+                let advice = "If the address belongs to another machine, recreate the bridge's network with another subnet";
+                End::Obstacle(Obstacle::new("subnet-overlap", what, advice))
+            }
+            (None, _) => End::Bridged(name.clone()),
+        },
+    )
+}
+
+/// The host's IPv4 address on a bridge, if it still has one in the client's subnet.
+fn gateway_on(bridge: &LinkName, client: IpAddr) -> Option<IpAddr> {
+    let mut all = host_nets().ok()?.addresses.into_iter();
+    all.find(|(link, net)| link == bridge && net.contains(&client) && client.is_ipv4())
+        .map(|(_, net)| net.addr())
 }
 
 /// Checks the host's route, firewalls and NAT.
-fn pass_host(bridge: LinkName, client: IpAddr, probe: FailedProbe) -> End {
-    let FailedProbe { to, port, protocol, is_refused, since } = probe;
-    let obstacle = |cause, what, advice: &str| {
-        End::Obstacle(Obstacle { cause, what, advice: advice.to_owned() })
-    };
-    let Some(onward) = next_hop(None, to) else {
-        return obstacle(
-            "no-route",
-            format!("the host has no route to {to}"),
-            "Check its default route with `ip route`",
-        );
-    };
-    let outcome = trace(bridge.clone(), client, probe.traced(), protocol);
-    let Ok(mut flows) = host_flows(client, to, |port| since.has_port(port)) else {
+fn pass_host(bridge: &HopLink, connection: Connection, probe: FailedProbe) -> End {
+    let (FailedProbe { to, port, is_refused, since, .. }, name) = (probe, &bridge.name);
+    let obstacle =
+        |cause, what: String, advice: &str| End::Obstacle(Obstacle::new(cause, what, advice));
+    let Some(own) = next_hop(None, to) else { return End::Obstacle(uplink::no_route(to)) };
+    let outcome = trace(name, connection, PacketKind::First);
+    let Ok(mut flows) = flows_in(None, (connection.client, to), |port| since.has_port(port)) else {
         return End::Unknown;
     };
     flows.retain(|it| it.front.port() == port.unwrap_or(0));
+    let redirect = |to: String| {
+        let what = format!("a NAT rule redirects packets for {} to {to}", probe.traced());
+        obstacle("redirect", what, "Start the server that the rule is for, or remove the rule")
+    };
     match outcome {
-        Outcome::Dropped(dropper) => End::Firewall(dropper, bridge),
-        Outcome::Unrouted => {
-            let advice = format!(
-                "Check `sysctl net.ipv4.ip_forward net.ipv4.conf.{bridge}.forwarding` and `ip rule`"
-            );
-            obstacle(
-                "no-route",
-                format!("the host doesn't forward packets from bridge {bridge}"),
-                &advice,
-            )
-        }
+        Outcome::Dropped(dropper) => End::Firewall(dropper, name.clone()),
+        Outcome::Unrouted => End::Obstacle(unrouted(name)),
         Outcome::Unknown => End::Unknown,
         // A reset deletes the entry of its connection, and the trace of a ping doesn't meet the rules for ICMP.
         _ if flows.is_empty() && !is_refused => {
-            if port.is_some() {
-                End::Container(None)
-            } else {
-                End::Unknown
+            port.map_or(End::Unknown, |_| End::Bridge(name.clone()))
+        }
+        Outcome::Delivered if own.is_local => End::Delivered,
+        Outcome::Delivered => redirect("the host itself".to_owned()),
+        // Published ports are NAT rules too.
+        Outcome::Translated(_) if own.is_local => End::Unknown,
+        Outcome::Translated(other) => redirect(other.to_string()),
+        Outcome::Forwarded => {
+            let onward = forwarded_hop(connection.client, bridge.index, to).unwrap_or(own.clone());
+            if onward.link.index != own.link.index && !flows.iter().any(|it| it.is_answered) {
+                let what = format!(
+                    "a routing rule sends the packets from bridge {name} to {}, where nothing answers, whereas the \
+                     host's own packets take {}",
+                    onward.link.name, own.link.name
+                );
+                return obstacle(
+                    "no-route",
+                    what,
+                    "Check `ip rule`, and the VPN that the rule is for",
+                );
             }
+            check_return(name, onward, connection, &flows)
         }
-        Outcome::Delivered if onward.is_local => End::Delivered,
-        Outcome::Delivered => {
-            let what =
-                format!("a NAT rule redirects packets for {} to the host itself", probe.traced());
-            obstacle("redirect", what, "Start the proxy that the rule is for, or remove the rule")
+    }
+}
+
+/// The obstacle of a packet from a bridge that the kernel refuses to route.
+pub(super) fn unrouted(bridge: &LinkName) -> Obstacle {
+    let advice = format!(
+        "Check `sysctl net.ipv4.ip_forward net.ipv4.conf.{bridge}.forwarding` and `ip rule`"
+    );
+    Obstacle::new(
+        "no-route",
+        format!("the host doesn't forward packets from bridge {bridge}"),
+        advice,
+    )
+}
+
+/// Checks that the replies to a forwarded packet can return.
+fn check_return(bridge: &LinkName, onward: Hop, connection: Connection, flows: &[Flow]) -> End {
+    // A reset deletes the entry that tells how the reply was addressed.
+    let Some(first) = flows.first() else { return End::Left(onward) };
+    let is_answered = flows.iter().any(|it| it.is_answered);
+    let foreign =
+        |it: &&Flow| !is_answered && !next_hop(None, it.back).is_some_and(|it| it.is_local);
+    match flows.iter().find(foreign) {
+        Some(flow) if flow.back != flow.from => {
+            let what = format!(
+                "a NAT rule gives the packets the source {}, which the host doesn't have",
+                flow.back
+            );
+            return End::Obstacle(Obstacle::new(
+                "no-nat",
+                what,
+                "Correct or remove that SNAT rule",
+            ));
         }
-        Outcome::Forwarded if flows.iter().any(|it| it.is_answered) => End::Returned,
-        Outcome::Forwarded
-            if bridge.as_str() == DOCKER_GATEWAY_BRIDGE
-                && flows.iter().any(|it| it.to == it.front && it.back == it.from) =>
-        {
+        // The router may know the way back to a routed network.
+        Some(_) if bridge.as_str().starts_with(LINK_PREFIX) => return End::Left(onward),
+        Some(_) => {
             let what = format!(
                 "packets from bridge {bridge} leave without NAT, so their replies can't return"
             );
             let advice = format!(
-                "{RESTART_DOCKER} to restore its rules, and check that its `iptables` setting is on"
+                "{RESTART_DOCKER} if its rules were flushed. Check that its `iptables` setting and the network's \
+                 `enable_ip_masquerade` are on, and that no rule exempts the bridge from NAT"
             );
-            obstacle("no-nat", what, &advice)
+            return End::Obstacle(Obstacle::new("no-nat", what, advice));
         }
-        Outcome::Forwarded => End::Left(onward.link.name),
+        _ => {}
+    }
+    let back = Some(first.back).filter(|it| *it != connection.client);
+    match trace(
+        &onward.link.name,
+        connection,
+        back.map_or(PacketKind::Reply, PacketKind::MasqueradedReply),
+    ) {
+        // The host records a reply before most rules see it.
+        Outcome::Dropped(dropper) if is_answered || dropper.hook == Hook::Prerouting => {
+            End::ReplyDropped(dropper)
+        }
+        Outcome::Unrouted if is_answered => {
+            let link = &onward.link.name;
+            let advice = format!("Check `sysctl net.ipv4.conf.{link}.forwarding` and `ip rule`");
+            End::Obstacle(Obstacle::new(
+                "no-route",
+                format!("the host doesn't forward the replies from {link}"),
+                advice,
+            ))
+        }
+        _ if is_answered => End::Returned,
+        _ => End::Left(onward),
     }
 }

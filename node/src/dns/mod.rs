@@ -207,6 +207,12 @@ impl Dns {
         (self.forwarder.upstreams(), self.forwarder.dead_upstreams().await)
     }
 
+    /// Rereads the host's `resolv.conf`, so that a diagnosis doesn't name an outdated resolver.
+    pub(crate) async fn reload_upstreams(&self) {
+        let Self { settings, store, forwarder, .. } = self.clone();
+        tasks::blocking(move || upstreams::reload(&settings, &store, &forwarder)).await;
+    }
+
     /// The host's upstream resolvers.
     pub(crate) fn upstreams(&self) -> Vec<SocketAddr> {
         self.forwarder.upstreams()

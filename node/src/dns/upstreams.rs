@@ -22,26 +22,28 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// Creates the forwarder, and spawns a task that keeps its upstreams and the search list in sync with
 /// `resolv.conf`.
 pub(super) fn forwarder(settings: &Settings, store: &Arc<NameStore>) -> Forwarder {
-    let (upstreams, ours) = (settings.upstreams.clone(), settings.listen);
-    let follows = upstreams.is_empty();
+    let upstreams = settings.upstreams.clone();
     let forwarder =
         Forwarder::new(netnode_dns::Settings { upstreams, ..netnode_dns::Settings::default() });
-    let (following, store) = (forwarder.clone(), Arc::clone(store));
-    let read = move || {
-        let text = read_host_resolv_conf();
-        store.set_search_domains(resolv_conf::search_domains(&text));
-        let is_ours = |address: IpAddr| ours.is_some_and(|ours| ours.ip() == address);
-        let servers = resolv_conf::upstreams(&text, is_ours, interface_index);
-        store.set_name_servers(servers.clone());
-        if follows {
-            following.set_upstreams(servers);
-        }
-    };
-    read();
-    tasks::periodic("the resolv.conf monitor", RELOAD_INTERVAL, read, |read| {
-        Box::pin(tasks::blocking(read.clone()).map(Some))
+    reload(settings, store, &forwarder);
+    let handles = (settings.clone(), Arc::clone(store), forwarder.clone());
+    tasks::periodic("the resolv.conf monitor", RELOAD_INTERVAL, handles, |handles| {
+        let (settings, store, forwarder) = handles.clone();
+        Box::pin(tasks::blocking(move || reload(&settings, &store, &forwarder)).map(Some))
     });
     forwarder
+}
+
+/// Applies the host's `resolv.conf`. Blocks the thread.
+pub(super) fn reload(settings: &Settings, store: &NameStore, forwarder: &Forwarder) {
+    let text = read_host_resolv_conf();
+    store.set_search_domains(resolv_conf::search_domains(&text));
+    let is_ours = |address: IpAddr| settings.listen.is_some_and(|ours| ours.ip() == address);
+    let servers = resolv_conf::upstreams(&text, is_ours, interface_index);
+    store.set_name_servers(servers.clone());
+    if settings.upstreams.is_empty() {
+        forwarder.set_upstreams(servers);
+    }
 }
 
 /// Reads the host's `resolv.conf`. An unreadable file counts as empty.

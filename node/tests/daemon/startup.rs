@@ -139,3 +139,8 @@ fn cli_shows_the_last_startup_error_until_the_daemon_starts() {
     host.stop();
     assert!(host.ctl("doctor").err.contains("is netnode running?"));
 }
+
+#[test]
+fn a_command_of_netdbctl_is_referred_to_that_program() {
+    assert!(refused(&Host::bare("a"), &["doctor"], 2).contains("run `netdbctl doctor` instead"));
+}

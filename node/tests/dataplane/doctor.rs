@@ -129,7 +129,9 @@ fn blocked_gossip_is_reported_as_one_firewall_fault_and_fixed() {
     let (code, out) = typed(&lab, 2, &daemons[2], &["--fix"]);
     assert_eq!(code, 0, "{out}");
     assert!(
-        out.contains("no faults: 2 other hosts up, 0 tunnels tested; no running container"),
+        out.ends_with(
+            "no faults: 2 other hosts up, 0 tunnels tested; no running container to test\n"
+        ),
         "{out}"
     );
 }

@@ -122,6 +122,10 @@ fn duplicate_host_name_tells_the_newer_host_to_rename() {
     });
     assert!(first(&daemons[1], Cause::Copy).what.contains("Rename this host"));
     assert_eq!(first(&daemons[0], Cause::Copy).place, Some(Place::There));
+    daemons[1].stop();
+    daemons[1].add_flags(&["--name", "renamed"]);
+    daemons[1].start();
+    until("the remedy works", || daemons.iter().all(|daemon| faults(daemon).is_empty()));
 }
 
 #[test]

@@ -61,6 +61,7 @@ mod mesh_routes;
 mod moves;
 mod names;
 mod neighbours;
+mod obstacles;
 mod one_number;
 mod one_vni;
 mod outbound;

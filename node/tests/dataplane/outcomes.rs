@@ -10,10 +10,23 @@ use crate::{
     doctor::{doctor, faults},
     lab::{by_hand, in_shell},
     outbound::Site,
+    resolvers::{Dnsmasq, has},
 };
 
+/// Two hosts, the first of which has the outside host as its gateway and resolver.
+pub(crate) fn online_site(test: &str) -> Option<(Site, Dnsmasq)> {
+    let mut site = Site::new(test, 2).filter(|_| has("dnsmasq", "dnsmasq-base", test))?;
+    let resolver = Dnsmasq::at(site.outside(), "192.0.2.3", &[]);
+    by_hand(site.outside(), "ip address add 198.51.100.1/32 dev eth0");
+    by_hand(site.host(0), "ip route add default via 192.0.2.3");
+    site.daemons[0].stop();
+    site.daemons[0].set("NETNODE_DNS_RESOLVERS", "192.0.2.3");
+    site.daemons[0].start();
+    Some((site, resolver))
+}
+
 /// A shell line that adds a chain with one rule to a namespace.
-fn chain(hook: &str, rule: &str) -> String {
+pub(crate) fn chain(hook: &str, rule: &str) -> String {
     format!(
         "nft 'add table inet t; add chain inet t c {{ type filter hook {hook} priority 0; }}; add rule inet t c {rule}'"
     )
@@ -22,14 +35,13 @@ fn chain(hook: &str, rule: &str) -> String {
 #[test]
 fn doctor_says_what_it_tested_and_reports_packets_that_vanish() {
     let test = "doctor_says_what_it_tested_and_reports_packets_that_vanish";
-    let Some(site) = Site::new(test, 2) else { return };
+    let Some((site, _resolver)) = online_site(test) else { return };
     run(&site, 0, "doctor", 0, &["no running container to test"]);
-    by_hand(site.host(0), "ip route add default via 192.0.2.3");
     let app = attach(&site, 0, "app", "-n web -p 8080:80");
     attach(&site, 0, "job", "-n web --egress none");
     let servers = ["one", "two"].map(|name| attach(&site, 1, name, "-n web"));
     attach(&site, 1, "closed", "-n web --allow none");
-    let expected = Tested { containers: 2, names: 2, exits: 1, peers: 4, ports: 2 };
+    let expected = Tested { containers: 2, names: 2, exits: 2, peers: 4, ports: 2 };
     until("all probes pass", || {
         let found = doctor(&site.daemons[0]);
         found.tested == expected && found.findings.iter().all(|it| !it.is_fault)
@@ -67,7 +79,14 @@ fn a_firewall_that_drops_outgoing_packets_is_named_and_opened() {
     attach(&site, 1, "db", "-n web");
     let why = format!("why app {}:80", addresses_of(&site, 1, "db")[0]);
     in_shell(site.host(0), &chain("output", "udp dport 4789 drop"));
-    run(&site, 0, &why, 1, &["inet t/c on host n0 blocks outgoing traffic to UDP port 4789"]);
+    run(&site, 0, &why, 1, &["on host n0, inet t/c blocks outgoing traffic to UDP port 4789"]);
+    run(
+        &site,
+        1,
+        &format!("why db {}:80", addresses_of(&site, 0, "app")[0]),
+        1,
+        &["on host n0, inet t/c blocks"],
+    );
     let found = faults(&site.daemons[0]);
     assert!(
         matches!(&found[..], [it] if it.what.starts_with("inet t/c blocks outgoing")),
@@ -91,7 +110,8 @@ fn a_host_that_was_shut_down_is_a_note_and_a_host_that_vanished_is_a_fault() {
     site.daemons[0].stop();
     site.daemons[0].start();
     until("the other host has failed", || other(&site).state == MemberState::Failed);
-    run(&site, 0, "doctor", 0, &["note down: host n1 was shut down at"]);
+    let said = run(&site, 0, "doctor", 0, &["note down: host n1 was shut down at"]);
+    assert!(!said.contains("reclaim"), "{said}");
     run(&site, 0, "hosts", 0, &["n1\tfailed"]);
 
     site.daemons[1].start();
@@ -100,6 +120,7 @@ fn a_host_that_was_shut_down_is_a_note_and_a_host_that_vanished_is_a_fault() {
             && !run(&site, 0, "table dump --json", 0, &[]).contains("at_us")
     });
     site.daemons[1].kill();
+    run(&site, 0, "doctor", 1, &["this host is isolated"]);
     until("the other host has failed", || other(&site).state == MemberState::Failed);
     run(&site, 0, "doctor", 1, &["this host is isolated"]);
 }

@@ -192,3 +192,18 @@ fn a_host_with_an_overlapping_bridge_attaches_once_the_bridge_is_removed() {
     second.ask(second.client.remove_network("local")).unwrap();
     until("the host is attached", || second.ask(second.client.endpoints()).unwrap().len() == 1);
 }
+
+#[test]
+fn the_remedy_for_another_pod_networks_route_works() {
+    let Some(site) = Site::new("the_remedy_for_another_pod_networks_route_works", 2) else {
+        return;
+    };
+    create(&site, "pods", false);
+    let (client, server) =
+        (pod(&site, 0, "pods", "client", &[]), pod(&site, 1, "pods", "server", &[]));
+    by_hand(site.host(0), &format!("ip route add {} via 192.0.2.3", server.addresses[0]));
+    let found = crate::doctor::first(&site.daemons[0], netnode_api::doctor::Cause::Routes);
+    by_hand(site.host(0), &found.command.unwrap());
+    until("the fault is gone", || crate::doctor::faults(&site.daemons[0]).is_empty());
+    seen_by((server.addresses[0], 80), &client.netns);
+}

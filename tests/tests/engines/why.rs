@@ -1,7 +1,11 @@
 //! `netdbctl why` and `doctor` account for Docker's own published ports, gateway and container states.
 
 use anyhow::ensure;
-use netdb_tests::{engines::Engines, node::Node, wait::until};
+use netdb_tests::{
+    engines::{Engines, Machine},
+    node::Node,
+    wait::until,
+};
 
 use crate::{docker::CREATE, outside::Outside};
 
@@ -45,6 +49,8 @@ async fn dockers_ports_gateway_and_states_are_explained() {
         ("why outside 9093", 0, "Docker container plain"),
         ("why outside web:9091", 1, "listens on 80 instead of port 81"),
         ("why outside web:9092", 1, "published only on 127.0.0.1"),
+        ("find 9090", 0, "publishes 9090-9091:80-81/tcp"),
+        ("doctor", 0, "and 2 published ports"),
         ("doctor", 0, "published port 9091/tcp forwards to container web"),
     ] {
         expect(node, line, code, text).await;
@@ -73,6 +79,8 @@ async fn a_broken_way_out_is_told_from_a_firewall(mut engines: Engines) {
     let said = until("the container has a way out", is_healthy).await.unwrap().stdout;
     assert!(said.contains("tested DNS, the way out from 1 container"), "{said}");
 
+    a_blocked_docker_port_is_a_fault(machine, node).await;
+
     let gateway =
         machine.shell("ip -4 -o address show docker_gwbridge | awk '{ print $4 }'").await.unwrap();
     let port = machine
@@ -80,7 +88,7 @@ async fn a_broken_way_out_is_told_from_a_firewall(mut engines: Engines) {
         .await
         .unwrap();
     let vpn = "ip link add vpn up type veth peer name vpn1 && ip link set vpn1 up && ip route add default dev vpn table 52 && \
-               ip route add throw 192.0.2.0/24 table 52 && ip route add throw 198.51.100.0/24 table 52 && ip rule add pref 5270 lookup 52";
+               ip route add throw 192.0.2.0/24 table 52 && ip rule add pref 5270 lookup 52";
     for (fault, repair, cause) in [
         (
             &*format!("ip address del {gateway} dev docker_gwbridge"),
@@ -93,6 +101,12 @@ async fn a_broken_way_out_is_told_from_a_firewall(mut engines: Engines) {
             "is not on any bridge",
         ),
         (vpn, "ip rule del pref 5270", "replies for bridge docker_gwbridge are routed to vpn"),
+        (
+            "iptables -t raw -I PREROUTING -i docker_gwbridge -j DROP",
+            "iptables -t raw -D PREROUTING 1",
+            "(table raw)",
+        ),
+        ("iptables -I DOCKER-USER -i eth0 -j DROP", "iptables -D DOCKER-USER 1", "the replies"),
         (
             "iptables-save -t nat >nat && iptables -t nat -F POSTROUTING",
             "iptables-restore <nat",
@@ -146,7 +160,8 @@ async fn a_broken_way_out_is_told_from_a_firewall(mut engines: Engines) {
     drop("th dport 9");
     // A container's own firewall is not a fault of the host.
     crate::outside::kill_switch(machine, pid).await;
-    expect(node, "why app 198.51.100.1:80", 1, "never reach host").await;
+    expect(node, "why app 198.51.100.1:80", 1, "inside app, the firewall inet vpn/out blocks")
+        .await;
     expect(node, "doctor", 0, "no faults").await;
 }
 
@@ -180,4 +195,99 @@ async fn containers_without_their_network_and_proxy_variables_are_reported() {
     machine.docker(&["restart", "-t0", "web"]).await.unwrap();
     until("the server is back", is_healthy).await.unwrap();
     expect(node, "doctor", 0, "no faults").await;
+}
+
+on_old_and_new_docker!(running_containers_are_reconnected_after_leave_and_join, 2);
+async fn running_containers_are_reconnected_after_leave_and_join(mut engines: Engines) {
+    let (machines, nodes) = (&engines.machines, &mut engines.cluster.nodes);
+    for machine in machines {
+        machine.docker(&[&CREATE[..], &["null", "shop"]].concat()).await.ok();
+    }
+    machines[0].container("app", &["--network=shop"], &[]).await.unwrap();
+    let flags = [
+        "--network=shop",
+        "--network-alias=db",
+        "-p",
+        "9090:80",
+        "--label=netnode.allow=app:80,0.0.0.0/0:80",
+    ];
+    let pid = machines[1].container("postgres", &flags, &["httpd", "-f"]).await.unwrap();
+    let connects = async |node: &Node| {
+        let said = node.netdbctl(&["why", "app", "db:80"]).await?.succeeded()?.stdout;
+        ensure!(said.contains("ok    policy"), "{said}");
+        node.netdbctl(&["why", "outside", "postgres:9090"]).await?.succeeded()
+    };
+    until("the containers connect", async || connects(&nodes[0]).await).await.unwrap();
+
+    nodes[1].netdbctl(&["leave", "--yes"]).await.unwrap().succeeded().unwrap();
+    nodes[1].wait_end().await.unwrap();
+    until("the host joins again", async || {
+        let token = nodes[0].netdbctl(&["token", "show"]).await?.succeeded()?.stdout;
+        nodes[1].join(token.trim(), &[nodes[0].address()]).await
+    })
+    .await
+    .unwrap();
+    nodes[1].start().await.unwrap();
+    until("the containers connect again", async || connects(&nodes[0]).await).await.unwrap();
+    assert_eq!(machines[1].pid("postgres").await.unwrap(), pid);
+    expect(&nodes[1], "doctor", 0, "no faults").await;
+}
+
+#[tokio::test]
+async fn bash_completes_commands_and_names() {
+    let Some(engines) = Engines::start("bash_completes_commands_and_names", 1).await.unwrap()
+    else {
+        return;
+    };
+    let (machine, node) = (&engines.machines[0], &engines.cluster.nodes[0]);
+    machine.docker(&[&CREATE[..], &["null", "shop"]].concat()).await.unwrap();
+    machine
+        .container("web", &["--network=shop", "--label=netnode.service=site"], &[])
+        .await
+        .unwrap();
+    let program = std::path::PathBuf::from(node.netdbctl_command(&[]).get_program());
+    let script = r#"PATH=$0:$PATH; source <(netdbctl completions bash); COMP_WORDS=(netdbctl "$@"); COMP_CWORD=$#
+        $(complete -p netdbctl | sed 's/.*-F \([^ ]*\).*/\1/') netdbctl "${!#}" 2>/dev/null; echo "${COMPREPLY[*]}""#;
+    for (line, expected) in [
+        ("doc", "doctor"),
+        ("doctor --f", "--fix"),
+        ("why we", "web"),
+        ("why out", "outside"),
+        ("status --color = a", ""),
+        ("why web si", "site"),
+        ("network rm sh", "shop"),
+        ("service ps s", "site"),
+        ("endpoint inspect web --network sh", "shop"),
+    ] {
+        until(line, async || {
+            let mut bash = std::process::Command::new("bash");
+            bash.args(["-c", script]).arg(program.parent().unwrap()).args(line.split(' '));
+            let offered =
+                String::from_utf8(bash.env("NETNODE_SOCKET", node.socket()).output()?.stdout)?;
+            ensure!(offered.trim() == expected, "{offered}");
+            Ok(())
+        })
+        .await
+        .unwrap();
+    }
+}
+
+async fn a_blocked_docker_port_is_a_fault(machine: &Machine, node: &Node) {
+    machine.container("web", &["--network=shop", "-p", "9090:80"], &["httpd", "-f"]).await.unwrap();
+    machine
+        .shell("iptables -I FORWARD -p tcp -o docker_gwbridge --dport 80 -j DROP")
+        .await
+        .unwrap();
+    until("the port is reported", async || {
+        let said = node.netdbctl(&["doctor"]).await?.stdout;
+        ensure!(
+            said.contains("fault port: iptables blocks connections to port 9090 of web"),
+            "{said}"
+        );
+        Ok(())
+    })
+    .await
+    .unwrap();
+    machine.shell("iptables -D FORWARD 1").await.unwrap();
+    machine.docker(&["rm", "--force", "web"]).await.unwrap();
 }

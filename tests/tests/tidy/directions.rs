@@ -16,12 +16,13 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("netdb-gossip", &["netdb-gossip-core"]),
     ("netdb-core", &["netdb-gossip-core"]),
     ("netdb-embedded", &["netdb-core", "netdb-gossip", "netdb-gossip-core"]),
-    ("netnode-plan", &["netdb-core", "netdb-gossip-core"]),
+    ("netnode-fix", &[]),
+    ("netnode-plan", &["netdb-core", "netdb-gossip-core", "netnode-fix"]),
     ("netdb-sim", &["netdb-core", "netdb-gossip-core", "netnode-plan"]),
     ("netnode-kernel", &["netnode-plan"]),
     // The DNS server gets all names from its caller.
     ("netnode-dns", &[]),
-    ("netnode-api", &[]),
+    ("netnode-api", &["netnode-fix"]),
     ("netnode-version", &[]),
     ("netnode-cli", &["netnode-api", "netnode-version"]),
     ("netnode-cni", &["netnode-api"]),
@@ -57,7 +58,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
 ];
 
 /// Sans-IO: inputs in, outputs out, no socket, thread, clock or random source.
-const CORES: &[&str] = &["netdb-gossip-core", "netdb-core", "netnode-plan"];
+const CORES: &[&str] = &["netdb-gossip-core", "netdb-core", "netnode-fix", "netnode-plan"];
 /// Crates that a core must not depend on, even transitively.
 const NOT_IN_A_CORE: &[&str] = &["tokio", "mio", "socket2", "getrandom", "nix", "rustix"];
 /// Daemon dependencies, which an API client must not have to build.

@@ -1,26 +1,22 @@
 //! `doctor` prints the host's diagnosis, and applies safe fixes with `--fix`.
 
-use std::{
-    collections::BTreeSet,
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use netnode_api::{
     client::Client,
-    doctor::{Cause, Diagnosis, FIX, Finding, Tested},
+    doctor::{Cause, Diagnosis, FIX, Finding, Fix, Tested},
 };
 use tokio::time::sleep;
 
-use super::print_json;
+use super::{
+    fix::{self, FIREWALL_GUIDE},
+    print_json,
+};
 use crate::{Io, failure::Failure, terminal::Tone, text};
 
 /// The time allowed for hosts to reconnect after a firewall has been opened.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
-/// The maximum number of fixes per run.
-const MAX_COMMANDS: usize = 64;
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
-const FIREWALL_GUIDE: &str = "/usr/share/doc/netnode/docs/guides/firewalls.md";
 
 /// Prints findings and remedies, and fails if there are faults. With `fix`, applies the safe fixes first.
 pub(super) async fn doctor(
@@ -29,19 +25,10 @@ pub(super) async fn doctor(
     fix: bool,
     json: bool,
 ) -> Result<(), Failure> {
-    let mut diagnosis = client.doctor().await?;
-    let (mut end, mut done) = (Instant::now(), BTreeSet::new());
-    // Repeat, because a second firewall can be detected only after the first has been opened.
-    while fix && done.len() < MAX_COMMANDS {
-        if apply_fixes(io, &diagnosis.findings, &mut done)? {
-            end = Instant::now() + RECOVERY_TIMEOUT;
-        } else if Instant::now() >= end || !has_transient_faults(&diagnosis) {
-            break;
-        }
-        sleep(RECHECK_INTERVAL).await;
-        diagnosis = client.doctor().await?;
-    }
-    if done.iter().any(|command| is_temporary(command)) {
+    let mut done = Vec::new();
+    let diagnosis =
+        if fix { repair(client, io, &mut done).await? } else { client.doctor().await? };
+    if done.iter().any(Fix::is_temporary) {
         writeln!(
             io.err,
             "warning: rules added with nft or iptables are lost on reboot. To make them permanent, see {FIREWALL_GUIDE}"
@@ -59,6 +46,32 @@ pub(super) async fn doctor(
     if is_faulty { Err(Failure::Faults) } else { Ok(()) }
 }
 
+/// Applies fixes until none are left, and waits for the hosts to reconnect. Returns the last diagnosis.
+async fn repair(
+    client: &Client,
+    io: &mut Io<'_>,
+    done: &mut Vec<Fix>,
+) -> Result<Diagnosis, Failure> {
+    fix::check_owner(client.socket())?;
+    // The passive checks find most missing rules, without waiting for blocked packets. Repeat them, because a second
+    // firewall can be detected only after the first has been opened.
+    while fix::apply(io, &client.findings().await.unwrap_or_default(), done)? {}
+    let mut end = Instant::now();
+    if !done.is_empty() {
+        writeln!(io.err, "checking again for up to {} seconds", RECOVERY_TIMEOUT.as_secs())?;
+        end += RECOVERY_TIMEOUT;
+    }
+    loop {
+        let diagnosis = client.doctor().await?;
+        if fix::apply(io, &diagnosis.findings, done)? {
+            end = Instant::now() + RECOVERY_TIMEOUT;
+        } else if Instant::now() >= end || !has_transient_faults(&diagnosis) {
+            return Ok(diagnosis);
+        }
+        sleep(RECHECK_INTERVAL).await;
+    }
+}
+
 fn print(io: &mut Io<'_>, diagnosis: &Diagnosis) -> Result<(), Failure> {
     for finding in &diagnosis.findings {
         let (label, tone) =
@@ -72,10 +85,13 @@ fn print(io: &mut Io<'_>, diagnosis: &Diagnosis) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The next step if firewall rules are still missing after the commands in `executed`.
-fn fix_advice(findings: &[Finding], executed: &BTreeSet<String>) -> Option<String> {
-    let command = findings.iter().find(|finding| finding.is_safe)?.command.as_ref()?;
-    Some(if executed.contains(command) {
+/// The next step if firewall rules are still missing after the fixes in `done`.
+fn fix_advice(findings: &[Finding], done: &[Fix]) -> Option<String> {
+    let fixes = &findings.iter().find(|finding| finding.is_safe)?.fixes;
+    Some(if fixes.is_empty() {
+        "netnode is older than netdbctl. Run the suggested commands yourself, or restart netnode after the upgrade."
+            .to_owned()
+    } else if fixes.iter().all(|it| done.contains(it)) {
         format!(
             "The firewall still blocks this traffic, probably because a rule denies it explicitly. Remove that \
              rule (with ufw, see `ufw status numbered`), then run `{FIX}` again."
@@ -126,52 +142,6 @@ fn has_transient_faults(diagnosis: &Diagnosis) -> bool {
     faults.any(|fault| matches!(fault.cause, Cause::Blocked | Cause::CutOff))
 }
 
-/// Runs the safe commands that are not in `done` yet. Returns whether any command ran.
-fn apply_fixes(
-    io: &mut Io<'_>,
-    findings: &[Finding],
-    done: &mut BTreeSet<String>,
-) -> Result<bool, Failure> {
-    let before = done.len();
-    let safe = findings.iter().filter(|finding| finding.is_safe);
-    for command in safe.filter_map(|finding| finding.command.as_ref()) {
-        if !done.insert(command.clone()) {
-            continue;
-        }
-        command.split(" && ").try_for_each(|step| run(io, step))?;
-    }
-    let has_run = done.len() > before;
-    if has_run {
-        writeln!(io.err, "checking again for up to {} seconds", RECOVERY_TIMEOUT.as_secs())?;
-    }
-    Ok(has_run)
-}
-
-/// Runs one command. Its output is shown only if it fails, and so never mixes with JSON.
-fn run(io: &mut Io<'_>, command: &str) -> Result<(), Failure> {
-    writeln!(io.err, "running `{}`", text::escape_controls(command))?;
-    // The firewall tools are outside of the PATH of some root shells.
-    let script = format!("PATH=$PATH:/usr/sbin:/sbin; {command}");
-    let output = Command::new("sh").arg("-c").arg(script).output();
-    let output =
-        output.map_err(|error| Failure::Failed(format!("failed to run `{command}`: {error}")))?;
-    if output.status.success() {
-        return Ok(());
-    }
-    let reason =
-        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned();
-    Err(Failure::Failed(format!(
-        "`{command}` failed ({}): {reason}\nRun `{FIX}` as root, or add the rules manually as \
-         described in {FIREWALL_GUIDE}",
-        output.status
-    )))
-}
-
-/// Whether a command changes only the running kernel.
-fn is_temporary(command: &str) -> bool {
-    ["nft ", "iptables", "ip6tables"].iter().any(|tool| command.starts_with(tool))
-}
-
 #[cfg(test)]
 mod tests {
     use std::{
@@ -180,68 +150,59 @@ mod tests {
         thread,
     };
 
+    use serde_json::json;
+
     use super::*;
     use crate::terminal::Terminal;
 
-    /// Starts a mock daemon that sends these responses in order.
-    fn mock_daemon(socket: &std::path::Path, answers: Vec<Diagnosis>) -> thread::JoinHandle<()> {
-        let listener = UnixListener::bind(socket).unwrap();
-        thread::spawn(move || {
-            for answer in answers {
-                let (stream, _) = listener.accept().unwrap();
-                let lines = BufReader::new(&stream).lines().map(Result::unwrap);
-                lines.take_while(|line| !line.is_empty()).for_each(drop);
-                let (kind, body) = ("application/json", serde_json::to_string(&answer).unwrap());
-                let head = format!("content-type: {kind}\r\ncontent-length: {}", body.len());
-                let answer =
-                    format!("HTTP/1.1 200 OK\r\n{head}\r\nconnection: close\r\n\r\n{body}");
-                (&stream).write_all(answer.as_bytes()).unwrap();
-            }
-        })
-    }
-
-    fn found(cause: Cause, command: Option<&str>) -> Diagnosis {
-        let (what, command) = (cause.name().to_owned(), command.map(str::to_owned));
-        let is_safe = command.is_some();
-        let fault = Finding {
-            cause,
-            is_fault: true,
-            what,
-            command,
-            place: None,
-            is_safe,
-            network: None,
-            container: None,
-        };
-        Diagnosis { findings: [fault].into(), ..Diagnosis::default() }
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn doctor_fix_rechecks_until_other_hosts_are_reachable() {
+    /// Runs `doctor --fix` against a mock daemon that always reports this finding. Returns what it printed.
+    async fn fix_with(finding: serde_json::Value) -> (Result<(), Failure>, String) {
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("s");
-        let repaired = [
-            found(Cause::Firewall, Some("true")),
-            found(Cause::Blocked, None),
-            found(Cause::CutOff, None),
-            Diagnosis { members: 2, ..Diagnosis::default() },
-        ];
-        let daemon = mock_daemon(&socket, repaired.into());
+        let listener = UnixListener::bind(&socket).unwrap();
+        thread::spawn(move || {
+            for stream in listener.incoming().map(Result::unwrap) {
+                let lines = BufReader::new(&stream).lines().map(Result::unwrap);
+                let request: String = lines.take_while(|line| !line.is_empty()).collect();
+                let mut body = json!([finding]);
+                if !request.contains("findings") {
+                    body = json!({ "findings": body, "members": 0, "paths": 0 });
+                }
+                let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\nconnection: close";
+                let body = body.to_string();
+                write!(&stream, "{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).unwrap();
+            }
+        });
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let terminal = Terminal::default();
         let mut io = Io { out: &mut out, err: &mut err, input: &mut io::empty(), terminal };
-        doctor(&Client::new(&socket), &mut io, true, false).await.unwrap();
-        daemon.join().unwrap();
-        assert!(out.starts_with(b"no faults"));
-        assert!(err.starts_with(b"running `true`\n"));
+        let ended = doctor(&Client::new(&socket), &mut io, true, false).await;
+        (ended, String::from_utf8(err).unwrap())
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn text_from_the_socket_is_never_run() {
+        let folder = tempfile::tempdir().unwrap();
+        let command = format!("touch {}/ran", folder.path().display());
+        let mut finding = json!({ "cause": "firewall", "is_fault": true, "what": "", "is_safe": true, "command": command });
+        let (_, said) = fix_with(finding.clone()).await;
+        assert!(said.starts_with("netnode is older"), "{said}");
+        let allow = json!({ "traffic": "egress", "bridge": format!("x; {command}") });
+        finding["fixes"] = json!([{ "firewall": { "tool": "ufw" }, "allow": allow }]);
+        let (ended, said) = fix_with(finding).await;
+        assert!(
+            matches!(ended, Err(Failure::Failed(why)) if why.contains("invalid firewall rule"))
+        );
+        assert_eq!((said.as_str(), folder.path().read_dir().unwrap().count()), ("", 0));
     }
 
     #[test]
     fn a_fix_that_had_no_effect_is_explained() {
-        let command = "ufw prepend allow 4789/udp".to_owned();
-        let findings = found(Cause::Firewall, Some(&command)).findings;
-        assert!(fix_advice(&findings, &BTreeSet::new()).unwrap().starts_with("Run"));
-        assert!(fix_advice(&findings, &[command].into()).unwrap().contains("denies it"));
+        let fixes = json!([{ "firewall": { "tool": "ufw" }, "allow": { "traffic": "egress", "bridge": "br0" } }]);
+        let finding = json!({ "cause": "firewall", "is_fault": true, "what": "", "is_safe": true, "fixes": fixes });
+        let findings: [Finding; 1] = [serde_json::from_value(finding).unwrap()];
+        assert!(fix_advice(&findings, &[]).unwrap().starts_with("Run"));
+        assert!(fix_advice(&findings, &findings[0].fixes).unwrap().contains("denies it"));
     }
 
     #[test]

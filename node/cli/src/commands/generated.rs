@@ -3,17 +3,22 @@
 use std::{fs, path::Path};
 
 use clap::CommandFactory;
-use clap_complete::Shell;
+use clap_complete::{Shell, env::Shells};
 
-use crate::{Io, args::Args, failure::Failure};
+use crate::{Io, args::Args, completion, failure::Failure};
 
 const NAME: &str = "netdbctl";
 
 pub(super) fn completions(io: &mut Io<'_>, shell: Shell) -> Result<(), Failure> {
-    // Generate into a buffer, because the generator panics on write errors.
-    let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Args::command(), NAME, &mut script);
-    Ok(io.out.write_all(&script)?)
+    let shells = Shells::builtins();
+    let unknown = || Failure::Failed(format!("completion is not available for {shell}"));
+    let completer = shells.completer(&shell.to_string()).ok_or_else(unknown)?;
+    completer.write_registration(completion::VARIABLE, NAME, NAME, NAME, io.out)?;
+    Ok(io.out.write_all(if shell == Shell::Bash {
+        completion::BASH_GUARD.as_bytes()
+    } else {
+        &[]
+    })?)
 }
 
 /// Writes a man page for each command to `dir`.

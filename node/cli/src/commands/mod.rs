@@ -9,6 +9,7 @@ mod dns;
 mod doctor;
 mod endpoint;
 mod evict;
+mod fix;
 mod generated;
 mod hosts;
 mod ipam;

@@ -14,7 +14,10 @@ use netlink_packet_route::{
     address::{AddressAttribute, AddressMessage},
 };
 use netnode_plan::{
-    host::firewall::Flow,
+    host::firewall::{
+        Flow,
+        testing::{PacketKind, TestPacket, Transport},
+    },
     learned::Tracked,
     records::{Family, Protocol},
 };
@@ -42,6 +45,7 @@ const TUPLE_ORIG: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
 const STATUS: u16 = 3;
 const PROTOINFO: u16 = 4;
+const NAT_SOURCE: u16 = 6;
 const TIMEOUT: u16 = 7;
 const ID: u16 = 12;
 const TUPLE_IP: u16 = 1;
@@ -55,8 +59,14 @@ const PROTO_SRC_PORT: u16 = 2;
 const PROTO_DST_PORT: u16 = 3;
 const PROTO_ICMP_ID: u16 = 4;
 const PROTO_ICMP_V6_ID: u16 = 7;
+const NAT_V4_ADDRESS: u16 = 1;
+const NAT_V6_ADDRESS: u16 = 4;
 const PROTOINFO_TCP: u16 = 1;
+const TCP_STATE: u16 = 1;
 const TCP_FLAGS_ORIGINAL: u16 = 4;
+const TCP_FLAGS_REPLY: u16 = 5;
+/// `TCP_CONNTRACK_ESTABLISHED`.
+const ESTABLISHED: u8 = 3;
 /// The TCP flag of a connection that was open before it was tracked (`IP_CT_TCP_FLAG_BE_LIBERAL`).
 const PICKED_UP: u8 = 1 << 3;
 /// The status bit of a connection that has completed its handshake (`IPS_ASSURED`).
@@ -145,17 +155,30 @@ pub(super) fn find(
     Ok(found)
 }
 
-/// Adds a UDP connection, so that a test packet counts as its reply.
-pub(super) fn add_udp(socket: &mut Socket, from: SocketAddr, to: SocketAddr) -> io::Result<()> {
-    let tuples = Attributes::default().nest(TUPLE_ORIG, encode_tuple(from, to));
-    let connection =
-        tuples.nest(TUPLE_REPLY, encode_tuple(to, from)).number(TIMEOUT, TEST_TIMEOUT_S);
+/// Adds an established connection, so that a test packet counts as its reply.
+pub(super) fn add(socket: &mut Socket, reply: &TestPacket, from: SocketAddr) -> io::Result<()> {
+    let (by, to) = (reply.transport, reply.server);
+    let tuples = Attributes::default().nest(TUPLE_ORIG, encode_tuple(by, from, to));
+    let mut connection =
+        tuples.nest(TUPLE_REPLY, encode_tuple(by, to, from)).number(TIMEOUT, TEST_TIMEOUT_S);
+    if let PacketKind::MasqueradedReply(own) = reply.kind {
+        let source = match own {
+            IpAddr::V4(own) => Attributes::default().bytes(NAT_V4_ADDRESS, &own.octets()),
+            IpAddr::V6(own) => Attributes::default().bytes(NAT_V6_ADDRESS, &own.octets()),
+        };
+        connection = connection.nest(NAT_SOURCE, source);
+    }
+    if by == Transport::Tcp {
+        let state = Attributes::default().bytes(TCP_STATE, &[ESTABLISHED]);
+        let state = state.bytes(TCP_FLAGS_REPLY, &[PICKED_UP, PICKED_UP]);
+        connection = connection.nest(PROTOINFO, Attributes::default().nest(PROTOINFO_TCP, state));
+    }
     socket.request_raw(change_request(NEW, NLM_F_CREATE, from, connection)).map(drop)
 }
 
-/// Removes an entry created by [`add_udp`]. Errors are ignored, because the entry also expires.
-pub(super) fn remove_udp(socket: &mut Socket, from: SocketAddr, to: SocketAddr) {
-    let which = Attributes::default().nest(TUPLE_ORIG, encode_tuple(from, to));
+/// Removes an entry created by [`add`]. Errors are ignored, because the entry also expires.
+pub(super) fn remove(socket: &mut Socket, by: Transport, from: SocketAddr, to: SocketAddr) {
+    let which = Attributes::default().nest(TUPLE_ORIG, encode_tuple(by, from, to));
     let _ = socket.request_raw(change_request(DELETE, 0, from, which));
 }
 
@@ -164,14 +187,14 @@ fn change_request(kind: u16, flags: u16, of: SocketAddr, attributes: Attributes)
     RawMessage { flags: NLM_F_REQUEST | NLM_F_ACK | flags, ..message(kind, &body) }
 }
 
-fn encode_tuple(from: SocketAddr, to: SocketAddr) -> Attributes {
+fn encode_tuple(by: Transport, from: SocketAddr, to: SocketAddr) -> Attributes {
     let add = |all: Attributes, address, [v4, v6]: [u16; 2]| match address {
         IpAddr::V4(address) => all.bytes(v4, &address.octets()),
         IpAddr::V6(address) => all.bytes(v6, &address.octets()),
     };
     let addresses = add(Attributes::default(), from.ip(), [IP_V4_SRC, IP_V6_SRC]);
     let ports = Attributes::default()
-        .bytes(PROTO_NUMBER, &[Protocol::Udp.number()])
+        .bytes(PROTO_NUMBER, &[by as u8])
         .bytes(PROTO_SRC_PORT, &from.port().to_be_bytes())
         .bytes(PROTO_DST_PORT, &to.port().to_be_bytes());
     let addresses = add(addresses, to.ip(), [IP_V4_DST, IP_V6_DST]);

@@ -20,7 +20,7 @@ use netnode_plan::{
     records::Family,
 };
 
-use super::{filter, hops, nets, socket::Socket};
+use super::{filter, hops, identity::Namespace, namespace::inside, nets, socket::Socket};
 
 /// Addresses of AS112, the internet's sink for stray traffic (RFC 7534). They stand for the internet, because firewalls often
 /// drop the ranges that are reserved for documentation. No packet is sent there.
@@ -103,6 +103,19 @@ pub fn trace_packet(packet: TestPacket) -> io::Result<Outcome> {
     Ok(lock_cache().trace(&[packet])?.pop().unwrap_or(Outcome::Unknown))
 }
 
+/// Traces packets through a container's own firewall. If it has none, nothing is sent and the result is empty.
+///
+/// # Errors
+/// As [`test_firewalls`], or the namespace can't be entered.
+pub fn trace_inside(namespace: &Namespace, packets: &[TestPacket]) -> io::Result<Vec<Outcome>> {
+    let _only_test = lock_cache();
+    inside(&namespace.file, || {
+        let has_firewall = !filter::legacy_tables().tables.is_empty()
+            || filter::has_foreign_chains(&mut Socket::netfilter()?)?;
+        if has_firewall { filter::trace(packets) } else { Ok(Vec::new()) }
+    })?
+}
+
 impl OutcomeCache {
     fn trace(&mut self, packets: &[TestPacket]) -> io::Result<Vec<Outcome>> {
         let outcomes = filter::trace(packets)?;
@@ -141,10 +154,11 @@ pub fn outside_peers() -> Vec<Peer> {
     peers
 }
 
-/// The host's routers towards the internet, except for those with link-local addresses.
-pub fn default_gateways() -> Vec<IpAddr> {
+/// For each IP version with a default route, an address that stands for the internet, and the router unless its address
+/// is link-local.
+pub fn default_routes() -> Vec<(Peer, Option<IpAddr>)> {
     let Ok(mut socket) = Socket::route() else { return Vec::new() };
-    INTERNET.into_iter().filter_map(|it| route(&mut socket, it)?.1).collect()
+    INTERNET.into_iter().filter_map(|it| route(&mut socket, it)).collect()
 }
 
 /// Looks up the link and source address for reaching `address`. Returns `None` if there is no route, or the
@@ -155,7 +169,7 @@ pub fn peer_at(address: IpAddr) -> Option<Peer> {
 
 /// Looks up the route to an address. Also returns the gateway, unless that is link-local.
 fn route(socket: &mut Socket, address: IpAddr) -> Option<(Peer, Option<IpAddr>)> {
-    let hop = hops::look_up(socket, address).filter(|it| !it.is_local)?;
+    let hop = hops::look_up(socket, address, None).filter(|it| !it.is_local)?;
     let is_global = |at: &IpAddr| !matches!(at, IpAddr::V6(at) if at.is_unicast_link_local());
     let peer = Peer { address, link: hop.link.name, own: hop.source.filter(is_global)? };
     Some((peer, hop.gateway.filter(is_global)))

@@ -6,9 +6,13 @@ use netlink_packet_core::NLM_F_REQUEST;
 use netlink_packet_route::{
     RouteNetlinkMessage,
     link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage},
+    neighbour::{NeighbourMessage, NeighbourState},
     route::{RouteAttribute, RouteMessage, RouteMetric, RouteType},
 };
-use netnode_plan::{host::firewall::Flow, records::LinkName};
+use netnode_plan::{
+    host::firewall::Flow,
+    records::{LinkName, Mac},
+};
 
 use super::{
     conntrack, identity::Namespace, namespace::inside, read, route_address, socket::Socket, write,
@@ -44,14 +48,60 @@ pub struct HopLink {
     pub peer: Option<u32>,
     /// The index of the interface's bridge.
     pub bridge: Option<u32>,
+    /// The interface's MAC address.
+    pub mac: Option<Mac>,
     mtu: u32,
+}
+
+/// What the kernel knows about the MAC address of a machine on a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Neighbour {
+    /// The kernel has asked for the address, without an answer.
+    Silent,
+    /// Somebody has configured this address, so the kernel doesn't ask.
+    Static(Mac),
+    /// The machine has answered at some time, or the link needs no addresses.
+    Resolved,
 }
 
 /// Looks up the route to an address in a namespace, or on the host. Returns `None` if there is no usable route.
 pub fn next_hop(namespace: Option<&Namespace>, to: IpAddr) -> Option<Hop> {
-    let socket =
-        namespace.map_or_else(|| Ok(Socket::route()), |it| inside(&it.file, Socket::route));
-    look_up(&mut socket.ok()?.ok()?, to)
+    look_up(&mut route_socket(namespace)?, to, None)
+}
+
+/// Looks up the host's route for a packet that it has received from an address on the interface with this index.
+pub fn forwarded_hop(from: IpAddr, interface: u32, to: IpAddr) -> Option<Hop> {
+    look_up(&mut route_socket(None)?, to, Some((from, interface)))
+}
+
+/// Reads the neighbour entry for an address on an interface.
+pub fn neighbour(
+    namespace: Option<&Namespace>,
+    interface: u32,
+    address: IpAddr,
+) -> Option<Neighbour> {
+    let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
+    route_socket(namespace)?.dump(&request).ok()?.into_iter().find_map(|message| {
+        let RouteNetlinkMessage::NewNeighbour(found) = message else { return None };
+        let (ip, mac) = read::neighbour_addresses(&found);
+        (found.header.ifindex == interface && ip == Some(address)).then_some(
+            match (found.header.state, mac) {
+                (NeighbourState::Failed | NeighbourState::Incomplete, _) => Neighbour::Silent,
+                (NeighbourState::Permanent, Some(mac)) => Neighbour::Static(mac),
+                _ => Neighbour::Resolved,
+            },
+        )
+    })
+}
+
+/// Finds a container's interface by its MAC address, or else by its name. The outer `None` is a failure to read.
+pub fn link_in(namespace: &Namespace, mac: Mac, name: &LinkName) -> Option<Option<HopLink>> {
+    let all = route_socket(Some(namespace))?
+        .dump(&RouteNetlinkMessage::GetLink(LinkMessage::default()))
+        .ok()?;
+    let all =
+        all.iter().filter_map(decode_link).filter(|it| it.mac == Some(mac) || it.name == *name);
+    Some(all.min_by_key(|it| it.mac != Some(mac)))
 }
 
 /// Describes the host's interface with this index.
@@ -59,25 +109,43 @@ pub fn host_link(index: u32) -> Option<HopLink> {
     link(&mut Socket::route().ok()?, index)
 }
 
-/// The connections between two addresses that have passed the host's firewall, selected by their source ports.
+/// The connections between two addresses that have passed the firewall of a namespace or of the host, selected by their
+/// source ports.
 ///
 /// # Errors
-/// The host's connection tracking can't be read.
-pub fn host_flows(
-    from: IpAddr,
-    to: IpAddr,
+/// Connection tracking can't be read.
+pub fn flows_in(
+    namespace: Option<&Namespace>,
+    (from, to): (IpAddr, IpAddr),
     has_port: impl Fn(u16) -> bool,
 ) -> io::Result<Vec<Flow>> {
-    conntrack::find(&mut Socket::netfilter()?, |it, port| {
+    let mut socket =
+        namespace.map_or_else(Socket::netfilter, |it| inside(&it.file, Socket::netfilter)?)?;
+    conntrack::find(&mut socket, |it, port| {
         it.from == from && it.front.ip() == to && has_port(port)
     })
 }
 
-pub(super) fn look_up(socket: &mut Socket, to: IpAddr) -> Option<Hop> {
+fn route_socket(namespace: Option<&Namespace>) -> Option<Socket> {
+    namespace.map_or_else(Socket::route, |it| inside(&it.file, Socket::route)?).ok()
+}
+
+/// `origin` is the source and the input interface of a forwarded packet.
+pub(super) fn look_up(
+    socket: &mut Socket,
+    to: IpAddr,
+    origin: Option<(IpAddr, u32)>,
+) -> Option<Hop> {
     let mut message = RouteMessage::default();
     let header = &mut message.header;
     (header.address_family, header.destination_prefix_length) = write::family_of(to);
     message.attributes.push(RouteAttribute::Destination(route_address(to)));
+    if let Some((from, interface)) = origin {
+        message.header.source_prefix_length = write::family_of(from).1;
+        message
+            .attributes
+            .extend([RouteAttribute::Source(route_address(from)), RouteAttribute::Iif(interface)]);
+    }
     let answer = socket.request(RouteNetlinkMessage::GetRoute(message), NLM_F_REQUEST).ok()?;
     let Some(RouteNetlinkMessage::NewRoute(route)) = answer else { return None };
     let (mut source, mut gateway, mut index, mut limit) = (None, None, 0, None);
@@ -109,23 +177,30 @@ fn link(socket: &mut Socket, index: u32) -> Option<HopLink> {
     let mut request = LinkMessage::default();
     request.header.index = index;
     let answer = socket.request(RouteNetlinkMessage::GetLink(request), NLM_F_REQUEST).ok()?;
-    let Some(RouteNetlinkMessage::NewLink(found)) = answer else { return None };
+    decode_link(&answer?)
+}
+
+fn decode_link(message: &RouteNetlinkMessage) -> Option<HopLink> {
+    let RouteNetlinkMessage::NewLink(found) = message else { return None };
+    let mut mac = None;
     let (mut peer, mut bridge, mut mtu, mut is_veth) = (None, None, 0, false);
     for attribute in &found.attributes {
         match attribute {
             LinkAttribute::Link(other) => peer = Some(*other),
             LinkAttribute::Controller(other) => bridge = Some(*other),
+            LinkAttribute::Address(bytes) => mac = bytes[..].try_into().ok().map(Mac),
             LinkAttribute::Mtu(size) => mtu = *size,
             LinkAttribute::LinkInfo(all) => is_veth = all.contains(&LinkInfo::Kind(InfoKind::Veth)),
             _ => {}
         }
     }
-    let (name, flags) = (read::name(&found)?, found.header.flags);
+    let (name, flags) = (read::name(found)?, found.header.flags);
     let (is_running, is_tunnel) =
         (flags.contains(LinkFlags::LowerUp), flags.contains(LinkFlags::Pointopoint));
     Some(HopLink {
         name,
-        index,
+        index: found.header.index,
+        mac,
         is_running,
         is_tunnel,
         peer: peer.filter(|_| is_veth),

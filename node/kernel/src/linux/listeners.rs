@@ -17,6 +17,9 @@ use super::{identity::Namespace, namespace::inside};
 const LISTEN: &str = "0A";
 /// `TCP_ESTABLISHED`, which is also the state of a connected UDP socket.
 const CONNECTED: &str = "01";
+const CLOSE_WAIT: &str = "08";
+/// Maximum number of connections examined.
+const MAX_SOCKETS: usize = 100_000;
 
 /// The ports with a listening TCP socket, or any UDP or SCTP socket, at any address.
 pub fn listening_ports(protocol: Protocol) -> BTreeSet<u16> {
@@ -39,6 +42,26 @@ pub fn listeners_in(namespace: &Namespace, protocol: Protocol) -> io::Result<BTr
             sockets("/proc/thread-self/net", protocol).filter(|(_, connected)| !connected);
         servers.map(|(at, _)| at).collect()
     })
+}
+
+/// The clients of the TCP connections to a port that the kernel has established, but no process has accepted yet.
+pub fn unaccepted_connections(namespace: &Namespace, port: u16) -> BTreeSet<SocketAddr> {
+    let client = |line: String| {
+        let columns: Vec<_> = line.split_ascii_whitespace().take(10).collect();
+        // Such a socket has no inode, which is the tenth column.
+        let [_, local, remote, CONNECTED | CLOSE_WAIT, .., "0"] = columns[..] else { return None };
+        parse_socket_address(local).filter(|it| it.port() == port).and(parse_socket_address(remote))
+    };
+    let read = || {
+        let tables =
+            ["", "6"].map(|version| File::open(format!("/proc/thread-self/net/tcp{version}")).ok());
+        let lines = tables
+            .into_iter()
+            .flatten()
+            .flat_map(|it| BufReader::new(it).lines().map_while(Result::ok));
+        lines.take(MAX_SOCKETS).filter_map(client).collect()
+    };
+    inside(&namespace.file, read).unwrap_or_default()
 }
 
 /// The ports of the sockets that pass the filter `is_selected`, which receives the local address and whether the

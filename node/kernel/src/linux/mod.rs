@@ -85,15 +85,17 @@ pub use filter::{
     SentCounter, docker_uses_nftables, remove_temporary_tables,
 };
 pub use firewall_tests::{
-    Freshness, default_gateways, outside_peers, peer_at, test_firewalls, trace_packet,
+    Freshness, default_routes, outside_peers, peer_at, test_firewalls, trace_inside, trace_packet,
 };
-pub use hops::{Hop, HopLink, host_flows, host_link, next_hop};
+pub use hops::{
+    Hop, HopLink, Neighbour, flows_in, forwarded_hop, host_link, link_in, neighbour, next_hop,
+};
 pub use identity::{Namespace, NamespaceId};
 pub use listen::{
     ENGINE_RESOLVER, connect_to_resolver, end_dns_redirect, end_host_dns_redirect, guard_engine,
     is_dns_redirected, open_dns_sockets, redirect_podman, reuse_dns_sockets,
 };
-pub use listeners::{listeners_in, listening_ports, server_ports};
+pub use listeners::{listeners_in, listening_ports, server_ports, unaccepted_connections};
 pub use modules::{bridge_tracking_advice, missing_modules_advice};
 pub use nets::{host_nets, swarm_nets};
 pub use notifications::HostChanges;

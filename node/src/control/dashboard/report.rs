@@ -98,8 +98,18 @@ impl From<Endpoint> for EndpointSummary {
         });
         let has_rules = it.policy.has_rules();
         let Endpoint {
-            id, name, netns, network, network_name, addresses, published, backend, ..
+            id,
+            name,
+            netns,
+            network,
+            network_name,
+            addresses,
+            mut published,
+            docker_ports,
+            backend,
+            ..
         } = it;
+        published.extend(docker_ports);
         let (network, service) = (network_name.unwrap_or(network), backend.map(|it| it.service));
         Self {
             id,

@@ -66,7 +66,7 @@ const CHECKS: &[Check] = &[
     Check(Passive, Containers, |it| now(it.context.plugin_warnings.findings())),
     Check(Passive, Containers, |it| later(resolvers::examine(&it.context.dns).map(Ok))),
     Check(Passive, Containers, |_| now(host::failed_operations())),
-    Check(Passive, Containers, |it| later(docker::stranded_containers(it.context).map(Ok))),
+    Check(Slow, Containers, |it| later(docker::stranded_containers(it.context).map(Ok))),
     Check(Passive, Host, |it| later(it.context.unsynced.examine(&it.context.db))),
     Check(Passive, Services, |it| later(cut_off::shut_down_hosts(it))),
     Check(Passive, Services, |it| later(services::examine(&it.context.services).map(Ok))),

@@ -12,11 +12,12 @@ use crate::{cluster::shutdowns, diagnose::Context};
 /// Maximum number of notes about hosts that were shut down.
 const MAX_SHUTDOWNS: usize = 8;
 
-/// Like [`examine`], but reports nothing if this host's own firewall is the cause.
+/// Like [`examine`], but reports nothing if this host's own firewall or route is the cause.
 pub(super) async fn examine_unless_blocked(
     inputs: &Inputs<'_>,
 ) -> Result<Option<Finding>, Stopped> {
     let is_blocked = inputs.firewall().await?.blocks(Opening::Udp(inputs.gossip_port()));
+    let is_blocked = is_blocked || inputs.reach.has_broken_uplink();
     if is_blocked && inputs.reach.refused_by.is_none() { Ok(None) } else { examine(inputs).await }
 }
 
@@ -36,7 +37,7 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Option<Finding>, Stop
             address.ip(),
             as_argument(address)
         ),
-        (None, None) if info.node.isolated && !are_all_shut_down(inputs).await? => {
+        (None, None) if (info.node.isolated || reach.is_isolated(db.id())) && !are_all_shut_down(inputs).await? => {
             "this host is isolated: no other host in the cluster is responding. If another host has changed its \
              address, get a token with `netdbctl token show` on that host, then run `netnode join TOKEN ADDRESS` on \
              this host"

@@ -98,11 +98,13 @@ pub(super) async fn stranded_containers(context: &Context) -> Vec<Finding> {
             |name: &&String| all.iter().any(|it| it.name == **name && !it.endpoints.is_empty());
         let reasons = all.iter().filter_map(|it| {
             let lost = it.endpoints.iter().find(|(_, key)| !keys.contains(*key));
-            let lost = lost.map(|(network, _)| format!("has no endpoint on network {network}"));
+            let lost = lost.map(|(network, _)| {
+                (format!("has no endpoint on network {network}"), Some(network.clone()))
+            });
             let owner = it.shares_network_of.as_ref().filter(|_| it.is_stranded).filter(is_ours);
             Some((
                 it.name.clone(),
-                lost.or(owner.map(|it| format!("lost its network when {it} restarted")))?,
+                lost.or(owner.map(|it| (format!("lost its network when {it} restarted"), None)))?,
             ))
         });
         reasons.collect::<BTreeSet<_>>()
@@ -113,10 +115,19 @@ pub(super) async fn stranded_containers(context: &Context) -> Vec<Finding> {
         tokio::time::sleep(STOP_TIME).await;
         found = &found & &look().await;
     }
-    let finding = |(name, why): (String, String)| {
-        let found =
-            fault(Cause::Endpoint, format!("the Docker container {name} is running, but {why}"));
-        with_command(found, Place::Here, format!("docker restart {name}"))
+    let mut mismatched = Vec::new();
+    if !found.is_empty() {
+        let all: Vec<_> =
+            context.networks.catalog().iter().map(|(id, it)| api::network(id, it)).collect();
+        mismatched = netnode_docker::check_networks(docker, &all).await.unwrap_or_default().0;
+    }
+    let finding = |(name, (why, network)): (String, (String, Option<String>))| {
+        let what = format!("the Docker container {name} is running, but {why}");
+        // The container could not start again.
+        if mismatched.iter().any(|it| Some(&it.name) == network.as_ref()) {
+            return fault(Cause::Endpoint, format!("{what}. Recreate that network first"));
+        }
+        with_command(fault(Cause::Endpoint, what), Place::Here, format!("docker restart {name}"))
     };
     found.into_iter().take(MAX_FINDINGS).map(finding).collect()
 }

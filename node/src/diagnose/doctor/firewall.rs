@@ -8,7 +8,7 @@ use std::{
 };
 
 use netdb::{MemberState, NetDb, NodeId, Stopped};
-use netnode_api::doctor::{Cause, Finding, Place};
+use netnode_api::doctor::{Cause, Finding, Fix, Place};
 use netnode_kernel::{
     Freshness, docker_uses_nftables, host_nets, outside_peers, peer_at, test_firewalls,
 };
@@ -22,7 +22,7 @@ use netnode_plan::{
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
-use super::{Inputs, ReportedFinding, fault, warning};
+use super::{Inputs, ReportedFinding, fault, warning, with_command};
 use crate::dataplane::{
     firewall::{self, Senders},
     planning::Forwarding,
@@ -89,15 +89,15 @@ impl BlockedPort {
     pub(super) fn finding(&self, purpose: &str, is_fault: bool) -> Finding {
         let way = if self.is_outbound() { "outgoing traffic to " } else { "" };
         let what = format!("{} blocks {way}{}, which {purpose}", self.dropper.name(), self.opening);
-        let command = self.dropper.open_port(self.opening, self.is_inside);
-        Finding { is_fault, ..fault_with_fix(what, command) }
+        let fix = self.dropper.open_port(self.opening, self.is_inside);
+        Finding { is_fault, ..fault_with_fix(what, fix) }
     }
 }
 
-/// Builds a firewall fault. If `command` is set, `doctor --fix` may run it.
-pub(super) fn fault_with_fix(what: String, command: Option<String>) -> Finding {
-    let is_safe = command.is_some();
-    Finding { command, place: Some(Place::Here), is_safe, ..fault(Cause::Firewall, what) }
+/// Builds a firewall fault, with the rules that `doctor --fix` may add.
+pub(super) fn fault_with_fix(what: String, fix: Option<Fix>) -> Finding {
+    let (is_safe, fixes) = (fix.is_some(), fix.iter().cloned().collect());
+    Finding { is_fault: true, is_safe, fixes, ..note_with_fix(what, fix) }
 }
 
 /// Returns the ports that every host needs. `is_alone` is true if no other host has joined yet.
@@ -273,7 +273,7 @@ fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
         entry.or_insert((&blocked.dropper, BTreeSet::new())).1.insert(blocked.traffic);
     }
     let finding = |(name, (dropper, traffic)): (String, (&Dropper, BTreeSet<Traffic>))| {
-        let command = dropper.open_forwarding(&forwarding.links);
+        let fix = dropper.open_forwarding(&forwarding.links);
         let blocked = if traffic.contains(&Traffic::Routed) {
             "traffic from containers on routed networks"
         } else if traffic.contains(&Traffic::Egress) && traffic.contains(&Traffic::Published) {
@@ -290,11 +290,11 @@ fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
             let what = format!(
                 "{name} blocks connections to published ports, except from any clients that you have explicitly allowed"
             );
-            return note_with_fix(what, command);
+            return note_with_fix(what, fix);
         } else {
             "connections to published ports"
         };
-        fault_with_fix(format!("{name} blocks {blocked}"), command)
+        fault_with_fix(format!("{name} blocks {blocked}"), fix)
     };
     let of_ipv6 =
         forwarding.blocked.iter().find(|it| it.is_ipv6_only).map(|Blocked { dropper, .. }| {
@@ -307,8 +307,9 @@ fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
     droppers.into_iter().map(finding).chain(of_ipv6).collect()
 }
 
-/// Builds a note about a restriction that may be intended, so `doctor --fix` doesn't run `command`.
-fn note_with_fix(what: String, command: Option<String>) -> Finding {
+/// Builds a note about a restriction that may be intended, so `doctor --fix` doesn't apply `fix`.
+fn note_with_fix(what: String, fix: Option<Fix>) -> Finding {
+    let command = fix.map(|it| it.to_string());
     Finding { command, place: Some(Place::Here), ..warning(Cause::Firewall, what) }
 }
 
@@ -320,6 +321,10 @@ fn check_docker_gateway(freshness: Freshness) -> io::Result<Option<Finding>> {
     let Some((link, net)) = bridge else { return Ok(None) };
     // Docker assigns the lowest addresses first, and their containers may have egress rules.
     let Some(client) = net.hosts().rfind(|it| *it != net.addr()) else { return Ok(None) };
+    // A bridge that is down has no route, and can't receive test packets.
+    if peer_at(client).is_none_or(|it| it.link != link) {
+        return Ok(None);
+    }
     let tests = ForwardingTests::of_foreign_bridge(&link, client, &outside_peers());
     let blocked = tests.blocked(&test_firewalls(&tests.packets(), freshness)?).pop_first();
     Ok(blocked.map(|it| docker_gateway_finding(&it.dropper)))
@@ -344,7 +349,7 @@ fn docker_gateway_finding(dropper: &Dropper) -> Finding {
     let what = format!("{what}. Restarting Docker restores its firewall rules");
     let is_snap = Path::new(SNAP_DOCKER_DIR).exists();
     let command = if is_snap { "snap restart docker" } else { "systemctl restart docker" };
-    Finding { is_safe: false, ..fault_with_fix(what, Some(command.to_owned())) }
+    with_command(fault(Cause::Firewall, what), Place::Here, command)
 }
 
 fn untested_warning(error: &str) -> Finding {

@@ -9,6 +9,7 @@ mod cut_off;
 pub(crate) mod devices;
 pub(crate) mod docker;
 mod endpoints;
+mod exits;
 pub(super) mod firewall;
 pub(crate) mod founder;
 mod host;
@@ -16,17 +17,19 @@ mod identity;
 mod kernel;
 pub(crate) mod keys;
 pub(super) mod listeners;
+mod lookups;
 mod networks;
 mod outcomes;
 pub(super) mod plugin_warnings;
 mod ports;
-mod published;
+pub(super) mod published;
 pub(crate) mod reach;
 pub(crate) mod refused;
 pub(crate) mod remote;
 pub(super) mod resolvers;
 mod roster;
 mod routing;
+mod sample;
 mod saved_ruleset;
 mod services;
 pub(crate) mod settings;
@@ -76,6 +79,7 @@ pub(crate) async fn examine(
     if let Some(findings) = if_stalled() {
         return Ok(Diagnosis { findings, ..Diagnosis::default() });
     }
+    context.dns.reload_upstreams().await;
     // The checks of the host read the results of the tests, whereas the other checks can run meanwhile.
     let before = Inputs::full(context, Reach::default()).await?;
     let (outcomes, (closed_ports, ports), policies, paths, reach, of_containers) = tokio::join!(
@@ -133,7 +137,12 @@ pub(crate) async fn own_findings(context: &Context) -> Result<Vec<ReportedFindin
     if let Some(findings) = if_stalled() {
         return Ok(findings.into_iter().map(Into::into).collect());
     }
-    Inputs::passive(context).await?.run(&[Host, Node, Containers]).await
+    let mut found = Inputs::passive(context).await?.run(&[Host, Node, Containers]).await?;
+    // Only the local `netdbctl` applies fixes, and another release may not know all kinds.
+    for it in &mut found {
+        it.finding.fixes.clear();
+    }
+    Ok(found)
 }
 
 /// Reports a stalled task in place of all other checks, which might wait for that task indefinitely.
@@ -149,7 +158,9 @@ pub(crate) async fn status_warnings(context: &Context) -> Result<Vec<String>, St
 
 /// Checks this host once after startup and logs any faults.
 pub(crate) async fn check_after_startup(context: Context) {
+    exits::note_default_route(&context).await;
     sleep(STARTUP_DELAY).await;
+    exits::note_default_route(&context).await;
     let Ok(members) = context.db.members().await else { return };
     let reach = reach::test(&context, members).await;
     let Ok(inputs) = Inputs::full(&context, reach).await else { return };
@@ -181,6 +192,7 @@ pub(crate) fn fault(cause: Cause, what: impl Into<String>) -> Finding {
         command: None,
         place: None,
         is_safe: false,
+        fixes: Vec::new(),
         network: None,
         container: None,
     }

@@ -1,86 +1,184 @@
-//! Connects to this host's published TCP ports at the host's own addresses.
+//! Tests this host's published TCP ports. The host connects to its own addresses, and traces a client's packet, which
+//! meets other rules.
 
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
+    sync::Arc,
     time::Duration,
 };
 
 use futures_util::future::join_all;
 use netnode_api::doctor::{Cause, Finding};
-use netnode_kernel::outside_peers;
+use netnode_kernel::{Freshness, Namespace, next_hop, outside_peers, test_firewalls};
 use netnode_plan::{
     access::Source,
-    host::{firewall::Bind, lb::Idle, planner::State, publish::Published},
+    host::{
+        firewall::{
+            Bind, Hook,
+            testing::{LINK_PREFIX, Outcome, PacketKind, Peer, TestPacket, Tool},
+        },
+        lb::Idle,
+        planner::{Local, State},
+        publish::Published,
+    },
     records::Protocol,
 };
 use tokio::task::spawn_blocking;
 
 use super::fault;
-use crate::diagnose::{Context, probe::is_port_open};
+use crate::diagnose::{Context, inside::Connection, obstacle::Obstacle, probe::is_port_open};
 
 const MAX_PORTS: usize = 64;
 /// Allows for one retransmission.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 
+/// The container behind a published port.
+struct Server {
+    name: String,
+    namespace: Arc<Namespace>,
+    /// The container's own address and port.
+    direct: SocketAddr,
+    is_dockers: bool,
+}
+
 /// Returns the ports that fail although their containers accept a direct connection, and the number of ports tested.
 pub(super) async fn test(context: &Context) -> (Vec<Finding>, usize) {
-    let (catalog, services) = (context.networks.catalog(), context.services.all());
-    let open = context.endpoints.planning.snapshot().mesh.open.clone();
-    let own: BTreeMap<bool, IpAddr> = spawn_blocking(outside_peers)
-        .await
-        .unwrap_or_default()
-        .into_iter()
-        .map(|it| (it.own.is_ipv4(), it.own))
-        .collect();
-    let mut ports = BTreeMap::<SocketAddr, (String, SocketAddr)>::new();
-    for endpoint in context.endpoints.list().into_iter().filter(|it| it.state == State::Ready) {
-        let (local, rules) = (&endpoint.local, endpoint.local.workload(&catalog).ingress);
-        let is_limited = rules.is_some_and(|it| {
-            !it.invalid.is_empty() || it.valid.iter().any(|it| matches!(it.peer, Source::Block(_)))
-        });
-        let backend = local.backend.as_ref().filter(|it| Idle::of(it, false).is_none());
-        let service = backend.and_then(|it| services.named(&it.service));
-        let of_service =
-            service.iter().flat_map(|(_, it)| &it.record.ports).filter(|it| open.contains(it));
-        let all = of_service.map(|it| Published::from(*it)).chain(local.published.clone());
-        for Published { front, to } in
-            all.filter(|it| !is_limited && it.front.protocol == Protocol::Tcp)
-        {
-            for address in local.egress_link.as_ref().map_or(&local.addresses, |it| &it.addresses) {
-                let host = match &front.bind {
-                    Bind::Any => own.get(&address.addr().is_ipv4()).copied(),
-                    Bind::Address(at)
-                        if at.is_ipv4() == address.addr().is_ipv4() && !at.is_unspecified() =>
-                    {
-                        Some(*at)
-                    }
-                    _ => None,
-                };
-                ports.extend(host.map(|at| {
-                    ((at, front.port).into(), (local.name.to_string(), (address.addr(), to).into()))
-                }));
-            }
-        }
-    }
-    let test = async |(front, (name, direct)): (SocketAddr, (String, SocketAddr))| {
+    let context = context.clone();
+    let prepare = move || {
+        let peers = outside_peers();
+        let ports = list(&context, &peers);
+        let traced: Vec<_> = ports.keys().map(|front| clients_packets(*front, &peers)).collect();
+        let mut outcomes =
+            test_firewalls(&traced.concat(), Freshness::Now).unwrap_or_default().into_iter();
+        let outcomes = traced.iter().map(|it| outcomes.by_ref().take(it.len()).collect::<Vec<_>>());
+        ports.into_iter().zip(outcomes).collect::<Vec<_>>()
+    };
+    let test = async |((front, server), outcomes): ((SocketAddr, Server), Vec<Outcome>)| {
+        let (name, port) = (&server.name, front.port());
         if is_port_open(front, CONNECT_TIMEOUT).await {
-            return Some(None);
+            return Some(explain_trace(&server, port, &outcomes).await);
         }
         // Another check reports a container that doesn't listen. A service's other backends may be at fault too.
-        let is_broken = is_port_open(direct, CONNECT_TIMEOUT / 3).await
+        let is_broken = is_port_open(server.direct, CONNECT_TIMEOUT / 3).await
             && !is_port_open(front, CONNECT_TIMEOUT / 3).await;
-        let port = front.port();
         let what = format!(
             "{name} accepts connections, but its published port fails at {front}. Run `netdbctl why outside {port}`"
         );
         is_broken.then(|| Some(fault(Cause::Port, what)))
     };
-    let results: Vec<_> = join_all(ports.into_iter().take(MAX_PORTS).map(test).collect::<Vec<_>>())
-        .await
-        .into_iter()
-        .flatten()
-        .collect();
+    let ports = spawn_blocking(prepare).await.unwrap_or_default();
+    let results: Vec<_> =
+        join_all(ports.into_iter().map(test)).await.into_iter().flatten().collect();
     let count = results.len();
     (results.into_iter().flatten().collect(), count)
+}
+
+/// Lists the ports that all clients may use, by their addresses on the host. Blocks the thread.
+fn list(context: &Context, peers: &[Peer]) -> BTreeMap<SocketAddr, Server> {
+    let (catalog, services, all) =
+        (context.networks.catalog(), context.services.all(), context.endpoints.list());
+    let open = context.endpoints.planning.snapshot().mesh.open.clone();
+    let own: BTreeMap<bool, IpAddr> = peers.iter().map(|it| (it.own.is_ipv4(), it.own)).collect();
+    let limits_clients = |local: &Local| {
+        local.workload(&catalog).ingress.is_some_and(|it| {
+            !it.invalid.is_empty() || it.valid.iter().any(|it| matches!(it.peer, Source::Block(_)))
+        })
+    };
+    let limited: Vec<_> =
+        all.iter().filter(|it| limits_clients(&it.local)).map(|it| &it.local.netns).collect();
+    let mut ports = BTreeMap::new();
+    for local in all.iter().filter(|it| it.state == State::Ready).map(|it| &it.local) {
+        let backend = local.backend.as_ref().filter(|it| Idle::of(it, false).is_none());
+        let service = backend.and_then(|it| services.named(&it.service));
+        let of_service =
+            service.iter().flat_map(|(_, it)| &it.record.ports).filter(|it| open.contains(it));
+        let ours = of_service
+            .map(|it| Published::from(*it))
+            .chain(local.published.clone())
+            .map(|it| (it, false));
+        let dockers = context.docker_ports(local.key.as_deref());
+        let dockers = dockers.iter().filter_map(|it| Some((it.parse().ok()?, true)));
+        for (Published { front, to }, is_dockers) in dockers.chain(ours) {
+            let is_tested = front.protocol == Protocol::Tcp && !limited.contains(&&local.netns);
+            let Ok(namespace) = context.endpoints.sandboxes().find(&local.netns) else { break };
+            let addresses: Vec<_> = if is_dockers {
+                // Docker's gateway has no IPv6, and only its proxy process answers for those addresses.
+                own.get(&true)
+                    .and_then(|at| next_hop(Some(&namespace), *at)?.source)
+                    .into_iter()
+                    .collect()
+            } else {
+                let nets = local.egress_link.as_ref().map_or(&local.addresses, |it| &it.addresses);
+                nets.iter().map(ipnet::IpNet::addr).collect()
+            };
+            for address in addresses.into_iter().filter(|_| is_tested) {
+                let host = match front.bind {
+                    Bind::Any => own.get(&address.is_ipv4()).copied(),
+                    Bind::Address(at)
+                        if at.is_ipv4() == address.is_ipv4() && !at.is_unspecified() =>
+                    {
+                        Some(at)
+                    }
+                    _ => None,
+                };
+                let (name, namespace, direct) =
+                    (local.name.to_string(), Arc::clone(&namespace), (address, to).into());
+                let server = Server { name, namespace, direct, is_dockers };
+                ports.extend(
+                    host.filter(|_| ports.len() < MAX_PORTS)
+                        .map(|at| ((at, front.port).into(), server)),
+                );
+            }
+        }
+    }
+    ports
+}
+
+/// The first packets of clients on the internet and on the LAN.
+fn clients_packets(front: SocketAddr, peers: &[Peer]) -> Vec<TestPacket> {
+    let connection =
+        |peer: &Peer| Connection { client: peer.address, server: front, is_udp: false };
+    let peers = peers.iter().filter(|it| it.own == front.ip());
+    peers.map(|it| connection(it).packet(&it.link, PacketKind::First)).collect()
+}
+
+/// Reports a port that works for the host itself, but for no other client.
+async fn explain_trace(server: &Server, port: u16, outcomes: &[Outcome]) -> Option<Finding> {
+    let name = &server.name;
+    if let Some(Outcome::Translated(to)) = outcomes.first() {
+        let Obstacle { what, advice, .. } = check_translation(&server.namespace, port, *to).await?;
+        return Some(fault(Cause::Port, format!("{what} instead of {name}. {advice}")));
+    }
+    // The firewall check covers netnode's own ports.
+    let is_blocked = server.is_dockers && !outcomes.iter().any(Outcome::has_passed);
+    let dropper = outcomes.iter().find_map(Outcome::foreign_dropper).filter(|_| is_blocked)?;
+    // Docker accepts its ports ahead of ufw, so a drop by ufw at that point is the administrator's choice.
+    let is_intended = matches!(
+        (&dropper.tool, &dropper.hook),
+        (Tool::User { .. }, _) | (Tool::Ufw, Hook::Forward)
+    );
+    let what = format!(
+        "{} blocks connections to port {port} of {name}, except from any clients that you have explicitly allowed. If \
+         Docker's rules were flushed, restart Docker",
+        dropper.name()
+    );
+    Some(Finding { is_fault: !is_intended, ..fault(Cause::Port, what) })
+}
+
+/// Checks that the address to which the host translates a published port belongs to the container, or to netnode.
+pub(in crate::diagnose) async fn check_translation(
+    container: &Arc<Namespace>,
+    port: u16,
+    to: IpAddr,
+) -> Option<Obstacle> {
+    let container = Arc::clone(container);
+    let is_right = move || {
+        next_hop(Some(&container), to).is_some_and(|it| it.is_local)
+            || next_hop(None, to).is_some_and(|it| it.link.name.as_str().starts_with(LINK_PREFIX))
+    };
+    let what = format!("a NAT rule sends connections for port {port} to {to}");
+    let advice =
+        "Look for a leftover rule with `iptables -t nat -S` or `nft list ruleset`, and remove it";
+    (!spawn_blocking(is_right).await.ok()?).then(|| Obstacle::new("redirect", what, advice))
 }

@@ -21,7 +21,7 @@ use crate::{
         members::{host_list, host_name},
         rpc, shutdowns,
     },
-    diagnose::{Context, probe::is_port_open},
+    diagnose::{Context, obstacle::Obstacle, probe::is_port_open, uplink},
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -58,6 +58,20 @@ pub(super) struct Reach {
 }
 
 impl Reach {
+    /// Whether this host's own route or interface keeps it from other members.
+    pub(super) fn has_broken_uplink(&self) -> bool {
+        self.unreached.iter().any(|it| it.is_fault)
+    }
+
+    /// Whether the tests have reached none of the other members, which gossip takes a while to notice.
+    pub(super) fn is_isolated(&self, own: NodeId) -> bool {
+        let mut others =
+            self.members.iter().filter(|it| it.member.id != own && it.state != MemberState::Left);
+        !self.down.is_empty()
+            && others
+                .all(|it| it.state != MemberState::Restarting && self.down.contains(&it.member.id))
+    }
+
     /// Whether every member that gossip considers alive has responded.
     pub(super) fn is_complete(&self) -> bool {
         self.members
@@ -130,7 +144,7 @@ fn finding_from_advice(Advice { cause, what, remedy }: &Advice) -> Finding {
         paths::Cause::Checksums => Cause::Checksums,
         paths::Cause::Setting => Cause::Setting,
     };
-    let Some(Remedy { at, command }) = remedy else { return fault(cause, what) };
+    let Some(Remedy { at, command, fixes }) = remedy else { return fault(cause, what) };
     let place = match at {
         Side::Here => Place::Here,
         Side::There => Place::There,
@@ -138,7 +152,8 @@ fn finding_from_advice(Advice { cause, what, remedy }: &Advice) -> Finding {
     };
     // Opening the port is safe, because netnode checks the sender and purpose of incoming packets itself.
     let is_safe = cause == Cause::Firewall && place == Place::Here;
-    Finding { is_safe, ..with_command(fault(cause, what), place, command) }
+    let fixes = if is_safe { fixes.clone() } else { Vec::new() };
+    Finding { is_safe, fixes, ..with_command(fault(cause, what), place, command) }
 }
 
 /// Connects to the other members over TCP, and compares the results with their gossip state.
@@ -191,7 +206,7 @@ async fn check_reachability(context: &Context, members: &[MemberInfo]) -> Reach 
     let shut_down = shutdowns::list(db, members).await.unwrap_or_default();
     let vanished: Vec<_> =
         down.iter().copied().filter(|it| !shut_down.contains_key(&it.member.id)).collect();
-    let unreached = [replaced_warning(&replaced), hanging, down_warning(&vanished)];
+    let unreached = [replaced_warning(&replaced), hanging, explain_down(&vanished).await];
     Reach {
         no_tcp: describe_blocked(&no_tcp, |port| {
             format!("cannot be reached on TCP port {port}, which is needed to join and sync")
@@ -249,14 +264,25 @@ fn describe_blocked(hosts: &[&MemberInfo], what: impl Fn(u16) -> String) -> Opti
     Some(format!("{} {what}", describe_hosts(hosts)))
 }
 
-fn down_warning(hosts: &[&MemberInfo]) -> Option<Finding> {
-    let what = || {
-        format!(
-            "{} cannot be reached and may be switched off or disconnected",
-            describe_hosts(hosts)
-        )
-    };
-    (!hosts.is_empty()).then(|| warning(Cause::Down, what()))
+/// Returns a note about unreachable hosts, or a fault if this host's own route or interface is the cause.
+async fn explain_down(hosts: &[&MemberInfo]) -> Option<Finding> {
+    let first = hosts.first()?;
+    Some(
+        if let Some(Obstacle { what, advice, .. }) =
+            uplink::check_to_host(first.member.addr.ip()).await
+        {
+            fault(
+                Cause::Routes,
+                format!("{} cannot be reached, because {what}. {advice}", describe_hosts(&[first])),
+            )
+        } else {
+            let what = format!(
+                "{} cannot be reached and may be switched off or disconnected",
+                describe_hosts(hosts)
+            );
+            warning(Cause::Down, what)
+        },
+    )
 }
 
 fn hung_warning(hosts: &[&MemberInfo]) -> Option<Finding> {

@@ -6,7 +6,10 @@ use netnode_api::doctor::{Cause, Finding};
 use netnode_plan::numbers::{ring::Ring, spaces::SpaceId};
 
 use super::{Inputs, fault, warning};
-use crate::cluster::members::{host_list, host_name};
+use crate::cluster::{
+    members::{host_list, host_name},
+    shutdowns,
+};
 
 const HOUR_US: u64 = 3_600_000_000;
 
@@ -14,21 +17,26 @@ const HOUR_US: u64 = 3_600_000_000;
 /// a minority.
 pub(super) async fn check_minority(inputs: &Inputs<'_>) -> Result<Option<Finding>, Stopped> {
     let (db, ipam) = (&inputs.context.db, inputs.context.networks.ipam());
-    let failed = inputs.members.iter().filter(|info| info.state == MemberState::Failed);
-    let failed: Vec<String> = failed.map(host_name).collect();
+    let failed: Vec<_> =
+        inputs.members.iter().filter(|info| info.state == MemberState::Failed).collect();
     if failed.is_empty() {
         return Ok(None);
     }
-    let failed = host_list(failed.into_iter());
-    let help =
-        "If the unreachable hosts are permanently down, run `netdbctl ipam reclaim --failed`";
+    // A host that was shut down is expected back, and would lose its addresses.
+    let shut_down = shutdowns::list(db, &inputs.members).await?;
+    let help = if failed.iter().all(|it| shut_down.contains_key(&it.member.id)) {
+        ""
+    } else {
+        ". If the unreachable hosts are permanently down, run `netdbctl ipam reclaim --failed`"
+    };
+    let failed = host_list(failed.into_iter().map(host_name));
     let what = if !ipam.is_trusted() {
         if ipam.map_rings(vec![SpaceId::Vni], Ring::holdings).await? == [Some(0)] {
             let what = format!(
                 "containers cannot start because this host has no address ranges yet and cannot reach {failed} to \
                  obtain any. Bring one of the unreachable hosts online briefly"
             );
-            return Ok(Some(fault(Cause::Down, format!("{what}. {help}"))));
+            return Ok(Some(fault(Cause::Down, format!("{what}{help}"))));
         }
         format!(
             "this host cannot reach {failed} to verify its address ranges. Containers can still start and get \
@@ -44,7 +52,7 @@ pub(super) async fn check_minority(inputs: &Inputs<'_>) -> Result<Option<Finding
     } else {
         return Ok(None);
     };
-    Ok(Some(warning(Cause::Down, format!("{what}. {help}"))))
+    Ok(Some(warning(Cause::Down, format!("{what}{help}"))))
 }
 
 /// Returns the hours until the majority may take over this host's address ranges, if a warning is due.

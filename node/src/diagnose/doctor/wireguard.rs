@@ -1,9 +1,6 @@
 //! Explains why the WireGuard interface is unavailable, or why a path is relayed or broken.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::Ipv4Addr,
-};
+use std::{collections::BTreeMap, net::Ipv4Addr};
 
 use netdb::{MemberInfo, MemberState, Stopped};
 use netnode_api::doctor::{Cause, Finding};
@@ -227,7 +224,7 @@ pub(super) async fn firewall_findings(inputs: &Inputs<'_>) -> Vec<Finding> {
             );
             Finding {
                 is_fault: !is_alone,
-                ..fault_with_fix(what, dropper.open_relay(&BTreeSet::new()))
+                ..fault_with_fix(what, dropper.open_relay())
             }
         }));
         findings

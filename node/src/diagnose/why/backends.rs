@@ -31,7 +31,9 @@ use crate::{
             reach::unresponsive_members,
         },
         host_name,
+        obstacle::Obstacle,
         probe::{ProbeResult, format_millis, from_host},
+        uplink,
     },
 };
 
@@ -156,7 +158,8 @@ pub(super) async fn check_paths(
     for node in hosts {
         let route = format!("{} to {}", cluster.host(cluster.own), cluster.host(node));
         if let Some(faults) = shown.paths.by_path.get(&Path { node, encrypted }) {
-            if let Some(step) = check_outbound(cluster, node, encrypted).await? {
+            let is_unexplained = faults.iter().any(|it| it.cause == Cause::Between);
+            if let Some(step) = check_ways(cluster, node, (encrypted, is_unexplained)).await {
                 steps.push(step);
                 continue;
             }
@@ -197,21 +200,39 @@ pub(super) async fn check_paths(
     Ok(steps)
 }
 
-/// Checks whether this host's firewall drops its own tunnel packets, which the path tests take for loss on the way.
-async fn check_outbound(
+/// Checks how this host sends its tunnel packets, and with `asks_peer`, how the other host does. The path tests take
+/// such faults for loss on the way.
+async fn check_ways(
     cluster: &Cluster,
     node: NodeId,
+    (encrypted, asks_peer): (bool, bool),
+) -> Option<Step> {
+    let (at, found) = match check_way(&cluster.context, node, encrypted).await {
+        None if asks_peer => {
+            (node, cluster.probe_on(node, RemoteCheck::WayBack { encrypted }).await?)
+        }
+        found => (cluster.own, found?),
+    };
+    Some(found.step("path", &format!("on {}", cluster.host(at))))
+}
+
+/// Checks this host's outgoing firewall rules and its route to another host.
+pub(super) async fn check_way(
+    context: &Context,
+    node: NodeId,
     encrypted: bool,
-) -> Result<Option<Step>, Stopped> {
-    let [plain, sealed] = cluster.context.endpoints.tunnel_openings();
-    let openings = if encrypted { sealed } else { plain };
-    let tested = closed(&cluster.context.db, Some(node), openings, Freshness::Now);
-    Ok(tested.await?.into_iter().flatten().find(BlockedPort::is_outbound).map(|closed| {
-        let (own, subject) =
-            (cluster.host(cluster.own), format!("outgoing traffic to {}", closed.opening));
-        super::firewall::failure("path", &closed.dropper.name(), &own, &subject)
-            .with_advice(format!("Run `netdbctl doctor --fix` on {own}."))
-    }))
+) -> Option<Obstacle> {
+    let [plain, sealed] = context.endpoints.tunnel_openings();
+    let tested =
+        closed(&context.db, Some(node), if encrypted { sealed } else { plain }, Freshness::Now)
+            .await;
+    if let Some(closed) = tested.ok()?.into_iter().flatten().find(BlockedPort::is_outbound) {
+        let what =
+            format!("{} blocks outgoing traffic to {}", closed.dropper.name(), closed.opening);
+        return Some(Obstacle::new("firewall", what, "Run `netdbctl doctor --fix` on that host"));
+    }
+    let member = context.db.members().await.ok()?.into_iter().find(|it| it.member.id == node)?;
+    uplink::check_to_host(member.member.addr.ip()).await
 }
 
 async fn alive_hosts(context: &Context) -> Result<BTreeSet<NodeId>, Stopped> {
@@ -245,7 +266,9 @@ pub(super) async fn listeners(
     protocol: Protocol,
 ) -> Listeners {
     let endpoint = container.endpoint.id.clone();
-    cluster.probe_on(container.node, RemoteCheck::Listeners { endpoint, protocol }).await
+    cluster
+        .probe_on(container.node, RemoteCheck::Listeners { endpoint, protocol, probed: None })
+        .await
 }
 
 pub(super) async fn own_listeners(

@@ -11,8 +11,11 @@ use netdb::{Stopped, may_name};
 use netnode_api::why::Step;
 use netnode_kernel::{Hop, next_hop, peer_at};
 use netnode_plan::{
-    host::{firewall::testing::Outcome, planner::Local},
-    records::{LinkName, NetworkId, ServiceRecord},
+    host::{
+        firewall::testing::{Outcome, PacketKind},
+        planner::Local,
+    },
+    records::{NetworkId, ServiceRecord},
 };
 use tokio::task::spawn_blocking;
 
@@ -20,6 +23,7 @@ use super::{
     backends,
     cluster::{Cluster, Container},
     destination::Destination,
+    ends::Ends,
     external, firewall, missing, name, policy, proxy,
     source::Source,
 };
@@ -27,12 +31,11 @@ use crate::{
     cluster::members::short_list,
     diagnose::{
         doctor::reach::unresponsive_members,
+        inside::Connection,
         probe::{self, ProbeResult},
+        way_out,
     },
 };
-
-/// The port used in the firewall test when the destination has no port.
-const FALLBACK_PORT: u16 = 443;
 
 /// The context of one connection check, and the steps recorded so far.
 struct Checks<'a> {
@@ -207,7 +210,12 @@ impl Checks<'_> {
                 .unwrap_or(address);
             let (probed, listeners) =
                 tokio::join!(this.probe(at), backends::listeners(cluster, container, protocol));
-            (at, probed, listeners)
+            let is_open = matches!(probed, ProbeResult::Answered(_)) && this.to.port.is_some();
+            let stalled = match Ends::new((cluster, this.source), container, (at, this.to)) {
+                Some(ends) if is_open => ends.check_accepted().await,
+                _ => None,
+            };
+            (at, probed, listeners, stalled)
         };
         let visits = join_all(all.iter().map(|it| visit(it)).collect::<Vec<_>>());
         let (paths, visits) =
@@ -215,7 +223,8 @@ impl Checks<'_> {
         self.steps.extend(paths?);
         let has_path = self.has_no_failure();
         let (mut listening, mut failures) = (Vec::new(), Vec::new());
-        for (container, (at, probed, listeners)) in all.iter().zip(&visits) {
+        for (container, (at, probed, listeners, stalled)) in all.iter().zip(&visits) {
+            self.steps.extend(stalled.clone().filter(|_| has_path));
             let unconfirmed = self.to.port.filter(|_| !matches!(probed, ProbeResult::Answered(_)));
             let to = unconfirmed.map(|port| SocketAddr::new(*at, port));
             let problem = to.and_then(|to| {
@@ -236,7 +245,7 @@ impl Checks<'_> {
         // A virtual address has no host that could answer a ping.
         let known = visits.iter().find(|(at, ..)| *at == address || self.to.port.is_none());
         let (address, last) = match known {
-            Some((at, probed, _)) => (*at, probed.clone()),
+            Some((at, probed, ..)) => (*at, probed.clone()),
             None => (address, self.probe(address).await),
         };
         if failures.is_empty() {
@@ -255,72 +264,61 @@ impl Checks<'_> {
     ) -> Step {
         let (name, source) = (&container.endpoint.name, &self.source.name);
         let detail = self.describe_probe(&format!("{name} ({})", self.to.describe(at)), probed);
-        if let Some(step) = self.check_route(at).await {
-            return step;
-        }
-        // With `br_netfilter`, the host's firewall sees the packets within a bridge.
-        let is_filtered = fs::read("/proc/sys/net/bridge/bridge-nf-call-iptables")
-            .is_ok_and(|it| it.starts_with(b"1"));
-        let shared = self
-            .source
-            .locals
-            .iter()
-            .find(|it| it.network.to_string() == container.endpoint.network);
-        let bridged = shared.filter(|local| is_filtered && self.is_bridge(local.network));
-        if bridged.is_some()
-            && let Some((step, _)) = self.trace(at).await
-            && step.is_failure()
+        let other = [container.node].into_iter().filter(|it| *it != self.cluster.own);
+        if listeners.is_none()
+            && !unresponsive_members(&self.cluster.context.db, other).await.is_empty()
         {
-            return step;
+            return missing::explain_host_down(self.cluster, "path", container).await;
         }
-        let Some(listeners) = listeners else {
-            let other = [container.node].into_iter().filter(|it| *it != self.cluster.own);
-            if !unresponsive_members(&self.cluster.context.db, other).await.is_empty() {
-                return missing::explain_host_down(self.cluster, "path", container).await;
+        if self.to.port.is_none() && !probe::knock(&self.source.namespace, at).await.is_failure() {
+            let advice =
+                format!("{name} answers over TCP, so it only ignores pings. Test a port instead.");
+            return Step::fail("connect", "inside-container", detail).with_advice(advice);
+        }
+        if let Some(ends) = Ends::new((self.cluster, self.source), container, (at, self.to)) {
+            if let Some(step) = ends.explain_failure().await {
+                return step;
             }
-            let advice = format!(
-                "The cause is unknown. Check that {name} listens on 0.0.0.0 on that port, and that no firewall rule \
-                 inside the container blocks it."
-            );
-            return Step::fail("connect", "connection", detail).with_advice(advice);
-        };
-        let listens_on_v6 =
-            listeners.iter().all(|it| it.is_ipv6() || Some(it.port()) != self.to.port);
-        let advice = if *probed == ProbeResult::Refused && listens_on_v6 && at.is_ipv4() {
-            format!(
-                "{name} may be listening on IPv6 only. Make it listen on 0.0.0.0, or check the \
-                 firewall rules inside {name} and {source}."
-            )
-        } else {
-            format!(
-                "The cause is unknown. The path between the hosts works, so check the firewall rules, routes and \
-                 interfaces inside {name} and {source}."
-            )
-        };
-        Step::fail("connect", "inside-container", detail).with_advice(advice)
+            if let Some(step) = self.check_bridge(container, ends.connection).await {
+                return step;
+            }
+        }
+        let is_on_port = |it: &&SocketAddr| Some(it.port()) == self.to.port;
+        let is_v6_only = listeners
+            .as_ref()
+            .is_some_and(|all| all.iter().filter(is_on_port).all(SocketAddr::is_ipv6));
+        if *probed == ProbeResult::Refused && is_v6_only && at.is_ipv4() {
+            let advice = format!("{name} listens on IPv6 only. Make it listen on 0.0.0.0 too.");
+            return Step::fail("connect", "inside-container", detail).with_advice(advice);
+        }
+        let advice = format!(
+            "The cause is unknown. The packets were last seen leaving {source}. Check any `tc` filters, and the sysctls \
+             inside {name} and {source}."
+        );
+        Step::fail("connect", "connection", detail).with_advice(advice)
     }
 
-    /// Checks that the source sends the packets for a container through its interface on their network.
-    async fn check_route(&self, to: IpAddr) -> Option<Step> {
-        let Source { name, locals, .. } = self.source;
-        let own =
-            &locals.iter().find(|it| it.addresses.iter().any(|net| net.contains(&to)))?.addresses;
-        let detail = match self.next_hop(to).await {
-            None => format!("{name} has no route to {to}"),
-            Some(hop)
-                if !hop.link.is_tunnel && own.iter().any(|it| Some(it.addr()) == hop.source) =>
-            {
-                return None;
-            }
-            Some(hop) => format!(
-                "{name} routes {to} to {} instead of its interface on that network",
-                hop.link.name
-            ),
+    /// With `br_netfilter`, the host's firewall sees the packets within a bridge.
+    async fn check_bridge(&self, container: &Container, connection: Connection) -> Option<Step> {
+        let is_bridge =
+            self.cluster.network(container.endpoint.network.parse().ok()?)?.driver.is_bridge();
+        let is_filtered = fs::read("/proc/sys/net/bridge/bridge-nf-call-iptables")
+            .is_ok_and(|it| it.starts_with(b"1"));
+        let trace = move || {
+            let link = peer_at(connection.client).filter(|_| is_bridge && is_filtered)?.link;
+            Some((way_out::trace(&link, connection, PacketKind::First), link))
         };
-        let advice = format!(
-            "Check `ip rule` and `ip route` inside {name}. If it runs a VPN, exempt the network's subnet."
+        let (Outcome::Dropped(dropper), link) = spawn_blocking(trace).await.ok()?? else {
+            return None;
+        };
+        let subject = format!(
+            "packets from {} to {}",
+            self.source.name,
+            self.to.describe(connection.server.ip())
         );
-        Some(Step::fail("path", "no-route", detail).with_advice(advice))
+        let (host, port) =
+            (self.cluster.host(self.cluster.own), (connection.server.port(), self.to.protocol));
+        Some(firewall::blocked_step(&dropper, (&host, &link), &subject, port))
     }
 
     async fn next_hop(&self, to: IpAddr) -> Option<Hop> {
@@ -455,42 +453,6 @@ impl Checks<'_> {
         Step::fail("path", cause, detail).with_advice(advice)
     }
 
-    /// Returns the host bridge on which the container's packets to `to` arrive, and their source address. The
-    /// bridge may belong to Docker.
-    async fn egress_bridge(&self, to: SocketAddr) -> Option<(LinkName, IpAddr)> {
-        let client = probe::source_address(&self.source.namespace, to).await?;
-        let mut unrouted = self.source.locals.iter().filter(|it| !self.is_bridge(it.network));
-        if unrouted.any(|it| it.addresses.iter().any(|net| net.addr() == client)) {
-            return None;
-        }
-        Some((spawn_blocking(move || peer_at(client)).await.ok()??.link, client))
-    }
-
-    /// Sends a test packet through this host, as if the container had sent it.
-    async fn trace(&self, to: IpAddr) -> Option<(Step, Outcome)> {
-        let (port, protocol) = (self.to.port.unwrap_or(FALLBACK_PORT), self.to.protocol);
-        let (link, client) = self.egress_bridge((to, port).into()).await?;
-        let host = self.cluster.host(self.cluster.own);
-        let subject = format!("packets from {} to {}", self.source.name, self.to.describe(to));
-        let outcome = firewall::trace(link.clone(), client, (to, port).into(), protocol).await;
-        let step = match &outcome {
-            Outcome::Dropped(dropper) => {
-                firewall::blocked_step(dropper, (&host, &link), &subject, (port, protocol))
-            }
-            Outcome::Unrouted => {
-                Step::fail("path", "no-route", format!("{host} doesn't route {subject}"))
-                    .with_advice(format!(
-                        "Check `ip route get {to}` and `sysctl net.ipv4.ip_forward` on {host}."
-                    ))
-            }
-            Outcome::Delivered | Outcome::Forwarded => {
-                Step::ok("firewall", format!("{host} allows {subject}"))
-            }
-            Outcome::Unknown => return None,
-        };
-        Some((step, outcome))
-    }
-
     fn connection_step(&self, address: IpAddr, probed: &ProbeResult) -> Step {
         let detail = self.describe_probe(&self.to.describe(address), probed);
         if probed.is_failure() {
@@ -507,10 +469,6 @@ impl Checks<'_> {
     fn describe_probe(&self, target: &str, probed: &ProbeResult) -> String {
         let kind = probe::kind(self.to.port, self.to.protocol);
         format!("{kind} from {} to {target} {}", self.source.name, probed.describe())
-    }
-
-    fn is_bridge(&self, network: NetworkId) -> bool {
-        self.cluster.network(network).is_some_and(|it| it.driver.is_bridge())
     }
 
     fn has_no_failure(&self) -> bool {

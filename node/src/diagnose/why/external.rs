@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 use super::{cluster::Cluster, firewall, source::Source};
 use crate::diagnose::{
     probe::{self, ProbeResult},
-    way_out::{self, End, FailedProbe, Obstacle},
+    way_out::{self, End, FailedProbe},
 };
 
 /// The sizes of a packet that fits every tunnel, and of the largest packet on the internet.
@@ -39,44 +39,44 @@ pub(super) async fn explain(
     );
     let overlays = probe::overlay_addresses(&cluster.catalog, &source.locals);
     let end = way_out::follow(&source.namespace, overlays, failed).await;
-    let step = match &end {
-        End::Obstacle(Obstacle { cause, what, advice }) => Some(
-            Step::fail("path", cause, format!("on {host}, {what}"))
-                .with_advice(format!("{advice}.")),
-        ),
-        End::Firewall(dropper, link) => Some(firewall::blocked_step(
-            dropper,
-            (&host, link),
-            &subject,
-            (failed.traced().port(), protocol),
-        )),
-        End::Container(None) => {
-            let step =
-                Step::fail("path", "inside-container", format!("{subject} never reach {host}"));
-            Some(step.with_advice(format!(
-                "Check the firewall inside {name}, such as a VPN's kill switch."
-            )))
-        }
-        End::Delivered | End::Left(_) => {
-            Some(Step::ok("firewall", format!("{host} allows {subject}")))
-        }
-        End::Container(Some(_)) | End::Returned | End::Unknown => None,
-    };
+    let has_passed = matches!(end, End::Delivered | End::Left(_));
+    let unknown = |text: String| format!("The cause is unknown. {text}");
     let advice = match end {
-        End::Obstacle(_) | End::Firewall(..) | End::Container(None) => return (step, None),
-        End::Container(Some(link)) => format!(
-            "The cause is unknown. The packets enter the tunnel {link} inside {name}, so check its VPN."
+        End::Obstacle(it) => return (Some(it.step("path", &format!("on {host}"))), None),
+        End::Container(it) => return (Some(it.step("path", &format!("inside {name}"))), None),
+        End::Firewall(dropper, link) => {
+            let port = (failed.traced().port(), protocol);
+            return (Some(firewall::blocked_step(&dropper, (&host, &link), &subject, port)), None);
+        }
+        End::ReplyDropped(dropper) => {
+            let subject = format!("the replies to {subject}");
+            let step = firewall::failure("firewall", &dropper.name(), &host, &subject);
+            return (
+                Some(step.with_advice("Accept established connections ahead of that rule.")),
+                None,
+            );
+        }
+        End::Tunnel(link) => {
+            unknown(format!("The packets enter the tunnel {link} inside {name}, so check its VPN."))
+        }
+        End::Bridge(link) => unknown(format!(
+            "The packets were last seen leaving {name} for bridge {link}, and {host} doesn't track them. Check `bridge \
+             link`, `nft list ruleset bridge`, `tc filter` and any NOTRACK rule."
+        )),
+        End::Bridged(link) => format!(
+            "This address belongs to another container on bridge {link}. Check that it listens on that port, and that \
+             the bridge allows traffic between containers."
         ),
         End::Delivered => format!(
             "This address belongs to {host}. Check that a process listens on it, and not only on 127.0.0.1."
         ),
-        End::Left(link) => describe_beyond(&link, (probed, &from_host.await)),
-        End::Returned => format!(
-            "The cause is unknown. The replies were last seen arriving at {host}, so check its firewall and the one inside {name}."
-        ),
-        End::Unknown => format!("The cause is unknown. The packets were last seen in {name}."),
+        End::Left(hop) => describe_beyond(&hop.link.name, (probed, &from_host.await)),
+        End::Returned => {
+            unknown(format!("The replies were last seen passing {host} on their way to {name}."))
+        }
+        End::Unknown => unknown(format!("The packets were last seen in {name}.")),
     };
-    (step, Some(advice))
+    (has_passed.then(|| Step::ok("firewall", format!("{host} allows {subject}"))), Some(advice))
 }
 
 /// Compares a probe that has passed the host with the same probe from the host itself.
@@ -87,12 +87,12 @@ fn describe_beyond(link: &LinkName, results: (&ProbeResult, &ProbeResult)) -> St
                 .into();
         }
         (ProbeResult::Refused, _) => {
-            return "The cause is unknown. The host itself is not refused, so check its NAT rules and the container's firewall.".into();
+            return "The destination or a firewall beyond the host refuses this connection, although the host itself is not refused.".into();
         }
         (_, from_host) if from_host.is_failure() => {
-            "can't connect either, so check its gateway and the destination"
+            "gets no answer either, so the fault is beyond this host. Check the router and the destination"
         }
-        _ => "can connect, so check its NAT rules and the firewalls that the replies pass",
+        _ => "can connect, so a router may treat forwarded packets differently",
     };
     format!(
         "The cause is unknown. The packets were last seen leaving {link}. The host itself {more}."

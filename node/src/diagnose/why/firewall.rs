@@ -6,15 +6,15 @@ use netnode_api::why::Step;
 use netnode_kernel::Freshness;
 use netnode_plan::{
     host::firewall::{
-        Hook,
-        testing::{Dropper, Outcome, Tool, Traffic},
+        DOCKER_GATEWAY_BRIDGE, Hook,
+        testing::{Dropper, Outcome, PacketKind, Tool, Traffic},
     },
     host::links::BRIDGE_PREFIX,
     records::{LinkName, Protocol},
 };
 use tokio::task::spawn_blocking;
 
-use crate::diagnose::{Context, way_out};
+use crate::diagnose::{Context, inside::Connection, way_out};
 
 /// Traces a connection's first packet through this host's firewalls, as if it had arrived on `link`.
 pub(super) async fn trace(
@@ -23,7 +23,8 @@ pub(super) async fn trace(
     server: SocketAddr,
     protocol: Protocol,
 ) -> Outcome {
-    spawn_blocking(move || way_out::trace(link, client, server, protocol))
+    let connection = Connection { client, server, is_udp: protocol == Protocol::Udp };
+    spawn_blocking(move || way_out::trace(&link, connection, PacketKind::First))
         .await
         .unwrap_or(Outcome::Unknown)
 }
@@ -61,6 +62,13 @@ pub(super) fn blocked_step(
         }
         (_, Hook::Input) => format!(
             "Allow incoming traffic to port {port}/{protocol} on interface {link} of {host}."
+        ),
+        (Tool::Iptables { table, .. }, Hook::Prerouting) => {
+            format!("Look for the rule with `iptables -t {table} -S PREROUTING` on {host}.")
+        }
+        (Tool::Iptables { .. } | Tool::Ufw, Hook::Forward) if link == DOCKER_GATEWAY_BRIDGE => format!(
+            "The chain FORWARD drops them. If `iptables -S FORWARD` on {host} lacks Docker's rules, as after a flush, run \
+             `systemctl restart docker`."
         ),
         _ => format!(
             "Run `netdbctl doctor` on {host}. If it reports no missing rules, look for a firewall \

@@ -4,9 +4,8 @@
 use netdb::NodeId;
 use netnode_api::why::Step;
 use netnode_docker::FoundContainer;
-use netnode_kernel::{Freshness, peer_at};
-use netnode_plan::host::firewall::Opening;
-use tokio::task::spawn_blocking;
+use netnode_kernel::Freshness;
+use netnode_plan::{host::firewall::Opening, records::Protocol};
 
 use super::{
     cluster::{Cluster, Container},
@@ -15,7 +14,11 @@ use super::{
 };
 use crate::{
     cluster::{members::short_list, rpc, shutdowns},
-    diagnose::doctor::firewall::closed,
+    diagnose::{
+        doctor::firewall::closed,
+        probe::{self, ProbeResult},
+        uplink,
+    },
 };
 
 /// Maximum number of other hosts whose Docker Engine is searched.
@@ -46,16 +49,28 @@ pub(super) async fn explain_host_down(
     if let Some(shutdown) = shut_down.get(&container.node) {
         return step(&shutdown.describe()).with_advice("Start that host.");
     }
-    let address = cluster.member(container.node).map(|it| it.member.addr.ip());
-    let peer = spawn_blocking(move || peer_at(address?)).await.ok().flatten();
-    let route = peer.map(|it| {
-        format!(", and check that {} is the right interface for {}", it.link, it.address)
-    });
-    let advice = format!(
-        "Start that host. If it is running, run `netdbctl doctor` there{}.",
-        route.unwrap_or_default()
-    );
-    step("is down or unreachable").with_advice(advice)
+    let Some(address) = cluster.member(container.node).map(|it| it.member.addr) else {
+        return step("is down").with_advice("Start that host.");
+    };
+    let probed = probe::from_host(address, Protocol::Tcp).await;
+    if probed == ProbeResult::Refused {
+        return step("is down, or shares its address with another machine: netnode's port is closed there")
+            .with_advice("Run `systemctl status netnode` on that host. If netnode is running, look for another machine with that address.");
+    }
+    if probed.is_failure()
+        && let Some(obstacle) = uplink::check_to_host(address.ip()).await
+    {
+        return obstacle.step(
+            check,
+            &format!("{name} is on {host}, which is unreachable: on {}", cluster.host(cluster.own)),
+        );
+    }
+    let what = if probed.is_failure() {
+        "is down or unreachable"
+    } else {
+        "is switched on, but doesn't answer over UDP"
+    };
+    step(what).with_advice("Start that host. If it is running, run `netdbctl doctor` there.")
 }
 
 /// Finds a Docker container by name on any host, preferring a running container.
@@ -88,9 +103,14 @@ pub(super) fn explain_docker_container(
             .with_advice("Run `docker logs` on that host to see why the container stopped.");
     }
     let restart = "Restart the container on that host.";
-    if let Some(network) = found.endpoints.keys().next() {
+    let exists =
+        |key: &String| cluster.containers.iter().any(|it| it.endpoint.key.as_ref() == Some(key));
+    if let Some((network, _)) = found.endpoints.iter().find(|(_, key)| !exists(key)) {
         return fail("endpoint", &format!("is running, but has no endpoint on network {network}"))
             .with_advice(restart);
+    }
+    if !found.endpoints.is_empty() {
+        return fail("not-checked", "has just started").with_advice("Run this command again.");
     }
     if let Some(owner) = &found.shares_network_of {
         if found.is_stranded {

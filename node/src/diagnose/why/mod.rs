@@ -15,6 +15,7 @@
 //! | `backends` | checking the containers behind a destination |
 //! | `policy` | checking network policies |
 //! | `firewall` | tracing test packets through this host's firewalls |
+//! | `ends` | checking both containers of a connection from the inside |
 //! | `external` | following packets to an outside address |
 //! | `proxy` | checking the source's proxy variables |
 //! | `container` | the checks for a connection from a container |
@@ -25,6 +26,7 @@ mod backends;
 mod cluster;
 mod container;
 mod destination;
+mod ends;
 mod external;
 mod firewall;
 mod missing;
@@ -120,7 +122,13 @@ pub(crate) async fn run_remote_check(
 async fn run_probe(context: &Context, from: NodeId, query: RemoteCheck) -> Value {
     match query {
         RemoteCheck::Explain(_) => Value::Null,
-        RemoteCheck::Listeners { endpoint, protocol } => {
+        RemoteCheck::WayBack { encrypted } => {
+            json!(backends::check_way(context, from, encrypted).await)
+        }
+        RemoteCheck::Listeners { endpoint, probed: Some(probed), .. } => {
+            json!(ends::check_own_server(context, &endpoint, probed).await)
+        }
+        RemoteCheck::Listeners { endpoint, protocol, .. } => {
             json!(backends::own_listeners(context, &endpoint, protocol).await)
         }
         RemoteCheck::Backend { endpoint, port } => {

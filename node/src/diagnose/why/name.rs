@@ -28,6 +28,7 @@ use crate::{
     diagnose::{
         doctor::resolvers::ADVICE,
         probe::{self, ProbeResult},
+        uplink,
     },
 };
 
@@ -36,6 +37,8 @@ const MAX_DOMAINS: usize = 6;
 const MAX_SERVERS: usize = 3;
 /// The number of queries to a server that needs no other server to answer.
 const DIRECT_ATTEMPTS: usize = 2;
+const OWN_ADVICE: &str = "The container engine chose that resolver, from `dns:`, `--dns` or its own settings. Check \
+    its address, and that it is running";
 
 /// The result of a successful name lookup.
 pub(super) struct Resolved {
@@ -67,6 +70,7 @@ pub(super) async fn resolve(
     source: &Source,
     to: &Destination,
 ) -> Result<Resolved, Step> {
+    cluster.context.dns.reload_upstreams().await;
     let name = &*to.host;
     let written =
         source.locals.iter().find_map(|local| Some(local.resolv_conf.as_ref()?.path.clone()));
@@ -231,11 +235,33 @@ async fn is_resolver_alive(cluster: &Cluster, source: &Source, server: Option<So
     probe::look_up_with(&source.namespace, server, (&name, "A"), DIRECT_ATTEMPTS).await.is_ok()
 }
 
-/// Asks an upstream resolver directly. Returns a step if it answers the host, but the container can't reach it.
-async fn check_way_to(cluster: &Cluster, source: &Source, resolver: SocketAddr) -> Option<Step> {
+/// Asks an upstream resolver directly. Returns a step if the container can't reach it. `advice` is for a
+/// resolver that doesn't answer the host either.
+async fn check_way_to(
+    cluster: &Cluster,
+    source: &Source,
+    (resolver, advice): (SocketAddr, &str),
+) -> Option<Step> {
     let host = Arc::new(Namespace::open(HOST).ok().filter(|_| !resolver.ip().is_loopback())?);
     let ask = |from| probe::look_up_with(from, resolver, (".", "NS"), DIRECT_ATTEMPTS);
-    let (Ok(_), Err(_)) = tokio::join!(ask(&host), ask(&source.namespace)) else { return None };
+    let (from_host, Err(_)) = tokio::join!(ask(&host), ask(&source.namespace)) else { return None };
+    if from_host.is_err() {
+        let place = format!(
+            "the upstream resolver {} is not responding: on {}",
+            resolver.ip(),
+            cluster.host(cluster.own)
+        );
+        let found =
+            uplink::check(resolver.ip()).await.filter(|it| it.cause != uplink::NO_NEIGHBOUR);
+        let detail = format!(
+            "the upstream resolver {} answers neither {} nor its host",
+            resolver.ip(),
+            source.name
+        );
+        let silent =
+            || Step::fail("name", "dead-resolver", detail).with_advice(format!("{advice}."));
+        return Some(found.map_or_else(silent, |it| it.step("name", &place)));
+    }
     let results = (&ProbeResult::TimedOut, std::future::ready(ProbeResult::Sent));
     let (step, advice) = external::explain(
         (cluster, source),
@@ -277,7 +303,12 @@ async fn explain_outside(
     let own = own.filter(|own| !upstreams.starts_with(own));
     let first = own.as_ref().unwrap_or(&upstreams).first().filter(|_| foreign.is_none());
     if let (Some(resolver), Lookup::Failed(_) | Lookup::NoAnswer) = (first, failure)
-        && let Some(step) = check_way_to(cluster, source, *resolver).await
+        && let Some(step) = check_way_to(
+            cluster,
+            source,
+            (*resolver, if own.is_some() { OWN_ADVICE } else { ADVICE }),
+        )
+        .await
     {
         return step;
     }
@@ -290,10 +321,7 @@ async fn explain_outside(
     match failure {
         Lookup::NoAnswer => Step::fail("name", "dead-resolver", format!("{asked} is not responding")).with_advice(format!("{ADVICE}.")),
         Lookup::Failed(status) if own.is_some() => {
-            Step::fail("name", "dead-resolver", format!("{asked} can't resolve {name}: {status}")).with_advice(
-                "The container engine chose that resolver, from `dns:`, `--dns` or its own settings. Check that it \
-                 is running, and that no VPN or firewall inside the container blocks it.",
-            )
+            Step::fail("name", "dead-resolver", format!("{asked} can't resolve {name}: {status}")).with_advice(format!("{OWN_ADVICE}."))
         }
         Lookup::Failed(status) => {
             let does = if dead.is_empty() {

@@ -31,11 +31,14 @@ use super::{
 };
 use crate::{
     cluster::rpc,
-    diagnose::probe::{self, ProbeResult, from_host},
+    diagnose::{
+        doctor::published,
+        probe::{self, ProbeResult, from_host},
+    },
 };
 
 /// The advice for a connection that fails although all other checks pass.
-const FIREWALL_ADVICE: &str = "Check any firewalls between the hosts, such as your cloud provider's, and the \
+const FIREWALL_ADVICE: &str = "The cause is unknown. Check any firewalls between the hosts, such as your cloud provider's, and the \
     firewall rules inside the container.";
 
 pub(super) async fn check(
@@ -250,16 +253,20 @@ async fn check_firewalls(
     let (host, (number, protocol)) =
         (cluster.host(cluster.own), (port.front.port, port.front.protocol));
     let (mut steps, mut outcomes) = (Vec::new(), Vec::new());
-    for Peer { address, link, own } in peers.iter().filter(|it| {
+    let is_alike = |it: &&Peer| {
         peers
             .first()
             .is_some_and(|first| first.link == it.link && first.own.is_ipv4() == it.own.is_ipv4())
-    }) {
+    };
+    let clients: Vec<_> = peers.iter().filter(is_alike).collect();
+    for Peer { address, link, own } in &clients {
         outcomes
             .push(firewall::trace(link.clone(), *address, (*own, number).into(), protocol).await);
     }
     let dropper = outcomes.iter().find_map(Outcome::foreign_dropper).zip(peers.first());
-    let is_forwarded = outcomes.contains(&Outcome::Forwarded);
+    let is_forwarded =
+        outcomes.iter().any(|it| matches!(it, Outcome::Forwarded | Outcome::Translated(_)));
+    steps.extend(stale_nat_step(cluster, ready, number, &outcomes).await);
     match (dropper, is_forwarded) {
         (Some((dropper, peer)), false) => steps.push(firewall::blocked_step(
             dropper,
@@ -267,10 +274,21 @@ async fn check_firewalls(
             &format!("connections to port {number}"),
             (number, protocol),
         )),
-        (Some((dropper, _)), true) => steps.push(Step::warn(
-            "firewall",
-            format!("{} on {host} blocks some clients", dropper.name()),
-        )),
+        (Some((dropper, _)), true) => {
+            let blocked =
+                clients.iter().zip(&outcomes).find(|(_, it)| it.foreign_dropper().is_some());
+            let which = match blocked {
+                Some((peer, _)) if peers.first() != Some(*peer) => {
+                    format!("such as {}", peer.address)
+                }
+                _ => "including those on the internet".to_owned(),
+            };
+            let detail = format!("{} on {host} blocks some clients, {which}", dropper.name());
+            steps.push(
+                Step::warn("firewall", detail)
+                    .with_advice("If your client is one of them, change that rule."),
+            );
+        }
         (None, true) => {
             steps.push(Step::ok(
                 "firewall",
@@ -290,6 +308,22 @@ async fn check_firewalls(
         }
     }
     (steps, dropper.is_some() && is_forwarded)
+}
+
+/// Reports a NAT rule that takes the packets for a port away from its only container.
+async fn stale_nat_step(
+    cluster: &Cluster,
+    ready: &[&Container],
+    port: u16,
+    outcomes: &[Outcome],
+) -> Option<Step> {
+    let ([container], Some(&Outcome::Translated(to))) = (ready, outcomes.first()) else {
+        return None;
+    };
+    let netns = (container.node == cluster.own).then_some(&container.endpoint.netns)?;
+    let namespace = cluster.context.endpoints.sandboxes().find(netns).ok()?;
+    let obstacle = published::check_translation(&namespace, port, to).await?;
+    Some(obstacle.step("port", &format!("on {}", cluster.host(cluster.own))))
 }
 
 /// Connects to the port from another host if possible, or else from this host. Also returns the client's

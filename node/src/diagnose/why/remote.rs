@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, future::ready, sync::Arc, time::Duration};
 
 use netdb::{AskError, MAX_REQUEST, NetDb, NodeId, RequestFailure};
 use netnode_api::why::{Step, WhyRequest};
-use netnode_plan::records::Protocol;
+use netnode_plan::records::{Mac, Protocol};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use tokio::{
@@ -15,6 +15,7 @@ use tokio::{
 
 use crate::{
     cluster::rpc::{self, Reply},
+    diagnose::inside::Connection,
     runtime::tasks,
 };
 
@@ -35,8 +36,16 @@ const MAX_OPEN_POLLS: usize = 128;
 pub(crate) enum RemoteCheck {
     /// Run all checks for a container or published port on the receiving host.
     Explain(WhyRequest),
-    /// List the listening sockets in an endpoint's container.
-    Listeners { endpoint: String, protocol: Protocol },
+    /// List the listening sockets in an endpoint's container, or with `probed`, check its end of that connection. The
+    /// two share a variant, because 0.2.0 ignores an unknown field but doesn't answer an unknown variant.
+    Listeners {
+        endpoint: String,
+        protocol: Protocol,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        probed: Option<Probed>,
+    },
+    /// Check the receiving host's way to the requesting host, for the plain or the encrypted tunnel.
+    WayBack { encrypted: bool },
     /// Connect over TCP from the receiving host to one of its containers.
     Backend { endpoint: String, port: u16 },
     /// Look up a Docker container by name.
@@ -45,6 +54,14 @@ pub(crate) enum RemoteCheck {
     Forwarding,
     /// Connect to a port on the requesting host.
     ConnectBack { port: u16, protocol: Protocol },
+}
+
+/// A probe that a container on the receiving host was the server of.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Probed {
+    pub(super) connection: Connection,
+    pub(super) client_mac: Option<Mac>,
+    pub(super) has_failed: bool,
 }
 
 /// The reason why a host returned no result.

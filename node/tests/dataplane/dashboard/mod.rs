@@ -385,3 +385,33 @@ fn denied_traffic(lab: &Lab, daemon: &Daemon, browser: &Browser) {
     run("endpoint detach job");
     shows(browser, &["7 containers"]);
 }
+
+#[test]
+fn an_arrow_over_a_blocked_tunnel_fails_and_a_host_that_was_shut_down_is_no_problem() {
+    use_fast_detection();
+    let test = "an_arrow_over_a_blocked_tunnel_fails_and_a_host_that_was_shut_down_is_no_problem";
+    let Some((lab, browser)) = start(test, 2) else { return };
+    let mut daemons = cluster(&lab, 2);
+    let (job, db) = (lab.namespace("job"), lab.namespace("db"));
+    daemons[0].attach("web", "job", &job);
+    let server = SocketAddr::new(addresses(&daemons[1].attach("web", "db", &db))[0], 80);
+    crate::talk::serve(&db, "0.0.0.0:80");
+    let opened = daemons[0].ask(daemons[0].client.open_dashboard(0)).unwrap();
+    browser.open(&opened.url);
+    let arrow = || {
+        drop(inside(&job, || TcpStream::connect_timeout(&server, Duration::from_millis(200))));
+        browser.run("return document.querySelector('.graph svg')?.ariaLabel").to_string()
+    };
+    until("the arrow has a rate", || arrow().contains("B/s"));
+    crate::lab::in_shell(
+        &lab.hosts[1].namespace,
+        &crate::outcomes::chain("input", "udp dport 4789 drop"),
+    );
+    for daemon in &daemons {
+        daemon.ask(daemon.client.doctor()).unwrap();
+    }
+    until("the arrow fails", || arrow().contains("job to db: fails"));
+    by_hand(&lab.hosts[1].namespace, "nft delete table inet t");
+    daemons[1].stop();
+    shows(&browser, &["All is well", "shut down"]);
+}

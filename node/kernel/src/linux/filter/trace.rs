@@ -1,6 +1,6 @@
 //! Sends test packets through the host's packet filters, and reads the kernel's trace of them.
 
-use std::{collections::BTreeMap, fs, io, thread, time::Duration};
+use std::{collections::BTreeMap, fs, io, net::IpAddr, thread, time::Duration};
 
 use netlink_packet_core::NLM_F_CREATE;
 use netnode_plan::{
@@ -48,14 +48,16 @@ pub(in super::super) fn trace(packets: &[TestPacket]) -> io::Result<Vec<Outcome>
             if outcome.has_passed() {
                 continue;
             }
-            if packet.kind == PacketKind::Reply {
-                conntrack::add_udp(&mut table.0, packet.client_end(number), packet.server)?;
+            let client = packet.client_end(number);
+            if packet.kind.is_reply() {
+                conntrack::add(&mut table.0, packet, client)?;
             }
             let bytes = packet.encode(number, nonce);
-            if packet.kind == PacketKind::Outgoing {
-                inject::send_from_host(packet.server.ip(), &bytes)?;
+            if packet.kind.is_outgoing() {
+                let to = if packet.kind.is_reply() { client } else { packet.server };
+                inject::send_from_host(to.ip(), &bytes)?;
             }
-            if packet.kind == PacketKind::Outgoing || injector.inject(&packet.link, &bytes)? {
+            if packet.kind.is_outgoing() || injector.inject(&packet.link, &bytes)? {
                 sent.push((number, packet, outcome));
             }
             // One packet can cause hundreds of events.
@@ -68,8 +70,21 @@ pub(in super::super) fn trace(packets: &[TestPacket]) -> io::Result<Vec<Outcome>
         for (number, packet, outcome) in sent {
             let events = reader.events.remove(&number).unwrap_or_default();
             *outcome = Outcome::of(&events, Family::of(packet.client), &legacy);
-            if packet.kind == PacketKind::Reply {
-                conntrack::remove_udp(&mut table.0, packet.client_end(number), packet.server);
+            let is_first = matches!(packet.kind, PacketKind::First | PacketKind::Outgoing);
+            if let Some(to) =
+                reader.destinations.remove(&number).filter(|it| *it != packet.server.ip())
+                && is_first
+                && *outcome == Outcome::Forwarded
+            {
+                *outcome = Outcome::Translated(to);
+            }
+            if packet.kind.is_reply() {
+                conntrack::remove(
+                    &mut table.0,
+                    packet.transport,
+                    packet.client_end(number),
+                    packet.server,
+                );
             }
         }
     }
@@ -90,7 +105,7 @@ pub(in super::super) fn has_foreign_chains(socket: &mut Socket) -> io::Result<bo
 pub(in super::super) fn legacy_tables() -> LegacyTables {
     let mut legacy = LegacyTables::default();
     for (family, prefix) in [(Family::V4, "ip"), (Family::V6, "ip6")] {
-        let names = fs::read_to_string(format!("/proc/self/net/{prefix}_tables_names"));
+        let names = fs::read_to_string(format!("/proc/thread-self/net/{prefix}_tables_names"));
         legacy.tables.extend(names.unwrap_or_default().lines().map(|name| (family, name.into())));
     }
     let is_enabled = |text: String| text.lines().any(|line| line.trim() == "ENABLED=yes");
@@ -131,12 +146,19 @@ struct TraceReader {
     /// The packet that each trace id belongs to. Only the first event at a base chain has the packet's header.
     numbers: BTreeMap<u32, u16>,
     events: BTreeMap<u16, Vec<TraceEvent>>,
+    /// The destination that each packet had last.
+    destinations: BTreeMap<u16, IpAddr>,
 }
 
 impl TraceReader {
     fn open() -> io::Result<Self> {
         let socket = Socket::netfilter_group(trace::GROUP)?;
-        Ok(Self { socket, numbers: BTreeMap::new(), events: BTreeMap::new() })
+        Ok(Self {
+            socket,
+            numbers: BTreeMap::new(),
+            events: BTreeMap::new(),
+            destinations: BTreeMap::new(),
+        })
     }
 
     fn read(&mut self) -> io::Result<()> {
@@ -149,6 +171,8 @@ impl TraceReader {
             }
             let number = self.numbers.get(&id).filter(|it| usize::from(**it) < MAX_PACKETS);
             if let Some(number) = number {
+                let to = read.get(trace::NETWORK_HEADER).and_then(TestPacket::destination_in);
+                self.destinations.extend(to.map(|to| (*number, to)));
                 self.events.entry(*number).or_default().push(event);
             }
         }

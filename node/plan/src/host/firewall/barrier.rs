@@ -1,28 +1,16 @@
 //! Descriptions of the traffic that a host must accept and of the firewalls that block it. Hosts exchange
 //! these for diagnostics.
 
-use alloc::string::String;
-use core::fmt;
+use alloc::string::{String, ToString};
 
+pub use netnode_fix::Opening;
+use netnode_fix::is_plain_word;
 use serde::{Deserialize, Serialize};
 
 use super::testing::Dropper;
 
-/// Maximum length in bytes of a name in a suggested command.
-const MAX_NAME_LEN: usize = 64;
 /// Maximum number of firewalls in a message from another host.
 pub const MAX_BARRIERS: usize = 8;
-
-/// A port or protocol that a host's firewall must allow.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Opening {
-    /// Packets to a UDP port.
-    Udp(u16),
-    /// Packets to a TCP port.
-    Tcp(u16),
-    /// IPsec packets.
-    Esp,
-}
 
 /// A firewall that drops packets, identified by its management tool. [`Dropper`] is the more detailed local
 /// form.
@@ -46,23 +34,13 @@ pub enum Barrier {
     },
 }
 
-impl fmt::Display for Opening {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Udp(port) => write!(f, "UDP port {port}"),
-            Self::Tcp(port) => write!(f, "TCP port {port}"),
-            Self::Esp => f.write_str("IPsec (IP protocol 50)"),
-        }
-    }
-}
-
 impl Barrier {
     /// Whether the table and chain names are safe to include in a shell command.
     pub fn is_sound(&self) -> bool {
         let Self::Nft { table, chain } = self else { return true };
         let table = table.split_once(' ');
-        is_shell_safe(chain)
-            && table.is_some_and(|(family, name)| is_shell_safe(family) && is_shell_safe(name))
+        is_plain_word(chain)
+            && table.is_some_and(|(family, name)| is_plain_word(family) && is_plain_word(name))
     }
 
     /// The firewall's name for display.
@@ -72,14 +50,11 @@ impl Barrier {
 
     /// The command that accepts these packets: see [`Dropper::open_port`].
     pub fn command(&self, opening: Opening, is_inside: bool) -> String {
-        Dropper::from(self).open_port(opening, is_inside).unwrap_or_default()
+        Dropper::from(self)
+            .open_port(opening, is_inside)
+            .map(|fix| fix.to_string())
+            .unwrap_or_default()
     }
-}
-
-/// Whether a shell and the firewall tools take a name as one ordinary word.
-pub(super) fn is_shell_safe(name: &str) -> bool {
-    let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
-    name.len() <= MAX_NAME_LEN && !name.starts_with('-') && name.chars().all(fits)
 }
 
 #[cfg(test)]

@@ -231,7 +231,7 @@ mod tests {
             assert!(table.chains.contains_key(INBOUND_CHAIN));
             table.sets["vni-hosts-v4"].elements.keys().map(|key| key[3]).collect::<Vec<_>>()
         };
-        assert_eq!(apply(&[], true), []);
+        assert!(apply(&[], true).is_empty());
         assert_eq!(apply(&["192.0.2.2"], false), [2]);
         assert_eq!(apply(&["192.0.2.3"], true), [2, 3]);
         assert_eq!(apply(&["192.0.2.3"], false), [3]);

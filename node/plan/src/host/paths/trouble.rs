@@ -8,11 +8,12 @@ use alloc::{
 };
 use core::fmt;
 
+use netnode_fix::Fix;
 use serde::{Deserialize, Serialize};
 
 use super::packet::MIN_SIZE;
 use crate::{
-    host::firewall::{Barrier, MAX_BARRIERS, Opening},
+    host::firewall::{Barrier, MAX_BARRIERS, Opening, testing::Dropper},
     records::LinkName,
     wireguard,
 };
@@ -157,7 +158,7 @@ impl Troubles {
                     all.push(Advice {
                         cause: Cause::Checksums,
                         what,
-                        remedy: Some(Remedy { at, command }),
+                        remedy: Some(Remedy::manual(at, command)),
                     });
                 }
                 Some(Trouble::Narrow(most)) => {
@@ -177,7 +178,7 @@ impl Troubles {
                         Advice {
                             cause: Cause::Mtu,
                             what: what.clone(),
-                            remedy: Some(Remedy { at: *at, command }),
+                            remedy: Some(Remedy::manual(*at, command)),
                         }
                     }));
                 }
@@ -191,7 +192,8 @@ impl Troubles {
 fn blocked_advice(what: &str, by: &[Opening], end: &End, (at, host): (Side, &str)) -> Advice {
     if end.barriers.is_empty() {
         let what = format!(
-            "{what}; allow this traffic in any firewall between the hosts, such as a cloud security group"
+            "{what}; allow this traffic in any firewall between the hosts, such as a cloud security group, and check the \
+             outgoing rules of both hosts with `netdbctl doctor`"
         );
         return Advice { cause: Cause::Between, what, remedy: None };
     }
@@ -204,15 +206,11 @@ fn blocked_advice(what: &str, by: &[Opening], end: &End, (at, host): (Side, &str
         format!("{what} by {names} on {place}")
     };
     let is_inside = end.link.as_ref().is_some_and(|link| link.as_str() == wireguard::LINK);
-    let commands = end
-        .barriers
-        .iter()
-        .flat_map(|barrier| by.iter().map(|opening| barrier.command(*opening, is_inside)));
-    Advice {
-        cause: Cause::Firewall,
-        what,
-        remedy: Some(Remedy { at, command: commands.collect::<Vec<_>>().join(" && ") }),
-    }
+    let open =
+        |barrier| by.iter().filter_map(move |it| Dropper::from(barrier).open_port(*it, is_inside));
+    let fixes: Vec<Fix> = end.barriers.iter().flat_map(open).collect();
+    let command = fixes.iter().map(Fix::to_string).collect::<Vec<_>>().join(" && ");
+    Advice { cause: Cause::Firewall, what, remedy: Some(Remedy { at, command, fixes }) }
 }
 
 /// Why packets don't get through.
@@ -265,6 +263,14 @@ pub struct Remedy {
     pub at: Side,
     /// The shell command line.
     pub command: String,
+    /// The firewall rules that the command adds.
+    pub fixes: Vec<Fix>,
+}
+
+impl Remedy {
+    fn manual(at: Side, command: String) -> Self {
+        Self { at, command, fixes: Vec::new() }
+    }
 }
 
 /// A user-facing description of a fault and its fix.
@@ -281,7 +287,7 @@ pub struct Advice {
 impl fmt::Display for Advice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.what)?;
-        let Some(Remedy { at, command }) = &self.remedy else { return Ok(()) };
+        let Some(Remedy { at, command, .. }) = &self.remedy else { return Ok(()) };
         let place = match at {
             Side::Here => "",
             Side::There => "on that host, ",

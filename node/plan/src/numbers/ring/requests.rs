@@ -22,6 +22,8 @@ struct Request {
     deadline: Time,
     /// When to ask the holder of a specific number next. `None` while a response is outstanding.
     next_request_at: Option<Time>,
+    /// Whether the holder has answered that it can't grant the number yet.
+    is_deferred: bool,
 }
 
 /// Pending allocation requests by ID, which is their order of arrival.
@@ -63,7 +65,10 @@ impl Requests {
             return Err(Refusal::Busy);
         }
         let deadline = now + self.timeout;
-        self.pending.insert(id, Request { wanted, deadline, next_request_at: Some(now) });
+        self.pending.insert(
+            id,
+            Request { wanted, deadline, next_request_at: Some(now), is_deferred: false },
+        );
         Ok(())
     }
 
@@ -163,7 +168,10 @@ impl Requests {
                 self.refuse(id, Refusal::HolderSilent(from), outbox);
             }
             Some(Reply::Taken(by)) => self.refuse(id, Refusal::Taken(by), outbox),
-            _ => request.next_request_at = Some(now + TICK_INTERVAL),
+            _ => {
+                request.is_deferred = matches!(reply, Some(Reply::Later(_)));
+                request.next_request_at = Some(now + TICK_INTERVAL);
+            }
         }
     }
 
@@ -180,7 +188,7 @@ impl Requests {
                 _ if !ledger.mode.allocates => Refusal::NotSynced,
                 Requested::Any => why_none_free(),
                 Requested::Exact(n) => match ledger.ranges().containing(n) {
-                    Some((_, row)) if row.holder == ledger.me() => {
+                    Some((_, row)) if row.holder == ledger.me() || request.is_deferred => {
                         Refusal::Unsettled(ledger.figures())
                     }
                     Some((_, row)) if row.state == State::Held => Refusal::HolderSilent(row.holder),

@@ -17,7 +17,7 @@ mod packet;
 mod tests;
 mod trace;
 
-pub use dropper::{Dropper, Tool};
+pub use dropper::{Dropper, LINK_PREFIX, Tool};
 pub use forwarding::{Blocked, ForwardingTests, Peer, Traffic};
 pub use packet::{MAX_PACKETS, PacketKind, TEST_TABLE, TestPacket, Transport, test_chains};
 pub use trace::{LegacyTables, Outcome, TraceEvent};

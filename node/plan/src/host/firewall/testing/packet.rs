@@ -93,10 +93,26 @@ pub enum PacketKind {
     Published(SocketAddr),
     /// The first packet after IPsec decryption. Our own table would drop it if it arrived in cleartext.
     Decrypted,
-    /// The server's reply by UDP. The connection has to be entered into connection tracking first.
+    /// The server's reply. The connection has to be entered into connection tracking first.
     Reply,
+    /// Like `Reply`, for a connection whose source the host has translated to this address.
+    MasqueradedReply(IpAddr),
     /// The first packet of a connection that the host itself opens. No link receives it.
     Outgoing,
+    /// Like `Reply`, from a server on the host itself.
+    OutgoingReply,
+}
+
+impl PacketKind {
+    /// Whether the packet goes from the server to the client.
+    pub fn is_reply(self) -> bool {
+        matches!(self, Self::Reply | Self::MasqueradedReply(_) | Self::OutgoingReply)
+    }
+
+    /// Whether the host itself sends the packet.
+    pub fn is_outgoing(self) -> bool {
+        matches!(self, Self::Outgoing | Self::OutgoingReply)
+    }
 }
 
 impl TestPacket {
@@ -107,20 +123,24 @@ impl TestPacket {
 
     /// Encodes the packet, starting with the IP header.
     pub fn encode(&self, number: u16, nonce: [u8; 8]) -> Vec<u8> {
-        let (client, server) = (self.client_end(number), self.server);
-        let (from, to) =
-            if self.kind == PacketKind::Reply { (server, client) } else { (client, server) };
+        let (mut client, server) = (self.client_end(number), self.server);
+        if let PacketKind::MasqueradedReply(own) = self.kind {
+            client.set_ip(own);
+        }
+        let (from, to) = if self.kind.is_reply() { (server, client) } else { (client, server) };
         let (protocol, addresses) = (self.transport as u8, [address(from.ip()), address(to.ip())]);
         let addresses = addresses.concat();
         let pseudo_header = [&addresses[..], &[0, protocol, 0, SEGMENT_LEN]].concat();
         let segment = |port: u16, sum: [u8; 2]| {
             let ports = [from.port().to_be_bytes(), port.to_be_bytes()].concat();
             let rest = match self.transport {
-                // A SYN with 8 words of header, and the start of the timestamp option.
+                // A SYN or an ACK with 8 words of header, and the start of the timestamp option.
                 Transport::Tcp => {
-                    let flags = [0, 0, 0, 0, 0x80, 0x02, 0xff, 0xff];
-                    [&sequence_number(nonce).to_be_bytes()[..], &flags, &sum, &[0, 0, 1, 1, 8, 10]]
-                        .concat()
+                    let sequence = sequence_number(nonce);
+                    let (acknowledged, flag) =
+                        if self.kind.is_reply() { (sequence, 0x10) } else { (0, 0x02) };
+                    let numbers = [sequence, acknowledged].map(u32::to_be_bytes).concat();
+                    [&numbers[..], &[0x80, flag, 0xff, 0xff], &sum, &[0, 0, 1, 1, 8, 10]].concat()
                 }
                 Transport::Udp | Transport::Esp => [&[0, SEGMENT_LEN][..], &sum, &[0; 16]].concat(),
             };
@@ -140,6 +160,15 @@ impl TestPacket {
         [header, addresses, segment(port, sum)].concat()
     }
 
+    /// Extracts the destination address from an IP header.
+    pub fn destination_in(header: &[u8]) -> Option<IpAddr> {
+        Some(if header.first()? >> 4 == 4 {
+            (*header.get(16..)?.first_chunk::<4>()?).into()
+        } else {
+            (*header.get(24..)?.first_chunk::<16>()?).into()
+        })
+    }
+
     /// Extracts a test packet's index from its IP header.
     pub fn number_in(header: &[u8]) -> Option<u16> {
         let at = if header.first()? >> 4 == 4 { 4 } else { 2 };
@@ -147,7 +176,8 @@ impl TestPacket {
     }
 }
 
-/// The sequence number of TCP packets. A reset acknowledges the next one.
+/// The sequence number of TCP packets. The reset for a SYN acknowledges the next one, and the reset for an ACK
+/// repeats it.
 fn sequence_number([a, b, c, d, ..]: [u8; 8]) -> u32 {
     u32::from_be_bytes([a, b, c, d])
 }
@@ -167,7 +197,7 @@ pub fn test_chains(packets: &[TestPacket], nonce: [u8; 8]) -> Vec<(&'static str,
         match packet.kind {
             PacketKind::Decrypted => decrypt.push([is_it, set_port(packet.server.port())].concat()),
             PacketKind::Published(to) => publish.push([is_it, dnat_rule(to)].concat()),
-            PacketKind::First | PacketKind::Reply | PacketKind::Outgoing => {}
+            _ => {}
         }
     }
     let trace = [is_test(), vec![Expr::Immediate(vec![1], FIRST), Expr::Put(Target::Trace, FIRST)]]
@@ -175,6 +205,9 @@ pub fn test_chains(packets: &[TestPacket], nonce: [u8; 8]) -> Vec<(&'static str,
     // An ICMP error has 8 bytes of header, and then the packet with its IPv4 or IPv6 header.
     let errors = [20, 40].map(|header| drop(has(8 + header + NONCE_OFFSET, &nonce)));
     let reset = drop(has(8, &sequence_number(nonce).wrapping_add(1).to_be_bytes()));
+    // A reset has no more than 20 bytes of header, which tells it from the test packets.
+    let reset_of_reply =
+        drop([has(4, &sequence_number(nonce).to_be_bytes()), has(12, &[0x50])].concat());
     let filter = |hook, priority, rules| chain(Kind::Filter, hook, priority, rules);
     let mut chains = vec![
         (START, filter(Hook::Prerouting, FIRST_PRIORITY, vec![trace.clone()])),
@@ -190,7 +223,7 @@ pub fn test_chains(packets: &[TestPacket], nonce: [u8; 8]) -> Vec<(&'static str,
             filter(
                 Hook::Output,
                 FIRST_PRIORITY,
-                errors.into_iter().chain([reset, trace]).collect(),
+                errors.into_iter().chain([reset, reset_of_reply, trace]).collect(),
             ),
         ),
     ];

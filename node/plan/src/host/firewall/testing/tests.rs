@@ -3,6 +3,8 @@
 
 use alloc::{collections::BTreeSet, string::String, vec::Vec};
 
+use alloc::string::ToString;
+
 use super::*;
 use crate::{
     host::{
@@ -37,7 +39,8 @@ const FORWARD: &str = "inet netnode-test forward";
 
 #[test]
 fn suggested_command_matches_the_firewall_that_dropped_the_packet() {
-    let command = |lines: &[&str]| dropper(lines).open_port(Opening::Udp(4789), false).unwrap();
+    let command =
+        |lines: &[&str]| dropper(lines).open_port(Opening::Udp(4789), false).unwrap().to_string();
     let policy = "ip filter INPUT drop";
     let ufw = [INPUT, "ip filter ufw-before-input ufw-user-input", policy];
     assert_eq!(command(&ufw), "ufw prepend allow 4789/udp");
@@ -77,7 +80,7 @@ fn incomplete_trace_is_attributed_to_legacy_iptables_if_present() {
 fn forwarding_rules_cover_future_links_and_those_of_earlier_releases() {
     let links = BTreeSet::from(["br-0123456789ab", "nn-br0123456789", "nn-ingress"].map(link));
     let command = Dropper { tool: Tool::Ufw, hook: Hook::Forward }.open_forwarding(&links).unwrap();
-    let rules = command.replace("ufw route allow ", "").replace(" comment netnode", "");
+    let rules = command.to_string().replace("ufw route allow ", "").replace(" comment netnode", "");
     let wanted = "in on nn-+ && out on nn-+ && in on br-0123456789ab && out on br-0123456789ab";
     assert_eq!(rules, wanted);
 }

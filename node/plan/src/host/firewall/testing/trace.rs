@@ -1,6 +1,7 @@
 //! The outcome of a test packet, from the trace of `nf_tables`.
 
 use alloc::{collections::BTreeSet, format, string::String};
+use core::net::IpAddr;
 
 use super::{
     Dropper, TEST_TABLE, Tool,
@@ -42,6 +43,8 @@ pub enum Outcome {
     Delivered,
     /// The packet would have been sent on a link.
     Forwarded,
+    /// Like `Forwarded`, for a first packet whose destination a NAT rule has changed to this address.
+    Translated(IpAddr),
     /// A firewall dropped the packet.
     Dropped(Dropper),
     /// The kernel didn't route the packet: a route is missing, forwarding is off, or `rp_filter` rejected the
@@ -79,7 +82,7 @@ impl Outcome {
 
     /// Whether the packet passed all firewalls.
     pub fn has_passed(&self) -> bool {
-        matches!(self, Self::Delivered | Self::Forwarded)
+        matches!(self, Self::Delivered | Self::Forwarded | Self::Translated(_))
     }
 
     /// The firewall that dropped the packet, unless that is our own table.

@@ -1,0 +1,87 @@
+//! Adds the firewall rules that a diagnosis asks for, without a shell.
+
+use std::{env, fs, os::unix::fs::MetadataExt, path::Path, process::Command};
+
+use netnode_api::doctor::{Arguments, FIX, Finding, Fix, Step};
+
+use crate::{Io, failure::Failure};
+
+/// The maximum number of fixes per run.
+const MAX_FIXES: usize = 64;
+pub(super) const FIREWALL_GUIDE: &str = "/usr/share/doc/netnode/docs/guides/firewalls.md";
+
+/// Fails if the socket belongs to another unprivileged user, who could otherwise open this host's firewall.
+pub(super) fn check_owner(socket: &Path) -> Result<(), Failure> {
+    match fs::metadata(socket).map(|it| it.uid()) {
+        Ok(owner) if owner != 0 && owner != nix::unistd::geteuid().as_raw() => {
+            Err(Failure::Failed(format!(
+                "refusing to change the firewall, because the socket {} belongs to user {owner}. Unset {}, or run \
+             `netdbctl doctor` and add the rules yourself",
+                socket.display(),
+                netnode_api::SOCKET_VARIABLE
+            )))
+        }
+        // The first request reports a missing socket.
+        _ => Ok(()),
+    }
+}
+
+/// Applies the fixes that are not in `done` yet. Returns whether there were any.
+pub(super) fn apply(
+    io: &mut Io<'_>,
+    findings: &[Finding],
+    done: &mut Vec<Fix>,
+) -> Result<bool, Failure> {
+    let before = done.len();
+    for fix in findings.iter().filter(|it| it.is_safe).flat_map(|it| &it.fixes) {
+        if done.contains(fix) || done.len() == MAX_FIXES {
+            continue;
+        }
+        let invalid = || {
+            Failure::Failed(format!(
+                "netnode suggested an invalid firewall rule. See {FIREWALL_GUIDE}"
+            ))
+        };
+        for step in fix.steps().ok_or_else(invalid)? {
+            writeln!(io.err, "running `{step}`")?;
+            run_step(&step)?;
+        }
+        done.push(fix.clone());
+    }
+    Ok(done.len() > before)
+}
+
+fn run_step(step: &Step) -> Result<(), Failure> {
+    match step {
+        Step::Run(command) => run(command).map(drop),
+        Step::Unless(test, command) => run(test).or_else(|_| run(command)).map(drop),
+        Step::ForEach(list, command) => run(list)?
+            .split_ascii_whitespace()
+            .try_for_each(|word| run(&command.clone().with(word)).map(drop)),
+    }
+}
+
+/// Runs one command, and returns its output. The output is shown only if it fails, and so never mixes with JSON.
+fn run(command: &Arguments) -> Result<String, Failure> {
+    let Some((program, arguments)) = command.words().split_first() else {
+        return Ok(String::new());
+    };
+    // The firewall tools are outside of the PATH of some root shells.
+    let mut path =
+        env::var_os("PATH").filter(|it| !it.is_empty()).unwrap_or("/usr/bin:/bin".into());
+    path.push(":/usr/sbin:/sbin");
+    let reason = match Command::new(program).args(arguments).env("PATH", path).output() {
+        Ok(output) if output.status.success() => {
+            return Ok(String::from_utf8_lossy(&output.stdout).into());
+        }
+        Ok(output) => {
+            let said =
+                String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned();
+            format!("{said} ({})", output.status)
+        }
+        Err(error) => error.to_string(),
+    };
+    Err(Failure::Failed(format!(
+        "`{command}` failed: {reason}\nRun `{FIX}` as root, or add the rules manually as described in {FIREWALL_GUIDE}"
+    )))
+}

@@ -1,0 +1,99 @@
+//! Reconnects running containers whose endpoints netnode has lost, as after `leave` and `join`.
+//!
+//! Docker has no single request for that, and forgets a container's settings for a network when it disconnects the
+//! container. The settings are therefore saved until the container is connected again.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use tokio::time::sleep;
+
+use crate::{
+    env::Env,
+    error::{Result, if_found},
+    keys::endpoint_key,
+    registry::Registry,
+    state::Reattachment,
+    tables,
+};
+
+/// Docker lists a stopping container as running until it has disconnected it.
+const STOP_TIME: Duration = Duration::from_secs(2);
+
+/// Disconnects and reconnects the containers without an endpoint. Returns false if the tables aren't synchronised yet,
+/// so that a network of the same name could be missed.
+pub(crate) async fn reattach_lost(env: &Env, registry: &Registry) -> Result<bool> {
+    let before = lost(env).await?;
+    if before.is_empty() {
+        return Ok(true);
+    }
+    sleep(STOP_TIME).await;
+    if !tables::is_synced(env).await? {
+        return Ok(false);
+    }
+    for (container, name, network, _) in &before & &lost(env).await? {
+        // If the cluster can't have the network, the container is left alone, and `doctor` reports it.
+        if let Err(error) = registry.register_again(env, &network).await {
+            tracing::warn!(container, %error, "failed to reconnect a container that has lost its endpoint");
+            continue;
+        }
+        let Some(settings) = if_found(env.engine.endpoint_settings(&container, &network).await)?
+        else {
+            continue;
+        };
+        let pending = Reattachment { container, name, network, settings };
+        env.state.change(|all| all.reattachments.push(pending.clone()))?;
+        if_found(env.engine.disconnect(&pending.network, &pending.container).await)?;
+        connect(env, &pending).await;
+    }
+    Ok(true)
+}
+
+/// Finishes the reattachments that an error or a restart has interrupted.
+pub(crate) async fn resume(env: &Env) {
+    for pending in env.state.reattachments() {
+        connect(env, &pending).await;
+    }
+}
+
+/// Connects a container, and reports a failure until a later attempt succeeds.
+async fn connect(env: &Env, pending: &Reattachment) {
+    let task = format!("connect container {} to its network again", pending.name);
+    env.notes.record_attempt(&task, try_connect(env, pending).await.err());
+}
+
+async fn try_connect(
+    env: &Env,
+    pending @ Reattachment { container, network, settings, .. }: &Reattachment,
+) -> Result<()> {
+    let found = if_found(env.engine.container(container).await)?;
+    let mut networks = found.iter().flat_map(|it| it.network_settings.networks.values());
+    if !networks.any(|it| it.network_id == *network) {
+        tracing::info!(container, "reconnecting a container that has lost its endpoint");
+        if_found(env.engine.connect(network, container, settings).await)?;
+    }
+    Ok(env.state.change(|all| all.reattachments.retain(|it| it != pending))?)
+}
+
+/// The ID and name of each such container, and the IDs of its network and of Docker's endpoint.
+async fn lost(env: &Env) -> Result<BTreeSet<(String, String, String, String)>> {
+    // Query Docker before netnode, which learns of a new endpoint first.
+    let (networks, containers) = (env.engine.networks().await?, env.engine.containers().await?);
+    let keys: BTreeSet<_> =
+        env.node.endpoints().await?.into_iter().filter_map(|it| it.key).collect();
+    let mut all = BTreeSet::new();
+    for container in containers.iter().filter(|it| it.is_running()) {
+        for on in container.network_settings.networks.values() {
+            let is_ours =
+                networks.iter().any(|it| it.id == on.network_id && it.driver == env.driver);
+            if is_ours && !keys.contains(&endpoint_key(&on.endpoint_id)) {
+                all.insert((
+                    container.id.clone(),
+                    container.name().to_owned(),
+                    on.network_id.clone(),
+                    on.endpoint_id.clone(),
+                ));
+            }
+        }
+    }
+    Ok(all)
+}

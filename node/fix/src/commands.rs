@@ -1,0 +1,169 @@
+//! Builds the commands of each firewall's tool.
+
+use alloc::{borrow::ToOwned, format, string::String, vec, vec::Vec};
+
+use crate::{Allow, Arguments, Firewall, Fix, Opening, Step};
+
+const PERMANENT: &str = "firewall-cmd --permanent";
+
+/// All names in `fix` must be plain words.
+pub(crate) fn build(Fix { firewall, allow }: &Fix) -> Option<Vec<Step>> {
+    let (prefix, rules) = match firewall {
+        Firewall::Firewalld { zone } => return firewalld(zone.as_deref(), allow),
+        Firewall::Ufw => ("ufw".to_owned(), ufw(allow)?),
+        Firewall::Iptables { v4, is_legacy, table, chain } => {
+            let (version, legacy) =
+                (if *v4 { "" } else { "6" }, if *is_legacy { "-legacy" } else { "" });
+            let table = if table == "filter" { String::new() } else { format!("-t {table}") };
+            (format!("ip{version}tables{legacy} {table} -I {chain}"), iptables(allow)?)
+        }
+        Firewall::Nft { family, table, chain } => {
+            (format!("nft insert rule {family} {table} {chain}"), nft(allow)?)
+        }
+    };
+    Some(rules.iter().map(|rule| run(&format!("{prefix} {rule}"))).collect())
+}
+
+fn ufw(allow: &Allow) -> Option<Vec<String>> {
+    Some(match allow {
+        Allow::Port { opening, is_outgoing, interface } => {
+            let on = selector(interface.as_deref(), if *is_outgoing { "out on" } else { "in on" });
+            let on = if on.is_empty() && *is_outgoing { "out" } else { &on };
+            let what = match (parts(*opening), interface) {
+                ((protocol, Some(port)), None) => format!("{port}/{protocol}"),
+                ((protocol, Some(port)), Some(_)) => format!("proto {protocol} to any port {port}"),
+                ((protocol, None), _) => format!("proto {protocol} from any"),
+            };
+            // Prepend the rule, so that it precedes any deny rules.
+            vec![format!("prepend allow {on} {what}")]
+        }
+        Allow::Forwarding { prefixes, interfaces } => patterns(prefixes, '+', interfaces)
+            .flat_map(|name| {
+                ["in", "out"].map(|way| format!("route allow {way} on {name} comment netnode"))
+            })
+            .collect(),
+        // ufw accepts replies by default.
+        Allow::Egress { bridge } => vec![format!("route allow in on {bridge} comment netnode")],
+        Allow::Relay { .. } => return None,
+    })
+}
+
+fn iptables(allow: &Allow) -> Option<Vec<String>> {
+    Some(match allow {
+        Allow::Port { opening, is_outgoing, interface } => {
+            let (protocol, port) = parts(*opening);
+            let on = selector(interface.as_deref(), if *is_outgoing { "-o" } else { "-i" });
+            vec![format!("{on} -p {protocol} {} -j ACCEPT", selector(port, "--dport"))]
+        }
+        Allow::Forwarding { prefixes, interfaces } => patterns(prefixes, '+', interfaces)
+            .flat_map(|name| ["-i", "-o"].map(|way| format!("{way} {name} -j ACCEPT")))
+            .collect(),
+        Allow::Egress { bridge } => vec![
+            format!("-i {bridge} -j ACCEPT"),
+            format!("-o {bridge} -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT"),
+        ],
+        Allow::Relay { .. } => return None,
+    })
+}
+
+fn nft(allow: &Allow) -> Option<Vec<String>> {
+    Some(match allow {
+        Allow::Port { opening, is_outgoing, interface } => {
+            let on =
+                selector(interface.as_deref(), if *is_outgoing { "oifname" } else { "iifname" });
+            vec![match parts(*opening) {
+                (protocol, Some(port)) => format!("{on} {protocol} dport {port} accept"),
+                (protocol, None) => format!("{on} meta l4proto {protocol} accept"),
+            }]
+        }
+        Allow::Forwarding { prefixes, interfaces } => patterns(prefixes, '*', interfaces)
+            .flat_map(|name| ["iifname", "oifname"].map(|way| format!("{way} \"{name}\" accept")))
+            .collect(),
+        Allow::Egress { bridge } => {
+            vec![
+                format!("iifname {bridge} accept"),
+                format!("oifname {bridge} ct state established,related accept"),
+            ]
+        }
+        Allow::Relay { .. } => return None,
+    })
+}
+
+fn firewalld(zone: Option<&str>, allow: &Allow) -> Option<Vec<Step>> {
+    Some(match allow {
+        // Only a policy that the administrator has written filters the host's own packets, and Docker manages the zone
+        // of its bridges.
+        Allow::Port { is_outgoing: true, .. } | Allow::Egress { .. } => return None,
+        Allow::Port { opening, .. } => {
+            let zone = zone.map(|zone| format!("--zone={zone}")).unwrap_or_default();
+            let what = match parts(*opening) {
+                (protocol, Some(port)) => format!("port={port}/{protocol}"),
+                (protocol, None) => format!("protocol={protocol}"),
+            };
+            ["firewall-cmd", PERMANENT]
+                .map(|tool| run(&format!("{tool} {zone} --add-{what}")))
+                .into()
+        }
+        // firewalld forwards only between zones, so the bridges get their own. The default zone's services and ports
+        // are copied, so that containers reach the same host ports as before.
+        Allow::Forwarding { prefixes, interfaces } => {
+            let set = || Arguments::split(&format!("{PERMANENT} --zone=netnode"));
+            let add = patterns(prefixes, '+', interfaces)
+                .fold(set(), |all, it| all.with(&format!("--add-interface={it}")));
+            let copy = |kind| {
+                let list = Arguments::split(&format!("{PERMANENT} --list-{kind}s"));
+                Step::ForEach(list, set().with(&format!("--add-{kind}")))
+            };
+            let zone = vec![
+                firewalld_create("zone", "netnode"),
+                Step::Run(add),
+                copy("service"),
+                copy("port"),
+            ];
+            [zone, firewalld_policy("netnode-out", "netnode", "--set-target=ACCEPT")].concat()
+        }
+        Allow::Relay { network, prefix_len } => {
+            let range = format!("address={network}/{prefix_len}");
+            let rule = format!(
+                "--add-rich-rule=rule family=ipv4 source {range} destination {range} accept"
+            );
+            firewalld_policy("netnode-relay", "ANY", &rule)
+        }
+    })
+}
+
+fn firewalld_policy(name: &str, from: &str, setting: &str) -> Vec<Step> {
+    // firewall-cmd takes one kind of change at a time.
+    let changes = [&format!("--add-ingress-zone={from}"), "--add-egress-zone=ANY", setting];
+    let changes = changes
+        .map(|it| Step::Run(Arguments::split(&format!("{PERMANENT} --policy={name}")).with(it)));
+    [&[firewalld_create("policy", name)][..], &changes, &[run("firewall-cmd --reload")]].concat()
+}
+
+/// Creates a zone or policy if it does not exist.
+fn firewalld_create(kind: &str, name: &str) -> Step {
+    let [find, create] = ["path", "new"]
+        .map(|verb| Arguments::split(&format!("{PERMANENT} --{verb}-{kind}={name}")));
+    Step::Unless(find, create)
+}
+
+fn run(line: &str) -> Step {
+    Step::Run(Arguments::split(line))
+}
+
+fn parts(opening: Opening) -> (&'static str, Option<u16>) {
+    match opening {
+        Opening::Udp(port) => ("udp", Some(port)),
+        Opening::Tcp(port) => ("tcp", Some(port)),
+        Opening::Esp => ("esp", None),
+    }
+}
+
+/// The keyword followed by the value, or nothing without a value.
+fn selector(value: Option<impl core::fmt::Display>, keyword: &str) -> String {
+    value.map(|value| format!("{keyword} {value}")).unwrap_or_default()
+}
+
+fn patterns(prefixes: &[String], wildcard: char, names: &[String]) -> impl Iterator<Item = String> {
+    prefixes.iter().map(move |prefix| format!("{prefix}{wildcard}")).chain(names.iter().cloned())
+}

@@ -1,0 +1,87 @@
+//! Selects the running containers from which `doctor` sends its probes.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use netnode_kernel::Namespace;
+use netnode_plan::{
+    access::Workload,
+    host::{
+        links::HOST,
+        planner::{Local, State},
+    },
+    records::INGRESS,
+};
+
+use crate::diagnose::Context;
+
+/// The size of the sample: for each network and engine, and in total. A single container can't show whether a fault is
+/// its own.
+pub(super) const PER_GROUP: usize = 2;
+const MAX_CONTAINERS: usize = 32;
+/// The number of times that a probe is sent, once per second.
+pub(super) const ATTEMPTS: usize = 2;
+
+/// A container in the sample.
+pub(super) struct Sample {
+    pub(super) namespace: Arc<Namespace>,
+    /// The endpoint that is sampled.
+    pub(super) local: Local,
+    /// All endpoints of the container.
+    pub(super) locals: Vec<Local>,
+    pub(super) workload: Workload,
+}
+
+impl Sample {
+    pub(super) fn name(&self) -> String {
+        self.local.name.to_string()
+    }
+
+    /// Whether the container is still attached. A probe from a container that is stopping proves nothing.
+    pub(super) fn is_running(&self, context: &Context) -> bool {
+        !context
+            .endpoints
+            .select(|_, it| it.netns == self.local.netns && it.name == self.local.name)
+            .is_empty()
+    }
+}
+
+/// Selects running containers of each network and engine, preferring those without rules.
+pub(super) fn select(context: &Context) -> Vec<Sample> {
+    let (catalog, all, sandboxes) =
+        (context.networks.catalog(), context.endpoints.list(), context.endpoints.sandboxes());
+    let mut groups = BTreeMap::<_, Vec<Sample>>::new();
+    let mut running: Vec<_> =
+        all.iter().filter(|it| it.state == State::Ready && it.local.netns != HOST).collect();
+    running.sort_by_key(|it| it.local.policy.has_rules());
+    for local in running.into_iter().map(|it| &it.local).filter(|it| !it.is_device_gateway()) {
+        let engine = local.key.as_deref().and_then(|key| key.split(':').next());
+        let group = groups.entry((local.network, engine)).or_default();
+        let is_users =
+            catalog.get(local.network).is_some_and(|it| it.record.name.as_str() != INGRESS);
+        if group.len() < PER_GROUP
+            && is_users
+            && let Ok(namespace) = sandboxes.find(&local.netns)
+        {
+            let locals: Vec<_> = all
+                .iter()
+                .map(|it| &it.local)
+                .filter(|it| it.netns == local.netns)
+                .cloned()
+                .collect();
+            let mut workload = local.workload(&catalog);
+            for other in &locals {
+                workload.add_rules_of(&other.workload(&catalog));
+            }
+            group.extend((!workload.is_pending).then(|| Sample {
+                namespace,
+                local: local.clone(),
+                locals,
+                workload,
+            }));
+        }
+    }
+    let mut all: Vec<_> =
+        groups.into_values().flat_map(|group| group.into_iter().enumerate()).collect();
+    all.sort_by_key(|(rank, _)| *rank);
+    all.into_iter().take(MAX_CONTAINERS).map(|(_, it)| it).collect()
+}

@@ -1,0 +1,102 @@
+//! Checks the host's own route, interface and gateway towards an address that has just failed to answer.
+
+use std::{net::IpAddr, sync::Arc};
+
+use netnode_kernel::{Hop, Namespace, Neighbour, default_routes, host_nets, neighbour, next_hop};
+use netnode_plan::host::links::HOST;
+use tokio::task::spawn_blocking;
+
+use super::{obstacle::Obstacle, probe};
+
+/// The cause for an address on the host's own link at which no machine answers.
+pub(super) const NO_NEIGHBOUR: &str = "no-neighbour";
+
+/// Returns the reason why the host's own packets don't get to `to`, if that reason is on the host or its link.
+pub(super) async fn check(to: IpAddr) -> Option<Obstacle> {
+    match spawn_blocking(move || next_hop(None, to).ok_or_else(|| no_route(to))).await.ok()? {
+        Ok(hop) => check_hop(hop, to).await,
+        Err(obstacle) => Some(obstacle),
+    }
+}
+
+/// Like [`check`], for another host, which may simply be switched off.
+pub(super) async fn check_to_host(to: IpAddr) -> Option<Obstacle> {
+    check(to).await.filter(|it| it.cause != NO_NEIGHBOUR)
+}
+
+/// Like [`check`], for an address that stands for the internet, after a probe of the gateway.
+pub(super) async fn check_default_route(internet: IpAddr) -> Option<Obstacle> {
+    let found = check_to_host(internet).await?;
+    let what = found.what.replace(&format!("the route to {internet}"), "the default route");
+    Some(Obstacle { what, advice: found.advice.replace(&format!(" get {internet}"), ""), ..found })
+}
+
+/// Blocks the thread.
+pub(super) fn no_route(to: IpAddr) -> Obstacle {
+    let has_default = default_routes().iter().any(|(it, _)| it.address.is_ipv4() == to.is_ipv4());
+    if has_default {
+        let what = format!(
+            "a blackhole or unreachable route, or a routing rule, rejects packets for {to}"
+        );
+        return Obstacle::new(
+            "no-route",
+            what,
+            "Look for it with `ip rule` and `ip route show table all`",
+        );
+    }
+    let advice =
+        "Check its interfaces with `ip link`, and its default route with `ip route` and `ip rule`";
+    Obstacle::new("no-route", format!("the host has no route to {to}"), advice)
+}
+
+/// Checks a route's interface and its next machine.
+pub(super) async fn check_hop(hop: Hop, to: IpAddr) -> Option<Obstacle> {
+    let Hop { link, gateway, is_local: false, .. } = hop else { return None };
+    let (name, index, next) = (&link.name, link.index, gateway.unwrap_or(to));
+    let (entry, nets) =
+        spawn_blocking(move || (neighbour(None, index, next), host_nets())).await.ok()?;
+    let mut lans = nets.map(|it| it.addresses).unwrap_or_default();
+    lans.retain(|(_, net)| net.contains(&to));
+    if let Some((lan, _)) = lans.first().filter(|_| lans.iter().all(|(it, _)| it != name)) {
+        let what =
+            format!("{to} is in the subnet of {lan}, but a route sends its packets to {name}");
+        let advice = format!(
+            "Check `ip route get {to}`, and remove that route or exempt the subnet from the VPN"
+        );
+        return Some(Obstacle::new("no-route", what, advice));
+    }
+    if !link.is_running {
+        let what = format!("the route to {to} leads to interface {name}, which has no carrier");
+        return Some(Obstacle::new("link", what, "Check its cable, Wi-Fi or VPN, and `ip route`"));
+    }
+    let route = format!("`ip route get {to}`");
+    Some(match (entry, gateway) {
+        (Some(Neighbour::Static(mac)), _) if !answers_pings(next).await => Obstacle::new(
+            "gateway",
+            format!(
+                "a static neighbour entry sends the packets for {next} to {mac}, which doesn't answer"
+            ),
+            format!("If that MAC address is outdated, run `ip neighbour delete {next} dev {name}`"),
+        ),
+        (Some(Neighbour::Silent), Some(_)) => Obstacle::new(
+            "gateway",
+            format!(
+                "the route to {to} leads to the gateway {next}, which doesn't answer on {name}"
+            ),
+            format!("Check that the router is on, and that {route} names the right gateway"),
+        ),
+        (Some(Neighbour::Silent), None) => Obstacle::new(
+            NO_NEIGHBOUR,
+            format!("the route to {to} leads to {name}, where no machine answers for that address"),
+            format!(
+                "Check the address, that the machine is on, and that {route} names the right interface"
+            ),
+        ),
+        _ => return None,
+    })
+}
+
+async fn answers_pings(at: IpAddr) -> bool {
+    let Ok(host) = Namespace::open(HOST) else { return false };
+    !probe::ping_with(&Arc::new(host), at, 0, 1).await.is_failure()
+}

@@ -1,0 +1,193 @@
+//! `why` and `doctor` name faults of the host's way out, and faults inside a container. Each repair is checked too.
+
+use std::{net::TcpListener, path::Path, thread};
+
+use crate::{
+    access_commands::{attach, run},
+    access_records::addresses_of,
+    daemon::until,
+    doctor::faults,
+    lab::{by_hand, in_shell, inside},
+    outbound::Site,
+    outcomes::{chain, online_site},
+    talk::ask,
+};
+
+const FLUSH: &str = "nft delete table inet t";
+
+fn nat(hook: &str, rule: &str) -> String {
+    chain(hook, rule).replace("type filter", "type nat").replace("priority 0", "priority -150")
+}
+
+/// Asserts the text of both commands for each fault of the first host.
+fn check_way_out(test: &str, cases: &[(&str, &str, &str, &str)]) {
+    let Some((site, _resolver)) = online_site(test) else { return };
+    let app = attach(&site, 0, "app", "-n web");
+    until("the host is healthy", || faults(&site.daemons[0]).is_empty());
+    for (fault, repair, why, doctor) in cases {
+        in_shell(site.host(0), fault);
+        thread::scope(|scope| {
+            scope.spawn(|| run(&site, 0, "why app 198.51.100.1:80", 1, &[why]));
+            run(&site, 0, "doctor", 1, &[doctor]);
+        });
+        in_shell(site.host(0), repair);
+        until("the repair works", || ask(&app, "198.51.100.1:80").is_some());
+    }
+    assert_eq!(faults(&site.daemons[0]), []);
+}
+
+#[test]
+fn a_broken_default_route_is_named() {
+    let (restore, wrong) =
+        ("ip route replace default via 192.0.2.3", "ip route replace default via 192.0.2.77");
+    let outdated = "ip neighbour replace 192.0.2.3 lladdr 02:00:00:00:00:09 dev eth0";
+    check_way_out(
+        "a_broken_default_route_is_named",
+        &[
+            ("ip route delete default", restore, "has no route to", "has lost its default route"),
+            (
+                wrong,
+                restore,
+                "192.0.2.77, which doesn't answer",
+                "the default route leads to the gateway 192.0.2.77",
+            ),
+            (
+                outdated,
+                "ip neighbour delete 192.0.2.3 dev eth0",
+                "static neighbour entry",
+                "static neighbour entry",
+            ),
+        ],
+    );
+}
+
+#[test]
+fn rules_for_one_port_and_for_replies_are_named() {
+    check_way_out(
+        "rules_for_one_port_and_for_replies_are_named",
+        &[
+            (
+                &chain("forward", "tcp dport 80 drop"),
+                FLUSH,
+                "inet t/c on host n0 blocks",
+                "port 80 on the internet",
+            ),
+            (
+                &chain("forward", "tcp sport 80 drop"),
+                FLUSH,
+                "blocks the replies",
+                "inet t/c blocks the replies",
+            ),
+            (
+                &nat("prerouting", "tcp dport 80 redirect to :3128"),
+                FLUSH,
+                "to the host itself",
+                "a closed port",
+            ),
+            (
+                &nat(
+                    "postrouting",
+                    "ip saddr 172.16.0.0/12 ip daddr != 192.0.2.2 snat ip to 192.0.2.99",
+                ),
+                FLUSH,
+                "192.0.2.99",
+                "192.0.2.99",
+            ),
+        ],
+    );
+}
+
+#[test]
+fn a_dead_resolver_and_a_route_that_hides_a_host_are_faults() {
+    let test = "a_dead_resolver_and_a_route_that_hides_a_host_are_faults";
+    let Some((site, resolver)) = online_site(test) else { return };
+    attach(&site, 0, "app", "-n web");
+    attach(&site, 1, "db", "-n web");
+    let why = format!("why app {}:80", addresses_of(&site, 1, "db")[0]);
+    until("the host is healthy", || faults(&site.daemons[0]).is_empty());
+    drop(resolver);
+    run(
+        &site,
+        0,
+        "doctor",
+        1,
+        &["app can't resolve external names, because the upstream resolver 192.0.2.3"],
+    );
+    let vpn = "ip link add vpn up type veth peer name vpn1 && ip link set vpn1 up && ip route add 192.0.2.2 dev vpn";
+    in_shell(site.host(0), &format!("sysctl -qw net.ipv4.conf.all.arp_ignore=1 && {vpn}"));
+    let cause = "192.0.2.2 is in the subnet of eth0, but a route sends its packets to vpn";
+    run(&site, 0, &why, 1, &[cause]);
+    assert!(!run(&site, 0, "doctor", 1, &[cause]).contains("isolated"));
+}
+
+#[test]
+fn a_leftover_nat_rule_for_a_published_port_is_named() {
+    let Some((site, _resolver)) = online_site("a_leftover_nat_rule_for_a_published_port_is_named")
+    else {
+        return;
+    };
+    attach(&site, 0, "app", "-n web -p 8080:80");
+    until("the host is healthy", || faults(&site.daemons[0]).is_empty());
+    in_shell(site.host(0), &nat("prerouting", "tcp dport 8080 dnat ip to 192.0.2.77"));
+    for command in ["doctor", "why outside 8080"] {
+        run(&site, 0, command, 1, &["a NAT rule sends connections for port 8080 to 192.0.2.77"]);
+    }
+}
+
+#[test]
+fn faults_inside_either_container_are_named() {
+    let Some(site) = Site::new("faults_inside_either_container_are_named", 2) else { return };
+    let (app, db) = (attach(&site, 0, "app", "-n web"), attach(&site, 1, "db", "-n web"));
+    let ([client, _], [server, _]) = (addresses_of(&site, 0, "app"), addresses_of(&site, 1, "db"));
+    let (to, why) = (format!("{server}:80"), format!("why app {server}:80"));
+    let check = |namespace: &Path, fault: &str, repair: &str, text: &str| {
+        until("the containers connect", || ask(&app, &to).is_some());
+        in_shell(namespace, fault);
+        run(&site, 0, &why, 1, &[text]);
+        in_shell(namespace, repair);
+    };
+    check(
+        &app,
+        &chain("output", "tcp dport 80 drop"),
+        FLUSH,
+        "inside app, the firewall inet t/c blocks outgoing",
+    );
+    check(
+        &app,
+        &chain("input", "tcp sport 80 drop"),
+        FLUSH,
+        "inside app, the firewall inet t/c blocks the replies",
+    );
+    check(
+        &db,
+        &chain("input", "tcp dport 80 reject"),
+        FLUSH,
+        "inside db, the firewall inet t/c blocks packets",
+    );
+    check(
+        &db,
+        &chain("output", "tcp sport 80 drop"),
+        FLUSH,
+        "inside db, the firewall inet t/c blocks the replies",
+    );
+    let rule = |verb| format!("ip rule {verb} to {client} blackhole");
+    check(
+        &db,
+        &rule("add"),
+        &rule("delete"),
+        &format!("inside db, packets for {client} have no route"),
+    );
+    let entry = format!("ip neighbour replace {server} lladdr 02:00:00:00:00:09 dev eth0");
+    check(
+        &app,
+        &entry,
+        &format!("ip neighbour delete {server} dev eth0"),
+        "inside app, a static neighbour entry",
+    );
+
+    by_hand(&db, "sysctl -qw net.ipv4.icmp_echo_ignore_all=1");
+    run(&site, 0, &format!("why app {server}"), 1, &["only ignores pings"]);
+    let _hung = inside(&db, || TcpListener::bind("0.0.0.0:81")).unwrap();
+    run(&site, 0, &format!("why app {server}:81"), 1, &["doesn't accept its connections"]);
+    assert!(!run(&site, 0, &why, 0, &[]).contains("warn"));
+}
