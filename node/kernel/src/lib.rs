@@ -38,7 +38,7 @@ pub use linux::{
     missing_sctp, neighbour, next_hop, open_dns_sockets, open_sandbox, outside_peers, peer_at,
     redirect_podman, rejects_marked, remove_temporary_tables, reuse_dns_sockets, server_ports,
     socket_in, supports, swarm_nets, test_firewalls, trace_inside, trace_packet,
-    unaccepted_connections, unprivileged_ports, uplinks,
+    traffic_control_drops, unaccepted_connections, unprivileged_ports, uplinks,
 };
 pub use linux::{DeviceGateways, GatewaySetup};
 

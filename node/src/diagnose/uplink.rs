@@ -2,7 +2,10 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use netnode_kernel::{Hop, Namespace, Neighbour, default_routes, host_nets, neighbour, next_hop};
+use netnode_kernel::{
+    Hop, Namespace, Neighbour, default_routes, host_nets, neighbour, next_hop,
+    traffic_control_drops,
+};
 use netnode_plan::host::links::HOST;
 use tokio::task::spawn_blocking;
 
@@ -68,6 +71,12 @@ pub(super) async fn check_hop(hop: Hop, to: IpAddr) -> Option<Obstacle> {
     if !link.is_running {
         let what = format!("the route to {to} leads to interface {name}, which has no carrier");
         return Some(Obstacle::new("link", what, "Check its cable, Wi-Fi or VPN, and `ip route`"));
+    }
+    let drops = async || spawn_blocking(move || traffic_control_drops(index)).await.unwrap_or(0);
+    let before = drops().await;
+    if before > 0 && !answers_pings(next).await && drops().await > before {
+        let what = format!("traffic control on {name} drops the packets for {next}");
+        return Some(Obstacle::new("link", what, format!("Check `tc -s qdisc show dev {name}`")));
     }
     let route = format!("`ip route get {to}`");
     Some(match (entry, gateway) {

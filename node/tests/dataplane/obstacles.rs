@@ -40,10 +40,17 @@ fn check_way_out(test: &str, cases: &[(&str, &str, &str, &str)]) {
 fn a_broken_default_route_is_named() {
     let (restore, wrong) =
         ("ip route replace default via 192.0.2.3", "ip route replace default via 192.0.2.77");
+    let shaper = "tc qdisc add dev eth0 root tbf rate 20mbit burst 32 latency 400ms";
     let outdated = "ip neighbour replace 192.0.2.3 lladdr 02:00:00:00:00:09 dev eth0";
     check_way_out(
         "a_broken_default_route_is_named",
         &[
+            (
+                shaper,
+                "tc qdisc delete dev eth0 root",
+                "traffic control on eth0",
+                "traffic control on eth0",
+            ),
             ("ip route delete default", restore, "has no route to", "has lost its default route"),
             (
                 wrong,
@@ -106,6 +113,29 @@ fn a_dead_resolver_and_a_route_that_hides_a_host_are_faults() {
     let why = format!("why app {}:80", addresses_of(&site, 1, "db")[0]);
     until("the host is healthy", || faults(&site.daemons[0]).is_empty());
     drop(resolver);
+    let blocklist = crate::resolvers::Dnsmasq::at(
+        site.outside(),
+        "192.0.2.3",
+        &["--address=/ads.example/0.0.0.0"],
+    );
+    let (file, sandbox) = (site.daemons[0].state("resolv.conf"), site.lab.namespace("job"));
+    std::fs::write(&file, "").unwrap();
+    run(
+        &site,
+        0,
+        &format!(
+            "endpoint attach job -n web --netns {} --resolv-conf {}",
+            sandbox.display(),
+            file.display()
+        ),
+        0,
+        &[],
+    );
+    until("the blocklist is named", || {
+        run(&site, 0, "why job ads.example:80", 1, &[]).contains("as DNS blocklists do")
+    });
+    run(&site, 0, "endpoint detach job", 0, &[]);
+    drop(blocklist);
     run(
         &site,
         0,

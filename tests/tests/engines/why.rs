@@ -2,12 +2,16 @@
 
 use anyhow::ensure;
 use netdb_tests::{
-    engines::{Engines, Machine},
+    engines::{Debian, Engines, Machine},
+    namespaces::by_hand,
     node::Node,
     wait::until,
 };
 
-use crate::{docker::CREATE, outside::Outside};
+use crate::{
+    docker::CREATE,
+    outside::{HEALTHY, HOSTS_RESOLVER, Outside},
+};
 
 /// Asserts the exit code of a command, and a part of its output.
 async fn expect(node: &Node, line: &str, code: i32, text: &str) {
@@ -28,6 +32,7 @@ async fn dockers_ports_gateway_and_states_are_explained() {
     machine.docker(&[&CREATE[..], &["null", "shop"]].concat()).await.unwrap();
     let serve = ["httpd", "-f", "-h", "/www"];
     let ports = ["--network=shop", "-p", "9090:80", "-p", "9091:81", "-p", "127.0.0.1:9092:80"];
+    let ports = [&ports[..], &["-p", "192.0.2.1:9094:80"]].concat();
     machine.container("web", &ports, &serve).await.unwrap();
     machine.container("app", &["--network=shop"], &[]).await.unwrap();
     machine.container("sidecar", &["--network=container:app"], &[]).await.unwrap();
@@ -49,8 +54,9 @@ async fn dockers_ports_gateway_and_states_are_explained() {
         ("why outside 9093", 0, "Docker container plain"),
         ("why outside web:9091", 1, "listens on 80 instead of port 81"),
         ("why outside web:9092", 1, "published only on 127.0.0.1"),
+        ("why outside web:9094", 0, "published only on the address 192.0.2.1"),
         ("find 9090", 0, "publishes 9090-9091:80-81/tcp"),
-        ("doctor", 0, "and 2 published ports"),
+        ("doctor", 0, "and 3 published ports"),
         ("doctor", 0, "published port 9091/tcp forwards to container web"),
     ] {
         expect(node, line, code, text).await;
@@ -290,4 +296,36 @@ async fn a_blocked_docker_port_is_a_fault(machine: &Machine, node: &Node) {
     .unwrap();
     machine.shell("iptables -D FORWARD 1").await.unwrap();
     machine.docker(&["rm", "--force", "web"]).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_changed_resolver_and_a_default_bridge_without_an_address_are_named() {
+    let test = "a_changed_resolver_and_a_default_bridge_without_an_address_are_named";
+    let Some(mut engines) = Engines::start_on(test, &[Some(Debian::Forky)]).await.unwrap() else {
+        return;
+    };
+    let outside = Outside::start(&mut engines);
+    let (machine, node) = (&engines.machines[0], &engines.cluster.nodes[0]);
+    machine.docker(&[&CREATE[..], &["null", "shop"]].concat()).await.unwrap();
+    let flags = ["--network=shop", "--add-host=host.docker.internal:host-gateway"];
+    machine.container("app", &flags, &[]).await.unwrap();
+    until("the name resolves", async || {
+        node.netdbctl(&["why", "app", "www.example:80"]).await?.succeeded()
+    })
+    .await
+    .unwrap();
+
+    by_hand(&outside.host.namespace, &format!("ip address delete {HOSTS_RESOLVER}/32 dev eth0"))
+        .unwrap();
+    machine.shell(&format!("echo nameserver {HEALTHY} >/etc/resolv.conf")).await.unwrap();
+    expect(
+        node,
+        "why app new.example:80",
+        1,
+        &format!("to {HOSTS_RESOLVER}, but the host now uses {HEALTHY}"),
+    )
+    .await;
+    machine.shell("ip address flush dev docker0").await.unwrap();
+    expect(node, "why app host.docker.internal:80", 1, "the host doesn't have that address").await;
+    expect(node, "doctor", 1, "bridge docker0 has lost its address").await;
 }

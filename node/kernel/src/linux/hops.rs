@@ -8,6 +8,7 @@ use netlink_packet_route::{
     link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage},
     neighbour::{NeighbourMessage, NeighbourState},
     route::{RouteAttribute, RouteMessage, RouteMetric, RouteType},
+    tc::{TcAttribute, TcMessage},
 };
 use netnode_plan::{
     host::firewall::Flow,
@@ -102,6 +103,23 @@ pub fn link_in(namespace: &Namespace, mac: Mac, name: &LinkName) -> Option<Optio
     let all =
         all.iter().filter_map(decode_link).filter(|it| it.mac == Some(mac) || it.name == *name);
     Some(all.min_by_key(|it| it.mac != Some(mac)))
+}
+
+/// The number of packets that traffic control has dropped on the host's interface with this index.
+pub fn traffic_control_drops(interface: u32) -> u64 {
+    let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
+    let all = route_socket(None).and_then(|mut it| it.dump(&request).ok()).unwrap_or_default();
+    let own = all.iter().filter_map(|it| match it {
+        RouteNetlinkMessage::NewQueueDiscipline(it)
+            if it.header.index.cast_unsigned() == interface =>
+        {
+            Some(&it.attributes)
+        }
+        _ => None,
+    });
+    own.flatten()
+        .map(|it| if let TcAttribute::Stats(stats) = it { stats.drops.into() } else { 0_u64 })
+        .sum()
 }
 
 /// Describes the host's interface with this index.

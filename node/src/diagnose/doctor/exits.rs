@@ -177,26 +177,46 @@ async fn explain(
         }
     }
     let (mut explained, mut symptoms) = (Vec::new(), Vec::new());
-    for ((is_explained, why), (names, targets)) in reasons {
+    for ((verdict, why), (names, targets)) in reasons {
         let [names, targets] = [names, targets].map(|it| short_list(it.into_iter()));
         let found =
             fault(Cause::Routes, format!("the host reaches {targets}, but {names} can't{why}"));
-        if is_explained { &mut explained } else { &mut symptoms }.push(found);
+        let found = Finding { is_fault: verdict != Verdict::Intended, ..found };
+        if verdict == Verdict::Explained { &mut explained } else { &mut symptoms }.push(found);
     }
     (explained, symptoms)
 }
 
-/// Returns whether the cause is known, and the end of a sentence about it. Returns `None` if the host is not at fault.
-/// A firewall may keep containers from the LAN on purpose, so only its rules for the internet count.
-fn describe_end(end: End) -> Option<(bool, String)> {
+/// What is known about a failed probe.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Verdict {
+    Explained,
+    Unexplained,
+    /// A firewall may keep containers from the LAN on purpose.
+    Intended,
+}
+
+/// Also returns the end of a sentence about the cause. Returns `None` if the cause is not on the host.
+fn describe_end(end: End) -> Option<(Verdict, String)> {
     let place = match end {
-        End::Obstacle(it) => return Some((true, format!(", because {}. {}", it.what, it.advice))),
+        End::Obstacle(it) => {
+            return Some((Verdict::Explained, format!(", because {}. {}", it.what, it.advice)));
+        }
+        End::Firewall(dropper, _) | End::ReplyDropped(dropper) => {
+            return Some((
+                Verdict::Intended,
+                format!(", because {} blocks that traffic", dropper.name()),
+            ));
+        }
         End::Left(hop) => format!("leaving {}", hop.link.name),
         End::Bridge(link) => format!("on their way to bridge {link}"),
         End::Returned => "returning to the host".to_owned(),
         _ => return None,
     };
-    Some((false, format!(". The cause is unknown; the packets were last seen {place}")))
+    Some((
+        Verdict::Unexplained,
+        format!(". The cause is unknown; the packets were last seen {place}"),
+    ))
 }
 
 /// Traces web requests to the internet and their replies. Returns a fault if the host stops those of all containers.

@@ -338,6 +338,8 @@ fn docker_gateway_finding(dropper: &Dropper) -> Finding {
     );
     let is_opened_by_docker = match dropper.tool {
         Tool::Firewalld { .. } => true,
+        // Docker would have created that table if it used these tools.
+        Tool::Iptables { is_legacy: true, .. } if !has_legacy_nat() => false,
         Tool::Ufw | Tool::Iptables { .. } => {
             dropper.hook == Hook::Forward && !docker_uses_nftables()
         }
@@ -350,6 +352,11 @@ fn docker_gateway_finding(dropper: &Dropper) -> Finding {
     let is_snap = Path::new(SNAP_DOCKER_DIR).exists();
     let command = if is_snap { "snap restart docker" } else { "systemctl restart docker" };
     with_command(fault(Cause::Firewall, what), Place::Here, command)
+}
+
+fn has_legacy_nat() -> bool {
+    std::fs::read_to_string("/proc/self/net/ip_tables_names")
+        .is_ok_and(|it| it.lines().any(|table| table == "nat"))
 }
 
 fn untested_warning(error: &str) -> Finding {

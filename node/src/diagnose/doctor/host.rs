@@ -37,6 +37,7 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Vec<Finding> {
     let of_host = endpoints.list().into_iter().filter(|endpoint| endpoint.local.netns == HOST);
     let of_host: Vec<_> = of_host.map(|endpoint| endpoint.local.network).collect();
     let used: Vec<_> = used.map(|(id, it)| (it.record.clone(), of_host.contains(&id))).collect();
+    let has_docker = endpoints.list().iter().any(|it| it.local.handed_over);
     let look = move || {
         let mut findings: Vec<_> = check_conntrack()
             .into_iter()
@@ -45,6 +46,7 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Vec<Finding> {
         match host_nets() {
             Ok(nets) => {
                 findings.extend(check_addresses(&nets, own, &further));
+                findings.extend(check_default_bridge(&nets).filter(|_| has_docker));
                 let shadowed =
                     |(record, has_host): &(_, bool)| shadowed_routes(&nets, record, *has_host);
                 findings.extend(used.iter().flat_map(shadowed));
@@ -135,6 +137,17 @@ fn check_addresses(nets: &HostNets, own: IpAddr, further: &[IpAddr]) -> Vec<Find
          it; set `advertise` to one of this host's addresses"
     );
     further.chain((!has(own) && !own.is_loopback()).then(|| fault(Cause::Address, what))).collect()
+}
+
+/// Reports that Docker's default bridge has no address, which containers on all networks use for `host-gateway`.
+fn check_default_bridge(nets: &HostNets) -> Option<Finding> {
+    const BRIDGE: &str = "docker0";
+    nix::net::if_::if_nametoindex(BRIDGE).ok()?;
+    let what = format!(
+        "bridge {BRIDGE} has lost its address, so containers can't reach the host through `host-gateway`"
+    );
+    let finding = with_command(fault(Cause::Routes, what), Place::Here, "systemctl restart docker");
+    nets.addresses.iter().all(|(link, _)| link.as_str() != BRIDGE).then_some(finding)
 }
 
 /// Reports subnets that overlap the host's LANs or routes, which the network's containers then cannot reach.

@@ -37,6 +37,9 @@ use crate::{
     },
 };
 
+/// The conventional name for Docker's `host-gateway`.
+const DOCKER_HOST_NAME: &str = "host.docker.internal";
+
 /// The context of one connection check, and the steps recorded so far.
 struct Checks<'a> {
     cluster: &'a Cluster,
@@ -81,7 +84,7 @@ pub(super) async fn check(
         containers.truncate(backends::MAX_BACKENDS);
         checks.named_containers(&containers, address, origin).await?;
     } else if address.is_loopback() || address.is_unspecified() {
-        checks.check_loopback(address).await;
+        checks.check_loopback(address, origin).await;
     } else if is_forwarded
         && !may_name(cluster.context.db.info().await?.node.member.addr.ip(), address)
     {
@@ -101,6 +104,14 @@ pub(super) async fn check(
     }
     checks.steps.extend(other_version);
     Ok(checks.steps)
+}
+
+async fn is_hosts(address: IpAddr) -> bool {
+    spawn_blocking(move || next_hop(None, address))
+        .await
+        .ok()
+        .flatten()
+        .is_some_and(|it| it.is_local)
 }
 
 impl Checks<'_> {
@@ -327,14 +338,26 @@ impl Checks<'_> {
     }
 
     /// Checks a connection to a loopback address, which refers to the source container itself.
-    async fn check_loopback(&mut self, address: IpAddr) {
+    async fn check_loopback(&mut self, address: IpAddr, origin: &str) {
         let (probed, name) = (self.probe(address).await, &self.source.name);
         let detail = format!(
             "{} refers to {name} itself, not to its host or another container",
             self.to.host
         );
-        let step = Step::fail("name", "loopback", detail.clone())
-            .with_advice("Use the name of the other container or service.");
+        let host = &self.to.host;
+        let is_from_dns =
+            self.to.address().is_none() && origin.is_empty() && !host.ends_with("localhost");
+        let step = if is_from_dns {
+            Step::fail(
+                "name",
+                "loopback",
+                format!("the upstream resolver answers {address} for {host}, as DNS blocklists do"),
+            )
+            .with_advice("Allow the name in that resolver, such as Pi-hole or AdGuard Home.")
+        } else {
+            Step::fail("name", "loopback", detail.clone())
+                .with_advice("Use the name of the other container or service.")
+        };
         self.steps.push(if probed.is_failure() { step } else { Step::ok("name", detail) });
         self.steps.push(self.connection_step(address, &probed));
     }
@@ -375,6 +398,12 @@ impl Checks<'_> {
                 &self.cluster.describe(other),
                 other.network(),
             )),
+            (None, None) if host == DOCKER_HOST_NAME && !is_hosts(address).await => {
+                let detail =
+                    format!("{host} is {address}{origin}, but the host doesn't have that address");
+                let advice = "Restart Docker if docker0 has lost its address. If the address has changed, recreate the container.";
+                Some(Step::fail("name", "unknown-address", detail).with_advice(advice))
+            }
             (None, None) => self.hidden_by_hosts_file(address).filter(|_| !origin.is_empty()),
         };
         if let Some(step) = step {

@@ -90,7 +90,7 @@ fn describe_beyond(link: &LinkName, results: (&ProbeResult, &ProbeResult)) -> St
             return "The destination or a firewall beyond the host refuses this connection, although the host itself is not refused.".into();
         }
         (_, from_host) if from_host.is_failure() => {
-            "gets no answer either, so the fault is beyond this host. Check the router and the destination"
+            "gets no answer either, so check the address, the router and the destination"
         }
         _ => "can connect, so a router may treat forwarded packets differently",
     };

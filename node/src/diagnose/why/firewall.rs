@@ -66,7 +66,7 @@ pub(super) fn blocked_step(
         (Tool::Iptables { table, .. }, Hook::Prerouting) => {
             format!("Look for the rule with `iptables -t {table} -S PREROUTING` on {host}.")
         }
-        (Tool::Iptables { .. } | Tool::Ufw, Hook::Forward) if link == DOCKER_GATEWAY_BRIDGE => format!(
+        (Tool::Iptables { is_legacy: false, .. } | Tool::Ufw, Hook::Forward) if link == DOCKER_GATEWAY_BRIDGE => format!(
             "The chain FORWARD drops them. If `iptables -S FORWARD` on {host} lacks Docker's rules, as after a flush, run \
              `systemctl restart docker`."
         ),

@@ -279,6 +279,29 @@ async fn check_way_to(
     ))
 }
 
+/// Returns a step if the expected upstream resolver knows the answer, so that the query must have gone elsewhere.
+async fn check_forwarding(source: &Source, resolver: SocketAddr, name: &str) -> Option<Step> {
+    let host = Arc::new(Namespace::open(HOST).ok()?);
+    let answer = probe::look_up_with(&host, resolver, (name, "A"), DIRECT_ATTEMPTS).await.ok()?;
+    matches!(answer.status.as_str(), "NOERROR" | "NXDOMAIN").then_some(())?;
+    let namespace = Arc::clone(&source.namespace);
+    let read = move || ProcessRoot::find(&namespace, true)?.read("/etc/resolv.conf").ok();
+    let text = spawn_blocking(read).await.ok().flatten().unwrap_or_default();
+    // Docker 26 and later list the resolvers in a comment, such as `# ExtServers: [host(192.0.2.1)]`.
+    let listed = text.lines().find_map(|it| it.strip_prefix("# ExtServers:")).unwrap_or_default();
+    let listed: Vec<IpAddr> =
+        listed.split(['[', ']', '(', ')', ' ']).filter_map(|it| it.parse().ok()).collect();
+    let (resolver, name) = (resolver.ip(), &source.name);
+    Some(if listed.is_empty() || listed.contains(&resolver) {
+        Step::fail("name", "dead-resolver", format!("the lookup fails in {name}, although the resolver {resolver} answers the host"))
+            .with_advice("The cause is unknown. Docker keeps the resolvers that the host had when a container started, so restart the container if they have changed.")
+    } else {
+        let listed = short_list(listed.iter().map(ToString::to_string));
+        Step::fail("name", "dead-resolver", format!("Docker still sends the queries of {name} to {listed}, but the host now uses {resolver}"))
+            .with_advice("Restart the container.")
+    })
+}
+
 /// Explains why an outside name doesn't resolve. `foreign` names the container's resolvers if it doesn't use netnode's.
 async fn explain_outside(
     cluster: &Cluster,
@@ -309,6 +332,11 @@ async fn explain_outside(
             (*resolver, if own.is_some() { OWN_ADVICE } else { ADVICE }),
         )
         .await
+    {
+        return step;
+    }
+    if let (Some(resolver), Lookup::Failed(_) | Lookup::NoAnswer) = (first, failure)
+        && let Some(step) = check_forwarding(source, *resolver, name).await
     {
         return step;
     }

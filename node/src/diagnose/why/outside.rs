@@ -88,7 +88,22 @@ pub(super) async fn check(
     });
     let number = to.port.unwrap_or(found.port.front.port);
     let port = found.port.single(number).unwrap_or_else(|| found.port.clone());
-    let steps = examine(cluster, found, &port).await?;
+    let bound = match port.front.bind {
+        Bind::Address(at) if !at.is_unspecified() && !at.is_loopback() => Some(at),
+        _ => None,
+    };
+    let only = bound.filter(|at| to.address() != Some(*at)).map(|at| {
+        let detail = format!("port {number} is published only on the address {at}");
+        let step = if host.is_some() && to.address().is_some() {
+            Step::fail("port", "port-closed", detail)
+        } else {
+            Step::warn("port", detail)
+        };
+        step.with_advice(
+            "Clients must use that address. Otherwise, publish the port without an address.",
+        )
+    });
+    let steps = only.into_iter().chain(examine(cluster, found, &port).await?);
     Ok(Progress::Done(assumed.into_iter().chain(steps).collect()))
 }
 
