@@ -245,7 +245,7 @@ function problems() {
   const clashing = cluster.services.filter(({ state }) => state.state === 'conflict');
   add(clashing, 'service', 'A conflict affects', { is_fault: true, commands, lines: clashing.slice(0, 3).map(({ state }) => ({ what: state.why })) });
   add(cluster.services.filter((it) => !it.all), 'service', 'There is no backend for', { commands });
-  add(cluster.hosts.filter(isSilent), 'host', 'No report from', { lines: [{ what: 'netnode on that host is stopped, is unreachable from this host, or is an older release' }] });
+  add(cluster.hosts.filter((it) => isSilent(it) && !it.is_shut_down), 'host', 'No report from', { lines: [{ what: 'netnode on that host is stopped, is unreachable from this host, or is an older release' }] });
   return all;
 }
 
@@ -390,7 +390,7 @@ function drawArrows() {
   const [lines, labels] = [[], []];
   // Every connection between the two boxes needs a blocked tunnel.
   const isCutOff = ({ from, to }) => {
-    const [here, there] = [from, to].map((name) => boxes.get(name).dataset.hosts.split(' '));
+    const [here, there] = [from, to].map((name) => (boxes.get(name).dataset.hosts ?? '').split(' '));
     return here.every((one) => there.every((other) => one && other && one !== other && (cluster.blocked.has(one) || cluster.blocked.has(other))));
   };
   const isLost = (edge) => edge.denial || isCutOff(edge) || boxes.get(edge.to).classList.contains('bad');
