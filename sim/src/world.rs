@@ -19,6 +19,7 @@ mod options;
 pub mod port;
 mod probe;
 mod queue;
+mod rare;
 mod sabotage;
 pub mod script;
 mod settled;
@@ -55,6 +56,7 @@ pub use self::{
     host::Host,
     options::{Options, Protocol},
     probe::{Probe, Want},
+    rare::RARE_STATES,
     sabotage::Sabotage,
     script::Table,
     sightings::Sightings,
@@ -97,6 +99,7 @@ pub struct World {
     next_tick: Time,
     wiretap: Wiretap,
     sightings: Sightings,
+    store_size: Option<rare::StoreSize>,
     events_at_instant: (Time, u64),
     /// Whether there has been a fault so far.
     has_had_fault: bool,
@@ -151,6 +154,7 @@ impl World {
             next_action: 0,
             wiretap: Wiretap::default(),
             sightings: Sightings::default(),
+            store_size: None,
             events_at_instant: (Time(0), 0),
             has_had_fault: false,
             heals: 0,
@@ -201,6 +205,7 @@ impl World {
             }
             self.next_tick += SECOND;
             self.options.seconds.fetch_add(1, Ordering::Relaxed);
+            self.count_tombstone_expiry();
             self.run_checks(|check, world| check.tick(world))?;
         }
     }
@@ -375,8 +380,10 @@ impl World {
                 self.fabric
                     .trace
                     .note(now, format_args!("member    n{host} sees {shown} {state:?}"));
-                if let Some(subject) = subject {
-                    self.sightings.record(host, subject, state);
+                if let Some(subject) = subject
+                    && self.sightings.record(host, subject, state)
+                {
+                    self.count_merge(host, subject);
                 }
                 self.with_ipam(host, Ipam::update_cluster);
                 return self.run_checks(|check, world| check.member(world, host, node, state));

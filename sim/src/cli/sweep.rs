@@ -8,6 +8,7 @@ use netdb_sim::{
     scenario::Scenario,
     seed,
     suite::standard::{self, Run},
+    world::RARE_STATES,
 };
 
 use super::{
@@ -191,6 +192,12 @@ impl Total {
     }
 }
 
+/// The rare states that no run has reached.
+fn unreached<'a>(totals: impl Iterator<Item = &'a Total>) -> Vec<&'static str> {
+    let counted: Vec<_> = totals.flat_map(|it| it.figures.numbers().keys()).collect();
+    RARE_STATES.into_iter().filter(|state| counted.iter().all(|it| it != state)).collect()
+}
+
 fn sweep(options: &Options, jobs: &[Job]) -> ExitCode {
     let mut totals: BTreeMap<(&str, usize, u32, String), Total> = BTreeMap::new();
     let mut progress = Progress::new(jobs.len());
@@ -226,5 +233,28 @@ fn sweep(options: &Options, jobs: &[Job]) -> ExitCode {
         }
     }
     progress.finish();
-    if progress.is_clean() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    let is_long = options.suite.is_some() && !options.of_suites.quick && options.seeds.is_none();
+    let missed = if is_long { unreached(totals.values()) } else { Vec::new() };
+    for state in &missed {
+        out::error(format_args!(
+            "no run reached \"{state}\"; adjust the scenarios that are meant to"
+        ));
+    }
+    if progress.is_clean() && missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rare_state_is_unreached_unless_some_run_counts_it() {
+        let [missed, reached @ ..] = RARE_STATES;
+        let totals = reached.map(|state| {
+            let mut total = Total::default();
+            total.figures.count(state);
+            total
+        });
+        assert_eq!(unreached(totals.iter()), [missed]);
+    }
 }

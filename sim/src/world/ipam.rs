@@ -25,7 +25,7 @@ use netnode_plan::{
     records::{LOST, NetworkId},
 };
 
-use super::{Sabotage, World};
+use super::{Sabotage, World, rare};
 use crate::{broken::Outcome, check::numbers::Numbers};
 
 /// The subnet that addresses are allocated from.
@@ -240,7 +240,7 @@ impl World {
         for (n, host) in
             self.numbers.as_mut().map(Numbers::stop_tolerating_duplicates).unwrap_or_default()
         {
-            self.figures.count("duplicates");
+            self.figures.count(rare::DUPLICATE_REPAIR);
             if let Some(numbers) = &mut self.numbers {
                 numbers.record_release(host, n, now);
             }
@@ -276,6 +276,9 @@ impl World {
                     ipam.write(node, now, write, key, value.as_deref());
                 }
                 Output::Annotate { table, key, value } => {
+                    if table == INHERITED && value.is_some() {
+                        self.figures.count(rare::TAKEOVER);
+                    }
                     let row = write(table, Lifetime::Cluster, &key, value.as_deref());
                     // After a failure the allocator asks again.
                     let _ = row.map(|row| node.write(now, &row));

@@ -16,18 +16,20 @@ pub struct Sightings {
 }
 
 impl Sightings {
-    /// Records a member's new state as seen by a node.
-    pub(crate) fn record(&mut self, observer: usize, subject: usize, state: MemberState) {
+    /// Records a member's new state as seen by a node. Returns whether the member has returned after a failure.
+    pub(crate) fn record(&mut self, observer: usize, subject: usize, state: MemberState) -> bool {
         let alive = match state {
             MemberState::Alive => true,
             MemberState::Failed => false,
-            _ => return,
+            _ => return false,
         };
         let changes = if alive { &mut self.returned } else { &mut self.failed };
         let seen = slot(&mut self.last_state, observer).and_then(|of| slot(of, subject));
-        if seen.and_then(|seen| seen.replace(alive)) == Some(!alive) {
+        let has_changed = seen.and_then(|seen| seen.replace(alive)) == Some(!alive);
+        if has_changed {
             *changes.entry((observer, subject)).or_default() += 1;
         }
+        has_changed && alive
     }
 
     /// Copies the last member states seen by `other` to `observer`, without counting them as changes.

@@ -1,0 +1,46 @@
+//! Counts the states that few runs reach, so that a long sweep can prove that it has tested them.
+
+use super::World;
+
+/// A host took over the address range of a host that was gone.
+pub(crate) const TAKEOVER: &str = "range takeovers";
+/// An address that was allocated twice was taken from one of its users.
+pub(crate) const DUPLICATE_REPAIR: &str = "duplicates";
+/// A running host discarded tombstones.
+const TOMBSTONE_EXPIRY: &str = "tombstone expiries";
+/// Two hosts that had declared each other failed met again.
+const MERGE: &str = "merges after a partition";
+
+/// The names of the counts among the numbers of a run. A state that was not reached has no count.
+pub const RARE_STATES: [&str; 4] = [TAKEOVER, DUPLICATE_REPAIR, TOMBSTONE_EXPIRY, MERGE];
+
+/// The number of networks, live rows and tombstones on the observed host.
+pub(super) type StoreSize = [usize; 3];
+
+/// One host is enough, because tombstones expire on all hosts.
+const OBSERVED_HOST: usize = 0;
+
+impl World {
+    /// Called once per virtual second. Tombstones also disappear with their network, and when a key is written again.
+    pub(super) fn count_tombstone_expiry(&mut self) {
+        let size = self.node(OBSERVED_HOST).map(|node| {
+            node.networks().iter().fold([0; 3], |[networks, rows, tombstones], it| {
+                [networks + 1, rows + it.entries, tombstones + it.tombstones]
+            })
+        });
+        if let Some((before, now)) = std::mem::replace(&mut self.store_size, size).zip(size)
+            && let ([same_before @ .., had], [same_now @ .., has]) = (before, now)
+            && same_before == same_now
+            && has < had
+        {
+            self.figures.count(TOMBSTONE_EXPIRY);
+        }
+    }
+
+    /// Called when `observer` sees `subject` alive after a failure.
+    pub(super) fn count_merge(&mut self, observer: usize, subject: usize) {
+        if self.sightings.failed.contains_key(&(subject, observer)) {
+            self.figures.count(MERGE);
+        }
+    }
+}
