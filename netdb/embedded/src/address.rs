@@ -24,6 +24,10 @@ pub(crate) const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const CHECKS_BEFORE_CHANGE: u32 = 2;
 /// Number of checks without a response from any peer before another local address is tried.
 const MAX_ISOLATED_CHECKS: u32 = 20;
+/// Number of checks in isolation before the previous address is tried again. It doubles with each attempt, up to
+/// [`MAX_RETURN_DOUBLINGS`] times, because the peers are probably switched off.
+const CHECKS_BEFORE_RETURN: u32 = 120;
+const MAX_RETURN_DOUBLINGS: u32 = 6;
 /// Number of checks in isolation before the node searches for peers by broadcast. The search repeats every
 /// [`MAX_ISOLATED_CHECKS`] checks.
 const CHECKS_BEFORE_SEARCH: u32 = 4;
@@ -87,6 +91,8 @@ trait Host {
     /// The source address of packets to these peers; without a route, the host's only address if `only`
     /// is set.
     fn find(&self, peers: &[SocketAddr], only: bool) -> Option<IpAddr>;
+    /// If `ip` is a link-local IPv4 address, a routable address on the same interface.
+    fn routable_beside(&self, ip: IpAddr) -> Option<IpAddr>;
 }
 
 /// The [`Host`] implementation that queries the operating system. Holds the node's listening address.
@@ -101,6 +107,20 @@ impl Host for SystemHost {
 
     fn find(&self, peers: &[SocketAddr], only: bool) -> Option<IpAddr> {
         route_source(self.0, peers).or_else(|| only_address(self.0).filter(|_| only))
+    }
+
+    fn routable_beside(&self, ip: IpAddr) -> Option<IpAddr> {
+        matches!(ip, IpAddr::V4(ip) if ip.is_link_local()).then_some(())?;
+        let all = getifaddrs()
+            .ok()?
+            .filter_map(|it| Some((it.address?.as_sockaddr_in()?.ip(), it.interface_name)));
+        // An alias such as `eth0:avahi` belongs to its interface.
+        let all: Vec<_> =
+            all.filter_map(|(ip, name)| Some((ip, name.split(':').next()?.to_owned()))).collect();
+        let (_, interface) = all.iter().find(|(own, _)| *own == ip)?;
+        all.iter()
+            .find(|(other, name)| name == interface && !other.is_link_local())
+            .map(|(it, _)| (*it).into())
     }
 }
 
@@ -117,6 +137,8 @@ pub(crate) struct AddressMonitor {
     isolated_checks: u32,
     /// The previously advertised address, if the host still had it at the change.
     previous_ip: Option<IpAddr>,
+    /// How often the node has returned to its previous address since a peer last responded.
+    returns: u32,
 }
 
 impl AddressMonitor {
@@ -133,7 +155,7 @@ impl AddressMonitor {
     }
 
     fn with_previous_ip(local: SocketAddr, previous_ip: Option<IpAddr>) -> Self {
-        Self { local, found: None, isolated_checks: 0, previous_ip }
+        Self { local, found: None, isolated_checks: 0, previous_ip, returns: 0 }
     }
 
     /// Runs one check, and returns the new address to advertise if it changed. `peers` is called only when a
@@ -164,6 +186,14 @@ impl AddressMonitor {
         self.isolated_checks = if is_isolated { self.isolated_checks + 1 } else { 0 };
         // Treat loopback as unassigned, so that it is replaced as soon as a route has another source address.
         let is_assigned = !current.is_loopback() && host.has_address(current);
+        self.returns = if is_isolated { self.returns } else { 0 };
+        // DHCP may answer late. If the peers didn't respond at its address, that address is the previous one.
+        if let Some(routable) =
+            host.routable_beside(current).filter(|it| self.previous_ip != Some(*it))
+        {
+            *self = Self::with_previous_ip(self.local, Some(current));
+            return Some(routable);
+        }
         if is_assigned && self.isolated_checks < MAX_ISOLATED_CHECKS {
             self.found = None;
             return None;
@@ -175,7 +205,8 @@ impl AddressMonitor {
             || current.is_loopback()
             || self.isolated_checks >= MAX_ISOLATED_CHECKS;
         let mut next = host.find(&peers, only).filter(|ip| *ip != current);
-        if is_assigned {
+        let is_return = is_assigned && next.is_none();
+        if is_return && self.isolated_checks >= CHECKS_BEFORE_RETURN << self.returns {
             // The default route may not lead to the other nodes: try the previous address again.
             next = next
                 .or_else(|| self.previous_ip.filter(|ip| *ip != current && host.has_address(*ip)));
@@ -190,7 +221,9 @@ impl AddressMonitor {
         if times < CHECKS_BEFORE_CHANGE {
             return None;
         }
-        *self = Self::with_previous_ip(self.local, is_assigned.then_some(current));
+        let returns = MAX_RETURN_DOUBLINGS.min(self.returns + u32::from(is_return));
+        *self =
+            Self { returns, ..Self::with_previous_ip(self.local, is_assigned.then_some(current)) };
         Some(next)
     }
 }
@@ -291,7 +324,14 @@ mod tests {
         fn find(&self, _peers: &[SocketAddr], _only: bool) -> Option<IpAddr> {
             self.0.first().copied()
         }
+
+        fn routable_beside(&self, current: IpAddr) -> Option<IpAddr> {
+            self.0.iter().copied().find(|it| current == ip(LINK_LOCAL) && *it != current)
+        }
     }
+
+    /// The address that [`FakeHost`] takes for link-local.
+    const LINK_LOCAL: u8 = 169;
 
     fn ip(last: u8) -> IpAddr {
         [10, 0, 0, last].into()
@@ -358,7 +398,21 @@ mod tests {
             "the others may only be starting again"
         );
         assert_eq!(look(ip(1), 1), ip(9));
-        assert_eq!(look(ip(9), MAX_ISOLATED_CHECKS + 1), ip(1));
-        assert_eq!(look(ip(1), MAX_ISOLATED_CHECKS + 1), ip(9));
+        for doublings in 0..3 {
+            assert_eq!(look(ip(9), CHECKS_BEFORE_RETURN << doublings), ip(9));
+            assert_eq!(look(ip(9), 1), ip(1));
+            assert_eq!(look(ip(1), MAX_ISOLATED_CHECKS + 1), ip(9));
+        }
+    }
+
+    #[test]
+    fn a_link_local_address_gives_way_unless_only_it_reaches_the_peers() {
+        let mut monitor = AddressMonitor::with_previous_ip(([0, 0, 0, 0], 1).into(), None);
+        let mut look = |current, is_isolated| {
+            after_checks(&mut monitor, &[LINK_LOCAL, 1], current, is_isolated, 30)
+        };
+        assert_eq!(look(ip(LINK_LOCAL), false), ip(1));
+        assert_eq!(look(ip(1), true), ip(LINK_LOCAL));
+        assert_eq!(look(ip(LINK_LOCAL), false), ip(LINK_LOCAL));
     }
 }
