@@ -413,17 +413,12 @@ fn has_ended(process: Pid) -> bool {
     state.map_or(true, |state| state.contains(") Z")) && threads <= 1
 }
 
-/// Removes the developer's settings from the environment of a program under test, and allows for emulation.
+/// Removes the developer's settings from the environment of a program under test.
 fn prepare_env(command: &mut Command) {
     for (name, _) in env::vars_os() {
         let ours = name.to_string_lossy();
         if ours.starts_with(ENV_PREFIX) || SERVICE_MANAGER_ENV.contains(&ours.as_ref()) {
             command.env_remove(&name);
         }
-    }
-    // An emulated start can exceed the default of 10 s. Other hosts would then drop the host's endpoints before
-    // it publishes them again, and packets would be lost.
-    if env::var_os(EMULATED_ENV).is_some() {
-        command.env("NETNODE_REPLACE_AFTER", "1m");
     }
 }

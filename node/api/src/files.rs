@@ -64,3 +64,18 @@ impl Drop for SocketFile {
         }
     }
 }
+
+/// Renames a damaged file to `NAME.damaged`, or to a numbered variant if that exists. Returns the new path.
+///
+/// # Errors
+/// The file can't be renamed.
+pub fn set_aside(path: &Path) -> io::Result<PathBuf> {
+    let mut aside = path.with_added_extension("damaged");
+    for number in 2.. {
+        if !aside.try_exists()? {
+            break;
+        }
+        aside = path.with_added_extension(format!("damaged-{number}"));
+    }
+    fs::rename(path, &aside).map(|()| aside)
+}

@@ -1,6 +1,6 @@
 //! Completes a command line for the shell, with the names of containers, networks and services from the daemon.
 //!
-//! The script of `netdbctl completions` runs `netdbctl` with [`VARIABLE`] set, for each press of the Tab key.
+//! The script of `netdbctl completions` runs `netdbctl` with `NETDBCTL_COMPLETE` set, for each press of the Tab key.
 
 use std::{collections::BTreeSet, env, path::PathBuf, time::Duration};
 

@@ -158,6 +158,14 @@ Examples:
   netdbctl config show --explicit
   netdbctl config show --json | jq '.[] | select(.origin.by != \"default\")'";
 
+pub(crate) const HOST_RM: &str = "\
+The remaining hosts stop waiting for these hosts, and take over their addresses.
+To remove a host that still runs, use `netdbctl leave` on that host. To ban a
+host that you no longer trust, use `netdbctl host evict`.
+
+Examples:
+  netdbctl host rm old-server";
+
 pub(crate) const COMPLETIONS: &str = "\
 The names of containers, networks and services are completed if your user can
 access the control socket.

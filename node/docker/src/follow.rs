@@ -10,6 +10,7 @@ use crate::{
     engine::EngineError,
     env::Env,
     error::{CallError, Result, ignore_not_found},
+    merge,
     networks::MANAGED_LABEL,
     plan::{Claim, Snapshot, Step, steps},
     reattach,
@@ -38,8 +39,15 @@ pub(crate) async fn follow_networks(env: &Env, registry: &Registry) {
             let _ = timeout(RECONCILE_INTERVAL, env.networks_changed.notified()).await;
             // This runs in the same task, because a reconciliation may remove a network without containers.
             reattach::resume(env).await;
+            let merged = merge_networks(env).await;
+            has_reattached &= matches!(merged, Ok(false));
+            env.notes
+                .record_attempt("switch to the older of two networks with one name", merged.err());
             if !has_reattached {
                 has_reattached = reattach::reattach_lost(env, registry).await.unwrap_or(false);
+                if has_reattached {
+                    env.networks_changed.notify_one();
+                }
             }
             let failed = match reconcile_networks(env, registry).await {
                 Ok(failed) => failed,
@@ -58,13 +66,33 @@ pub(crate) async fn follow_networks(env: &Env, registry: &Registry) {
     tokio::join!(reconcile, tables::watch(env, WATCHED_TABLES, &env.networks_changed));
 }
 
+/// Returns whether a running container has to follow its network's switch.
+async fn merge_networks(env: &Env) -> Result<bool> {
+    let has_switched = merge::switch_where_safe(env).await?;
+    for (id, known) in env.state.snapshot().networks {
+        // The network can't be removed before its container has moved.
+        if let Some(network) = known.predecessor
+            && env.node.endpoints().await?.iter().all(|it| it.network != network)
+        {
+            release_claim(env, &network).await?;
+            env.state.change(|all| all.networks.get_mut(&id).map(|it| it.predecessor.take()))?;
+        }
+    }
+    Ok(has_switched)
+}
+
 /// Returns the errors of the steps that failed in the last round.
 async fn reconcile_networks(env: &Env, registry: &Registry) -> Result<Vec<String>> {
     let mut failed = Vec::new();
     for _ in 0..MAX_ROUNDS {
         let engine = env.engine.networks().await?;
         let (cluster, claims) = (env.node.networks().await?, claims(env).await?);
+        let own = &env.local_node().await?.id;
         let stored = env.state.change(|all| {
+            // Docker creates this network once, with a random ID.
+            if let Some(none) = engine.iter().find(|it| it.spec.name == "none") {
+                all.set_owner(&none.id, own, |id| engine.iter().any(|it| it.id == id));
+            }
             for in_docker in &engine {
                 if let Some(known) = all.networks.get_mut(&in_docker.id) {
                     known.listed = true;
@@ -80,7 +108,7 @@ async fn reconcile_networks(env: &Env, registry: &Registry) -> Result<Vec<String
             engine: &engine,
             stored: &stored,
             driver: &env.driver,
-            own: &env.local_node().await?.id,
+            own,
             now_us: u64::try_from(now.as_micros()).unwrap_or(u64::MAX),
         });
         let mut has_changed = false;

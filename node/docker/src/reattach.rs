@@ -1,9 +1,13 @@
-//! Reconnects running containers whose endpoints netnode has lost, as after `leave` and `join`.
+//! Reconnects running containers whose endpoints netnode has lost, as after `leave` and `join`, or whose network has
+//! switched to another cluster network.
 //!
 //! Docker has no single request for that, and forgets a container's settings for a network when it disconnects the
 //! container. The settings are therefore saved until the container is connected again.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use tokio::time::sleep;
 
@@ -32,7 +36,11 @@ pub(crate) async fn reattach_lost(env: &Env, registry: &Registry) -> Result<bool
     }
     for (container, name, network, _) in &before & &lost(env).await? {
         // If the cluster can't have the network, the container is left alone, and `doctor` reports it.
-        if let Err(error) = registry.register_again(env, &network).await {
+        let (bound, all) =
+            (env.state.network(&network).and_then(|it| it.network), env.node.networks().await?);
+        if !all.iter().any(|it| Some(&it.id) == bound.as_ref())
+            && let Err(error) = registry.register_again(env, &network).await
+        {
             tracing::warn!(container, %error, "failed to reconnect a container that has lost its endpoint");
             continue;
         }
@@ -78,14 +86,19 @@ async fn try_connect(
 async fn lost(env: &Env) -> Result<BTreeSet<(String, String, String, String)>> {
     // Query Docker before netnode, which learns of a new endpoint first.
     let (networks, containers) = (env.engine.networks().await?, env.engine.containers().await?);
-    let keys: BTreeSet<_> =
-        env.node.endpoints().await?.into_iter().filter_map(|it| it.key).collect();
+    let endpoints = env.node.endpoints().await?.into_iter();
+    let keys: BTreeMap<_, _> =
+        endpoints.filter_map(|it| Some((it.key?, (it.network, it.network_name)))).collect();
     let mut all = BTreeSet::new();
     for container in containers.iter().filter(|it| it.is_running()) {
         for on in container.network_settings.networks.values() {
             let is_ours =
                 networks.iter().any(|it| it.id == on.network_id && it.driver == env.driver);
-            if is_ours && !keys.contains(&endpoint_key(&on.endpoint_id)) {
+            let bound = env.state.network(&on.network_id).and_then(|it| it.network);
+            let is_left_behind = |(network, name): &(String, Option<String>)| {
+                name.is_some() && bound.as_ref().is_some_and(|it| it != network)
+            };
+            if is_ours && keys.get(&endpoint_key(&on.endpoint_id)).is_none_or(is_left_behind) {
                 all.insert((
                     container.id.clone(),
                     container.name().to_owned(),

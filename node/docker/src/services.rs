@@ -86,11 +86,14 @@ impl Services {
         {
             // The services of a stack start together, and each would choose the same addresses.
             let _choosing = self.vip_lock.lock().await;
-            let vips = vips::choose(&definition.subnets, &env.node.services().await?);
-            if let Ok(created) =
-                env.node.create_service(&CreateService { vips, ..create.clone() }).await
-            {
-                return Ok(created);
+            let services = env.node.services().await?;
+            for part in &vips::PARTS {
+                let vips = vips::choose(&definition.subnets, part, &services);
+                if let Ok(created) =
+                    env.node.create_service(&CreateService { vips, ..create.clone() }).await
+                {
+                    return Ok(created);
+                }
             }
         }
         Ok(env.node.create_service(&create).await?)

@@ -29,6 +29,8 @@ pub(crate) struct StoredState {
     pub(crate) stops: BTreeMap<String, StopPeriod>,
     /// The IDs of containers with policy labels, each with the keys that it has under `deploy.labels` only.
     pub(crate) restricted: BTreeMap<String, BTreeSet<String>>,
+    /// Identifies the Docker installation and the node that this state was written for.
+    pub(crate) owner: Option<(String, String)>,
     /// The containers that must be connected to a network again.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) reattachments: Vec<Reattachment>,
@@ -64,6 +66,29 @@ pub(crate) struct StoredNetwork {
     /// Whether netnode allocated the subnets before it knew the network's name.
     #[serde(default)]
     pub(crate) chosen: bool,
+    /// An older cluster network with the same name and settings, to which this network is going to switch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) successor: Option<String>,
+    /// The cluster network that it has switched from, until this host's claim on it is released.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) predecessor: Option<String>,
+}
+
+impl StoredState {
+    /// Records whose state this is. The user hasn't removed networks that are missing from another Docker installation,
+    /// as after a restore on a new machine, and a node that has joined a cluster anew mirrors all its networks.
+    pub(crate) fn set_owner(&mut self, engine: &str, node: &str, exists: impl Fn(&str) -> bool) {
+        let Some((last_engine, last_node)) = self.owner.replace((engine.into(), node.into()))
+        else {
+            return;
+        };
+        if last_engine != engine {
+            self.networks.retain(|id, known| !known.listed || exists(id));
+        }
+        if last_engine != engine || last_node != node {
+            self.removed.clear();
+        }
+    }
 }
 
 impl StoredNetwork {
@@ -96,6 +121,8 @@ impl State {
             Err(error) => Err(error),
         };
         let loss = read.as_ref().err().map(|error| {
+            // The next change would overwrite the file.
+            let path = files::set_aside(path).unwrap_or(path.to_owned());
             Note::warning(format!(
                 "netnode failed to load {}: {error}. Restart the Docker containers on netnode networks, and then \
                  netnode, to restore their names and labels",
@@ -160,5 +187,21 @@ mod tests {
         fs::write(&path, "{").unwrap();
         assert_eq!(State::load(&path).snapshot(), StoredState::default());
         assert!(State::load(&path).loss.unwrap().what.contains("docker.json"));
+    }
+
+    #[test]
+    fn networks_that_another_engine_lacks_were_not_removed_by_the_user() {
+        let known = StoredNetwork { listed: true, ..StoredNetwork::default() };
+        let mut state = StoredState {
+            networks: [("a".into(), known)].into(),
+            removed: ["b".into()].into(),
+            ..StoredState::default()
+        };
+        let mut sizes_with = |engine, node| {
+            state.set_owner(engine, node, |_| false);
+            (state.networks.len(), state.removed.len())
+        };
+        assert_eq!([sizes_with("old", "n1"), sizes_with("old", "n1")], [(1, 1); 2]);
+        assert_eq!([sizes_with("old", "n2"), sizes_with("new", "n2")], [(1, 0), (0, 0)]);
     }
 }

@@ -5,7 +5,10 @@
 //! assigns to the next container. Users also favour round numbers and both ends of a subnet, so this module
 //! avoids them.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    ops::Range,
+};
 
 use ipnet::IpNet;
 use netnode_api::services::Service;
@@ -13,21 +16,27 @@ use netnode_api::services::Service;
 /// Only this many addresses at the start of a subnet are considered.
 const MAX_SIZE_BITS: u8 = 12;
 
+/// The parts of a subnet to choose from, in sixteenths and in order of preference. A host that is down may own the upper
+/// parts, because hosts give away the upper half of their ranges.
+pub(crate) const PARTS: [Range<u32>; 4] = [8..14, 4..7, 2..4, 1..2];
+
 /// Chooses one address per IP family that no service uses. Omits a family that has no such address.
-pub(crate) fn choose(subnets: &[String], services: &[Service]) -> Vec<String> {
+pub(crate) fn choose(subnets: &[String], part: &Range<u32>, services: &[Service]) -> Vec<String> {
     let used: Vec<IpAddr> =
         services.iter().flat_map(|it| &it.vips).filter_map(|vip| vip.parse().ok()).collect();
     let subnets = || subnets.iter().filter_map(|subnet| subnet.parse::<IpNet>().ok());
     let first = |is_v4| subnets().find(|subnet| subnet.addr().is_ipv4() == is_v4);
     let chosen = [true, false].into_iter().filter_map(first);
-    let chosen = chosen.filter_map(|subnet| candidates(subnet).find(|vip| !used.contains(vip)));
+    let chosen =
+        chosen.filter_map(|subnet| candidates(subnet, part).find(|vip| !used.contains(vip)));
     chosen.map(|vip| vip.to_string()).collect()
 }
 
-/// The addresses from seven eighths of a subnet down to its middle, without multiples of five.
-fn candidates(subnet: IpNet) -> impl Iterator<Item = IpAddr> {
+/// The addresses in one part of a subnet from the top, without multiples of five.
+fn candidates(subnet: IpNet, part: &Range<u32>) -> impl Iterator<Item = IpAddr> + use<> {
     let size = 1_u32 << (subnet.max_prefix_len() - subnet.prefix_len()).min(MAX_SIZE_BITS);
-    let addresses = (size / 2..size / 8 * 7).rev().map(move |offset| match subnet.network() {
+    let offsets = size * part.start / 16..size / 8 * part.end / 2;
+    let addresses = offsets.rev().map(move |offset| match subnet.network() {
         IpAddr::V4(first) => IpAddr::V4(Ipv4Addr::from_bits(first.to_bits() | offset)),
         IpAddr::V6(first) => IpAddr::V6(Ipv6Addr::from_bits(first.to_bits() | u128::from(offset))),
     });
@@ -40,11 +49,12 @@ mod tests {
 
     #[test]
     fn addresses_avoid_the_ends_of_a_subnet_and_round_numbers() {
-        let first =
-            |subnet: &str| candidates(subnet.parse().unwrap()).take(4).map(|it| it.to_string());
+        let first = |subnet: &str| {
+            candidates(subnet.parse().unwrap(), &PARTS[0]).take(4).map(|it| it.to_string())
+        };
         assert!(first("10.9.0.0/24").eq(["10.9.0.223", "10.9.0.222", "10.9.0.221", "10.9.0.219"]));
         assert_eq!(first("10.9.0.0/30").count(), 0);
         let both = ["fd00::/64", "172.20.0.0/16", "10.9.0.0/24"].map(String::from);
-        assert_eq!(choose(&both, &[]), ["172.20.13.254", "fd00::dff"]);
+        assert_eq!(choose(&both, &PARTS[0], &[]), ["172.20.13.254", "fd00::dff"]);
     }
 }

@@ -19,7 +19,11 @@ use tokio::{sync::Mutex, task::spawn_blocking};
 
 use crate::{
     EXIT_USAGE, Failure,
-    runtime::{fallbacks::Fallback, state_file::StateFile, tasks},
+    runtime::{
+        fallbacks::Fallback,
+        state_file::{Recovery, StateFile},
+        tasks,
+    },
 };
 
 const LOAD: Fallback = Fallback::note(
@@ -53,8 +57,9 @@ pub(crate) struct Contacts {
 impl Contacts {
     /// Loads the contacts, and tries them every `period` while this node is isolated.
     pub(crate) fn start(db: &NetDb, state_dir: &Path, period: Duration) -> Self {
-        let ContactsFile { peers } =
-            LOAD.check(StateFile::new(state_dir, FILE).load()).unwrap_or_default();
+        let ContactsFile { peers } = LOAD
+            .check(StateFile::new(state_dir, FILE, Recovery::Rebuild).load())
+            .unwrap_or_default();
         let contacts = Self { state_dir: state_dir.to_owned(), peers: Arc::new(Mutex::new(peers)) };
         tasks::periodic(
             "the search for other hosts",
@@ -91,7 +96,7 @@ impl Contacts {
 
 /// Replaces the stored contacts.
 pub(crate) fn store(state_dir: &Path, peers: Vec<String>) -> io::Result<()> {
-    StateFile::new(state_dir, FILE)
+    StateFile::new(state_dir, FILE, Recovery::Rebuild)
         .save(&ContactsFile { peers: limit_contacts(peers) })
         .map_err(io::Error::other)
 }

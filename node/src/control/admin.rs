@@ -193,7 +193,16 @@ impl Control {
 
     async fn token_response(&self, token: TokenInfo) -> Result<Json<Token>, ApiError> {
         let advertised = self.db.info().await?.node.member.addr;
-        let address = self.wireguard.join_address().unwrap_or_else(|| advertised.to_string());
+        let address = self.wireguard.join_address().unwrap_or_else(|| {
+            // A host that listens everywhere advertises the loopback address only while it is offline.
+            let is_offline =
+                advertised.ip().is_loopback() && self.db.local_addr().ip().is_unspecified();
+            if is_offline {
+                format!("ADDRESS:{}", advertised.port())
+            } else {
+                advertised.to_string()
+            }
+        });
         let (id, expires_us) = (token.id.to_string(), token.expires.map(|wall| wall.0));
         Ok(Json(Token { text: token.text, id, expires_us, address }))
     }

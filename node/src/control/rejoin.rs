@@ -71,7 +71,8 @@ async fn is_connected(db: &NetDb, member: NodeId) -> Result<bool, Stopped> {
 fn rejoin_error(error: RejoinError) -> ApiError {
     let problem = match error {
         RejoinError::Join(error @ JoinError::AlreadyMember(_)) => {
-            failure_to_problem(Code::Conflict, error.into())
+            Problem::new(Code::Conflict, error)
+                .with_hint("run `netdbctl leave` on this host, then run this command again")
         }
         RejoinError::Join(error @ JoinError::NotAdmitted(_)) => {
             failure_to_problem(Code::Unreachable, error.into())

@@ -98,6 +98,11 @@ pub(crate) async fn run(
     let (commands, mut command_queue) = mpsc::channel(COMMAND_QUEUE_SIZE);
     let (stop, stopping) = watch::channel(false);
     let parts = start_components(&db, settings, docker).await?;
+    tasks::stateless(
+        "the probes of failed hosts' containers",
+        &parts,
+        crate::diagnose::survivors::follow,
+    );
     start_monitors(&db, &parts, settings.timings().monitor_period);
     let control = Control::new(parts.clone(), &settings.state_dir, commands, stopping.clone());
     let servers = serve(socket, metrics, &control, &stopping);
@@ -176,7 +181,7 @@ async fn start_components(
     let _ = tokio::task::spawn_blocking(netnode_kernel::remove_temporary_tables).await;
     let wireguard = WireGuard::start(db, settings).await?;
     let state_dir = &settings.state_dir;
-    let founding = setup::load_founder_pools(state_dir)?;
+    let founding = setup::load_founder_pools(settings)?;
     let networks = Networks::start(db, founding, settings);
     let networks = networks
         .await
@@ -223,11 +228,14 @@ async fn start_components(
 /// reclaim any ranges that were not transferred in time.
 async fn leave(db: &NetDb, parts: &Context, state_dir: &Path) -> Result<Left, StopError> {
     let Context { networks, endpoints, devices, .. } = parts;
+    let mut warnings = Vec::new();
+    if let Some(docker) = &parts.docker {
+        warnings = netnode_docker::remove_networks(docker).await;
+    }
     devices.forget_all().await;
     // If the node has already stopped, there is nothing to hand over.
     let handover = networks.ipam().hand_over().await.unwrap_or_default();
     let Handover { taken, left, others } = handover;
-    let mut warnings = Vec::new();
     if left > 0 && others {
         let id = db.id();
         let warning = format!(

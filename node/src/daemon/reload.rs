@@ -37,7 +37,7 @@ impl LiveSettings {
         }
         let Plan { settings, reloaded } = plan_reload(&self.resolved.settings, &wanted.settings)?;
         let failed = |error: &dyn std::fmt::Display| Problem::new(Code::Invalid, error);
-        self.db.reload(settings.node.clone()).await.map_err(|error| failed(&error))?;
+        self.db.reload(settings.to_node_settings()).await.map_err(|error| failed(&error))?;
         let before = &self.resolved.settings;
         if settings.log_level != before.log_level {
             self.logging.set_level(&settings.log_level);

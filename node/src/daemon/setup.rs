@@ -20,21 +20,19 @@ use netnode_api::{
     start_failure::StartFailure,
     text_input,
 };
-use netnode_plan::{
-    records::{ParsePoolError, Pool},
-    wireguard,
-};
+use netnode_plan::{records::Pool, wireguard};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::{
     Failure,
     cluster::contacts,
+    cluster::ipv6,
     diagnose::doctor::founder,
     ipam::replace,
     networks::PoolSettings,
     runtime::{
-        state_file::remove_file,
+        state_file::{Recovery, StateFile, remove_file},
         systemd::{self, UNIT},
     },
     settings::{self, DEFAULT_CONFIG, Resolved},
@@ -151,7 +149,10 @@ pub(crate) async fn create_cluster(
 ) -> Result<String, Failure> {
     resolved.check_founding()?;
     print_setting_warnings(resolved);
-    let config = resolved.settings.to_node_config();
+    let (mut config, uses_v6) = (resolved.settings.to_node_config(), ipv6::is_only_option());
+    if uses_v6 {
+        config.listen = crate::wireguard::listen_address(resolved);
+    }
     let (dir, founding) = (config.state_dir.clone(), PoolSettings::from(&resolved.settings));
     if wireguard {
         Host::from(&resolved.settings).check().map_err(|obstacle| {
@@ -160,6 +161,7 @@ pub(crate) async fn create_cluster(
     }
     let prepare = move || {
         replace::clear(&dir)?;
+        ipv6::record(&dir, uses_v6)?;
         remove_file(&dir.join(contacts::FILE))?;
         StoredState::prepare(wireguard.then(StoredState::for_first_host).as_ref(), &dir)?;
         mark_founder(&dir, founding)
@@ -244,25 +246,31 @@ fn prepare_member(state_dir: &Path, replaces: Option<NodeId>) -> io::Result<()> 
     }
 }
 
-/// Returns the initial cluster settings, if this node created its cluster.
-pub(crate) fn load_founder_pools(state_dir: &Path) -> Result<Option<PoolSettings>, Failure> {
-    let path = state_dir.join(FOUNDER_FILE);
-    let unusable = |what: &dyn std::fmt::Display| {
-        Failure::new(format!("failed to load {}: {what}", path.display()))
-    };
-    let text = match fs::read_to_string(&path) {
-        Ok(text) => text,
+/// Returns the initial cluster settings, if this node created its cluster. They matter only until its first start has
+/// published them, so a damaged file is replaced with the current settings.
+pub(crate) fn load_founder_pools(
+    settings: &settings::Settings,
+) -> Result<Option<PoolSettings>, Failure> {
+    let (state_dir, path) = (&settings.state_dir, settings.state_dir.join(FOUNDER_FILE));
+    let unusable = |error| Failure::new(format!("failed to load {}: {error}", path.display()));
+    let bytes = match fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(unusable(&error)),
+        read => read.map_err(unusable)?,
     };
-    // Older releases wrote an empty file.
-    let text = if text.is_empty() { "{}" } else { text.as_str() };
-    let founder: Founder = serde_json::from_str(text).map_err(|error| unusable(&error))?;
-    let pool = |text: Option<String>| {
-        text.map(|text| text.parse()).transpose().map_err(|error: ParsePoolError| unusable(&error))
+    let parse = || -> Result<_, Box<dyn std::error::Error>> {
+        // Older releases wrote an empty file.
+        let founder: Founder =
+            serde_json::from_slice(if bytes.is_empty() { b"{}" } else { &bytes })?;
+        let pool = |text: Option<String>| text.map(|text| text.parse::<Pool>()).transpose();
+        Ok(PoolSettings { v4: pool(founder.subnet_pool)?, v6: pool(founder.subnet_pool_v6)? })
     };
-    let (v4, v6) = (pool(founder.subnet_pool)?, pool(founder.subnet_pool_v6)?);
-    Ok(Some(PoolSettings { v4, v6 }))
+    let pools = parse().or_else(|damage| {
+        StateFile::new(state_dir, FOUNDER_FILE, Recovery::Rebuild)
+            .recover(&damage)
+            .map_err(Failure::new)?;
+        mark_founder(state_dir, settings.into()).map(|()| settings.into()).map_err(unusable)
+    });
+    pools.map(Some)
 }
 
 pub(crate) async fn join(
@@ -335,8 +343,10 @@ pub(crate) async fn join_cluster(
     print_warnings(&warnings);
     let (addresses, stored) =
         joining::prepare(&newcomer, Host::from(&resolved.settings), &given).await?;
-    if stored.is_none() && dual_stack.listen != config.listen {
-        // Without WireGuard, the host will listen on the configured address.
+    let uses_v6 =
+        stored.is_none() && (addresses.iter().all(SocketAddr::is_ipv6) || ipv6::is_only_option());
+    if stored.is_none() && !uses_v6 && dual_stack.listen != config.listen {
+        // The host will listen on the configured address.
         drop(newcomer);
         newcomer = Joiner::new(&config, token).await?;
     }
@@ -344,6 +354,7 @@ pub(crate) async fn join_cluster(
     let prepare = move |old| {
         StoredState::prepare(stored.as_ref(), &dir)?;
         contacts::store(&dir, peers)?;
+        ipv6::record(&dir, uses_v6)?;
         prepare_member(&dir, old)
     };
     let (joined, _) = newcomer.join(&addresses, replaces, prepare).await?;
@@ -363,7 +374,8 @@ async fn rejoin(
     let stored = NetDb::stored_id(&resolved.settings.state_dir).ok().flatten();
     let running = client.status().await.ok().map(|status| status.node);
     if running.is_none() || running != stored.map(|node| node.to_string()) {
-        let hint = "to reconnect this host to its current cluster, start netnode and run this command again";
+        let hint = "start netnode. To reconnect this host to its current cluster, run this command again. To join another \
+                    cluster, first run `netdbctl leave`";
         return Err(Failure::new(refusal).with_hint(hint));
     }
     let rejoined = client.rejoin(&request).await.map_err(|error| match error {

@@ -14,7 +14,8 @@ use super::{
     registry::{Device, Gateway, NewDevice, Registry},
 };
 use crate::{
-    dataplane::planning::NAMESPACES_DIR, runtime::state_file::StateFile,
+    dataplane::planning::NAMESPACES_DIR,
+    runtime::state_file::{Recovery, StateFile},
     wireguard::is_udp_port_free,
 };
 
@@ -36,7 +37,11 @@ pub(crate) struct Running {
 
 impl Gateways {
     pub(super) fn load(state_dir: &Path, sandboxes: Sandboxes) -> Result<Self, DeviceError> {
-        let file = StateFile::new(state_dir, FILE);
+        let file = StateFile::new(
+            state_dir,
+            FILE,
+            Recovery::Manual("move it aside, start netnode, and add the devices again"),
+        );
         let registry = file.load().map_err(DeviceError::Load)?;
         let kernel = DeviceGateways::new(&state_dir.join(NAMESPACES_DIR), sandboxes)?;
         Ok(Self { registry, file, is_unsaved: false, kernel })

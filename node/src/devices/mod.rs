@@ -55,9 +55,7 @@ pub(crate) enum DeviceError {
     Kernel(#[from] io::Error),
     #[error(transparent)]
     Attach(Box<AttachError>),
-    #[error(
-        "failed to read the list of devices: {0}; restore the file, or delete it and add the devices again"
-    )]
+    #[error("failed to read the list of devices: {0}")]
     Load(StateFileError),
     #[error("failed to save the device: {0}; check the free disk space, and try again")]
     Save(StateFileError),

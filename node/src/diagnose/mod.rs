@@ -6,6 +6,7 @@ mod endpoint_state;
 mod inside;
 mod obstacle;
 mod probe;
+pub(crate) mod survivors;
 mod uplink;
 mod way_out;
 pub(crate) mod why;
@@ -42,6 +43,17 @@ pub(crate) struct Context {
 }
 
 impl Context {
+    /// The number of a host's endpoints that answer, although its daemon doesn't.
+    pub(crate) fn count_survivors(&self, node: NodeId) -> usize {
+        self.networks
+            .tables()
+            .answering
+            .borrow()
+            .iter()
+            .filter(|(_, (owner, _))| *owner == node)
+            .count()
+    }
+
     /// The ports that Docker publishes for the container of the endpoint with this key.
     pub(crate) fn docker_ports(&self, key: Option<&str>) -> Vec<String> {
         let ports = self

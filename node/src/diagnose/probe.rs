@@ -232,6 +232,39 @@ async fn probe_udp(from: &Arc<Namespace>, to: SocketAddr) -> io::Result<ProbeRes
     Ok(receive(&socket).await?.map_or(ProbeResult::Sent, |_| success_result(started)))
 }
 
+/// Sends a SYN, and returns whether the server accepts or refuses it. The client's kernel then resets the connection.
+pub(super) async fn answers_syn(
+    from: &Arc<Namespace>,
+    client: IpAddr,
+    server: SocketAddr,
+) -> io::Result<bool> {
+    let socket =
+        connected_socket(from, (server.ip(), 0).into(), Type::RAW, socket2::Protocol::TCP).await?;
+    let (own, started) = (next_probe_port().to_be_bytes(), Instant::now());
+    let octets = |address| match address {
+        IpAddr::V4(it) => it.octets().to_vec(),
+        IpAddr::V6(it) => it.octets().to_vec(),
+    };
+    // Five words of header with the SYN flag (RFC 9293, section 3.1).
+    let port = server.port().to_be_bytes();
+    let segment = |sum: [u8; 2]| {
+        [&own[..], &port, &[0; 8], &[0x50, 0x02, 0xff, 0xff], &sum, &[0; 2]].concat()
+    };
+    let sum = checksum(
+        &[octets(client), octets(server.ip()), vec![0, 6, 0, 20], segment([0; 2])].concat(),
+    );
+    socket.send(&segment(sum)).await?;
+    while let Some(bytes) = receive(&socket).await?.filter(|_| started.elapsed() < REPLY_TIMEOUT) {
+        // An IPv4 raw socket also receives the IP header.
+        let start =
+            bytes.first().filter(|_| client.is_ipv4()).map_or(0, |it| usize::from(it & 0xf) * 4);
+        if bytes.get(start..).is_some_and(|it| it.starts_with(&[port, own].concat())) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Sends echo requests (RFC 792, RFC 4443). The kernel calculates the checksum of `ICMPv6`.
 async fn ping(
     from: &Arc<Namespace>,

@@ -403,6 +403,9 @@ impl Endpoints {
         self.store_with_free_name(id, &mut local, is_auto_named, allocated).await?;
         self.planning.wait_endpoint(id).await;
         self.limit_mtu(id).await;
+        if moves > 0 {
+            self.record_move(id, &local).await?;
+        }
         match self.get(id) {
             Some(endpoint) => Ok(endpoint),
             None => Err(self.explain_disappearance(id, &local).await?.into()),

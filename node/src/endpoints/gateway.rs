@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use ipnet::IpNet;
 use netdb::Name;
+use netnode_api::doctor::Cause;
 use netnode_kernel::is_v6_disabled;
 use netnode_plan::{
     host::{
@@ -34,13 +35,17 @@ use super::{
 use crate::{
     dataplane::planning::{Command, ports::PortError},
     networks::NetworkError,
-    runtime::tasks,
+    runtime::{fallbacks::Fallback, tasks},
 };
 
 /// Name prefix of the egress interface in a container.
 const INTERFACE_PREFIX: &str = "gw";
 /// A directory that exists only if the kernel supports IPv6.
 const IPV6_SYSCTL_DIR: &str = "/proc/sys/net/ipv6";
+/// How often the gateway network is compared with the host's LANs.
+pub(super) const LAN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const GIVE_WAY: Fallback =
+    Fallback::retried(Cause::Routes, "move the gateway network out of this host's LAN");
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Decides which containers get an egress link, and allocates those links.
@@ -268,6 +273,13 @@ impl Gateway {
         let mut errors = BTreeMap::new();
         let (catalog, services) = (self.env.networks.catalog(), self.env.services.all());
         let locals = self.env.planning.locals();
+        let is_stranded = |it: &Local| {
+            it.egress_link.as_ref().is_some_and(|it| catalog.get(it.network).is_none())
+        };
+        for (id, local) in locals.iter().filter(|(_, local)| is_stranded(local)) {
+            let moved = self.move_link(*id).await;
+            errors.extend(moved.err().map(|error| (local.netns.clone(), error.to_string())));
+        }
         for (id, local) in locals.iter().filter(|(_, local)| needs_link(local, &catalog, &services))
         {
             let exit = if local.default_route { Exit::All } else { Exit::Replies };
@@ -275,6 +287,26 @@ impl Gateway {
             errors.extend(added.err().map(|error| (local.netns.clone(), error.to_string())));
         }
         errors
+    }
+
+    /// Moves a link whose network has been removed to the current gateway network.
+    async fn move_link(&self, id: EndpointId) -> Result<(), AttachError> {
+        let (network, listed) = self.ensure_network().await?;
+        let mut allocated = Vec::new();
+        let moved = async {
+            let addresses =
+                self.addresses.allocate(network, &listed, (&[], &[]), &mut allocated).await?;
+            let mut is_used = false;
+            let change = |link: &mut EgressLink| {
+                (link.network, link.addresses, is_used) = (network, addresses, true);
+            };
+            self.change_link(id, change).await.map(|()| is_used)
+        };
+        let moved = moved.await;
+        if !matches!(moved, Ok(true)) {
+            self.addresses.release(allocated).await?;
+        }
+        moved.map(drop)
     }
 
     /// Gives an endpoint a new link in a sandbox, unless the container has a link.
@@ -310,10 +342,30 @@ impl Gateway {
         put
     }
 
+    fn find_network(&self) -> Option<(NetworkId, Listed)> {
+        let found = self.env.networks.find(GATEWAY).ok();
+        found.filter(|(_, it)| it.scope == Scope::Local && it.record.driver.is_bridge())
+    }
+
+    /// Removes the gateway network if the host has moved to a LAN that includes its address, which may be the router's.
+    /// [`Self::maintain_links`] then moves its containers to a new network. Returns `None` if the node has stopped.
+    pub(super) async fn give_way(&self) -> Option<()> {
+        if let Some((id, listed)) = self.find_network()
+            && self.env.networks.should_give_way(&listed.record).await.ok()?
+        {
+            tracing::warn!(
+                "the gateway network overlaps this host's LAN; moving it to another subnet"
+            );
+            GIVE_WAY.check(self.env.networks.remove(&id.to_string()).await);
+        }
+        Some(())
+    }
+
     pub(super) async fn ensure_network(&self) -> Result<(NetworkId, Listed), AttachError> {
-        let is_gateway =
-            |listed: &Listed| listed.scope == Scope::Local && listed.record.driver.is_bridge();
-        let find = || self.env.networks.find(GATEWAY).ok().filter(|(_, listed)| is_gateway(listed));
+        let find = || self.find_network();
+        if find().is_some_and(|(id, _)| !self.env.planning.is_used(id)) {
+            self.give_way().await;
+        }
         if let Some(found) = find() {
             return Ok(found);
         }

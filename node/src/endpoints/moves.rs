@@ -1,10 +1,12 @@
 //! Moves endpoints between hosts. The new host publishes the endpoint with a higher move counter, and the old
 //! host detaches its copy when it sees that row.
+//!
+//! That row disappears with the endpoint, so a durable row also tells the old host, in case it is down.
 
 use std::time::Duration;
 
 use ipnet::IpNet;
-use netdb::Name;
+use netdb::{Name, NodeId, Stopped};
 use netnode_plan::{
     host::planner::Local,
     records::{EndpointId, EndpointRecord, NetworkId},
@@ -14,10 +16,20 @@ use tokio::time::timeout;
 
 use super::{AttachError, Endpoints, attach::Identity};
 use crate::{
-    cluster::members,
+    cluster::{
+        members,
+        tables::{cluster_table, delete_if_present},
+    },
     runtime::{fallbacks::Fallback, timers},
 };
 
+/// The cluster table of moves that the old host may have missed. The key is that host's ID followed by the endpoint's ID,
+/// and the value is the move counter. Earlier releases replicate the table without reading it.
+const MOVES: &str = "endpoint-moves";
+const RECORD: Fallback = Fallback::degraded(
+    "record the endpoint's move",
+    "if you detach it before its old host is back, it reappears there",
+);
 const DETACH: Fallback = Fallback::degraded(
     "remove the endpoint after it moved to another host",
     "netnode keeps trying",
@@ -101,6 +113,58 @@ impl Endpoints {
             },
             None => GoneError::Detached(name),
         })
+    }
+
+    /// Tells the hosts that still have rows for an endpoint that it has moved here.
+    pub(super) async fn record_move(&self, id: EndpointId, local: &Local) -> Result<(), Stopped> {
+        let (table, rows) =
+            (cluster_table(&self.db, MOVES).await?, self.networks.tables().latest().await?);
+        let holders =
+            rows.of(local.network).into_iter().flat_map(Rows::records).map(|(holder, _)| *holder);
+        for (node, _) in holders.filter(|it| it.1 == id && it.0 != self.db.id()).collect::<Vec<_>>()
+        {
+            RECORD.check_for(
+                &id.to_string(),
+                table.upsert([node.0, id.0].concat(), local.moves.to_be_bytes()).await,
+            );
+        }
+        Ok(())
+    }
+
+    /// Applies and deletes the durable rows for this host, until the node stops. Also deletes those for former members.
+    pub(super) async fn follow_recorded_moves(self) -> Option<()> {
+        self.gate.wait_open().await.ok()?;
+        let table = cluster_table(&self.db, MOVES).await.ok()?;
+        let mut changes = table.watch().await.ok()?;
+        loop {
+            let (roster, mut needs_retry) = (self.db.roster().await.ok()?, false);
+            for row in table.list([]).await.ok()? {
+                let Some((node, id)) = row.key().split_first_chunk() else { continue };
+                let (node, id) = (NodeId(*node), EndpointId(id.try_into().unwrap_or_default()));
+                let moves = u32::from_be_bytes(row.value().try_into().unwrap_or_default());
+                let outdated =
+                    self.get(id).filter(|it| node == self.db.id() && it.local.moves < moves);
+                if let Some(endpoint) = outdated
+                    && DETACH
+                        .check_for(
+                            &id.to_string(),
+                            self.detach_by_id(endpoint.local.network, id).await,
+                        )
+                        .is_none()
+                {
+                    needs_retry = true;
+                } else if node == self.db.id()
+                    || roster.nodes.get(&node).is_some_and(|it| it.has_left)
+                {
+                    needs_retry |= delete_if_present(&table, row.key()).await.is_err();
+                }
+            }
+            if let Ok(event) =
+                timeout(if needs_retry { RETRY_DELAY } else { Duration::MAX }, changes.next()).await
+            {
+                event?;
+            }
+        }
     }
 
     /// Detaches local endpoints that have moved to another host, until the node stops.

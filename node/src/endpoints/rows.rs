@@ -209,6 +209,20 @@ impl RowPublisher {
         }
     }
 
+    /// Drops this host's earlier rows in the scopes without endpoints, unless their programs rewrite them within `delay`.
+    pub(super) async fn complete_other_scopes(self: Arc<Self>, delay: Duration) {
+        sleep(delay).await;
+        for name in self.env.db.networks().await.into_iter().flatten().map(|it| it.name) {
+            let has_endpoints = name.as_str().parse().is_ok_and(|it| self.env.planning.is_used(it));
+            if let (false, Ok(Some(scope))) =
+                (has_endpoints, self.env.db.network(name.as_str()).await)
+            {
+                // An error means that the scope was detached, or is the cluster's.
+                let _ = scope.mark_complete().await;
+            }
+        }
+    }
+
     /// Publishes all rows of this host on a network, after a start or when its address changed.
     async fn republish_network(
         &self,

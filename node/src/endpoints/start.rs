@@ -86,6 +86,10 @@ impl Endpoints {
         };
         let timings = settings.timings();
         endpoints.spawn_tasks(services, &timings);
+        tasks::job(
+            "the completion of scopes",
+            Arc::clone(&endpoints.rows).complete_other_scopes(settings.node.replace_after),
+        );
         let restore = endpoints.clone().restore(
             locals,
             quarantined,
@@ -133,10 +137,17 @@ impl Endpoints {
         let Timings { own_rows_period, reconcile_period, .. } = *timings;
         tasks::job("the kernel feature check", warn_missing_features());
         tasks::stateless("the endpoint mover", self, Self::follow_moves);
+        tasks::stateless("the reader of missed moves", self, Self::follow_recorded_moves);
         tasks::stateless("the address monitor", self, Self::detach_reassigned);
         tasks::stateless("the router manager", self, Self::maintain_routers);
         tasks::stateless("the drain timer", self, backends::end_drains);
         tasks::stateless("the egress link manager", self, |it| it.gateway.maintain_links());
+        tasks::periodic(
+            "the LAN monitor",
+            super::gateway::LAN_CHECK_INTERVAL,
+            Arc::clone(&self.gateway),
+            |it| Box::pin(it.give_way()),
+        );
         let monitor = (self.clone(), services.clone());
         tasks::stateless("the container gateway monitor", &monitor, |(it, of)| {
             it.monitor_exits(of)

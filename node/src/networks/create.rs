@@ -13,7 +13,7 @@ use netnode_plan::{
     records::{self, Driver, Feature, INGRESS, NetworkId, NetworkRecord, Pool, Subnet},
     tables::{
         catalog::{Claim, FindError, Listed, Overlap, Scope},
-        host_nets::{HostNets, OwnLan},
+        host_nets::{COMMON_SUBNETS, HostNets, OwnLan},
         own_networks::{self, LocalError, SubnetPools},
         request::{NetworkRequest, RequestError},
     },
@@ -89,6 +89,10 @@ const SUBNET_SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long a node that has just joined waits for the cluster's pools.
 const POOLS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The limits of the wait for other hosts to take their shares of a new network.
+const MAX_AWAITED_HOSTS: usize = 5;
+const SHARE_TIMEOUT: Duration = Duration::from_millis(1500);
+const SHARE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Allocations and claims to roll back if the network's row is not written.
 #[derive(Default)]
@@ -218,7 +222,32 @@ impl Networks {
         self.copy_kept_rules(id, &record).await?;
         self.table.create(id.0, records::encode(&record)).await?;
         wait_until_visible(&self.tables.catalog, |catalog| catalog.get(id).is_some()).await;
+        self.wait_for_shares(id, &record).await?;
         Ok(record)
+    }
+
+    /// Waits briefly until the other running hosts of a small cluster own addresses of a new network, so that they can
+    /// start containers even if this host loses power.
+    async fn wait_for_shares(&self, id: NetworkId, record: &NetworkRecord) -> Result<(), Stopped> {
+        let alive = self
+            .db
+            .members()
+            .await?
+            .iter()
+            .filter(|it| it.state == netdb::MemberState::Alive)
+            .count();
+        let spaces: Vec<_> =
+            (0..).zip(&record.subnets).map(|(index, _)| SpaceId::Subnet(id, index)).collect();
+        let deadline = Instant::now() + SHARE_TIMEOUT;
+        while alive <= MAX_AWAITED_HOSTS && self.ipam.is_trusted() && Instant::now() < deadline {
+            let holders =
+                self.ipam.map_rings(spaces.clone(), |ring| ring.usage().holders.len()).await?;
+            if holders.into_iter().flatten().all(|count| count >= alive) {
+                break;
+            }
+            tokio::time::sleep(SHARE_POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Allocates a subnet that overlaps no host's routes or, failing that, only routes with short prefixes.
@@ -259,7 +288,7 @@ impl Networks {
         let routes = host_routes.values().flat_map(|of| &of.routes).chain(&host.routes).copied();
         pool.choices(
             prefixes(Scope::Cluster).chain(host.needed()).chain(lans),
-            routes.chain(prefixes(Scope::Local)),
+            routes.chain(prefixes(Scope::Local)).chain(COMMON_SUBNETS),
         )
     }
 

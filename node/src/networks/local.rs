@@ -5,10 +5,14 @@ use std::{collections::BTreeMap, path::Path};
 use netnode_plan::records::{NetworkId, NetworkRecord};
 use serde::{Deserialize, Serialize};
 
-use crate::runtime::state_file::{StateFile, StateFileError};
+use crate::runtime::state_file::{Recovery, StateFile, StateFileError};
 
 /// File name in the state directory.
 const FILE: &str = "networks.json";
+const RECOVERY: Recovery = Recovery::Manual(
+    "stop this host's containers, move the file aside, and start netnode. Only this host's bridge networks and local \
+     macvlan networks are lost; create them again",
+);
 
 /// The file's contents. Networks are stored as a list, because their IDs cannot be JSON keys.
 #[derive(Default, Deserialize)]
@@ -31,7 +35,7 @@ pub(super) struct LocalNetworks {
 
 impl LocalNetworks {
     pub(super) fn load(state_dir: &Path) -> Result<Self, StateFileError> {
-        let file = StateFile::new(state_dir, FILE);
+        let file = StateFile::new(state_dir, FILE, RECOVERY);
         let Content { networks } = file.load()?;
         Ok(Self { file, networks: networks.into_iter().collect() })
     }

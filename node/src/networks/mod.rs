@@ -275,7 +275,21 @@ impl Networks {
         record: &NetworkRecord,
         attaches_host: bool,
     ) -> Result<Result<(), OwnLan>, Stopped> {
-        Ok(routes::read_host(&self.db).await?.check(record, attaches_host))
+        Ok(routes::read_host(&self.db).await?.check_attach(record, attaches_host))
+    }
+
+    /// Whether a host-local bridge network has its gateway address in one of the host's LANs, and another subnet is free.
+    pub(crate) async fn should_give_way(&self, record: &NetworkRecord) -> Result<bool, Stopped> {
+        let host = routes::read_host(&self.db).await?;
+        let mut gateways =
+            record.subnets.iter().filter_map(|it| it.gateway).filter(std::net::IpAddr::is_ipv4);
+        Ok(gateways.any(|at| host.lans().any(|lan| lan.contains(&at)))
+            && netnode_plan::tables::own_networks::free_subnet(
+                &self.local_pools.v4,
+                &host,
+                &self.catalog(),
+            )
+            .is_some())
     }
 
     /// Changes a host-local network on disk and then in the catalog. Returns the new record, or `None` after

@@ -5,11 +5,12 @@
 
 use std::{
     collections::BTreeMap,
+    mem,
     sync::{Arc, Mutex, PoisonError},
 };
 
 use futures_util::{FutureExt, future::select_all};
-use netdb::{CLUSTER_NETWORK, Event, Filter, Lifetime, Name, NetDb, Stopped, Watch};
+use netdb::{CLUSTER_NETWORK, Event, Filter, Lifetime, Name, NetDb, OwnerState, Stopped, Watch};
 use netnode_plan::{
     numbers::spaces::{self, SpaceId},
     records::{
@@ -21,6 +22,7 @@ use netnode_plan::{
         cache::{Output, TableCache},
         catalog::{Catalog, Listed, Scope},
         services::Services,
+        survivors::{self, Answering},
     },
 };
 use tokio::sync::{mpsc, oneshot, watch};
@@ -47,6 +49,10 @@ pub(crate) struct Tables {
     pub(crate) services: watch::Receiver<Arc<Services>>,
     /// The rows of the networks that this node replicates, including rows of failed nodes.
     pub(crate) rows: watch::Receiver<Arc<tables::Tables>>,
+    /// Like `rows`, without the effect of `answering`. Signals only the changes of nodes that are not alive.
+    pub(crate) replicated: watch::Receiver<Arc<tables::Tables>>,
+    /// The endpoints that stay in service if their node fails.
+    pub(crate) answering: watch::Sender<Answering>,
     requests: mpsc::Sender<Request>,
     removed: RemovedNames,
 }
@@ -84,8 +90,21 @@ impl Tables {
             cache.handle_own_network(*id, Some(record.clone()));
         }
         let (db, ipam, removed) = (db.clone(), ipam.clone(), RemovedNames::default());
-        let (catalog, services, rows) = Default::default();
-        let mut reader = Reader { db, ipam, watches, cache, removed, catalog, services, rows };
+        let (catalog, services, rows, replicated) = Default::default();
+        let (probes, answering) = watch::channel(Answering::new());
+        let mut reader = Reader {
+            db,
+            ipam,
+            watches,
+            cache,
+            removed,
+            catalog,
+            services,
+            rows,
+            replicated,
+            answering,
+            has_doubtful_row: false,
+        };
         reader.catch_up().await?;
         reader.publish().await?;
         let (requests, queue) = mpsc::channel(MAX_REQUESTS);
@@ -93,6 +112,8 @@ impl Tables {
             catalog: reader.catalog.subscribe(),
             services: reader.services.subscribe(),
             rows: reader.rows.subscribe(),
+            replicated: reader.replicated.subscribe(),
+            answering: probes,
             requests,
             removed: reader.removed.clone(),
         };
@@ -140,6 +161,10 @@ struct Reader {
     catalog: watch::Sender<Arc<Catalog>>,
     services: watch::Sender<Arc<Services>>,
     rows: watch::Sender<Arc<tables::Tables>>,
+    replicated: watch::Sender<Arc<tables::Tables>>,
+    answering: watch::Receiver<Answering>,
+    /// Whether a row of a node that is not alive has changed since the last snapshot.
+    has_doubtful_row: bool,
 }
 
 impl Reader {
@@ -161,6 +186,7 @@ impl Reader {
                         self.handle_event(&event);
                     }
                 }
+                Ok(()) = self.answering.changed() => {}
                 Ok(()) = pools.changed() => self.cache.handle_pools(*pools.borrow_and_update()),
                 count = queue.recv_many(&mut requests, MAX_REQUESTS) => {
                     if count == 0 {
@@ -196,6 +222,7 @@ impl Reader {
         if let Some(error) = error {
             INVALID_ROW.fail(format!("{error} (scope {})", event.network));
         }
+        self.has_doubtful_row |= event.owner_state != OwnerState::Alive;
         self.cache.handle_row(change, entry.dot.writer.node);
     }
 
@@ -223,7 +250,13 @@ impl Reader {
         publish_if_changed(&self.services, cache.services(), |is, was| {
             is.changes_since(was).next().is_some()
         });
-        publish_if_changed(&self.rows, cache.tables(), |is, was| is != was);
+        let rows = survivors::apply(cache.tables(), &self.answering.borrow_and_update());
+        publish_if_changed(&self.rows, &rows, |is, was| is != was);
+        // Only a node that may be down makes the prober read these rows.
+        self.replicated.send_if_modified(|last| {
+            *last = Arc::new(cache.tables().clone());
+            mem::take(&mut self.has_doubtful_row)
+        });
         Ok(())
     }
 

@@ -2,16 +2,30 @@
 //! either the old or the new state.
 
 use std::{
+    fmt::Display,
     fs, io,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError},
     time::{Duration, SystemTime},
 };
 
-use netnode_api::files::{self, Fsync};
+use netnode_api::{
+    doctor::Cause,
+    files::{self, Fsync},
+};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+use super::fallbacks::Fallback;
+
 const VERSION: u32 = 1;
+
+const SET_ASIDE: Fallback = Fallback::note(
+    Cause::Disk,
+    "read a state file",
+    "netnode continues without it. Check the disk with `dmesg`, then delete the damaged file",
+);
+/// The files that this process has set aside. Each file is read once, at startup.
+static DAMAGED: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// A failure to read, parse or write a state file.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -21,10 +35,20 @@ pub(crate) struct StateFileError {
     error: Arc<io::Error>,
 }
 
+/// What happens if a file is damaged. The file is never deleted or overwritten.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Recovery {
+    /// Nothing important is lost, so the file is renamed and counts as missing.
+    Rebuild,
+    /// Loading fails. The text tells the user who has no backup what to do, and what is lost.
+    Manual(&'static str),
+}
+
 /// A file in the state directory.
 #[derive(Debug)]
 pub(crate) struct StateFile {
     path: PathBuf,
+    recovery: Recovery,
 }
 
 #[derive(Serialize)]
@@ -40,8 +64,8 @@ struct Version {
 }
 
 impl StateFile {
-    pub(crate) fn new(state_dir: &Path, name: &str) -> Self {
-        Self { path: state_dir.join(name) }
+    pub(crate) fn new(state_dir: &Path, name: &str, recovery: Recovery) -> Self {
+        Self { path: state_dir.join(name), recovery }
     }
 
     /// Loads the saved content, or returns the default if the file does not exist.
@@ -51,15 +75,32 @@ impl StateFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(T::default()),
             Err(error) => return Err(self.wrap_error(error)),
         };
-        let unreadable = |error: serde_json::Error| self.wrap_error(error.into());
-        let Version { version } = serde_json::from_slice(&bytes).map_err(unreadable)?;
-        if version != VERSION {
+        let content = match serde_json::from_slice(&bytes) {
+            Ok(Version { version: VERSION }) => serde_json::from_slice(&bytes),
+            Ok(Version { version }) => {
+                let message = format!(
+                    "file format version {version} is not supported by this release of netnode"
+                );
+                return Err(self.wrap_error(io::Error::new(io::ErrorKind::InvalidData, message)));
+            }
+            Err(error) => Err(error),
+        };
+        content.or_else(|error| self.recover(&error).map(|()| T::default()))
+    }
+
+    /// Handles a damaged file. On success, the file no longer exists under its name.
+    pub(crate) fn recover(&self, damage: &dyn Display) -> Result<(), StateFileError> {
+        if let Recovery::Manual(steps) = self.recovery {
             let message = format!(
-                "file format version {version} is not supported by this release of netnode"
+                "the file is damaged ({damage}). Restore it from a backup. Otherwise, {steps}"
             );
             return Err(self.wrap_error(io::Error::new(io::ErrorKind::InvalidData, message)));
         }
-        serde_json::from_slice(&bytes).map_err(unreadable)
+        let aside = files::set_aside(&self.path).map_err(|error| self.wrap_error(error))?;
+        let mut all = DAMAGED.lock().unwrap_or_else(PoisonError::into_inner);
+        all.push(format!("{} is damaged ({damage})", aside.display()));
+        SET_ASIDE.fail(all.join(", and "));
+        Ok(())
     }
 
     /// How far the file's modification time is in the future. The clock has been set back by at least this
@@ -117,7 +158,7 @@ mod tests {
     #[test]
     fn saved_state_is_loaded_and_unknown_versions_are_refused() {
         let folder = tempfile::tempdir().unwrap();
-        let file = StateFile::new(folder.path(), "names.json");
+        let file = StateFile::new(folder.path(), "names.json", Recovery::Manual("give up"));
         assert_eq!(file.load::<Content>().unwrap(), Content::default());
         let content = Content { names: vec!["web".into()] };
         file.save(&content).unwrap();

@@ -143,9 +143,13 @@ async fn local_backends(
     let synced = db.networks().await?.into_iter().filter(|info| info.synced);
     let networks = synced.filter_map(|info| info.name.as_str().parse::<NetworkId>().ok());
     let tables = tables.latest().await?;
+    // The rows of a host that was removed or replaced remain for a day, to keep their addresses reserved.
+    let members = db.members().await?.into_iter().filter(|it| it.state == netdb::MemberState::Left);
+    let gone: BTreeSet<_> = members.map(|it| it.member.id).collect();
     let backends = |network| {
         let rows = tables.of(network).into_iter().flat_map(Rows::with_states);
-        let serving = rows.filter(|(_, record, _)| record.backend.is_some());
+        let serving =
+            rows.filter(|((node, _), record, _)| record.backend.is_some() && !gone.contains(node));
         let serving = serving.filter_map(|((node, id), record, state)| {
             Serving::new(id, node, state, record.clone())
         });

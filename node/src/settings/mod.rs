@@ -201,10 +201,21 @@ impl Settings {
             listen: self.listen,
             advertise: self.advertise,
             name: self.name.clone(),
-            settings: self.node.clone(),
+            settings: self.to_node_settings(),
         }
     }
+
+    /// The daemon marks each scope as complete itself: a network when it has republished its endpoints, however long
+    /// that takes, and any other scope after `replace_after`. The node's own deadline is only a safeguard.
+    pub(crate) fn to_node_settings(&self) -> netdb::Settings {
+        let mut settings = self.node.clone();
+        settings.replace_after = settings.replace_after.max(MAX_REPUBLISH_TIME);
+        settings
+    }
 }
+
+/// The longest time for which other hosts keep the rows of a host that has restarted.
+const MAX_REPUBLISH_TIME: Duration = Duration::from_mins(5);
 
 /// The source of a setting.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -213,7 +213,7 @@ pub const SETTINGS: &[Setting] = &[
     setting!(TABLES true "restart_hold" "TIME" node.restart_hold,
         "How long a host's rows stay visible while the host restarts"),
     setting!(TABLES true "replace_after" "TIME" node.replace_after,
-        "Time allowed for a restarted host to republish its rows before its old rows are dropped"),
+        "Time allowed for programs to rewrite their rows after a restart, before the old rows are dropped"),
     setting!(TABLES true "purge_failed_after" "TIME" node.purge_failed_after,
         "How long the rows of a failed host are kept in case the host returns"),
     setting!(TABLES true "max_entries" "N" node.max_entries,

@@ -75,6 +75,9 @@ pub(crate) struct WireGuard {
 pub(crate) fn node_config(resolved: &Resolved) -> Result<netdb::Config, Failure> {
     let settings = &resolved.settings;
     let mut config = settings.to_node_config();
+    if crate::cluster::ipv6::is_used(&settings.state_dir) {
+        config.listen = listen_address(resolved);
+    }
     // Opening the node will report a problem with the state directory more precisely.
     let Ok(Some(node)) = NetDb::stored_id(&settings.state_dir) else { return Ok(config) };
     let stored = load(&settings.state_dir)?;
@@ -87,8 +90,8 @@ pub(crate) fn node_config(resolved: &Resolved) -> Result<netdb::Config, Failure>
     Ok(config)
 }
 
-/// Returns the listen address for a WireGuard host. The default is dual-stack, because hosts join from
-/// outside the tunnel and either side may be IPv6-only.
+/// Returns the listen address for a host that needs IPv6, which is dual-stack by default. A WireGuard host needs it
+/// because hosts join from outside the tunnel, and either side may be IPv6-only.
 pub(crate) fn listen_address(resolved: &Resolved) -> SocketAddr {
     let listen = resolved.settings.listen;
     if resolved.is_set("listen") || UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_err() {
@@ -98,9 +101,7 @@ pub(crate) fn listen_address(resolved: &Resolved) -> SocketAddr {
 }
 
 fn load(state_dir: &Path) -> Result<StoredState, Failure> {
-    let hint = "restore the file from a backup; if you have no backup, reinstall this host and join with `netnode \
-         join --replace`";
-    Store::new(state_dir).load().map_err(|error| Failure::new(error).with_hint(hint))
+    Store::new(state_dir).load().map_err(Failure::new)
 }
 
 impl WireGuard {

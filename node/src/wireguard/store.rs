@@ -15,7 +15,7 @@ use netdb::NodeId;
 use netnode_plan::wireguard::{Announcement, DEFAULT_PORT, Keys, Stage};
 use serde::{Deserialize, Serialize};
 
-use crate::runtime::state_file::{StateFile, StateFileError};
+use crate::runtime::state_file::{Recovery, StateFile, StateFileError};
 
 /// The file in the state directory. It is absent on hosts that have never used WireGuard.
 pub(crate) const FILE: &str = "wireguard.json";
@@ -124,7 +124,11 @@ pub(super) struct Store(StateFile);
 
 impl Store {
     pub(super) fn new(state_dir: &Path) -> Self {
-        Self(StateFile::new(state_dir, FILE))
+        Self(StateFile::new(
+            state_dir,
+            FILE,
+            Recovery::Manual("reinstall this host, and join with `netnode join --replace`"),
+        ))
     }
 
     pub(super) fn load(&self) -> Result<StoredState, StateFileError> {

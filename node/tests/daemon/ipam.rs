@@ -203,7 +203,7 @@ fn ranges_of_a_lost_host_are_taken_over_by_live_nodes() {
         done.err.contains("waiting until all remaining hosts")
             && done.err.ends_with("have been reclaimed\n")
     );
-    assert!(done.out.contains("-\tVNI\tone\t") && done.out.contains("web\t10.0.0.0/20\tone\t"));
+    assert!(done.out.contains("-\tVNI\tone\t") && done.out.contains("web\t10.0.16.0/20\tone\t"));
     assert!(!holders(&hosts[1]).contains(&"one".to_owned()));
     until("all take it for gone", || (1..3).all(|host| state(&hosts[host], "one") == "left"));
     // The permanently lost node does not delay later takeovers.

@@ -304,9 +304,12 @@ fn backends_on_a_failed_node_keep_tcp_connections_but_get_no_new_ones() {
     let (mut calls, flows) = begin(&site, "api-1");
     site.daemons[0].kill();
     site.until_served_by(&["api-2"]);
+    assert!(flows.iter().all(|flow| flow.ask().is_ok()));
+    site.lab.set_connected(0, false);
     for flow in &flows {
         until("it is with another", || flow.poll().is_ok_and(|said| name(&said) == "api-2"));
     }
+    site.lab.set_connected(0, true);
     assert!(calls.iter_mut().all(|call| call.goes_on().is_ok()));
     site.daemons[0].start();
     site.until_served_by(&["api-1", "api-2"]);

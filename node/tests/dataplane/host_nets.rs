@@ -84,8 +84,10 @@ fn automatic_subnets_avoid_the_routes_of_all_hosts() {
 }
 
 #[test]
-fn subnet_overlapping_a_hosts_lan_is_rejected_on_that_host() {
-    let Some(lab) = Lab::new("subnet_overlapping_a_hosts_lan_is_rejected_on_that_host", 2) else {
+fn subnet_overlapping_a_hosts_lan_is_rejected_where_it_would_cut_the_host_off() {
+    let Some(lab) =
+        Lab::new("subnet_overlapping_a_hosts_lan_is_rejected_where_it_would_cut_the_host_off", 2)
+    else {
         return;
     };
     plug(&lab, 1, "lan0", "10.77.0.2/24");
@@ -103,12 +105,8 @@ fn subnet_overlapping_a_hosts_lan_is_rejected_on_that_host() {
     create(one, "overlay", "twin", "10.77.0.0/25").unwrap();
     until_known(&daemons, "web");
     let (here, there) = (lab.namespace("here"), lab.namespace("there"));
-    let why = "subnet 10.77.0.0/24 overlaps 10.77.0.2/24 on this host's interface lan0";
-    let told = two.publish("web", "api", &there, &[]).unwrap_err().to_string();
-    assert!(told.contains(why), "{told}");
-    let obstacle = |daemon: &Daemon| daemon.ask(daemon.client.network("web")).unwrap().obstacle;
-    assert!(obstacle(two).is_some_and(|told| told.contains(why)));
-    assert_eq!(obstacle(one), None);
+    two.attach("web", "db", &there);
+    assert_eq!(two.ask(two.client.network("web")).unwrap().obstacle, None);
     one.attach("web", "api", &here);
     let told = one.publish("twin", "api", &here, &[]).unwrap_err().to_string();
     let expected = "10.77.0.0/25 overlaps 10.77.0.0/24 of network web";

@@ -66,7 +66,7 @@ fn host_restarting_alone_gives_containers_their_previous_addresses() {
     let mut daemons = cluster(&lab, 2);
     let sandbox = lab.namespace("before");
     let had = addresses(&daemons[1].attach("web", "app", &sandbox));
-    attach_at(&daemons[1], &lab, ("db", "db"), "10.0.0.77");
+    attach_at(&daemons[1], &lab, ("db", "db"), "10.0.16.77");
     daemons[1].ask(daemons[1].client.detach_endpoint("web", "db")).unwrap();
     until_stocked(&daemons[1], &lab);
     for daemon in &mut daemons {
@@ -76,7 +76,7 @@ fn host_restarting_alone_gives_containers_their_previous_addresses() {
     daemons[1].start();
     let alone = &daemons[1];
     assert_eq!(addresses(&alone.attach("web", "app", &lab.namespace("after"))), had);
-    attach_at(alone, &lab, ("db", "db-again"), "10.0.0.77");
+    attach_at(alone, &lab, ("db", "db-again"), "10.0.16.77");
     create_service(alone, "api", &[]);
     alone.create("overlay", "new", false);
     let new = lab.namespace("new");

@@ -118,6 +118,13 @@ impl Lab {
         self.namespaces.remove(namespace).unwrap();
     }
 
+    /// Connects or disconnects a host's cable. Without it, the host's containers are unreachable too, as in a power cut.
+    pub(crate) fn set_connected(&self, host: usize, is_connected: bool) {
+        let verb =
+            if is_connected { "del dev eth0 root" } else { "add dev eth0 root pfifo limit 0" };
+        by_hand(&self.hosts[host].namespace, &format!("tc qdisc {verb}"));
+    }
+
     /// The file on which a host mounts the namespace of a network.
     pub(crate) fn network_namespace(&self, host: usize, network: NetworkId) -> PathBuf {
         self.namespaces.folder().join(format!("nets{}", host + 1)).join(network.to_string())

@@ -52,6 +52,7 @@ mod ingress;
 mod inner_containers;
 mod ipsec;
 mod lab;
+mod life;
 mod link_groups;
 mod lookups;
 mod macvlan;

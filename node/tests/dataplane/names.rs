@@ -187,10 +187,12 @@ fn names_survive_a_daemon_restart_and_stop_resolving_for_a_dead_host() {
     daemons[0].until_ready(&own);
     until("it answers again", || !short(&boxes[0], "two A").is_empty());
     assert_eq!(short(&boxes[0], "one A"), [addresses(&own)[0].to_string()]);
+    lab.set_connected(1, false);
     daemons[1].kill();
     until("the dead host's name is empty", || short(&boxes[0], "two A").is_empty());
     // The name is still ours: no upstream resolver is asked for it.
     assert_eq!(status(&boxes[0], "two A"), "NOERROR");
+    lab.set_connected(1, true);
     daemons[1].start();
     until("it is back", || !short(&boxes[0], "two A").is_empty());
 }
@@ -447,9 +449,11 @@ fn service_name_resolves_to_its_vip_and_tasks_to_live_backends() {
     until("it is not well", || short(&client, "tasks.shop A") == without(2));
     change(2, health("healthy"));
     until("all serve", || short(&client, "tasks.shop A") == all);
+    lab.set_connected(2, false);
     daemons[2].kill();
     until("its host is gone", || short(&client, "tasks.shop A") == without(2));
     assert_eq!(short(&client, "shop A"), [vip]);
+    lab.set_connected(2, true);
     daemons[2].start();
     until("its host is back", || short(&client, "tasks.shop A") == all);
 }

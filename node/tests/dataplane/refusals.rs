@@ -60,10 +60,10 @@ fn duplicate_mac_or_ip_and_two_addresses_in_one_subnet_are_rejected() {
         );
         assert!(told.contains(&expected), "{told}");
     }
-    let addresses_of = |last: [u8; 2]| last.map(|last| format!("10.0.0.{last}")).into();
+    let addresses_of = |last: [u8; 2]| last.map(|last| format!("10.0.16.{last}")).into();
     let both = AttachEndpoint { addresses: addresses_of([60, 61]), ..wish("both", &two) };
     let told = refused(&daemons[1], &both);
-    assert!(told.contains("10.0.0.60 and 10.0.0.61 are both in 10.0.0.0/20"), "{told}");
+    assert!(told.contains("10.0.16.60 and 10.0.16.61 are both in 10.0.16.0/20"), "{told}");
     let address = addresses(&first)[0];
     let taken = AttachEndpoint { addresses: vec![address.to_string()], ..wish("taken", &two) };
     for daemon in &daemons {

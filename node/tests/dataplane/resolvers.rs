@@ -314,6 +314,7 @@ fn name_on_a_failed_host_does_not_fall_through_to_a_search_wildcard() {
     let client = Container::new(&lab, folder.path(), &daemons[0], "web", "client");
     let db = Container::new(&lab, folder.path(), &daemons[1], "web", "db");
     until("its row has come", || client.glibc("db") == db.own());
+    lab.set_connected(1, false);
     daemons[1].kill();
     until("its host has failed", || {
         status(&client.sandbox, "db A") == "NOERROR" && short(&client.sandbox, "db A").is_empty()

@@ -70,12 +70,14 @@ fn a_backends_state_reaches_every_node_and_survives_a_restart() {
     // Only a backend's own host can change its state.
     let elsewhere = ChangeBackend::default();
     assert!(daemons[1].ask(daemons[1].client.change_backend("api-1", &elsewhere)).is_err());
+    lab.set_connected(0, false);
     daemons[0].kill();
     until("its node is down", || {
         is_seen(&daemons[1], "api-1", RowState::Failed, "unhealthy draining")
     });
     let count = daemons[1].ask(daemons[1].client.service("api")).unwrap().service.backends;
     assert_eq!(count.map(|count| (count.ready, count.all)), Some((1, 2)));
+    lab.set_connected(0, true);
     daemons[0].start();
     for daemon in &daemons {
         until("it is as it was", || drained(daemon));

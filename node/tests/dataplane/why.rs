@@ -142,7 +142,7 @@ fn names_backends_and_listeners_are_explained() {
         &site.lab.namespace("client6"),
         &daemon.state("resolv6.conf"),
     );
-    let _v4 = inside(&server, || TcpListener::bind("0.0.0.0:90").unwrap());
+    crate::talk::serve(&server, "0.0.0.0:90");
     let (code, out) = netdbctl(&site.lab, 0, daemon, &["why", "client6", "server:90"]);
     assert!(code == 0 && out.contains("]:90 was refused"), "{out}");
 

@@ -58,6 +58,7 @@ mod events;
 mod getting_started;
 mod home_lab;
 mod kubernetes;
+mod life;
 mod names;
 mod netavark;
 mod outside;

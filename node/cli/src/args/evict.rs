@@ -13,6 +13,9 @@ pub(crate) enum Host {
         #[command(flatten)]
         format: Format,
     },
+    /// Remove hosts that are permanently down (same as `netdbctl ipam reclaim`)
+    #[command(alias = "remove", after_help = help::HOST_RM)]
+    Rm(super::ipam::Reclaim),
     #[command(flatten)]
     Eviction(Node),
 }

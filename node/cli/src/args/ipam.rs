@@ -20,20 +20,23 @@ pub(crate) enum Ipam {
     },
     /// Reclaim the addresses, subnets and VNIs of permanently lost hosts
     #[command(after_help = help::IPAM_RECLAIM)]
-    Reclaim {
-        /// All of the lost hosts (names, IDs or ID prefixes)
-        #[arg(required_unless_present = "failed", value_name = "HOST")]
-        nodes: Vec<String>,
-        /// Reclaim from every host that `netdbctl hosts` shows as failed
-        #[arg(long, conflicts_with = "nodes")]
-        failed: bool,
-        /// Do not prompt for confirmation
-        #[arg(long, short)]
-        yes: bool,
-        /// Do not wait for the remaining hosts to take over the addresses
-        #[arg(long)]
-        no_wait: bool,
-        #[command(flatten)]
-        json: Json,
-    },
+    Reclaim(Reclaim),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Reclaim {
+    /// All of the lost hosts (names, IDs or ID prefixes)
+    #[arg(required_unless_present = "failed", value_name = "HOST")]
+    pub(crate) nodes: Vec<String>,
+    /// Reclaim from every host that `netdbctl hosts` shows as failed
+    #[arg(long, conflicts_with = "nodes")]
+    pub(crate) failed: bool,
+    /// Do not prompt for confirmation
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+    /// Do not wait for the remaining hosts to take over the addresses
+    #[arg(long)]
+    pub(crate) no_wait: bool,
+    #[command(flatten)]
+    pub(crate) json: Json,
 }

@@ -49,7 +49,7 @@ pub(super) async fn run(command: Ipam, client: &Client, io: &mut Io<'_>) -> Resu
             }
             show(io, &usage, nodes, format)
         }
-        Ipam::Reclaim { nodes, failed, yes, no_wait, json } => {
+        Ipam::Reclaim(crate::args::ipam::Reclaim { nodes, failed, yes, no_wait, json }) => {
             let nodes = if failed { reclaim::failed_hosts(client).await? } else { nodes };
             let options = reclaim::Options { yes, wait: !no_wait, json: json.json };
             reclaim::reclaim(client, io, nodes, options).await

@@ -115,6 +115,9 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
         Command::Complete { network, json } => {
             scope::complete(client, io, &network, json.json).await
         }
+        Command::Node { command: Host::Rm(hosts) } => {
+            ipam::run(crate::args::ipam::Ipam::Reclaim(hosts), client, io).await
+        }
         Command::Node { command: Host::Eviction(command) } => {
             evict::node(command, client, io).await
         }

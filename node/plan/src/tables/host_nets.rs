@@ -6,11 +6,29 @@
 //! overlaps a directly connected network.
 
 use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
-use core::net::IpAddr;
+use core::net::{IpAddr, Ipv4Addr};
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 
 use crate::records::{LinkName, NetworkRecord};
+
+/// The default subnets of common routers, VPNs and hypervisors, which a host may meet later. New networks avoid them.
+pub const COMMON_SUBNETS: [IpNet; 9] = {
+    const fn subnet(a: u8, b: u8, c: u8) -> IpNet {
+        IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(a, b, c, 0), 24))
+    }
+    [
+        subnet(10, 0, 0),
+        subnet(10, 1, 1),
+        subnet(10, 2, 0),
+        subnet(10, 8, 0),
+        subnet(10, 10, 10),
+        subnet(10, 13, 13),
+        subnet(172, 16, 0),
+        subnet(172, 17, 0),
+        subnet(172, 20, 10),
+    ]
+};
 
 /// The addresses and routes of a host, excluding netnode's networks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -73,6 +91,19 @@ impl HostNets {
             }
         }
         Ok(())
+    }
+
+    /// Like [`Self::check`], for a network that exists already. An overlay can't affect the host's own traffic, so its
+    /// containers start even if the host has since moved to a LAN in its subnet.
+    ///
+    /// # Errors
+    /// Returns the first subnet whose route on the host would compete with a LAN.
+    pub fn check_attach(&self, record: &NetworkRecord, plugs_host: bool) -> Result<(), OwnLan> {
+        if record.needs_gateway_link() && !plugs_host {
+            Ok(())
+        } else {
+            self.check(record, plugs_host)
+        }
     }
 
     /// The host's directly connected networks.

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `holder` | rows with their owners, and the precedence of endpoints |
 //! | `rows` | the decoder, and the records of each network |
+//! | `survivors` | the endpoints of failed nodes that stay in service |
 //! | `claims` | conflicts over names, ports and numbers |
 //! | `catalog` | all networks |
 //! | `services` | all services |
@@ -26,6 +27,7 @@ pub mod own_networks;
 pub mod request;
 mod rows;
 pub mod services;
+pub mod survivors;
 
 pub use holder::{Holder, Row};
 pub(crate) use holder::{Precedence, precedence};

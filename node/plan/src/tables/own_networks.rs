@@ -8,7 +8,7 @@ use crate::{
     records::{NetworkId, NetworkRecord, Pool},
     tables::{
         catalog::{Catalog, Overlap},
-        host_nets::{HostNets, OwnLan},
+        host_nets::{COMMON_SUBNETS, HostNets, OwnLan},
         request::{NetworkRequest, RequestError},
     },
 };
@@ -87,10 +87,10 @@ pub fn record(
 }
 
 /// The first unused subnet of a pool, preferring subnets that no host route covers.
-fn free_subnet(pool: &Pool, host: &HostNets, catalog: &Catalog) -> Option<IpNet> {
+pub fn free_subnet(pool: &Pool, host: &HostNets, catalog: &Catalog) -> Option<IpNet> {
     let subnets = catalog.iter().flat_map(|(_, listed)| &listed.record.subnets);
     let taken = subnets.map(|subnet| subnet.prefix).chain(host.lans());
-    let choices = pool.choices(taken, host.routes.iter().copied());
+    let choices = pool.choices(taken, host.routes.iter().copied().chain(COMMON_SUBNETS));
     pool.subnet(*choices.first()?)
 }
 

@@ -1,7 +1,11 @@
 //! Decodes table events into typed changes, and stores the records of the networks that this node is attached
 //! to.
 
-use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    vec::Vec,
+};
 
 use netdb_core::{
     entry::{Lifetime, RowKey},
@@ -161,6 +165,8 @@ pub struct Rows {
     shares: CowMap<(NodeId, ServiceId), OwnedRow<MeshRecord>>,
     ingress_ports: CowMap<(NodeId, ServiceId), OwnedRow<IngressRecord>>,
     addresses: CowMap<NodeId, OwnedRow<AddressesRecord>>,
+    /// The failed nodes whose rows count as those of suspected nodes.
+    revived: BTreeSet<NodeId>,
 }
 
 /// The rows of all networks whose tables this node replicates. A copy costs a few microseconds.
@@ -207,6 +213,38 @@ impl Tables {
             self.0.remove(&network);
         }
         changed
+    }
+
+    /// Treats these endpoints of failed nodes, and their nodes' other rows on the network, as those of suspected nodes.
+    pub(super) fn revive(&mut self, network: NetworkId, holders: &BTreeSet<Holder>) {
+        fn of<K: Copy + Ord, T>(rows: &mut CowMap<K, OwnedRow<T>>, is_kept: impl Fn(K) -> bool) {
+            let kept =
+                rows.iter().filter(|(key, row)| row.state == OwnerState::Failed && is_kept(**key));
+            for (key, record) in
+                kept.map(|(key, row)| (*key, Arc::clone(&row.record))).collect::<Vec<_>>()
+            {
+                rows.insert(key, OwnedRow { state: OwnerState::Suspect, record });
+            }
+        }
+        let nodes: BTreeSet<_> = holders.iter().map(|(node, _)| *node).collect();
+        if nodes.is_empty() {
+            return;
+        }
+        self.0.update(network, |rows| {
+            of(&mut rows.endpoints, |holder| holders.contains(&holder));
+            of(&mut rows.labels, |holder| holders.contains(&holder));
+            of(&mut rows.aliases, |(holder, _)| holders.contains(&holder));
+            of(&mut rows.peers, |node| nodes.contains(&node));
+            of(&mut rows.addresses, |node| nodes.contains(&node));
+            of(&mut rows.shares, |(node, _)| nodes.contains(&node));
+            of(&mut rows.ingress_ports, |(node, _)| nodes.contains(&node));
+            rows.revived.clone_from(&nodes);
+        });
+    }
+
+    /// The failed nodes whose rows on a network are only used because their containers still answer.
+    pub fn revived(&self) -> impl Iterator<Item = (NetworkId, NodeId)> {
+        self.iter().flat_map(|(network, rows)| rows.revived.iter().map(move |it| (network, *it)))
     }
 
     /// The rows that changed since the snapshot `before`. An endpoint's aliases precede its own row.

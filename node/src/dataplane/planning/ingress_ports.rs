@@ -7,7 +7,10 @@ use netnode_api::doctor::Cause;
 use netnode_plan::host::mesh::{IngressPorts, Target};
 use serde::{Deserialize, Serialize};
 
-use crate::runtime::{fallbacks::Fallback, state_file::StateFile};
+use crate::runtime::{
+    fallbacks::Fallback,
+    state_file::{Recovery, StateFile},
+};
 
 const STORE: Fallback = Fallback::note(
     Cause::Disk,
@@ -34,7 +37,7 @@ pub(super) struct IngressPortStore {
 impl IngressPortStore {
     /// Loads the saved ports. If that fails, the planner allocates new ports.
     pub(super) fn load(state_dir: &Path) -> Self {
-        let file = StateFile::new(state_dir, FILE);
+        let file = StateFile::new(state_dir, FILE, Recovery::Rebuild);
         let content: Content = STORE.check(file.load()).unwrap_or_default();
         Self { file, saved: content.ports.into_iter().collect() }
     }

@@ -71,7 +71,7 @@ impl PathTests {
     }
 
     /// Updates the set of tested paths. New paths are added once the kernel is `settled`. Encrypted paths to
-    /// the hosts in `missing_keys` are skipped, because their keys are missing.
+    /// the hosts in `missing_keys` are skipped, and so are hosts without a daemon, which can't take part in a test.
     pub(super) fn test(&self, planner: &Planner, settled: bool, missing_keys: &BTreeSet<IpAddr>) {
         let plan = planner.latest();
         let networks = plan.desired.links.keys().filter_map(|place| match place {
@@ -87,9 +87,11 @@ impl PathTests {
             tests: self.desired.borrow().tests,
             focus: self.desired.borrow().focus.clone(),
         };
-        desired
-            .paths_to_test
-            .retain(|path, params| !path.encrypted || !missing_keys.contains(&params.tunnel));
+        let revived: BTreeSet<_> = planner.tables().revived().map(|(_, node)| node).collect();
+        desired.paths_to_test.retain(|path, params| {
+            let has_keys = !path.encrypted || !missing_keys.contains(&params.tunnel);
+            has_keys && !revived.contains(&path.node)
+        });
         self.desired.send_if_modified(|current| {
             if !settled {
                 desired.networks.retain(|network| current.networks.contains(network));

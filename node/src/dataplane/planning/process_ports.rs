@@ -21,7 +21,10 @@ use netnode_plan::{
 use serde::{Deserialize, Serialize};
 
 use super::ports::used_ports;
-use crate::runtime::{fallbacks::Fallback, state_file::StateFile};
+use crate::runtime::{
+    fallbacks::Fallback,
+    state_file::{Recovery, StateFile},
+};
 
 const STORE: Fallback = Fallback::note(
     Cause::Disk,
@@ -53,7 +56,7 @@ pub(super) struct ProcessPorts {
 
 impl ProcessPorts {
     pub(super) fn load(state_dir: &Path) -> Self {
-        let file = StateFile::new(state_dir, FILE);
+        let file = StateFile::new(state_dir, FILE, Recovery::Rebuild);
         let content = STORE.check(file.load()).unwrap_or_default();
         Self { file, content, docker_ports: BTreeSet::new(), is_unsaved: false }
     }

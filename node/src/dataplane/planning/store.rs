@@ -4,9 +4,13 @@
 use std::{path::Path, time::Duration};
 
 use ipnet::IpNet;
+use netnode_kernel::Namespace;
 use netnode_plan::{
     cow_map::CowMap,
-    host::planner::{Local, Locals},
+    host::{
+        links::{BRIDGE_PREFIX, ROUTED_PREFIX},
+        planner::{Local, Locals},
+    },
     records::{EndpointId, NetworkId},
 };
 use serde::{Deserialize, Serialize};
@@ -15,7 +19,7 @@ use tokio::sync::watch;
 use super::history::History;
 use crate::{
     cluster::clock::local_time_s,
-    runtime::state_file::{StateFile, StateFileError},
+    runtime::state_file::{Recovery, StateFile, StateFileError},
 };
 
 /// The file name in the state directory.
@@ -52,6 +56,25 @@ struct Content {
     history: History,
 }
 
+/// Without the file, netnode would disconnect the running containers. After a reboot there are none.
+fn recovery(state_dir: &Path) -> Recovery {
+    let mut namespaces =
+        std::fs::read_dir(state_dir.join(super::NAMESPACES_DIR)).into_iter().flatten().flatten();
+    let has_overlay =
+        namespaces.any(|it| it.path().to_str().is_some_and(|it| Namespace::open(it).is_ok()));
+    let links = nix::net::if_::if_nameindex();
+    let is_ours = |name: &[u8]| {
+        [BRIDGE_PREFIX, ROUTED_PREFIX].iter().any(|it| name.starts_with(it.as_bytes()))
+    };
+    if has_overlay || !links.is_ok_and(|all| all.iter().all(|it| !is_ours(it.name().to_bytes()))) {
+        return Recovery::Manual(
+            "reboot this host, or move the file aside and start netnode. Running containers then lose their netnode \
+             networks: Docker's are reconnected, and the others must be restarted or attached again",
+        );
+    }
+    Recovery::Rebuild
+}
+
 /// The endpoints file, with a cache of each endpoint's JSON.
 #[derive(Debug)]
 pub(crate) struct Store {
@@ -67,7 +90,7 @@ pub(crate) struct Store {
 impl Store {
     pub(crate) fn new(state_dir: &Path, quarantine: Duration) -> Self {
         Self {
-            file: StateFile::new(state_dir, FILE),
+            file: StateFile::new(state_dir, FILE, recovery(state_dir)),
             quarantine,
             saved: Locals::new(),
             json_cache: CowMap::new(),

@@ -52,7 +52,9 @@ const CHECKS: &[Check] = &[
     Check(Passive, Node, |it| later(identity::copied_hosts(it))),
     Check(Passive, Host, |it| later(networks::check_routed(it.context))),
     Check(Passive, Host, |it| later(access::examine(it))),
-    Check(Passive, Host, |it| now(networks::conflicts(&it.context.networks.catalog()))),
+    Check(Passive, Host, |it| {
+        now(networks::conflicts(&it.context.networks.catalog(), &it.context.endpoints))
+    }),
     Check(Passive, Host, |it| now(ports::contested_ports(&it.context.endpoints))),
     Check(Passive, Node, |it| later(settings::examine(it))),
     Check(SendsPackets, Host, |it| later(reach::examine(it))),
@@ -68,6 +70,7 @@ const CHECKS: &[Check] = &[
     Check(Passive, Containers, |_| now(host::failed_operations())),
     Check(Slow, Containers, |it| later(docker::stranded_containers(it.context).map(Ok))),
     Check(Passive, Host, |it| later(it.context.unsynced.examine(&it.context.db))),
+    Check(Passive, Services, |it| now(cut_off::dead_daemons(it))),
     Check(Passive, Services, |it| later(cut_off::shut_down_hosts(it))),
     Check(Passive, Services, |it| later(services::examine(&it.context.services).map(Ok))),
 ];

@@ -3,11 +3,14 @@
 use std::net::SocketAddr;
 
 use netdb::{DEFAULT_PORT, MemberInfo, MemberState, Stopped};
-use netnode_api::doctor::{Cause, Finding};
+use netnode_api::doctor::{Cause, Finding, Place};
 use netnode_plan::host::firewall::Opening;
 
-use super::{Inputs, fault, refused, warning};
-use crate::{cluster::shutdowns, diagnose::Context};
+use super::{Inputs, fault, refused, warning, with_command};
+use crate::{
+    cluster::{members::host_name, shutdowns},
+    diagnose::Context,
+};
 
 /// Maximum number of notes about hosts that were shut down.
 const MAX_SHUTDOWNS: usize = 8;
@@ -37,6 +40,7 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Option<Finding>, Stop
             address.ip(),
             as_argument(address)
         ),
+        (None, None) if members.iter().any(|it| has_survivors(inputs, it)) => return Ok(None),
         (None, None) if (info.node.isolated || reach.is_isolated(db.id())) && !are_all_shut_down(inputs).await? => {
             "this host is isolated: no other host in the cluster is responding. If another host has changed its \
              address, get a token with `netdbctl token show` on that host, then run `netnode join TOKEN ADDRESS` on \
@@ -55,6 +59,29 @@ pub(super) async fn shut_down_hosts(inputs: &Inputs<'_>) -> Result<Vec<Finding>,
         .into_values()
         .take(MAX_SHUTDOWNS);
     Ok(all.map(|it| warning(Cause::Down, format!("host {} {}", it.name, it.describe()))).collect())
+}
+
+/// Returns a fault for each host whose containers run without its daemon.
+pub(super) fn dead_daemons(inputs: &Inputs<'_>) -> Vec<Finding> {
+    let finding = |member| {
+        let what = format!(
+            "netnode on host {} is not running or not responding. Its containers still answer and stay in service, but \
+             no container can start there",
+            host_name(member)
+        );
+        with_command(fault(Cause::Down, what), Place::There, "systemctl restart netnode")
+    };
+    inputs
+        .members
+        .iter()
+        .filter(|it| has_survivors(inputs, it))
+        .take(MAX_SHUTDOWNS)
+        .map(finding)
+        .collect()
+}
+
+fn has_survivors(inputs: &Inputs<'_>, member: &MemberInfo) -> bool {
+    member.state == MemberState::Failed && inputs.context.count_survivors(member.member.id) > 0
 }
 
 async fn are_all_shut_down(

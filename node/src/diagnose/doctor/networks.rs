@@ -29,8 +29,8 @@ pub(super) fn check_removed_networks(endpoints: &Endpoints) -> Vec<Finding> {
     endpoints.on_removed_networks().into_iter().map(finding).collect()
 }
 
-/// Returns a fault for each duplicate VNI or subnet, and a warning for each duplicate network name.
-pub(super) fn conflicts(catalog: &Catalog) -> Vec<Finding> {
+/// Returns a fault for each duplicate VNI or subnet, and for each duplicate network name if this host has to move.
+pub(super) fn conflicts(catalog: &Catalog, endpoints: &Endpoints) -> Vec<Finding> {
     let lost = catalog.iter().filter_map(|(id, _)| catalog.displaced(id));
     let namesakes = catalog.iter().filter(|(_, listed)| {
         let has_lost_name = listed.conflicts.iter().any(|it| matches!(it.claim, Claim::Name(_)));
@@ -46,14 +46,20 @@ pub(super) fn conflicts(catalog: &Catalog) -> Vec<Finding> {
             );
             return network_fault(Cause::Network, INGRESS, what);
         }
+        let (name, short) = (&listed.record.name, id.short());
         let what = format!(
-            "two networks are named {} because they were created on hosts that could not reach each other. \
-             Containers on one network cannot reach containers on the other. Move the containers off the newer \
-             network, then run `netdbctl network rm {}`",
-            listed.record.name,
-            id.short()
+            "two networks are named {name} because they were created on hosts that could not reach each other. \
+             Containers on one network cannot reach containers on the other"
         );
-        warning(Cause::Network, what)
+        if !endpoints.is_used(id) {
+            let advice = format!("Run `netdbctl network rm {short}`, which lists any hosts that still use the newer network");
+            return warning(Cause::Network, format!("{what}. {advice}"));
+        }
+        let advice = format!(
+            "This host uses the newer network. Run `docker compose down` and `docker compose up -d` in its project here. \
+             Without Compose, detach its containers, run `netdbctl network rm {short}`, and attach them again"
+        );
+        network_fault(Cause::Network, name, format!("{what}. {advice}"))
     });
     lost.map(|lost| network_fault(Cause::Network, &lost.name, lost.to_string()))
         .chain(namesakes)

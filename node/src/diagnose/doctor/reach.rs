@@ -204,8 +204,13 @@ async fn check_reachability(context: &Context, members: &[MemberInfo]) -> Reach 
     }
     let hanging = hung_warning(&hung).filter(|_| refused_by.is_none());
     let shut_down = shutdowns::list(db, members).await.unwrap_or_default();
-    let vanished: Vec<_> =
-        down.iter().copied().filter(|it| !shut_down.contains_key(&it.member.id)).collect();
+    let vanished: Vec<_> = down
+        .iter()
+        .copied()
+        .filter(|it| {
+            !shut_down.contains_key(&it.member.id) && context.count_survivors(it.member.id) == 0
+        })
+        .collect();
     let unreached = [replaced_warning(&replaced), hanging, explain_down(&vanished).await];
     Reach {
         no_tcp: describe_blocked(&no_tcp, |port| {

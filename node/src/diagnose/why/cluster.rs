@@ -78,9 +78,11 @@ impl Cluster {
         format!("host {}", host_name_in(&self.members, node))
     }
 
+    /// Whether a host has failed, and none of its containers answers.
     pub(super) fn is_down(&self, node: NodeId) -> bool {
         self.member(node)
             .is_none_or(|it| matches!(it.state, MemberState::Failed | MemberState::Left))
+            && self.context.count_survivors(node) == 0
     }
 
     /// Returns the other live members.

@@ -285,7 +285,7 @@ async fn check_forwarding(source: &Source, resolver: SocketAddr, name: &str) -> 
     let answer = probe::look_up_with(&host, resolver, (name, "A"), DIRECT_ATTEMPTS).await.ok()?;
     matches!(answer.status.as_str(), "NOERROR" | "NXDOMAIN").then_some(())?;
     let namespace = Arc::clone(&source.namespace);
-    let read = move || ProcessRoot::find(&namespace, true)?.read("/etc/resolv.conf").ok();
+    let read = move || ProcessRoot::find(&namespace, true)?.read("/etc/resolv.conf");
     let text = spawn_blocking(read).await.ok().flatten().unwrap_or_default();
     // Docker 26 and later list the resolvers in a comment, such as `# ExtServers: [host(192.0.2.1)]`.
     let listed = text.lines().find_map(|it| it.strip_prefix("# ExtServers:")).unwrap_or_default();

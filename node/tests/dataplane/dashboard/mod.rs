@@ -131,6 +131,7 @@ fn dashboard_shows_containers_traffic_and_faults() {
 
     denied_traffic(&lab, &daemons[1], &browser);
     two_stacks(&lab, &daemons[1], &browser);
+    lab.set_connected(2, false);
     daemons[2].kill();
     until("all is not well", || !browser.text().contains("All is well"));
     until("it has failed", || {
@@ -412,6 +413,9 @@ fn an_arrow_over_a_blocked_tunnel_fails_and_a_host_that_was_shut_down_is_no_prob
     }
     until("the arrow fails", || arrow().contains("job to db: fails"));
     by_hand(&lab.hosts[1].namespace, "nft delete table inet t");
+    for daemon in &daemons {
+        daemon.ask(daemon.client.doctor()).unwrap();
+    }
     daemons[1].stop();
     shows(&browser, &["All is well", "shut down"]);
 }

@@ -237,6 +237,7 @@ impl Planner {
         for change in tables.changes_since(&self.tables) {
             self.handle_change(change);
         }
+        self.stale |= !tables.revived().eq(self.tables.revived());
         // The tables are now equal, but sharing their storage makes the next comparison cheap.
         self.tables = tables.clone();
     }

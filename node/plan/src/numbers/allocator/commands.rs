@@ -45,6 +45,9 @@ impl<Q, T> Allocator<Q, T> {
         self.spaces.insert(id, OpenSpace::new(ring, called, role, self.open_count));
         self.report_borrowers(now, self.loans_in(id));
         self.report_inheritances(id);
+        if role == Role::Member {
+            self.prefetch_soon(now);
+        }
         self.drain(now, id);
         true
     }

@@ -16,13 +16,22 @@ const SEARCH_SPACING_PER_NODE: Duration = Duration::from_millis(10);
 const MAX_RANGES_FOR_PREFETCH: usize = 131_072;
 
 impl<Q, T> Allocator<Q, T> {
+    /// Brings the next check forward, because the creator of a new space may be switched off at any moment.
+    pub(super) fn prefetch_soon(&mut self, now: Time) {
+        self.next_prefetch = self.next_prefetch.min(now + self.search_spacing());
+    }
+
+    fn search_spacing(&self) -> Duration {
+        SEARCH_SPACING_PER_NODE
+            .saturating_mul(u32::try_from(self.peers.others() + 1).unwrap_or(u32::MAX))
+    }
+
     /// If a check is due, starts a prefetch in the first ring whose reserve is low.
     pub(super) fn prefetch_if_due(&mut self, now: Time) {
         if now < self.next_prefetch {
             return;
         }
-        let nodes = u32::try_from(self.peers.others() + 1).unwrap_or(u32::MAX);
-        let pace = SEARCH_SPACING_PER_NODE.saturating_mul(nodes);
+        let pace = self.search_spacing();
         let mut wait = pace.max(RESERVE_CHECK_INTERVAL);
         if self.is_trusted() && self.rows.len() < MAX_RANGES_FOR_PREFETCH {
             let mut shared = self.spaces.iter_mut().filter(|(_, open)| !open.is_local);

@@ -1,0 +1,46 @@
+//! Removes netnode's networks from Docker before the host leaves its cluster.
+//!
+//! Without the plugin, Docker can't remove them, and waits for the plugin at every start.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::{
+    Config,
+    engine::{ContainerSummary, Engine, EngineError},
+};
+
+const TIMEOUT: Duration = Duration::from_secs(15);
+const MAX_NAMES: usize = 8;
+
+/// Removes the networks that no container refers to, while the plugin still answers. Returns a warning for each of the
+/// others.
+pub async fn remove_networks(config: &Config) -> Vec<String> {
+    let (engine, driver, mut warnings) = (Engine::new(&config.engine), config.driver(), Vec::new());
+    let remove = async {
+        for network in engine.networks().await?.into_iter().filter(|it| it.driver == driver) {
+            let users = engine.containers_on(&network.id).await?;
+            if users.is_empty() {
+                engine.remove_network(&network.id).await?;
+                continue;
+            }
+            let names: Vec<_> = users.iter().take(MAX_NAMES).map(ContainerSummary::name).collect();
+            warnings.push(format!(
+                "Docker keeps network {} for its containers ({}). Unless this host joins a cluster again, remove them and \
+                 the network, or Docker will wait for netnode at every start",
+                network.spec.name,
+                names.join(", ")
+            ));
+        }
+        Ok(())
+    };
+    let error = match timeout(TIMEOUT, remove).await.unwrap_or(Err(EngineError::TimedOut)) {
+        // Docker is not installed, or not running.
+        Ok(()) | Err(EngineError::Unreachable { .. }) => None,
+        Err(error) => Some(format!(
+            "failed to remove netnode's networks from Docker: {error}; see `docker network ls`"
+        )),
+    };
+    warnings.into_iter().chain(error).collect()
+}

@@ -1,0 +1,64 @@
+//! Switches a Docker network to the older of two cluster networks that hosts created under one name while they were apart.
+//!
+//! Containers get new addresses on the older network, and programs such as nginx resolve a name only once. Containers
+//! that can reach each other therefore switch together, when none of them is running.
+
+use netnode_api::networks::{Network, Resource};
+
+use crate::{env::Env, error::Result, networks::MANAGED_LABEL, state::StoredNetwork};
+
+/// Records the successor of each network, and switches the networks on which no container can lose a peer. Returns whether
+/// any network has switched.
+pub(crate) async fn switch_where_safe(env: &Env) -> Result<bool> {
+    let (all, mut has_switched) = (env.node.networks().await?, false);
+    for (id, known) in env.state.snapshot().networks {
+        let mut successor = find_successor(&known, &all);
+        if let Some(network) = known.network.as_deref().filter(|_| successor.is_some()) {
+            // The older network would lack these rules.
+            let policies = env.node.policies(Some(network)).await?.policies;
+            successor.take_if(|_| policies.iter().any(|it| it.origin != "label"));
+        }
+        env.state.change(|all| {
+            all.networks.get_mut(&id).map(|it| it.successor.clone_from(&successor))
+        })?;
+        if successor.is_some() {
+            let endpoints = env.node.all_endpoints().await?.endpoints.into_iter();
+            let is_alone =
+                endpoints.filter(|it| Some(&it.endpoint.network) == known.network.as_ref()).count()
+                    == 1;
+            has_switched |= switch(env, &id, is_alone).await?;
+        }
+    }
+    Ok(has_switched)
+}
+
+/// Switches a network to its successor, if it has one. Unless `may_run` is set, it must have no endpoint on this host.
+pub(crate) async fn switch(env: &Env, id: &str, may_run: bool) -> Result<bool> {
+    let Some(StoredNetwork { network: Some(network), successor: Some(_), .. }) =
+        env.state.network(id)
+    else {
+        return Ok(false);
+    };
+    if !may_run && env.node.endpoints().await?.iter().any(|it| it.network == network) {
+        return Ok(false);
+    }
+    tracing::info!(network, "switching to the older network with the same name");
+    env.state.change(|all| {
+        let known = all.networks.get_mut(id)?;
+        let successor = known.successor.take()?;
+        known.predecessor = known.network.replace(successor);
+        Some(())
+    })?;
+    env.networks_changed.notify_one();
+    Ok(true)
+}
+
+fn find_successor(known: &StoredNetwork, all: &[Network]) -> Option<String> {
+    let find =
+        |id: &String| all.iter().find(|it| it.id == *id && it.labels.contains_key(MANAGED_LABEL));
+    let own = find(known.network.as_ref()?)?;
+    let older = find(&own.conflicts.iter().find(|it| it.kind == Some(Resource::Name))?.with)?;
+    // With an IPAM driver, Docker knows the subnets, and requests addresses without naming the network.
+    let is_alike = known.definition.subnets.is_empty() && known.definition.check(older).is_ok();
+    (is_alike && known.predecessor.is_none()).then(|| older.id.clone())
+}

@@ -1,0 +1,115 @@
+//! Keeps a failed node's endpoints in service while they answer probes, because only its daemon may have failed.
+//!
+//! Their rows count as those of a suspected node, which makes their backends a last resort. The node's other rows on the
+//! network follow its endpoints.
+
+use alloc::{collections::BTreeSet, vec::Vec};
+
+use netdb_core::view::OwnerState;
+
+use super::{Holder, Rows, Tables};
+use crate::records::{EndpointRecord, NetworkId};
+
+/// The endpoints that have answered their latest probe.
+pub type Answering = BTreeSet<(NetworkId, Holder)>;
+
+/// The endpoints that need a probe: those of nodes that have failed or may be about to, unless a node that is up has taken
+/// over their ID, name or address. An answer would then come from that node's endpoint.
+pub fn candidates(rows: &Rows) -> Vec<(Holder, &EndpointRecord, OwnerState)> {
+    let mut all: Vec<_> =
+        rows.with_states().filter(|(.., state)| *state != OwnerState::Alive).collect();
+    if all.is_empty() {
+        return all;
+    }
+    let (mut ids, mut names, mut addresses) =
+        (BTreeSet::new(), BTreeSet::new(), BTreeSet::<ipnet::IpNet>::new());
+    for ((_, id), record, _) in
+        rows.with_states().filter(|(.., state)| *state != OwnerState::Failed)
+    {
+        ids.insert(id);
+        names.insert(&record.name);
+        addresses.extend(record.addresses.iter().copied());
+    }
+    all.retain(|((_, id), record, state)| {
+        let is_replaced = ids.contains(id)
+            || names.contains(&record.name)
+            || record.addresses.iter().any(|it| addresses.contains(it));
+        *state != OwnerState::Failed || !is_replaced
+    });
+    all
+}
+
+/// Returns the rows as the drivers should see them.
+pub fn apply(replicated: &Tables, answering: &Answering) -> Tables {
+    let mut shown = replicated.clone();
+    for network in answering.iter().map(|(network, _)| *network).collect::<BTreeSet<_>>() {
+        let all = replicated.of(network).map(candidates).unwrap_or_default().into_iter();
+        let kept = all.filter(|(holder, _, state)| {
+            *state == OwnerState::Failed && answering.contains(&(network, *holder))
+        });
+        shown.revive(network, &kept.map(|(holder, ..)| holder).collect());
+    }
+    shown
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::{sync::Arc, vec};
+
+    use netdb_gossip_core::identity::{Name, NodeId};
+
+    use super::*;
+    use crate::{
+        records::{EndpointId, Mac},
+        tables::{OwnedRow, RowChange},
+    };
+
+    const NETWORK: NetworkId = NetworkId([1; 16]);
+
+    fn put(
+        tables: &mut Tables,
+        (node, id): (u8, u8),
+        name: &str,
+        last: u8,
+        state: OwnerState,
+    ) -> Holder {
+        let record = EndpointRecord {
+            network: NETWORK,
+            name: Name::new(name).unwrap(),
+            aliases: Vec::new(),
+            addresses: vec![ipnet::IpNet::new_assert([10, 0, 0, last].into(), 24)],
+            mac: Mac([2, 0, 0, 0, 0, id]),
+            netns: "box".into(),
+            tunnels: Vec::new(),
+            moves: 0,
+            mtu: 1450,
+            backend: None,
+        };
+        let holder = (NodeId([node; 16]), EndpointId([id; 16]));
+        tables.handle(RowChange::Endpoint(
+            NETWORK,
+            holder,
+            Some(OwnedRow { state, record: Arc::new(record) }),
+        ));
+        holder
+    }
+
+    #[test]
+    fn only_an_answering_endpoint_without_a_live_rival_is_kept() {
+        let mut tables = Tables::default();
+        let db = put(&mut tables, (1, 1), "db", 1, OwnerState::Failed);
+        let silent = put(&mut tables, (1, 2), "job", 2, OwnerState::Failed);
+        let state = |tables: &Tables, holder| {
+            apply(tables, &[(NETWORK, db)].into()).of(NETWORK).unwrap().endpoint(holder).unwrap().1
+        };
+        assert_eq!(
+            [db, silent].map(|it| state(&tables, it)),
+            [OwnerState::Suspect, OwnerState::Failed]
+        );
+        for (id, name, last) in [(1, "moved", 9), (9, "db", 9), (9, "other", 1)] {
+            let mut tables = tables.clone();
+            put(&mut tables, (2, id), name, last, OwnerState::Alive);
+            assert_eq!(state(&tables, db), OwnerState::Failed, "{name}");
+        }
+    }
+}

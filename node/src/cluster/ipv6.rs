@@ -1,0 +1,28 @@
+//! Remembers that a host talks to its cluster over IPv6, so that it listens on both IP versions by default.
+
+use std::{fs, io, path::Path};
+
+use netnode_kernel::outside_peers;
+
+use crate::runtime::state_file::remove_file;
+
+/// An empty marker file in the state directory. At boot, the host's addresses may not exist yet.
+pub(crate) const FILE: &str = "ipv6";
+
+/// Whether this host can reach other machines only over IPv6.
+pub(crate) fn is_only_option() -> bool {
+    let peers = outside_peers();
+    !peers.is_empty() && peers.iter().all(|it| it.own.is_ipv6())
+}
+
+pub(crate) fn record(state_dir: &Path, is_used: bool) -> io::Result<()> {
+    if is_used {
+        fs::File::create(state_dir.join(FILE))?.sync_all()
+    } else {
+        remove_file(&state_dir.join(FILE))
+    }
+}
+
+pub(crate) fn is_used(state_dir: &Path) -> bool {
+    state_dir.join(FILE).exists()
+}

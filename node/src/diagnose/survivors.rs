@@ -1,0 +1,196 @@
+//! Probes the containers of hosts whose daemon doesn't respond. See [`netnode_plan::tables::survivors`].
+//!
+//! This host answers ARP for remote containers itself, and policies drop packets from unknown senders. Each probe
+//! therefore comes from a local endpoint that may connect to the container. It is half of a TCP handshake, which the
+//! application never sees, and a ping.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::{StreamExt, future::join_all, stream};
+use netdb::{MemberState, NodeId, Stopped};
+use netnode_kernel::Namespace;
+use netnode_plan::{
+    access::{Connection, Workload},
+    host::planner::State,
+    records::{NetworkId, Protocol},
+    tables::{
+        Holder,
+        survivors::{self, Answering},
+    },
+};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Context, probe};
+use crate::endpoints::policy_labels::Member;
+
+const PERIOD: Duration = Duration::from_secs(1);
+/// The period for a host on which nothing has answered, and which is probably switched off.
+const SILENT_PERIOD: Duration = Duration::from_secs(30);
+/// The number of consecutive probes without an answer after which a container counts as gone.
+const MAX_MISSES: u8 = 3;
+const MAX_CONCURRENT_PROBES: usize = 64;
+/// The number of local endpoints that probe one container, in case a VPN inside one of them blocks its packets.
+const MAX_CLIENTS: usize = 2;
+const MAX_TARGETS: usize = 2048;
+
+/// A local endpoint that can send probes.
+struct Client {
+    namespace: Arc<Namespace>,
+    addresses: Vec<IpAddr>,
+    workload: Workload,
+}
+
+/// A probe that the server's policy accepts.
+struct Probe {
+    from: Arc<Namespace>,
+    client: IpAddr,
+    server: SocketAddr,
+    may_ping: bool,
+}
+
+/// Runs until the node stops.
+pub(crate) async fn follow(context: Context) -> Result<(), Stopped> {
+    let tables = context.networks.tables();
+    let mut changes = tables.replicated.clone();
+    // The remaining misses of each answering endpoint, and the next probe of each host without such an endpoint.
+    let (mut credit, mut rest) = (BTreeMap::new(), BTreeMap::<NodeId, Instant>::new());
+    loop {
+        changes.mark_unchanged();
+        let mut targets = plan(&context).await?;
+        let (nodes, now): (BTreeSet<_>, _) =
+            (targets.keys().map(|(_, (node, _))| *node).collect(), Instant::now());
+        rest.retain(|node, until| nodes.contains(node) && *until > now);
+        credit.retain(|key, _| targets.contains_key(key));
+        targets.retain(|(_, (node, _)), _| !rest.contains_key(node));
+        let ask = async |(key, probes): (_, Vec<Probe>)| {
+            (key, join_all(probes.iter().map(Probe::send)).await.contains(&true))
+        };
+        let mut results =
+            stream::iter(targets).map(ask).buffer_unordered(MAX_CONCURRENT_PROBES).boxed();
+        while let Some((key, has_answered)) = results.next().await {
+            let left =
+                if has_answered { MAX_MISSES } else { credit.get(&key).map_or(0, |it| it - 1) };
+            if left == 0 {
+                credit.remove(&key)
+            } else {
+                credit.insert(key, left)
+            };
+            publish(&context, credit.keys().copied().collect());
+        }
+        publish(&context, credit.keys().copied().collect());
+        let members = context.db.members().await?;
+        for failed in
+            members.iter().filter(|it| it.state == MemberState::Failed).map(|it| it.member.id)
+        {
+            if nodes.contains(&failed) && credit.keys().all(|(_, (node, _))| *node != failed) {
+                rest.entry(failed).or_insert(now + SILENT_PERIOD);
+            }
+        }
+        if nodes.iter().all(|it| rest.contains_key(it)) {
+            // A timeout starts a round too, because a local endpoint may have appeared.
+            timeout(SILENT_PERIOD, changes.changed())
+                .await
+                .unwrap_or(Ok(()))
+                .map_err(|_| Stopped)?;
+        } else {
+            sleep(PERIOD).await;
+        }
+    }
+}
+
+fn publish(context: &Context, answering: Answering) {
+    context
+        .networks
+        .tables()
+        .answering
+        .send_if_modified(|last| std::mem::replace(last, answering) != *last);
+}
+
+/// Selects the probes for each endpoint of a member that is not alive. A host that is suspected is probed already, so that
+/// its names never disappear.
+async fn plan(context: &Context) -> Result<BTreeMap<(NetworkId, Holder), Vec<Probe>>, Stopped> {
+    let (tables, catalog) =
+        (context.networks.tables().replicated.borrow().clone(), context.networks.catalog());
+    let mut all = BTreeMap::new();
+    let candidates =
+        tables.iter().map(|(network, rows)| (network, rows, survivors::candidates(rows)));
+    let candidates: Vec<_> = candidates.filter(|(.., all)| !all.is_empty()).collect();
+    if candidates.is_empty() {
+        return Ok(all);
+    }
+    let (members, roster) = (context.db.members().await?, context.db.roster().await?);
+    let is_member = |node: NodeId| {
+        members.iter().any(|it| it.member.id == node && it.state != MemberState::Left)
+            && roster.nodes.get(&node).is_some_and(|it| !it.is_given_up && !it.has_left)
+    };
+    for (network, rows, candidates) in candidates {
+        let clients = clients_on(context, network);
+        for (holder, record, _) in candidates.into_iter().filter(|((node, _), ..)| is_member(*node))
+        {
+            let workload = Member::of_row(rows, holder).map(|it| it.workload(&catalog));
+            let Some((server, at)) = workload.zip(record.addresses.first()) else { continue };
+            let probes =
+                clients.iter().filter_map(|it| it.probe_for(&server, at.addr())).take(MAX_CLIENTS);
+            let probes: Vec<_> = probes.collect();
+            all.extend(
+                (!probes.is_empty() && all.len() < MAX_TARGETS)
+                    .then_some(((network, holder), probes)),
+            );
+        }
+    }
+    Ok(all)
+}
+
+fn clients_on(context: &Context, network: NetworkId) -> Vec<Client> {
+    let (catalog, sandboxes) = (context.networks.catalog(), context.endpoints.sandboxes());
+    let all = context.endpoints.select(|_, local| local.network == network && !local.is_waiting());
+    let all = all.into_iter().filter(|it| it.state == State::Ready).filter_map(|it| {
+        let addresses = it.local.addresses.iter().map(ipnet::IpNet::addr).collect();
+        Some(Client {
+            namespace: sandboxes.find(&it.local.netns).ok()?,
+            addresses,
+            workload: it.local.workload(&catalog),
+        })
+    });
+    all.collect()
+}
+
+impl Client {
+    fn probe_for(&self, server: &Workload, at: IpAddr) -> Option<Probe> {
+        let client = self.addresses.iter().copied().find(|it| it.is_ipv4() == at.is_ipv4())?;
+        let allows = |port| server.allows(Connection::Peer(&self.workload.identity, client), port);
+        let listed =
+            server.ingress.iter().flat_map(|it| &it.valid).filter_map(|it| Some(it.ports?.first));
+        let port =
+            listed.chain([probe::CLOSED_PORT]).find(|it| allows(Some((Protocol::Tcp, *it))))?;
+        Some(Probe {
+            from: Arc::clone(&self.namespace),
+            client,
+            server: (at, port).into(),
+            may_ping: allows(None),
+        })
+    }
+}
+
+impl Probe {
+    /// Returns as soon as the container answers.
+    async fn send(&self) -> bool {
+        let ping = async {
+            self.may_ping
+                && !probe::ping_with(&self.from, self.server.ip(), 0, 1).await.is_failure()
+        };
+        let syn = async {
+            probe::answers_syn(&self.from, self.client, self.server).await.unwrap_or(false)
+        };
+        tokio::select! {
+            true = ping => true,
+            true = syn => true,
+            else => false,
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Events in the life of a small cluster: a dead daemon, a new LAN, a power cut and damaged files.
+
+use std::fs;
+
+use netdb_tests::blocking::use_fast_detection;
+use netnode_api::node::MemberState;
+
+use crate::{
+    access_commands::{attach, run},
+    access_records::addresses_of,
+    daemon::{Daemon, until, until_known},
+    lab::{Lab, by_hand, in_shell},
+    names::short,
+    outbound::Site,
+    talk::ask,
+};
+
+pub(crate) fn until_failed(site: &Site, observer: usize) {
+    let daemon = &site.daemons[observer];
+    until("the other host has failed", || {
+        daemon
+            .ask(daemon.client.members())
+            .unwrap()
+            .iter()
+            .any(|it| it.state == MemberState::Failed)
+    });
+}
+
+#[test]
+fn containers_stay_in_service_without_their_daemon_for_as_long_as_they_answer() {
+    use_fast_detection();
+    let test = "containers_stay_in_service_without_their_daemon_for_as_long_as_they_answer";
+    let Some(mut site) = Site::new(test, 2) else { return };
+    run(&site, 0, "service create db --network web", 0, &[]);
+    let app = attach(&site, 0, "app", "-n web");
+    attach(&site, 0, "aaa", "-n web");
+    attach(&site, 1, "db-1", "-n web --service db --allow app:80");
+    let job = attach(&site, 1, "job", "-n web");
+    let reaches = |name: &str| {
+        short(&app, &format!("{name} A"))
+            .first()
+            .is_some_and(|at| ask(&app, &format!("{at}:80")).is_some())
+    };
+    until("the names work", || ["db", "db-1", "job"].into_iter().all(reaches));
+
+    site.daemons[1].kill();
+    until_failed(&site, 0);
+    until("the names still work", || ["db", "db-1", "job"].into_iter().all(reaches));
+    let said = run(&site, 0, "doctor", 1, &["netnode on host n1 is not running"]);
+    assert!(!said.contains("switched off") && !said.contains("isolated"), "{said}");
+
+    by_hand(&job, "ip link set eth0 down");
+    until("a container that is gone loses its name", || short(&app, "job A").is_empty());
+    assert!(reaches("db"));
+    run(&site, 0, "host rm n1 --yes --no-wait", 0, &[]);
+    until("a removed host is not used", || short(&app, "db-1 A").is_empty());
+    assert!(!run(&site, 0, "service ps db", 0, &[]).contains("db-1"));
+}
+
+#[test]
+fn the_names_of_a_host_that_is_off_disappear_with_the_host() {
+    use_fast_detection();
+    let Some(mut site) = Site::new("the_names_of_a_host_that_is_off_disappear_with_the_host", 2)
+    else {
+        return;
+    };
+    let app = attach(&site, 0, "app", "-n web");
+    attach(&site, 1, "db", "-n web");
+    until("the name resolves", || !short(&app, "db A").is_empty());
+    by_hand(site.host(1), "ip link set eth0 down");
+    site.daemons[1].kill();
+    until_failed(&site, 0);
+    until("the name is gone", || short(&app, "db A").is_empty());
+    run(&site, 0, "doctor", 1, &["may be switched off"]);
+}
+
+#[test]
+fn containers_start_on_a_lan_that_overlaps_their_networks() {
+    let Some(site) = Site::new("containers_start_on_a_lan_that_overlaps_their_networks", 1) else {
+        return;
+    };
+    let app = attach(&site, 0, "app", "-n web");
+    let gateway = || {
+        by_hand(&app, "ip -4 route show default").split(' ').nth(2).unwrap_or_default().to_owned()
+    };
+    let (router, [own, _]) = (gateway(), addresses_of(&site, 0, "app"));
+    assert!(!own.starts_with("10.0.0.") && router != "172.16.0.1", "{own} {router}");
+
+    let (overlay, _) = own.rsplit_once('.').unwrap();
+    in_shell(
+        site.host(0),
+        &format!(
+            "ip address add {overlay}.57/24 dev eth0 && ip route add default via {overlay}.250"
+        ),
+    );
+    attach(&site, 0, "later", "-n web");
+    assert!(run_doctor(&site).contains("overlaps the subnet of this host's interface eth0"));
+
+    by_hand(site.outside(), &format!("ip address add {router}/24 dev eth0"));
+    by_hand(
+        site.host(0),
+        &format!("ip address add {}.57/24 dev eth0", router.rsplit_once('.').unwrap().0),
+    );
+    until("the host and its container reach the router", || {
+        gateway() != router
+            && [site.host(0), &app].iter().all(|it| ask(it, &format!("{router}:80")).is_some())
+    });
+}
+
+fn run_doctor(site: &Site) -> String {
+    crate::doctor::netdbctl(&site.lab, 0, &site.daemons[0], &["doctor"]).1
+}
+
+#[test]
+fn the_other_host_has_addresses_as_soon_as_a_network_is_created() {
+    let Some(mut site) =
+        Site::new("the_other_host_has_addresses_as_soon_as_a_network_is_created", 2)
+    else {
+        return;
+    };
+    attach(&site, 1, "first", "-n web");
+    for name in ["a", "b", "c"] {
+        run(&site, 0, &format!("network create {name}"), 0, &[]);
+    }
+    site.daemons[0].kill();
+    for name in ["a", "b", "c"] {
+        attach(&site, 1, name, &format!("-n {name}"));
+    }
+}
+
+#[test]
+fn an_endpoint_that_was_moved_and_detached_does_not_return_with_its_old_host() {
+    use_fast_detection();
+    let test = "an_endpoint_that_was_moved_and_detached_does_not_return_with_its_old_host";
+    let Some(site) = Site::new(test, 2) else { return };
+    let app = attach(&site, 0, "app", "-n web");
+    attach(&site, 1, "db", "-n web");
+    until("the name resolves", || !short(&app, "db A").is_empty());
+    by_hand(site.host(1), "ip link set eth0 down");
+    until_failed(&site, 0);
+    attach(&site, 0, "db", "-n web --move");
+    run(&site, 0, "endpoint detach db", 0, &[]);
+    by_hand(site.host(1), "ip link set eth0 up");
+    until("the old host has detached it and deleted the record", || {
+        !run(&site, 1, "ps", 0, &[]).contains("db")
+            && !run(&site, 0, "table dump --json", 0, &[]).contains("endpoint-moves")
+    });
+}
+
+#[test]
+fn a_damaged_file_is_set_aside_unless_that_would_disconnect_containers() {
+    let test = "a_damaged_file_is_set_aside_unless_that_would_disconnect_containers";
+    let Some(mut site) = Site::new(test, 1) else { return };
+    let app = attach(&site, 0, "app", "-n web");
+    let path = |site: &Site, name: &str| site.daemons[0].state_dir().join(name);
+    site.daemons[0].kill();
+    let whole = fs::read(path(&site, "endpoints.json")).unwrap();
+    for name in ["founder", "endpoints.json"] {
+        fs::write(path(&site, name), [0; 64]).unwrap();
+    }
+    let ended = crate::lab::inside(site.host(0), || site.daemons[0].command(&[]).output().unwrap());
+    let said = String::from_utf8_lossy(&ended.stderr);
+    assert!(
+        said.contains("endpoints.json: the file is damaged") && said.contains("reboot this host"),
+        "{said}"
+    );
+    assert!(ask(&app, "192.0.2.2:80").is_some());
+    assert_eq!(fs::read(path(&site, "founder.damaged")).unwrap(), [0; 64]);
+
+    fs::write(path(&site, "endpoints.json"), whole).unwrap();
+    site.daemons[0].start();
+    run(&site, 0, "endpoint detach app", 0, &[]);
+    until("nothing is attached", || {
+        !crate::lab::links(site.host(0)).iter().any(|it| it.starts_with("nn-"))
+    });
+    site.daemons[0].kill();
+    fs::write(path(&site, "endpoints.json"), [0; 64]).unwrap();
+    site.daemons[0].start();
+    until_known(&site.daemons, "web");
+    attach(&site, 0, "again", "-n web");
+    run(&site, 0, "doctor", 0, &["endpoints.json.damaged is damaged"]);
+}
+
+#[test]
+fn ipv6_only_hosts_form_a_cluster_with_the_default_settings() {
+    let Some(lab) = Lab::new("ipv6_only_hosts_form_a_cluster_with_the_default_settings", 2) else {
+        return;
+    };
+    let mut daemons = [0, 1].map(|number| {
+        in_shell(&lab.hosts[number].namespace, "ip -4 address flush dev eth0");
+        let mut daemon = Daemon::anywhere(&lab.hosts[number].namespace, &format!("n{number}"));
+        daemon.use_default_listen();
+        daemon
+    });
+    daemons[0].once(&["init"]);
+    daemons[0].start();
+    let token = daemons[0].ask(daemons[0].client.token()).unwrap();
+    assert_eq!(token.address, format!("[{}]:7940", lab.hosts[0].v6));
+    daemons[1].once(&["join", &token.text, &token.address]);
+    daemons[1].start();
+    until("the hosts see each other", || {
+        let members = daemons[0].ask(daemons[0].client.members()).unwrap();
+        members.iter().filter(|it| it.state == MemberState::Alive).count() == 2
+    });
+}
