@@ -7,12 +7,14 @@
 //! | `site` | the hosts, the containers, and how a step is taken |
 //! | `intruder` | attacks that must fail after every step |
 //! | `laws` | the invariants of a converged cluster |
+//! | `life` | a second test, with power cuts, damaged files and new LANs on two hosts |
 //!
 //! `NETDB_SEED=N` runs the steps of that seed alone, `NETDB_STEPS=N` that many of them. What happens between two
 //! processes differs from run to run, so a failure may need several.
 
 mod intruder;
 mod laws;
+mod life;
 mod site;
 mod steps;
 
@@ -49,14 +51,18 @@ pub(crate) fn number(variable: &str) -> Option<u64> {
     env::var(variable).ok()?.parse().ok()
 }
 
+/// A long run starts at a new seed each time.
+fn first_seed() -> u64 {
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
+    number("NETDB_SEED").unwrap_or(if few_or_many(0, 1) == 0 { SEED } else { now })
+}
+
 #[test]
 fn connectivity_matches_the_model_after_random_operations() {
     let count = number("NETDB_STEPS").and_then(|count| usize::try_from(count).ok());
     let count = count.unwrap_or_else(|| few_or_many(10, 60));
     let runs = if number("NETDB_SEED").is_some() { 1 } else { few_or_many(1, 20) };
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
-    let first = number("NETDB_SEED").unwrap_or(if runs == 1 { SEED } else { now });
-    for seed in (first..).take(runs) {
+    for seed in (first_seed()..).take(runs) {
         let told = format!("replay: NETDB_SEED={seed} NETDB_STEPS={count}");
         run(
             "connectivity_matches_the_model_after_random_operations",
