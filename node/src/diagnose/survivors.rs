@@ -23,14 +23,16 @@ use netnode_plan::{
         survivors::{self, Answering},
     },
 };
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Context, probe};
 use crate::endpoints::policy_labels::Member;
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// The period for a host on which nothing has answered, and which is probably switched off.
+/// The longest period for a host on which nothing answers, and which is probably switched off.
 const SILENT_PERIOD: Duration = Duration::from_secs(30);
+/// The period for such a host is this fraction of its silence so far.
+const SILENCE_DIVISOR: u32 = 4;
 /// The number of consecutive probes without an answer after which a container counts as gone.
 const MAX_MISSES: u8 = 3;
 const MAX_CONCURRENT_PROBES: usize = 64;
@@ -57,16 +59,17 @@ struct Probe {
 pub(crate) async fn follow(context: Context) -> Result<(), Stopped> {
     let tables = context.networks.tables();
     let mut changes = tables.replicated.clone();
-    // The remaining misses of each answering endpoint, and the next probe of each host without such an endpoint.
-    let (mut credit, mut rest) = (BTreeMap::new(), BTreeMap::<NodeId, Instant>::new());
+    // The remaining misses of each answering endpoint.
+    let mut credit = BTreeMap::new();
+    let mut silent = BTreeMap::<NodeId, Silence>::new();
     loop {
         changes.mark_unchanged();
         let mut targets = plan(&context).await?;
         let (nodes, now): (BTreeSet<_>, _) =
             (targets.keys().map(|(_, (node, _))| *node).collect(), Instant::now());
-        rest.retain(|node, until| nodes.contains(node) && *until > now);
+        silent.retain(|node, _| nodes.contains(node));
         credit.retain(|key, _| targets.contains_key(key));
-        targets.retain(|(_, (node, _)), _| !rest.contains_key(node));
+        targets.retain(|(_, (node, _)), _| silent.get(node).is_none_or(|it| it.next_probe <= now));
         let ask = async |(key, probes): (_, Vec<Probe>)| {
             (key, join_all(probes.iter().map(Probe::send)).await.contains(&true))
         };
@@ -84,22 +87,33 @@ pub(crate) async fn follow(context: Context) -> Result<(), Stopped> {
         }
         publish(&context, credit.keys().copied().collect());
         let members = context.db.members().await?;
-        for failed in
-            members.iter().filter(|it| it.state == MemberState::Failed).map(|it| it.member.id)
-        {
-            if nodes.contains(&failed) && credit.keys().all(|(_, (node, _))| *node != failed) {
-                rest.entry(failed).or_insert(now + SILENT_PERIOD);
-            }
-        }
-        if nodes.iter().all(|it| rest.contains_key(it)) {
-            // A timeout starts a round too, because a local endpoint may have appeared.
-            timeout(SILENT_PERIOD, changes.changed())
-                .await
-                .unwrap_or(Ok(()))
-                .map_err(|_| Stopped)?;
+        let failed = members.iter().filter(|it| it.state == MemberState::Failed);
+        let failed = failed.map(|it| it.member.id).filter(|it| nodes.contains(it));
+        let unanswered = failed.filter(|it| credit.keys().all(|(_, (node, _))| node != it));
+        silent = unanswered.map(|it| (it, Silence::after_round(silent.get(&it), now))).collect();
+        if nodes.len() == silent.len() {
+            // A timeout starts a round in any case, because a local endpoint may have appeared.
+            let next = silent.values().map(|it| it.next_probe).min().unwrap_or(now + SILENT_PERIOD);
+            timeout_at(next, changes.changed()).await.unwrap_or(Ok(())).map_err(|_| Stopped)?;
         } else {
             sleep(PERIOD).await;
         }
+    }
+}
+
+/// The probe schedule of a failed host on which no container answers.
+#[derive(Clone, Copy)]
+struct Silence {
+    since: Instant,
+    next_probe: Instant,
+}
+
+impl Silence {
+    fn after_round(before: Option<&Self>, now: Instant) -> Self {
+        let Self { since, next_probe } =
+            before.copied().unwrap_or(Self { since: now, next_probe: now });
+        let period = ((now - since) / SILENCE_DIVISOR).clamp(PERIOD, SILENT_PERIOD);
+        Self { since, next_probe: if next_probe <= now { now + period } else { next_probe } }
     }
 }
 
@@ -192,5 +206,21 @@ impl Probe {
             true = syn => true,
             else => false,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_host_is_probed_less_often_the_longer_it_is_silent() {
+        let start = Instant::now();
+        let first = Silence::after_round(None, start);
+        let period_after = |seconds| {
+            let now = start + Duration::from_secs(seconds);
+            (Silence::after_round(Some(&first), now).next_probe - now).as_secs()
+        };
+        assert_eq!([0, 2, 20, 3600].map(period_after), [1, 1, 5, 30]);
     }
 }
