@@ -240,9 +240,18 @@ impl Networks {
             (0..).zip(&record.subnets).map(|(index, _)| SpaceId::Subnet(id, index)).collect();
         let deadline = Instant::now() + SHARE_TIMEOUT;
         while alive <= MAX_AWAITED_HOSTS && self.ipam.is_trusted() && Instant::now() < deadline {
-            let holders =
-                self.ipam.map_rings(spaces.clone(), |ring| ring.usage().holders.len()).await?;
-            if holders.into_iter().flatten().all(|count| count >= alive) {
+            let is_shared = move |ring: &netnode_plan::numbers::ring::Ring| {
+                let usage = ring.usage();
+                usage.holders.len() >= alive || usage.total.size < alive as u128
+            };
+            if self
+                .ipam
+                .map_rings(spaces.clone(), is_shared)
+                .await?
+                .into_iter()
+                .flatten()
+                .all(|it| it)
+            {
                 break;
             }
             tokio::time::sleep(SHARE_POLL_INTERVAL).await;
