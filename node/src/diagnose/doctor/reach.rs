@@ -202,14 +202,15 @@ async fn check_reachability(context: &Context, members: &[MemberInfo]) -> Reach 
         group
             .retain(|info| !answers.get(&info.member.id).is_some_and(HostDiagnosis::explains_loss));
     }
-    let hanging = hung_warning(&hung).filter(|_| refused_by.is_none());
+    // A host whose containers answer has a fault of its own.
+    let is_silent = |it: &&MemberInfo| context.count_survivors(it.member.id) == 0;
+    let silent: Vec<_> = hung.iter().copied().filter(is_silent).collect();
+    let hanging = hung_warning(&silent).filter(|_| refused_by.is_none());
     let shut_down = shutdowns::list(db, members).await.unwrap_or_default();
     let vanished: Vec<_> = down
         .iter()
         .copied()
-        .filter(|it| {
-            !shut_down.contains_key(&it.member.id) && context.count_survivors(it.member.id) == 0
-        })
+        .filter(|it| !shut_down.contains_key(&it.member.id) && is_silent(it))
         .collect();
     let unreached = [replaced_warning(&replaced), hanging, explain_down(&vanished).await];
     Reach {
@@ -282,7 +283,7 @@ async fn explain_down(hosts: &[&MemberInfo]) -> Option<Finding> {
             )
         } else {
             let what = format!(
-                "{} cannot be reached and may be switched off or disconnected",
+                "{} cannot be reached and may be switched off or disconnected. Otherwise, check that netnode runs there",
                 describe_hosts(hosts)
             );
             warning(Cause::Down, what)
