@@ -185,8 +185,10 @@ mod tests {
         State::load(&path).change(|all| all.networks.insert("d1".into(), known.clone())).unwrap();
         assert_eq!(State::load(&path).network("d1"), Some(known));
         fs::write(&path, "{").unwrap();
-        assert_eq!(State::load(&path).snapshot(), StoredState::default());
-        assert!(State::load(&path).loss.unwrap().what.contains("docker.json"));
+        let damaged = State::load(&path);
+        assert_eq!(damaged.snapshot(), StoredState::default());
+        assert!(damaged.loss.unwrap().what.contains("docker.json.damaged"));
+        assert_eq!(fs::read(folder.path().join("docker.json.damaged")).unwrap(), b"{");
     }
 
     #[test]

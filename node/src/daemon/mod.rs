@@ -98,11 +98,6 @@ pub(crate) async fn run(
     let (commands, mut command_queue) = mpsc::channel(COMMAND_QUEUE_SIZE);
     let (stop, stopping) = watch::channel(false);
     let parts = start_components(&db, settings, docker).await?;
-    tasks::stateless(
-        "the probes of failed hosts' containers",
-        &parts,
-        crate::diagnose::survivors::follow,
-    );
     start_monitors(&db, &parts, settings.timings().monitor_period);
     let control = Control::new(parts.clone(), &settings.state_dir, commands, stopping.clone());
     let servers = serve(socket, metrics, &control, &stopping);
@@ -164,6 +159,7 @@ fn start_monitors(db: &NetDb, parts: &Context, period: Duration) {
     tasks::stateless("the health check server", parts, |it| {
         control::health::serve(it.services, it.endpoints)
     });
+    tasks::stateless("the survivor prober", parts, crate::diagnose::survivors::follow);
     tasks::stateless("the duplicate detector", db, move |db| duplicates::watch(db, period));
     tasks::stateless("the connectivity test server", db, back::serve);
     tasks::stateless("the diagnosis server", parts, |it| remote::serve(it.db, it.endpoints));

@@ -32,7 +32,7 @@ const EVICTIONS: [&str; 3] = ["authority create", "authority import", "authority
 const WIREGUARD: [&str; 3] = ["wireguard on", "device add", "device rm"];
 
 /// A command line for each command, in an order that works.
-const COMMAND_LINES: [&str; 67] = [
+const COMMAND_LINES: [&str; 68] = [
     "status",
     "version",
     "members",
@@ -99,6 +99,7 @@ const COMMAND_LINES: [&str; 67] = [
     "top --once --interval 1",
     "scope detach blue",
     "ipam reclaim --yes gone",
+    "node rm --yes gone",
     "leave --yes",
 ];
 

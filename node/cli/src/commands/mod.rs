@@ -49,6 +49,7 @@ use crate::{
         Command, Config, Format,
         dns::Dns,
         evict::Host,
+        ipam::Ipam,
         lb::Lb,
         table::{LifetimeArg, Table},
     },
@@ -115,9 +116,7 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
         Command::Complete { network, json } => {
             scope::complete(client, io, &network, json.json).await
         }
-        Command::Node { command: Host::Rm(hosts) } => {
-            ipam::run(crate::args::ipam::Ipam::Reclaim(hosts), client, io).await
-        }
+        Command::Node { command: Host::Rm(it) } => ipam::run(Ipam::Reclaim(it), client, io).await,
         Command::Node { command: Host::Eviction(command) } => {
             evict::node(command, client, io).await
         }
