@@ -221,7 +221,7 @@ const CAUSES = {
 };
 const namesOf = (ids) => ids.map((id) => hostOf(id).name).sort(collator.compare);
 
-const isSilent = (host) => host.is_silent || host.state === 'suspect' || host.state === 'restarting';
+const isSilent = (host) => !host.is_shut_down && (host.is_silent || host.state === 'suspect' || host.state === 'restarting');
 
 function titled(problem) {
   const names = namesOf(problem.hosts);
@@ -245,7 +245,7 @@ function problems() {
   const clashing = cluster.services.filter(({ state }) => state.state === 'conflict');
   add(clashing, 'service', 'A conflict affects', { is_fault: true, commands, lines: clashing.slice(0, 3).map(({ state }) => ({ what: state.why })) });
   add(cluster.services.filter((it) => !it.all), 'service', 'There is no backend for', { commands });
-  add(cluster.hosts.filter((it) => isSilent(it) && !it.is_shut_down), 'host', 'No report from', { lines: [{ what: 'netnode on that host is stopped, is unreachable from this host, or is an older release' }] });
+  add(cluster.hosts.filter(isSilent), 'host', 'No report from', { lines: [{ what: 'netnode on that host is stopped, is unreachable from this host, or is an older release' }] });
   return all;
 }
 
