@@ -147,10 +147,11 @@ pub(super) fn findings(daemon: &Daemon) -> Vec<Finding> {
     daemon.ask(daemon.client.doctor()).unwrap().findings
 }
 
+/// The lab's routers don't lead to this machine's DNS resolver, which `doctor` rightly reports.
 pub(super) fn until_well(daemon: &Daemon) {
     until("doctor finds no fault", || {
-        let faults: Vec<_> =
-            findings(daemon).into_iter().filter(|finding| finding.is_fault).collect();
+        let mut faults = findings(daemon);
+        faults.retain(|it| it.is_fault && !it.what.contains("upstream resolver"));
         println!("{}: {faults:?}", daemon.name);
         faults.is_empty()
     });
