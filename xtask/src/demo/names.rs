@@ -74,7 +74,7 @@ pub(super) async fn show(
     names.begin(report).await?;
     names = names.detached(report).await?;
     names = names.drained(report).await?;
-    names = names.host_killed(report).await?;
+    names = names.host_killed(hosts, report).await?;
     let Names { client, sandboxes, .. } = names;
     Ok(Served { client, sandboxes })
 }
@@ -224,19 +224,23 @@ impl Names<'_> {
         Ok(seen.saturating_duration_since(began.map_err(Into::into)?))
     }
 
-    async fn host_killed(mut self, report: &mut Report) -> Result<Self> {
+    async fn host_killed(mut self, hosts: &Hosts, report: &mut Report) -> Result<Self> {
         let place = BACKEND_HOSTS.get(KILLED).copied().context("there is this backend")?;
+        let host = hosts.hosts.get(place).context("there is this host")?;
         let (left, all) = (self.but(Some(KILLED)), self.but(None));
         let node = self.cluster.nodes.get_mut(place).context("there is this node")?;
         let name = node.name().to_owned();
         let began = Instant::now();
+        // A container that still answers would stay in DNS.
+        by_hand(&host.namespace, "ip link set eth0 down")?;
         node.kill()?;
         let gone = self.asker.wait(BACKENDS, move |found| found == left)?;
-        report.took(&format!("kill -9 of netnode on {name}: its backend leaves DNS"), gone - began);
+        report.took(&format!("{name} dies: its backend leaves DNS"), gone - began);
         self.all_but(Some(KILLED), "the backends on running hosts", report)?;
         let asker = self.asker;
         let node = self.cluster.nodes.get_mut(place).context("there is this node")?;
         let began = Instant::now();
+        by_hand(&host.namespace, "ip link set eth0 up")?;
         let start = node.start();
         let (asker, back, started) =
             asker.wait_during(BACKENDS, move |found| found == all, start).await?;
