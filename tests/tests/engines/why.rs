@@ -299,8 +299,8 @@ async fn a_blocked_docker_port_is_a_fault(machine: &Machine, node: &Node) {
 }
 
 #[tokio::test]
-async fn a_changed_resolver_and_a_default_bridge_without_an_address_are_named() {
-    let test = "a_changed_resolver_and_a_default_bridge_without_an_address_are_named";
+async fn a_changed_resolver_and_a_bridge_without_an_address_are_named_on_docker_28() {
+    let test = "a_changed_resolver_and_a_bridge_without_an_address_are_named_on_docker_28";
     let Some(mut engines) = Engines::start_on(test, &[Some(Debian::Forky)]).await.unwrap() else {
         return;
     };
