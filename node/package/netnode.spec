@@ -50,7 +50,7 @@ fi
 if [ "$1" -eq 0 ]; then
 	systemctl --quiet disable netnode.service || true
 	if [ -d /run/systemd/system ]; then
-		systemctl stop netnode.service || true
+		systemctl stop netnode.service netnode-docker.socket || true
 	fi
 	netnode cleanup || true
 fi

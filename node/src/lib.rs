@@ -17,6 +17,7 @@
 //! | `dns` | the DNS driver, and its servers inside sandboxes |
 //! | `policies` | the gaps in network policies, and the connections that hosts record for them |
 //! | `devices` | laptops and phones that reach a network through WireGuard |
+//! | `discovery` | the labelled containers of all hosts, for the read-only Docker API |
 //! | `diagnose` | `doctor` and `why` |
 //! | `control` | the control API and the dashboard |
 //! | `daemon` | startup, signals, reload and shutdown, and the commands `init` and `join` |
@@ -37,6 +38,7 @@ mod daemon;
 pub mod dataplane;
 mod devices;
 mod diagnose;
+mod discovery;
 mod dns;
 mod endpoints;
 mod ipam;
@@ -266,6 +268,8 @@ fn docker_plugin(settings: &settings::Settings) -> Option<netnode_docker::Config
         cleanup_period: settings.timings().docker_cleanup_period,
         notes: netnode_docker::Notes::default(),
         inventory: netnode_docker::Inventory::default(),
+        api: discovery::path_beside(&settings.socket),
+        listing: netnode_docker::discovery::SharedListing::default(),
         check_rules: endpoints::policy_labels::check_rules,
     })
 }

@@ -208,6 +208,8 @@ fn lay_out(shell: &Shell, arch: Arch, programs: &Binaries, generators: &Binaries
     shell.run(Command::new("gzip").args(["-9", "--no-name", "--recursive"]).arg(&pages))?;
     for (file, folder) in [
         ("node/package/netnode.service", "usr/lib/systemd/system"),
+        ("node/package/netnode-docker.service", "usr/lib/systemd/system"),
+        ("node/package/netnode-docker.socket", "usr/lib/systemd/system"),
         ("node/package/monitoring/alerts.yml", "usr/share/doc/netnode/monitoring"),
         ("node/package/monitoring/grafana.json", "usr/share/doc/netnode/monitoring"),
         ("README.md", "usr/share/doc/netnode"),

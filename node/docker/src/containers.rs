@@ -33,13 +33,11 @@ impl Plugin {
         {
             tracing::debug!(container = id, %error, "failed to register a container's name before it started");
         }
-        let inspected = self.inspect_container(id).await;
+        let inspected = self.inspect_container(id, pending).await;
+        env.listing.mark_inspected(id);
         let task = format!("read the names and labels of container {}", id.get(..12).unwrap_or(id));
         env.notes.record_attempt(&task, inspected.as_ref().err());
-        let Some((container, mut endpoints)) = inspected? else { return Ok(()) };
-        let now = SystemTime::now();
-        let stops = [StopPeriod::from_signals(&pending.signals, &container), env.state.stop(id)];
-        let stop = stops.into_iter().flatten().find(|stop| stop.is_in_progress(&container, now));
+        let Some((container, mut endpoints, stop)) = inspected? else { return Ok(()) };
         let health = if stop.is_some() { Health::Unhealthy } else { health(&container) };
         let labels = &container.config.labels;
         let LabelPolicy { policy, mistakes } = policies.label_policy(env, id, labels).await;
@@ -53,7 +51,7 @@ impl Plugin {
             synced = attached.record_err("failed to apply the policy labels", applied).and(synced);
         }
         if let Some(stop) = stop {
-            remember_stop(env, id, stop, now);
+            remember_stop(env, id, stop, SystemTime::now());
         }
         let name = container.name.trim_start_matches('/');
         let mut notes = label_notes(name, labels);
@@ -82,19 +80,27 @@ impl Plugin {
         synced
     }
 
-    /// Updates a container's entry in the inventory. Returns the container if it has endpoints.
+    /// Updates a container's entries in the inventory and the listing. If the container has endpoints, returns it with
+    /// those endpoints and any stop that is in progress.
     async fn inspect_container(
         &self,
         id: &str,
-    ) -> Result<Option<(Container, Vec<ContainerEndpoint>)>> {
-        let Some(container) = if_found(self.env.engine.container(id).await)? else {
-            self.env.inventory.put(id, None);
+        pending: &PendingEvents,
+    ) -> Result<Option<(Container, Vec<ContainerEndpoint>, Option<StopPeriod>)>> {
+        let env = &self.env;
+        let Some(container) = if_found(env.engine.container(id).await)? else {
+            env.inventory.put(id, None);
+            env.listing.put(id, None);
             self.policies.forget(id);
             return Ok(None);
         };
-        self.env.inventory.put(id, Some(container_info(&self.env, &container).await?));
-        let endpoints = endpoints(&self.env, &container).await?;
-        Ok((!endpoints.is_empty()).then_some((container, endpoints)))
+        let now = SystemTime::now();
+        let stops = [StopPeriod::from_signals(&pending.signals, &container), env.state.stop(id)];
+        let stop = stops.into_iter().flatten().find(|stop| stop.is_in_progress(&container, now));
+        env.listing.put(id, Some(env.to_listed(&container, stop.is_some())));
+        env.inventory.put(id, Some(container_info(env, &container).await?));
+        let endpoints = endpoints(env, &container).await?;
+        Ok((!endpoints.is_empty()).then_some((container, endpoints, stop)))
     }
 
     /// Sets the health and the names of an endpoint.

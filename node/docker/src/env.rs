@@ -1,6 +1,6 @@
 //! The resources that all components of the plugin borrow.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use netnode_api::client::{Client, ClientError};
 use tokio::{
@@ -8,7 +8,13 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::{CheckRules, Config, Inventory, Notes, engine::Engine, error::Result, state::State};
+use crate::{
+    CheckRules, Config, Inventory, Notes,
+    discovery::{LocalContainer, SharedListing},
+    engine::{Container, Engine},
+    error::Result,
+    state::State,
+};
 
 /// The time allowed for netnode to open its control socket. Docker itself times out after 30 s.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -25,6 +31,9 @@ pub(crate) struct Env {
     pub(crate) state: State,
     pub(crate) notes: Notes,
     pub(crate) inventory: Inventory,
+    pub(crate) listing: SharedListing,
+    /// The socket of the read-only Docker API.
+    api: PathBuf,
     /// Notified when Docker's or the cluster's networks may have changed.
     pub(crate) networks_changed: Notify,
     /// Notified when the containers of a service may have changed.
@@ -50,10 +59,19 @@ impl Env {
             state: State::load(&config.state),
             notes: config.notes,
             inventory: config.inventory,
+            listing: config.listing,
+            api: config.api,
             networks_changed: Notify::new(),
             containers_changed: Notify::new(),
             identity: OnceCell::new(),
         }
+    }
+
+    /// Builds a container's entry in the listing.
+    pub(crate) fn to_listed(&self, container: &Container, is_stopping: bool) -> LocalContainer {
+        LocalContainer::new(container, &self.api, is_stopping, |id| {
+            self.state.network(id).is_some()
+        })
     }
 
     /// Returns the local node's identity, waiting for the daemon if necessary. The plugin starts before the

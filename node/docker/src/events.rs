@@ -16,7 +16,7 @@ use tokio::{
 use crate::{
     Plugin,
     containers::container_info,
-    engine::{Actor, ContainerSummary, EngineError, Event, Events},
+    engine::{Actor, EngineError, Event, Events},
     env::Env,
     error::{CallError, Result, if_found, ignore_not_found},
     health::STOP_TIMEOUT,
@@ -64,6 +64,7 @@ impl Plugin {
                         () = follow_services(&self.env, &self.policies, &self.publisher) => {}
                     }
                     self.env.inventory.set_connected(false);
+                    self.env.listing.clear();
                     self.env.notes.clear();
                     self.env.engine.record_disconnect();
                 }
@@ -155,8 +156,9 @@ fn handle_event(env: &Env, event: Event, queue: &mut SyncQueue) {
                 env.containers_changed.notify_one();
             }
             // Sync on `start` too. If a container was starting when the event stream opened, both the
-            // stream's `connect` events and the list of running containers miss it.
-            if action == "start" || action == "destroy" {
+            // stream's `connect` events and the list of running containers miss it. A container in
+            // another container's network namespace has no `connect` and `disconnect` events.
+            if action != "create" {
                 queue.enqueue(event.actor.id, PendingEvents::default());
             }
         }
@@ -177,7 +179,11 @@ fn inspect_task(env: Arc<Env>, actor: Actor) -> impl Future<Output = TaskResult>
         env.inventory.record_created(&id, spec.service);
     }
     async move {
-        let describe = async { container_info(&env, &env.engine.container(&id).await?).await };
+        let describe = async {
+            let container = env.engine.container(&id).await?;
+            env.listing.add(&id, env.to_listed(&container, false));
+            container_info(&env, &container).await
+        };
         let log =
             |error| tracing::debug!(container = id, %error, "failed to inspect a new container");
         let described = panics::catch(&id, describe).await.ok();
@@ -206,14 +212,9 @@ async fn resync_all(env: Arc<Env>) -> TaskResult {
     let log = |error| tracing::debug!(%error, "failed to list Docker's containers");
     let list = || async { env.engine.containers().await.map_err(log) };
     let all = retry::until_ok(RECONNECT_DELAY, list).await;
-    let has_service = |container: &ContainerSummary| {
-        names::service_spec(container.name(), &container.labels).is_some()
-    };
-    let (running, stopped): (Vec<_>, Vec<_>) =
-        all.into_iter().partition(ContainerSummary::is_running);
-    let mut wanted =
-        env.inventory.begin_resync(&running.into_iter().map(|container| container.id).collect());
-    wanted.extend(stopped.into_iter().filter(has_service).map(|container| container.id));
+    let running = all.iter().filter(|it| it.is_running()).map(|it| it.id.clone());
+    let mut wanted = env.inventory.begin_resync(&running.collect());
+    wanted.extend(env.listing.begin_resync(all.into_iter().map(|it| it.id).collect()));
     TaskResult::NeedsSync(wanted.into_iter().map(|id| (id, PendingEvents::default())).collect())
 }
 

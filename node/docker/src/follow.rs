@@ -72,7 +72,7 @@ async fn merge_networks(env: &Env) -> Result<bool> {
     for (id, known) in env.state.snapshot().networks {
         // The network can't be removed before its container has moved.
         if let Some(network) = known.predecessor
-            && env.node.endpoints().await?.iter().all(|it| it.network != network)
+            && env.node.endpoints().await?.iter().all(|it| !merge::is_user(it, &network))
         {
             release_claim(env, &network).await?;
             env.state.change(|all| all.networks.get_mut(&id).map(|it| it.predecessor.take()))?;
@@ -86,6 +86,9 @@ async fn reconcile_networks(env: &Env, registry: &Registry) -> Result<Vec<String
     let mut failed = Vec::new();
     for _ in 0..MAX_ROUNDS {
         let engine = env.engine.networks().await?;
+        env.listing.set_networks(&engine, |id| {
+            env.state.network(id).filter(|known| !known.is_local())?.network
+        });
         let (cluster, claims) = (env.node.networks().await?, claims(env).await?);
         let own = &env.local_node().await?.id;
         let stored = env.state.change(|all| {

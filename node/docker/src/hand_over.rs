@@ -22,6 +22,8 @@ use crate::{
 
 /// The network namespace of the host itself.
 pub(crate) const HOST_NETNS: &str = "host";
+/// The start of the names of the endpoints that netnode creates for a host itself.
+pub(crate) const HOST_ENDPOINT_PREFIX: &str = "host-";
 /// The time that Docker has after `Join` to bring the interface up. Each request to netnode waits for up to
 /// 10 s.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_mins(1);

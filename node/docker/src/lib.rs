@@ -28,6 +28,7 @@
 //! | `names`, `ports`, `health`, `volumes`, `policy_labels` | interpreting a container's labels and state |
 //! | `review`, `usage` | tracking which hosts use a service, and removing unused services |
 //! | `inventory` | container data for netnode's DNS server and port publishing |
+//! | `discovery` | the contents of the read-only Docker API that shows the containers of all hosts |
 //! | `notes`, `deploy_labels`, `differences`, `lookup` | diagnostics |
 //! | `error`, `retry`, `panics` | handling failures |
 //!
@@ -45,6 +46,7 @@ mod container_endpoint;
 mod containers;
 mod deploy_labels;
 mod differences;
+pub mod discovery;
 mod driver;
 mod engine;
 mod env;
@@ -108,6 +110,7 @@ pub use inventory::{DockerPort, Index, Inventory, Resolution, Resolver};
 pub use keys::KEY;
 pub use leave::remove_networks;
 pub use lookup::{FoundContainer, find_container, publishing_containers, running_containers};
+pub use networks::PROVISIONAL_PREFIX;
 pub use notes::{Note, Notes};
 pub use policy_labels::{CheckRules, ignored_network_labels};
 use protocol::read;
@@ -142,6 +145,10 @@ pub struct Config {
     pub notes: Notes,
     /// Receives the names, networks and ports of local containers.
     pub inventory: Inventory,
+    /// The socket of the read-only Docker API. A container that mounts it becomes a reader.
+    pub api: PathBuf,
+    /// Receives all local containers and networks, for that API.
+    pub listing: discovery::SharedListing,
     /// Validates policy rules, whose syntax the daemon defines.
     pub check_rules: CheckRules,
 }
@@ -162,6 +169,7 @@ impl Config {
 pub async fn run(config: Config) -> Infallible {
     // An earlier run may have ended while it was connected to Docker.
     config.inventory.set_connected(false);
+    config.listing.clear();
     config.notes.clear();
     let socket = bind_with_retry(&config.plugin, &config.notes).await;
     let plugin = Arc::new(Plugin::new(&config));

@@ -3,9 +3,18 @@
 //! Containers get new addresses on the older network, and programs such as nginx resolve a name only once. Containers
 //! that can reach each other therefore switch together, when none of them is running.
 
-use netnode_api::networks::{Network, Resource};
+use netnode_api::{
+    endpoints::Endpoint,
+    networks::{Network, Resource},
+};
 
-use crate::{env::Env, error::Result, networks::MANAGED_LABEL, state::StoredNetwork};
+use crate::{
+    env::Env,
+    error::Result,
+    hand_over::{HOST_ENDPOINT_PREFIX, HOST_NETNS},
+    networks::MANAGED_LABEL,
+    state::StoredNetwork,
+};
 
 /// Records the successor of each network, and switches the networks on which no container can lose a peer. Returns whether
 /// any network has switched.
@@ -23,9 +32,10 @@ pub(crate) async fn switch_where_safe(env: &Env) -> Result<bool> {
         })?;
         if successor.is_some() {
             let endpoints = env.node.all_endpoints().await?.endpoints.into_iter();
-            let is_alone =
-                endpoints.filter(|it| Some(&it.endpoint.network) == known.network.as_ref()).count()
-                    == 1;
+            let is_alone = endpoints
+                .filter(|it| known.network.as_ref().is_some_and(|on| is_user(&it.endpoint, on)))
+                .count()
+                == 1;
             has_switched |= switch(env, &id, is_alone).await?;
         }
     }
@@ -39,7 +49,7 @@ pub(crate) async fn switch(env: &Env, id: &str, may_run: bool) -> Result<bool> {
     else {
         return Ok(false);
     };
-    if !may_run && env.node.endpoints().await?.iter().any(|it| it.network == network) {
+    if !may_run && env.node.endpoints().await?.iter().any(|it| is_user(it, &network)) {
         return Ok(false);
     }
     tracing::info!(network, "switching to the older network with the same name");
@@ -51,6 +61,12 @@ pub(crate) async fn switch(env: &Env, id: &str, may_run: bool) -> Result<bool> {
     })?;
     env.networks_changed.notify_one();
     Ok(true)
+}
+
+/// Whether an endpoint keeps a network in use. A host's own endpoint doesn't, because it ends with the network.
+pub(crate) fn is_user(endpoint: &Endpoint, network: &str) -> bool {
+    let is_hosts = endpoint.netns == HOST_NETNS && endpoint.name.starts_with(HOST_ENDPOINT_PREFIX);
+    endpoint.network == network && !is_hosts
 }
 
 fn find_successor(known: &StoredNetwork, all: &[Network]) -> Option<String> {

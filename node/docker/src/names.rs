@@ -6,8 +6,8 @@ use netnode_api::endpoints::{MAX_ALIASES, check_alias};
 
 use crate::{notes::Note, policy_labels::intended_label};
 
-const COMPOSE_PROJECT: &str = "com.docker.compose.project";
-const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+pub(crate) const COMPOSE_PROJECT: &str = "com.docker.compose.project";
+pub(crate) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// True for `docker compose run` containers, which are not backends. This label also identifies Compose
 /// containers, because the two labels above can be inherited from an image that Compose built.
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
@@ -23,8 +23,17 @@ const VOLUMES_LABEL_VALUES: [&str; 2] = ["per-host", "shared"];
 /// The labels with a container's ingress and egress rules.
 pub(crate) const ALLOW_LABEL: &str = "netnode.allow";
 pub(crate) const EGRESS_LABEL: &str = "netnode.egress";
-pub(crate) const KNOWN_LABELS: [&str; 6] =
-    [ALLOW_LABEL, EGRESS_LABEL, PREFER_LOCAL_LABEL, PUBLISH_LABEL, SERVICE_LABEL, VOLUMES_LABEL];
+/// The label that lists the networks on which a container discovers the containers of other hosts.
+pub(crate) const DISCOVER_LABEL: &str = "netnode.discover";
+pub(crate) const KNOWN_LABELS: [&str; 7] = [
+    ALLOW_LABEL,
+    DISCOVER_LABEL,
+    EGRESS_LABEL,
+    PREFER_LOCAL_LABEL,
+    PUBLISH_LABEL,
+    SERVICE_LABEL,
+    VOLUMES_LABEL,
+];
 
 /// The maximum lengths of a netnode name and of a DNS label.
 const MAX_NAME: usize = 64;

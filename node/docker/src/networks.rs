@@ -21,7 +21,7 @@ pub(crate) const MACVLAN: &str = "macvlan";
 /// Marks networks and services that the plugin created, and removes when no Docker host uses them.
 pub(crate) const MANAGED_LABEL: &str = netnode_api::networks::DOCKER_LABEL;
 /// The name prefix of networks that reserve a subnet until Docker reveals the real name.
-pub(crate) const PROVISIONAL_PREFIX: &str = "docker-subnet-";
+pub const PROVISIONAL_PREFIX: &str = "docker-subnet-";
 /// The address spaces of Docker's built-in IPAM driver.
 const DOCKER_ADDRESS_SPACES: [&str; 2] = ["LocalDefault", "GlobalDefault"];
 /// The IPAM driver with which Docker allocates no addresses.

@@ -78,6 +78,8 @@ fn host() -> (TempDir, Config) {
         cleanup_period: Duration::from_mins(1),
         notes: Notes::default(),
         inventory: Inventory::default(),
+        api: folder.path().join("docker.sock"),
+        listing: discovery::SharedListing::default(),
         check_rules: |_| panic!("injected"),
     };
     let network = state::StoredNetwork { network: Some("n1".into()), ..Default::default() };

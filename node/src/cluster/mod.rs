@@ -6,6 +6,7 @@ pub(crate) mod contacts;
 pub(crate) mod ipv6;
 pub(crate) mod locks;
 pub(crate) mod members;
+pub(crate) mod network_lists;
 pub(crate) mod own_writes;
 pub(crate) mod rpc;
 pub(crate) mod shutdowns;

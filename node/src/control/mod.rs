@@ -11,6 +11,7 @@ mod debug;
 mod devices;
 mod diff;
 mod dns;
+pub(crate) mod docker_api;
 mod drivers;
 mod endpoints;
 mod events;

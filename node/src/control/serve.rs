@@ -27,7 +27,7 @@ use netnode_api::{
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpListener, TcpStream, UnixStream},
+    net::{TcpListener, TcpStream, UnixListener, UnixStream},
     sync::watch as signal,
     task::{JoinHandle, JoinSet},
     time::{Instant, sleep, timeout, timeout_at},
@@ -83,6 +83,17 @@ impl Listen for ControlSocket {
     }
     async fn accept(&self) -> io::Result<UnixStream> {
         Ok(self.listener.accept().await?.0)
+    }
+}
+
+impl Listen for UnixListener {
+    const NAME: &str = "the read-only Docker socket";
+    type Stream = UnixStream;
+    fn caller(stream: &UnixStream) -> Option<Caller> {
+        Caller::of(stream)
+    }
+    async fn accept(&self) -> io::Result<UnixStream> {
+        Ok(Self::accept(self).await?.0)
     }
 }
 

@@ -38,7 +38,8 @@ const MAX_CLEANUP_PASSES: u32 = 40;
 /// Maximum number of endpoints detached concurrently.
 const MAX_CONCURRENT_DETACHES: usize = 32;
 /// The cluster-specific files in the state directory, which are deleted when the host leaves.
-const CLUSTER_FILES: [&str; 9] = [
+const CLUSTER_FILES: [&str; 10] = [
+    crate::discovery::FILE,
     ENDPOINTS_FILE,
     journal::FILE,
     "founder",

@@ -13,8 +13,9 @@ mod waiting;
 
 use std::{iter, path::Path, pin::pin, sync::Arc, time::Duration};
 
+use futures_util::future::OptionFuture;
 use netdb::{Farewell, MemberState, NetDb, OpenError, StopError};
-use netnode_api::node::Left;
+use netnode_api::{doctor::Cause, node::Left};
 use tokio::{
     net::TcpListener,
     signal::unix::{Signal, SignalKind, signal},
@@ -34,12 +35,13 @@ use crate::{
         doctor::{self, back, refused, remote},
         duplicates,
     },
+    discovery::{self, Discovery},
     dns::Dns,
     endpoints::Endpoints,
     ipam::{Handover, replace},
     networks::{Networks, scopes::Scopes},
     policies::Policies,
-    runtime::{systemd, tasks, watchdog},
+    runtime::{fallbacks::Fallback, systemd, tasks, watchdog},
     services::Services,
     settings::{self, MetricsAddress, Resolved, Settings, Sources},
     wireguard::{self, WireGuard},
@@ -55,6 +57,12 @@ const NO_CLUSTER_HINT: &str = "run `netnode init` to create a cluster, or `netno
 
 /// The hint shown when an essential task has failed.
 const FAILED_HINT: &str = "if the log shows no other cause, please report this as a bug";
+
+const SERVE_DOCKER_API: Fallback = Fallback::note(
+    Cause::Container,
+    "serve the read-only Docker socket",
+    "proxies cannot discover containers. Restart netnode",
+);
 
 /// The signals that netnode handles.
 pub(crate) struct Signals {
@@ -100,10 +108,17 @@ pub(crate) async fn run(
     let parts = start_components(&db, settings, docker).await?;
     start_monitors(&db, &parts, settings.timings().monitor_period);
     let control = Control::new(parts.clone(), &settings.state_dir, commands, stopping.clone());
-    let servers = serve(socket, metrics, &control, &stopping);
+    let mut servers = serve(socket, metrics, &control, &stopping);
+    servers.extend(serve_docker_api(&parts, &stopping));
     let log = tasks::stateless("the event logger", &db, events::log);
     let status = announce_ready(&db, settings);
-    let mut live = LiveSettings { sources, resolved, logging, db: db.clone() };
+    let mut live = LiveSettings {
+        sources,
+        resolved,
+        logging,
+        db: db.clone(),
+        endpoints: parts.endpoints.clone(),
+    };
     let mut watchdog = pin!(watchdog::run(Some(&db)));
     supervise_store(&db);
     let end = loop {
@@ -137,7 +152,7 @@ pub(crate) async fn run(
         }
     };
     systemd::notify_stopping();
-    let result = stop_node(&db, &parts.dns, &end, &mut signals, &stop, servers).await;
+    let result = stop_node(&parts, &end, &mut signals, &stop, servers).await;
     if end != ExitReason::Left {
         control.save_events().await;
     }
@@ -187,6 +202,10 @@ async fn start_components(
     let services = services
         .map_err(|error| Failure::new(format!("failed to initialise services: {error}")))?;
     replace::resume(db, networks.ipam(), state_dir);
+    let discovery_failure =
+        |error| Failure::new(format!("failed to initialise the read-only Docker API: {error}"));
+    let publisher =
+        discovery::Publisher::restore(db, state_dir).await.map_err(discovery_failure)?;
     let further = wireguard.further.clone();
     let endpoints = Endpoints::start(db, &networks, &services, &scopes, settings, further).await;
     let endpoints = endpoints
@@ -199,6 +218,10 @@ async fn start_components(
     let dns = Dns::start(db, &networks, &endpoints, settings, inventory.clone());
     let dns =
         dns.map_err(|error| Failure::new(format!("failed to start the DNS server: {error}")))?;
+    let discovery = docker
+        .as_ref()
+        .map(|it| Discovery::start(db, publisher, (&networks, &endpoints), it, state_dir));
+    let discovery = OptionFuture::from(discovery).await.transpose().map_err(discovery_failure)?;
     let policies = Policies::start(db, (&networks, &endpoints, &dns), inventory, state_dir).await;
     let devices = Devices::start(&networks, &endpoints, settings).map_err(Failure::new)?;
     let contacts = Contacts::start(db, state_dir, settings.timings().monitor_period * 2);
@@ -216,6 +239,7 @@ async fn start_components(
         wireguard,
         contacts,
         docker,
+        discovery,
         plugin_warnings: WarningStore::default(),
     })
 }
@@ -312,6 +336,28 @@ fn serve(
     iter::once(api).chain(metrics).collect()
 }
 
+/// Starts the server of the read-only Docker API, if its socket is open.
+fn serve_docker_api(parts: &Context, stopping: &watch::Receiver<bool>) -> Option<Server> {
+    let discovery = parts.discovery.as_ref()?;
+    let listener = SERVE_DOCKER_API.check(discovery.socket.as_ref().ok()?.listen())?;
+    let router = control::docker_api::router(discovery, parts.db.name().as_str(), stopping);
+    Some(Server::start(listener, router, stopping.clone()))
+}
+
+/// Keeps the socket of the read-only Docker API open for the next process, if a container may have mounted it.
+async fn hand_over_docker_api(parts: &Context) {
+    let Some((docker, discovery)) = parts.docker.as_ref().zip(parts.discovery.as_ref()) else {
+        return;
+    };
+    let listing = docker.listing.subscribe().borrow().clone();
+    let is_used = !listing.is_complete() || listing.readers().next().is_some();
+    if let Some(socket) = discovery.socket.clone().ok().filter(|_| is_used)
+        && let Err(error) = tasks::blocking(move || socket.hand_over()).await
+    {
+        tracing::warn!(%error, "failed to keep the read-only Docker socket open; restart the containers that mount it");
+    }
+}
+
 async fn reload(
     live: &mut LiveSettings,
     status: &str,
@@ -324,17 +370,18 @@ async fn reload(
 
 /// Stops the node before the API servers, so that slow clients do not delay the notification of peers.
 async fn stop_node(
-    db: &NetDb,
-    dns: &Dns,
+    parts: &Context,
     end: &ExitReason,
     signals: &mut Signals,
     stop: &watch::Sender<bool>,
     servers: Vec<Server>,
 ) -> Result<(), Failure> {
+    let Context { db, dns, .. } = parts;
     let orderly = async {
         let stopped = match end {
             ExitReason::Signalled | ExitReason::Failed(_) => {
                 dns.hand_over().await;
+                hand_over_docker_api(parts).await;
                 if matches!(end, ExitReason::Signalled) {
                     crate::cluster::shutdowns::record(db).await;
                 }

@@ -8,6 +8,7 @@ use netnode_api::{
 
 use crate::{
     daemon::logging::Logging,
+    endpoints::Endpoints,
     settings::{
         Resolved, Settings, Sources,
         table::{SETTINGS, Setting},
@@ -20,6 +21,7 @@ pub(super) struct LiveSettings {
     pub(super) resolved: Resolved,
     pub(super) logging: Logging,
     pub(super) db: NetDb,
+    pub(super) endpoints: Endpoints,
 }
 
 impl LiveSettings {
@@ -42,6 +44,7 @@ impl LiveSettings {
         if settings.log_level != before.log_level {
             self.logging.set_level(&settings.log_level);
         }
+        self.endpoints.host_access.set(&settings.host_access);
         let live = SETTINGS.iter().filter(|setting| setting.live).map(|setting| setting.name);
         self.resolved.take(settings, &wanted, &live.collect::<Vec<_>>());
         for Change { setting, from, to } in &reloaded.changed {

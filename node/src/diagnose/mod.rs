@@ -18,8 +18,9 @@ use netnode_docker::FoundContainer;
 
 pub(crate) use self::doctor::{plugin_warnings::WarningStore, sync::Unsynced};
 use crate::{
-    cluster::contacts::Contacts, devices::Devices, dns::Dns, endpoints::Endpoints,
-    networks::Networks, policies::Policies, services::Services, wireguard::WireGuard,
+    cluster::contacts::Contacts, devices::Devices, discovery::Discovery, dns::Dns,
+    endpoints::Endpoints, networks::Networks, policies::Policies, services::Services,
+    wireguard::WireGuard,
 };
 
 /// Handles to the daemon's components, which diagnoses examine and API handlers use.
@@ -39,6 +40,8 @@ pub(crate) struct Context {
     pub(crate) has_had_default_route: Arc<AtomicBool>,
     /// The Docker plugin's configuration, if the plugin is enabled.
     pub(crate) docker: Option<netnode_docker::Config>,
+    /// Present if the Docker plugin is enabled.
+    pub(crate) discovery: Option<Discovery>,
     pub(crate) plugin_warnings: WarningStore,
 }
 

@@ -5,11 +5,11 @@
 //! | `access` | applies egress rules to queries |
 //! | `docker` | lookups for Docker containers, which may also be on Docker's own networks |
 //! | `follow` | the task that applies changes to rows, networks and sandboxes |
-//! | `handover` | keeps sockets open across a restart |
 //! | `hostnames` | the host names of sandboxes |
 //! | `lookups` | the queries that `policy denied` and `policy suggest` show |
 //! | `podman` | the names on Podman's own networks |
 //! | `query` | diagnostic lookups on behalf of a sandbox |
+//! | `resolved` | the host's own lookups through systemd-resolved |
 //! | `servers` | starts and stops the server of each sandbox, and reports failures |
 //! | `store` | the records of all networks, and each sandbox's view of them |
 //! | `upstreams` | upstream resolvers |
@@ -20,11 +20,11 @@
 mod access;
 mod docker;
 mod follow;
-mod handover;
 mod hostnames;
 mod lookups;
 mod podman;
 mod query;
+mod resolved;
 mod servers;
 mod store;
 mod upstreams;
@@ -152,6 +152,10 @@ impl Dns {
             sync_tasks: BTreeMap::new(),
             stop_requests,
         };
+        let handles = (Arc::clone(&settings), endpoints.watch());
+        tasks::stateless("the systemd-resolved client", &handles, |(it, state)| {
+            resolved::follow(it, state)
+        });
         // The task applies only changes, so a restart would miss the rest of the interrupted update.
         tasks::exit_on_panic("the DNS driver", update_task.run());
         Ok(Self { settings, store, forwarder, sandboxes: endpoints.sandboxes(), statuses, stop })

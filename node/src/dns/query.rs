@@ -59,7 +59,7 @@ impl Dns {
         }
         let answered = client.look_up(name, kind).await?;
         let asked = name.trim_end_matches('.').to_ascii_lowercase();
-        let parts = names.with_scope(|scope| {
+        let parts = names.with_scope(Some(&asked), |scope| {
             let is_own = scope.hostname.is_some_and(|own| own.is(&asked, scope.view.domain));
             match scope.resolve(&asked) {
                 Resolution::Cluster(name) if !is_own => scope.view.parts(&name),

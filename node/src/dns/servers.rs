@@ -31,7 +31,6 @@ use tokio::{
 
 use super::{
     ServerStatuses, Settings,
-    handover::{self, SavedSockets},
     lookups::SandboxObserver,
     store::{NameStore, SandboxNames},
     worker::Worker,
@@ -41,6 +40,7 @@ use crate::{
     endpoints::Endpoints,
     runtime::{
         fallbacks::{self, Fallback},
+        handover::{self, SavedSockets},
         systemd, tasks,
     },
 };
@@ -55,6 +55,8 @@ const REDIRECT_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long sockets of an earlier process stay open for sandboxes that are not known yet.
 const SAVED_SOCKETS_TTL: Duration = Duration::from_mins(1);
 
+/// The start of the names under which the sockets are stored.
+const FD_PREFIX: &str = "names-";
 /// Maximum number of sandboxes whose sockets are opened concurrently. Each blocks a thread in the kernel.
 const MAX_CONCURRENT_OPENS: usize = 4;
 
@@ -190,7 +192,7 @@ impl Servers {
         worker: Worker,
         status_tx: watch::Sender<ServerStatuses>,
     ) -> Self {
-        let mut saved = systemd::take_stored_fds();
+        let mut saved = systemd::take_fds(|name| name.starts_with(FD_PREFIX));
         saved.extend(
             TAKE_SOCKETS.check(handover::take(&settings.handover_file)).unwrap_or_default(),
         );
@@ -415,7 +417,7 @@ pub(super) fn socket_opener(netns: Arc<Namespace>, access: watch::Receiver<Acces
 
 /// The name of a sandbox's sockets in the service manager's descriptor store.
 fn fd_store_name(namespace: NamespaceId) -> String {
-    format!("names-{:x}", namespace.seed())
+    format!("{FD_PREFIX}{:x}", namespace.seed())
 }
 
 /// Reuses inherited sockets, or opens new sockets and stores them with the service manager.

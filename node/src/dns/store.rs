@@ -18,6 +18,7 @@ use netnode_kernel::ENGINE_RESOLVER;
 use netnode_plan::{
     host::{
         dns::{self, Hostname, SearchList, Searches, Seat, View, Zone, Zones},
+        links::HOST,
         planner::Locals,
     },
     records::{self, NetworkId},
@@ -70,6 +71,8 @@ struct NameData {
     podman_networks: Vec<podman::Network>,
     /// The namespace paths of device gateways, which resolve external names even on internal networks.
     device_gateways: BTreeSet<String>,
+    /// The networks of `host_access`. Their short names would hide machines on the host's LAN.
+    host_access: BTreeSet<NetworkId>,
 }
 
 impl NameData {
@@ -96,8 +99,12 @@ impl NameStore {
 
     /// Records which of these sandboxes belong to a plugin or serve devices. `locals` are all their endpoints.
     pub(super) fn set_containers(&self, sandboxes: &BTreeSet<String>, locals: &Locals) {
-        let NameData { containers, dns_servers, podman_ids, device_gateways, .. } =
+        let NameData { containers, dns_servers, podman_ids, device_gateways, host_access, .. } =
             &mut *self.write();
+        if sandboxes.contains(HOST) {
+            *host_access =
+                locals.values().filter(|it| it.is_host_access()).map(|it| it.network).collect();
+        }
         for path in sandboxes {
             containers.remove(path);
             dns_servers.remove(path);
@@ -272,8 +279,8 @@ impl SandboxNames {
         *own = networks.into_iter().map(|id| (id, !own.contains(&(id, false)))).collect();
     }
 
-    /// Calls a function with the names that the sandbox can resolve.
-    pub(super) fn with_scope<T>(&self, look: impl FnOnce(Scope<'_>) -> T) -> T {
+    /// Calls a function with the networks on which the sandbox can resolve `name`, or on all networks if it is `None`.
+    pub(super) fn with_scope<T>(&self, name: Option<&str>, look: impl FnOnce(Scope<'_>) -> T) -> T {
         let (nameless, empty) = (Network::default(), Zone::default());
         let data = self.store.read();
         let synced = self.store.synced.borrow();
@@ -283,6 +290,13 @@ impl SandboxNames {
             container.zip(index.as_deref()).and_then(|(it, index)| it.find_description(index));
         let networks = self.networks();
         let mut own = Cow::Borrowed(networks.as_slice());
+        let is_qualified = |name: &str| {
+            name.strip_suffix(&self.settings.domain)
+                .is_some_and(|it| it.is_empty() || it.ends_with('.'))
+        };
+        if self.path == HOST && !name.is_none_or(is_qualified) {
+            own.to_mut().retain(|(id, _)| !data.host_access.contains(id));
+        }
         // An added network comes last until it is in sync, so that names in use keep resolving.
         let position = |(id, is_added): &(NetworkId, bool)| {
             (*is_added && !synced.contains(id), described.map(|described| described.rank(*id)))
@@ -371,13 +385,16 @@ impl Names for SandboxNames {
             Family::V6 => records::Family::V6,
         };
         let order = self.order.fetch_add(1, Ordering::Relaxed);
-        let found = self.with_scope(|scope| match (scope.resolve(name), scope.hostname) {
-            (Resolution::Addresses(all), _) => docker::write_rotated(&all, family, order, out),
-            (Resolution::Cluster(name), Some(own)) => {
-                own.addresses(&scope.view, (&name, family), order, out)
-            }
-            (Resolution::Cluster(name), None) => scope.view.addresses(&name, family, order, out),
-        });
+        let found =
+            self.with_scope(Some(name), |scope| match (scope.resolve(name), scope.hostname) {
+                (Resolution::Addresses(all), _) => docker::write_rotated(&all, family, order, out),
+                (Resolution::Cluster(name), Some(own)) => {
+                    own.addresses(&scope.view, (&name, family), order, out)
+                }
+                (Resolution::Cluster(name), None) => {
+                    scope.view.addresses(&name, family, order, out)
+                }
+            });
         let data = self.store.read();
         let podman = data.podman_container(&self.path).filter(|_| found == dns::Verdict::NotOurs);
         let found = match podman.and_then(|it| it.addresses(name)) {
@@ -401,7 +418,7 @@ impl Names for SandboxNames {
             out.extend_from_slice(names);
             return Verdict::Found;
         }
-        convert_verdict(self.with_scope(|scope| scope.view.pointers(address, out)))
+        convert_verdict(self.with_scope(None, |scope| scope.view.pointers(address, out)))
     }
 
     fn ttl(&self) -> u32 {
@@ -412,6 +429,7 @@ impl Names for SandboxNames {
         let data = self.store.read();
         self.networks().iter().any(|(id, _)| data.networks.get(id).is_none_or(|on| !on.internal))
             || data.device_gateways.contains(&self.path)
+            || (self.path == HOST && !data.host_access.is_empty())
             || data.podman_container(&self.path).is_some_and(podman::Container::may_forward)
     }
 
@@ -439,7 +457,7 @@ impl Names for SandboxNames {
     }
 
     fn prefers_engine(&self, name: &str, addresses: &[IpAddr]) -> bool {
-        self.with_scope(|scope| {
+        self.with_scope(Some(name), |scope| {
             scope.container.is_some_and(|it| it.prefers_engine(&scope.view, name, addresses))
         })
     }

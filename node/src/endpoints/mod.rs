@@ -16,7 +16,7 @@
 //!
 //! Further background tasks join the routing `mesh`, drain `backends`, `survey` the host's configuration and
 //! follow `docker_ports`. `routers` attaches the host to routed networks, and `device_gateways` attaches devices.
-//! `clashes` repairs duplicate allocations after a partition.
+//! `host_access` attaches the host to the overlays in that setting. `clashes` repairs duplicate allocations after a partition.
 
 mod access;
 mod addresses;
@@ -35,6 +35,7 @@ mod flows;
 mod forwarding;
 mod gate;
 mod gateway;
+mod host_access;
 mod mesh;
 mod moves;
 pub(crate) mod policy_labels;
@@ -103,6 +104,7 @@ pub(crate) struct Endpoints {
     gate: ChangeGate,
     gateway: Arc<Gateway>,
     routers: Arc<routers::Routers>,
+    pub(crate) host_access: host_access::HostAccess,
     pub(crate) planning: PlanningClient,
     pub(crate) addresses: Arc<Addresses>,
     pub(crate) rows: Arc<RowPublisher>,

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use netdb::Name;
 use netnode_plan::{
     host::{links::HOST, planner::State, routed::router_name},
-    records::{EndpointId, NetworkId},
+    records::{EndpointId, NetworkId, host_endpoint_name},
     tables::catalog::{Listed, Overlap},
 };
 use tokio::{
@@ -105,7 +105,7 @@ impl Endpoints {
             self.networks
                 .check_no_overlap((id, &listed.record), subnets)
                 .map_err(RoutedError::Overlap)?;
-            let name = Name::new(&format!("host-{}", self.db.id().short()))?;
+            let name = Name::new(&host_endpoint_name(self.db.id()))?;
             let request = AttachRequest::new(id.to_string(), name, HOST.into());
             let request = AttachRequest { interface: router_name(id), ..request };
             Box::pin(self.attach_to((id, listed.clone()), request)).await?;

@@ -15,7 +15,6 @@ use netdb::{Filter, Lifetime, Network, NodeId, OwnerState, Stopped, Table, Write
 use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::{
-        links::HOST,
         mesh,
         planner::{self, Local, Locals, OwnRow, State},
     },
@@ -108,15 +107,18 @@ impl RowPublisher {
         self.scopes.get(network).await
     }
 
-    /// The nodes that are up and have endpoints on a network. Routers don't count, because they are
+    /// The nodes that are up and have endpoints on a network. The hosts' own endpoints don't count, because they are
     /// removed with their network.
     pub(crate) async fn nodes_on(
         &self,
         network: NetworkId,
     ) -> Result<BTreeSet<NodeId>, JoinScopeError> {
-        let is_routed = self.env.networks.is_routed(network);
-        let is_used =
-            self.env.planning.locals().values().any(|it| it.is_on(network) && !it.is_router());
+        let is_used = self
+            .env
+            .planning
+            .locals()
+            .values()
+            .any(|it| it.is_on(network) && !it.is_router() && !it.is_host_access());
         let here = is_used.then(|| self.env.db.id());
         let scope = scopes::name_of(network)?;
         let known = self.env.db.known_networks().await?;
@@ -126,7 +128,7 @@ impl RowPublisher {
         let tables = self.scopes.visit(network, self.env.networks.tables().latest()).await??;
         let rows = tables.of(network).into_iter().flat_map(Rows::with_states);
         let alive = rows.filter(|(.., state)| *state != OwnerState::Failed);
-        let alive = alive.filter(|(_, row, _)| !(is_routed && row.netns == HOST));
+        let alive = alive.filter(|((node, _), row, _)| !row.is_for_host(*node));
         Ok(alive.map(|((node, _), ..)| node).chain(here).collect())
     }
 

@@ -20,6 +20,7 @@ use super::{
     forwarding::ForwardingTester,
     gate::ChangeGate,
     gateway::Gateway,
+    host_access::HostAccess,
     mesh::MeshMembership,
     resolv_conf::restore_if_unchanged,
     rows::RowPublisher,
@@ -77,6 +78,7 @@ impl Endpoints {
             rows: RowPublisher::new(&env, scopes, &gate, further.clone()),
             gateway: Gateway::new(&env, &gate, &addresses, &sandboxes),
             routers: Arc::default(),
+            host_access: HostAccess::new(&settings.host_access),
             forwarding: ForwardingTester::new(&planning),
             flows: Flows::new(networks, &planning, state_dir.clone(), held),
             planning,
@@ -140,6 +142,7 @@ impl Endpoints {
         tasks::stateless("the reader of missed moves", self, Self::follow_recorded_moves);
         tasks::stateless("the address monitor", self, Self::detach_reassigned);
         tasks::stateless("the router manager", self, Self::maintain_routers);
+        tasks::stateless("the host access manager", self, Self::maintain_host_access);
         tasks::stateless("the drain timer", self, backends::end_drains);
         tasks::stateless("the egress link manager", self, |it| it.gateway.maintain_links());
         tasks::periodic(

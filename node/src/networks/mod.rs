@@ -43,7 +43,7 @@ use netnode_plan::{
     records::{KEPT_RULES, NETWORKS, NetworkId, NetworkRecord, POLICY_RULES, ROUTES},
     tables::{
         catalog::{Catalog, Claim, FindError, Listed, Overlap, Scope, claimed_numbers},
-        host_nets::{OwnLan, overlap},
+        host_nets::{HostNets, OwnLan, overlap},
     },
 };
 use tokio::sync::{Mutex, watch};
@@ -276,6 +276,11 @@ impl Networks {
         attaches_host: bool,
     ) -> Result<Result<(), OwnLan>, Stopped> {
         Ok(routes::read_host(&self.db).await?.check_attach(record, attaches_host))
+    }
+
+    /// Reads this host's addresses and routes.
+    pub(crate) async fn host_nets(&self) -> Result<HostNets, Stopped> {
+        routes::read_host(&self.db).await
     }
 
     /// Whether a host-local bridge network has its gateway address in one of the host's LANs, and another subnet is free.

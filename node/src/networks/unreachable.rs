@@ -11,14 +11,17 @@ use netnode_plan::{
 };
 
 use super::Networks;
-use crate::networks::scopes::{self, JoinScopeError};
+use crate::{
+    cluster::{network_lists, tables::cluster_table},
+    networks::scopes::{self, JoinScopeError},
+};
 
 /// The cluster-wide table in which each node publishes a record about itself.
 const NODES_TABLE: &str = "_nodes";
 
 impl Networks {
     /// Returns the unreachable or starting hosts that may have endpoints on a network. Hosts that have left,
-    /// been evicted or expired are excluded.
+    /// been evicted or expired are excluded, and so are hosts that are attached only for `host_access`.
     ///
     /// The rows of a failed node are kept for a day. After that, the node is assumed to use every network in
     /// which it owns address ranges, until those ranges are reclaimed.
@@ -38,6 +41,9 @@ impl Networks {
         if away.is_empty() || listed.scope == Scope::Local {
             return Ok(BTreeMap::new());
         }
+        let host_only = cluster_table(&self.db, network_lists::HOST_ONLY).await?;
+        let host_only = network_lists::read(&self.db, &host_only).await?;
+        away.retain(|node, _| host_only.get(node).is_none_or(|networks| !networks.contains(&id)));
         let remembered = self.row_owners(NODES_TABLE, "").await?;
         let attached = self.row_owners(ATTACHMENTS, scopes::name_of(id)?.as_str()).await?;
         let holders = self.range_owners(id, listed).await?;

@@ -4,11 +4,11 @@
 //! Without a service manager, these functions do nothing.
 
 use std::{
-    collections::BTreeMap,
     env, io,
     os::fd::{BorrowedFd, OwnedFd},
     path::Path,
     process::Stdio,
+    sync::{LazyLock, Mutex, PoisonError},
     time::Duration,
 };
 
@@ -17,12 +17,12 @@ use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_op
 use sd_notify::NotifyState;
 use tokio::{process::Command, time::timeout};
 
-use crate::runtime::fallbacks::Fallback;
+use crate::runtime::{fallbacks::Fallback, handover::SavedSockets};
 
 const STORE_FDS: Fallback = Fallback::note(
     Cause::Container,
-    "pass DNS sockets to or from systemd's file descriptor store",
-    "queries fail while netnode restarts",
+    "pass listening sockets to or from systemd's file descriptor store",
+    "DNS queries fail while netnode restarts",
 );
 
 /// Timeout for asking whether the host is shutting down. The query delays every stop of the daemon.
@@ -80,12 +80,15 @@ pub(crate) fn remove_stored_fds(name: &str) {
     notify(&[NotifyState::FdStoreRemove, NotifyState::FdName(name)]);
 }
 
-/// Returns the sockets stored by the previous run, by name. Call this only once, because it takes ownership
-/// of all inherited descriptors.
-pub(crate) fn take_stored_fds() -> BTreeMap<String, Vec<OwnedFd>> {
-    let mut kept = BTreeMap::<_, Vec<_>>::new();
-    STORE_FDS.check(inherited_fds(|name, file| kept.entry(name).or_default().push(file)));
-    kept
+/// Takes the inherited sockets with the selected names. They come from a socket unit, or from the previous run.
+pub(crate) fn take_fds(is_wanted: impl Fn(&str) -> bool) -> SavedSockets {
+    static INHERITED: LazyLock<Mutex<SavedSockets>> = LazyLock::new(|| {
+        let mut all = SavedSockets::new();
+        STORE_FDS.check(inherited_fds(|name, file| all.entry(name).or_default().push(file)));
+        Mutex::new(all)
+    });
+    let mut all = INHERITED.lock().unwrap_or_else(PoisonError::into_inner);
+    all.extract_if(.., |name, _| is_wanted(name)).collect()
 }
 
 fn inherited_fds(mut take: impl FnMut(String, OwnedFd)) -> io::Result<()> {

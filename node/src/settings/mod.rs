@@ -10,6 +10,7 @@ mod dns;
 mod endpoint;
 mod error;
 mod file;
+mod host_access;
 mod invisible;
 mod labels;
 mod show;
@@ -40,6 +41,7 @@ pub use advertise::Further;
 pub use dns::{DnsAddress, Domain, Resolvers};
 pub use endpoint::Endpoint;
 pub use error::{Problem, SettingsError};
+pub use host_access::NetworkSelection;
 pub(crate) use invisible::escape_message;
 pub use labels::Labels;
 pub(crate) use show::{differences_from_service, file_line, list};
@@ -111,6 +113,8 @@ pub struct Settings {
     pub address_rest: Duration,
     /// Labels by which services select this node.
     pub labels: Labels,
+    /// The overlays that the host itself is attached to.
+    pub host_access: NetworkSelection,
     /// The DNS server's address in each sandbox. `None` disables DNS.
     pub dns_listen: Option<DnsAddress>,
     /// Whether DNS queries to the gateway addresses of networks are answered too.
@@ -166,6 +170,7 @@ impl Settings {
             },
             address_rest: ring::DEFAULT_REST,
             labels: Labels::default(),
+            host_access: NetworkSelection::default(),
             dns_listen: Some(DnsAddress(DEFAULT_DNS)),
             dns_gateways: Switch::Off,
             dns_domain: Domain(DEFAULT_DOMAIN.to_owned()),

@@ -60,7 +60,7 @@ impl Setting {
 
     /// Whether the value is a comma-separated list, which the file may write as an array.
     pub(super) fn is_list(&self) -> bool {
-        matches!(self.value, "ADDRESSES" | "LABELS" | "LEVEL")
+        matches!(self.value, "ADDRESSES" | "LABELS" | "LEVEL" | "NETWORKS")
     }
 
     /// Whether the value can be `off`, which the file may write as a boolean.
@@ -165,6 +165,8 @@ pub const SETTINGS: &[Setting] = &[
     setting!(NODE false "labels" "LABELS" labels,
         "Labels of this host, for example `edge,zone=a`. A service can use a label to select the hosts that publish \
          its ports"),
+    setting!(NODE true "host_access" "NETWORKS" host_access,
+        "Overlay networks whose containers this host can reach, separated by commas, or `*` for all (default: none)"),
     setting!(LOG false "log_format" "human|json" log_format, "Log format"),
     setting!(LOG true "log_level" "LEVEL" log_level,
         "Log level: off, error, warn, info, debug, trace, or a comma-separated list of target=level pairs"),

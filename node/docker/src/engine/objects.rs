@@ -169,6 +169,8 @@ pub(crate) struct PortBinding {
 pub(crate) struct Container {
     pub(crate) id: String,
     pub(crate) name: String,
+    /// An RFC 3339 timestamp.
+    pub(crate) created: String,
     pub(crate) state: ContainerState,
     pub(crate) config: ContainerConfig,
     #[serde(deserialize_with = "or_default")]
@@ -184,6 +186,7 @@ pub(crate) struct ContainerState {
     pub(crate) status: String,
     pub(crate) running: bool,
     pub(crate) paused: bool,
+    pub(crate) pid: u32,
     /// An RFC 3339 timestamp.
     pub(crate) started_at: String,
     pub(crate) health: Option<Health>,
@@ -199,6 +202,10 @@ pub(crate) struct Health {
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ContainerConfig {
     pub(crate) hostname: String,
+    pub(crate) image: String,
+    /// The keys are `PORT/PROTOCOL`.
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) exposed_ports: serde_json::Map<String, serde_json::Value>,
     #[serde(deserialize_with = "or_default")]
     pub(crate) labels: BTreeMap<String, String>,
     /// The signal name or number as set by the image or the user; empty if unset.

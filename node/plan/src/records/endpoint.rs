@@ -1,7 +1,7 @@
 //! The record of an endpoint, from which other hosts learn a sandbox's names and addresses and where to send
 //! its packets.
 
-use alloc::{collections::BTreeMap, string::String, vec::Vec};
+use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use core::net::IpAddr;
 
 use ipnet::IpNet;
@@ -84,6 +84,18 @@ pub enum EndpointError {
     /// The node's tunnel addresses are invalid.
     #[error(transparent)]
     Tunnel(#[from] PeerError),
+}
+
+/// The name of the endpoints that netnode creates for a host itself: routers, and the endpoints of `host_access`.
+pub fn host_endpoint_name(node: NodeId) -> String {
+    format!("host-{}", node.short())
+}
+
+impl EndpointRecord {
+    /// Whether netnode has created the endpoint for its `owner`. Such an endpoint is removed with its network.
+    pub fn is_for_host(&self, owner: NodeId) -> bool {
+        self.netns == "host" && self.name.as_str() == host_endpoint_name(owner)
+    }
 }
 
 impl Record for EndpointRecord {

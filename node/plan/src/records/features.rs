@@ -18,11 +18,13 @@ pub enum Feature {
     Policies = 2,
     /// Recording connections for `netdbctl policy suggest`.
     Learning = 3,
+    /// Sharing labelled containers with the proxies on other hosts.
+    Discovery = 4,
 }
 
 impl Feature {
     /// The value of the row that this release advertises.
-    pub const ADVERTISED: [u8; 1] = [Self::Learning as u8];
+    pub const ADVERTISED: [u8; 1] = [Self::Discovery as u8];
 
     /// Whether a node that advertises `row` supports this feature.
     pub fn is_in(self, row: &[u8]) -> bool {
@@ -36,6 +38,7 @@ impl fmt::Display for Feature {
             Self::RoutedNetworks => "routed networks",
             Self::Policies => "network policies",
             Self::Learning => "suggested rules",
+            Self::Discovery => "shared container labels",
         })
     }
 }

@@ -60,7 +60,9 @@ pub use backend::{
 };
 pub use driver::Driver;
 pub(crate) use endpoint::latest;
-pub use endpoint::{EndpointError, EndpointRecord, MAX_ADDRESSES, MAX_ALIASES, MAX_SANDBOX};
+pub use endpoint::{
+    EndpointError, EndpointRecord, MAX_ADDRESSES, MAX_ALIASES, MAX_SANDBOX, host_endpoint_name,
+};
 pub use external::{ExternalTraffic, ParseExternalTrafficError};
 pub use family::Family;
 pub use features::{FEATURES, Feature};

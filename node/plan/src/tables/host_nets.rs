@@ -106,6 +106,16 @@ impl HostNets {
         }
     }
 
+    /// The LAN or route that a route to `subnet` would compete with. If the host `is_attached`, it has that route already.
+    pub fn rival_of(&self, subnet: IpNet, is_attached: bool) -> Option<IpNet> {
+        // A VPN may route all addresses as two halves, which mean the same as a default route.
+        let routes = self.routes.iter().copied().filter(|route| route.prefix_len() > 1);
+        let own_routes = usize::from(is_attached);
+        let (same, others): (Vec<_>, Vec<_>) = routes.partition(|route| *route == subnet);
+        let mut all = self.lans().chain(same.into_iter().skip(own_routes)).chain(others);
+        all.find(|other| overlap(&subnet, other))
+    }
+
     /// The host's directly connected networks.
     pub fn lans(&self) -> impl Iterator<Item = IpNet> {
         self.addresses.iter().map(|(_, address)| address.trunc())
@@ -180,6 +190,17 @@ mod tests {
         assert_eq!(outcome(Driver::Overlay, "10.99.0.0/24", false), Err("eth1".into()));
         assert_eq!(outcome(Driver::Overlay, "172.17.0.0/24", false), Ok(()));
         assert_eq!(outcome(Driver::Overlay, "10.78.0.64/26", false), Ok(()));
+    }
+
+    #[test]
+    fn a_subnet_competes_with_lans_and_routes_but_not_with_its_own_route() {
+        let net = |text: &str| text.parse::<IpNet>().unwrap();
+        let routes = ["0.0.0.0/1", "10.200.0.0/16", "10.0.16.0/20"].map(net).into();
+        let host = HostNets { routes, ..host() };
+        assert_eq!(host.rival_of(net("10.0.16.0/20"), true), None);
+        assert_eq!(host.rival_of(net("10.0.16.0/20"), false), Some(net("10.0.16.0/20")));
+        assert_eq!(host.rival_of(net("10.200.1.0/24"), true), Some(net("10.200.0.0/16")));
+        assert_eq!(host.rival_of(net("10.78.0.0/24"), true), Some(net("10.78.0.0/24")));
     }
 
     #[test]

@@ -47,7 +47,7 @@ use netnode_plan::{
     host::{
         lb::Explained,
         paths,
-        planner::{Busy, ETHERNET_MTU, Host, Locals, OwnRow, State},
+        planner::{Busy, ETHERNET_MTU, Forwards, Host, Locals, OwnRow, State},
         tunnels::Tunnels,
     },
     records::{EndpointId, ServiceId},
@@ -93,6 +93,8 @@ pub(crate) enum Command {
     Plan(oneshot::Sender<()>),
     /// Sets the error for each sandbox whose egress link could not be created.
     EgressErrors(BTreeMap<String, String>),
+    /// Sets the addresses that proxies forward to other containers.
+    Forwards(Forwards),
     /// Returns this host's rows that do not match its endpoints.
     CompareRows { tunnels: Vec<IpAddr>, reply: oneshot::Sender<BTreeSet<OwnRow>> },
     /// Releases netnode's reservations of the service ports that Docker publishes on this host.

@@ -169,6 +169,10 @@ impl Planning {
                 self.planner.handle_shut_in(sandboxes);
                 self.replan();
             }
+            Command::Forwards(forwards) => {
+                self.planner.handle_forwards(forwards);
+                self.replan();
+            }
             Command::Plan(planned) => {
                 self.follow_tables();
                 let _ = planned.send(());
@@ -202,17 +206,7 @@ impl Planning {
                 self.replan();
             }
             Command::Survey { survey, reply } => {
-                let host = self.planner.host().clone();
-                let Survey { underlay, further, routes, sources, foreign: links, setup, .. } =
-                    survey;
-                // The WireGuard link needs its firewall rules even on a host without endpoints.
-                self.reconciler.is_enabled |=
-                    setup.has_wireguard() && self.planner.locals().is_empty();
-                self.planner.handle_setup(setup);
-                let tunnels =
-                    Tunnels { further, ..host.tunnels }.moved(underlay.from, routes, sources);
-                self.planner.handle_host(Host { tunnels, uplink_mtu: underlay.mtu, links, ..host });
-                self.replan();
+                self.handle_survey(survey);
                 let _ = reply.send(());
             }
             Command::TestablePaths { reply } => drop(reply.send(self.paths.testable())),
@@ -227,6 +221,17 @@ impl Planning {
             }
         }
         None
+    }
+
+    fn handle_survey(&mut self, survey: Survey) {
+        let host = self.planner.host().clone();
+        let Survey { underlay, further, routes, sources, foreign: links, setup, .. } = survey;
+        // The WireGuard link needs its firewall rules even on a host without endpoints.
+        self.reconciler.is_enabled |= setup.has_wireguard() && self.planner.locals().is_empty();
+        self.planner.handle_setup(setup);
+        let tunnels = Tunnels { further, ..host.tunnels }.moved(underlay.from, routes, sources);
+        self.planner.handle_host(Host { tunnels, uplink_mtu: underlay.mtu, links, ..host });
+        self.replan();
     }
 
     fn follow_tables(&mut self) {

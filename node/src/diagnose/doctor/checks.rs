@@ -18,9 +18,9 @@ use self::{
     Scope::{Containers, Host, Node, Services, StatusOnly},
 };
 use super::{
-    ReportedFinding, access, cut_off, devices, docker, endpoints,
+    ReportedFinding, access, cut_off, devices, discovery, docker, endpoints,
     firewall::{self, FirewallTest},
-    host, identity, kernel, keys, listeners, networks, ports,
+    host, host_access, identity, kernel, keys, listeners, networks, ports,
     reach::{self, Reach},
     refused::refused_by,
     resolvers, roster, routing, saved_ruleset, services, settings, wireguard,
@@ -64,6 +64,9 @@ const CHECKS: &[Check] = &[
     Check(Passive, Containers, |it| later(devices::examine(it).map(Ok))),
     Check(Passive, Containers, |it| later(endpoints::examine(it.context).map(Ok))),
     Check(Passive, Containers, |it| later(docker::findings(it).map(Ok))),
+    Check(Passive, Containers, |it| later(discovery::examine(it))),
+    Check(Passive, Containers, |it| now(host_access::obstacles(it.context))),
+    Check(Slow, Containers, |it| later(host_access::check_names(it.context).map(Ok))),
     Check(Passive, Containers, |it| later(listeners::examine(it.context).map(Ok))),
     Check(Passive, Containers, |it| now(it.context.plugin_warnings.findings())),
     Check(Passive, Containers, |it| later(resolvers::examine(&it.context.dns).map(Ok))),

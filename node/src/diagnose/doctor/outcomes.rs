@@ -84,9 +84,9 @@ async fn test_peers(inputs: &Inputs<'_>, sample: &[Sample]) -> (Vec<Finding>, us
             continue;
         };
         let mut hosts = BTreeMap::<NodeId, usize>::new();
-        for (holder, record, _) in
-            rows.with_states().filter(|(it, ..)| it.0 != context.db.id() && is_up(it.0))
-        {
+        for (holder, record, _) in rows.with_states().filter(|((node, _), row, _)| {
+            *node != context.db.id() && is_up(*node) && !row.is_for_host(*node)
+        }) {
             let connection = Connection::Peer(&client.workload.identity, from.addr());
             let is_open = || {
                 Member::of_row(rows, holder)

@@ -58,7 +58,7 @@ tokio::task_local! {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Caller {
     uid: Uid,
-    pid: Option<i32>,
+    pub(crate) pid: Option<i32>,
 }
 
 impl Caller {

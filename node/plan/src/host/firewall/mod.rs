@@ -41,6 +41,7 @@ mod mesh;
 mod model;
 mod names;
 mod others;
+mod outbound_only;
 mod port_ranges;
 mod ports;
 mod render;

@@ -18,7 +18,7 @@
 //! (`mesh.rs`), DNS queries (`names.rs`), ports at `::1` (`localhost.rs`), invalid packets (`invalid.rs`),
 //! half-closed connections (`half_closed.rs`), rate limits (`bandwidth.rs`), published ports (`ports.rs`),
 //! routed overlays (`routed.rs`), reply marks (`uplinks.rs`), links for replies (`replies.rs`), devices
-//! (`devices.rs`) and WireGuard (`wireguard.rs`).
+//! (`devices.rs`), access from the host (`outbound_only.rs`) and WireGuard (`wireguard.rs`).
 //!
 //! Each chain runs just after the conventional priority, so that the administrator's NAT rules take
 //! precedence.
@@ -32,8 +32,8 @@ use super::{
     Base, Chain, Ct, Egress, Expr, Family, Field, Firewall, Header, Hook, HostFirewall, Kind,
     LINK_NAME, Layer, Meta, OverlayAccess, Protocol, Register, Rule, SandboxFirewall, Set, Table,
     Tables, Target, USER, Verdict, balance, bandwidth, devices, expr::RTN_LOCAL, frames,
-    half_closed, invalid, isolation, localhost, mesh, names, ports, replies, routed, state, status,
-    uplinks, wireguard,
+    half_closed, invalid, isolation, localhost, mesh, names, outbound_only, ports, replies, routed,
+    state, status, uplinks, wireguard,
 };
 use crate::{
     collect::CollectSmall,
@@ -145,6 +145,7 @@ impl HostFirewall {
         table.sets.extend(routed::hairpin_sets(self));
         uplinks::render(&self.uplinks, table);
         replies::render(self, table);
+        outbound_only::render(self, table);
     }
 
     /// Drops cleartext packets on ports that require IPsec. The IPsec policies do this too, but they may not

@@ -40,6 +40,8 @@ pub const BRIDGE_PREFIX: &str = "nn-br";
 
 /// The name prefix of the interfaces of routed networks in the host namespace.
 pub const ROUTED_PREFIX: &str = "nn-r";
+/// The name prefix of the interfaces through which the host reaches overlays with the `host_access` setting.
+pub const HOST_ACCESS_PREFIX: &str = "nn-host";
 /// The sandbox path that denotes the host namespace.
 pub const HOST: &str = "host";
 

@@ -11,7 +11,7 @@ use crate::{
         bridge,
         desired::Desired,
         firewall::{Firewall, Limited, SandboxFirewall, routers},
-        lb::Balance,
+        lb::{Balance, Spread},
         links::{HOST, Interface, Links, Netns},
         macvlan,
         overlay::{self, without_lost},
@@ -19,6 +19,9 @@ use crate::{
     },
     records::{Driver, EndpointId, LinkName, NetworkId},
 };
+
+/// Additional addresses that are balanced like virtual IPs, but only in the containers of these endpoints.
+pub type Forwards = BTreeMap<EndpointId, BTreeMap<IpAddr, Spread>>;
 
 /// The plans of all containers.
 #[derive(Clone, Debug, Default)]
@@ -72,6 +75,23 @@ impl Containers {
 }
 
 impl Planner {
+    /// Replaces the addresses that single containers balance.
+    pub fn handle_forwards(&mut self, forwards: Forwards) {
+        let before = mem::replace(&mut self.forwards, forwards);
+        for id in before.keys().chain(self.forwards.keys()) {
+            self.outdated.mark_container_of(*id, &self.locals);
+        }
+        self.stale = true;
+    }
+
+    /// Adds an endpoint's own forwarded addresses to the load balancing state of its network.
+    fn with_forwards(&self, id: EndpointId, mut balance: Balance) -> Balance {
+        for (address, spread) in self.forwards.get(&id).into_iter().flatten() {
+            balance.put(*address, Some(spread.clone()));
+        }
+        balance
+    }
+
     /// Replans the containers that are outdated, or whose ports differ from the previous plan.
     pub(super) fn update_containers(&mut self, plan: &Plan) {
         let (before, now) = (&self.plan.ports.given, &plan.ports.given);
@@ -109,13 +129,13 @@ impl Planner {
             if containers.balances.get(network) == Some(&balance) {
                 continue;
             }
-            for local in
-                self.locals.values().filter(|it| it.network == *network && !it.is_waiting())
+            for (id, local) in
+                self.locals.iter().filter(|(_, it)| it.network == *network && !it.is_waiting())
             {
                 let place = Netns::of_sandbox(&local.netns);
                 let firewall = containers.desired.firewalls.get_mut(&place);
                 if let Some(sandbox) = firewall.and_then(Firewall::sandbox_mut) {
-                    sandbox.balances.insert(*network, balance.clone());
+                    sandbox.balances.insert(*network, self.with_forwards(*id, balance.clone()));
                 }
             }
             containers.balances.insert(*network, balance);
@@ -150,7 +170,7 @@ impl Planner {
                 bridge_endpoints.push((network.id, endpoint));
             }
             if !local.is_waiting() {
-                desired.add_sandbox_firewall(&local.netns, self.endpoint_firewall(local));
+                desired.add_sandbox_firewall(&local.netns, self.endpoint_firewall(*id, local));
             }
         }
         self.plan_other_family_routes(&exits, &mut desired);
@@ -177,10 +197,12 @@ impl Planner {
 
     /// An endpoint's contribution to its container's packet filter: load balancing, bandwidth limits and DNS
     /// redirection.
-    fn endpoint_firewall(&self, local: &Local) -> SandboxFirewall {
+    fn endpoint_firewall(&self, id: EndpointId, local: &Local) -> SandboxFirewall {
         let lacks_timeouts = self.setup.lacks_timeouts;
         let mut firewall = SandboxFirewall { lacks_timeouts, ..SandboxFirewall::default() };
-        firewall.balances.insert(local.network, self.balances.of(local.network));
+        firewall
+            .balances
+            .insert(local.network, self.with_forwards(id, self.balances.of(local.network)));
         if !local.bandwidth.is_unlimited() {
             let (bandwidth, links) = (local.bandwidth, local.interfaces().cloned().collect());
             firewall.limits.insert(local.interface.clone(), Limited { bandwidth, links });

@@ -13,7 +13,7 @@ use crate::{
     devices,
     host::{
         firewall::Bandwidth,
-        links::{Attached, Exit, HOST, Identity, is_waiting},
+        links::{Attached, Exit, HOST, HOST_ACCESS_PREFIX, Identity, is_waiting},
         publish::Published,
         routed::router_name,
     },
@@ -251,6 +251,11 @@ impl Local {
         self.netns == HOST && router_name(self.network).as_ref() == Some(&self.interface)
     }
 
+    /// Whether this is the endpoint that the `host_access` setting gives the host.
+    pub fn is_host_access(&self) -> bool {
+        self.netns == HOST && self.interface.as_str().starts_with(HOST_ACCESS_PREFIX)
+    }
+
     /// Whether this is the endpoint through which [devices] reach the network.
     pub fn is_device_gateway(&self) -> bool {
         self.interface.as_str() == devices::OVERLAY_LINK
@@ -263,8 +268,9 @@ impl Local {
     pub fn workload(&self, catalog: &Catalog) -> Workload {
         let identity = access::Identity::new(&self.name, self.backend.as_ref(), Some(&self.policy));
         let mut workload = Workload::new(identity, Some(&self.policy), self.network, catalog);
-        // Devices reach the internet outside the tunnel, so egress rules would only break their DNS.
-        workload.egress.take_if(|_| self.is_device_gateway());
+        // Devices reach the internet outside the tunnel, and the host through its uplink, so egress rules would
+        // only break their DNS.
+        workload.egress.take_if(|_| self.is_device_gateway() || self.is_host_access());
         workload
     }
 

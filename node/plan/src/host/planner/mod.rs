@@ -49,6 +49,7 @@ use netdb_gossip_core::identity::NodeId;
 pub use access_host::DockerGateway;
 use access_host::HostAccessPlan;
 use containers::Containers;
+pub use containers::Forwards;
 use egress::{EgressInterfaces, locals_with_ports};
 pub use egress::{lacks_link, settle, unreached, withdraw_ipv6_exit};
 pub use ingress::{mesh_rows, shares};
@@ -164,6 +165,7 @@ pub struct Planner {
     catalog: Arc<Catalog>,
     services: Arc<Services>,
     balances: Balances,
+    forwards: Forwards,
     /// Whether the rows of the other nodes have arrived, so that kernel entries without a row are stale.
     heard: bool,
     /// Sandboxes that an endpoint has left, and that may still need cleanup.
@@ -199,6 +201,7 @@ impl Planner {
             catalog,
             services,
             balances,
+            forwards: Forwards::new(),
             heard,
             left,
             cut_off,

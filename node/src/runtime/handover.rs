@@ -1,4 +1,4 @@
-//! Keeps the DNS sockets open while netnode restarts, so that queries are queued instead of failing.
+//! Keeps listening sockets open while netnode restarts, so that requests are queued instead of failing.
 //!
 //! This is the fallback for hosts without a service manager, whose descriptor store also survives a crash.
 //! The stopping process queues the descriptors on a Unix socket, and passes that socket to an idle holder
@@ -31,8 +31,8 @@ use rustix::{
     },
 };
 
-/// Sockets by the name of their sandbox.
-pub(super) type SavedSockets = BTreeMap<String, Vec<OwnedFd>>;
+/// Groups of sockets by name.
+pub(crate) type SavedSockets = BTreeMap<String, Vec<OwnedFd>>;
 
 /// Lifetime in seconds of the process that keeps the sockets open. DNS clients have timed out by then.
 const HOLDER_LIFETIME_S: &str = "10";
@@ -48,13 +48,13 @@ while [ "$left" -gt 0 ] && [ "$(cat "$1")" = "$2" ]; do sleep 1; left=$((left - 
 exec sleep 2"#;
 /// Send buffer size in bytes. Sockets that don't fit in the queue are closed.
 const SEND_BUFFER_BYTES: usize = 16 * 1024 * 1024;
-/// Maximum number of sockets per sandbox.
+/// Maximum number of sockets in a group.
 const MAX_SOCKETS: usize = 3;
-/// Maximum length of a sandbox's name, in bytes.
+/// Maximum length of a group's name, in bytes.
 const MAX_NAME_LEN: usize = 64;
 
 /// Passes the sockets to a holder process, and records that process in `file` for the next netnode.
-pub(super) fn save(file: &Path, sockets: &SavedSockets) -> io::Result<()> {
+pub(crate) fn save(file: &Path, sockets: &SavedSockets) -> io::Result<()> {
     if sockets.is_empty() {
         return Ok(());
     }
@@ -94,7 +94,7 @@ fn send(to: &OwnedFd, sockets: &SavedSockets) -> io::Result<()> {
 }
 
 /// Takes over the sockets that the previous netnode saved. Returns none if the holder has exited.
-pub(super) fn take(file: &Path) -> io::Result<SavedSockets> {
+pub(crate) fn take(file: &Path) -> io::Result<SavedSockets> {
     let Ok(text) = fs::read_to_string(file) else { return Ok(SavedSockets::new()) };
     fs::remove_file(file)?;
     let mut words = text.split(' ').map(str::parse::<u64>);

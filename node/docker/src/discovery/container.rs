@@ -1,0 +1,167 @@
+//! The fields of a container that readers may see. The environment, the command and the mounts are never among them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{engine, keys::endpoint_key};
+
+/// The limit of [`Description::ports`]. Proxies use the lowest port, and a range can have thousands.
+const MAX_PORTS: usize = 256;
+/// The prefixes of the labels that make a container visible on other hosts.
+const SHARED_PREFIXES: [&str; 3] = ["traefik.", "caddy", "prometheus"];
+
+/// The properties of a container that are the same on every host.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Description {
+    /// Docker's name, without a leading slash.
+    pub name: String,
+    pub(super) image: String,
+    /// An RFC 3339 timestamp.
+    pub(super) created: String,
+    pub(super) status: String,
+    /// Empty if the container has no health check.
+    pub(super) health: String,
+    /// Whether the container has been sent its stop signal.
+    pub(super) is_stopping: bool,
+    /// The exposed ports, each with its protocol.
+    pub(super) ports: BTreeSet<(u16, String)>,
+    /// All labels, because any of them may be a constraint that keeps the container private.
+    pub(super) labels: BTreeMap<String, String>,
+}
+
+/// How the readers on this host reach a container.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Placement {
+    /// Docker's network mode.
+    pub mode: String,
+    /// The networks by their names in this host's Docker.
+    pub networks: BTreeMap<String, Attachment>,
+    /// The host addresses and ports that Docker publishes, by `PORT/PROTOCOL` of the container.
+    pub(super) bindings: BTreeMap<String, Vec<(String, String)>>,
+}
+
+/// A container on one network.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Attachment {
+    /// The network's ID in this host's Docker.
+    pub network_id: String,
+    /// Empty unless the container is running.
+    pub addresses: Vec<IpAddr>,
+    /// The key of a local container's endpoint, if netnode manages the network.
+    pub endpoint_key: Option<String>,
+}
+
+/// A container of any host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Container {
+    /// Docker's ID.
+    pub id: String,
+    /// The name of the container's host.
+    pub host: Arc<str>,
+    /// Whether the container is on this host.
+    pub is_local: bool,
+    /// Whether the container's host may be down.
+    pub is_suspected: bool,
+    /// The name, state and labels.
+    pub description: Arc<Description>,
+    /// The networks and addresses.
+    pub placement: Arc<Placement>,
+}
+
+impl Description {
+    pub(super) fn new(container: &engine::Container, is_stopping: bool) -> Self {
+        let engine::Container { config, state, network_settings, .. } = container;
+        let exposed = config.exposed_ports.keys().filter(|_| state.running);
+        let ports = exposed.chain(network_settings.ports.keys()).filter_map(|port| {
+            let (number, protocol) = port.split_once('/')?;
+            Some((number.parse().ok()?, protocol.to_owned()))
+        });
+        let health = state.health.as_ref().filter(|it| it.status != "none");
+        Self {
+            name: container.name.trim_start_matches('/').to_owned(),
+            image: config.image.clone(),
+            created: container.created.clone(),
+            status: state.status.clone(),
+            health: health.map(|it| it.status.clone()).unwrap_or_default(),
+            is_stopping,
+            ports: ports.collect::<BTreeSet<_>>().into_iter().take(MAX_PORTS).collect(),
+            labels: config.labels.clone(),
+        }
+    }
+
+    /// Whether the container has a label for a proxy or for Prometheus.
+    pub fn is_labelled(&self) -> bool {
+        let has_prefix = |key: &str, prefix: &str| {
+            key.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+        };
+        self.labels.keys().any(|key| SHARED_PREFIXES.iter().any(|prefix| has_prefix(key, prefix)))
+    }
+
+    /// Whether `docker ps` lists the container without `--all`.
+    pub fn is_up(&self) -> bool {
+        matches!(self.status.as_str(), "running" | "paused" | "restarting")
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.status == "running"
+    }
+
+    /// Whether a proxy sends requests to the container.
+    pub(super) fn is_ready(&self) -> bool {
+        self.is_running() && matches!(self.health.as_str(), "" | "healthy")
+    }
+
+    pub(super) fn created_at(&self) -> SystemTime {
+        humantime::parse_rfc3339(&self.created).unwrap_or(UNIX_EPOCH)
+    }
+}
+
+impl Placement {
+    /// The placement of another host's container, which has no published ports here.
+    pub fn remote(networks: BTreeMap<String, Attachment>) -> Self {
+        let mode = networks.keys().next().cloned().unwrap_or_default();
+        Self { mode, networks, bindings: BTreeMap::new() }
+    }
+
+    /// `is_ours` takes a Docker network ID.
+    pub(super) fn local(container: &engine::Container, is_ours: impl Fn(&str) -> bool) -> Self {
+        let settings = &container.network_settings;
+        let networks = settings.networks.iter().map(|(name, on)| {
+            let has_endpoint = !on.endpoint_id.is_empty() && is_ours(&on.network_id);
+            let attachment = Attachment {
+                network_id: on.network_id.clone(),
+                addresses: on.addresses(),
+                endpoint_key: has_endpoint.then(|| endpoint_key(&on.endpoint_id)),
+            };
+            (name.clone(), attachment)
+        });
+        let bindings = settings.ports.iter().filter_map(|(port, all)| {
+            let all = all.as_ref()?.iter().map(|it| (it.host_ip.clone(), it.host_port.clone()));
+            Some((port.clone(), all.collect()))
+        });
+        Self {
+            mode: container.host_config.network_mode.clone(),
+            networks: networks.collect(),
+            bindings: bindings.collect(),
+        }
+    }
+
+    /// Each address, with the name of its network.
+    pub(super) fn addresses(&self) -> impl Iterator<Item = (&String, IpAddr)> {
+        self.networks.iter().flat_map(|(name, on)| on.addresses.iter().map(move |at| (name, *at)))
+    }
+}
+
+impl Container {
+    /// Whether the container may stop answering at any moment.
+    pub(super) fn is_doubtful(&self) -> bool {
+        self.is_suspected || self.description.is_stopping
+    }
+}

@@ -1,0 +1,92 @@
+//! Reads just enough of Traefik's labels to tell replicas from containers that are in conflict.
+
+use std::collections::BTreeMap;
+
+use super::Description;
+use crate::names::{COMPOSE_PROJECT, COMPOSE_SERVICE};
+
+/// The kinds of object that Traefik discards if two containers define them differently.
+const KINDS: [&str; 4] = ["routers", "services", "middlewares", "stores"];
+/// The options that describe one server of a service, and may differ between its containers.
+const SERVER_OPTIONS: &str = "loadbalancer.server.";
+
+/// The options of one object, with keys in lower case.
+pub(super) type Options = BTreeMap<String, String>;
+
+/// The Traefik objects that a container defines.
+#[derive(Debug, Default)]
+pub(super) struct Definitions {
+    /// The objects by their label prefix, such as `traefik.http.routers.shop`.
+    pub(super) objects: BTreeMap<String, Options>,
+    servers: Options,
+}
+
+impl Definitions {
+    pub(super) fn of(container: &Description) -> Self {
+        let mut found = Self::default();
+        if is_enabled(container) == Some(false) {
+            return found;
+        }
+        for (key, value) in &container.labels {
+            let Some((object, option)) = split_key(key) else { continue };
+            let options = found.objects.entry(object.clone()).or_default();
+            if option.starts_with(SERVER_OPTIONS) {
+                found.servers.insert(format!("{object}.{option}"), value.clone());
+            } else {
+                options.insert(option, value.clone());
+            }
+        }
+        found.add_implied_services(container);
+        found
+    }
+
+    /// A router without a `service` option uses the container's only service, or a service that is named after the
+    /// container. Identical labels can therefore still be in conflict.
+    fn add_implied_services(&mut self, container: &Description) {
+        let default = match service_of(container) {
+            ("", name) => name.to_owned(),
+            (project, service) => format!("{service}-{project}"),
+        };
+        for protocol in ["http", "tcp", "udp"] {
+            let services = format!("traefik.{protocol}.services.");
+            let own = self.objects.keys().find_map(|object| object.strip_prefix(&services));
+            let implied = own.unwrap_or(&default).to_owned();
+            let routers = format!("traefik.{protocol}.routers.");
+            for (_, options) in self.objects.iter_mut().filter(|(it, _)| it.starts_with(&routers)) {
+                options.entry("service".to_owned()).or_insert_with(|| implied.clone());
+            }
+        }
+    }
+}
+
+/// Splits a label's key into an object and an option. Traefik ignores case, except in the object's name.
+fn split_key(key: &str) -> Option<(String, String)> {
+    let mut parts = key.splitn(5, '.');
+    let [root, protocol, kind] =
+        [parts.next()?, parts.next()?, parts.next()?].map(str::to_lowercase);
+    let (name, option) = (parts.next()?, parts.next().unwrap_or_default());
+    (root == "traefik" && KINDS.contains(&kind.as_str()))
+        .then(|| (format!("traefik.{protocol}.{kind}.{name}"), option.to_lowercase()))
+}
+
+/// The value of `traefik.enable`, if the container has that label.
+pub(super) fn is_enabled(container: &Description) -> Option<bool> {
+    let mut labels = container.labels.iter();
+    let (_, value) = labels.find(|(key, _)| key.eq_ignore_ascii_case("traefik.enable"))?;
+    Some(["true", "t", "1"].iter().any(|word| value.eq_ignore_ascii_case(word)))
+}
+
+/// The Compose project and service, or an empty project and the container's name.
+pub(super) fn service_of(container: &Description) -> (&str, &str) {
+    let label = |key| container.labels.get(key).map(String::as_str);
+    label(COMPOSE_PROJECT).zip(label(COMPOSE_SERVICE)).unwrap_or(("", &container.name))
+}
+
+/// Whether one container can answer the other's requests. Containers of a service that have a router for each host
+/// can't, and neither can containers that listen on different ports.
+pub(super) fn are_replicas(one: &Description, other: &Description) -> bool {
+    service_of(one) == service_of(other) && {
+        let (one, other) = (Definitions::of(one), Definitions::of(other));
+        one.objects.keys().eq(other.objects.keys()) && one.servers == other.servers
+    }
+}

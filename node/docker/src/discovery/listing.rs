@@ -1,0 +1,190 @@
+//! This host's containers and networks, which the plugin keeps in memory for the daemon.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::Path,
+    sync::Arc,
+    time::SystemTime,
+};
+
+use tokio::sync::watch;
+
+use super::{Description, Placement};
+use crate::{
+    engine::{self, EngineNetwork},
+    names::DISCOVER_LABEL,
+};
+
+/// The contents of this host's Docker.
+#[derive(Clone, Debug, Default)]
+pub struct Listing {
+    /// All containers by ID, whatever their state.
+    pub containers: BTreeMap<String, LocalContainer>,
+    /// All networks by name.
+    pub networks: Arc<BTreeMap<String, LocalNetwork>>,
+    /// The containers that have not been inspected since connecting to Docker; `None` until Docker has listed them.
+    uninspected: Option<BTreeSet<String>>,
+    has_networks: bool,
+}
+
+/// A container of this host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LocalContainer {
+    /// The name, state and labels.
+    pub description: Arc<Description>,
+    /// The networks and addresses.
+    pub placement: Arc<Placement>,
+    /// Whether the container mounts the socket.
+    pub is_reader: bool,
+    /// The ID and start time of the main process, if the container is running.
+    pub process: Option<(u32, SystemTime)>,
+}
+
+/// A network of this host's Docker.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LocalNetwork {
+    /// Docker's ID.
+    pub id: String,
+    /// The ID of the cluster network, if the network is one of netnode's that spans hosts.
+    pub cluster_id: Option<String>,
+    pub(super) driver: String,
+    pub(super) is_internal: bool,
+    pub(super) labels: BTreeMap<String, String>,
+}
+
+/// A shared handle to the listing.
+#[derive(Clone, Debug, Default)]
+pub struct SharedListing(watch::Sender<Listing>);
+
+impl Listing {
+    /// Whether the listing is current. After a restart of Docker, an old address may belong to another container.
+    pub fn is_complete(&self) -> bool {
+        self.has_networks && self.uninspected.as_ref().is_some_and(BTreeSet::is_empty)
+    }
+
+    /// The containers that mount the socket, by ID.
+    pub fn readers(&self) -> impl Iterator<Item = (&String, &LocalContainer)> {
+        self.containers.iter().filter(|(_, container)| container.is_reader)
+    }
+
+    /// The placement of a container, or of the container whose network namespace it shares.
+    pub fn placement_of<'a>(&'a self, container: &'a LocalContainer) -> &'a Placement {
+        let owner = container.placement.mode.strip_prefix("container:");
+        &owner.and_then(|id| self.containers.get(id)).unwrap_or(container).placement
+    }
+
+    /// The names of the networks on which a reader sees the containers of other hosts.
+    pub fn networks_read_by<'a>(&'a self, reader: &'a LocalContainer) -> BTreeSet<&'a str> {
+        reader.chosen_networks().unwrap_or_else(|| {
+            self.placement_of(reader).networks.keys().map(String::as_str).collect()
+        })
+    }
+}
+
+impl LocalContainer {
+    /// The networks that the container's label names, if it has that label.
+    pub fn chosen_networks(&self) -> Option<BTreeSet<&str>> {
+        let names = self.description.labels.get(DISCOVER_LABEL)?.split(',').map(str::trim);
+        Some(names.filter(|name| !name.is_empty()).collect())
+    }
+
+    /// `is_ours` takes a Docker network ID.
+    pub(crate) fn new(
+        container: &engine::Container,
+        socket: &Path,
+        is_stopping: bool,
+        is_ours: impl Fn(&str) -> bool,
+    ) -> Self {
+        let placement = Placement::local(container, is_ours);
+        // Only these containers have their stop signal on record until they exit.
+        let has_endpoint = placement.networks.values().any(|on| on.endpoint_key.is_some());
+        let started_at = humantime::parse_rfc3339(&container.state.started_at).ok();
+        Self {
+            description: Arc::new(Description::new(container, is_stopping && has_endpoint)),
+            placement: Arc::new(placement),
+            is_reader: container.mounts.iter().any(|it| gives_access(it.source.as_ref(), socket)),
+            process: Some(container.state.pid).filter(|pid| *pid != 0).zip(started_at),
+        }
+    }
+}
+
+/// Whether the source of a mount is the socket or its directory, also through a link such as `/var/run`. Sources with
+/// other names aren't resolved, because they may be on a file system that hangs.
+fn gives_access(source: &Path, socket: &Path) -> bool {
+    let is_same = |ours: &Path| {
+        let resolved = fs::canonicalize(source).ok();
+        resolved.is_some() && resolved == fs::canonicalize(ours).ok()
+    };
+    let mut paths = socket.ancestors().take(2);
+    paths.any(|ours| source == ours || (source.file_name() == ours.file_name() && is_same(ours)))
+}
+
+impl SharedListing {
+    /// Subscribes to changes.
+    pub fn subscribe(&self) -> watch::Receiver<Listing> {
+        self.0.subscribe()
+    }
+
+    /// Replaces a container; `None` removes it.
+    pub(crate) fn put(&self, id: &str, container: Option<LocalContainer>) {
+        self.0.send_if_modified(|listing| {
+            let is_new = listing.containers.remove(id) != container;
+            listing.containers.extend(container.map(|it| (id.to_owned(), it)));
+            is_new
+        });
+        self.mark_inspected(id);
+    }
+
+    /// Adds a new container, unless a more recent entry already exists.
+    pub(crate) fn add(&self, id: &str, container: LocalContainer) {
+        self.0.send_modify(|listing| {
+            listing.containers.entry(id.to_owned()).or_insert(container);
+        });
+    }
+
+    /// Stops waiting for a container, so that one which Docker fails to inspect doesn't hide all others.
+    pub(crate) fn mark_inspected(&self, id: &str) {
+        self.0.send_if_modified(|listing| {
+            listing.uninspected.as_mut().is_some_and(|ids| ids.remove(id) && ids.is_empty())
+        });
+    }
+
+    /// Records the IDs of all containers. Returns the IDs to inspect, including containers that may have been removed.
+    pub(crate) fn begin_resync(&self, mut ids: BTreeSet<String>) -> BTreeSet<String> {
+        self.0.send_modify(|listing| {
+            ids.extend(listing.containers.keys().cloned());
+            listing.uninspected.get_or_insert_with(|| ids.clone());
+        });
+        ids
+    }
+
+    /// Replaces the networks. `cluster_id` takes a Docker network ID.
+    pub(crate) fn set_networks(
+        &self,
+        all: &[EngineNetwork],
+        cluster_id: impl Fn(&str) -> Option<String>,
+    ) {
+        let networks = all.iter().map(|EngineNetwork { id, driver, spec, .. }| {
+            let network = LocalNetwork {
+                id: id.clone(),
+                cluster_id: cluster_id(id),
+                driver: driver.clone(),
+                is_internal: spec.internal,
+                labels: spec.labels.clone(),
+            };
+            (spec.name.clone(), network)
+        });
+        let networks = Arc::new(networks.collect());
+        self.0.send_if_modified(|listing| {
+            let is_new = !listing.has_networks || listing.networks != networks;
+            (listing.networks, listing.has_networks) = (networks, true);
+            is_new
+        });
+    }
+
+    /// Discards everything, because events are missed while Docker is disconnected.
+    pub(crate) fn clear(&self) {
+        self.0.send_replace(Listing::default());
+    }
+}

@@ -1,0 +1,108 @@
+//! Merges the containers of all hosts into the list that a reader sees.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use super::{
+    Container, Description,
+    labels::{Definitions, Options, are_replicas, is_enabled, service_of},
+};
+
+/// The containers that a reader sees.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct View {
+    /// The containers by ID.
+    pub containers: BTreeMap<String, Container>,
+    /// The containers that would be ready, but are left out because of their labels.
+    pub conflicts: Vec<Conflict>,
+    /// The addresses of all containers, including the containers that are left out.
+    pub(super) addresses: BTreeSet<IpAddr>,
+}
+
+/// Two containers on different hosts define one Traefik object differently. Traefik would discard that object.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Conflict {
+    /// The label prefix of the object.
+    pub object: String,
+    /// The container whose definition is used.
+    pub winner: Container,
+    /// The container that is left out.
+    pub loser: Container,
+}
+
+impl View {
+    /// Builds the view from containers with distinct IDs.
+    pub fn new(mut all: Vec<Container>) -> Self {
+        let addresses = all.iter().flat_map(|it| it.placement.addresses());
+        let addresses = addresses.map(|(_, address)| address).collect();
+        drop_replaceable(&mut all);
+        let spans_hosts = all.iter().any(|it| !it.is_local);
+        let conflicts = if spans_hosts { drop_conflicting(&mut all) } else { Vec::new() };
+        let containers = all.into_iter().map(|it| (it.id.clone(), it)).collect();
+        Self { containers, conflicts, addresses }
+    }
+
+    /// Finds a container by ID, name or ID prefix. Among containers of one name, this host's comes first.
+    pub fn find(&self, text: &str) -> Option<&Container> {
+        let all = || self.containers.values();
+        let named = || all().filter(|it| it.description.name == text).max_by_key(|it| it.is_local);
+        let abbreviated = || all().find(|it| it.id.starts_with(text));
+        self.containers.get(text).or_else(named).or_else(abbreviated)
+    }
+}
+
+/// Leaves out each container that is stopping or on a suspected host, unless no other replica is ready.
+fn drop_replaceable(all: &mut Vec<Container>) {
+    if !all.iter().any(Container::is_doubtful) {
+        return;
+    }
+    let sound = all.iter().filter(|it| !it.is_doubtful() && it.description.is_ready());
+    let sound: Vec<_> = sound.map(|it| it.description.clone()).collect();
+    let mut by_service = BTreeMap::<_, Vec<&Description>>::new();
+    for container in &sound {
+        by_service.entry(service_of(container)).or_default().push(container);
+    }
+    let has_replica = |container: &Description| {
+        let mut others = by_service.get(&service_of(container)).into_iter().flatten();
+        others.any(|other| are_replicas(container, other))
+    };
+    all.retain(|it| !(it.is_doubtful() && has_replica(&it.description)));
+}
+
+/// Leaves out the loser of each conflict between hosts. A conflict within one host remains, as it does with Docker.
+fn drop_conflicting(all: &mut Vec<Container>) -> Vec<Conflict> {
+    all.sort_by_cached_key(|it| {
+        let of = &it.description;
+        // Traefik may be configured to ignore containers without `traefik.enable`.
+        let is_exposed = is_enabled(of) == Some(true);
+        Reverse((of.is_ready(), is_exposed, !it.is_doubtful(), it.is_local, of.created_at()))
+    });
+    let mut defined = BTreeMap::<String, (Options, Container)>::new();
+    let mut conflicts = Vec::new();
+    all.retain(|container| {
+        if !container.description.is_running() {
+            return true;
+        }
+        let objects = Definitions::of(&container.description).objects;
+        let lost = objects.iter().find_map(|(object, options)| {
+            let (first, winner) = defined.get(object)?;
+            let is_other_host =
+                (&winner.host, winner.is_local) != (&container.host, container.is_local);
+            (first != options && is_other_host).then(|| (object.clone(), winner.clone()))
+        });
+        if let Some((object, winner)) = lost {
+            if container.description.is_ready() && !container.is_doubtful() {
+                conflicts.push(Conflict { object, winner, loser: container.clone() });
+            }
+            return false;
+        }
+        for (object, options) in objects {
+            defined.entry(object).or_insert_with(|| (options, container.clone()));
+        }
+        true
+    });
+    conflicts
+}

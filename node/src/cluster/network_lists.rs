@@ -1,0 +1,53 @@
+//! Persistent tables in which each host lists some networks. A list outlasts restarts, and counts until its host leaves
+//! or expires.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use netdb::{NetDb, NodeId, Row, Stopped, Table, WriteError};
+use netnode_plan::records::NetworkId;
+
+use super::tables::delete_if_present;
+
+/// The networks that have a reader of the read-only Docker API on the host.
+pub(crate) const READERS: &str = "docker-readers";
+/// The networks on which the host has no endpoint except the one for `host_access`.
+pub(crate) const HOST_ONLY: &str = "host-only";
+/// The number of IDs that fit into a row.
+const MAX_NETWORKS: usize = 4096;
+
+/// Reads the lists of all current members.
+pub(crate) async fn read(
+    db: &NetDb,
+    table: &Table,
+) -> Result<BTreeMap<NodeId, BTreeSet<NetworkId>>, Stopped> {
+    let rows = table.list(b"").await?;
+    if rows.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    let roster = db.roster().await?;
+    let lists = rows.iter().filter_map(|row| {
+        let node = NodeId(row.key().try_into().ok()?);
+        let entry = roster.nodes.get(&node)?;
+        (!entry.has_left && !entry.is_given_up).then(|| (node, decode(row)))
+    });
+    Ok(lists.collect())
+}
+
+/// Replaces this host's list, unless it is unchanged.
+pub(crate) async fn write(
+    db: &NetDb,
+    table: &Table,
+    networks: &BTreeSet<NetworkId>,
+) -> Result<(), WriteError> {
+    let value: Vec<u8> = networks.iter().take(MAX_NETWORKS).flat_map(|id| id.0).collect();
+    let key = db.id().0;
+    match table.get_one(key).await? {
+        row if row.as_ref().map_or(&[][..], Row::value) == value => Ok(()),
+        _ if value.is_empty() => delete_if_present(table, &key).await,
+        _ => table.upsert(key, value).await.map(drop),
+    }
+}
+
+fn decode(row: &Row) -> BTreeSet<NetworkId> {
+    row.value().as_chunks().0.iter().copied().map(NetworkId).collect()
+}

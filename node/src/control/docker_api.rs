@@ -1,0 +1,192 @@
+//! The read-only Docker API: the requests with which Traefik, Prometheus and caddy-docker-proxy discover containers. No
+//! request is passed on to Docker.
+
+use std::{
+    convert::Infallible,
+    fs,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use axum::{
+    Json, Router,
+    body::Body,
+    extract::{Query, State},
+    http::{HeaderName, Method, StatusCode, Uri, header::CONTENT_TYPE},
+    response::{IntoResponse, Response},
+};
+use futures_util::{StreamExt, stream};
+use netnode_docker::discovery::{Filters, View, json};
+use percent_encoding::percent_decode_str;
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::{
+    sync::{Semaphore, watch},
+    time::timeout,
+};
+
+use super::stopped;
+use crate::{
+    discovery::{Discovery, Snapshot},
+    observe::journal::CALLER,
+};
+
+/// How long a request waits for a snapshot. A proxy keeps its routes while it waits, and also after an error.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The maximum number of event streams, which leaves most connections for other requests.
+const MAX_SUBSCRIBERS: usize = 64;
+
+/// The state of the server.
+#[derive(Clone)]
+struct Api {
+    discovery: Discovery,
+    host: Arc<str>,
+    subscribers: Arc<Semaphore>,
+    stopping: watch::Receiver<bool>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Parameters {
+    all: String,
+    filters: String,
+}
+
+/// An error in Docker's format.
+struct Refusal(StatusCode, String);
+
+/// Builds the router for the socket.
+pub(crate) fn router(
+    discovery: &Discovery,
+    host: &str,
+    stopping: &watch::Receiver<bool>,
+) -> Router {
+    let api = Api {
+        discovery: discovery.clone(),
+        host: host.into(),
+        subscribers: Arc::new(Semaphore::new(MAX_SUBSCRIBERS)),
+        stopping: stopping.clone(),
+    };
+    Router::new().fallback(handle).with_state(api)
+}
+
+async fn handle(State(api): State<Api>, method: Method, uri: Uri) -> Response {
+    let version = [(HeaderName::from_static("api-version"), json::API_VERSION)];
+    (version, api.respond(&method, &uri).await).into_response()
+}
+
+impl Api {
+    async fn respond(mut self, method: &Method, uri: &Uri) -> Result<Response, Refusal> {
+        let path = percent_decode_str(uri.path()).decode_utf8_lossy();
+        let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
+        let is_version = |part: &str| part.starts_with("v1.");
+        let parts = parts.split_first().filter(|it| is_version(it.0)).map_or(&*parts, |it| it.1);
+        let is_read = method == Method::GET || method == Method::HEAD;
+        let invalid = |why: String| Refusal(StatusCode::BAD_REQUEST, why);
+        let missing =
+            |kind, name| Refusal(StatusCode::NOT_FOUND, format!("No such {kind}: {name}"));
+        let parameters =
+            || Query::<Parameters>::try_from_uri(uri).map_err(|it| invalid(it.body_text()));
+        let body: Value = match *if is_read { parts } else { &[] } {
+            ["_ping"] => return Ok("OK".into_response()),
+            ["version"] => json::version(),
+            ["info"] => json::info(&self.host),
+            ["events"] => {
+                return self.events(Filters::parse(&parameters()?.filters).map_err(invalid)?).await;
+            }
+            ["containers", "json"] => {
+                let Query(Parameters { all, filters }) = parameters()?;
+                let filters = Filters::for_containers(&filters).map_err(invalid)?;
+                let all = !["", "0", "no", "false", "none"].contains(&&*all.to_lowercase());
+                let view = self.view().await?;
+                view.containers
+                    .values()
+                    .filter(|it| filters.lists(it, all))
+                    .map(json::summary)
+                    .collect()
+            }
+            ["containers", name, "json"] => json::details(
+                self.view().await?.find(name).ok_or_else(|| missing("container", name))?,
+            ),
+            ["networks"] => self.snapshot().await?.networks.iter().map(json::network).collect(),
+            ["networks", name] => {
+                let all = Arc::clone(&self.snapshot().await?.networks);
+                let found = all
+                    .get_key_value(name)
+                    .or_else(|| all.iter().find(|it| it.1.id.starts_with(name)));
+                json::network(found.ok_or_else(|| missing("network", name))?)
+            }
+            _ => {
+                let why = "netnode's Docker socket only lists containers, networks and events. For other \
+                           requests, mount Docker's own socket";
+                return Err(Refusal(StatusCode::FORBIDDEN, why.to_owned()));
+            }
+        };
+        Ok(Json(body).into_response())
+    }
+
+    async fn snapshot(&mut self) -> Result<Arc<Snapshot>, Refusal> {
+        let available =
+            timeout(SNAPSHOT_TIMEOUT, self.discovery.snapshot.wait_for(Option::is_some));
+        available.await.ok().and_then(|found| found.ok()?.clone()).ok_or_else(|| {
+            let why =
+                "netnode can't list this host's containers. Run `netdbctl doctor` on the host";
+            Refusal(StatusCode::SERVICE_UNAVAILABLE, why.to_owned())
+        })
+    }
+
+    /// The view of the container that has sent the request.
+    async fn view(&mut self) -> Result<Arc<View>, Refusal> {
+        Ok(Arc::clone(self.snapshot().await?.view_for(&control_groups())))
+    }
+
+    /// Streams the changes of the client's view. A slow client gets the difference to the latest view, so nothing queues up.
+    async fn events(mut self, filters: Filters) -> Result<Response, Refusal> {
+        let permit = Arc::clone(&self.subscribers).try_acquire_owned().map_err(|_| {
+            let why = format!("too many event streams; the limit is {MAX_SUBSCRIBERS}");
+            Refusal(StatusCode::TOO_MANY_REQUESTS, why)
+        })?;
+        let groups = control_groups();
+        let first = self.snapshot().await?;
+        let mut before = Arc::clone(first.view_for(&groups));
+        let lines = move |changes: Vec<(String, &str)>| {
+            let wanted = changes.into_iter().filter(|(action, _)| filters.streams(action));
+            wanted
+                .map(|(action, id)| json::event(&action, id, SystemTime::now()).to_string() + "\n")
+                .collect::<String>()
+        };
+        // The client has listed the containers before it subscribed, and may have missed a change since.
+        let refresh = lines(vec![("start".to_owned(), &"0".repeat(64))]);
+        let Self { discovery: Discovery { mut snapshot, followers, .. }, mut stopping, .. } = self;
+        snapshot.mark_changed();
+        let snapshots = stream::unfold((snapshot, permit), |(mut snapshot, permit)| async {
+            snapshot.changed().await.ok()?;
+            let now = snapshot.borrow_and_update().clone();
+            Some((stream::iter(now), (snapshot, permit)))
+        });
+        let changes = snapshots.flatten().map(move |now: Arc<Snapshot>| {
+            if let Some(id) = now.reader_in(&groups) {
+                followers.send_if_modified(|all| all.insert(id.clone()));
+            }
+            let view = now.view_for(&groups);
+            let text = lines(json::changes(&before, view));
+            before = Arc::clone(view);
+            text
+        });
+        let all = stream::iter([refresh]).chain(changes).map(Ok::<_, Infallible>);
+        let body = Body::from_stream(all.take_until(async move { stopped(&mut stopping).await }));
+        Ok(([(CONTENT_TYPE, "application/json")], body).into_response())
+    }
+}
+
+/// The control groups of the process that has sent the current request; empty if the process can't be identified.
+fn control_groups() -> String {
+    let pid = CALLER.try_with(|caller| caller.and_then(|it| it.pid)).ok().flatten();
+    pid.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()).unwrap_or_default()
+}
+
+impl IntoResponse for Refusal {
+    fn into_response(self) -> Response {
+        (self.0, Json(serde_json::json!({ "message": self.1 }))).into_response()
+    }
+}

@@ -1,0 +1,143 @@
+//! Reports why a proxy that mounts the read-only Docker socket doesn't see a container.
+
+use std::{collections::BTreeSet, fs, path::Path};
+
+use netdb::{MemberState, Stopped};
+use netnode_api::doctor::{Cause, Finding, Place};
+use netnode_docker::discovery::{Conflict, Container, Listing};
+use netnode_plan::records::Feature;
+
+use super::{Inputs, fault, warning, with_command};
+use crate::{
+    cluster::{compat, members::host_list},
+    diagnose::Context,
+    discovery::{MAX_ROW_BYTES, cluster_network, read_networks},
+};
+
+/// The maximum number of findings of one kind.
+const MAX_FINDINGS: usize = 10;
+/// The number of characters shown of a name from another host.
+const MAX_NAME_CHARS: usize = 120;
+
+pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
+    let context = inputs.context;
+    let Some((docker, discovery)) = context.docker.as_ref().zip(context.discovery.as_ref()) else {
+        return Ok(Vec::new());
+    };
+    let oversized = discovery.oversized.borrow().clone();
+    let mut findings: Vec<_> =
+        oversized.iter().take(MAX_FINDINGS).map(|it| too_large(it)).collect();
+    let listing = docker.listing.subscribe().borrow().clone();
+    if listing.readers().next().is_none() {
+        return Ok(findings);
+    }
+    if let Err(why) = &discovery.socket {
+        let what =
+            format!("{why}, so proxies cannot discover containers. Fix that, and restart netnode");
+        findings.push(fault(Cause::Container, what));
+    }
+    let snapshot = discovery.snapshot.borrow().clone().unwrap_or_default();
+    let conflicts = snapshot.views().flat_map(|view| &view.conflicts);
+    findings.extend(conflicts.take(MAX_FINDINGS).map(conflict));
+    findings.extend(stale_mounts(&listing, &docker.api));
+    findings.extend(unread_networks(context, &listing));
+    findings.extend(older_hosts(inputs, &listing).await?);
+    Ok(findings)
+}
+
+fn too_large(container: &str) -> Finding {
+    let what = format!(
+        "container {container} is hidden from the proxies on other hosts, because its labels exceed {} KiB. Remove \
+         or shorten some labels",
+        MAX_ROW_BYTES / 1024
+    );
+    fault(Cause::Container, what)
+}
+
+fn conflict(Conflict { object, winner, loser }: &Conflict) -> Finding {
+    let shorten = |text: &str| text.escape_debug().take(MAX_NAME_CHARS).collect::<String>();
+    let name = |it: &Container| format!("{} on {}", shorten(&it.description.name), it.host);
+    let what = format!(
+        "container {} is hidden from this host's proxy, because it defines {} differently from {}. Give both the same \
+         labels and run `docker compose up -d`, or rename that object in one of them",
+        name(loser),
+        shorten(object),
+        name(winner)
+    );
+    fault(Cause::Container, what)
+}
+
+/// Reports the readers whose mount refers to a socket file that has been replaced.
+fn stale_mounts(listing: &Listing, socket: &Path) -> Vec<Finding> {
+    let folder = socket.parent().and_then(Path::file_name).unwrap_or_default().display();
+    let deleted = [format!("/{folder}/docker.sock//deleted "), format!("/{folder}//deleted ")];
+    let stale = listing.readers().filter(|(_, reader)| {
+        let mounts =
+            reader.process.and_then(|(pid, _)| fs::read(format!("/proc/{pid}/mountinfo")).ok());
+        mounts
+            .is_some_and(|all| deleted.iter().any(|it| String::from_utf8_lossy(&all).contains(it)))
+    });
+    let findings = stale.map(|(_, reader)| {
+        let name = &reader.description.name;
+        let what = format!(
+            "container {name} no longer discovers containers, because {} was replaced after it started. If it fails \
+             to restart, run `docker compose up -d --force-recreate`",
+            socket.display()
+        );
+        let restart = if socket.exists() { "" } else { "systemctl restart netnode && " };
+        with_command(fault(Cause::Container, what), Place::Here, format!("{restart}docker restart {name}"))
+    });
+    findings.collect()
+}
+
+/// Reports the running readers that can't see the other hosts' containers on the networks that they are meant to read.
+fn unread_networks(context: &Context, listing: &Listing) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (_, reader) in listing.readers().filter(|(_, it)| it.process.is_some()) {
+        let name = &reader.description.name;
+        let chosen = reader.chosen_networks();
+        if chosen.is_none() && reader.placement.mode == "host" {
+            let what = format!(
+                "container {name} discovers only this host's containers, because it uses the host's network. To \
+                 include other hosts, list their networks in the label `netnode.discover`"
+            );
+            findings.push(warning(Cause::Container, what));
+        }
+        for network in chosen.into_iter().flatten().take(MAX_FINDINGS) {
+            let why = match cluster_network(listing, network) {
+                Some(id) if context.endpoints.is_used(id) => continue,
+                Some(_) => {
+                    "this host is not attached to it. Connect the proxy to it, or add it to `host_access`"
+                }
+                None => {
+                    "Docker has no netnode network with that name. Correct the label `netnode.discover`"
+                }
+            };
+            let what = format!(
+                "container {name} cannot discover containers on network {network:?}: {why}"
+            );
+            findings.push(fault(Cause::Container, what));
+        }
+    }
+    findings
+}
+
+/// Reports the running hosts that are on a network with a reader, but whose release shares no labels.
+async fn older_hosts(inputs: &Inputs<'_>, listing: &Listing) -> Result<Option<Finding>, Stopped> {
+    let Context { db, networks, .. } = inputs.context;
+    let tables = networks.tables().rows.borrow().clone();
+    let rows = read_networks(listing).into_iter().filter_map(|network| tables.of(network));
+    let present: BTreeSet<_> =
+        rows.flat_map(|it| it.records().map(|((node, _), _)| *node)).collect();
+    let mut older = compat::hosts_without(db, Feature::Discovery).await?;
+    older.retain(|(node, _)| {
+        let mut members = inputs.members.iter();
+        present.contains(node)
+            && members.any(|it| it.member.id == *node && it.state == MemberState::Alive)
+    });
+    let hosts = host_list(older.iter().map(|(_, name)| name.to_string()));
+    let what = format!(
+        "this host's proxy cannot discover the containers on {hosts}. Upgrade netnode there"
+    );
+    Ok((!older.is_empty()).then(|| warning(Cause::Container, what)))
+}

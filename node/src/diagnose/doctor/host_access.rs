@@ -1,0 +1,50 @@
+//! Reports why the `host_access` setting doesn't let the host reach a network, or resolve its names.
+
+use std::time::Duration;
+
+use netnode_api::doctor::{Cause, Finding};
+use netnode_plan::host::planner::State;
+use tokio::{net::lookup_host, time::timeout};
+
+use super::{network_fault, warning};
+use crate::diagnose::Context;
+
+/// netnode answers at once, so a lookup that takes longer has gone to another resolver.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) fn obstacles(context: &Context) -> Vec<Finding> {
+    let Context { endpoints, networks, .. } = context;
+    let skipped = endpoints.host_access.obstacles().into_iter().map(|(name, why)| {
+        network_fault(Cause::Routes, &name, format!("`host_access` skips network {name}: {why}"))
+    });
+    let (selection, catalog) = (endpoints.host_access.selection(), networks.catalog());
+    let unusable = selection.names().filter_map(|name| {
+        let why = match catalog.iter().find(|(_, it)| it.record.name.as_str() == name) {
+            None => "doesn't exist",
+            Some((_, it)) if !it.record.driver.is_tunnelled() => "is not an overlay",
+            Some(_) => return None,
+        };
+        Some(warning(Cause::Setting, format!("`host_access` names network {name}, which {why}")))
+    });
+    skipped.chain(unusable).collect()
+}
+
+/// Resolves the name of one of the host's own endpoints, as any program on the host would.
+pub(super) async fn check_names(context: &Context) -> Option<Finding> {
+    let Context { endpoints, networks, dns, .. } = context;
+    let (own, server) = (endpoints.select(|_, it| it.is_host_access()), dns.listen()?);
+    let local = own.into_iter().find(|it| it.state == State::Ready)?.local;
+    let network = networks.catalog().get(local.network)?.record.name.clone();
+    let lookup = lookup_host((format!("{}.{network}.{}", local.name, dns.domain()), 0));
+    let found = timeout(LOOKUP_TIMEOUT, lookup).await;
+    if found.is_ok_and(|all| all.is_ok_and(|mut all| all.next().is_some())) {
+        return None;
+    }
+    let what = format!(
+        "this host reaches containers by address, but cannot resolve names under {}. Use systemd-resolved, or put \
+         `nameserver {}` first in /etc/resolv.conf",
+        dns.domain(),
+        server.ip()
+    );
+    Some(warning(Cause::Setting, what))
+}

@@ -1,0 +1,113 @@
+//! The driver behind the read-only Docker API, which shows a proxy the labelled containers of all hosts.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `rows` | the table of labelled containers |
+//! | `publisher` | the task that writes this host's rows |
+//! | `viewer` | the task that builds each reader's view from the rows and from this host's containers |
+//! | `forwards` | passes the addresses of containers that have just gone to the load balancer |
+//! | `socket` | keeps the socket's file valid across restarts |
+//!
+//! [`netnode_docker::discovery`] decides what readers see, and `control/docker_api.rs` handles their requests.
+
+mod forwards;
+mod publisher;
+mod rows;
+mod socket;
+mod viewer;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    sync::Arc,
+};
+
+use netdb::NetDb;
+use netnode_docker::discovery::{Listing, LocalNetwork, View};
+use netnode_plan::records::NetworkId;
+use tokio::sync::watch;
+
+use crate::{cluster::StartError, endpoints::Endpoints, networks::Networks, runtime::tasks};
+pub(crate) use publisher::{FILE, Publisher};
+pub(crate) use rows::MAX_ROW_BYTES;
+pub(crate) use socket::{ApiSocket, path_beside};
+use viewer::Viewer;
+
+/// What the socket shows at one moment.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Snapshot {
+    /// The view of each reader, by container ID.
+    readers: BTreeMap<String, Arc<View>>,
+    /// The view for a process that is in no reader's container. It covers the networks of all readers.
+    combined: Arc<View>,
+    pub(crate) networks: Arc<BTreeMap<String, LocalNetwork>>,
+}
+
+/// A cloneable handle to the driver.
+#[derive(Clone, Debug)]
+pub(crate) struct Discovery {
+    /// `None` while an answer could lack containers, which would make a proxy remove their routes.
+    pub(crate) snapshot: watch::Receiver<Option<Arc<Snapshot>>>,
+    /// The IDs of the readers that have subscribed to events.
+    pub(crate) followers: watch::Sender<BTreeSet<String>>,
+    /// The names of the local containers whose rows exceed [`MAX_ROW_BYTES`].
+    pub(crate) oversized: watch::Receiver<BTreeSet<String>>,
+    /// The listening socket, or the reason why it could not be opened.
+    pub(crate) socket: Result<Arc<ApiSocket>, String>,
+}
+
+impl Discovery {
+    /// Starts the driver's tasks, which run until the node stops.
+    pub(crate) async fn start(
+        db: &NetDb,
+        publisher: Publisher,
+        (networks, endpoints): (&Networks, &Endpoints),
+        docker: &netnode_docker::Config,
+        state_dir: &Path,
+    ) -> Result<Self, StartError> {
+        let socket = ApiSocket::open(&docker.api, state_dir).map(Arc::new).map_err(|error| {
+            let why = format!("failed to open the socket {}: {error}", docker.api.display());
+            tracing::warn!("{why}");
+            why
+        });
+        let (followers, oversized) = (watch::Sender::default(), publisher.oversized());
+        let (sender, snapshot) = watch::channel(None);
+        let channels = (docker.listing.subscribe(), followers.clone(), sender);
+        let viewer = Viewer::new(db, networks.tables(), endpoints, channels).await?;
+        tasks::restartable("the container viewer", viewer, |it| Box::pin(it.run()));
+        let state = (publisher, docker.listing.subscribe(), endpoints.clone());
+        tasks::restartable("the container publisher", state, |(it, listing, endpoints)| {
+            Box::pin(it.run(listing, endpoints))
+        });
+        Ok(Self { snapshot, followers, oversized, socket })
+    }
+}
+
+impl Snapshot {
+    /// Finds a reader by the control groups of one of its processes, whose paths contain the container's ID.
+    pub(crate) fn reader_in(&self, control_groups: &str) -> Option<&String> {
+        self.readers.keys().find(|id| control_groups.contains(*id))
+    }
+
+    /// The view for a process in these control groups.
+    pub(crate) fn view_for(&self, control_groups: &str) -> &Arc<View> {
+        let own = self.reader_in(control_groups).and_then(|id| self.readers.get(id));
+        own.unwrap_or(&self.combined)
+    }
+
+    /// The view of each reader.
+    pub(crate) fn views(&self) -> impl Iterator<Item = &View> {
+        self.readers.values().map(|view| &**view)
+    }
+}
+
+/// The cluster network behind a Docker network.
+pub(crate) fn cluster_network(listing: &Listing, name: &str) -> Option<NetworkId> {
+    listing.networks.get(name)?.cluster_id.as_ref()?.parse().ok()
+}
+
+/// The cluster networks that have a reader on this host.
+pub(crate) fn read_networks(listing: &Listing) -> BTreeSet<NetworkId> {
+    let names = listing.readers().flat_map(|(_, reader)| listing.networks_read_by(reader));
+    names.filter_map(|name| cluster_network(listing, name)).collect()
+}

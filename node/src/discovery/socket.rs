@@ -1,0 +1,98 @@
+//! The socket of the read-only Docker API.
+//!
+//! A container's mount refers to the file that existed when the container started, so that file must stay in use while
+//! netnode restarts. With the package, the unit `netnode-docker.socket` holds it. Otherwise, netnode passes its own socket
+//! on in the same way as the DNS sockets.
+
+use std::{
+    fs::{self, Permissions},
+    io,
+    os::{
+        fd::AsFd,
+        unix::{
+            fs::{FileTypeExt, MetadataExt, PermissionsExt},
+            net::UnixListener,
+        },
+    },
+    path::{Path, PathBuf},
+};
+
+use crate::runtime::{handover, state_file::remove_file, systemd};
+
+/// The descriptor's name in the socket unit. The name of a socket that netnode has opened ends with the inode of its file.
+const FD_NAME: &str = "docker-api";
+/// The file in the state directory through which the next process finds the socket.
+const HANDOVER_FILE: &str = "docker-socket";
+/// Only root can reach the socket through its directory. A container that mounts the socket may run as any user.
+const DIRECTORY_MODE: u32 = 0o700;
+const SOCKET_MODE: u32 = 0o666;
+
+/// The listening socket. Its file is never removed.
+#[derive(Debug)]
+pub(crate) struct ApiSocket {
+    listener: UnixListener,
+    /// The name under which the socket is passed on.
+    name: String,
+    handover_file: PathBuf,
+}
+
+/// The socket's path, which is `/run/netnode/docker.sock` for the control socket `/run/netnode.sock`.
+pub(crate) fn path_beside(control_socket: &Path) -> PathBuf {
+    let extension = if control_socket.extension().is_some() { "" } else { "d" };
+    control_socket.with_extension(extension).join("docker.sock")
+}
+
+impl ApiSocket {
+    /// Takes over the socket whose file is at `path`, or opens a new socket.
+    pub(super) fn open(path: &Path, state_dir: &Path) -> io::Result<Self> {
+        let handover_file = state_dir.join(HANDOVER_FILE);
+        let mut inherited = systemd::take_fds(|name| name.starts_with(FD_NAME));
+        // If this fails, `doctor` reports the readers that are left with the old file.
+        inherited.extend(handover::take(&handover_file).unwrap_or_default());
+        let file = fs::symlink_metadata(path).ok().filter(|it| it.file_type().is_socket());
+        let found = file.and_then(|file| {
+            let own = inherited.remove_entry(&format!("{FD_NAME}-{}", file.ino()));
+            let (name, mut sockets) = own.or_else(|| inherited.remove_entry(FD_NAME))?;
+            Some((name, UnixListener::from(sockets.pop()?)))
+        });
+        for name in inherited.keys() { systemd::remove_stored_fds(name); }
+        let is_at_path = |listener: &UnixListener| {
+            listener.local_addr().is_ok_and(|address| address.as_pathname() == Some(path))
+        };
+        let (name, listener) = match found.filter(|(_, listener)| is_at_path(listener)) {
+            Some(found) => found,
+            None => bind(path)?,
+        };
+        listener.set_nonblocking(true)?;
+        Ok(Self { listener, name, handover_file })
+    }
+
+    /// Returns a handle for accepting connections. After it is dropped, new clients wait for the next process.
+    pub(crate) fn listen(&self) -> io::Result<tokio::net::UnixListener> {
+        tokio::net::UnixListener::from_std(self.listener.try_clone()?)
+    }
+
+    /// Keeps the socket open for the next process, on a host without a service manager. Blocks the thread.
+    pub(crate) fn hand_over(&self) -> io::Result<()> {
+        if systemd::is_managed() {
+            return Ok(());
+        }
+        let sockets = [(self.name.clone(), vec![self.listener.try_clone()?.into()])];
+        handover::save(&self.handover_file, &sockets.into())
+    }
+}
+
+/// Opens a new socket, and stores it with the service manager. Returns it with its name.
+fn bind(path: &Path) -> io::Result<(String, UnixListener)> {
+    if let Some(folder) = path.parent() {
+        fs::create_dir_all(folder)?;
+        fs::set_permissions(folder, Permissions::from_mode(DIRECTORY_MODE))?;
+    }
+    // Docker creates a directory if a container mounts the path before the socket exists.
+    if path.is_dir() { fs::remove_dir(path) } else { remove_file(path) }?;
+    let listener = UnixListener::bind(path)?;
+    fs::set_permissions(path, Permissions::from_mode(SOCKET_MODE))?;
+    let name = format!("{FD_NAME}-{}", fs::metadata(path)?.ino());
+    systemd::store_fds(&name, &[listener.as_fd()]);
+    Ok((name, listener))
+}

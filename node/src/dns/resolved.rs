@@ -1,0 +1,83 @@
+//! Makes systemd-resolved send the host's queries for netnode's domain to netnode, while `host_access` is in use.
+//!
+//! The settings belong to one of the setting's interfaces and disappear with it. A global setting would make netnode a
+//! resolver for all names.
+
+use std::{net::SocketAddr, path::Path, process::Stdio, sync::Arc, time::Duration};
+
+use netnode_api::doctor::Cause;
+use netnode_plan::host::planner::State;
+use nix::net::if_::if_nametoindex;
+use tokio::{
+    process::Command,
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+use super::Settings;
+use crate::{dataplane::planning::EndpointsSnapshot, runtime::fallbacks::Fallback};
+
+/// Exists once systemd-resolved has started.
+const STUB_FILE: &str = "/run/systemd/resolve/stub-resolv.conf";
+/// Contains a file for each interface that has settings, named by its index. The files outlast a restart of resolved.
+const SETTINGS_DIR: &str = "/run/systemd/resolve/netif";
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+
+const CONFIGURE: Fallback = Fallback::retried(
+    Cause::Container,
+    "add netnode's domain to systemd-resolved for `host_access`",
+);
+
+/// Runs until the node stops.
+pub(super) async fn follow(
+    settings: Arc<Settings>,
+    mut local_state: watch::Receiver<Arc<EndpointsSnapshot>>,
+) -> Option<()> {
+    let (server, mut configured) = (settings.listen?, None);
+    loop {
+        // The oldest endpoint is the least likely to be removed.
+        let link = {
+            let state = local_state.borrow_and_update();
+            let own = state.locals.iter().filter(|(id, it)| {
+                it.is_host_access() && state.states.get(id) == Some(&State::Ready)
+            });
+            own.min_by_key(|(id, _)| id.attached_ms()).map(|(_, it)| it.interface.to_string())
+        };
+        let Some(link) = link else {
+            CONFIGURE.check(Ok::<_, String>(()));
+            local_state.changed().await.ok()?;
+            continue;
+        };
+        if let Some(index) = if_nametoindex(&*link).ok().filter(|_| Path::new(STUB_FILE).exists())
+            && (configured != Some(index)
+                || !Path::new(SETTINGS_DIR).join(index.to_string()).exists())
+        {
+            configured =
+                CONFIGURE.check(configure(&link, &settings.domain, server).await).map(|()| index);
+            if configured.is_none() {
+                sleep(RETRY_DELAY).await;
+            }
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Sets the server last, so that it never receives queries for other domains.
+async fn configure(link: &str, domain: &str, server: SocketAddr) -> Result<(), String> {
+    let server = if server.port() == 53 { server.ip().to_string() } else { server.to_string() };
+    for (verb, value) in
+        [("default-route", "no"), ("domain", &format!("~{domain}")), ("dns", &server)]
+    {
+        let mut command = Command::new("resolvectl");
+        command.args([verb, link, value]).stdin(Stdio::null()).kill_on_drop(true);
+        let output =
+            timeout(COMMAND_TIMEOUT, command.output()).await.map_err(|_| "resolvectl timed out")?;
+        let output = output.map_err(|error| format!("failed to run resolvectl: {error}"))?;
+        if !output.status.success() {
+            return Err(String::from_utf8_lossy(&output.stderr).trim().to_owned());
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,195 @@
+//! Keeps this host attached to the overlays that the `host_access` setting selects. These endpoints accept no
+//! connections, and never keep a network from being removed.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use ipnet::IpNet;
+use netdb::{Name, Stopped};
+use netnode_api::doctor::Cause;
+use netnode_docker::PROVISIONAL_PREFIX;
+use netnode_plan::{
+    host::{
+        links::{HOST, HOST_ACCESS_PREFIX},
+        planner::{Local, Locals, State},
+    },
+    records::{Driver, INGRESS, LinkName, NetworkId, address_in, host_endpoint_name},
+    tables::{catalog::Listed, host_nets::HostNets},
+};
+use tokio::{sync::watch, time::sleep};
+
+use super::{AttachError, AttachRequest, Endpoints};
+use crate::{
+    cluster::{network_lists, tables::cluster_table},
+    runtime::fallbacks::Fallback,
+    settings::NetworkSelection,
+};
+
+/// The interval at which failures are retried and the host's routes are read, because a VPN may start at any time.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The number of addresses at the end of a subnet that hosts prefer, and the number that one host tries.
+const PREFERRED_ADDRESSES: u8 = 16;
+const PREFERRED_ATTEMPTS: u8 = 3;
+
+const ADVERTISE: Fallback =
+    Fallback::retried(Cause::Network, "advertise the networks that only `host_access` uses");
+
+/// The setting, and the selected networks that the host is not attached to.
+#[derive(Clone, Debug)]
+pub(crate) struct HostAccess {
+    selection: watch::Sender<NetworkSelection>,
+    obstacles: watch::Sender<BTreeMap<Name, String>>,
+}
+
+impl HostAccess {
+    pub(super) fn new(selection: &NetworkSelection) -> Self {
+        Self {
+            selection: watch::Sender::new(selection.clone()),
+            obstacles: watch::Sender::default(),
+        }
+    }
+
+    /// Applies a reloaded setting.
+    pub(crate) fn set(&self, selection: &NetworkSelection) {
+        self.selection.send_replace(selection.clone());
+    }
+
+    pub(crate) fn selection(&self) -> NetworkSelection {
+        self.selection.borrow().clone()
+    }
+
+    /// The selected networks that the host can't reach, each with the reason.
+    pub(crate) fn obstacles(&self) -> BTreeMap<Name, String> {
+        self.obstacles.borrow().clone()
+    }
+}
+
+impl Endpoints {
+    /// Attaches and detaches the host as networks, routes and the setting change, until the node stops.
+    pub(super) async fn maintain_host_access(self) -> Result<(), Stopped> {
+        let (mut selection, mut catalog) =
+            (self.host_access.selection.subscribe(), self.networks.watch());
+        let (mut snapshot, table) =
+            (self.watch(), cluster_table(&self.db, network_lists::HOST_ONLY).await?);
+        self.gate.wait_open().await?;
+        loop {
+            catalog.mark_unchanged();
+            let selected = selection.borrow_and_update().clone();
+            let obstacles = self.update_host_access(&selected).await?;
+            self.host_access.obstacles.send_replace(obstacles);
+            let locals = self.planning.locals();
+            let unshared = host_only_networks(&locals);
+            let is_written =
+                ADVERTISE.check(network_lists::write(&self.db, &table, &unshared).await).is_some();
+            let is_active = !selected.is_empty() || locals.values().any(Local::is_host_access);
+            // Another host may remove a network in this list, so the list must follow a new container at once.
+            let is_outdated = snapshot.wait_for(|now| {
+                !Arc::ptr_eq(&now.locals, &locals) && host_only_networks(&now.locals) != unshared
+            });
+            tokio::select! {
+                changed = selection.changed() => changed.map_err(|_| Stopped)?,
+                changed = catalog.changed(), if is_active => changed.map_err(|_| Stopped)?,
+                changed = is_outdated, if is_active => drop(changed.map_err(|_| Stopped)?),
+                () = sleep(CHECK_INTERVAL), if is_active || !is_written => {}
+            }
+        }
+    }
+
+    /// Returns the obstacle for each selected network that the host is not attached to.
+    async fn update_host_access(
+        &self,
+        selection: &NetworkSelection,
+    ) -> Result<BTreeMap<Name, String>, Stopped> {
+        let (catalog, on_host) =
+            (self.networks.catalog(), self.select(|_, it| it.netns == HOST && !it.is_waiting()));
+        let (own, others): (Vec<_>, Vec<_>) =
+            on_host.into_iter().partition(|it| it.local.is_host_access());
+        let nets = if selection.is_empty() {
+            HostNets::default()
+        } else {
+            self.networks.host_nets().await?
+        };
+        let (mut wanted, mut obstacles) = (BTreeMap::new(), BTreeMap::new());
+        for (id, listed) in catalog.iter().filter(|(_, it)| selection.includes(&it.record.name)) {
+            // The administrator may have attached the host by hand.
+            if !needs_endpoint(listed) || others.iter().any(|it| it.local.network == id) {
+                continue;
+            }
+            let is_attached = own.iter().any(|it| it.local.network == id);
+            let mut subnets = listed.record.subnets.iter().map(|it| it.prefix);
+            let overlap = subnets.find_map(|subnet| {
+                let rival = nets.rival_of(subnet, is_attached)?;
+                Some(format!(
+                    "its subnet {subnet} overlaps this host's route to {rival}. Recreate the network with another \
+                     subnet, or leave it out of the setting"
+                ))
+            });
+            match catalog.displaced(id).map(|it| it.to_string()).or(overlap) {
+                Some(why) => drop(obstacles.insert(listed.record.name.clone(), why)),
+                None => drop(wanted.insert(id, listed)),
+            }
+        }
+        for endpoint in own {
+            let network = endpoint.local.network;
+            // An endpoint that has lost its address is attached again in the next round, like a failed detach.
+            if wanted.remove(&network).is_none() || matches!(endpoint.state, State::Conflict(_)) {
+                let _ = self.detach_by_id(network, endpoint.id).await;
+            }
+        }
+        for (id, listed) in wanted {
+            if let Err(error) = self.attach_host(id, listed).await {
+                obstacles.insert(listed.record.name.clone(), error.to_string());
+            }
+        }
+        Ok(obstacles)
+    }
+
+    /// Prefers the last addresses of the subnets, because Compose files give the first ones to their containers.
+    async fn attach_host(&self, id: NetworkId, listed: &Listed) -> Result<(), AttachError> {
+        let name = Name::new(&host_endpoint_name(self.db.id()))?;
+        let mut request = AttachRequest::new(id.to_string(), name, HOST.into());
+        request.interface = Some(LinkName::new(&format!("{HOST_ACCESS_PREFIX}{}", id.short()))?);
+        let [seed, ..] = self.db.id().0;
+        for attempt in 0..PREFERRED_ATTEMPTS {
+            let offset = seed.wrapping_add(attempt) % PREFERRED_ADDRESSES;
+            let addresses =
+                listed.record.subnets.iter().filter_map(|it| near_end(it.prefix, offset));
+            let request = AttachRequest { addresses: addresses.collect(), ..request.clone() };
+            match Box::pin(self.attach_to((id, listed.clone()), request)).await {
+                Err(AttachError::InUse { .. }) => {}
+                Err(AttachError::AddressUnavailable { .. }) => break,
+                attached => return attached.map(drop),
+            }
+        }
+        Box::pin(self.attach_to((id, listed.clone()), request)).await.map(drop)
+    }
+}
+
+/// Whether the host reaches a network only through an endpoint, and users attach containers to that network.
+fn needs_endpoint(Listed { record, .. }: &Listed) -> bool {
+    let name = record.name.as_str();
+    record.driver == Driver::Overlay
+        && !record.is_routed()
+        && name != INGRESS
+        && !name.starts_with(PROVISIONAL_PREFIX)
+}
+
+/// An address before the last two of a subnet, which are usually the broadcast address and sometimes the gateway.
+fn near_end(subnet: IpNet, offset: u8) -> Option<IpAddr> {
+    let size = 1u128 << (subnet.max_prefix_len() - subnet.prefix_len()).min(16);
+    address_in(&subnet, size.checked_sub(3 + u128::from(offset) % (size / 4).max(1))?)
+}
+
+/// The networks on which this host has no endpoint except its own.
+fn host_only_networks(locals: &Locals) -> BTreeSet<NetworkId> {
+    let (own, others): (Vec<_>, Vec<_>) = locals.values().partition(|it| it.is_host_access());
+    let mut networks: BTreeSet<_> = own.iter().map(|it| it.network).collect();
+    for local in others {
+        networks.remove(&local.network);
+    }
+    networks
+}
