@@ -24,7 +24,7 @@ use crate::{binaries::Binaries, cluster::Cluster, hosts::Hosts, namespaces::set_
 
 /// The busybox image that is loaded into every engine. Containers sleep by default, and can serve `/www`.
 pub const IMAGE: &str = "bb";
-/// The environment variable that names a folder with the programs `caddy` and `traefik`.
+/// The environment variable that names a folder with the programs `caddy`, `traefik` and `prometheus`.
 pub const PROXIES: &str = "NETDB_PROXIES";
 /// The environment variable that names a folder with the programs of Kubernetes, etcd and Nomad.
 pub const ORCHESTRATORS: &str = "NETDB_ORCHESTRATORS";
@@ -132,6 +132,11 @@ impl Engines {
             machines.push(Machine::boot(host, &folder, system.and_then(root).as_deref())?);
         }
         let cluster = Cluster::on_hosts(Binaries::find()?, &hosts.hosts, FLAGS).await?;
+        for (machine, node) in machines.iter().zip(&cluster.nodes) {
+            // This gives the read-only Docker socket its usual path.
+            let folder = node.socket().with_extension("").display().to_string();
+            machine.run(&["ln", "-s", &folder, "/run/netnode"]).await?;
+        }
         Ok(Some(Self { cluster, machines, hosts }))
     }
 }

@@ -8,6 +8,7 @@ mod anchors;
 mod cluster;
 mod core;
 mod dataplane;
+mod discovery;
 mod dns;
 mod docs;
 mod engines;
@@ -40,6 +41,7 @@ Examples:
   cargo xtask bench dataplane
   cargo xtask bench dataplane --rounds 20 --seconds 1
   cargo xtask bench dataplane --swarm
+  cargo xtask bench discovery
   cargo xtask bench dns
   cargo xtask bench dns --rounds 0 --changes 200
   cargo xtask bench docs --only cluster,dns
@@ -73,6 +75,9 @@ enum Benchmark {
     /// Measure attach time, latency and throughput of containers on three hosts
     #[command(after_help = EXAMPLES)]
     Dataplane(dataplane::Options),
+    /// Measure how soon Traefik routes to a container on another host, compared with Traefik on one Docker
+    #[command(after_help = EXAMPLES)]
+    Discovery(engines::Options),
     /// Compare DNS lookups under load with unbound and dnsmasq, and measure how fast changes propagate
     #[command(after_help = EXAMPLES)]
     Dns(dns::Options),
@@ -98,9 +103,10 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         Some(Benchmark::Cluster(options)) => cluster::run(options),
         Some(Benchmark::Core(options)) => core::run(options),
         Some(Benchmark::Dataplane(options)) => dataplane::run(options),
+        Some(Benchmark::Discovery(options)) => engines::run(options, discovery::measure),
         Some(Benchmark::Dns(options)) => dns::run(options),
         Some(Benchmark::Docs(options)) => docs::run(options),
-        Some(Benchmark::Engines(options)) => engines::run(options),
+        Some(Benchmark::Engines(options)) => engines::run(options, engines::measure),
         Some(Benchmark::Policies(options)) => policies::run(options),
         Some(Benchmark::Release(options)) => release::run(options),
         Some(Benchmark::Services(options)) => services::run(options),
@@ -108,6 +114,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
             println!("{:<10} {}", "cluster", cluster::ABOUT);
             println!("{:<10} {}", "core", core::ABOUT);
             println!("{:<10} {}", "dataplane", dataplane::ABOUT);
+            println!("{:<10} {}", "discovery", discovery::ABOUT);
             println!("{:<10} {}", "dns", dns::ABOUT);
             println!("{:<10} {}", "docs", docs::ABOUT);
             println!("{:<10} {}", "engines", engines::ABOUT);

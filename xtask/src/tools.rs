@@ -308,6 +308,11 @@ pub(crate) fn demo(shell: &Shell) -> Result<()> {
     require(shell, &DEMO)
 }
 
+/// Installs keepalived, for the guide to floating addresses.
+pub(crate) fn keepalived(shell: &Shell) -> Result<()> {
+    require(shell, &[("keepalived", "keepalived")])
+}
+
 /// Installs `rpm` and `rpmbuild`.
 pub(crate) fn rpm(shell: &Shell) -> Result<()> {
     require(shell, &[("rpmbuild", "rpm")])

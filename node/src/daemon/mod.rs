@@ -108,17 +108,10 @@ pub(crate) async fn run(
     let parts = start_components(&db, settings, docker).await?;
     start_monitors(&db, &parts, settings.timings().monitor_period);
     let control = Control::new(parts.clone(), &settings.state_dir, commands, stopping.clone());
-    let mut servers = serve(socket, metrics, &control, &stopping);
-    servers.extend(serve_docker_api(&parts, &stopping));
+    let servers = serve(socket, metrics, &control, &stopping);
     let log = tasks::stateless("the event logger", &db, events::log);
     let status = announce_ready(&db, settings);
-    let mut live = LiveSettings {
-        sources,
-        resolved,
-        logging,
-        db: db.clone(),
-        endpoints: parts.endpoints.clone(),
-    };
+    let mut live = LiveSettings { sources, resolved, logging, parts: parts.clone() };
     let mut watchdog = pin!(watchdog::run(Some(&db)));
     supervise_store(&db);
     let end = loop {
@@ -333,7 +326,7 @@ fn serve(
     let metrics = metrics.map(|listener| {
         Server::start(listener, control::metrics_router(control.clone()), stopping.clone())
     });
-    iter::once(api).chain(metrics).collect()
+    iter::once(api).chain(metrics).chain(serve_docker_api(control, stopping)).collect()
 }
 
 /// Starts the server of the read-only Docker API, if its socket is open.

@@ -1,6 +1,5 @@
 //! Reloads the configuration: applies the reloadable settings, and reports changes that need a restart.
 
-use netdb::NetDb;
 use netnode_api::{
     error::{Code, Problem},
     node::{Change, Reloaded},
@@ -8,7 +7,7 @@ use netnode_api::{
 
 use crate::{
     daemon::logging::Logging,
-    endpoints::Endpoints,
+    diagnose::Context,
     settings::{
         Resolved, Settings, Sources,
         table::{SETTINGS, Setting},
@@ -20,8 +19,7 @@ pub(super) struct LiveSettings {
     pub(super) sources: Sources,
     pub(super) resolved: Resolved,
     pub(super) logging: Logging,
-    pub(super) db: NetDb,
-    pub(super) endpoints: Endpoints,
+    pub(super) parts: Context,
 }
 
 impl LiveSettings {
@@ -39,12 +37,12 @@ impl LiveSettings {
         }
         let Plan { settings, reloaded } = plan_reload(&self.resolved.settings, &wanted.settings)?;
         let failed = |error: &dyn std::fmt::Display| Problem::new(Code::Invalid, error);
-        self.db.reload(settings.to_node_settings()).await.map_err(|error| failed(&error))?;
+        self.parts.db.reload(settings.to_node_settings()).await.map_err(|error| failed(&error))?;
         let before = &self.resolved.settings;
         if settings.log_level != before.log_level {
             self.logging.set_level(&settings.log_level);
         }
-        self.endpoints.host_access.set(&settings.host_access);
+        self.parts.endpoints.host_access.set(&settings.host_access);
         let live = SETTINGS.iter().filter(|setting| setting.live).map(|setting| setting.name);
         self.resolved.take(settings, &wanted, &live.collect::<Vec<_>>());
         for Change { setting, from, to } in &reloaded.changed {

@@ -138,8 +138,7 @@ impl Publisher {
             for &(endpoint, network) in
                 endpoints.filter(|_| container.is_up() && container.is_labelled())
             {
-                let value =
-                    serde_json::to_string(&Record { endpoint, container: Arc::clone(container) });
+                let value = serde_json::to_string(&Record { endpoint, container: &**container });
                 if let Some(value) = value.ok().filter(|value| value.len() <= MAX_ROW_BYTES) {
                     rows.entry(network.to_string()).or_default().insert(id.clone(), value);
                 } else {

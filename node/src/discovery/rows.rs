@@ -19,9 +19,9 @@ const CONTAINER_ID_LEN: usize = 64;
 
 /// The value of a row.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct Record<C = Arc<Description>> {
     pub(super) endpoint: EndpointId,
-    pub(super) container: Arc<Description>,
+    pub(super) container: C,
 }
 
 /// The owner, container ID and network of a row.
@@ -69,13 +69,14 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Record, &'static str> {
     if value.len() > MAX_ROW_BYTES {
         return Err("the row exceeds the size limit");
     }
-    let record: Record = serde_json::from_slice(value).map_err(|_| "malformed container")?;
+    let Record::<Description> { endpoint, container } =
+        serde_json::from_slice(value).map_err(|_| "malformed container")?;
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-    let name = &record.container.name;
+    let name = &container.name;
     if name.is_empty() || !name.bytes().all(is_allowed) {
         return Err("invalid container name");
     }
-    Ok(record)
+    Ok(Record { endpoint, container: Arc::new(container) })
 }
 
 #[cfg(test)]

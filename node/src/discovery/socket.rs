@@ -55,7 +55,9 @@ impl ApiSocket {
             let (name, mut sockets) = own.or_else(|| inherited.remove_entry(FD_NAME))?;
             Some((name, UnixListener::from(sockets.pop()?)))
         });
-        for name in inherited.keys() { systemd::remove_stored_fds(name); }
+        for name in inherited.keys() {
+            systemd::remove_stored_fds(name);
+        }
         let is_at_path = |listener: &UnixListener| {
             listener.local_addr().is_ok_and(|address| address.as_pathname() == Some(path))
         };

@@ -34,6 +34,11 @@ mount --bind "$2" "$resolv"
 [ -z "$3" ] || mount --bind -o ro "$3/usr" /usr
 echo ready
 exec tini -- cat"#;
+/// Adds a program and its libraries to the files of the image `bb`, and imports them.
+const PACK_SCRIPT: &str = r#"rm -rf root; cp -a ../image root; cp --remove-destination "$program" root/bin
+for library in $(ldd "$program" /usr/bin/true | grep -v ":$" | grep -o '/[^ ]*'); do cp -L --parents "$library" root; done
+printf '#!/bin/sh\nexec nc localhost 5432 </dev/null\n' > root/bin/pg_isready; chmod +x root/bin/pg_isready
+tar -C root -c . | docker import --change "$instruction" - "$image"; rm -r root"#;
 /// The key of dockerd in the map of daemons.
 const DOCKERD: &str = "dockerd";
 /// The mount point of cgroups, v1 or v2.
@@ -185,6 +190,12 @@ impl Machine {
         let words: Vec<&str> =
             ["import"].into_iter().chain(changes).chain([&*packed, image]).collect();
         self.docker(&words).await.map(drop)
+    }
+
+    /// Like [`Machine::import`], with one more program and a stand-in for `pg_isready`.
+    pub async fn import_with(&self, image: &str, program: &str, instruction: &str) -> Result<()> {
+        let variables = format!("image={image} program='{program}' instruction='{instruction}'");
+        self.shell(&format!("set -e; {variables}\n{PACK_SCRIPT}")).await.map(drop)
     }
 
     /// Runs a shell line in the host's folder, with the engine's client first on the path; returns its output.

@@ -39,11 +39,12 @@ macro_rules! on_old_and_new_docker {
 
 mod beside;
 mod cni;
-mod compose_guide;
 mod compose_names;
 mod compose_services;
 mod differential;
 mod differential_egress;
+mod discovery;
+mod discovery_differential;
 mod docker;
 mod docker_compose;
 mod docker_edits;
@@ -56,7 +57,9 @@ mod docker_restarts;
 mod docker_upstreams;
 mod events;
 mod getting_started;
+mod guides;
 mod home_lab;
+mod host_access;
 mod kubernetes;
 mod life;
 mod names;

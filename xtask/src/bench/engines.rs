@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use clap::Args;
 use netdb_tests::{
     dns::Asker,
@@ -35,7 +35,7 @@ pub(super) const ABOUT: &str =
 /// The time limit, excluding the build.
 const LIMIT: Duration = Duration::from_mins(10);
 /// The names of the netnode network, which all four engines get, and of the Swarm network.
-const NETNODE_NETWORK: &str = "ours";
+pub(super) const NETNODE_NETWORK: &str = "ours";
 const SWARM_NETWORK: &str = "theirs";
 /// The name of the container that resolves and pings new containers.
 const WATCHER: &str = "watcher";
@@ -61,9 +61,17 @@ pub(crate) struct Options {
     apart: bool,
 }
 
-pub(super) fn run(options: &Options) -> Result<ExitCode> {
+/// Runs a benchmark with container engines in a child process, which gets namespaces of its own.
+pub(super) fn run(
+    options: &Options,
+    measure: impl AsyncFnOnce(u16) -> Result<Vec<Line>>,
+) -> Result<ExitCode> {
     if options.apart {
-        return measure(options);
+        // The runtime's threads must be in the namespaces in which the hosts are created.
+        let runtime = Builder::new_current_thread().enable_all().build().context("a runtime")?;
+        let lines = runtime.block_on(measure(options.rounds))?;
+        println!("{}", if options.json { lines::json(&lines)? } else { lines::table(&lines) });
+        return Ok(ExitCode::SUCCESS);
     }
     options.programs.build()?;
     let mut again = std::process::Command::new(xtask_path()?);
@@ -73,50 +81,44 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn measure(options: &Options) -> Result<ExitCode> {
-    // The runtime's threads must be in the namespaces in which the hosts are created.
-    let runtime = Builder::new_current_thread().enable_all().build().context("a runtime")?;
-    runtime.block_on(async {
-        // Two for netnode, two for swarm.
-        let Some(mut engines) = Engines::start("bench engines", 4).await? else {
-            return Ok(ExitCode::FAILURE);
-        };
-        // Tests start the daemons with shorter timers than users get.
-        for node in &mut engines.cluster.nodes {
-            node.terminate().await?;
-            node.add_flags(LAN_PROFILE);
-            node.start().await?;
+/// Starts hosts whose daemons have the timers that users get, which are longer than those of the tests.
+pub(super) async fn start_hosts(count: u8) -> Result<Engines> {
+    let mut engines =
+        Engines::start("bench", count).await?.context("this machine can't run Docker")?;
+    for node in &mut engines.cluster.nodes {
+        node.terminate().await?;
+        node.add_flags(LAN_PROFILE);
+        node.start().await?;
+    }
+    engines.cluster.wait_whole().await?;
+    Ok(engines)
+}
+
+pub(super) async fn measure(rounds: u16) -> Result<Vec<Line>> {
+    // Two for netnode, two for swarm.
+    let mut engines = start_hosts(4).await?;
+    serve_nxdomain(&engines.hosts.add()?)?;
+    let [one, two, three, four] = &engines.machines[..] else { bail!("four hosts") };
+    join_by_netnode(one, two).await?;
+    join_by_swarm(three, four).await?;
+    let (mut ours, mut theirs) = (Times::default(), Times::default());
+    let (near, far) =
+        (Watcher::start(one, NETNODE_NETWORK).await?, Watcher::start(three, SWARM_NETWORK).await?);
+    for round in 0..=rounds {
+        eprintln!("round {round} of {rounds}");
+        let name = format!("r{round}");
+        let (own, other) = (near.see(two, &name).await?, far.see(four, &name).await?);
+        // The first round has cold caches.
+        if round > 0 {
+            ours.add(own);
+            theirs.add(other);
         }
-        engines.cluster.wait_whole().await?;
-        serve_nxdomain(&engines.hosts.add()?)?;
-        let [one, two, three, four] = &engines.machines[..] else {
-            return Ok(ExitCode::FAILURE);
-        };
-        join_by_netnode(one, two).await?;
-        join_by_swarm(three, four).await?;
-        let (mut ours, mut theirs) = (Times::default(), Times::default());
-        let (near, far) = (
-            Watcher::start(one, NETNODE_NETWORK).await?,
-            Watcher::start(three, SWARM_NETWORK).await?,
-        );
-        for round in 0..=options.rounds {
-            eprintln!("round {round} of {}", options.rounds);
-            let name = format!("r{round}");
-            let (own, other) = (near.see(two, &name).await?, far.see(four, &name).await?);
-            // The first round has cold caches.
-            if round > 0 {
-                ours.add(own);
-                theirs.add(other);
-            }
-        }
-        let lines = ours.beside(&theirs);
-        println!("{}", if options.json { lines::json(&lines)? } else { lines::table(&lines) });
-        Ok(ExitCode::SUCCESS)
-    })
+    }
+    Ok(ours.beside(&theirs))
 }
 
 /// Creates a network on one engine, and waits until netnode has replicated it to the other.
-async fn join_by_netnode(one: &Machine, other: &Machine) -> Result<()> {
+pub(super) async fn join_by_netnode(one: &Machine, other: &Machine) -> Result<()> {
     one.docker(&["network", "create", "-d", "netnode", "--ipam-driver", "null", NETNODE_NETWORK])
         .await?;
     until("the other engine has the network", async || {

@@ -54,6 +54,20 @@ for command in ADD DEL; do
   echo '{"cniVersion":"1.0.0","name":"web"}' | CNI_COMMAND=$command /usr/lib/cni/netnode-cni
 done
 ip netns del c"#;
+/// Mounts the file of the read-only Docker socket, as Docker does for a proxy.
+const MOUNT_SOCKET_SCRIPT: &str =
+    "touch /run/mounted && mount --bind /run/netnode/docker.sock /run/mounted";
+/// Uses that mount, also while netnode is stopped. The request must then wait, and must not start netnode.
+const USE_SOCKET_SCRIPT: &str = r#"set -e
+ping() { curl --silent --show-error --fail --max-time "$1" --unix-socket /run/mounted http://docker/_ping; }
+ping 10
+systemctl stop netnode
+ping 1 || [ $? = 28 ]
+[ "$(systemctl is-active netnode)" = inactive ]
+systemctl start netnode
+ping 10
+[ "$(stat -c %a /run/netnode)" = 700 ]
+umount /run/mounted"#;
 /// Sends requests from one container to the other by name, and reports errors, until `/run/enough` exists.
 const REQUEST_SCRIPT: &str = "while [ ! -e /run/enough ]; do
   ip netns exec b curl --silent --show-error --fail --max-time 10 http://a > /run/answer
@@ -203,6 +217,8 @@ pub(crate) async fn try_out(package: &Path, old: Option<&Path>) -> Result<()> {
         debian.command(REQUEST_SCRIPT).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
     let answered = async || debian.run("grep ^a /run/answer && rm /run/answer");
     until("a container finds the other one", answered).await?;
+    let has_socket = debian.run(MOUNT_SOCKET_SCRIPT).is_ok();
+    ensure!(has_socket || old.is_some(), "the read-only Docker socket is missing");
     let process = "systemctl show --property MainPID netnode";
     let before = debian.run(process)?;
     let old_version = debian.run("netnode --version")?;
@@ -218,6 +234,10 @@ pub(crate) async fn try_out(package: &Path, old: Option<&Path>) -> Result<()> {
     ensure!(lost.is_empty(), "lost in the upgrade: {}", String::from_utf8_lossy(&lost));
     let version = debian.run("netnode --version")?;
     println!("upgraded {} to {}, and no request was lost", old_version.trim(), version.trim());
+    if !has_socket {
+        debian.run(MOUNT_SOCKET_SCRIPT)?;
+    }
+    debian.run(USE_SOCKET_SCRIPT).context("a mount of the read-only Docker socket broke")?;
     let told = debian.run(CNI_SCRIPT)?;
     ensure!(told.contains(r#""name":"eth0""#), "the plugin of container runtimes: {told}");
     debian.run(&format!("test -x {plugins}/cni/netnode-cni && {plugins}/netavark/netnode info"))?;

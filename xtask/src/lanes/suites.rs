@@ -162,10 +162,13 @@ fn engines(shell: &Shell) -> Result<Verdict> {
         };
     }
     if shell.long() {
+        tools::keepalived(shell)?;
         match tools::conda::PROXIES.folder(shell) {
             Ok(folder) => test.env(PROXIES, folder),
             Err(why) => {
-                println!("NO CADDY AND TRAEFIK, so the Compose guide is not tested: {why:#}");
+                println!(
+                    "NO CADDY, TRAEFIK AND PROMETHEUS, so their guides are not tested: {why:#}"
+                );
                 test.env_remove("NETDB_SKIPS_NOTHING")
             }
         };

@@ -7,12 +7,12 @@ use netdb_tests::engines;
 
 use crate::shell::Shell;
 
-/// The reverse proxies of the Compose guide.
+/// The reverse proxies and the Prometheus server of the guides.
 pub(crate) const PROXIES: Environment = Environment {
     variable: engines::PROXIES,
     prefix: "/var/tmp/netdb-proxies",
-    packages: &["caddy", "traefik"],
-    programs: &["caddy", "traefik"],
+    packages: &["caddy", "prometheus", "traefik"],
+    programs: &["caddy", "prometheus", "traefik"],
 };
 
 /// The compiler that matches the `rust-version` of the published libraries.

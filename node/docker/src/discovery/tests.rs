@@ -1,1 +1,141 @@
-//! x
+//! Tests of the view, the departures and the filters.
+
+use std::{
+    net::IpAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use super::*;
+
+const RULE: &str = "traefik.http.routers.shop.rule";
+
+/// A running container with the address 10.0.0.`number`. Host `a` is local, and a higher number is newer.
+fn container(number: u8, host: &str, name: &str, labels: &[(&str, &str)]) -> Container {
+    let description = Description {
+        name: name.into(),
+        status: "running".into(),
+        created: format!("2026-01-01T00:00:{number:02}Z"),
+        labels: labels.iter().map(|&(key, value)| (key.into(), value.into())).collect(),
+        ..Description::default()
+    };
+    let attachment = Attachment { addresses: vec![address(number)], ..Attachment::default() };
+    Container {
+        id: number.to_string(),
+        host: host.into(),
+        is_local: host == "a",
+        is_suspected: false,
+        description: Arc::new(description),
+        placement: Arc::new(Placement::remote([("proxy".into(), attachment)].into())),
+    }
+}
+
+fn web(number: u8, host: &str, rule: &str) -> Container {
+    container(number, host, "web", &[(RULE, rule)])
+}
+
+fn address(number: u8) -> IpAddr {
+    [10, 0, 0, number].into()
+}
+
+fn with(mut container: Container, change: fn(&mut Description)) -> Container {
+    change(Arc::make_mut(&mut container.description));
+    container
+}
+
+fn shown<const N: usize>(all: [Container; N]) -> String {
+    View::new(all.into()).containers.into_keys().collect()
+}
+
+#[test]
+fn a_conflict_between_hosts_hides_the_lower_ranked_container() {
+    let starting = |it| with(it, |it| it.health = "starting".into());
+    let exposed = container(1, "b", "web", &[(RULE, "x"), ("traefik.enable", "true")]);
+    assert_eq!(shown([web(1, "a", "old"), web(2, "b", "new")]), "1");
+    assert_eq!(shown([starting(web(1, "a", "new")), web(2, "b", "old")]), "2");
+    assert_eq!(shown([web(1, "b", "old"), web(2, "c", "new")]), "2");
+    assert_eq!(shown([exposed, web(2, "a", "y")]), "1");
+    assert_eq!(shown([web(1, "b", "one"), web(2, "b", "other")]), "12");
+    let view =
+        View::new(vec![web(1, "a", "old"), web(2, "b", "new"), starting(web(3, "b", "new"))]);
+    let [Conflict { object, winner, loser }] = &view.conflicts[..] else { panic!("{view:?}") };
+    assert_eq!([&**object, &winner.id, &loser.id], ["traefik.http.routers.shop", "1", "2"]);
+}
+
+#[test]
+fn containers_conflict_only_if_traefik_would_discard_their_object() {
+    let port = |number, host, port| {
+        container(
+            number,
+            host,
+            "web",
+            &[("traefik.http.services.s.LoadBalancer.Server.Port", port)],
+        )
+    };
+    assert_eq!(shown([port(1, "a", "80"), port(2, "b", "81")]), "12");
+    let other_case = container(2, "b", "web", &[("Traefik.HTTP.Routers.shop.Rule", "x")]);
+    assert_eq!(shown([web(1, "a", "x"), other_case]), "12");
+    let disabled = container(1, "a", "web", &[(RULE, "x"), ("traefik.enable", "false")]);
+    assert_eq!(shown([disabled, web(2, "b", "y")]), "12");
+    // Each router gets a default service with its container's name.
+    assert_eq!(shown([web(1, "a", "x"), container(2, "b", "other", &[(RULE, "x")])]), "1");
+}
+
+#[test]
+fn a_doubtful_container_is_shown_only_if_no_replica_is_ready() {
+    let suspected = Container { is_suspected: true, ..web(2, "b", "x") };
+    let stopping = with(web(3, "a", "x"), |it| it.is_stopping = true);
+    let own_router = container(1, "a", "web", &[("traefik.http.routers.a.rule", "x")]);
+    assert_eq!(shown([web(1, "a", "x"), suspected.clone(), stopping.clone()]), "1");
+    assert_eq!(shown([own_router, suspected, stopping]), "123");
+}
+
+#[test]
+fn a_departed_address_is_forwarded_and_its_connections_end_when_it_returns() {
+    let (both, one) =
+        (View::new(vec![web(1, "a", "x"), web(2, "b", "x")]), View::new(vec![web(1, "a", "x")]));
+    let (mut departures, start) = (Departures::default(), Instant::now());
+    let at = |seconds| start + Duration::from_secs(seconds);
+    let forward = |to: u8, kept: &[u8]| Forward {
+        network: "proxy".into(),
+        address: address(2),
+        to: [address(to)].into(),
+        kept: kept.iter().copied().map(address).collect(),
+    };
+    assert_eq!(departures.update(&both, &one, at(0)), [forward(1, &[1])]);
+    assert_eq!(departures.next_change(at(1)), Some(at(5)));
+    assert_eq!(departures.update(&one, &one, at(5)), []);
+    assert_eq!(departures.update(&one, &both, at(60)), [forward(2, &[])]);
+    assert_eq!(departures.update(&both, &both, at(65)), []);
+    assert_eq!(departures.next_change(at(65)), None);
+}
+
+#[test]
+fn an_address_without_a_replica_is_refused_only_when_its_container_is_gone() {
+    let healthy = View::new(vec![web(1, "b", "x")]);
+    let unhealthy = View::new(vec![with(web(1, "b", "x"), |it| it.health = "unhealthy".into())]);
+    let (mut departures, now) = (Departures::default(), Instant::now());
+    assert_eq!(departures.update(&healthy, &unhealthy, now), []);
+    assert_eq!(json::changes(&healthy, &unhealthy), [("health_status: unhealthy".into(), "1")]);
+    let forwards = departures.update(&unhealthy, &View::default(), now);
+    assert!(matches!(&forwards[..], [Forward { to, .. }] if to.is_empty()), "{forwards:?}");
+}
+
+#[test]
+fn filters_select_like_dockers_and_unknown_filters_are_refused() {
+    let it = container(1, "b", "web", &[("zone", "a=b")]);
+    for (text, expected) in [
+        ("", true),
+        (r#"{"label":{"zone=a=b":true,"netnode.host=b":true}}"#, true),
+        (r#"{"label":["zone","other"]}"#, false),
+        (r#"{"name":["^/web$"],"network":["proxy"],"health":["none"]}"#, true),
+        (r#"{"name":["^eb"]}"#, false),
+        (r#"{"status":["exited","running"],"id":["1"]}"#, true),
+    ] {
+        assert_eq!(Filters::for_containers(text).unwrap().lists(&it, false), expected, "{text}");
+    }
+    for text in [r#"{"volume":["data"]}"#, r#"{"name":["("]}"#, r#"{"name":["a{999}{999}"]}"#, "["]
+    {
+        assert!(Filters::for_containers(text).is_err(), "{text}");
+    }
+}

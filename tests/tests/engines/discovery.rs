@@ -1,0 +1,204 @@
+//! The read-only Docker socket, used with `curl` from inside the containers that mount it.
+
+use anyhow::{Result, ensure};
+use netdb_tests::{
+    engines::{Engines, Machine},
+    node::Node,
+    wait::until,
+};
+use serde_json::Value;
+
+use crate::docker::{CREATE, wait_network};
+
+pub(crate) const MOUNT: &str = "--volume=/run/netnode/docker.sock:/var/run/docker.sock:ro";
+const CURL: &str = "/usr/bin/curl -s -m 20 --unix-socket /var/run/docker.sock";
+const SECRET: &str = "marker-in-environment";
+
+async fn create_networks([a, b]: [&Machine; 2], names: &[&str]) {
+    for name in names {
+        a.docker(&[&CREATE[..], &["null", name]].concat()).await.unwrap();
+        wait_network(b, name, true).await;
+    }
+}
+
+/// Starts an unprivileged reader that has the host's programs.
+async fn start_reader(on: &Machine, name: &str, network: &str) {
+    let programs = ["-v=/usr:/usr:ro", "-v=/usr/lib:/lib:ro", "-v=/usr/lib64:/lib64:ro"];
+    let flags = [&programs[..], &[MOUNT, "--user=65534", "--network", network]].concat();
+    on.container(name, &flags, &[]).await.unwrap();
+}
+
+/// Starts a web server that answers `NAME-TEXT`, and ignores its stop signal.
+async fn serve(on: &Machine, name: &str, text: &str, flags: &[&str]) {
+    let script = format!("echo {name}-{text} >/www/index.html; httpd -f -h /www # {SECRET}");
+    let environment = format!("--env=SECRET={SECRET}");
+    on.container(name, &[flags, &["--expose=80", &environment]].concat(), &["sh", "-c", &script])
+        .await
+        .unwrap();
+}
+
+async fn ask(on: &Machine, reader: &str, request: &str) -> Result<String> {
+    on.shell(&format!("docker exec {reader} {CURL} {request}")).await
+}
+
+/// Waits until a reader sees exactly these labelled containers, each as `NAME@HOST`. Returns the listing.
+async fn wait_listed(on: &Machine, reader: &str, expected: &[&str]) -> Vec<Value> {
+    until(&format!("{reader} sees {expected:?}"), async || {
+        let mut all: Vec<Value> =
+            serde_json::from_str(&ask(on, reader, "http://d/v1.44/containers/json").await?)?;
+        all.retain(|it| {
+            it["Labels"].as_object().unwrap().len() > 1 || it["Labels"]["netnode.host"] != "n1"
+        });
+        let name = |it: &Value| {
+            format!(
+                "{}@{}",
+                &it["Names"][0].as_str().unwrap()[1..],
+                it["Labels"]["netnode.host"].as_str().unwrap()
+            )
+        };
+        all.sort_by_key(name);
+        ensure!(all.iter().map(name).eq(expected.iter().copied()), "{all:?}");
+        Ok(all)
+    })
+    .await
+    .unwrap()
+}
+
+/// The values of all rows that a node has.
+async fn tables(node: &Node) -> String {
+    let rows = node.client().rows(&netnode_api::rows::RowQuery::default()).await.unwrap();
+    let rows = rows.collect().await.unwrap();
+    rows.iter().map(|row| String::from_utf8_lossy(&row.value.0)).collect()
+}
+
+async fn wait_status(node: &Node, text: &str) {
+    until(&format!("doctor says {text}"), async || {
+        let said = node.netdbctl(&["doctor"]).await?;
+        ensure!(said.code == Some(1) && said.stdout.contains(text), "{}", said.stdout);
+        Ok(())
+    })
+    .await
+    .unwrap();
+}
+
+#[tokio::test]
+async fn a_reader_sees_labelled_containers_and_no_secrets() {
+    let engines = Engines::start("a_reader_sees_labelled_containers_and_no_secrets", 2).await;
+    let Some(engines) = engines.unwrap() else { return };
+    let ([a, b], nodes) = (&engines.machines[..], &engines.cluster.nodes) else { panic!() };
+    create_networks([a, b], &["proxy", "metrics"]).await;
+    serve(
+        b,
+        "web",
+        "b",
+        &["--network=proxy", "-l=traefik.http.routers.web.rule=one", "-l=zone=private"],
+    )
+    .await;
+    b.docker(&["network", "connect", "metrics", "web"]).await.unwrap();
+    serve(b, "db", "b", &["--network=proxy"]).await;
+    serve(b, "exporter", "b", &["--network=metrics", "-l=prometheus.io/scrape=true"]).await;
+    assert!(
+        !tables(&nodes[1]).await.contains("traefik.http"),
+        "labels are shared without a reader"
+    );
+
+    start_reader(a, "traefik", "proxy").await;
+    start_reader(a, "prometheus", "metrics").await;
+    wait_listed(a, "prometheus", &["exporter@n2", "web@n2"]).await;
+    let web = &wait_listed(a, "traefik", &["web@n2"]).await[0];
+    assert_eq!(web["Labels"]["zone"], "private");
+    assert!(web["NetworkSettings"]["Networks"].as_object().unwrap().keys().eq(["proxy"]), "{web}");
+
+    serve(a, "local", "a", &["-l=traefik.http.routers.web.rule=other"]).await;
+    let large = format!("-l=traefik.large={}", "x".repeat(40_000));
+    serve(b, "large", "b", &["--network=proxy", &large]).await;
+    wait_listed(a, "traefik", &["local@n1"]).await;
+    wait_status(
+        &nodes[0],
+        "web on n2 is hidden from this host's proxy, because it defines traefik.http.routers.web",
+    )
+    .await;
+    wait_status(&nodes[1], "container large is hidden").await;
+
+    let paths = "http://d/containers/json?all=1 http://d/containers/local/json http://d/containers/exporter/json";
+    let said = [
+        ask(a, "prometheus", paths).await.unwrap(),
+        tables(&nodes[0]).await,
+        tables(&nodes[1]).await,
+    ];
+    assert!(
+        said.iter().all(|text| text.contains("prometheus.io") && !text.contains(SECRET)),
+        "{said:?}"
+    );
+    for request in [
+        "-X POST http://d/containers/local/stop",
+        "-X DELETE http://d/networks/proxy",
+        "http://d/containers/local/export",
+    ] {
+        let status =
+            ask(a, "traefik", &format!("-o /dev/null -w '%{{http_code}}' {request}")).await;
+        assert_eq!(status.unwrap(), "403", "{request}");
+    }
+
+    a.docker(&["rm", "--force", "traefik", "prometheus"]).await.unwrap();
+    until("the labels are withdrawn", async || {
+        ensure!(!tables(&nodes[1]).await.contains("traefik.http"));
+        Ok(())
+    })
+    .await
+    .unwrap();
+}
+
+#[tokio::test]
+async fn a_reader_keeps_its_routes_through_restarts_and_updates() {
+    let engines = Engines::start("a_reader_keeps_its_routes_through_restarts_and_updates", 2).await;
+    let Some(mut engines) = engines.unwrap() else { return };
+    let ([a, b], nodes) = (&engines.machines[..], &mut engines.cluster.nodes) else { panic!() };
+    create_networks([a, b], &["proxy"]).await;
+    let flags = ["--network=proxy", "-l=traefik.http.routers.web.rule=one"];
+    serve(b, "web", "b", &flags).await;
+    start_reader(a, "traefik", "proxy").await;
+    let remote = wait_listed(a, "traefik", &["web@n2"]).await.remove(0);
+    let follow =
+        format!("docker exec -d traefik sh -c '{CURL} -N -m 600 http://d/events >/dev/shm/events'");
+    let events = async || a.shell("docker exec traefik cat /dev/shm/events").await;
+
+    nodes[0].terminate().await.unwrap();
+    nodes[0].start().await.unwrap();
+    let first = ask(a, "traefik", "http://d/containers/web/json").await.unwrap();
+    assert!(first.contains("n2"), "the first answer after a restart lacks the container: {first}");
+    a.shell(&follow).await.unwrap();
+    until("the stream is open", async || {
+        a.shell("docker exec traefik grep start /dev/shm/events").await
+    })
+    .await
+    .unwrap();
+    nodes[1].terminate().await.unwrap();
+    nodes[1].start().await.unwrap();
+    serve(b, "later", "b", &["--network=proxy", "-l=traefik.enable=true"]).await;
+    serve(a, "web", "a", &flags).await;
+    wait_listed(a, "traefik", &["later@n2", "web@n1", "web@n2"]).await;
+    assert!(
+        !events().await.unwrap().contains("die"),
+        "a restart of the other host has hidden its container"
+    );
+
+    // The old address leads to the replica, although its container still answers.
+    let address = remote["NetworkSettings"]["Networks"]["proxy"]["IPAddress"].as_str().unwrap();
+    let answers = async |expected: &str| {
+        let text =
+            a.shell(&format!("docker exec traefik timeout 1 wget -qO- http://{address}/")).await?;
+        ensure!(text == expected, "{text}");
+        Ok(())
+    };
+    b.docker(&["kill", "--signal=TERM", "web"]).await.unwrap();
+    until("the address is forwarded", async || answers("web-a").await).await.unwrap();
+    assert!(events().await.unwrap().contains("die"));
+    until("the forwarding ends", async || answers("web-b").await).await.unwrap();
+
+    nodes[0].kill().unwrap();
+    nodes[0].start().await.unwrap();
+    wait_status(&nodes[0], "docker restart traefik").await;
+    a.docker(&["restart", "traefik"]).await.unwrap();
+    wait_listed(a, "traefik", &["later@n2", "web@n1"]).await;
+}
