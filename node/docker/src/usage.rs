@@ -101,7 +101,9 @@ pub(crate) fn unused_label_notes(
     ours: impl Fn(&str) -> bool,
 ) -> Vec<Note> {
     let note = |container: &ContainerSummary| {
-        let (label, value) = names::netnode_labels(&container.labels).next()?;
+        // The label for readers is meant for containers on other networks.
+        let mut labels = names::netnode_labels(&container.labels);
+        let (label, value) = labels.find(|(label, _)| *label != names::DISCOVER_LABEL)?;
         let mut networks = container.network_settings.networks.values();
         let is_ignored = names::is_one_off(&container.labels) && intended_label(label).is_none();
         if !container.is_running() || is_ignored {

@@ -33,6 +33,8 @@ pub(crate) struct ApiSocket {
     listener: UnixListener,
     /// The name under which the socket is passed on.
     name: String,
+    /// The inode of the socket's file.
+    inode: u64,
     handover_file: PathBuf,
 }
 
@@ -66,7 +68,12 @@ impl ApiSocket {
             None => bind(path)?,
         };
         listener.set_nonblocking(true)?;
-        Ok(Self { listener, name, handover_file })
+        Ok(Self { listener, name, inode: fs::metadata(path)?.ino(), handover_file })
+    }
+
+    /// Whether the file at `path` still leads to this socket. Restarting the socket unit replaces the file.
+    pub(crate) fn is_at(&self, path: &Path) -> bool {
+        fs::metadata(path).is_ok_and(|file| file.ino() == self.inode)
     }
 
     /// Returns a handle for accepting connections. After it is dropped, new clients wait for the next process.

@@ -67,9 +67,12 @@ pub(super) async fn follow(
 /// Sets the server last, so that it never receives queries for other domains.
 async fn configure(link: &str, domain: &str, server: SocketAddr) -> Result<(), String> {
     let server = if server.port() == 53 { server.ip().to_string() } else { server.to_string() };
-    for (verb, value) in
-        [("default-route", "no"), ("domain", &format!("~{domain}")), ("dns", &server)]
-    {
+    for (verb, value) in [
+        ("default-route", "no"),
+        ("dnsovertls", "no"),
+        ("domain", &format!("~{domain}")),
+        ("dns", &server),
+    ] {
         let mut command = Command::new("resolvectl");
         command.args([verb, link, value]).stdin(Stdio::null()).kill_on_drop(true);
         let output =

@@ -46,6 +46,14 @@ async fn the_host_reaches_containers_and_keeps_no_network_alive() {
     until("the name resolves", async || get(a, "web.shop.netnode.internal").await).await.unwrap();
     assert!(get(a, "web").await.is_err(), "a short name can hide a machine on the LAN");
 
+    let reader = ["--network=host", "--label=netnode.discover=shop", crate::discovery::MOUNT];
+    a.container("proxy", &reader, &[]).await.unwrap();
+    b.container("site", &["--network=shop", "--label=traefik.enable=true"], &[]).await.unwrap();
+    let list = "curl -sf -m 5 --unix-socket /run/netnode/docker.sock http://d/containers/site/json";
+    until("a proxy on the host's network sees the other host", async || a.shell(list).await)
+        .await
+        .unwrap();
+
     a.container("published", &["--publish=8080:80"], &SERVER).await.unwrap();
     until("the port is open", async || get(a, "127.0.0.1:8080").await).await.unwrap();
     let own =
@@ -60,7 +68,7 @@ async fn the_host_reaches_containers_and_keeps_no_network_alive() {
     a.shell("ip route add 10.99.0.0/16 dev eth0").await.unwrap();
     until("the overlap is reported", async || {
         let said = nodes[0].netdbctl(&["status"]).await?.stdout;
-        ensure!(said.contains("skips network shop"), "{said}");
+        ensure!(said.contains("skips network shop") && !said.contains("has no effect"), "{said}");
         a.shell("ip route get 10.99.0.2 | grep eth0").await
     })
     .await
@@ -68,7 +76,7 @@ async fn the_host_reaches_containers_and_keeps_no_network_alive() {
     a.shell("ip route delete 10.99.0.0/16").await.unwrap();
     until("access returns", async || get(a, "10.99.0.2").await).await.unwrap();
 
-    b.shell("docker rm --force web && docker network rm shop").await.unwrap();
+    b.shell("docker rm --force web site && docker network rm shop").await.unwrap();
     wait_network(a, "shop", false).await;
     until("the route is gone", async || a.shell("! ip route | grep ^10.99").await).await.unwrap();
 

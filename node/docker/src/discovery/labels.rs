@@ -10,6 +10,10 @@ const KINDS: [&str; 4] = ["routers", "services", "middlewares", "stores"];
 /// The options that describe one server of a service, and may differ between its containers.
 const SERVER_OPTIONS: &str = "loadbalancer.server.";
 
+/// The prefixes of the labels in which Compose and image builders record hashes, versions and dates.
+const BOOKKEEPING: [&str; 4] =
+    ["com.docker.compose.", "org.opencontainers.image.", "org.label-schema.", "build_version"];
+
 /// The options of one object, with keys in lower case.
 pub(super) type Options = BTreeMap<String, String>;
 
@@ -18,7 +22,6 @@ pub(super) type Options = BTreeMap<String, String>;
 pub(super) struct Definitions {
     /// The objects by their label prefix, such as `traefik.http.routers.shop`.
     pub(super) objects: BTreeMap<String, Options>,
-    servers: Options,
 }
 
 impl Definitions {
@@ -29,11 +32,11 @@ impl Definitions {
         }
         for (key, value) in &container.labels {
             let Some((object, option)) = split_key(key) else { continue };
-            let options = found.objects.entry(object.clone()).or_default();
-            if option.starts_with(SERVER_OPTIONS) {
-                found.servers.insert(format!("{object}.{option}"), value.clone());
-            } else {
-                options.insert(option, value.clone());
+            let options = found.objects.entry(object).or_default();
+            if !option.starts_with(SERVER_OPTIONS) {
+                let is_boolean = ["true", "false"].iter().any(|it| value.eq_ignore_ascii_case(it));
+                options
+                    .insert(option, if is_boolean { value.to_lowercase() } else { value.clone() });
             }
         }
         found.add_implied_services(container);
@@ -82,11 +85,11 @@ pub(super) fn service_of(container: &Description) -> (&str, &str) {
     label(COMPOSE_PROJECT).zip(label(COMPOSE_SERVICE)).unwrap_or(("", &container.name))
 }
 
-/// Whether one container can answer the other's requests. Containers of a service that have a router for each host
-/// can't, and neither can containers that listen on different ports.
+/// Whether one container may answer the other's requests. Any label could be a constraint that keeps a container private, so
+/// all labels must be equal, except those that change with every update.
 pub(super) fn are_replicas(one: &Description, other: &Description) -> bool {
-    service_of(one) == service_of(other) && {
-        let (one, other) = (Definitions::of(one), Definitions::of(other));
-        one.objects.keys().eq(other.objects.keys()) && one.servers == other.servers
-    }
+    let is_significant =
+        |(key, _): &(&String, &String)| !BOOKKEEPING.iter().any(|it| key.starts_with(it));
+    service_of(one) == service_of(other)
+        && one.labels.iter().filter(is_significant).eq(other.labels.iter().filter(is_significant))
 }

@@ -75,6 +75,7 @@ fn containers_conflict_only_if_traefik_would_discard_their_object() {
     assert_eq!(shown([port(1, "a", "80"), port(2, "b", "81")]), "12");
     let other_case = container(2, "b", "web", &[("Traefik.HTTP.Routers.shop.Rule", "x")]);
     assert_eq!(shown([web(1, "a", "x"), other_case]), "12");
+    assert_eq!(shown([web(1, "a", "true"), web(2, "b", "True")]), "12");
     let disabled = container(1, "a", "web", &[(RULE, "x"), ("traefik.enable", "false")]);
     assert_eq!(shown([disabled, web(2, "b", "y")]), "12");
     // Each router gets a default service with its container's name.
@@ -108,6 +109,28 @@ fn a_departed_address_is_forwarded_and_its_connections_end_when_it_returns() {
     assert_eq!(departures.update(&one, &both, at(60)), [forward(2, &[])]);
     assert_eq!(departures.update(&both, &both, at(65)), []);
     assert_eq!(departures.next_change(at(65)), None);
+}
+
+#[test]
+fn requests_are_never_forwarded_to_a_container_with_other_labels() {
+    let public = container(
+        1,
+        "a",
+        "web",
+        &[("traefik.enable", "true"), ("com.docker.compose.config-hash", "1")],
+    );
+    for (label, is_replica) in [
+        (("com.docker.compose.config-hash", "2"), true),
+        (("traefik.enable", "false"), false),
+        (("zone", "private"), false),
+        ((RULE, "staging"), false),
+    ] {
+        let other = container(2, "b", "web", &[("traefik.enable", "true"), label]);
+        let (before, now) =
+            (View::new(vec![public.clone(), other.clone()]), View::new(vec![other]));
+        let forwards = Departures::default().update(&before, &now, Instant::now());
+        assert_eq!(forwards[0].to.contains(&address(2)), is_replica, "{label:?}");
+    }
 }
 
 #[test]

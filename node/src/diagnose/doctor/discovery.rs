@@ -31,15 +31,32 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
     if listing.readers().next().is_none() {
         return Ok(findings);
     }
-    if let Err(why) = &discovery.socket {
-        let what =
-            format!("{why}, so proxies cannot discover containers. Fix that, and restart netnode");
-        findings.push(fault(Cause::Container, what));
+    match &discovery.socket {
+        Ok(socket) if socket.is_at(&docker.api) => {
+            findings.extend(stale_mounts(&listing, &docker.api))
+        }
+        Ok(_) => {
+            let what = format!(
+                "proxies cannot discover containers, because {} was replaced or removed. Restart netnode, and then \
+                 the containers that mount it",
+                docker.api.display()
+            );
+            findings.push(with_command(
+                fault(Cause::Container, what),
+                Place::Here,
+                "systemctl restart netnode",
+            ));
+        }
+        Err(why) => {
+            let what = format!(
+                "{why}, so proxies cannot discover containers. Fix that, and restart netnode"
+            );
+            findings.push(fault(Cause::Container, what));
+        }
     }
     let snapshot = discovery.snapshot.borrow().clone().unwrap_or_default();
     let conflicts = snapshot.views().flat_map(|view| &view.conflicts);
     findings.extend(conflicts.take(MAX_FINDINGS).map(conflict));
-    findings.extend(stale_mounts(&listing, &docker.api));
     findings.extend(unread_networks(context, &listing));
     findings.extend(older_hosts(inputs, &listing).await?);
     Ok(findings)
@@ -84,8 +101,7 @@ fn stale_mounts(listing: &Listing, socket: &Path) -> Vec<Finding> {
              to restart, run `docker compose up -d --force-recreate`",
             socket.display()
         );
-        let restart = if socket.exists() { "" } else { "systemctl restart netnode && " };
-        with_command(fault(Cause::Container, what), Place::Here, format!("{restart}docker restart {name}"))
+        with_command(fault(Cause::Container, what), Place::Here, format!("docker restart {name}"))
     });
     findings.collect()
 }

@@ -9,8 +9,9 @@ use tokio::{net::lookup_host, time::timeout};
 use super::{network_fault, warning};
 use crate::diagnose::Context;
 
-/// netnode answers at once, so a lookup that takes longer has gone to another resolver.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// netnode answers at once, so a lookup that takes longer was lost or has gone to another resolver.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+const LOOKUP_ATTEMPTS: usize = 3;
 
 pub(super) fn obstacles(context: &Context) -> Vec<Finding> {
     let Context { endpoints, networks, .. } = context;
@@ -35,10 +36,12 @@ pub(super) async fn check_names(context: &Context) -> Option<Finding> {
     let (own, server) = (endpoints.select(|_, it| it.is_host_access()), dns.listen()?);
     let local = own.into_iter().find(|it| it.state == State::Ready)?.local;
     let network = networks.catalog().get(local.network)?.record.name.clone();
-    let lookup = lookup_host((format!("{}.{network}.{}", local.name, dns.domain()), 0));
-    let found = timeout(LOOKUP_TIMEOUT, lookup).await;
-    if found.is_ok_and(|all| all.is_ok_and(|mut all| all.next().is_some())) {
-        return None;
+    let name = format!("{}.{network}.{}", local.name, dns.domain());
+    for _ in 0..LOOKUP_ATTEMPTS {
+        let found = timeout(LOOKUP_TIMEOUT, lookup_host((&*name, 0))).await;
+        if found.is_ok_and(|all| all.is_ok_and(|mut all| all.next().is_some())) {
+            return None;
+        }
     }
     let what = format!(
         "this host reaches containers by address, but cannot resolve names under {}. Use systemd-resolved, or put \

@@ -77,8 +77,8 @@ pub(super) async fn resolve(
     let (namespace, netns) =
         (Arc::clone(&source.namespace), source.locals.first().map(|it| it.netns.clone()));
     let read = move || ResolverFiles::read(&namespace, &netns.unwrap_or_default(), written);
-    let files = if source.locals.iter().any(Local::is_device_gateway) {
-        // A gateway has no files, and passes the queries of its devices to netnode's resolver.
+    let files = if source.locals.iter().any(|it| it.is_device_gateway() || it.is_host_access()) {
+        // A gateway has no files, and the host may reach netnode's resolver through systemd-resolved.
         let server = cluster.context.dns.listen().map(|at| format!("nameserver {}", at.ip()));
         ResolverFiles { resolv_conf: server.unwrap_or_default(), ..ResolverFiles::default() }
     } else {
