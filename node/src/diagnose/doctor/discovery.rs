@@ -33,7 +33,7 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
     }
     match &discovery.socket {
         Ok(socket) if socket.is_at(&docker.api) => {
-            findings.extend(stale_mounts(&listing, &docker.api))
+            findings.extend(stale_mounts(&listing, &docker.api));
         }
         Ok(_) => {
             let what = format!(
