@@ -25,13 +25,29 @@ pub struct AddDevice {
     pub name: String,
     /// The name, ID or ID prefix of the network.
     pub network: String,
-    /// The device's public key.
+    /// Further networks. Short names are looked up in `network` first, and then in this order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub more_networks: Vec<String>,
+    /// The device's public key. If the device exists with this key, it gets the networks in addition to its own.
     pub public_key: Key,
     /// The name or address at which devices reach this host, with an optional port. It becomes the default for later
-    /// devices of the network.
+    /// devices.
     pub endpoint: Option<String>,
-    /// The UDP port on which this host listens for the network's devices. The default is the first free port from 7950.
+    /// The UDP port on which this host listens for the device. The default is the port of the host's earlier devices, or
+    /// the first free port from 7950.
     pub port: Option<NonZeroU16>,
+}
+
+/// A request for the current settings of a device, which keeps its key.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct UpdateDevice {
+    /// Networks to add to the device.
+    pub networks: Vec<String>,
+    /// The name or address at which devices reach this host, as in `AddDevice`.
+    pub endpoint: Option<String>,
+    /// Take the device over from another host, which then stops admitting it.
+    pub move_here: bool,
 }
 
 /// The settings for a new device's WireGuard client.
@@ -69,11 +85,14 @@ pub struct Device {
     pub name: String,
     /// The name of the network.
     pub network: String,
+    /// The name of the host that the device connects to. Only that host has the device's statistics.
+    #[serde(default)]
+    pub host: String,
     /// The device's public key.
     pub public_key: Key,
     /// The device's address inside the tunnel.
     pub address: Ipv4Addr,
-    /// The UDP port on this host that the device connects to.
+    /// The UDP port that the device connects to.
     pub port: u16,
     /// The address from which the device last connected.
     pub endpoint: Option<SocketAddr>,
@@ -83,7 +102,7 @@ pub struct Device {
     pub received_bytes: u64,
     /// The bytes sent to the device.
     pub sent_bytes: u64,
-    /// The problems on this host that prevent the device from connecting.
+    /// The problems that prevent the device from connecting.
     pub notes: Vec<String>,
 }
 
@@ -93,6 +112,9 @@ pub struct Device {
 pub struct RemoveDevice {
     /// Remove the device only from this network.
     pub network: Option<String>,
+    /// The name of the device's host. By default, this host's device is preferred over a device of another host.
+    #[serde(default)]
+    pub host: Option<String>,
 }
 
 /// A device that has been removed.

@@ -71,7 +71,14 @@ pub struct RemoveNetwork {
     /// Remove the network even if unreachable hosts may have endpoints on it. Those endpoints lose connectivity.
     #[serde(default)]
     pub force: bool,
+    /// Remove the network even if it has devices. They regain access when a network gets the label `netnode.replaces`,
+    /// with the value of that label on this network, or else with this network's ID.
+    #[serde(default)]
+    pub keep_devices: bool,
 }
+
+/// The label with which a network takes over the devices of a removed network.
+pub const REPLACES_LABEL: &str = "netnode.replaces";
 
 /// A network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -15,7 +15,8 @@ pub const NETWORKS: &str = "/v1/networks";
 pub const NETWORK: &str = "/v1/networks/{network}";
 /// `GET` lists each [`Device`](crate::devices::Device), and `POST` of [`AddDevice`](crate::devices::AddDevice) adds one.
 pub const DEVICES: &str = "/v1/devices";
-/// `DELETE` with a [`RemoveDevice`](crate::devices::RemoveDevice) query removes a device.
+/// `DELETE` with a [`RemoveDevice`](crate::devices::RemoveDevice) query removes a device, and `POST` of
+/// [`UpdateDevice`](crate::devices::UpdateDevice) returns its settings.
 pub const DEVICE: &str = "/v1/devices/{device}";
 /// `GET` with a [`PolicyQuery`](crate::policies::PolicyQuery): [`Policies`](crate::policies::Policies).
 pub const POLICIES: &str = "/v1/policies";

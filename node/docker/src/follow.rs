@@ -205,7 +205,7 @@ async fn release_claim(env: &Env, network: &str) -> Result<()> {
 
 /// Reads all claims, and deletes the claims of departed nodes. Skips unparsable rows, which come from
 /// newer releases.
-async fn claims(env: &Env) -> Result<Vec<Claim>> {
+pub(crate) async fn claims(env: &Env) -> Result<Vec<Claim>> {
     let (rows, departure_check) =
         (tables::rows(env, CLAIMS_TABLE, "").await?, tables::departure_check(env).await?);
     let mut claims = Vec::new();
@@ -226,6 +226,14 @@ async fn claims(env: &Env) -> Result<Vec<Claim>> {
 /// Removes a plugin-created network from the cluster, along with its idle services. Returns false, and keeps the
 /// network, if Podman has it on a host of the cluster.
 async fn drop_network(env: &Env, network: &str) -> Result<bool> {
+    if !prepare_removal(env, network).await? {
+        return Ok(false);
+    }
+    ignore_not_found(env.node.remove_network(network).await).map(|()| true)
+}
+
+/// Removes a network's idle services. Returns false, and changes nothing, if Podman has the network.
+pub(crate) async fn prepare_removal(env: &Env, network: &str) -> Result<bool> {
     let prefix = format!("{network}/");
     let rows = tables::rows(env, PODMAN_CLAIMS_TABLE, &prefix).await?;
     let has_departed = tables::departure_check(env).await?;
@@ -237,5 +245,5 @@ async fn drop_network(env: &Env, network: &str) -> Result<bool> {
             ignore_not_found(env.node.remove_service(&service.id).await)?;
         }
     }
-    ignore_not_found(env.node.remove_network(network).await).map(|()| true)
+    Ok(true)
 }

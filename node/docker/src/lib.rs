@@ -23,7 +23,7 @@
 //! | `gateway` | what a container needs in addition to Docker's gateway |
 //! | `engine` | a client for the Docker Engine API |
 //! | `state`, `tables` | the plugin's state on disk and in cluster tables |
-//! | `networks`, `plan`, `follow` | mirroring networks between the cluster and Docker |
+//! | `networks`, `plan`, `follow`, `replace` | mirroring networks between the cluster and Docker |
 //! | `queue`, `container_endpoint`, `backends`, `vips` | scheduling a container's sync, and registering it as a backend |
 //! | `names`, `ports`, `health`, `volumes`, `policy_labels` | interpreting a container's labels and state |
 //! | `review`, `usage` | tracking which hosts use a service, and removing unused services |
@@ -74,6 +74,7 @@ mod publish;
 mod queue;
 mod reattach;
 mod registry;
+mod replace;
 mod retry;
 mod review;
 mod services;

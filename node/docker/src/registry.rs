@@ -27,7 +27,7 @@ use crate::{
     },
     panics::lock,
     protocol::{self, RequestPool},
-    retry,
+    replace, retry,
     state::StoredNetwork,
 };
 
@@ -97,6 +97,7 @@ impl Registry {
             }
         };
         let definition = &mut known.definition;
+        replace::if_only_devices_remain(env, id, definition).await?;
         let all = env.node.networks().await?;
         let found = find_by_subnet(&all, &definition.subnets);
         let found =

@@ -40,7 +40,7 @@ pub use linux::{
     socket_in, supports, swarm_nets, test_firewalls, trace_inside, trace_packet,
     traffic_control_drops, unaccepted_connections, unprivileged_ports, uplinks,
 };
-pub use linux::{DeviceGateways, GatewaySetup};
+pub use linux::{DeviceGateways, MtuProber, TunnelSetup, path_mtus, set_path_mtus};
 
 /// Access to a host's kernel. The methods block, so never call them on an async worker thread.
 pub trait Kernel: Send {
@@ -81,6 +81,14 @@ pub trait Kernel: Send {
     /// # Errors
     /// The links can't be read or changed.
     fn forward(&mut self, families: &BTreeSet<Family>, seen: &Seen) -> Result<(), KernelError>;
+
+    /// Enables IPv6 forwarding between our own links, on a host that forwards no IPv6 for other links.
+    ///
+    /// # Errors
+    /// The setting can't be changed.
+    fn forward_v6_internally(&mut self) -> Result<(), KernelError> {
+        Ok(())
+    }
 
     /// Waits until another program may have changed our ruleset, routes or addresses since they were last
     /// read. The next full comparison finds changes that the kernel doesn't report.

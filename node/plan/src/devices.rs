@@ -1,25 +1,36 @@
 //! The addresses of devices: laptops and phones that reach an overlay with an ordinary WireGuard client.
 //!
 //! ```text
-//! device ── WireGuard ── gateway namespace ── overlay ── containers
+//! device ── WireGuard ── tunnel namespace ── veth ── gateway namespace ── overlays ── containers
 //! ```
 //!
-//! A host has one *gateway* for each network with devices. The gateway is an ordinary endpoint, so it gets DNS,
-//! load balancing and policies like a container. It masquerades, so other hosts need not know about devices.
+//! A *tunnel* has one key and one UDP port, and routes each device's packets to that device's *gateway*. Devices with the
+//! same list of networks share a gateway. It has an ordinary endpoint on each of them, so it gets DNS, load balancing and
+//! policies like a container. It masquerades, so other hosts need no routes to devices.
 //!
 //! Devices keep these addresses in their configuration files, so the derivations must never change.
 
+use alloc::{format, string::String};
 use core::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnet::Ipv4Net;
 
-use crate::records::NetworkId;
+use netdb_gossip_core::identity::NodeId;
+
+use crate::{
+    records::{NetworkId, NetworkRecord},
+    tables::catalog::{Catalog, Listed},
+};
 
 /// The name by which policies refer to all devices of a network.
 pub const POLICY_NAME: &str = "devices";
-/// The gateway's interface on the overlay.
+/// The maximum number of networks of one device.
+pub const MAX_NETWORKS: usize = 16;
+/// The label of a network that has replaced another, and has taken over its devices. The value is the original ID.
+const REPLACES_LABEL: &str = "netnode.replaces";
+/// The start of the names of a gateway's interfaces on overlays.
 pub const OVERLAY_LINK: &str = "nn-devices";
-/// The gateway's WireGuard interface.
+/// The tunnel's WireGuard interface, and also a gateway's interface towards the tunnel.
 pub const TUNNEL_LINK: &str = "nn-wg-devices";
 /// The MTU of the tunnel. This is the minimum for IPv6, which leaves room for the overhead of mobile networks.
 pub const MTU: u32 = 1280;
@@ -28,12 +39,33 @@ pub const MTU: u32 = 1280;
 pub const RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(198, 19, 0, 0), 17);
 const ADDRESSES_PER_HALF: u32 = 1 << 14;
 /// The /96 prefix that maps [`RANGE`] to unique local IPv6 addresses.
-const V6_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd6e, 0x6e64, 0x6576, 0, 0, 0, 0, 0);
+pub const V6_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd6e, 0x6e64, 0x6576, 0, 0, 0, 0, 0);
 
-/// The address at which a network's gateway serves DNS. It depends on the network, so that a device can have
-/// tunnels to several networks.
-pub fn gateway_address(network: NetworkId) -> Ipv4Addr {
-    let NetworkId([a, b, ..]) = network;
+/// The name of a gateway's interface on the network at this position in its list.
+pub fn overlay_link(rank: u8) -> String {
+    if rank == 0 { OVERLAY_LINK.into() } else { format!("{OVERLAY_LINK}{rank}") }
+}
+
+/// The start of the names of a host's gateway endpoints. The name in release 0.2.0 lacks the last hyphen.
+pub fn endpoint_prefix(node: NodeId) -> String {
+    format!("{POLICY_NAME}-{}-", node.short())
+}
+
+/// The ID by which devices refer to a network: that of the first network in a line of replacements.
+pub fn original_id(id: NetworkId, record: &NetworkRecord) -> NetworkId {
+    record.options.labels.get(REPLACES_LABEL).and_then(|text| text.parse().ok()).unwrap_or(id)
+}
+
+/// The current network for an original ID.
+pub fn find_network(catalog: &Catalog, original: NetworkId) -> Option<(NetworkId, &Listed)> {
+    let successor = || catalog.iter().find(|(id, it)| original_id(*id, &it.record) == original);
+    catalog.get(original).map(|listed| (original, listed)).or_else(successor)
+}
+
+/// The address at which the gateways of a tunnel serve DNS. It depends on the tunnel's ID, so that a device can have several
+/// tunnels.
+pub fn gateway_address(tunnel: NetworkId) -> Ipv4Addr {
+    let NetworkId([a, b, ..]) = tunnel;
     let offset = u32::from(u16::from_be_bytes([a, b])) % ADDRESSES_PER_HALF;
     RANGE.network() | Ipv4Addr::from_bits(offset)
 }

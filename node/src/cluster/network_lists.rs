@@ -10,7 +10,7 @@ use super::tables::delete_if_present;
 
 /// The networks that have a reader of the read-only Docker API on the host.
 pub(crate) const READERS: &str = "docker-readers";
-/// The networks on which the host has no endpoint except the one for `host_access`.
+/// The networks on which the host has no endpoint except for `host_access` and devices.
 pub(crate) const HOST_ONLY: &str = "host-only";
 /// The number of IDs that fit into a row.
 const MAX_NETWORKS: usize = 4096;

@@ -1,4 +1,4 @@
-//! API handlers that add, list and remove this host's devices.
+//! API handlers that add, update, list and remove devices.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -9,15 +9,17 @@ use axum::{
 use ipnet::IpNet;
 use netdb::Name;
 use netnode_api::{
-    devices::{AddDevice, Device, DeviceConfig, DeviceDns, Key, RemoveDevice, RemovedDevice},
+    devices::{
+        AddDevice, Device, DeviceConfig, DeviceDns, Key, RemoveDevice, RemovedDevice, UpdateDevice,
+    },
     error::{Code, Problem},
     hosts::{Action, Kind},
 };
 use netnode_kernel::Freshness;
 use netnode_plan::{
-    devices::{MTU, POLICY_NAME, RANGE, gateway_address, to_v6},
+    devices::{MTU, POLICY_NAME, RANGE, find_network, gateway_address, original_id, to_v6},
     host::planner::State::{Conflict, Error, Pending},
-    records::NetworkRecord,
+    records::{NetworkId, NetworkRecord},
     wireguard::{self, is_public},
 };
 
@@ -26,19 +28,93 @@ use super::{
     problem::{ApiError, JsonBody},
 };
 use crate::{
-    devices::{self, DeviceError, Gateway, GatewayStatus, NewDevice, Refusal, Running},
-    diagnose::doctor::devices::check_port,
+    devices::{self, DeviceError, Grant, NewDevice, Refusal, Running, Tunnel, TunnelStatus},
+    diagnose::doctor::devices::{check_port, orphan_advice},
     settings::Endpoint,
 };
 
 pub(super) async fn add(
     State(control): State<Arc<Control>>,
-    JsonBody(AddDevice { name, network, public_key, endpoint, port }): JsonBody<AddDevice>,
+    JsonBody(request): JsonBody<AddDevice>,
 ) -> Result<Json<DeviceConfig>, ApiError> {
-    let (name, (network, listed)) = (Name::new(&name)?, control.networks.find(&network)?);
-    let record = &listed.record;
-    check_network(record)?;
-    let host = match &endpoint {
+    let AddDevice { name, network, more_networks, public_key, endpoint, port } = request;
+    let name = Name::new(&name)?;
+    let networks = find_networks(&control, [&network].into_iter().chain(&more_networks))?;
+    let own = control.devices.own().await.into_iter().filter(|it| it.name == name);
+    let (same, others): (Vec<_>, Vec<_>) = own.partition(|it| it.public_key == public_key);
+    let mut existing = same.iter().flat_map(|it| &it.networks);
+    if let Some(grant) = existing.find(|it| networks.iter().any(|new| new.network == it.network)) {
+        return Err(DeviceError::from(Refusal::Exists { name, network: grant.name.clone() }).into());
+    }
+    let new = NewDevice { name: name.clone(), public_key, networks, endpoint, port };
+    let mut config = configure(&control, new, same.first(), false).await?;
+    if same.is_empty() && !others.is_empty() {
+        config.warnings.push(format!(
+            "another device named {name} has a different key, and a phone runs only one tunnel at a time. To give that \
+             device this network instead, run `netdbctl device rm --network {network} {name}` and `netdbctl device \
+             update --network {network} {name}`"
+        ));
+    }
+    Ok(Json(config))
+}
+
+pub(super) async fn update(
+    State(control): State<Arc<Control>>,
+    Path(name): Path<String>,
+    JsonBody(UpdateDevice { networks, endpoint, move_here }): JsonBody<UpdateDevice>,
+) -> Result<Json<DeviceConfig>, ApiError> {
+    let (name, networks) = (Name::new(&name)?, find_networks(&control, networks.iter())?);
+    let own = control.devices.own().await.into_iter().map(|it| (None, it));
+    let others = control
+        .devices
+        .others()
+        .await?
+        .into_iter()
+        .map(|it| (Some((it.host, it.host_name)), it.device));
+    let mut found: Vec<_> = own.chain(others).filter(|(_, it)| it.name == name).collect();
+    prefer(&mut found, |(host, _)| host.is_some() == move_here);
+    prefer(&mut found, |(_, it)| {
+        it.networks.iter().any(|own| networks.iter().any(|it| it.network == own.network))
+    });
+    let (host, device) = match &found[..] {
+        [] => return Err(not_found(&name, "").into()),
+        [only] => only,
+        _ => {
+            let problem = Problem::new(Code::Conflict, format!("several devices are named {name}"));
+            return Err(problem
+                .with_hint("select one by specifying one of its networks with --network")
+                .into());
+        }
+    };
+    if let Some((_, host)) =
+        host.as_ref().filter(|(node, _)| *node != control.db.id() && !move_here)
+    {
+        let problem =
+            Problem::new(Code::Conflict, format!("device {name} connects to host {host}"));
+        return Err(problem
+            .with_hint("run the command there, or add --move-here to connect it to this host")
+            .into());
+    }
+    let new = NewDevice { name, public_key: device.public_key, networks, endpoint, port: None };
+    Ok(Json(configure(&control, new, Some(device), host.is_some()).await?))
+}
+
+/// Keeps only the preferred items, if there are any.
+fn prefer<T>(all: &mut Vec<T>, is_preferred: impl Fn(&T) -> bool) {
+    if all.iter().any(&is_preferred) {
+        all.retain(is_preferred);
+    }
+}
+
+/// Gives a device access to the networks of `new` after those of its `earlier` entry, and returns its settings. `is_moved`
+/// is set if that entry is not in this host's file.
+async fn configure(
+    control: &Control,
+    mut new: NewDevice,
+    earlier: Option<&devices::Device>,
+    is_moved: bool,
+) -> Result<DeviceConfig, ApiError> {
+    let host = match &new.endpoint {
         Some(given) => Some(given.clone()).filter(|given| with_port(given, 0).is_some()),
         None => control.wireguard.external_host().await,
     };
@@ -46,34 +122,68 @@ pub(super) async fn add(
         Problem::new(Code::Invalid, "the device needs a valid address for this host")
             .with_hint("specify a host name or IP address with an optional port, as in --endpoint home.example.org")
     })?;
-    let what = format!("added device {name}");
-    let new =
-        NewDevice { name, network, network_name: record.name.clone(), public_key, endpoint, port };
-    let (device, Running { gateway, link, .. }) = control.devices.add(new).await?;
-    control.record_event((Kind::Network, record.name.as_str(), None), Action::Other, &what).await;
-
-    let server = IpAddr::from(gateway_address(network));
-    let v6 = record.has_v6().then(|| to_v6(device.address).into());
-    let routes = record.subnets.iter().map(|it| it.prefix).chain([server.into()]);
-    Ok(Json(DeviceConfig {
+    let (catalog, kept) = (control.networks.catalog(), earlier.map_or(&[][..], |it| &it.networks));
+    let mut added = new.networks.clone();
+    added.retain(|it| kept.iter().all(|own| own.network != it.network));
+    let current = kept.iter().filter_map(|it| find_network(&catalog, it.network));
+    new.networks = current.map(|(id, it)| to_grant(id, &it.record)).chain(added.clone()).collect();
+    if new.networks.is_empty() {
+        let problem = Problem::new(
+            Code::NotFound,
+            format!("the networks of device {} have been removed", new.name),
+        );
+        return Err(problem.with_hint("add a network with --network, or remove the device").into());
+    }
+    let (device, Running { tunnel, link, .. }) =
+        control.devices.add(new, earlier.filter(|_| is_moved)).await?;
+    for grant in if is_moved { &device.networks } else { &added } {
+        let subject = (Kind::Network, grant.name.as_str(), None);
+        control
+            .record_event(subject, Action::Other, &format!("added device {}", device.name))
+            .await;
+    }
+    let mut warnings = warnings(control, &tunnel, &device, &host).await;
+    if earlier.is_some() && (is_moved || !added.is_empty()) {
+        warnings.insert(
+            0,
+            "the device needs this new file. Copy the PrivateKey line from its old file".to_owned(),
+        );
+    }
+    let server = IpAddr::from(gateway_address(tunnel.id));
+    let subnets = || device.networks.iter().flat_map(|it| &it.subnets).copied();
+    let v6 = subnets().any(|it| it.addr().is_ipv6()).then(|| to_v6(device.address).into());
+    Ok(DeviceConfig {
         addresses: [device.address.into()].into_iter().chain(v6).collect(),
         dns: control.devices.dns_domain.clone().map(|domain| DeviceDns { server, domain }),
         mtu: MTU,
         host_public_key: Key(link.public.map(|key| key.0).unwrap_or_default()),
-        endpoint: with_port(gateway.endpoint.as_ref().unwrap_or(&host), gateway.port)
+        endpoint: with_port(tunnel.endpoint.as_ref().unwrap_or(&host), tunnel.port)
             .unwrap_or_default(),
-        allowed_ips: routes.map(|it| it.to_string()).collect(),
-        warnings: warnings(&control, &gateway, record, &host).await,
-    }))
+        allowed_ips: subnets().chain([server.into()]).map(|it| it.to_string()).collect(),
+        warnings,
+    })
 }
 
 pub(super) async fn list(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Vec<Device>>, ApiError> {
-    let all = control.devices.status().await?;
-    let devices =
-        all.iter().flat_map(|status| status.gateway.devices.iter().map(|it| describe(status, it)));
-    Ok(Json(devices.collect()))
+    let mut all = Vec::new();
+    for status in control.devices.status().await? {
+        for device in &status.tunnel.devices {
+            all.extend(
+                device.networks.iter().map(|grant| describe_own(&control, &status, device, grant)),
+            );
+        }
+    }
+    for listed in control.devices.others().await? {
+        let notes = Vec::from_iter(orphan_advice(&listed, control.db.id()));
+        let of = |grant| Device {
+            notes: notes.clone(),
+            ..describe(&listed.device, grant, &listed.host_name, listed.port)
+        };
+        all.extend(listed.device.networks.iter().map(of));
+    }
+    Ok(Json(all))
 }
 
 pub(super) async fn remove(
@@ -81,27 +191,91 @@ pub(super) async fn remove(
     Path(name): Path<String>,
     query: Result<Query<RemoveDevice>, QueryRejection>,
 ) -> Result<Json<RemovedDevice>, ApiError> {
-    let Query(RemoveDevice { network }) = query?;
-    let place =
-        network.as_ref().map(|network| format!(" on network {network}")).unwrap_or_default();
-    let id = network.as_ref().and_then(|network| Some(control.networks.find(network).ok()?.0));
+    let (Query(RemoveDevice { network, host }), name) = (query?, Name::new(&name)?);
+    let found = network.as_ref().and_then(|network| control.networks.find(network).ok());
+    let id = found.map(|(id, it)| original_id(id, &it.record));
     // The stored name also matches a network that has been removed.
-    let is_selected = move |it: &Gateway| {
-        id == Some(it.network)
-            || network.as_ref().is_none_or(|name| name == it.network_name.as_str())
+    let is_selected = |it: &Grant| {
+        id == Some(it.network) || network.as_ref().is_none_or(|name| name == it.name.as_str())
     };
-    let networks = control.devices.remove(Name::new(&name)?, is_selected).await?;
-    if networks.is_empty() {
-        let hint = "run `netdbctl device ls` on the host where the device was added";
-        return Err(Problem::new(Code::NotFound, format!("this host has no device {name}{place}"))
-            .with_hint(hint)
+    let own = control
+        .devices
+        .own()
+        .await
+        .into_iter()
+        .map(|it| (control.db.id(), control.db.name().clone(), it));
+    let others =
+        control.devices.others().await?.into_iter().map(|it| (it.host, it.host_name, it.device));
+    let mut found: Vec<_> = own.chain(others).collect();
+    found.retain(|(_, on, it)| {
+        it.name == name
+            && it.networks.iter().any(is_selected)
+            && host.as_ref().is_none_or(|host| host == on.as_str())
+    });
+    prefer(&mut found, |(node, ..)| *node == control.db.id());
+    let Some((_, first, _)) = found.first() else {
+        let place = network.as_ref().map(|network| format!(" on network {network}"));
+        return Err(not_found(&name, &place.unwrap_or_default()).into());
+    };
+    if found.iter().any(|(_, host, _)| host != first) {
+        let problem =
+            Problem::new(Code::Conflict, format!("several hosts have a device named {name}"));
+        return Err(problem
+            .with_hint("select one with --host; `netdbctl device ls` shows the hosts")
             .into());
     }
+    let devices: Vec<_> = found.into_iter().map(|(.., it)| it).collect();
+    control.devices.remove(&devices, is_selected, network.is_none()).await?;
+    let grants = devices.iter().flat_map(|it| &it.networks).filter(|it| is_selected(it));
+    let networks: Vec<String> = grants.map(|it| it.name.to_string()).collect();
     for network in &networks {
-        let subject = (Kind::Network, network.as_str(), None);
-        control.record_event(subject, Action::Other, &format!("removed device {name}")).await;
+        control
+            .record_event(
+                (Kind::Network, network, None),
+                Action::Other,
+                &format!("removed device {name}"),
+            )
+            .await;
     }
-    Ok(Json(RemovedDevice { name, networks: networks.iter().map(Name::to_string).collect() }))
+    Ok(Json(RemovedDevice { name: name.to_string(), networks }))
+}
+
+fn not_found(name: &Name, place: &str) -> Problem {
+    Problem::new(Code::NotFound, format!("there is no device {name}{place}"))
+        .with_hint("run `netdbctl device ls` to list the devices")
+}
+
+/// Looks up the networks of a request. The error for the name of a Compose project suggests that project's network.
+fn find_networks<'a>(
+    control: &Control,
+    names: impl Iterator<Item = &'a String>,
+) -> Result<Vec<Grant>, ApiError> {
+    let grants = names.map(|name| {
+        let (id, listed) = control.networks.find(name).map_err(|error| {
+            let (catalog, prefix) = (control.networks.catalog(), format!("{name}_"));
+            let of_project = catalog
+                .iter()
+                .map(|(_, it)| it.record.name.as_str())
+                .filter(|it| it.starts_with(&prefix));
+            match of_project.min_by_key(|it| !it.ends_with("_default")) {
+                Some(other) => Problem::new(Code::NotFound, error)
+                    .with_hint(format!("did you mean {other}?"))
+                    .into(),
+                None => ApiError::from(error),
+            }
+        })?;
+        check_network(&listed.record)?;
+        Ok(to_grant(id, &listed.record))
+    });
+    grants.collect()
+}
+
+fn to_grant(id: NetworkId, record: &NetworkRecord) -> Grant {
+    Grant::new(
+        original_id(id, record),
+        record.name.clone(),
+        record.subnets.iter().map(|it| it.prefix).collect(),
+    )
 }
 
 /// Refuses networks on which a device would reach more than containers, or would have a conflicting address.
@@ -135,29 +309,33 @@ fn with_port(text: &str, default: u16) -> Option<String> {
 /// Lists the remaining steps before a new device works. `host` is the default address of this host.
 async fn warnings(
     control: &Control,
-    gateway: &Gateway,
-    record: &NetworkRecord,
+    tunnel: &Tunnel,
+    device: &devices::Device,
     host: &str,
 ) -> Vec<String> {
-    let (mut warnings, network, port) = (Vec::new(), &record.name, gateway.port);
-    if gateway.endpoint.is_none() && host.parse().is_ok_and(|address| !is_public(address)) {
+    let (mut warnings, catalog, port) = (Vec::new(), control.networks.catalog(), tunnel.port);
+    if tunnel.endpoint.is_none() && host.parse().is_ok_and(|address| !is_public(address)) {
         warnings.push(format!(
             "{host} is a private address. To connect from the internet, forward UDP port {port} to this host, and \
              set the device's Endpoint to your public name or address (see --endpoint)"
         ));
     }
-    let state = control.endpoints.device_gateway(gateway.network).map(|it| it.state);
-    if let Some(Pending(why) | Conflict(why) | Error(why)) = state {
-        warnings.push(format!("the device cannot reach the network yet: {why}"));
-    }
-    if let Some(blocked) = check_port(gateway, Freshness::Now).await {
+    if let Some(blocked) = check_port(tunnel, Freshness::Now).await {
         warnings.push(format!("{}. Run `netdbctl doctor --fix`", blocked.what));
     }
-    if record.options.is_isolated() {
-        warnings.push(format!(
-            "network {network} is isolated, so the device reaches only what you allow with `netdbctl policy allow \
-             {network} {POLICY_NAME} SERVER:PORT`"
-        ));
+    for grant @ Grant { name: network, .. } in &device.networks {
+        let state = control.devices.endpoint(tunnel, device, grant).map(|it| it.state);
+        if let Some(Pending(why) | Conflict(why) | Error(why)) = state {
+            warnings.push(format!("the device cannot reach network {network} yet: {why}"));
+        }
+        if find_network(&catalog, grant.network)
+            .is_some_and(|(_, it)| it.record.options.is_isolated())
+        {
+            warnings.push(format!(
+                "network {network} is isolated, so the device reaches only what you allow with `netdbctl policy \
+                 allow {network} {POLICY_NAME} SERVER:PORT`"
+            ));
+        }
     }
     if control.devices.dns_domain.is_none() {
         warnings.push("the device cannot resolve container names, because `dns_listen` is not an IPv4 address".into());
@@ -165,21 +343,45 @@ async fn warnings(
     warnings
 }
 
-fn describe(status: &GatewayStatus, (name, device): (&Name, &devices::Device)) -> Device {
-    let key = wireguard::Key(device.public_key.0);
-    let peer = status.link.device.0.get(&key).cloned().unwrap_or_default();
-    let handshake = status.link.handshakes.get(&key);
+fn describe(device: &devices::Device, grant: &Grant, host: &Name, port: u16) -> Device {
     Device {
-        name: name.to_string(),
-        network: status.gateway.network_name.to_string(),
+        name: device.name.to_string(),
+        network: grant.name.to_string(),
+        host: host.to_string(),
         public_key: device.public_key,
         address: device.address,
-        port: status.gateway.port,
+        port,
+        endpoint: None,
+        last_handshake_age_s: None,
+        received_bytes: 0,
+        sent_bytes: 0,
+        notes: Vec::new(),
+    }
+}
+
+fn describe_own(
+    control: &Control,
+    status: &TunnelStatus,
+    device: &devices::Device,
+    grant: &Grant,
+) -> Device {
+    let TunnelStatus { tunnel, link, error } = status;
+    let key = wireguard::Key(device.public_key.0);
+    let peer = link.device.0.get(&key).cloned().unwrap_or_default();
+    Device {
         endpoint: peer.endpoint,
-        last_handshake_age_s: handshake.map(|time| time.elapsed().unwrap_or_default().as_secs()),
+        last_handshake_age_s: link
+            .handshakes
+            .get(&key)
+            .map(|time| time.elapsed().unwrap_or_default().as_secs()),
         received_bytes: peer.received,
         sent_bytes: peer.sent,
-        notes: status.error.iter().cloned().collect(),
+        notes: error
+            .clone()
+            .or_else(|| control.devices.obstacle(tunnel, device, grant))
+            .into_iter()
+            .collect(),
+        ..describe(device, grant, control.db.name(), tunnel.port)
     }
 }
 
@@ -193,7 +395,6 @@ impl From<DeviceError> for ApiError {
             DeviceError::Refused(_) | DeviceError::PortTaken(_) | DeviceError::Removed => {
                 Code::Conflict
             }
-            DeviceError::NoNetwork => Code::NotFound,
             DeviceError::Load(_) | DeviceError::Save(_) | DeviceError::UnsavedRemoval(_) => {
                 Code::Storage
             }

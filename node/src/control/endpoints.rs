@@ -296,6 +296,7 @@ fn attach_request(wanted: AttachEndpoint) -> Result<AttachRequest, ApiError> {
         bandwidth: parse_bandwidth(wanted.bandwidth)?,
         policy: parse_policy(wanted.policy, wanted.validate_policy)?,
         dns_servers: dns_servers.collect::<Result<_, _>>()?,
+        device_resolver: None,
     })
 }
 

@@ -12,7 +12,7 @@ use netnode_api::{
     hosts::{Action, Kind},
     networks::RemoveNetwork,
 };
-use netnode_plan::tables::catalog::Scope;
+use netnode_plan::{devices::original_id, tables::catalog::Scope};
 
 use super::{
     Control,
@@ -26,7 +26,7 @@ pub(super) async fn remove(
     Path(name): Path<String>,
     query: Result<Query<RemoveNetwork>, QueryRejection>,
 ) -> Result<StatusCode, ApiError> {
-    let Query(RemoveNetwork { force }) = query?;
+    let Query(RemoveNetwork { force, keep_devices }) = query?;
     let (id, listed) = match control.networks.find(&name) {
         Ok(found) => found,
         Err(_) if !is_docker_request() && forget_rules(&control, &name).await? => {
@@ -36,7 +36,7 @@ pub(super) async fn remove(
     };
     // Check for absent hosts both before and after the query, because a host may start or stop during it.
     let mut away = control.networks.unreachable_users(id, &listed).await?;
-    if control.endpoints.device_gateway(id).is_some() {
+    if !keep_devices && control.devices.exist_on(original_id(id, &listed.record)).await? {
         let message = format!("cannot remove network {name}: it still has devices");
         let hint =
             "list the devices with `netdbctl device ls`, and remove them with `netdbctl device rm`";

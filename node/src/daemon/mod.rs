@@ -216,7 +216,8 @@ async fn start_components(
         .map(|it| Discovery::start(db, publisher, (&networks, &endpoints), it, state_dir));
     let discovery = OptionFuture::from(discovery).await.transpose().map_err(discovery_failure)?;
     let policies = Policies::start(db, (&networks, &endpoints, &dns), inventory, state_dir).await;
-    let devices = Devices::start(&networks, &endpoints, settings).map_err(Failure::new)?;
+    let devices =
+        Devices::start(db, &networks, &endpoints, settings).await.map_err(Failure::new)?;
     let contacts = Contacts::start(db, state_dir, settings.timings().monitor_period * 2);
     tasks::stateless("the record of the last shutdown", db, crate::cluster::shutdowns::withdraw);
     Ok(Context {
@@ -245,7 +246,11 @@ async fn leave(db: &NetDb, parts: &Context, state_dir: &Path) -> Result<Left, St
     if let Some(docker) = &parts.docker {
         warnings = netnode_docker::remove_networks(docker).await;
     }
-    devices.forget_all().await;
+    if devices.forget_all().await > 0 {
+        let warning = "this host's devices have lost their access. To keep one, run `netdbctl device update --move-here \
+                       NAME` on another host";
+        warnings.push(warning.to_owned());
+    }
     // If the node has already stopped, there is nothing to hand over.
     let handover = networks.ipam().hand_over().await.unwrap_or_default();
     let Handover { taken, left, others } = handover;

@@ -120,7 +120,7 @@ fn compare(
             }
         }
         // Enable forwarding only after the rules that block unwanted traffic are installed.
-        report.closed = kernel.forward(&wanted.forwarded(), seen).err();
+        report.closed = enable_forwarding(kernel, wanted, seen).err();
         if settled || round == MAX_ROUNDS {
             break;
         }
@@ -427,6 +427,15 @@ fn read_host_firewall(
         Err(_) if firewall.is_empty() => Ok(firewall::Seen::new()),
         Err(error) => Err(error),
     }
+}
+
+fn enable_forwarding(
+    kernel: &mut impl Kernel,
+    wanted: &Desired,
+    seen: &Seen,
+) -> Result<(), KernelError> {
+    kernel.forward(&wanted.forwarded(), seen)?;
+    if wanted.forwards_v6_internally() { kernel.forward_v6_internally() } else { Ok(()) }
 }
 
 #[cfg(test)]

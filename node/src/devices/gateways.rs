@@ -2,16 +2,20 @@
 //!
 //! A full disk must never prevent the removal of a device.
 
-use std::{io, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    path::Path,
+};
 
-use netdb::Name;
 use netnode_api::devices::Key;
-use netnode_kernel::{DeviceGateways, Sandboxes, SeenWireGuard};
-use netnode_plan::{records::NetworkId, tables::catalog::Catalog};
+use netnode_kernel::{DeviceGateways, Sandboxes, SeenWireGuard, TunnelSetup};
+use netnode_plan::{records::NetworkId, wireguard};
 
 use super::{
     DeviceError, FILE,
-    registry::{Device, Gateway, NewDevice, Registry},
+    file::Stored,
+    registry::{NewDevice, Registry, Removal, Tunnel},
 };
 use crate::{
     dataplane::planning::NAMESPACES_DIR,
@@ -27,12 +31,12 @@ pub(super) struct Gateways {
     kernel: DeviceGateways,
 }
 
-/// A gateway that exists in the kernel.
+/// A tunnel that exists in the kernel.
 pub(crate) struct Running {
-    pub(crate) gateway: Gateway,
+    pub(crate) tunnel: Tunnel,
     pub(crate) link: SeenWireGuard,
-    /// The path of the namespace.
-    pub(super) netns: String,
+    /// The path of each gateway's namespace.
+    pub(super) gateways: BTreeMap<NetworkId, String>,
 }
 
 impl Gateways {
@@ -40,76 +44,89 @@ impl Gateways {
         let file = StateFile::new(
             state_dir,
             FILE,
-            Recovery::Manual("move it aside, start netnode, and add the devices again"),
+            Recovery::Manual(
+                "move it aside, start netnode, and run `netdbctl device update` for each device",
+            ),
         );
-        let registry = file.load().map_err(DeviceError::Load)?;
+        let registry = file.load::<Stored>().map_err(DeviceError::Load)?.into();
         let kernel = DeviceGateways::new(&state_dir.join(NAMESPACES_DIR), sandboxes)?;
         Ok(Self { registry, file, is_unsaved: false, kernel })
     }
 
-    /// Stores a new device. [`Self::set_up`] then admits it.
-    pub(super) fn add(&mut self, new: NewDevice) -> Result<Device, DeviceError> {
+    /// Stores a new device or new networks of a device, and returns the ID of its tunnel. [`Self::set_up`] then admits it.
+    pub(super) fn add(&mut self, new: &NewDevice, epoch: u32) -> Result<NetworkId, DeviceError> {
         let (mut registry, mut private_key) = (self.registry.clone(), Key([0; 32]));
         getrandom::fill(&mut private_key.0)?;
-        let device = registry.add(new, private_key, is_udp_port_free)?;
-        self.file.save(&registry).map_err(DeviceError::Save)?;
+        let tunnel = registry.add(new, (epoch, private_key), is_udp_port_free)?;
+        self.file.save(&Stored::from(&registry)).map_err(DeviceError::Save)?;
         self.registry = registry;
-        Ok(device)
+        Ok(tunnel)
     }
 
-    /// Disconnects and deletes a device, and returns the names of its networks.
-    pub(super) fn remove(
+    /// Applies a change that takes access away, and disconnects the affected devices before it saves the file.
+    pub(super) fn restrict(
         &mut self,
-        name: &Name,
-        is_selected: impl Fn(&Gateway) -> bool,
-        catalog: &Catalog,
-    ) -> Result<Vec<Name>, DeviceError> {
-        let networks = self.registry.remove(name, is_selected);
-        self.is_unsaved |= !networks.is_empty();
+        change: impl FnOnce(&mut Registry),
+    ) -> Result<(), DeviceError> {
+        let before = self.registry.clone();
+        change(&mut self.registry);
+        self.is_unsaved |= self.registry != before;
         let mut result = Ok(());
-        for gateway in
-            self.registry.gateways.iter().filter(|it| networks.contains(&it.network_name))
-        {
+        for tunnel in self.registry.tunnels.iter().filter(|it| !before.tunnels.contains(it)) {
             // The other errors mean that no device can connect.
-            if let Err(error @ DeviceError::Kernel(_)) = self.set_up(gateway.network, catalog) {
+            if let Err(error @ DeviceError::Kernel(_)) = self.set_up(tunnel.id) {
                 result = Err(error);
             }
         }
-        result.and(self.finish_removals(catalog)).map(|()| networks)
+        result.and(self.finish_removals())
     }
 
-    /// Deletes the gateways that have no devices or no network, and saves earlier removals.
-    pub(super) fn finish_removals(&mut self, catalog: &Catalog) -> Result<(), DeviceError> {
-        let deleted =
-            self.kernel.retain(|network| self.get(network).and(catalog.get(network)).is_some());
+    /// Ends the grants that these removals cover.
+    pub(super) fn apply(&mut self, removals: &BTreeSet<Removal>) -> Result<(), DeviceError> {
+        self.restrict(|registry| {
+            registry.discard(|device, grant| grant.is_removed(device, removals));
+            registry.removals.retain(|it| !removals.contains(it));
+        })
+    }
+
+    /// Deletes the tunnels and gateways that have no devices, and saves earlier removals.
+    pub(super) fn finish_removals(&mut self) -> Result<(), DeviceError> {
+        let used =
+            self.registry.devices().flat_map(|(tunnel, it)| [tunnel.id, tunnel.gateway_of(it)]);
+        let used: BTreeSet<_> = used.collect();
+        let deleted = self.kernel.retain(|id| used.contains(&id));
         if self.is_unsaved {
-            self.file.save(&self.registry).map_err(DeviceError::UnsavedRemoval)?;
+            self.file.save(&Stored::from(&self.registry)).map_err(DeviceError::UnsavedRemoval)?;
             self.is_unsaved = false;
         }
         Ok(deleted?)
     }
 
-    /// Creates or repairs the namespace and the WireGuard link of a gateway.
-    pub(super) fn set_up(
-        &self,
-        network: NetworkId,
-        catalog: &Catalog,
-    ) -> Result<Running, DeviceError> {
-        let gateway = self.get(network).ok_or(DeviceError::Removed)?;
-        let record = &catalog.get(network).ok_or(DeviceError::NoNetwork)?.record;
-        match self.kernel.set_up(network, &gateway.setup(record.has_v6())) {
-            Ok((path, link)) => {
-                Ok(Running { gateway: gateway.clone(), link, netns: path.display().to_string() })
-            }
+    /// Creates or repairs the WireGuard link of a tunnel, and the namespaces of its gateways.
+    pub(super) fn set_up(&self, id: NetworkId) -> Result<Running, DeviceError> {
+        let (tunnel, _) =
+            self.registry.devices().find(|(it, _)| it.id == id).ok_or(DeviceError::Removed)?;
+        let peers = tunnel
+            .devices
+            .iter()
+            .map(|it| (wireguard::Key(it.public_key.0), (it.address, tunnel.gateway_of(it))));
+        let setup = TunnelSetup {
+            private_key: tunnel.private_key.0,
+            port: tunnel.port,
+            peers: peers.collect(),
+        };
+        match self.kernel.set_up(id, &setup) {
+            Ok((link, gateways)) => Ok(Running { tunnel: tunnel.clone(), link, gateways }),
             Err(error) => Err(match error.kind() {
                 io::ErrorKind::Unsupported => DeviceError::NoWireGuard,
-                io::ErrorKind::AddrInUse => DeviceError::PortTaken(gateway.port),
+                io::ErrorKind::AddrInUse => DeviceError::PortTaken(tunnel.port),
                 _ => error.into(),
             }),
         }
     }
 
-    fn get(&self, network: NetworkId) -> Option<&Gateway> {
-        self.registry.gateways.iter().find(|it| it.network == network)
+    /// The IDs of the tunnels that have devices.
+    pub(super) fn used_tunnels(&self) -> BTreeSet<NetworkId> {
+        self.registry.devices().map(|(tunnel, _)| tunnel.id).collect()
     }
 }

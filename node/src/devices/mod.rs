@@ -1,38 +1,57 @@
-//! Connects laptops and phones to overlays through [gateways](netnode_plan::devices) on this host.
+//! Connects laptops and phones to overlays through [tunnels and gateways](netnode_plan::devices) on this host.
 //!
-//! `registry` is the list of devices, and `gateways` applies it to the disk and the kernel. This module attaches the
-//! gateways to their networks. An attach can wait for other hosts, so it must never delay the removal of a device.
+//! | module | purpose |
+//! | --- | --- |
+//! | `registry`, `file` | the list of this host's devices, and its format on disk |
+//! | `gateways` | applies that list to the disk and the kernel |
+//! | `rows` | the devices of all hosts, and the permanent record of removals |
+//! | `maintain` | the task that attaches the gateways to their networks, and follows the removals of other hosts |
+//!
+//! An attach can wait for other hosts, so it must never delay the removal of a device.
 
+mod file;
 mod gateways;
+mod maintain;
 mod registry;
+mod rows;
+#[cfg(test)]
+mod tests;
 
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::Arc,
+};
 
-use netdb::{Name, Stopped};
+use netdb::{NetDb, Stopped};
+use netnode_api::doctor::Cause;
 use netnode_kernel::SeenWireGuard;
-use netnode_plan::{host::planner::State, records::NetworkId, tables::catalog::Catalog};
+use netnode_plan::{devices::find_network, host::planner::State, records::NetworkId};
 use tokio::{
     sync::{Mutex, Notify, watch},
     task::spawn_blocking,
-    time::timeout,
 };
 
-use self::gateways::Gateways;
+use self::{gateways::Gateways, maintain::Startup, registry::next_epoch, rows::DeviceTables};
 pub(crate) use self::{
     gateways::Running,
-    registry::{Device, Gateway, NewDevice, Refusal},
+    registry::{Device, Grant, NewDevice, Refusal, Tunnel},
+    rows::Listed,
 };
 use crate::{
-    endpoints::{AttachError, Endpoints},
+    endpoints::{AttachError, Endpoint, Endpoints},
     networks::Networks,
-    runtime::{state_file::StateFileError, tasks},
+    runtime::{fallbacks::Fallback, state_file::StateFileError, tasks},
     settings::Settings,
 };
 
-/// The state file, which includes the private keys of the gateways.
+/// The state file, which includes the private keys of the tunnels.
 pub(crate) const FILE: &str = "devices.json";
-/// Interval between checks of the gateways.
-const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
+
+const PUBLISH: Fallback = Fallback::retried(
+    Cause::WireGuard,
+    "send this host's devices and their removals to the other hosts",
+);
 
 /// Why a device was not added or removed, or why a gateway doesn't work.
 #[derive(Debug, thiserror::Error)]
@@ -47,8 +66,6 @@ pub(crate) enum DeviceError {
         "UDP port {0} is in use by another process; run `ss -ulpn` to find the process, and stop it"
     )]
     PortTaken(u16),
-    #[error("the network has been removed; remove its devices with `netdbctl device rm`")]
-    NoNetwork,
     #[error("another request has removed the device")]
     Removed,
     #[error("failed to configure the WireGuard interface for devices: {0}")]
@@ -74,27 +91,32 @@ pub(crate) enum DeviceError {
 pub(crate) struct Devices {
     /// The search domain for devices, or `None` if the DNS server is off or listens on IPv6.
     pub(crate) dns_domain: Option<String>,
+    db: NetDb,
+    tables: DeviceTables,
     networks: Networks,
     endpoints: Endpoints,
     gateways: Arc<Mutex<Gateways>>,
-    /// Prevents the background task and a request from both attaching a gateway.
+    /// Prevents the background task and a request from both attaching a gateway, and keeps a device from being published
+    /// while its addition may still fail.
     attaching: Mutex<()>,
-    /// The errors of the background task's latest attempts to attach gateways.
-    attach_errors: watch::Sender<BTreeMap<NetworkId, String>>,
+    /// The errors of the latest attempts to attach gateways, by gateway and original network ID.
+    attach_errors: watch::Sender<BTreeMap<(NetworkId, NetworkId), String>>,
+    startup: watch::Sender<Startup>,
     /// Wakes the background task, which is idle on a host without devices.
     changed: Notify,
 }
 
-/// A gateway with the state of its link, and the reason why its devices can't connect.
-pub(crate) struct GatewayStatus {
-    pub(crate) gateway: Gateway,
+/// A tunnel with the state of its link, and the reason why none of its devices can connect.
+pub(crate) struct TunnelStatus {
+    pub(crate) tunnel: Tunnel,
     pub(crate) link: SeenWireGuard,
     pub(crate) error: Option<String>,
 }
 
 impl Devices {
-    /// Loads the devices, and spawns the task that maintains their gateways.
-    pub(crate) fn start(
+    /// Loads the devices, and spawns the tasks that maintain their gateways.
+    pub(crate) async fn start(
+        db: &NetDb,
         networks: &Networks,
         endpoints: &Endpoints,
         settings: &Settings,
@@ -102,70 +124,134 @@ impl Devices {
         let has_dns = settings.dns_listen.is_some_and(|at| at.0.is_ipv4());
         let devices = Arc::new(Self {
             dns_domain: has_dns.then(|| settings.dns_domain.0.clone()),
+            db: db.clone(),
+            tables: DeviceTables::open(db).await?,
             networks: networks.clone(),
             endpoints: endpoints.clone(),
             gateways: Arc::new(Gateways::load(&settings.state_dir, endpoints.sandboxes())?.into()),
             attaching: Mutex::default(),
             attach_errors: watch::Sender::default(),
+            startup: watch::Sender::new(Startup::Waiting),
             changed: Notify::new(),
         });
         tasks::restartable("the device manager", Arc::clone(&devices), |it| {
             Box::pin(it.maintain())
         });
+        tasks::restartable("the monitor of removed devices", Arc::clone(&devices), |it| {
+            Box::pin(it.follow_removals())
+        });
         Ok(devices)
     }
 
-    /// Adds a device, and returns when it can connect. After an error, the device does not exist.
-    pub(crate) async fn add(&self, new: NewDevice) -> Result<(Device, Running), DeviceError> {
-        let (name, network) = (new.name.clone(), new.network);
-        let device = self.with_gateways(|all, _| all.add(new)).await??;
-        let running = self.connect(network).await;
-        if running.is_err() {
-            // Another request may have replaced the device in the meantime.
-            let is_own = move |it: &Gateway| {
-                it.network == network && it.devices.values().any(|it| *it == device)
-            };
-            // The background task retries a failed removal.
-            let _ = self.remove(name, is_own).await;
-        }
+    /// Adds a device or extends its networks, and returns when it can connect. After an error, it has no new access.
+    /// `predecessor` is the device's entry on the host that it moves from, which this call removes.
+    pub(crate) async fn add(
+        &self,
+        new: NewDevice,
+        predecessor: Option<&Device>,
+    ) -> Result<(Device, Running), DeviceError> {
+        let attaching = self.attaching.lock().await;
+        let (key, ended) = (new.public_key, predecessor.map(|it| it.removals(|_| true, false)));
+        let mut removals = self.tables.read_removals().await?;
+        removals.extend(ended.iter().flatten());
+        let stored = self.with_gateways(move |all| {
+            removals.extend(&all.registry.removals);
+            let own = all.registry.devices().filter(|(_, it)| it.public_key == key);
+            let before: BTreeSet<_> =
+                own.flat_map(|(_, it)| &it.networks).map(|it| it.network).collect();
+            all.add(&new, next_epoch(&removals, key)).map(|tunnel| (tunnel, before))
+        });
+        let (tunnel, before) = stored.await??;
+        let running = self.connect(tunnel, Some(key)).await;
+        let is_added = running.is_ok();
+        let finished = self.with_gateways(move |all| {
+            all.restrict(|registry| {
+                registry.discard(|it, grant| {
+                    !is_added && it.public_key == key && !before.contains(&grant.network)
+                });
+                registry.removals.extend(ended.into_iter().flatten().filter(|_| is_added));
+            })
+        });
+        // The background task retries a failed removal.
+        let _ = finished.await?;
+        self.endpoints.withdraw_device_gateways().await?;
+        self.publish().await?;
+        drop(attaching);
         self.changed.notify_one();
-        Ok((device, running?))
+        let running = running?;
+        let device = running.tunnel.devices.iter().find(|it| it.public_key == key).cloned();
+        Ok((device.ok_or(DeviceError::Removed)?, running))
     }
 
-    /// Removes a device from the selected gateways, and returns the names of the networks that it was on.
+    /// Ends the selected grants of devices of any host. With `is_whole`, their keys lose all networks.
     pub(crate) async fn remove(
         &self,
-        name: Name,
-        is_selected: impl Fn(&Gateway) -> bool + Send + 'static,
-    ) -> Result<Vec<Name>, DeviceError> {
-        let removed =
-            self.with_gateways(move |all, catalog| all.remove(&name, is_selected, catalog)).await?;
+        devices: &[Device],
+        is_selected: impl Fn(&Grant) -> bool,
+        is_whole: bool,
+    ) -> Result<(), DeviceError> {
+        let removals = devices.iter().flat_map(|it| it.removals(&is_selected, is_whole));
+        let removals: BTreeSet<_> = removals.collect();
+        let recorded = removals.clone();
+        let removed = self.with_gateways(move |all| {
+            all.restrict(|registry| {
+                registry.discard(|device, grant| grant.is_removed(device, &removals));
+                registry.removals.extend(removals);
+            })
+        });
+        let removed = removed.await?;
+        PUBLISH.check(self.tables.write_removals(&recorded).await);
+        self.changed.notify_one();
         self.endpoints.withdraw_device_gateways().await?;
         removed
     }
 
-    /// Stops maintaining the gateways, because the host is leaving the cluster.
-    pub(crate) async fn forget_all(&self) {
-        self.gateways.lock().await.registry.gateways.clear();
+    /// Stops maintaining the gateways, because the host is leaving the cluster. Returns the number of devices.
+    pub(crate) async fn forget_all(&self) -> usize {
+        std::mem::take(&mut self.gateways.lock().await.registry).devices().count()
     }
 
-    /// Checks all gateways.
-    pub(crate) async fn status(&self) -> Result<Vec<GatewayStatus>, Stopped> {
-        let check = |all: &mut Gateways, catalog: &Catalog| -> Vec<_> {
-            all.registry
-                .gateways
-                .iter()
-                .map(|it| (it.clone(), all.set_up(it.network, catalog)))
-                .collect()
-        };
-        let describe = |(gateway, running): (Gateway, Result<Running, DeviceError>)| {
-            let (link, error) = match running {
-                Ok(running) => (running.link, self.endpoint_error(gateway.network)),
-                Err(error) => (SeenWireGuard::default(), Some(error.to_string())),
+    /// This host's devices.
+    pub(crate) async fn own(&self) -> Vec<Device> {
+        self.gateways.lock().await.registry.devices().map(|(_, it)| it.clone()).collect()
+    }
+
+    /// The devices of other hosts, and the devices that no host serves.
+    pub(crate) async fn others(&self) -> Result<Vec<Listed>, Stopped> {
+        let registry = self.gateways.lock().await.registry.clone();
+        self.tables.read_others(&registry).await
+    }
+
+    /// Whether any host serves a device on the network with this original ID.
+    pub(crate) async fn exist_on(&self, network: NetworkId) -> Result<bool, Stopped> {
+        let others =
+            self.others().await?.into_iter().filter(|it| !it.is_orphaned).map(|it| it.device);
+        let all = self.own().await.into_iter().chain(others);
+        Ok(all.flat_map(|it| it.networks).any(|it| it.network == network))
+    }
+
+    /// Checks the tunnels that have devices.
+    pub(crate) async fn status(&self) -> Result<Vec<TunnelStatus>, Stopped> {
+        let is_waiting = *self.startup.borrow() == Startup::Waiting;
+        self.with_gateways(move |all| {
+            let describe = |tunnel: &Tunnel| {
+                let (link, error) = match (!is_waiting).then(|| all.set_up(tunnel.id)) {
+                    Some(Ok(running)) => (running.link, None),
+                    other => (
+                        SeenWireGuard::default(),
+                        other.and_then(Result::err).map(|it| it.to_string()),
+                    ),
+                };
+                TunnelStatus { tunnel: tunnel.clone(), link, error }
             };
-            GatewayStatus { gateway, link, error }
-        };
-        Ok(self.with_gateways(check).await?.into_iter().map(describe).collect())
+            all.registry.tunnels.iter().filter(|it| !it.devices.is_empty()).map(describe).collect()
+        })
+        .await
+    }
+
+    /// Whether this host admits its devices although no other host has confirmed that they weren't removed.
+    pub(crate) fn is_unconfirmed(&self) -> bool {
+        *self.startup.borrow() == Startup::Unconfirmed
     }
 
     /// Retries any removal that has failed.
@@ -173,47 +259,54 @@ impl Devices {
         self.with_gateways(Gateways::finish_removals).await?
     }
 
-    fn endpoint_error(&self, network: NetworkId) -> Option<String> {
-        match self.endpoints.device_gateway(network).map(|it| it.state) {
+    /// The endpoint through which a device reaches a network.
+    pub(crate) fn endpoint(
+        &self,
+        tunnel: &Tunnel,
+        device: &Device,
+        grant: &Grant,
+    ) -> Option<Endpoint> {
+        let (network, _) = find_network(&self.networks.catalog(), grant.network)?;
+        self.endpoints.device_gateway(tunnel.gateway_of(device), network)
+    }
+
+    /// The reason why a device of a working tunnel can't reach one of its networks.
+    pub(crate) fn obstacle(
+        &self,
+        tunnel: &Tunnel,
+        device: &Device,
+        grant: &Grant,
+    ) -> Option<String> {
+        let (catalog, name) = (self.networks.catalog(), &device.name);
+        let Some((_, listed)) = find_network(&catalog, grant.network) else {
+            return Some(format!(
+                "the network has been removed; run `netdbctl device rm --network {} {name}`",
+                grant.name
+            ));
+        };
+        if !grant.subnets.is_empty()
+            && listed.record.subnets.iter().any(|it| !grant.subnets.contains(&it.prefix))
+        {
+            return Some(format!(
+                "the network has a new subnet, so the device needs a new file; run `netdbctl device update {name}`"
+            ));
+        }
+        match self.endpoint(tunnel, device, grant).map(|it| it.state) {
             Some(State::Ready | State::Pending(_)) => None,
             Some(State::Conflict(why) | State::Error(why)) => Some(why),
-            None => self.attach_errors.borrow().get(&network).cloned(),
+            None => self
+                .attach_errors
+                .borrow()
+                .get(&(tunnel.gateway_of(device), grant.network))
+                .cloned(),
         }
-    }
-
-    /// Restores the gateways after a reboot, and repairs them until the node stops.
-    async fn maintain(&self) {
-        while !self.endpoints.planning.is_stopped() {
-            let is_clean = self.finish_removals().await.is_ok();
-            let networks: Vec<_> =
-                self.gateways.lock().await.registry.gateways.iter().map(|it| it.network).collect();
-            let mut errors = BTreeMap::new();
-            for &network in &networks {
-                errors.extend(
-                    self.connect(network).await.err().map(|error| (network, error.to_string())),
-                );
-            }
-            self.attach_errors.send_replace(errors);
-            let delay =
-                if is_clean && networks.is_empty() { Duration::MAX } else { REPAIR_INTERVAL };
-            let _ = timeout(delay, self.changed.notified()).await;
-        }
-    }
-
-    async fn connect(&self, network: NetworkId) -> Result<Running, DeviceError> {
-        let _attaching = self.attaching.lock().await;
-        let running =
-            self.with_gateways(move |all, catalog| all.set_up(network, catalog)).await??;
-        let attached = self.endpoints.ensure_device_gateway(network, running.netns.clone()).await;
-        attached.map(|()| running).map_err(|error| DeviceError::Attach(error.into()))
     }
 
     async fn with_gateways<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut Gateways, &Catalog) -> T + Send + 'static,
+        work: impl FnOnce(&mut Gateways) -> T + Send + 'static,
     ) -> Result<T, Stopped> {
         let mut gateways = Arc::clone(&self.gateways).lock_owned().await;
-        let catalog = self.networks.catalog();
-        spawn_blocking(move || work(&mut gateways, &catalog)).await.map_err(|_| Stopped)
+        spawn_blocking(move || work(&mut gateways)).await.map_err(|_| Stopped)
     }
 }

@@ -1,49 +1,81 @@
-//! The stored list of this host's devices, and the rules for adding to it. It never holds a device's private key.
+//! The list of this host's devices, and the rules for changing it. It never holds a device's private key.
 
-use std::{collections::BTreeMap, net::Ipv4Addr, num::NonZeroU16};
+use std::{collections::BTreeSet, hash::Hasher, net::Ipv4Addr, num::NonZeroU16};
 
+use ipnet::IpNet;
 use netdb::Name;
 use netnode_api::devices::Key;
-use netnode_kernel::GatewaySetup;
-use netnode_plan::{devices::device_addresses, records::NetworkId, wireguard};
+use netnode_plan::{
+    devices::{MAX_NETWORKS, device_addresses},
+    records::NetworkId,
+};
 use serde::{Deserialize, Serialize};
+use siphasher::sip128::{Hasher128, SipHasher13};
+
+use crate::settings::Endpoint;
 
 /// Maximum number of devices on one host.
 const MAX_DEVICES: usize = 1024;
-/// The first UDP port that is tried for a gateway.
+/// The first UDP port that is tried for a tunnel.
 const FIRST_PORT: u16 = 7950;
 
-/// The content of the state file.
-#[derive(Clone, Default, Serialize, Deserialize)]
+/// This host's tunnels. If no tunnel has a device, one is kept, because routers forward its port.
+#[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Registry {
-    pub(super) gateways: Vec<Gateway>,
+    pub(super) tunnels: Vec<Tunnel>,
+    /// This host's removals that are not in the cluster's table yet.
+    pub(super) removals: BTreeSet<Removal>,
 }
 
-/// A network's gateway, which exists for as long as it has devices.
-#[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Gateway {
-    pub(crate) network: NetworkId,
-    /// A copy of the name, for listing devices after their network has been removed.
-    pub(crate) network_name: Name,
-    private_key: Key,
+/// A WireGuard interface for devices. A host has several only if the user has chosen several ports, or if release 0.2.0
+/// has created one for each network.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Tunnel {
+    /// Names the namespace, and determines the resolver's address. Usually the ID of the tunnel's first network.
+    pub(crate) id: NetworkId,
+    pub(super) private_key: Key,
     pub(crate) port: u16,
     /// The latest address for reaching this host that a user specified.
     pub(crate) endpoint: Option<String>,
-    pub(crate) devices: BTreeMap<Name, Device>,
+    pub(crate) devices: Vec<Device>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Device {
+    pub(crate) name: Name,
     pub(crate) public_key: Key,
     pub(crate) address: Ipv4Addr,
+    /// In the order in which short names are looked up.
+    pub(crate) networks: Vec<Grant>,
 }
 
-/// A request to add a device.
+/// A device's access to one network.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Grant {
+    /// The network's [original ID](netnode_plan::devices::original_id).
+    pub(crate) network: NetworkId,
+    /// A copy of the name, for listing devices after their network has been removed.
+    pub(crate) name: Name,
+    /// Higher than the epoch of every removal that was known when access was granted.
+    pub(super) epoch: u32,
+    /// The subnets in the device's latest file; empty if they are unknown.
+    pub(crate) subnets: Vec<IpNet>,
+}
+
+/// The permanent record that a key has lost the grants up to an epoch, on one network or on all networks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Removal {
+    pub(super) public_key: [u8; 32],
+    pub(super) network: Option<NetworkId>,
+    pub(super) epoch: u32,
+}
+
+/// A request to add a device, or to add networks to the device with this name and key.
+#[derive(Clone)]
 pub(crate) struct NewDevice {
     pub(crate) name: Name,
-    pub(crate) network: NetworkId,
-    pub(crate) network_name: Name,
     pub(crate) public_key: Key,
+    pub(crate) networks: Vec<Grant>,
     pub(crate) endpoint: Option<String>,
     pub(crate) port: Option<NonZeroU16>,
 }
@@ -52,18 +84,20 @@ pub(crate) struct NewDevice {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error(
-        "device {name} already exists on network {network}; to replace its key, run `netdbctl device rm --network \
-         {network} {name}` and add it again"
+        "device {name} already exists on network {network}; to print its file, run `netdbctl device update {name}`. To \
+         replace its key, run `netdbctl device rm {name}` and add it again"
     )]
     Exists { name: Name, network: Name },
     #[error("device {0} has the same public key; generate a separate key for each device")]
     KeyInUse(Name),
-    #[error(
-        "the existing devices of this network use UDP port {0}; omit --port, or remove those devices first"
-    )]
+    #[error("the device uses UDP port {0}; omit --port, or remove the device first")]
     OtherPort(u16),
     #[error("the UDP port is already in use; specify a free port with --port")]
     PortInUse,
+    #[error("networks {0} and {1} have overlapping subnets, so one device cannot reach both")]
+    Overlap(Name, Name),
+    #[error("a device can have at most {MAX_NETWORKS} networks")]
+    TooManyNetworks,
     #[error(
         "this host has the maximum of {MAX_DEVICES} devices; remove a device, or use another host"
     )]
@@ -71,138 +105,192 @@ pub(crate) enum Refusal {
 }
 
 impl Registry {
-    /// Adds a device. If the network has no gateway yet, its gateway gets `private_key` and a free port.
+    /// Each device with its tunnel.
+    pub(super) fn devices(&self) -> impl Iterator<Item = (&Tunnel, &Device)> {
+        self.tunnels.iter().flat_map(|tunnel| tunnel.devices.iter().map(move |it| (tunnel, it)))
+    }
+
+    /// Adds a device or extends its networks, and returns the ID of its tunnel. New grants get `epoch`. A new tunnel gets
+    /// `private_key`, and a free port.
     pub(super) fn add(
         &mut self,
-        new: NewDevice,
+        new: &NewDevice,
+        (epoch, private_key): (u32, Key),
+        is_free: impl Fn(u16) -> bool,
+    ) -> Result<NetworkId, Refusal> {
+        let others =
+            self.devices().filter(|(_, it)| it.name == new.name && it.public_key != new.public_key);
+        if let Some(grant) = others.flat_map(|(_, it)| &it.networks).find(|it| new.has(it.network))
+        {
+            return Err(Refusal::Exists { name: new.name.clone(), network: grant.name.clone() });
+        }
+        let is_full = self.devices().count() >= MAX_DEVICES;
+        let index = self.select_tunnel(new, private_key, is_free)?;
+        let tunnel = self.tunnels.get_mut(index).ok_or(Refusal::Full)?;
+        if tunnel.devices.iter().all(|it| it.public_key != new.public_key) {
+            let mut addresses = device_addresses(&new.public_key.0).filter(|_| !is_full);
+            let address = addresses.find(|at| tunnel.devices.iter().all(|it| it.address != *at));
+            let (name, public_key, address) =
+                (new.name.clone(), new.public_key, address.ok_or(Refusal::Full)?);
+            tunnel.devices.push(Device { name, public_key, address, networks: Vec::new() });
+        }
+        for device in tunnel.devices.iter_mut().filter(|it| it.public_key == new.public_key) {
+            device.grant(new, epoch)?;
+        }
+        tunnel.endpoint = new.endpoint.clone().or(tunnel.endpoint.take());
+        let id = tunnel.id;
+        self.prune();
+        Ok(id)
+    }
+
+    /// Finds or creates the tunnel for a device, and returns its index.
+    fn select_tunnel(
+        &mut self,
+        new: &NewDevice,
         private_key: Key,
         is_free: impl Fn(u16) -> bool,
-    ) -> Result<Device, Refusal> {
-        if self.gateways.iter().map(|it| it.devices.len()).sum::<usize>() >= MAX_DEVICES {
-            return Err(Refusal::Full);
+    ) -> Result<usize, Refusal> {
+        let (port, first) =
+            (new.port.map(NonZeroU16::get), new.networks.first().map(|it| it.network));
+        let with = |is_match: &dyn Fn(&Device) -> bool| {
+            self.tunnels.iter().enumerate().find(|(_, it)| it.devices.iter().any(is_match))
+        };
+        let is_same = |it: &Device| it.public_key == new.public_key && it.name == new.name;
+        let is_on_first = |it: &Device| it.networks.iter().any(|it| Some(it.network) == first);
+        if let Some((index, own)) =
+            with(&|it| is_same(it) && is_on_first(it)).or_else(|| with(&is_same))
+        {
+            return if port.is_none_or(|it| it == own.port) {
+                Ok(index)
+            } else {
+                Err(Refusal::OtherPort(own.port))
+            };
         }
-        if let Some(gateway) = self.gateways.iter_mut().find(|it| it.network == new.network) {
-            return gateway.add(new);
+        let existing = match port {
+            Some(port) => self.tunnels.iter().position(|it| it.port == port),
+            None => with(&is_on_first).map(|(index, _)| index).or(self.tunnels.first().map(|_| 0)),
+        };
+        if let Some(index) = existing {
+            return Ok(index);
         }
-        let mut ports = new.port.map_or(FIRST_PORT..=u16::MAX, |port| port.get()..=port.get());
         let port =
-            ports.find(|&port| self.gateways.iter().all(|it| it.port != port) && is_free(port));
-        let mut gateway = Gateway {
-            network: new.network,
-            network_name: new.network_name.clone(),
-            private_key,
-            port: port.ok_or(Refusal::PortInUse)?,
-            endpoint: None,
-            devices: BTreeMap::new(),
-        };
-        gateway.add(new).inspect(|_| self.gateways.push(gateway))
+            port.map_or(FIRST_PORT..=u16::MAX, |port| port..=port).find(|port| is_free(*port));
+        let port = port.ok_or(Refusal::PortInUse)?;
+        // With the ID of its first network, release 0.2.0 can use the tunnel after a rollback.
+        let id = first.filter(|id| self.tunnels.iter().all(|it| it.id != *id));
+        let id = id.unwrap_or_else(|| derive_id([&private_key.0[..]]));
+        let endpoints = self.tunnels.iter().filter_map(|it| it.endpoint.as_deref());
+        let endpoint =
+            endpoints.filter_map(Endpoint::split).map(|(host, _)| host.to_owned()).next();
+        self.tunnels.push(Tunnel { id, private_key, port, endpoint, devices: Vec::new() });
+        Ok(self.tunnels.len() - 1)
     }
 
-    /// Removes a device from the selected gateways, and returns the names of the networks that it was on.
-    pub(super) fn remove(
-        &mut self,
-        name: &Name,
-        is_selected: impl Fn(&Gateway) -> bool,
-    ) -> Vec<Name> {
-        let selected = self.gateways.iter_mut().filter(|it| is_selected(it));
-        let networks = selected
-            .filter_map(|it| it.devices.remove(name).map(|_| it.network_name.clone()))
-            .collect();
-        self.gateways.retain(|it| !it.devices.is_empty());
-        networks
+    /// Deletes the selected grants, and the devices that are left without a network.
+    pub(super) fn discard(&mut self, is_selected: impl Fn(&Device, &Grant) -> bool) {
+        for tunnel in &mut self.tunnels {
+            for device in &mut tunnel.devices {
+                let before = device.clone();
+                device.networks.retain(|grant| !is_selected(&before, grant));
+            }
+            tunnel.devices.retain(|device| !device.networks.is_empty());
+        }
+        self.prune();
+    }
+
+    fn prune(&mut self) {
+        if self.devices().next().is_some() {
+            self.tunnels.retain(|tunnel| !tunnel.devices.is_empty());
+        } else {
+            self.tunnels.truncate(1);
+        }
     }
 }
 
-impl Gateway {
-    pub(super) fn setup(&self, has_v6: bool) -> GatewaySetup {
-        let peers = self.devices.values().map(|it| (wireguard::Key(it.public_key.0), it.address));
-        GatewaySetup {
-            private_key: self.private_key.0,
-            port: self.port,
-            has_v6,
-            peers: peers.collect(),
-        }
-    }
-
-    fn add(&mut self, new: NewDevice) -> Result<Device, Refusal> {
-        let NewDevice { name, network_name, public_key, endpoint, port, .. } = new;
-        if self.devices.contains_key(&name) {
-            return Err(Refusal::Exists { name, network: network_name });
-        }
-        if let Some((other, _)) = self.devices.iter().find(|(_, it)| it.public_key == public_key) {
-            return Err(Refusal::KeyInUse(other.clone()));
-        }
-        if port.is_some_and(|port| port.get() != self.port) {
-            return Err(Refusal::OtherPort(self.port));
-        }
-        let address = device_addresses(&public_key.0)
-            .find(|at| self.devices.values().all(|it| it.address != *at));
-        let device = Device { public_key, address: address.ok_or(Refusal::Full)? };
-        self.devices.insert(name, device);
-        self.endpoint = endpoint.or(self.endpoint.take());
-        Ok(device)
+impl Tunnel {
+    /// The ID of a device's gateway, which all devices with the same list of networks share.
+    pub(super) fn gateway_of(&self, device: &Device) -> NetworkId {
+        derive_id(
+            [&self.id]
+                .into_iter()
+                .chain(device.networks.iter().map(|it| &it.network))
+                .map(|id| &id.0[..]),
+        )
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn name(text: &str) -> Name {
-        Name::new(text).unwrap()
+impl Device {
+    /// Appends the networks of a request, and records the current subnets of the networks that the device has.
+    fn grant(&mut self, new: &NewDevice, epoch: u32) -> Result<(), Refusal> {
+        if self.name != new.name {
+            return Err(Refusal::KeyInUse(self.name.clone()));
+        }
+        for wanted in &new.networks {
+            match self.networks.iter_mut().find(|it| it.network == wanted.network) {
+                Some(own) => own.subnets.clone_from(&wanted.subnets),
+                None => self.networks.push(Grant { epoch, ..wanted.clone() }),
+            }
+        }
+        for (index, one) in self.networks.iter().enumerate() {
+            let overlaps = |other: &&Grant| {
+                one.subnets
+                    .iter()
+                    .any(|a| other.subnets.iter().any(|b| a.contains(b) || b.contains(a)))
+            };
+            if let Some(other) = self.networks.iter().take(index).find(overlaps) {
+                return Err(Refusal::Overlap(other.name.clone(), one.name.clone()));
+            }
+        }
+        if self.networks.len() > MAX_NETWORKS { Err(Refusal::TooManyNetworks) } else { Ok(()) }
     }
 
-    /// Adds a device on a host where another program uses port 7951.
-    fn add(
-        to: &mut Registry,
-        network: u8,
-        device: &str,
-        key: u16,
-        port: u16,
-    ) -> Result<Device, Refusal> {
-        let mut public_key = Key([1; 32]);
-        public_key.0[1..3].copy_from_slice(&key.to_le_bytes());
-        let new = NewDevice {
-            name: name(device),
-            network: NetworkId([network; 16]),
-            network_name: name(&format!("net{network}")),
-            public_key,
-            endpoint: None,
-            port: NonZeroU16::new(port),
+    /// The removals that end the selected grants. With `is_whole`, they cover every network, including a
+    /// network that another host is adding at the same time.
+    pub(super) fn removals(
+        &self,
+        is_selected: impl Fn(&Grant) -> bool,
+        is_whole: bool,
+    ) -> Vec<Removal> {
+        let selected = self.networks.iter().filter(|it| is_selected(it));
+        let removal = |it: &Grant| Removal {
+            public_key: self.public_key.0,
+            network: (!is_whole).then_some(it.network),
+            epoch: it.epoch,
         };
-        to.add(new, Key([9; 32]), |port| port != 7951)
+        selected.map(removal).collect()
+    }
+}
+
+impl Grant {
+    pub(crate) fn new(network: NetworkId, name: Name, subnets: Vec<IpNet>) -> Self {
+        Self { network, name, epoch: 0, subnets }
     }
 
-    #[test]
-    fn each_network_has_its_own_port_until_its_last_device_is_removed() {
-        let all = &mut Registry::default();
-        let ports = |all: &Registry| all.gateways.iter().map(|it| it.port).collect::<Vec<_>>();
-        for (network, device, key) in [(1, "laptop", 1), (2, "laptop", 1), (2, "phone", 2)] {
-            add(all, network, device, key, 0).unwrap();
-        }
-        assert_eq!(add(all, 3, "laptop", 1, 7950).err(), Some(Refusal::PortInUse));
-        assert_eq!(add(all, 1, "tablet", 3, 443).err(), Some(Refusal::OtherPort(7950)));
-        assert_eq!(ports(all), [7950, 7952]);
-        assert_eq!(all.remove(&name("laptop"), |_| true), [name("net1"), name("net2")]);
-        assert_eq!(ports(all), [7952]);
+    /// Whether one of the removals ends this grant of a device.
+    pub(super) fn is_removed(&self, device: &Device, removals: &BTreeSet<Removal>) -> bool {
+        removals_of(removals, device.public_key)
+            .any(|it| it.network.is_none_or(|on| on == self.network) && self.epoch <= it.epoch)
     }
+}
 
-    #[test]
-    fn names_keys_and_addresses_are_unique_on_a_network() {
-        let all = &mut Registry::default();
-        let first = add(all, 1, "laptop", 1, 0).unwrap();
-        assert!(matches!(add(all, 1, "laptop", 2, 0), Err(Refusal::Exists { .. })));
-        assert_eq!(add(all, 1, "phone", 1, 0).err(), Some(Refusal::KeyInUse(name("laptop"))));
-        // Both keys begin with the same two bytes.
-        assert_ne!(add(all, 1, "phone", 257, 0).unwrap().address, first.address);
+impl NewDevice {
+    pub(super) fn has(&self, network: NetworkId) -> bool {
+        self.networks.iter().any(|it| it.network == network)
     }
+}
 
-    #[test]
-    fn the_number_of_devices_is_limited() {
-        let all = &mut Registry::default();
-        for (network, key) in (0..4).flat_map(|network| (0..256).map(move |key| (network, key))) {
-            add(all, network, &format!("d{key}"), key, 0).unwrap();
-        }
-        assert_eq!(add(all, 5, "last", 1, 0).err(), Some(Refusal::Full));
-    }
+/// The epoch for a new grant of a key.
+pub(super) fn next_epoch(removals: &BTreeSet<Removal>, key: Key) -> u32 {
+    removals_of(removals, key).map(|it| it.epoch.saturating_add(1)).max().unwrap_or(0)
+}
+
+fn removals_of(all: &BTreeSet<Removal>, Key(public_key): Key) -> impl Iterator<Item = &Removal> {
+    all.range(Removal { public_key, network: None, epoch: 0 }..)
+        .take_while(move |it| it.public_key == public_key)
+}
+
+fn derive_id<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> NetworkId {
+    let mut hasher = SipHasher13::new();
+    parts.into_iter().for_each(|part| hasher.write(part));
+    NetworkId(hasher.finish128().as_bytes())
 }

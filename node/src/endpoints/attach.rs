@@ -4,7 +4,11 @@
 //! An endpoint is saved to disk before other nodes learn of it, and a failed attach releases everything that
 //! it allocated. The call returns when the kernel is ready, or with the reason why it is not.
 
-use std::{io, mem, net::IpAddr, sync::Arc};
+use std::{
+    io, mem,
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+};
 
 use futures_util::future::OptionFuture;
 use ipnet::IpNet;
@@ -84,6 +88,8 @@ pub(crate) struct AttachRequest {
     pub(crate) bandwidth: Bandwidth,
     pub(crate) policy: PolicyLabels,
     pub(crate) dns_servers: Vec<IpAddr>,
+    /// The address at which a device gateway answers DNS queries.
+    pub(crate) device_resolver: Option<Ipv4Addr>,
 }
 
 impl AttachRequest {
@@ -108,6 +114,7 @@ impl AttachRequest {
             bandwidth: Bandwidth::default(),
             policy: PolicyLabels::default(),
             dns_servers: Vec::new(),
+            device_resolver: None,
         }
     }
 
@@ -393,6 +400,7 @@ impl Endpoints {
             policy,
             exit_mtu: listed.record.exit_mtu(),
             dns_servers: request.dns_servers,
+            device_resolver: request.device_resolver,
         };
         self.admit_policy(&local).await?;
         if listed.record.driver.needs_parent() {

@@ -93,7 +93,7 @@ impl Endpoints {
             tokio::select! {
                 changed = selection.changed() => changed.map_err(|_| Stopped)?,
                 changed = catalog.changed(), if is_active => changed.map_err(|_| Stopped)?,
-                changed = is_outdated, if is_active => drop(changed.map_err(|_| Stopped)?),
+                changed = is_outdated => drop(changed.map_err(|_| Stopped)?),
                 () = sleep(CHECK_INTERVAL), if is_active || !is_written => {}
             }
         }
@@ -184,9 +184,10 @@ fn near_end(subnet: IpNet, offset: u8) -> Option<IpAddr> {
     address_in(&subnet, size.checked_sub(3 + u128::from(offset) % (size / 4).max(1))?)
 }
 
-/// The networks on which this host has no endpoint except its own.
+/// The networks on which this host has no endpoint except its own and those for its devices.
 fn host_only_networks(locals: &Locals) -> BTreeSet<NetworkId> {
-    let (own, others): (Vec<_>, Vec<_>) = locals.values().partition(|it| it.is_host_access());
+    let (own, others): (Vec<_>, Vec<_>) =
+        locals.values().partition(|it| it.is_host_access() || it.is_device_gateway());
     let mut networks: BTreeSet<_> = own.iter().map(|it| it.network).collect();
     for local in others {
         networks.remove(&local.network);

@@ -73,6 +73,7 @@ pub(crate) use attach::{AttachError, AttachRequest};
 pub(crate) use backends::{BackendRequest, BackendUpdate, UpdateError};
 pub(crate) use change::Changes as EndpointChanges;
 pub(crate) use detach::DetachError;
+pub(crate) use device_gateways::DeviceGateway;
 pub(crate) use flows::Denied;
 use flows::Flows;
 use forwarding::ForwardingTester;

@@ -21,7 +21,7 @@ const NODES_TABLE: &str = "_nodes";
 
 impl Networks {
     /// Returns the unreachable or starting hosts that may have endpoints on a network. Hosts that have left,
-    /// been evicted or expired are excluded, and so are hosts that are attached only for `host_access`.
+    /// been evicted or expired are excluded, and so are hosts that are attached only for `host_access` or devices.
     ///
     /// The rows of a failed node are kept for a day. After that, the node is assumed to use every network in
     /// which it owns address ranges, until those ranges are reclaimed.

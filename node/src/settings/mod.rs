@@ -93,7 +93,7 @@ pub struct Settings {
     pub wireguard_port: Option<NonZeroU16>,
     /// The name or address at which other hosts reach this host's WireGuard port.
     pub wireguard_endpoint: Option<Endpoint>,
-    /// The MTU of the WireGuard link, in bytes; by default netnode derives it from the uplinks.
+    /// The MTU of the WireGuard link, in bytes, which is the upper limit for each path; by default netnode derives it from the uplinks.
     pub wireguard_mtu: Option<u32>,
     /// Whether this host relays traffic between hosts that have no direct path.
     pub wireguard_relay: Switch,

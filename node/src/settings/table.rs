@@ -158,7 +158,7 @@ pub const SETTINGS: &[Setting] = &[
         "Host name or address that other hosts use to reach this host over WireGuard. Set this if you use port \
          forwarding or dynamic DNS"),
     setting!(NODE false "wireguard_mtu" "N" wireguard_mtu,
-        "MTU of the WireGuard interface in bytes (default: the uplink's MTU minus 80)"),
+        "Upper limit for the MTU of each WireGuard path, in bytes (default: the uplink's MTU minus 80)"),
     setting!(NODE false "wireguard_relay" "on|off" wireguard_relay,
         "Whether this host relays traffic between hosts that cannot connect directly"),
     setting!(NODE false "name" "NAME" name, "Name of this host in the cluster (default: the system's host name)"),

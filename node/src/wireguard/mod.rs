@@ -9,7 +9,8 @@
 //! | `names` | resolving the host names of other members |
 //! | `link` | the kernel interface and the socket for path messages |
 //! | `probes` | probing other hosts' routers |
-//! | `ways` | the task that maintains the paths |
+//! | `paths` | the task that maintains the paths |
+//! | `mtu` | the task that finds the MTU of each path |
 //! | `publish` | writing this host's announcement to the table and to disk |
 //! | `stages` | the staged transition to and from WireGuard |
 //! | `switch` | the checks before the cluster is switched |
@@ -21,6 +22,7 @@
 mod host;
 pub(crate) mod joining;
 mod link;
+mod mtu;
 mod names;
 mod paths;
 mod probes;
@@ -31,7 +33,8 @@ mod store;
 mod switch;
 
 use std::{
-    net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket},
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     path::Path,
     sync::Arc,
 };
@@ -68,6 +71,8 @@ pub(crate) struct WireGuard {
     /// The additional addresses that this host advertises.
     pub(crate) further: watch::Receiver<Vec<IpAddr>>,
     is_copied: watch::Receiver<bool>,
+    /// The MTU of each path that is narrower than the interface, by the other host's cluster address.
+    pub(crate) narrow_paths: watch::Receiver<BTreeMap<Ipv4Addr, u32>>,
 }
 
 /// Builds the node's configuration. With WireGuard on, the node must advertise its tunnel address from the
@@ -135,9 +140,23 @@ impl WireGuard {
         let status = paths::start(&host, &keys, &stored, inputs).await;
         let (advertise, further) = watch::channel(Vec::new());
         let (copied, is_copied) = watch::channel(false);
+        let (narrowed, narrow_paths) = watch::channel(BTreeMap::new());
         let names = watch::Sender::new(stored.names.clone());
-        let this =
-            Self { db: db.clone(), table, host, view, status, outside, names, further, is_copied };
+        let this = Self {
+            db: db.clone(),
+            table,
+            host,
+            view,
+            status,
+            outside,
+            names,
+            further,
+            is_copied,
+            narrow_paths,
+        };
+        tasks::stateless("the WireGuard MTU prober", &this, move |it| {
+            mtu::run(it, narrowed.clone())
+        });
         let stages = stages::Stages::start(&this, want, advertise).await.map_err(Failure::new)?;
         tasks::restartable("the WireGuard switch", stages, |it| Box::pin(it.run()));
         tasks::stateless("the WireGuard name resolver", &this, move |it| {

@@ -29,7 +29,7 @@ const LONG_RUNNING_COMMANDS: [&str; 1] = ["dashboard"];
 const EVICTIONS: [&str; 3] = ["authority create", "authority import", "authority trust"];
 
 /// Commands that need WireGuard: the data plane's tests run them in a virtual machine.
-const WIREGUARD: [&str; 3] = ["wireguard on", "device add", "device rm"];
+const WIREGUARD: [&str; 4] = ["wireguard on", "device add", "device update", "device rm"];
 
 /// A command line for each command, in an order that works.
 const COMMAND_LINES: [&str; 68] = [

@@ -199,7 +199,7 @@ fn every_response_matches_the_openapi_document() {
         // No namespace is changed here, so there is no endpoint: the data plane's tests have some.
         let is_of_one = operation.path.contains("{endpoint}");
         let of_endpoints = is_of_one
-            || ["attachEndpoint", "dnsQuery", "addDevice", "removeDevice"]
+            || ["attachEndpoint", "dnsQuery", "addDevice", "updateDevice", "removeDevice"]
                 .contains(&&*operation.id);
         // The cluster has its authority already, and nothing was exported elsewhere.
         let of_authority =

@@ -1,13 +1,13 @@
 //! Small edits of a Compose file, host by host, and unrelated files in folders of one name.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, fs};
 
 use anyhow::ensure;
 use netdb_tests::{
     engines::{Engines, Machine},
     wait::until,
 };
-use netnode_api::{doctor::Cause, services::CreateService};
+use netnode_api::{doctor::Cause, networks::REPLACES_LABEL, services::CreateService};
 
 use crate::{
     docker::findings,
@@ -97,4 +97,33 @@ async fn every_edit_takes_effect_at_once_or_says_why_not(engines: Engines) {
     wait_port(b, 8080, "4").await;
     wait_served(a, "web.shop_front", &["4"]).await;
     wait_note(n1, "service", "note:", false).await;
+}
+
+on_old_and_new_docker!(a_device_follows_its_network_through_changed_options, 1);
+/// The device is written to the state file, because adding one requires a kernel with WireGuard.
+async fn a_device_follows_its_network_through_changed_options(mut engines: Engines) {
+    let ([a], [node]) = (&engines.machines[..], &mut engines.cluster.nodes[..]) else { panic!() };
+    up(a, "1", &[]).await;
+    let before = node.client().network("shop_front").await.unwrap().network;
+    node.terminate().await.unwrap();
+    let key = format!("{}=", "E".repeat(43));
+    let gateway = serde_json::json!({
+        "network": u128::from_str_radix(&before.id, 16).unwrap().to_be_bytes(), "network_name": before.name, "private_key": key, "port": 7950,
+        "devices": { "phone": { "public_key": key, "address": "198.19.0.9" } },
+    });
+    let stored = serde_json::json!({ "version": 1, "gateways": [gateway] }).to_string();
+    fs::write(node.state_dir().join("devices.json"), stored).unwrap();
+    node.start().await.unwrap();
+
+    let internal = "networks: { front: { driver: netnode, ipam: { driver: 'null' }, internal: true, driver_opts: { mtu: '1300' } } }";
+    for (files, is_internal) in [(&[FILE, internal][..], true), (&[FILE], false)] {
+        let variables = [("MARK", "2"), ("PORTS", "")];
+        a.compose(&[FILE], &variables, &["down"]).await.unwrap();
+        a.compose(files, &variables, &["up", "--detach"]).await.unwrap();
+        wait_served(a, "web", &["2"]).await;
+        let now = node.client().network("shop_front").await.unwrap().network;
+        assert_eq!((now.internal, now.options.contains_key("mtu")), (is_internal, is_internal));
+        assert_eq!(now.subnets[0].subnet, before.subnets[0].subnet);
+        assert_eq!(now.labels[REPLACES_LABEL], before.id);
+    }
 }

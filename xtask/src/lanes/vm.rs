@@ -102,6 +102,12 @@ const BOOTS: &[Boot] = &[
     },
     Boot {
         size: Size::Long,
+        options: "-t 1200",
+        binary: DATAPLANE,
+        tests: &["wireguard::device_life", "wireguard::home_lines"],
+    },
+    Boot {
+        size: Size::Long,
         options: "-t 3000",
         binary: DATAPLANE,
         tests: &["bridge::", "overlay::", "firewall::", "access_tables::a_small_table"],

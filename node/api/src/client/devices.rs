@@ -5,12 +5,12 @@ use hyper::Method;
 
 use super::{Client, ClientError, json};
 use crate::{
-    devices::{AddDevice, Device, DeviceConfig, RemovedDevice},
+    devices::{AddDevice, Device, DeviceConfig, RemoveDevice, RemovedDevice, UpdateDevice},
     paths,
 };
 
 impl Client {
-    /// Lists the devices that were added on this host.
+    /// Lists the devices of all hosts.
     pub async fn devices(&self) -> Result<Vec<Device>, ClientError> {
         self.get(paths::DEVICES).await
     }
@@ -20,16 +20,40 @@ impl Client {
         self.call(Method::POST, paths::DEVICES, json(device)?).await
     }
 
+    /// Returns the settings of a device, after adding networks to it or moving it to this host.
+    pub async fn update_device(
+        &self,
+        name: &str,
+        update: &UpdateDevice,
+    ) -> Result<DeviceConfig, ClientError> {
+        self.call(Method::POST, &paths::of_device(name), json(update)?).await
+    }
+
     /// Removes a device from one network, or from all networks.
     pub async fn remove_device(
         &self,
         name: &str,
         network: Option<&str>,
     ) -> Result<RemovedDevice, ClientError> {
-        let query = network.map(|network| ("network", network));
+        self.remove_device_with(
+            name,
+            &RemoveDevice { network: network.map(str::to_owned), host: None },
+        )
+        .await
+    }
+
+    /// Like [`Self::remove_device`], with all options.
+    pub async fn remove_device_with(
+        &self,
+        name: &str,
+        options: &RemoveDevice,
+    ) -> Result<RemovedDevice, ClientError> {
+        let query = [("network", &options.network), ("host", &options.host)].into_iter();
+        let query: Vec<_> =
+            query.filter_map(|(key, value)| Some((key, value.as_deref()?))).collect();
         self.call(
             Method::DELETE,
-            &paths::with_query(&paths::of_device(name), query.as_slice()),
+            &paths::with_query(&paths::of_device(name), &query),
             Full::default(),
         )
         .await

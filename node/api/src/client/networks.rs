@@ -29,6 +29,15 @@ impl Client {
         self.call_without_body(Method::DELETE, &paths::of_network(paths::NETWORK, network)).await
     }
 
+    /// Removes a network that is about to be replaced, and keeps its devices.
+    pub async fn remove_replaced_network(&self, network: &str) -> Result<(), ClientError> {
+        let path = paths::with_query(
+            &paths::of_network(paths::NETWORK, network),
+            &[("keep_devices", "true")],
+        );
+        self.call_without_body(Method::DELETE, &path).await
+    }
+
     /// Removes a network even if unresponsive hosts may have endpoints on it. Those endpoints lose
     /// connectivity.
     pub async fn force_remove_network(&self, network: &str) -> Result<(), ClientError> {

@@ -1,6 +1,9 @@
 //! Checks whether an existing network satisfies a request to create it.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use super::{CreateNetwork, Network, Subnet};
 use crate::error::{Code, Problem};
@@ -73,6 +76,17 @@ impl CreateNetwork {
             compare(&format!("aux-address {name}"), &actual, &normalize_address(wanted));
         }
         all
+    }
+
+    /// Whether `network` has a setting that this request doesn't mention.
+    pub fn omits_settings_of(&self, network: &Network) -> bool {
+        let names = |options: &BTreeMap<String, String>| -> BTreeSet<String> {
+            options.iter().map(|(name, value)| normalize_option(name, value).0.to_owned()).collect()
+        };
+        let has_v6 = network.subnets.iter().any(|subnet| subnet.subnet.contains(':'));
+        (network.internal && !self.internal)
+            || (has_v6 && !self.ipv6)
+            || !names(&network.options).is_subset(&names(&self.options))
     }
 
     /// Whether the request turns the option `isolate` on.

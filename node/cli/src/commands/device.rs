@@ -4,7 +4,7 @@ mod config;
 
 use netnode_api::{
     client::Client,
-    devices::{AddDevice, Device as ApiDevice, DeviceConfig, Key},
+    devices::{AddDevice, Device as ApiDevice, DeviceConfig, Key, RemoveDevice, UpdateDevice},
 };
 use serde::Serialize;
 use x25519_dalek::{PublicKey, StaticSecret};
@@ -12,13 +12,13 @@ use x25519_dalek::{PublicKey, StaticSecret};
 use super::{print_json, print_list, print_notes};
 use crate::{
     Io,
-    args::device::{Add, Device},
+    args::device::{Add, Device, File, Update},
     failure::Failure,
     layout::{Cell, Column},
     text,
 };
 
-const COLUMNS: [Column; 7] = [
+const COLUMNS: [Column; 8] = [
     Column::new("NAME", 8).essential(),
     Column::new("NETWORK", 7),
     Column::new("PORT", 5).right(),
@@ -26,9 +26,10 @@ const COLUMNS: [Column; 7] = [
     Column::new("ENDPOINT", 15),
     Column::new("RECEIVED", 8).right().low_priority(),
     Column::new("SENT", 8).right().low_priority(),
+    Column::new("HOST", 6),
 ];
 
-/// The JSON output of `device add`.
+/// The JSON output of `device add` and `device update`.
 #[derive(Serialize)]
 struct Added<'a> {
     #[serde(flatten)]
@@ -39,13 +40,19 @@ struct Added<'a> {
 pub(super) async fn run(command: Device, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
     match command {
         Device::Add(args) => add(&args, client, io).await,
+        Device::Update(Update { name, network: networks, move_here, file, json }) => {
+            let update = UpdateDevice { networks, endpoint: file.endpoint.clone(), move_here };
+            let config = client.update_device(&name, &update).await?;
+            print_config(io, &config, None, (&file, json.json, false))?;
+            print_warnings(io, &config, json.json)
+        }
         Device::Ls { format } => {
             let devices = client.devices().await?;
             print_list(io, format, &COLUMNS, &devices, cells)?;
             print_notes(io, format, devices.iter().map(|it| (&it.name, &it.notes)))
         }
-        Device::Rm { name, network, json } => {
-            let removed = client.remove_device(&name, network.as_deref()).await?;
+        Device::Rm { name, network, host, json } => {
+            let removed = client.remove_device_with(&name, &RemoveDevice { network, host }).await?;
             if json.json {
                 return print_json(io, &removed);
             }
@@ -64,17 +71,26 @@ async fn add(args: &Add, client: &Client, io: &mut Io<'_>) -> Result<(), Failure
         Some(public) => (None, public),
         None => generate_keys().map(|(private, public)| (Some(private), public))?,
     };
-    let (name, network, endpoint) =
-        (args.name.clone(), args.network.clone(), args.endpoint.clone());
-    let config = client
-        .add_device(&AddDevice { name, network, public_key, endpoint, port: args.port })
-        .await?;
-    if let Err(failure) = print_config(io, args, &config, private_key) {
+    let (name, endpoint, mut networks) =
+        (args.name.clone(), args.file.endpoint.clone(), args.network.iter().cloned());
+    let (network, more_networks) = (networks.next().unwrap_or_default(), networks.collect());
+    let request = AddDevice { name, network, more_networks, public_key, endpoint, port: args.port };
+    let config = client.add_device(&request).await?;
+    if let Err(failure) =
+        print_config(io, &config, private_key, (&args.file, args.json.json, args.qr))
+    {
         // The device would be unusable without its configuration.
-        client.remove_device(&args.name, Some(&args.network)).await?;
+        for network in &args.network {
+            client.remove_device(&args.name, Some(network)).await?;
+        }
         return Err(Failure::Failed(format!("the device was not added: {failure}")));
     }
-    for warning in config.warnings.iter().filter(|_| !args.json.json) {
+    print_warnings(io, &config, args.json.json)
+}
+
+/// JSON output has the warnings in a field instead.
+fn print_warnings(io: &mut Io<'_>, config: &DeviceConfig, is_json: bool) -> Result<(), Failure> {
+    for warning in config.warnings.iter().filter(|_| !is_json) {
         writeln!(io.err, "warning: {}", text::escape_controls(warning))?;
     }
     Ok(())
@@ -90,14 +106,16 @@ fn generate_keys() -> Result<(Key, Key), Failure> {
 
 fn print_config(
     io: &mut Io<'_>,
-    args: &Add,
     config: &DeviceConfig,
     private_key: Option<Key>,
+    (options, is_json, is_qr): (&File, bool, bool),
 ) -> Result<(), Failure> {
-    let file = config::file(config, private_key, args.split_dns);
-    if args.json.json {
+    let shown =
+        DeviceConfig { dns: config.dns.clone().filter(|_| !options.no_dns), ..config.clone() };
+    let file = config::file(&shown, private_key, options.split_dns);
+    if is_json {
         print_json(io, &Added { config, file: &file })?;
-    } else if args.qr {
+    } else if is_qr {
         let too_long =
             || Failure::Failed("its configuration is too long for a QR code; omit --qr".into());
         write!(io.out, "{}", config::qr_code(&file).ok_or_else(too_long)?)?;
@@ -118,5 +136,6 @@ fn cells(device: &ApiDevice) -> Vec<Cell> {
         Cell::new(device.endpoint.map_or("-".into(), |at| at.to_string())),
         size(device.received_bytes),
         size(device.sent_bytes),
+        Cell::new(&*device.host),
     ]
 }

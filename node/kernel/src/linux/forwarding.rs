@@ -38,6 +38,18 @@ pub(super) fn forward(families: &BTreeSet<Family>) -> io::Result<BTreeSet<LinkNa
     Ok(changed)
 }
 
+/// Enables IPv6 forwarding between netnode's own links. Since Linux 6.17, those links have a setting of their own.
+pub(super) fn forward_v6_internally() -> io::Result<()> {
+    let all = format!("{IPV6_CONF_DIR}/all/forwarding");
+    if read_number(&all) == Some(0)
+        && read_number(&format!("{IPV6_CONF_DIR}/lo/force_forwarding")).is_none()
+    {
+        keep_accepting_ra()?;
+        enable_sysctl(&all)?;
+    }
+    Ok(())
+}
+
 /// Enables IPv6 forwarding on one link (`force_forwarding`), or on all links before Linux 6.17. Returns
 /// whether it was disabled before.
 fn enable_v6_forwarding(name: &LinkName) -> io::Result<bool> {

@@ -106,7 +106,7 @@ pub use read::MarkedLink;
 pub use sandboxes::{Ends, Hold, Sandboxes, Taken, is_dockers_mount, open_sandbox};
 pub use setup::{host_setup, rejects_marked};
 pub use udp_ports::is_roots_port;
-pub use wireguard::{DeviceGateways, GatewaySetup};
+pub use wireguard::{DeviceGateways, MtuProber, TunnelSetup, path_mtus, set_path_mtus};
 pub use wireguard::{LinkSetup, SeenWireGuard, WireGuardLink};
 pub use xfrm::{Xfrm, has_ipsec};
 
@@ -251,8 +251,12 @@ fn underlay(socket: &mut Socket, links: &[RawLink], to: IpAddr) -> io::Result<Un
             _ => {}
         }
     }
-    let of_link = || links.iter().find(|link| Some(link.index()) == index).map(RawLink::mtu);
-    let (Some(from), Some(mtu)) = (from, mtu.or_else(of_link)) else {
+    let link = links.iter().find(|link| Some(link.index()) == index);
+    // The lower MTU of one WireGuard path must not become the MTU of whole networks.
+    let is_wireguard =
+        link.and_then(RawLink::name).is_some_and(|it| it.as_str() == netnode_plan::wireguard::LINK);
+    let (Some(from), Some(mtu)) = (from, mtu.filter(|_| !is_wireguard).or(link.map(RawLink::mtu)))
+    else {
         return Err(io::ErrorKind::NetworkUnreachable.into());
     };
     Ok(Underlay { from, mtu })
@@ -336,6 +340,14 @@ impl Kernel for Linux {
         let Ok(there) = self.namespaces.open(at) else { return false };
         let socket = self.watches.socket(at, &there);
         socket.is_some_and(|socket| filter::generation(socket).is_ok_and(|now| now == generation))
+    }
+
+    fn forward_v6_internally(&mut self) -> Result<(), KernelError> {
+        let host = self.namespaces.open(&Netns::Host);
+        let done =
+            host.and_then(|host| namespace::inside(&host, forwarding::forward_v6_internally));
+        done.flatten()
+            .map_err(|error| KernelError::new("enable IPv6 forwarding on the host", error))
     }
 
     fn forward(&mut self, families: &BTreeSet<Family>, seen: &Seen) -> Result<(), KernelError> {

@@ -3,7 +3,9 @@
 //! The link has no ownership mark, so the rest of netnode treats it as an uplink, like any other VPN
 //! interface.
 
+mod device_routes;
 mod devices;
+mod path_mtu;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,7 +30,10 @@ use netlink_packet_wireguard::{
 use netnode_plan::wireguard::{Addresses, CLUSTER_RANGE, Device, DeviceChange, Key, LINK, Peer};
 use nix::libc::{ENODEV, ENOENT, EOPNOTSUPP};
 
-pub use self::devices::{DeviceGateways, GatewaySetup};
+pub use self::{
+    devices::{DeviceGateways, TunnelSetup},
+    path_mtu::{MtuProber, path_mtus, set_path_mtus},
+};
 use super::{
     forwarding::enable_sysctl,
     generic, nets,

@@ -82,6 +82,17 @@ impl Desired {
             open.flat_map(|bridge| &bridge.subnets).chain(routed).map(|net| Family::of(net.addr()));
         out.chain(host.backend_families()).collect_small()
     }
+
+    /// Whether IPv6 packets pass between netnode's own links, which happens even if the host has no IPv6 uplink: on a routed
+    /// network, and when another host receives IPv6 connections for the routing mesh.
+    pub fn forwards_v6_internally(&self) -> bool {
+        let Some(host) = self.firewalls.host() else { return false };
+        let mut routed = host.routed.values().flat_map(|routed| &routed.subnets);
+        let mut other_hosts = host.mesh.iter().flat_map(|mesh| &mesh.hosts);
+        routed.any(|subnet| subnet.addr().is_ipv6())
+            || (other_hosts.any(|(address, _)| address.is_ipv6())
+                && host.backend_families().contains(&Family::V6))
+    }
 }
 
 impl From<links::Wanted> for Desired {

@@ -92,9 +92,11 @@ pub fn host_endpoint_name(node: NodeId) -> String {
 }
 
 impl EndpointRecord {
-    /// Whether netnode has created the endpoint for its `owner`. Such an endpoint is removed with its network.
+    /// Whether netnode has created the endpoint for its `owner` or that host's devices. Such an endpoint is removed with its
+    /// network.
     pub fn is_for_host(&self, owner: NodeId) -> bool {
-        self.netns == "host" && self.name.as_str() == host_endpoint_name(owner)
+        (self.netns == "host" && self.name.as_str() == host_endpoint_name(owner))
+            || self.name.as_str().starts_with(&format!("devices-{}-", owner.short()))
     }
 }
 

@@ -21,6 +21,7 @@
 //! | `upgrade` | moving a working path to a preferred endpoint |
 //! | `link` | the state of the direct path to one host |
 //! | `peers` | the state machine that combines these modules |
+//! | `mtu` | the search for the MTU of each path |
 
 mod address;
 mod announcement;
@@ -29,6 +30,7 @@ mod dial;
 mod directory;
 mod link;
 mod message;
+mod mtu;
 mod pair;
 mod peers;
 mod relays;
@@ -41,6 +43,7 @@ pub use address::{Addresses, CLUSTER_RANGE, LINK_RANGE, RANGE, is_inside, is_pub
 pub use announcement::{Announcement, Invalid, Keys, MAX_LOCAL, MAX_MTU, MAX_NAME, MIN_MTU};
 pub use device::{Device, DeviceChange, Key, Peer, PeerChange};
 pub use directory::Directory;
+pub use mtu::{MTU_ROUND, PathMtus};
 pub use pair::Options;
 pub use peers::{Detour, Member, Output, PeerPath, Peers, SENT_PERIOD, TICK};
 pub use stage::{Other, Stage};

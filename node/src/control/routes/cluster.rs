@@ -165,7 +165,7 @@ pub(super) fn wireguard_routes() -> Vec<Route> {
         Route::new(
             GET,
             paths::DEVICES,
-            ("devices", "List this host's devices"),
+            ("devices", "List the devices of all hosts"),
             control::devices::list,
         ),
         Route::new(
@@ -173,6 +173,15 @@ pub(super) fn wireguard_routes() -> Vec<Route> {
             paths::DEVICES,
             ("addDevice", "Give a WireGuard client access to a network"),
             control::devices::add,
+        ),
+        Route::new(
+            POST,
+            paths::DEVICE,
+            (
+                "updateDevice",
+                "Get a device's settings, add networks to it, or move it to this host",
+            ),
+            control::devices::update,
         ),
         Route::new(
             DELETE,

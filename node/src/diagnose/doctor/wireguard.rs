@@ -40,6 +40,18 @@ pub(super) fn link_findings(wireguard: &WireGuard) -> Vec<Finding> {
     obstacle.into_iter().chain(wireguard.is_copied().then(|| fault(Cause::Copy, what))).collect()
 }
 
+/// Tells the user of each path whose MTU netnode has lowered.
+fn narrow_paths(inputs: &Inputs<'_>) -> Vec<Finding> {
+    let limits = inputs.context.wireguard.narrow_paths.borrow().clone();
+    let notes = inputs.members.iter().filter_map(|info| {
+        let address = inputs.context.wireguard.announcement(info.member.id)?.addresses().cluster();
+        let (host, mtu) = (host_name(info), limits.get(&address)?);
+        let what = format!("the WireGuard path to {host} loses large packets, so netnode uses an MTU of {mtu} for it");
+        Some(warning(Cause::Mtu, what))
+    });
+    notes.collect()
+}
+
 /// Reports relayed and broken WireGuard paths.
 pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
     let (wireguard, members) = (&inputs.context.wireguard, &inputs.reach.members);
@@ -57,6 +69,7 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
     if shown.own.stage == Stage::Off || shown.obstacle.is_some() {
         return Ok(findings);
     }
+    findings.extend(narrow_paths(inputs));
     let mut reasons: BTreeMap<(bool, String), Vec<String>> = BTreeMap::new();
     let all = shown.paths.keys().filter_map(|node| wireguard.announcement(*node));
     let has_public = all.chain([shown.own.clone()]).any(|host| host.is_public);

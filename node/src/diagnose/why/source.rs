@@ -111,21 +111,24 @@ async fn find_device_gateway<'a>(
     cluster: &'a Cluster,
     name: &str,
 ) -> Result<Option<&'a Container>, WhyError> {
-    let all = cluster.context.devices.status().await?.into_iter().map(|it| it.gateway);
-    let mut matching = all.filter(|gateway| {
-        let mut devices = gateway.devices.keys();
-        devices.any(|device| {
-            name == device.as_str() || name == format!("{device}.{}", gateway.network_name)
-        })
-    });
-    let Some(gateway) = matching.next() else { return Ok(None) };
-    if matching.next().is_some() {
-        let problem = Problem::new(Code::Invalid, format!("device {name} is on several networks"));
+    let (devices, mut matching) = (&cluster.context.devices, Vec::new());
+    let all = devices.status().await?;
+    for (tunnel, device) in
+        all.iter().flat_map(|it| it.tunnel.devices.iter().map(|device| (&it.tunnel, device)))
+    {
+        let is_named = |it: &&crate::devices::Grant| {
+            name == device.name.as_str() || name == format!("{}.{}", device.name, it.name)
+        };
+        matching.extend(device.networks.iter().find(is_named).map(|grant| (tunnel, device, grant)));
+    }
+    let Some(&(tunnel, device, grant)) = matching.first() else { return Ok(None) };
+    if matching.len() > 1 {
+        let problem = Problem::new(Code::Invalid, format!("several devices are named {name}"));
         return Err(problem
-            .with_hint(format!("add the network, as in {name}.{}", gateway.network_name))
+            .with_hint(format!("add the network, as in {name}.{}", grant.name))
             .into());
     }
-    let endpoint = cluster.context.endpoints.device_gateway(gateway.network);
+    let endpoint = devices.endpoint(tunnel, device, grant);
     Ok(endpoint.and_then(|it| select(cluster, &it.id.to_string(), Some(cluster.own))))
 }
 

@@ -165,6 +165,15 @@ impl Troubles {
                     let what = format!(
                         "packets {direction} {host} are dropped if they are larger than {most} bytes"
                     );
+                    if here.link.as_ref().is_some_and(|link| link.as_str() == wireguard::LINK) {
+                        // netnode would undo a change of this link, and adapts only if both hosts answer its pings.
+                        let what = format!(
+                            "{what}. If this lasts for more than a minute, set `wireguard_mtu = {most}` on both hosts, \
+                             and restart netnode there"
+                        );
+                        all.push(Advice { cause: Cause::Mtu, what, remedy: None });
+                        continue;
+                    }
                     let ends = [(Side::Here, here), (Side::There, there)];
                     let alike = [(Side::Both, here)];
                     let ends: &[_] = if here.shell_safe_link() == there.shell_safe_link() {

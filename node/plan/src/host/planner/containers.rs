@@ -208,7 +208,9 @@ impl Planner {
             firewall.limits.insert(local.interface.clone(), Limited { bandwidth, links });
         }
         if local.is_device_gateway() {
-            let address = IpAddr::from(devices::gateway_address(local.network));
+            let address = IpAddr::from(
+                local.device_resolver.unwrap_or(devices::gateway_address(local.network)),
+            );
             firewall.is_device_gateway = true;
             firewall.names.extend(self.host.resolver.map(|at| (address, at)));
             firewall.own_addresses.insert(address.into());

@@ -1,7 +1,7 @@
 //! The persistent state of a local endpoint, and the checks for conflicts between local endpoints.
 
 use alloc::{format, string::String, vec::Vec};
-use core::net::IpAddr;
+use core::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
 use netdb_gossip_core::identity::Name;
@@ -93,6 +93,9 @@ pub struct Local {
     /// The resolvers for the sandbox's external names. If the list is empty, the host's resolvers are used.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dns_servers: Vec<IpAddr>,
+    /// The address at which a device gateway answers DNS queries.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device_resolver: Option<Ipv4Addr>,
 }
 
 /// A sandbox's interface on the host's gateway network, which carries traffic out of the cluster.
@@ -232,6 +235,7 @@ impl Local {
             policy: PolicyLabels::default(),
             exit_mtu: None,
             dns_servers: Vec::new(),
+            device_resolver: None,
         }
     }
 
@@ -258,7 +262,7 @@ impl Local {
 
     /// Whether this is the endpoint through which [devices] reach the network.
     pub fn is_device_gateway(&self) -> bool {
-        self.interface.as_str() == devices::OVERLAY_LINK
+        self.interface.as_str().starts_with(devices::OVERLAY_LINK)
             && self.policy.services.contains(devices::POLICY_NAME)
             && !self.handed_over
             && self.netns != HOST

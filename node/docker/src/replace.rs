@@ -1,0 +1,55 @@
+//! Replaces a network that has outlived its Compose project only because it has devices, when the project returns with
+//! other settings. The new network takes over the devices and the subnets, so that the devices' files keep working.
+
+use netnode_api::networks::{CreateNetwork, Network, REPLACES_LABEL};
+
+use crate::{
+    env::Env,
+    error::Result,
+    follow::{claims, prepare_removal},
+    networks::{MANAGED_LABEL, cluster_name, find_by_subnet},
+};
+
+/// Replaces the cluster network that the Docker network with this ID is about to be registered as, if necessary.
+pub(crate) async fn if_only_devices_remain(
+    env: &Env,
+    id: &str,
+    definition: &CreateNetwork,
+) -> Result<()> {
+    let all = env.node.networks().await?;
+    let mut kept = all.clone();
+    kept.retain(|it| it.labels.contains_key(MANAGED_LABEL) && differs(definition, it));
+    if kept.is_empty() {
+        return Ok(());
+    }
+    let name = match (&*definition.name, find_by_subnet(&all, &definition.subnets)) {
+        ("", Some(found)) => found.name.clone(),
+        ("", None) => cluster_name(&env.engine.network(id).await?.spec.name),
+        (name, _) => name.to_owned(),
+    };
+    let Some(old) = kept.into_iter().find(|it| it.name == name) else { return Ok(()) };
+    if env.node.devices().await?.iter().all(|it| it.network != name)
+        || claims(env).await?.iter().any(|claim| claim.network == old.id)
+        || !prepare_removal(env, &old.id).await?
+    {
+        return Ok(());
+    }
+    let mut new = CreateNetwork { name, compare: true, ..definition.clone() };
+    new.labels.insert(
+        REPLACES_LABEL.to_owned(),
+        old.labels.get(REPLACES_LABEL).unwrap_or(&old.id).clone(),
+    );
+    if new.subnets.is_empty() {
+        let subnets = old.subnets.into_iter().map(|it| it.subnet);
+        new.subnets = subnets.filter(|subnet| new.ipv6 || !subnet.contains(':')).collect();
+    }
+    env.node.remove_replaced_network(&old.id).await?;
+    env.node.create_network(&new).await?;
+    Ok(())
+}
+
+/// Whether a setting was added, changed or removed. A definition that names its cluster network may omit settings.
+fn differs(definition: &CreateNetwork, network: &Network) -> bool {
+    definition.check(network).is_err()
+        || (definition.name.is_empty() && definition.omits_settings_of(network))
+}
