@@ -10,11 +10,17 @@ apiVersion: v1
 kind: Secret
 metadata: { name: netnode-hosts, namespace: kube-system }
 ---
+# A copy of the key that evicts hosts. The pods can replace this Secret, but can't read it.
+apiVersion: v1
+kind: Secret
+metadata: { name: netnode-authority, namespace: kube-system }
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: { name: netnode, namespace: kube-system }
 rules:
   - { apiGroups: [""], resources: [secrets], resourceNames: [netnode-hosts], verbs: [get, patch] }
+  - { apiGroups: [""], resources: [secrets], resourceNames: [netnode-authority], verbs: [update] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -22,12 +28,16 @@ metadata: { name: netnode, namespace: kube-system }
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: netnode }
 subjects: [{ kind: ServiceAccount, name: netnode, namespace: kube-system }]
 ---
-# netnode distinguishes nodes that were deleted from nodes that are switched off.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: { name: netnode }
 rules:
-  - { apiGroups: [""], resources: [nodes], verbs: [get] }
+  # netnode distinguishes deleted nodes from nodes that are switched off, and looks for members before it creates a cluster.
+  - { apiGroups: [""], resources: [nodes], verbs: [get, list] }
+  # Each pod sets its node's label netnode.cluster and the condition NetworkUnavailable.
+  - { apiGroups: [""], resources: [nodes/status], verbs: [patch] }
+  # The UID of this namespace identifies the Kubernetes cluster.
+  - { apiGroups: [""], resources: [namespaces], resourceNames: [kube-system], verbs: [get] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -48,10 +58,12 @@ spec:
     spec:
       serviceAccountName: netnode
       hostNetwork: true
+      # A new pod signals the old pod's daemon, and some runtimes name a pod's network namespace by a process ID.
       hostPID: true
       enableServiceLinks: false
       priorityClassName: system-node-critical
-      nodeSelector: { kubernetes.io/os: linux }
+      # The image has one architecture.
+      nodeSelector: { kubernetes.io/os: linux, kubernetes.io/arch: amd64 }
       tolerations: [{ operator: Exists }]
       containers:
         - name: netnode
@@ -70,19 +82,29 @@ spec:
             exec: { command: [netnode, kubernetes, --check] }
             periodSeconds: 5
             timeoutSeconds: 5
+          livenessProbe:
+            exec: { command: [netnode, kubernetes, --check-daemon] }
+            periodSeconds: 20
+            timeoutSeconds: 20
           terminationMessagePolicy: FallbackToLogsOnError
           resources: { requests: { cpu: 50m, memory: 50Mi } }
+          # Kubernetes requires this for Bidirectional mounts. netnode also enters network namespaces and changes sysctls.
           securityContext: { privileged: true }
           volumeMounts:
-            - { name: run, mountPath: /run, mountPropagation: Bidirectional }
+            # The control socket, for the CNI plugin.
+            - { name: socket, mountPath: /run/netnode }
+            # The network namespaces that the runtime creates for pods.
+            - { name: namespaces, mountPath: /run/netns, mountPropagation: HostToContainer }
+            # netnode mounts the namespaces of its overlays here, so that they outlive this pod.
             - { name: state, mountPath: /var/lib/netnode, mountPropagation: Bidirectional }
             - { name: plugins, mountPath: /opt/cni/bin }
             - { name: networks, mountPath: /etc/cni/net.d }
             - { name: account, mountPath: /etc/netnode/account, readOnly: true }
-      # The default mount point is under /run, from where the mount would propagate to the host.
+      # The volume `account` replaces the default mount.
       automountServiceAccountToken: false
       volumes:
-        - { name: run, hostPath: { path: /run } }
+        - { name: socket, hostPath: { path: /run/netnode, type: DirectoryOrCreate } }
+        - { name: namespaces, hostPath: { path: /run/netns, type: DirectoryOrCreate } }
         - { name: state, hostPath: { path: /var/lib/netnode, type: DirectoryOrCreate } }
         - { name: plugins, hostPath: { path: /opt/cni/bin, type: DirectoryOrCreate } }
         - { name: networks, hostPath: { path: /etc/cni/net.d, type: DirectoryOrCreate } }

@@ -205,6 +205,9 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
             block_on(setup::join(&resolved, &token, &peers, replaces.as_deref(), out))
         }
         Action::Kubernetes(options) if options.check => kubernetes::check(&options.root),
+        Action::Kubernetes(options) if options.check_daemon => {
+            block_on(kubernetes::check_daemon(&resolved))
+        }
         Action::Kubernetes(options) => {
             logging::start(&resolved.settings);
             block_on(kubernetes::run(&options, &sources, &resolved))

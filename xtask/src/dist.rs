@@ -292,7 +292,7 @@ fn kubernetes(programs: &Path) -> Result<[PathBuf; 2]> {
     let manifest = dist().join("netnode.yaml");
     fs::create_dir_all(dist())?;
     image::build(programs, &archive)?;
-    fs::copy(root().join("node/package/netnode.yaml"), &manifest)?;
+    fs::write(&manifest, image::manifest())?;
     Ok([archive, manifest])
 }
 

@@ -80,8 +80,13 @@ impl NetDb {
     /// Whether the state directory belongs to a cluster, so that the node can be [opened](NetDb::open). This
     /// call blocks while it reads the state, and fails if the node is running.
     pub fn is_member(config: &Config) -> Result<bool, InitError> {
-        let Some(dir) = StateDir::find(&config.state_dir)? else { return Ok(false) };
-        Ok(is_member(&dir, &config.node_name()?)?)
+        Ok(Self::stored_cluster(config)?.is_some())
+    }
+
+    /// Like [`NetDb::is_member`], but returns the ID of the cluster.
+    pub fn stored_cluster(config: &Config) -> Result<Option<ClusterId>, InitError> {
+        let Some(dir) = StateDir::find(&config.state_dir)? else { return Ok(None) };
+        Ok(stored_cluster(&dir, &config.node_name()?)?)
     }
 }
 
@@ -125,8 +130,12 @@ fn ensure_not_member(dir: &StateDir, name: &Name) -> Result<(), InitError> {
 /// Whether the directory holds the state of a node that has not left its cluster. An unreadable state
 /// is an error, since it must not be overwritten.
 pub(crate) fn is_member(dir: &StateDir, name: &Name) -> Result<bool, StateError> {
+    Ok(stored_cluster(dir, name)?.is_some())
+}
+
+fn stored_cluster(dir: &StateDir, name: &Name) -> Result<Option<ClusterId>, StateError> {
     if !dir.has_store()? {
-        return Ok(false);
+        return Ok(None);
     }
     let identity = identity_file::load(dir)?
         .ok_or_else(|| StateDirError::IdentityMissing { path: dir.identity() })?;
@@ -136,8 +145,8 @@ pub(crate) fn is_member(dir: &StateDir, name: &Name) -> Result<bool, StateError>
         inspection_setup(identity, name.clone(), contents.pairs),
         Clock::start().now(),
     ) {
-        Ok(_) => Ok(true),
-        Err(StartError::NotAMember) => Ok(false),
+        Ok(_) => Ok(Some(contents.cluster)),
+        Err(StartError::NotAMember) => Ok(None),
         Err(error) => Err(StorageError::Damaged { path, detail: error.to_string() }.into()),
     }
 }

@@ -47,6 +47,11 @@ impl StartFailure {
     }
 }
 
+/// The file in which netnode's Kubernetes pod explains why the node's pod network is broken. It is absent otherwise.
+pub fn network_fault_file(socket: &Path) -> PathBuf {
+    socket.with_added_extension("fault")
+}
+
 fn path(socket: &Path) -> PathBuf {
     socket.with_added_extension("error")
 }

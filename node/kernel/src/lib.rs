@@ -31,14 +31,14 @@ pub use linux::{
     PathSockets, ProcessRoot, Sandboxes, SeenWireGuard, SentCounter, Taken, Uplinks, WireGuardLink,
     Xfrm, bridge_tracking, bridge_tracking_advice, connect_to_resolver, conntrack_fill,
     default_routes, docker_gateway, docker_uses_nftables, end_dns_redirect, end_host_dns_redirect,
-    environment_in, flows_in, foreign_links, forwarded_hop, guard_engine, has_ipsec, has_v6,
-    holders, host_link, host_nets, host_setup, is_dns_redirected, is_dockers_mount, is_roots_port,
-    is_routed_to_host, is_v6_disabled, keep_udp_reply_source, limit_default_routes, link_in,
-    listeners_in, listening_ports, missing_feature, missing_features, missing_modules_advice,
-    missing_sctp, neighbour, next_hop, open_dns_sockets, open_sandbox, outside_peers, peer_at,
-    redirect_podman, rejects_marked, remove_temporary_tables, reuse_dns_sockets, server_ports,
-    socket_in, supports, swarm_nets, test_firewalls, trace_inside, trace_packet,
-    traffic_control_drops, unaccepted_connections, unprivileged_ports, uplinks,
+    environment_in, flows_in, foreign_links, forwarded_hop, guard_engine, has_ipsec, has_nat_chain,
+    has_v6, holders, host_link, host_nets, host_setup, is_dns_redirected, is_dockers_mount,
+    is_roots_port, is_routed_to_host, is_v6_disabled, keep_udp_reply_source, limit_default_routes,
+    link_in, listeners_in, listening_ports, missing_feature, missing_features,
+    missing_modules_advice, missing_sctp, neighbour, next_hop, open_dns_sockets, open_sandbox,
+    outside_peers, peer_at, redirect_podman, rejects_marked, remove_temporary_tables,
+    reuse_dns_sockets, server_ports, socket_in, supports, swarm_nets, test_firewalls, trace_inside,
+    trace_packet, traffic_control_drops, unaccepted_connections, unprivileged_ports, uplinks,
 };
 pub use linux::{DeviceGateways, MtuProber, TunnelSetup, path_mtus, set_path_mtus};
 

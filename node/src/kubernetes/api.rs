@@ -1,4 +1,4 @@
-//! The three requests that the pod sends to the Kubernetes API server.
+//! The requests that the pod sends to the Kubernetes API server.
 //!
 //! They are sent with `curl`, so that the daemon needs no TLS library. Credentials and join tokens must never
 //! appear in its arguments, which every process on the node can read.
@@ -26,11 +26,19 @@ use super::{
 use crate::Failure;
 
 const SECRET: &str = "netnode-hosts";
+/// The pods can replace this Secret, but can't read it.
+const AUTHORITY_SECRET: &str = "netnode-authority";
+/// The label of each Node that is a member. Its value is the ID of the netnode cluster.
+pub(super) const MEMBER_LABEL: &str = "netnode.cluster";
 /// Where the manifest mounts the service account's credentials.
 const ACCOUNT_DIR: &str = "etc/netnode/account";
 const REQUEST_TIMEOUT_S: &str = "10";
 /// A longer response fails the request. A Secret holds at most 1 MiB before it is encoded.
 const MAX_RESPONSE_BYTES: u64 = 4 << 20;
+
+/// The method and content type of each kind of write. A strategic merge keeps the other conditions of a Node.
+const PATCH: (&str, &str) = ("PATCH", "application/strategic-merge-patch+json");
+const PUT: (&str, &str) = ("PUT", "application/json");
 
 pub(super) struct ApiServer {
     account: PathBuf,
@@ -60,7 +68,7 @@ impl ApiServer {
     }
 
     pub(super) async fn directory(&self) -> Result<Directory, Failure> {
-        let body = self.request(&self.secret_path()?, None).await?.into_body()?;
+        let body = self.get(&self.secret_path(SECRET)?).await?;
         let Secret { metadata, data } = serde_json::from_value(body)
             .map_err(|_| Failure::new("the Kubernetes API server returned a malformed Secret"))?;
         let decode =
@@ -81,7 +89,7 @@ impl ApiServer {
         let metadata =
             if_version.map_or(json!({}), |version| json!({ "resourceVersion": version }));
         let patch = json!({ "metadata": metadata, "data": { node: encoded } });
-        let response = self.request(&self.secret_path()?, Some(patch)).await?;
+        let response = self.request(&self.secret_path(SECRET)?, Some((PATCH, patch))).await?;
         if response.status == StatusCode::CONFLICT {
             return Err(Failure::new(format!(
                 "another node changed the Secret {SECRET} first; retrying"
@@ -98,28 +106,75 @@ impl ApiServer {
         response.into_body().map(|_| true)
     }
 
-    fn secret_path(&self) -> Result<String, Failure> {
-        Ok(format!("namespaces/{}/secrets/{SECRET}", self.account_file("namespace")?))
+    pub(super) async fn node(&self, node: &str) -> Result<Value, Failure> {
+        self.get(&format!("nodes/{node}")).await
+    }
+
+    /// Changes a Node's labels or conditions.
+    pub(super) async fn patch_node(&self, node: &str, patch: Value) -> Result<(), Failure> {
+        self.request(&format!("nodes/{node}/status"), Some((PATCH, patch)))
+            .await?
+            .into_body()
+            .map(drop)
+    }
+
+    /// The name of one Node that has the [`MEMBER_LABEL`].
+    pub(super) async fn labelled_node(&self) -> Result<Option<String>, Failure> {
+        let list = self.get(&format!("nodes?labelSelector={MEMBER_LABEL}&limit=1")).await?;
+        Ok(list.pointer("/items/0/metadata/name").and_then(Value::as_str).map(str::to_owned))
+    }
+
+    /// Identifies the Kubernetes cluster by the UID of a namespace that can't be deleted.
+    pub(super) async fn cluster_uid(&self) -> Result<String, Failure> {
+        let namespace = self.get("namespaces/kube-system").await?;
+        let uid = namespace.pointer("/metadata/uid").and_then(Value::as_str).map(str::to_owned);
+        uid.ok_or_else(|| Failure::new("the Kubernetes API server returned a malformed Namespace"))
+    }
+
+    /// Stores the input for `netdbctl authority import`.
+    pub(super) async fn store_authority(&self, text: &str) -> Result<(), Failure> {
+        // Without the annotation, `kubectl apply` prints a warning.
+        let annotations = json!({ "kubectl.kubernetes.io/last-applied-configuration": "{}" });
+        let secret = json!({
+            "metadata": { "name": AUTHORITY_SECRET, "annotations": annotations },
+            "stringData": { "key": text },
+        });
+        self.request(&self.secret_path(AUTHORITY_SECRET)?, Some((PUT, secret)))
+            .await?
+            .into_body()
+            .map(drop)
+    }
+
+    async fn get(&self, resource: &str) -> Result<Value, Failure> {
+        self.request(resource, None).await?.into_body()
+    }
+
+    fn secret_path(&self, name: &str) -> Result<String, Failure> {
+        Ok(format!("namespaces/{}/secrets/{name}", self.account_file("namespace")?))
     }
 
     /// The files are read for each request, because the kubelet rotates the token.
-    fn account_file(&self, name: &str) -> Result<String, Failure> {
+    pub(super) fn account_file(&self, name: &str) -> Result<String, Failure> {
         let path = self.account.join(name);
         Ok(fs::read_to_string(&path).map_err(file_failure("read", &path))?.trim().to_owned())
     }
 
-    async fn request(&self, resource: &str, patch: Option<Value>) -> Result<Response, Failure> {
+    async fn request(
+        &self,
+        resource: &str,
+        write: Option<((&str, &str), Value)>,
+    ) -> Result<Response, Failure> {
         let server = server_address()?;
         let mut options = vec![
             ("url", format!("https://{server}/api/v1/{resource}")),
             ("cacert", self.account.join("ca.crt").display().to_string()),
             ("header", format!("Authorization: Bearer {}", self.account_file("token")?)),
         ];
-        if let Some(patch) = patch {
+        if let Some(((method, content_type), body)) = write {
             options.extend([
-                ("request", "PATCH".to_owned()),
-                ("header", "Content-Type: application/merge-patch+json".to_owned()),
-                ("data-raw", patch.to_string()),
+                ("request", method.to_owned()),
+                ("header", format!("Content-Type: {content_type}")),
+                ("data-raw", body.to_string()),
             ]);
         }
         let output = curl(&options).await;

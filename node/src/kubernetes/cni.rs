@@ -7,7 +7,7 @@ use std::{
     fs::{self, File, Permissions},
     io::{self, Read},
     os::unix::fs::PermissionsExt,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use netnode_api::{
@@ -19,7 +19,9 @@ use netnode_api::{
 use netnode_plan::host::links::HOST;
 use serde_json::{Value, json};
 
-use super::{daemon_failure, file_failure, options::Options};
+use super::{
+    api::ApiServer, daemon_failure, file_failure, node_object::check_subnets, options::Options,
+};
 use crate::{Failure, runtime::state_file::remove_file};
 
 const PLUGIN_TYPE: &str = "netnode-cni";
@@ -53,17 +55,43 @@ impl<'a> Installer<'a> {
             self.has_plugin = true;
         }
         let dir = root.join(CONFIG_DIR);
-        if self.has_config || has_manual_config(&dir).map_err(file_failure("read", &dir))? {
-            return Ok(());
+        let first = first_config(&dir).map_err(file_failure("read", &dir))?;
+        let text =
+            first.as_ref().and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
+        let is_manual = first.as_ref().is_some_and(|it| !it.ends_with(CONFIG_FILE))
+            && text.contains(PLUGIN_TYPE);
+        if !self.has_config && !is_manual {
+            self.install_config(client, &dir).await?;
+            self.has_config = true;
+        }
+        // Multus comes first by design, and delegates to our file.
+        match first
+            .filter(|it| *it < dir.join(CONFIG_FILE) && !is_manual && !text.contains("multus"))
+        {
+            Some(other) => {
+                let name = other.file_name().unwrap_or_default().display();
+                let failure = Failure::new(format!(
+                    "new pods use another network plugin, because {name} comes first"
+                ));
+                Err(failure.with_hint(format!("remove /{CONFIG_DIR}/{name} from the node")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    async fn install_config(&self, client: &Client, dir: &Path) -> Result<(), Failure> {
+        // `doctor` reports a mismatch for an existing network, whose pods must keep running.
+        if client.network(&self.options.pod_network).await.is_err()
+            && let Ok(node) = ApiServer::new(&self.options.root).node(&self.options.node_name).await
+        {
+            check_subnets(&node, self.options)?;
         }
         let network =
             client.create_network(&pod_network(self.options)).await.map_err(creation_failure)?;
         check_attached(client, &network).await?;
         let (path, config) = (dir.join(CONFIG_FILE), config(&network, client.socket()));
         replace(&path, format!("{config:#}\n").as_bytes(), 0o644)
-            .map_err(file_failure("install", &path))?;
-        self.has_config = true;
-        Ok(())
+            .map_err(file_failure("install", &path))
     }
 }
 
@@ -114,6 +142,8 @@ async fn check_attached(client: &Client, network: &Network) -> Result<(), Failur
 fn config(network: &Network, socket: &Path) -> Value {
     json!({
         "cniVersion": "1.0.0",
+        // Newer runtimes select 1.1.0, and then call STATUS.
+        "cniVersions": ["1.0.0", "1.1.0"],
         "name": network.name,
         "plugins": [{
             "type": PLUGIN_TYPE,
@@ -125,14 +155,13 @@ fn config(network: &Network, socket: &Path) -> Value {
     })
 }
 
-/// Whether the configuration that the runtime uses is for netnode, and was written by the administrator.
-fn has_manual_config(dir: &Path) -> io::Result<bool> {
+/// The configuration that the runtime uses.
+fn first_config(dir: &Path) -> io::Result<Option<PathBuf>> {
     let paths = fs::read_dir(dir)?.filter_map(|entry| Some(entry.ok()?.path()));
     let configs = paths.filter(|path| {
         path.extension().is_some_and(|found| CONFIG_EXTENSIONS.iter().any(|it| found == *it))
     });
-    let first = configs.min().filter(|path| !path.ends_with(CONFIG_FILE));
-    Ok(first.is_some_and(|path| fs::read_to_string(path).is_ok_and(|it| it.contains(PLUGIN_TYPE))))
+    Ok(configs.min())
 }
 
 /// Replaces a file atomically, together with its mode. This also works while the file is being executed.

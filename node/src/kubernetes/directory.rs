@@ -23,7 +23,7 @@ pub(super) enum Entry {
     Creating,
     /// Other nodes can join through this node.
     Member(Member),
-    /// The node has lost its state. It takes over the ranges of `host` when it joins `cluster` again.
+    /// The node has lost its state, or was deleted. It takes over the ranges of `host` when it joins `cluster` again.
     Reinstalled { cluster: String, host: String },
     /// The entry is damaged or from a newer release, so the node may have a cluster.
     #[serde(other)]
@@ -57,10 +57,9 @@ impl Directory {
         let contact = attempt.checked_rem(others.len()).and_then(|index| others.get(index));
         match (self.entries.get(node).cloned(), contact) {
             (_, None) => Step::Create,
-            (Some(Entry::Member(Member { cluster, host, .. })), _) => {
-                Step::Retract(Some(Entry::Reinstalled { cluster, host }))
+            (Some(own @ (Entry::Member(_) | Entry::Creating | Entry::Unknown)), _) => {
+                Step::Retract(own.retracted())
             }
-            (Some(Entry::Creating | Entry::Unknown), _) => Step::Retract(None),
             (_, Some((other, entry))) => Step::Contact(other, entry.member()),
         }
     }
@@ -88,6 +87,24 @@ impl Directory {
 }
 
 impl Entry {
+    /// The cluster and host that the node is, or was.
+    pub(super) fn host(&self) -> Option<(&str, &str)> {
+        match self {
+            Self::Member(Member { cluster, host, .. }) | Self::Reinstalled { cluster, host } => {
+                Some((cluster, host))
+            }
+            Self::Creating | Self::Unknown => None,
+        }
+    }
+
+    /// The entry for which no other node waits, and which still names the host.
+    pub(super) fn retracted(&self) -> Option<Self> {
+        self.host().map(|(cluster, host)| Self::Reinstalled {
+            cluster: cluster.to_owned(),
+            host: host.to_owned(),
+        })
+    }
+
     pub(super) fn member(&self) -> Option<&Member> {
         if let Self::Member(member) = self { Some(member) } else { None }
     }

@@ -1,28 +1,25 @@
 //! Creates or joins the cluster that the [directory](super::directory) describes, and maintains this node's
 //! entry. It must never discard the state of a host that belongs to a cluster.
 
-use std::time::Duration;
-
 use netdb::LAST_VERSION;
 use netnode_api::{
     client::Client,
+    ipam::Reclaim,
     node::{MemberState, Status},
 };
-use tokio::time::Instant;
 
 use super::{
     api::ApiServer,
     daemon_failure,
     directory::{Directory, Entry, Member, Step},
-    file_failure,
+    file_failure, node_object,
     options::Options,
+    schedule::Schedule,
 };
 use crate::{Failure, daemon::setup, ipam::replace, settings::Resolved};
 
-/// How often a member whose entry is unchanged reads the directory.
-const REFRESH_PERIOD: Duration = Duration::from_mins(1);
-/// How soon a member tries again after it could not publish its entry.
-const RETRY_PERIOD: Duration = Duration::from_secs(10);
+/// The number of members that look for deleted nodes.
+const PRUNERS: usize = 3;
 
 pub(super) struct Membership<'a> {
     options: &'a Options,
@@ -30,8 +27,7 @@ pub(super) struct Membership<'a> {
     api: ApiServer,
     /// Rotates through the other nodes, so that each round costs a constant number of requests.
     round: usize,
-    /// The entry of the last refresh, and when the next refresh is due.
-    refreshed: Option<(Member, Instant)>,
+    refresh: Schedule<Member>,
     /// A listed node that belongs to a different cluster.
     foreign_node: Option<String>,
 }
@@ -39,17 +35,20 @@ pub(super) struct Membership<'a> {
 impl<'a> Membership<'a> {
     pub(super) fn new(options: &'a Options, resolved: &'a Resolved) -> Self {
         let api = ApiServer::new(&options.root);
-        Self { options, resolved, api, round: 0, refreshed: None, foreign_node: None }
+        Self { options, resolved, api, round: 0, refresh: Schedule::default(), foreign_node: None }
     }
 
     /// Takes one step towards membership. The caller repeats this until the host is a member.
     pub(super) async fn create_or_join(&mut self) -> Result<(), Failure> {
         let (node, directory) = (&self.options.node_name, self.api.directory().await?);
         self.round = self.round.wrapping_add(1);
+        node_object::clear_label(&self.api, node).await?;
         match directory.next_step(node, self.round) {
             Step::Retract(entry) => self.api.write(node, entry.as_ref(), None).await,
             Step::Create => self.create(&directory).await,
-            Step::Contact(other, _) if self.remove_if_deleted(other).await? => Ok(()),
+            Step::Contact(other, _) if !self.api.has_node(other).await? => {
+                self.api.write(other, directory.entries.get(other).and_then(Entry::retracted).as_ref(), None).await
+            }
             Step::Contact(other, None) => {
                 Err(Failure::new(format!("waiting for node {other} to create the cluster"))
                     .with_hint(deletion_hint(other)))
@@ -72,7 +71,7 @@ impl<'a> Membership<'a> {
         status: &Status,
     ) -> Result<(), Failure> {
         if let Err(Failure { message, .. }) = self.refresh_if_due(client, status).await {
-            tracing::warn!("failed to publish the join token for new nodes: {message}");
+            tracing::warn!("failed to update the list of nodes: {message}");
         }
         let Some(other) = &self.foreign_node else { return Ok(()) };
         Err(Failure::new(format!("this node and node {other} belong to different netnode clusters")).with_hint(
@@ -80,8 +79,9 @@ impl<'a> Membership<'a> {
         ))
     }
 
-    /// Removes this node's entry.
+    /// Removes this node's entry, label and condition.
     pub(super) async fn withdraw(&self) -> Result<(), Failure> {
+        node_object::withdraw(&self.api, &self.options.node_name).await?;
         self.api.write(&self.options.node_name, None, None).await
     }
 
@@ -91,6 +91,12 @@ impl<'a> Membership<'a> {
                 "waiting for a join token from the existing cluster at {hosts}"
             ))
             .with_hint("if that cluster is gone, delete the Secret `netnode` and then this pod"));
+        }
+        // The Secret is empty for a while after it has been deleted and applied again.
+        if let Some(other) = self.api.labelled_node().await? {
+            let failure =
+                Failure::new(format!("waiting for node {other} to publish its join token"));
+            return Err(failure.with_hint(deletion_hint(&other)));
         }
         let node = &self.options.node_name;
         self.api.write(node, Some(&Entry::Creating), Some(&directory.version)).await?;
@@ -116,14 +122,11 @@ impl<'a> Membership<'a> {
         let token = client.token().await.map_err(daemon_failure)?;
         let (cluster, host) = (status.cluster.clone(), status.node.clone());
         let own = Member { cluster, host, address: token.address, token: token.text };
-        if self.refreshed.as_ref().is_some_and(|(last, due)| *last == own && Instant::now() < *due)
-        {
+        if !self.refresh.is_due(&own) {
             return Ok(());
         }
         let result = self.refresh(client, &own).await;
-        let is_published = result.is_ok() && self.foreign_node.is_none();
-        let period = if is_published { REFRESH_PERIOD } else { RETRY_PERIOD };
-        self.refreshed = Some((own, Instant::now() + period));
+        self.refresh.record(own, result.is_ok() && self.foreign_node.is_none());
         result
     }
 
@@ -137,33 +140,46 @@ impl<'a> Membership<'a> {
             let version = is_first.then_some(directory.version.as_str());
             self.api.write(node, Some(&Entry::Member(own.clone())), version).await?;
         }
-        self.prune(client, &directory).await
+        self.prune(client, &directory, &own.cluster).await
     }
 
-    /// Checks whether one of the listed nodes that are not running netnode has been deleted.
-    async fn prune(&mut self, client: &Client, directory: &Directory) -> Result<(), Failure> {
+    /// Reclaims the address ranges of hosts that are down and whose Node was deleted, and then removes their entries.
+    async fn prune(
+        &self,
+        client: &Client,
+        directory: &Directory,
+        cluster: &str,
+    ) -> Result<(), Failure> {
         let hosts = client.members().await.map_err(daemon_failure)?;
-        let is_alive = |member: &Member| {
-            hosts.iter().any(|host| host.id == member.host && host.state == MemberState::Alive)
+        let is_alive = |(_, id): (&str, &str)| {
+            hosts.iter().any(|host| host.id == id && host.state == MemberState::Alive)
         };
-        let entries = directory.entries.iter();
-        let down: Vec<_> =
-            entries.filter(|(_, entry)| !entry.member().is_some_and(is_alive)).collect();
-        self.round = self.round.wrapping_add(1);
-        if let Some((node, _)) =
-            self.round.checked_rem(down.len()).and_then(|index| down.get(index))
+        let (alive, down): (Vec<_>, Vec<_>) =
+            directory.entries.iter().partition(|(_, entry)| entry.host().is_some_and(is_alive));
+        if alive
+            .iter()
+            .position(|(node, _)| **node == self.options.node_name)
+            .is_some_and(|rank| rank >= PRUNERS)
         {
-            self.remove_if_deleted(node).await?;
+            return Ok(());
+        }
+        let (mut deleted, mut nodes) = (Vec::new(), Vec::new());
+        for (node, entry) in down {
+            if !self.api.has_node(node).await? {
+                deleted.push(node);
+                nodes.extend(
+                    entry.host().filter(|(of, _)| *of == cluster).map(|(_, host)| host.to_owned()),
+                );
+            }
+        }
+        if !nodes.is_empty() {
+            // This fails until gossip has declared all these hosts failed, and while any other host is down.
+            client.reclaim(&Reclaim { nodes, check: false }).await.map_err(daemon_failure)?;
+        }
+        for node in deleted {
+            self.api.write(node, None, None).await?;
         }
         Ok(())
-    }
-
-    /// Removes the entry of a node that was deleted from Kubernetes. Returns whether it did so.
-    async fn remove_if_deleted(&self, node: &str) -> Result<bool, Failure> {
-        if self.api.has_node(node).await? {
-            return Ok(false);
-        }
-        self.api.write(node, None, None).await.map(|()| true)
     }
 }
 

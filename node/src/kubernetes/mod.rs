@@ -6,12 +6,16 @@
 mod api;
 mod cni;
 mod directory;
+mod health;
 mod membership;
+mod node_object;
 mod options;
+mod origin;
 mod readiness;
+mod schedule;
 mod turn;
 
-use std::{convert::Infallible, env, fs, io, path::Path, time::Duration};
+use std::{convert::Infallible, env, fs, io, mem, path::Path, time::Duration};
 
 use netdb::NetDb;
 use netnode_api::client::{Client, ClientError};
@@ -19,7 +23,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     net::UnixStream,
     process::{Child, Command},
-    time::sleep,
+    time::{Instant, sleep},
 };
 
 use crate::{
@@ -28,10 +32,13 @@ use crate::{
     runtime::state_file::remove_file,
     settings::{Resolved, Sources, table::flag_of},
 };
+use health::Health;
 use membership::Membership;
 pub(crate) use options::Options;
+use origin::Origin;
 use readiness::Readiness;
-pub(crate) use readiness::check;
+pub(crate) use readiness::{check, check_daemon};
+use schedule::Schedule;
 use turn::Turn;
 
 /// The interval between checks of the daemon, and between attempts to join.
@@ -40,6 +47,8 @@ const CHECK_PERIOD: Duration = Duration::from_secs(2);
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 /// How long a pod whose daemon was stopped leaves the turn to its successor.
 const HANDOVER_TIME: Duration = Duration::from_secs(3);
+/// How long state of unknown origin waits for the API server, before the daemon starts anyway.
+const ORIGIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Pod<'a> {
     options: &'a Options,
@@ -47,6 +56,7 @@ struct Pod<'a> {
     resolved: &'a Resolved,
     client: Client,
     membership: Membership<'a>,
+    origin: Origin<'a>,
     readiness: Readiness,
 }
 
@@ -64,6 +74,7 @@ pub(crate) async fn run(
         resolved,
         client: Client::new(&resolved.settings.socket),
         membership: Membership::new(options, resolved),
+        origin: Origin::new(&options.root, &resolved.settings.state_dir),
         readiness: Readiness::new(&options.root),
     };
     let mut daemon = None;
@@ -86,6 +97,8 @@ impl Pod<'_> {
         turn: &Turn,
         daemon: &mut Option<Child>,
     ) -> Result<Infallible, Failure> {
+        // During an update, the daemon must not stay down while the API server is slow.
+        let mut is_in_use = self.daemon_pid().await.is_some();
         loop {
             self.wait_for_turn(turn).await?;
             if self.options.uninstall {
@@ -93,12 +106,20 @@ impl Pod<'_> {
                 self.readiness.set(Ok(()));
                 return std::future::pending().await;
             }
+            if !mem::replace(&mut is_in_use, true) && self.has_foreign_state().await {
+                self.set_state_aside().await?;
+            }
             self.become_member().await?;
             let failed = |error| Failure::new(format!("failed to run the daemon: {error}"));
             let daemon = daemon.insert(self.spawn_daemon().map_err(failed)?);
             let status = tokio::select! {
                 status = daemon.wait() => status.map_err(failed)?,
-                never = self.monitor() => match never {},
+                () = self.monitor() => {
+                    terminate(daemon.id().map(u32::cast_signed));
+                    daemon.wait().await.map_err(failed)?;
+                    self.set_state_aside().await?;
+                    continue;
+                }
             };
             if !status.success() {
                 return Err(Failure::new(format!("the daemon failed ({status})")));
@@ -140,6 +161,30 @@ impl Pod<'_> {
         UnixStream::connect(self.client.socket()).await.ok()?.peer_cred().ok()?.pid()
     }
 
+    /// Checks the origin of the state before the daemon starts. If that isn't possible, [`Self::monitor`] does it later.
+    async fn has_foreign_state(&mut self) -> bool {
+        let cluster = NetDb::stored_cluster(&self.resolved.settings.to_node_config());
+        // A move that was interrupted may have left incomplete state.
+        let cluster = cluster.ok().flatten().map(|id| id.to_string());
+        let deadline = Instant::now() + ORIGIN_TIMEOUT;
+        while self.origin.has_new_ca() && Instant::now() < deadline {
+            match self.origin.is_foreign(cluster.as_deref()).await {
+                Ok(is_foreign) => return is_foreign,
+                Err(failure) => self.readiness.set(Err(failure)),
+            }
+            sleep(CHECK_PERIOD).await;
+        }
+        false
+    }
+
+    async fn set_state_aside(&mut self) -> Result<(), Failure> {
+        self.readiness
+            .set(Err(Failure::new("this node's state is from another Kubernetes cluster")));
+        cni::uninstall(&self.options.root)?;
+        daemon::clean_up(&self.resolved.settings).await?;
+        self.origin.set_aside()
+    }
+
     async fn become_member(&mut self) -> Result<(), Failure> {
         let config = self.resolved.settings.to_node_config();
         while !NetDb::is_member(&config).map_err(Failure::new)? {
@@ -160,19 +205,37 @@ impl Pod<'_> {
         command.args(flags.map(|(name, value)| format!("{}={value}", flag_of(name)))).spawn()
     }
 
-    /// Keeps the pod's readiness and the host's directory entry up to date.
-    async fn monitor(&mut self) -> Infallible {
+    /// Keeps the pod's readiness, the Node and the host's directory entry up to date. Returns only if the state is from
+    /// another Kubernetes cluster.
+    async fn monitor(&mut self) {
         while self.daemon_pid().await.is_none() {
             sleep(POLL_PERIOD).await;
         }
         let mut installer = cni::Installer::new(self.options);
+        let (mut health, mut origin_check) =
+            (Health::new(self.options, &self.client), Schedule::default());
         loop {
-            let checked = async {
-                let status = self.client.status().await.map_err(daemon_failure)?;
-                self.membership.publish(&self.client, &status).await?;
-                installer.install(&self.client).await
-            };
-            self.readiness.set(checked.await);
+            match self.client.status().await {
+                Err(error) => self.readiness.set(Err(daemon_failure(error))),
+                Ok(status) => {
+                    if origin_check.is_due(&()) {
+                        let is_foreign = self.origin.is_foreign(Some(&status.cluster)).await;
+                        if matches!(is_foreign, Ok(true)) {
+                            return;
+                        }
+                        origin_check.record((), is_foreign.is_ok());
+                    }
+                    let checked = async {
+                        self.membership.publish(&self.client, &status).await?;
+                        installer.install(&self.client).await?;
+                        health.check().await
+                    };
+                    let checked = checked.await;
+                    let verdict = checked.as_ref().err().map(explain);
+                    self.readiness.set(checked);
+                    health.publish(verdict, &status.cluster).await;
+                }
+            }
             sleep(CHECK_PERIOD).await;
         }
     }
@@ -181,6 +244,7 @@ impl Pod<'_> {
         let settings = &self.resolved.settings;
         self.membership.withdraw().await?;
         cni::uninstall(&self.options.root)?;
+        health::write_fault(&settings.socket, None)?;
         daemon::clean_up(settings).await?;
         delete_state(&settings.state_dir).map_err(file_failure("empty", &settings.state_dir))?;
         tracing::info!("removed netnode from this node");
@@ -211,6 +275,11 @@ fn terminate(pid: Option<i32>) {
 #[expect(clippy::needless_pass_by_value, reason = "an argument for `map_err`")]
 fn daemon_failure(error: ClientError) -> Failure {
     Failure { hint: error.hint(), ..Failure::new(&error) }
+}
+
+/// Joins a failure's message and its hint.
+fn explain(Failure { message, hint, .. }: &Failure) -> String {
+    hint.as_ref().map_or_else(|| message.clone(), |hint| format!("{message}; {hint}"))
 }
 
 fn file_failure(action: &str, path: &Path) -> impl Fn(io::Error) -> Failure {

@@ -30,6 +30,9 @@ pub(crate) struct Options {
     /// Only check whether this pod is ready
     #[arg(long)]
     pub(crate) check: bool,
+    /// Only check that the daemon responds, if it is running
+    #[arg(long, conflicts_with = "check")]
+    pub(crate) check_daemon: bool,
     /// Root directory of the container, for running the command outside a container
     #[arg(long, hide = true, default_value = "/")]
     pub(crate) root: PathBuf,

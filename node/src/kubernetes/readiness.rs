@@ -1,15 +1,22 @@
 //! Passes the pod's state to its readiness probe, whose output `kubectl describe pod` shows.
 //!
-//! The probe must not query the control socket, because another pod's daemon may be serving it.
+//! The readiness probe must not query the control socket, because another pod's daemon may be serving it.
 
 use std::{
     fs,
     path::{Path, PathBuf},
 };
 
-use netnode_api::files::{self, Fsync};
+use netnode_api::{
+    client::{Client, ClientError},
+    files::{self, Fsync},
+};
 
-use crate::{Failure, settings::escape_message};
+use super::explain;
+use crate::{
+    Failure,
+    settings::{Resolved, escape_message},
+};
 
 /// This file is in the container's own file system, so it is absent after a restart.
 const FILE: &str = "tmp/netnode-readiness";
@@ -21,6 +28,14 @@ pub(crate) fn check(root: &Path) -> Result<(), Failure> {
         Ok(state) if state == READY => Ok(()),
         Ok(state) => Err(Failure::new(state)),
         Err(_) => Err(Failure::new("not ready: netnode is starting")),
+    }
+}
+
+/// The liveness probe. A pod without a daemon is waiting to join, and a restart would not help it.
+pub(crate) async fn check_daemon(resolved: &Resolved) -> Result<(), Failure> {
+    match Client::new(&resolved.settings.socket).status().await {
+        Ok(_) | Err(ClientError::Unreachable { .. } | ClientError::Refused(_)) => Ok(()),
+        Err(error) => Err(Failure::new(error)),
     }
 }
 
@@ -51,13 +66,10 @@ impl Readiness {
     /// Records the result of a check, and logs it if it has changed.
     pub(super) fn set(&mut self, checked: Result<(), Failure>) {
         self.was_ready |= checked.is_ok();
-        let state = match checked {
-            Ok(()) => READY.to_owned(),
-            Err(Failure { message, hint: None, .. }) => format!("not ready: {message}"),
-            Err(Failure { message, hint: Some(hint), .. }) => {
-                format!("not ready: {message}; {hint}")
-            }
-        };
+        let state = checked.map_or_else(
+            |failure| format!("not ready: {}", explain(&failure)),
+            |()| READY.to_owned(),
+        );
         if state == self.written {
             return;
         }

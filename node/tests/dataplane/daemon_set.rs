@@ -2,8 +2,9 @@
 
 use std::{
     fs,
+    io::Read,
     net::UdpSocket,
-    os::unix::fs::PermissionsExt,
+    os::unix::{fs::PermissionsExt, net::UnixListener},
     process::{Child, Command},
     time::Duration,
 };
@@ -142,6 +143,27 @@ fn the_old_pod_resumes_after_a_failed_update() {
 }
 
 #[test]
+fn the_liveness_probe_fails_only_if_the_daemon_hangs() {
+    let Some(lab) = Lab::new("the_liveness_probe_fails_only_if_the_daemon_hangs", 1) else {
+        return;
+    };
+    let mut daemon = cluster(&lab, 1).remove(0);
+    let probe = |daemon: &Daemon| {
+        daemon.command(&["kubernetes", "--node-name", "a", "--check-daemon"]).spawn().unwrap()
+    };
+    assert!(probe(&daemon).wait().unwrap().success());
+    daemon.kill();
+    assert!(probe(&daemon).wait().unwrap().success());
+    fs::remove_file(daemon.socket()).unwrap();
+    let listener = UnixListener::bind(daemon.socket()).unwrap();
+    let mut waiting = probe(&daemon);
+    let (mut connection, _) = listener.accept().unwrap();
+    assert!(connection.read(&mut [0; 64]).unwrap() > 0 && waiting.try_wait().unwrap().is_none());
+    drop(connection);
+    assert!(!waiting.wait().unwrap().success());
+}
+
+#[test]
 fn a_manual_configuration_stays_in_effect_until_it_is_removed() {
     let Some(lab) = Lab::new("a_manual_configuration_stays_in_effect_until_it_is_removed", 1)
     else {
@@ -196,6 +218,10 @@ fn the_image_has_the_licences_of_bundled_programs() {
     for notice in ["doc/curl/copyright", "doc/libc6/copyright", "common-licenses/LGPL-2.1"] {
         assert!(root.join("usr/share").join(notice).is_file(), "{notice}");
     }
+    in_shell(
+        &lab.hosts[0].namespace,
+        &format!("ls {}/usr/share/doc/netnode/crates/tokio-1*/LICENSE", root.display()),
+    );
     let sources = fs::read_to_string(root.join("usr/share/doc/netnode/source-packages")).unwrap();
     assert!(sources.contains("\nglibc=2."), "{sources}");
 }

@@ -37,7 +37,7 @@ pub fn build(binaries: &Path, archive: &Path) -> Result<()> {
     let layer = Blob::add(layout, |path| tar(root, path))?;
     let add_json = |value: Value| Blob::add(layout, |path| Ok(fs::write(path, value.to_string())?));
     let config = add_json(json!({
-        "architecture": match ARCH { "x86_64" => "amd64", "aarch64" => "arm64", other => other },
+        "architecture": architecture(),
         "os": "linux",
         "config": { "Env": ["PATH=/usr/bin:/bin"], "Cmd": ["netnode"] },
         "rootfs": { "type": "layers", "diff_ids": [layer.digest] },
@@ -63,6 +63,20 @@ pub fn build(binaries: &Path, archive: &Path) -> Result<()> {
         fs::write(layout.join(file), content.to_string())?;
     }
     tar(layout, archive)
+}
+
+/// The Kubernetes manifest, which selects the nodes that can run the image.
+pub fn manifest() -> String {
+    include_str!("../../../node/package/netnode.yaml")
+        .replace("arch: amd64", &format!("arch: {}", architecture()))
+}
+
+fn architecture() -> &'static str {
+    match ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
 }
 
 /// Creates the image's file system in `root`.

@@ -8,13 +8,14 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use serde_json::Value;
 
 use super::{copy, run};
 
 const COMMON_LICENCES: &str = "/usr/share/common-licenses";
 const OWN_DOCS: &str = "usr/share/doc/netnode";
 
-/// Adds netnode's licences, the notices of the packages that own `files`, and a list of their sources.
+/// Adds the licences of netnode and its crates, the notices of the packages that own `files`, and a list of their sources.
 pub(super) fn add(files: &BTreeSet<&str>, root: &Path) -> Result<()> {
     let (mut notices, mut sources) = (BTreeSet::new(), BTreeSet::new());
     for file in files {
@@ -35,7 +36,44 @@ pub(super) fn add(files: &BTreeSet<&str>, root: &Path) -> Result<()> {
     fs::create_dir_all(&docs)?;
     fs::write(docs.join("LICENSE-MIT"), include_str!("../../../LICENSE-MIT"))?;
     fs::write(docs.join("LICENSE-APACHE"), include_str!("../../../LICENSE-APACHE"))?;
+    add_crates(&docs.join("crates"))?;
     Ok(fs::write(docs.join("source-packages"), String::from_iter(sources))?)
+}
+
+/// Copies the licence files of the crates that are compiled into the programs, each into a directory of its own.
+fn add_crates(to: &Path) -> Result<()> {
+    let cargo = |arguments: &str| {
+        run(Command::new(env!("CARGO"))
+            .args(arguments.split(' '))
+            .current_dir(env!("CARGO_MANIFEST_DIR")))
+    };
+    let used = cargo(
+        "tree --locked -p netnode -p netnode-cli -p netnode-cni -e normal,no-proc-macro --prefix none",
+    )?;
+    let metadata: Value =
+        cargo("metadata --locked --format-version 1 --filter-platform host-tuple")?.parse()?;
+    for package in
+        metadata["packages"].as_array().into_iter().flatten().filter(|it| it["source"].is_string())
+    {
+        let field = |name: &str| package[name].as_str().unwrap_or_default();
+        let (name, version) = (field("name"), field("version"));
+        if !used.lines().any(|line| line.split(' ').take(2).eq([name, &format!("v{version}")])) {
+            continue;
+        }
+        let directory = to.join(format!("{name}-{version}"));
+        fs::create_dir_all(&directory)?;
+        fs::write(directory.join("SPDX"), field("license"))?;
+        for file in fs::read_dir(Path::new(field("manifest_path")).with_file_name(""))? {
+            let file = file?;
+            let upper = file.file_name().to_string_lossy().to_uppercase();
+            if ["LICEN", "COPY", "NOTICE"].iter().any(|it| upper.starts_with(it))
+                && file.path().is_file()
+            {
+                fs::copy(file.path(), directory.join(file.file_name()))?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// The package that installed a file.

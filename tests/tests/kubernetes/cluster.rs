@@ -8,7 +8,6 @@ use netdb_tests::image;
 
 use crate::lab::{CLIENT, HostNumber, Lab, check_response, eventually, programs, request};
 
-pub(crate) const MANIFEST: &str = include_str!("../../../node/package/netnode.yaml");
 const CONTAINERD: &str = r#"version = 2
 [plugins."io.containerd.grpc.v1.cri"]
 sandbox_image = "registry.example/test:1"

@@ -1,19 +1,22 @@
 //! The life of an installation with the unchanged manifest, from replacing Flannel to uninstalling netnode.
 
+use netdb_tests::image::manifest;
+
 use crate::{
-    cluster::{Cluster, MANIFEST, Origin::Pod},
+    cluster::{Cluster, Origin::Pod},
     lab::{CLIENT, HostNumber},
 };
 
 const FLANNEL_GUIDE: &str = include_str!("../../../docs/guides/kubernetes-from-flannel.md");
 const UNINSTALL_GUIDE: &str = include_str!("../../../docs/guides/kubernetes-uninstall.md");
-const LOGS: &str = "kubectl -n kube-system logs -l app=netnode --tail -1 --ignore-errors";
+pub(crate) const LOGS: &str =
+    "kubectl -n kube-system logs -l app=netnode --tail -1 --ignore-errors";
 
 #[test]
 fn netnode_replaces_flannel_survives_faults_and_uninstalls() {
     let test = "netnode_replaces_flannel_survives_faults_and_uninstalls";
     let Some(mut cluster) = Cluster::start(test, false) else { return };
-    cluster.lab.write(CLIENT, "netnode.yaml", MANIFEST);
+    cluster.lab.write(CLIENT, "netnode.yaml", &manifest());
     imitate_flannel(&cluster);
     replace_flannel(&cluster);
     bad_update_stops_at_the_first_node(&cluster);
@@ -32,6 +35,10 @@ fn imitate_flannel(cluster: &Cluster) {
              ip route add 10.244.{other}.0/24 via 192.0.2.{other}"
         );
         cluster.lab.run(host, &script);
+        cluster.lab.run(
+            host,
+            "iptables -t nat -N FLANNEL-POSTRTG; iptables -t nat -A POSTROUTING -j FLANNEL-POSTRTG",
+        );
         let config = format!(
             r#"{{ "cniVersion": "1.0.0", "name": "cbr0", "plugins": [{{ "type": "bridge", "isDefaultGateway": true,
                   "ipam": {{ "type": "host-local", "subnet": "10.244.{host}.0/24" }} }}] }}"#
@@ -47,12 +54,15 @@ fn replace_flannel(cluster: &Cluster) {
     cluster.kubectl("delete pod --all");
     cluster.lab.run(CLIENT, step(FLANNEL_GUIDE, "kubectl drain"));
     // An administrator who skips the clean-up is told what to remove.
-    cluster.apply(MANIFEST);
+    cluster.apply(&manifest());
     cluster.lab.wait(CLIENT, &format!("{LOGS} | grep 'ip link delete'"));
     for host in [1, 2] {
         cluster.lab.run(host, step(FLANNEL_GUIDE, "ip link delete"));
     }
     cluster.lab.run(CLIENT, step(FLANNEL_GUIDE, "kubectl apply"));
+    cluster.lab.wait(1, "netdbctl doctor | grep FLANNEL");
+    cluster.lab.run(1, step(FLANNEL_GUIDE, "iptables-save"));
+    cluster.lab.wait(1, "netdbctl doctor >findings; ! grep FLANNEL findings");
     let config = cluster.lab.run(1, "ls /etc/cni/net.d");
     assert!(config.as_str() < "10-flannel.conflist", "Flannel's file would override {config}");
     for (pod, host) in [("one", 1), ("two", 2)] {
@@ -90,7 +100,7 @@ fn pod_is_deleted_while_netnode_is_down(cluster: &Cluster) {
     cluster.lab.wait(2, "! netdbctl status");
     assert_connected(cluster, "one", "two");
     cluster.kubectl("delete pod two");
-    cluster.apply(MANIFEST);
+    cluster.apply(&manifest());
     cluster.wait_for_rollout();
     cluster.lab.wait(2, "netdbctl ps >endpoints; ! grep -w two endpoints");
     start_pod(cluster, "two", 2);
@@ -143,20 +153,20 @@ fn uninstall(cluster: &Cluster) {
 }
 
 /// The first indented block of a guide that contains `command`.
-fn step<'a>(guide: &'a str, command: &str) -> &'a str {
+pub(crate) fn step<'a>(guide: &'a str, command: &str) -> &'a str {
     guide
         .split("\n\n")
         .find(|block| block.starts_with("    ") && block.contains(command))
         .expect(command)
 }
 
-fn start_pod(cluster: &Cluster, name: &str, host: HostNumber) {
+pub(crate) fn start_pod(cluster: &Cluster, name: &str, host: HostNumber) {
     cluster.pod(name, host, "", "");
     cluster.wait_for_pods();
 }
 
 #[track_caller]
-fn assert_connected(cluster: &Cluster, from: &'static str, to: &str) {
+pub(crate) fn assert_connected(cluster: &Cluster, from: &'static str, to: &str) {
     let service = format!("{}:80", cluster.cluster_ip(to, 0));
     cluster.assert_reaches(Pod(from), &service, to, Some(cluster.pod_ip(from, 0)));
 }

@@ -15,4 +15,5 @@ mod cluster;
 mod lab;
 mod lifecycle;
 mod network_model;
+mod nodes;
 mod nomad;

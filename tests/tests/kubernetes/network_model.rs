@@ -4,9 +4,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::ensure;
 
+use netdb_tests::image::manifest;
+
 use crate::{
     cluster::{
-        Cluster, MANIFEST,
+        Cluster,
         Origin::{Host, Pod},
     },
     lab::{CLIENT, HostNumber, check_response, eventually, request},
@@ -16,7 +18,7 @@ use crate::{
 fn pods_and_services_are_reachable_with_their_own_addresses() {
     let test = "pods_and_services_are_reachable_with_their_own_addresses";
     let Some(mut cluster) = Cluster::start(test, true) else { return };
-    cluster.apply(&MANIFEST.replace("10.244.0.0/16", "10.244.0.0/16,fd44::/56"));
+    cluster.apply(&manifest().replace("10.244.0.0/16", "10.244.0.0/16,fd44::/56"));
     cluster.wait_for_rollout();
     cluster.pod(
         "far",

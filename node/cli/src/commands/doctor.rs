@@ -1,6 +1,9 @@
 //! `doctor` prints the host's diagnosis, and applies safe fixes with `--fix`.
 
-use std::time::{Duration, Instant};
+use std::{
+    env,
+    time::{Duration, Instant},
+};
 
 use netnode_api::{
     client::Client,
@@ -17,6 +20,8 @@ use crate::{Io, failure::Failure, terminal::Tone, text};
 /// The time allowed for hosts to reconnect after a firewall has been opened.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
+const POD_ADVICE: &str = "This pod can't apply fixes, so run the suggested commands on the node. To restart netnode, delete \
+     its pod instead of using systemctl.";
 
 /// Prints findings and remedies, and fails if there are faults. With `fix`, applies the safe fixes first.
 pub(super) async fn doctor(
@@ -25,9 +30,12 @@ pub(super) async fn doctor(
     fix: bool,
     json: bool,
 ) -> Result<(), Failure> {
-    let mut done = Vec::new();
-    let diagnosis =
-        if fix { repair(client, io, &mut done).await? } else { client.doctor().await? };
+    let (mut done, is_in_pod) = (Vec::new(), env::var_os("KUBERNETES_SERVICE_HOST").is_some());
+    let diagnosis = if fix && !is_in_pod {
+        repair(client, io, &mut done).await?
+    } else {
+        client.doctor().await?
+    };
     if done.iter().any(Fix::is_temporary) {
         writeln!(
             io.err,
@@ -38,7 +46,9 @@ pub(super) async fn doctor(
         print_json(io, &diagnosis)?;
     } else {
         print(io, &diagnosis)?;
-        if let Some(advice) = fix_advice(&diagnosis.findings, &done) {
+        if is_in_pod && diagnosis.findings.iter().any(|it| it.command.is_some()) {
+            writeln!(io.err, "{POD_ADVICE}")?;
+        } else if let Some(advice) = fix_advice(&diagnosis.findings, &done) {
             writeln!(io.err, "{advice}")?;
         }
     }

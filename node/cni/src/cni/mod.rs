@@ -6,7 +6,7 @@ mod config;
 mod fields;
 mod result;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, fs, time::Duration};
 
 use call::{Call, Command};
 use config::Config;
@@ -16,6 +16,7 @@ use netnode_api::{
     endpoints::{AttachEndpoint, Endpoint, EndpointState},
     error::Code,
     networks::Network,
+    start_failure::network_fault_file,
 };
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
@@ -183,8 +184,13 @@ async fn collect_garbage(call: &Call, client: &Client) -> Result<(), Failure> {
     failed.map_or(Ok(()), |error| Err(error.into()))
 }
 
-/// Fails if a container could not be attached now.
+/// Fails if a container could not be attached now, or would have no working network.
 async fn status(config: &Config, client: &Client) -> Result<(), Failure> {
+    // A failure makes the node unready, which an update of netnode must not do.
+    wait_for_daemon(client.socket());
+    if let Ok(fault) = fs::read_to_string(network_fault_file(client.socket())) {
+        return Err(Failure::new(Kind::Limited, fault));
+    }
     let all = client.networks().await.map_err(Failure::for_status)?;
     if config.create || find_network(&all, config.network()).is_some() {
         return Ok(());

@@ -121,7 +121,7 @@ fn pod_del_without_a_netns_has_the_same_key_as_add() {
     assert_eq!(attachment.names[0], "pod1");
     assert_eq!(attachment.request.aliases, ["pod1.ns1"]);
     assert_eq!(attachment.request.published, ["9191:80/tcp"]);
-    assert!(!attachment.request.ports_held);
+    assert!(attachment.request.ports_held);
     let plain = read(&recorded("ctr")).unwrap().attachment().unwrap();
     assert_eq!(plain.names[0], "default-t1");
 }

@@ -11,8 +11,8 @@ use netnode_plan::host::firewall::{Expr, Header, Meta, Protocol, Register};
 use super::{
     batch_delimiter, encode, message,
     numbers::{
-        BATCH_BEGIN, BATCH_END, DELTABLE, GETTABLE, LIST_ELEM, NEWCHAIN, NEWRULE, NEWTABLE, chain,
-        expr, rule, table,
+        BATCH_BEGIN, BATCH_END, DELTABLE, GETCHAIN, GETTABLE, LIST_ELEM, NEWCHAIN, NEWRULE,
+        NEWTABLE, chain, expr, rule, table,
     },
 };
 use crate::linux::{
@@ -110,6 +110,11 @@ impl RuleBuilder {
 pub(super) fn has_table(socket: &mut Socket, family: u8, name: &str) -> bool {
     let named = Attributes::default().text(table::NAME, name).end();
     socket.request_raw(message(GETTABLE, 0, family, &named)).is_ok()
+}
+
+pub(super) fn has_chain(socket: &mut Socket, family: u8, table: &str, name: &str) -> bool {
+    let named = Attributes::default().text(chain::TABLE, table).text(chain::NAME, name).end();
+    socket.request_raw(message(GETCHAIN, 0, family, &named)).is_ok()
 }
 
 /// Removes a table if it exists.

@@ -127,6 +127,11 @@ pub fn docker_uses_nftables() -> bool {
         .is_ok_and(|mut socket| builder::has_table(&mut socket, IP, "docker-bridges"))
 }
 
+/// Whether iptables has a chain with this name in its IPv4 NAT table. Returns false for iptables-legacy.
+pub fn has_nat_chain(name: &str) -> bool {
+    Socket::netfilter().is_ok_and(|mut socket| builder::has_chain(&mut socket, IP, "nat", name))
+}
+
 /// Removes the host's tables for firewall tests and WireGuard counters. A killed process or a saved ruleset can leave
 /// them behind.
 ///

@@ -1,0 +1,118 @@
+//! Passes the verdict on this node's pod network to Kubernetes and to the CNI plugin, and reports lesser problems to
+//! `doctor`. Only faults of this node count, so a host that is off never affects another node.
+
+use std::{path::Path, time::Duration};
+
+use data_encoding::HEXLOWER;
+use netnode_api::{
+    client::Client,
+    doctor::{Cause, Finding, PluginWarnings},
+    evict::ExportAuthority,
+    files::{self, Fsync},
+    start_failure::network_fault_file,
+};
+use netnode_kernel::has_nat_chain;
+use tokio::time::Instant;
+
+use super::{
+    api::ApiServer, daemon_failure, explain, file_failure, node_object, options::Options,
+    schedule::Schedule,
+};
+use crate::{Failure, runtime::state_file::remove_file};
+
+/// How long a fault must last before it affects the node. An unready node loses its Services' traffic, and later its pods.
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
+const FLANNEL_CHAIN: &str = "FLANNEL-POSTRTG";
+
+pub(super) struct Health<'a> {
+    options: &'a Options,
+    client: &'a Client,
+    api: ApiServer,
+    failing_since: Option<Instant>,
+    report: Schedule<Option<String>>,
+    is_authority_stored: bool,
+}
+
+impl<'a> Health<'a> {
+    pub(super) fn new(options: &'a Options, client: &'a Client) -> Self {
+        let (api, report) = (ApiServer::new(&options.root), Schedule::default());
+        Self { options, client, api, failing_since: None, report, is_authority_stored: false }
+    }
+
+    /// Fails if `doctor` knows of a fault on this node that keeps its pods from reaching other pods.
+    pub(super) async fn check(&self) -> Result<(), Failure> {
+        let findings = self.client.findings().await.map_err(daemon_failure)?;
+        let is_fatal = |it: &&Finding| {
+            let is_of_pods = it.network.as_ref() == Some(&self.options.pod_network);
+            it.is_fault
+                && (it.cause == Cause::Firewall || (it.cause == Cause::Network && is_of_pods))
+        };
+        findings.iter().find(is_fatal).map_or(Ok(()), |it| Err(Failure::new(it.told())))
+    }
+
+    /// Publishes the verdict, once a fault has outlasted the grace period. `cluster` is the netnode cluster's ID.
+    pub(super) async fn publish(&mut self, verdict: Option<String>, cluster: &str) {
+        self.failing_since =
+            verdict.as_ref().map(|_| self.failing_since.unwrap_or_else(Instant::now));
+        if self.failing_since.is_some_and(|since| since.elapsed() < GRACE_PERIOD)
+            || !self.report.is_due(&verdict)
+        {
+            return;
+        }
+        let reported = self.report(verdict.as_deref(), cluster).await;
+        self.report.record(verdict, reported.is_ok());
+        if let Err(failure) = reported {
+            tracing::warn!(
+                "failed to report this node's state to Kubernetes: {}",
+                explain(&failure)
+            );
+        }
+    }
+
+    async fn report(&mut self, fault: Option<&str>, cluster: &str) -> Result<(), Failure> {
+        write_fault(self.client.socket(), fault)?;
+        let name = self.options.node_name.as_str();
+        let node = self.api.node(name).await?;
+        let flannel = has_nat_chain(FLANNEL_CHAIN).then(|| {
+            format!(
+                "the iptables chain {FLANNEL_CHAIN} hides the addresses of clients from pods. Reboot the node, or run \
+                 `iptables-save -t nat | grep -v FLANNEL | iptables-restore` there"
+            )
+        });
+        let subnets = node_object::check_subnets(&node, self.options).err().map(|it| explain(&it));
+        let warnings = PluginWarnings {
+            source: "Kubernetes".into(),
+            messages: subnets.into_iter().chain(flannel).collect(),
+        };
+        self.client.set_warnings(&warnings).await.map_err(daemon_failure)?;
+        node_object::update(&self.api, (name, &node), cluster, fault).await?;
+        self.store_authority().await
+    }
+
+    /// Copies the authority key to Kubernetes, so that it survives a reinstallation of this node.
+    async fn store_authority(&mut self) -> Result<(), Failure> {
+        if self.is_authority_stored || !self.client.authority().await.map_err(daemon_failure)?.here
+        {
+            return Ok(());
+        }
+        let mut random = [0; 16];
+        getrandom::fill(&mut random).map_err(Failure::new)?;
+        let request = ExportAuthority { passphrase: HEXLOWER.encode(&random) };
+        let exported = self.client.export_authority(&request).await.map_err(daemon_failure)?;
+        self.api
+            .store_authority(&format!("{}\n\n{}\n", exported.text.trim_end(), request.passphrase))
+            .await?;
+        self.is_authority_stored = true;
+        Ok(())
+    }
+}
+
+/// Writes or removes the file that the plugin's STATUS command reads.
+pub(super) fn write_fault(socket: &Path, fault: Option<&str>) -> Result<(), Failure> {
+    let path = network_fault_file(socket);
+    let written = match fault {
+        Some(fault) => files::replace(&path, fault.as_bytes(), Fsync::Never),
+        None => remove_file(&path),
+    };
+    written.map_err(file_failure("update", &path))
+}

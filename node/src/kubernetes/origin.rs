@@ -1,0 +1,116 @@
+//! Records which Kubernetes cluster the state belongs to, and sets the state of another cluster aside. `kubeadm reset`
+//! keeps the state directory, and a node must not connect its new pods to its former cluster.
+
+use std::{
+    fs, io,
+    path::Path,
+    time::{Duration, SystemTime},
+};
+
+use netnode_kernel::Namespace;
+use netnode_plan::host::links::HOST;
+use serde::{Deserialize, Serialize};
+
+use super::{api::ApiServer, directory::Entry, file_failure, turn};
+use crate::{
+    Failure,
+    dataplane::planning::store::Store,
+    runtime::state_file::{Recovery, StateFile},
+};
+
+const FILE: &str = "kubernetes.json";
+/// The start of the name of each directory with state that was set aside.
+const FORMER_PREFIX: &str = "former-cluster-";
+
+/// The default value matches no cluster.
+#[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Record {
+    uid: String,
+    /// The cluster's certificate authority. While it is unchanged, the daemon starts without waiting for the API server.
+    ca: String,
+}
+
+pub(super) struct Origin<'a> {
+    api: ApiServer,
+    state_dir: &'a Path,
+    file: StateFile,
+}
+
+impl<'a> Origin<'a> {
+    pub(super) fn new(root: &Path, state_dir: &'a Path) -> Self {
+        Self {
+            api: ApiServer::new(root),
+            state_dir,
+            file: StateFile::new(state_dir, FILE, Recovery::Rebuild),
+        }
+    }
+
+    /// Whether the pod has a certificate authority with which the state wasn't last used.
+    pub(super) fn has_new_ca(&self) -> bool {
+        self.api
+            .account_file("ca.crt")
+            .is_ok_and(|ca| !self.load().is_ok_and(|stored| stored.ca == ca))
+    }
+
+    /// Whether the state, which belongs to the netnode cluster `cluster`, is from another Kubernetes cluster.
+    pub(super) async fn is_foreign(&self, cluster: Option<&str>) -> Result<bool, Failure> {
+        let current =
+            Record { uid: self.api.cluster_uid().await?, ca: self.api.account_file("ca.crt")? };
+        let (stored, is_recorded) = (self.load()?, self.state_dir.join(FILE).exists());
+        if is_recorded && stored.uid != current.uid {
+            return Ok(true);
+        }
+        // Release 0.2.0 kept no record, so the other nodes decide.
+        if let Some(cluster) = cluster.filter(|_| !is_recorded) {
+            let directory = self.api.directory().await?;
+            let members: Vec<_> = directory.entries.values().filter_map(Entry::member).collect();
+            if !members.is_empty() && members.iter().all(|it| it.cluster != cluster) {
+                return Ok(!self.has_pods()?);
+            }
+        }
+        if stored != current {
+            self.save(&current)?;
+        }
+        Ok(false)
+    }
+
+    /// Moves the state into a subdirectory. The record goes last, so the next pod finishes an interrupted move.
+    pub(super) fn set_aside(&self) -> Result<(), Failure> {
+        self.save(&Record::default())?;
+        let seconds = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let former = self.state_dir.join(format!("{FORMER_PREFIX}{seconds}"));
+        let move_files = || -> io::Result<()> {
+            fs::create_dir_all(&former)?;
+            for entry in fs::read_dir(self.state_dir)? {
+                let name = entry?.file_name();
+                if name != FILE
+                    && name != turn::FILE
+                    && !name.to_string_lossy().starts_with(FORMER_PREFIX)
+                {
+                    fs::rename(self.state_dir.join(&name), former.join(&name))?;
+                }
+            }
+            fs::remove_file(self.state_dir.join(FILE))
+        };
+        move_files().map_err(file_failure("move the state to", &former))?;
+        tracing::warn!(
+            "this node has joined another Kubernetes cluster; its former state is in {}",
+            former.display()
+        );
+        Ok(())
+    }
+
+    fn has_pods(&self) -> Result<bool, Failure> {
+        let (locals, _) =
+            Store::new(self.state_dir, Duration::ZERO).load().map_err(Failure::new)?;
+        Ok(locals.values().any(|it| it.netns != HOST && Namespace::open(&it.netns).is_ok()))
+    }
+
+    fn load(&self) -> Result<Record, Failure> {
+        self.file.load().map_err(Failure::new)
+    }
+
+    fn save(&self, record: &Record) -> Result<(), Failure> {
+        self.file.save(record).map_err(Failure::new)
+    }
+}

@@ -1,0 +1,31 @@
+//! Limits how often a pod sends the same thing to the API server.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The interval after a success.
+const REFRESH_PERIOD: Duration = Duration::from_mins(1);
+/// The interval after a failure.
+const RETRY_PERIOD: Duration = Duration::from_secs(10);
+
+/// The value of the last attempt, and the time of the next.
+pub(super) struct Schedule<T>(Option<(T, Instant)>);
+
+impl<T> Default for Schedule<T> {
+    fn default() -> Self {
+        Self(None)
+    }
+}
+
+impl<T: PartialEq> Schedule<T> {
+    /// A value that has changed is due at once.
+    pub(super) fn is_due(&self, value: &T) -> bool {
+        self.0.as_ref().is_none_or(|(last, due)| last != value || *due <= Instant::now())
+    }
+
+    pub(super) fn record(&mut self, value: T, is_success: bool) {
+        self.0 =
+            Some((value, Instant::now() + if is_success { REFRESH_PERIOD } else { RETRY_PERIOD }));
+    }
+}
