@@ -40,7 +40,13 @@ pub(super) async fn add(
     let AddDevice { name, network, more_networks, public_key, endpoint, port } = request;
     let name = Name::new(&name)?;
     let networks = find_networks(&control, [&network].into_iter().chain(&more_networks))?;
-    let own = control.devices.own().await.into_iter().filter(|it| it.name == name);
+    let (own, listed) = (control.devices.own().await, control.devices.others().await?);
+    // A removal applies to the key on all hosts.
+    let mut all = own.iter().chain(listed.iter().map(|it| &it.device));
+    if let Some(other) = all.find(|it| it.public_key == public_key && it.name != name) {
+        return Err(DeviceError::from(Refusal::KeyInUse(other.name.clone())).into());
+    }
+    let own = own.into_iter().filter(|it| it.name == name);
     let (same, others): (Vec<_>, Vec<_>) = own.partition(|it| it.public_key == public_key);
     let mut existing = same.iter().flat_map(|it| &it.networks);
     if let Some(grant) = existing.find(|it| networks.iter().any(|new| new.network == it.network)) {
@@ -82,7 +88,7 @@ pub(super) async fn update(
         _ => {
             let problem = Problem::new(Code::Conflict, format!("several devices are named {name}"));
             return Err(problem
-                .with_hint("select one by specifying one of its networks with --network")
+                .with_hint("specify one of its networks with --network. To merge them, remove the others with `device rm --network` first")
                 .into());
         }
     };

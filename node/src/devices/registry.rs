@@ -18,6 +18,8 @@ use crate::settings::Endpoint;
 const MAX_DEVICES: usize = 1024;
 /// The first UDP port that is tried for a tunnel.
 const FIRST_PORT: u16 = 7950;
+/// The low bits of an epoch count a key's moves and removals from single networks. The high bits count its whole removals.
+const EPOCHS_OF_ONE_LIFE: u32 = 0xffff;
 
 /// This host's tunnels. If no tunnel has a device, one is kept, because routers forward its port.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -244,8 +246,8 @@ impl Device {
         if self.networks.len() > MAX_NETWORKS { Err(Refusal::TooManyNetworks) } else { Ok(()) }
     }
 
-    /// The removals that end the selected grants. With `is_whole`, they cover every network, including a
-    /// network that another host is adding at the same time.
+    /// The removals that end the selected grants. With `is_whole`, they also cover the networks and moves that this host
+    /// hasn't heard of, until the key is added anew.
     pub(super) fn removals(
         &self,
         is_selected: impl Fn(&Grant) -> bool,
@@ -255,7 +257,7 @@ impl Device {
         let removal = |it: &Grant| Removal {
             public_key: self.public_key.0,
             network: (!is_whole).then_some(it.network),
-            epoch: it.epoch,
+            epoch: if is_whole { it.epoch | EPOCHS_OF_ONE_LIFE } else { it.epoch },
         };
         selected.map(removal).collect()
     }

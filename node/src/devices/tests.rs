@@ -89,6 +89,8 @@ fn a_removal_ends_every_earlier_grant_and_no_later_one() {
     let removals: BTreeSet<_> =
         all.tunnels[0].devices[0].removals(|_| true, true).into_iter().collect();
     let mut backup = all.clone();
+    // The removing host has missed that the phone lost a network and regained it.
+    backup.removals.extend(backup.tunnels[0].devices[0].removals(|_| true, false));
     add(&mut backup, &request("phone", 1, &[2])).unwrap();
     let apply =
         |all: &mut Registry| all.discard(|device, grant| grant.is_removed(device, &removals));

@@ -69,7 +69,7 @@ pub(crate) fn orphan_advice(listed: &Listed, own: NodeId) -> Option<String> {
     };
     let name = &listed.device.name;
     listed.is_orphaned.then(|| {
-        format!("{why}. Run `netdbctl device update {option}{name}` to print its new file, or `netdbctl device rm {name}`")
+        format!("{why}. If you no longer trust it, run `netdbctl device rm {name}`. To admit it, run `netdbctl device update {option}{name}`")
     })
 }
 
