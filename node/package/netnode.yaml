@@ -91,20 +91,17 @@ spec:
           # Kubernetes requires this for Bidirectional mounts. netnode also enters network namespaces and changes sysctls.
           securityContext: { privileged: true }
           volumeMounts:
-            # The control socket, for the CNI plugin.
-            - { name: socket, mountPath: /run/netnode }
-            # The network namespaces that the runtime creates for pods.
-            - { name: namespaces, mountPath: /run/netns, mountPropagation: HostToContainer }
+            # The plugin connects to /run/netnode.sock, and the runtime mounts the network namespaces of pods under /run.
+            - { name: run, mountPath: /run, mountPropagation: HostToContainer }
             # netnode mounts the namespaces of its overlays here, so that they outlive this pod.
             - { name: state, mountPath: /var/lib/netnode, mountPropagation: Bidirectional }
             - { name: plugins, mountPath: /opt/cni/bin }
             - { name: networks, mountPath: /etc/cni/net.d }
             - { name: account, mountPath: /etc/netnode/account, readOnly: true }
-      # The volume `account` replaces the default mount.
+      # The default mount point is under /run, where the runtime would create it on the node.
       automountServiceAccountToken: false
       volumes:
-        - { name: socket, hostPath: { path: /run/netnode, type: DirectoryOrCreate } }
-        - { name: namespaces, hostPath: { path: /run/netns, type: DirectoryOrCreate } }
+        - { name: run, hostPath: { path: /run } }
         - { name: state, hostPath: { path: /var/lib/netnode, type: DirectoryOrCreate } }
         - { name: plugins, hostPath: { path: /opt/cni/bin, type: DirectoryOrCreate } }
         - { name: networks, hostPath: { path: /etc/cni/net.d, type: DirectoryOrCreate } }

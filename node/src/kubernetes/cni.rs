@@ -7,7 +7,7 @@ use std::{
     fs::{self, File, Permissions},
     io::{self, Read},
     os::unix::fs::PermissionsExt,
-    path::{Path, PathBuf},
+    path::Path,
 };
 
 use netnode_api::{
@@ -44,39 +44,24 @@ impl<'a> Installer<'a> {
         Self { options, has_plugin: false, has_config: false }
     }
 
-    /// Runs the steps that have not succeeded yet. The configuration comes last, because it makes the kubelet
+    /// Installs the files that this pod hasn't written yet, or that are missing. The configuration comes last, because it makes the kubelet
     /// report the node as ready.
     pub(super) async fn install(&mut self, client: &Client) -> Result<(), Failure> {
         let root = &self.options.root;
-        if !self.has_plugin {
+        if !self.has_plugin || !root.join(PLUGIN_ON_NODE).exists() {
             let (from, to) = (root.join(PLUGIN_IN_IMAGE), root.join(PLUGIN_ON_NODE));
             let plugin = File::open(&from).map_err(file_failure("read", &from))?;
             replace(&to, plugin, 0o755).map_err(file_failure("install", &to))?;
             self.has_plugin = true;
         }
         let dir = root.join(CONFIG_DIR);
-        let first = first_config(&dir).map_err(file_failure("read", &dir))?;
-        let text =
-            first.as_ref().and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
-        let is_manual = first.as_ref().is_some_and(|it| !it.ends_with(CONFIG_FILE))
-            && text.contains(PLUGIN_TYPE);
-        if !self.has_config && !is_manual {
+        let is_installed = self.has_config && dir.join(CONFIG_FILE).exists();
+        if !is_installed && !other_config(&dir)?.is_some_and(|(_, text)| text.contains(PLUGIN_TYPE))
+        {
             self.install_config(client, &dir).await?;
             self.has_config = true;
         }
-        // Multus comes first by design, and delegates to our file.
-        match first
-            .filter(|it| *it < dir.join(CONFIG_FILE) && !is_manual && !text.contains("multus"))
-        {
-            Some(other) => {
-                let name = other.file_name().unwrap_or_default().display();
-                let failure = Failure::new(format!(
-                    "new pods use another network plugin, because {name} comes first"
-                ));
-                Err(failure.with_hint(format!("remove /{CONFIG_DIR}/{name} from the node")))
-            }
-            None => Ok(()),
-        }
+        Ok(())
     }
 
     async fn install_config(&self, client: &Client, dir: &Path) -> Result<(), Failure> {
@@ -93,6 +78,18 @@ impl<'a> Installer<'a> {
         replace(&path, format!("{config:#}\n").as_bytes(), 0o644)
             .map_err(file_failure("install", &path))
     }
+}
+
+/// Fails if the runtime ignores our configuration in favour of another plugin's.
+pub(super) fn check_precedence(root: &Path) -> Result<(), Failure> {
+    let dir = root.join(CONFIG_DIR);
+    // Multus comes first by design, and delegates to our file.
+    let other = other_config(&dir)?
+        .filter(|(_, text)| !text.contains(PLUGIN_TYPE) && !text.contains("multus"));
+    let Some((name, _)) = other.filter(|_| dir.join(CONFIG_FILE).exists()) else { return Ok(()) };
+    let failure =
+        Failure::new(format!("new pods use another network plugin, because {name} comes first"));
+    Err(failure.with_hint(format!("remove /{CONFIG_DIR}/{name} from the node")))
 }
 
 pub(super) fn uninstall(root: &Path) -> Result<(), Failure> {
@@ -155,13 +152,20 @@ fn config(network: &Network, socket: &Path) -> Value {
     })
 }
 
-/// The configuration that the runtime uses.
-fn first_config(dir: &Path) -> io::Result<Option<PathBuf>> {
-    let paths = fs::read_dir(dir)?.filter_map(|entry| Some(entry.ok()?.path()));
+/// The name and text of the configuration that the runtime uses, unless that is ours.
+fn other_config(dir: &Path) -> Result<Option<(String, String)>, Failure> {
+    let paths = fs::read_dir(dir)
+        .map_err(file_failure("read", dir))?
+        .filter_map(|entry| Some(entry.ok()?.path()));
     let configs = paths.filter(|path| {
         path.extension().is_some_and(|found| CONFIG_EXTENSIONS.iter().any(|it| found == *it))
     });
-    Ok(configs.min())
+    Ok(configs.min().filter(|path| !path.ends_with(CONFIG_FILE)).map(|path| {
+        (
+            path.file_name().unwrap_or_default().display().to_string(),
+            fs::read_to_string(&path).unwrap_or_default(),
+        )
+    }))
 }
 
 /// Replaces a file atomically, together with its mode. This also works while the file is being executed.

@@ -15,10 +15,12 @@ use netnode_kernel::has_nat_chain;
 use tokio::time::Instant;
 
 use super::{
-    api::ApiServer, daemon_failure, explain, file_failure, node_object, options::Options,
+    api::ApiServer, cni, daemon_failure, explain, file_failure, node_object, options::Options,
     schedule::Schedule,
 };
-use crate::{Failure, runtime::state_file::remove_file};
+use crate::{
+    Failure, diagnose::doctor::firewall::cuts_off_routed_networks, runtime::state_file::remove_file,
+};
 
 /// How long a fault must last before it affects the node. An unready node loses its Services' traffic, and later its pods.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
@@ -30,22 +32,24 @@ pub(super) struct Health<'a> {
     api: ApiServer,
     failing_since: Option<Instant>,
     report: Schedule<Option<String>>,
-    is_authority_stored: bool,
+    /// The exported authority key. An export is slow, and is recorded as an event.
+    authority: Option<String>,
 }
 
 impl<'a> Health<'a> {
     pub(super) fn new(options: &'a Options, client: &'a Client) -> Self {
         let (api, report) = (ApiServer::new(&options.root), Schedule::default());
-        Self { options, client, api, failing_since: None, report, is_authority_stored: false }
+        Self { options, client, api, failing_since: None, report, authority: None }
     }
 
-    /// Fails if `doctor` knows of a fault on this node that keeps its pods from reaching other pods.
+    /// The verdict. Fails if a fault on this node keeps its pods from reaching other pods.
     pub(super) async fn check(&self) -> Result<(), Failure> {
+        cni::check_precedence(&self.options.root)?;
         let findings = self.client.findings().await.map_err(daemon_failure)?;
         let is_fatal = |it: &&Finding| {
             let is_of_pods = it.network.as_ref() == Some(&self.options.pod_network);
             it.is_fault
-                && (it.cause == Cause::Firewall || (it.cause == Cause::Network && is_of_pods))
+                && (cuts_off_routed_networks(it) || (it.cause == Cause::Network && is_of_pods))
         };
         findings.iter().find(is_fatal).map_or(Ok(()), |it| Err(Failure::new(it.told())))
     }
@@ -73,6 +77,7 @@ impl<'a> Health<'a> {
         write_fault(self.client.socket(), fault)?;
         let name = self.options.node_name.as_str();
         let node = self.api.node(name).await?;
+        let updated = node_object::update(&self.api, (name, &node), cluster, fault).await;
         let flannel = has_nat_chain(FLANNEL_CHAIN).then(|| {
             format!(
                 "the iptables chain {FLANNEL_CHAIN} hides the addresses of clients from pods. Reboot the node, or run \
@@ -85,25 +90,23 @@ impl<'a> Health<'a> {
             messages: subnets.into_iter().chain(flannel).collect(),
         };
         self.client.set_warnings(&warnings).await.map_err(daemon_failure)?;
-        node_object::update(&self.api, (name, &node), cluster, fault).await?;
-        self.store_authority().await
+        updated.and(self.store_authority().await)
     }
 
     /// Copies the authority key to Kubernetes, so that it survives a reinstallation of this node.
     async fn store_authority(&mut self) -> Result<(), Failure> {
-        if self.is_authority_stored || !self.client.authority().await.map_err(daemon_failure)?.here
-        {
+        if !self.client.authority().await.map_err(daemon_failure)?.here {
             return Ok(());
         }
-        let mut random = [0; 16];
-        getrandom::fill(&mut random).map_err(Failure::new)?;
-        let request = ExportAuthority { passphrase: HEXLOWER.encode(&random) };
-        let exported = self.client.export_authority(&request).await.map_err(daemon_failure)?;
-        self.api
-            .store_authority(&format!("{}\n\n{}\n", exported.text.trim_end(), request.passphrase))
-            .await?;
-        self.is_authority_stored = true;
-        Ok(())
+        if self.authority.is_none() {
+            let mut random = [0; 16];
+            getrandom::fill(&mut random).map_err(Failure::new)?;
+            let request = ExportAuthority { passphrase: HEXLOWER.encode(&random) };
+            let exported = self.client.export_authority(&request).await.map_err(daemon_failure)?;
+            self.authority =
+                Some(format!("{}\n\n{}\n", exported.text.trim_end(), request.passphrase));
+        }
+        self.api.store_authority(self.authority.as_deref().unwrap_or_default()).await
     }
 }
 

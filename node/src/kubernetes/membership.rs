@@ -172,6 +172,15 @@ impl<'a> Membership<'a> {
                 );
             }
         }
+        // A node that was reinstalled shortly before it was deleted has not replaced its former host yet.
+        let recorded: Vec<_> = hosts.iter().filter(|it| nodes.contains(&it.id)).collect();
+        let former = hosts.iter().filter(|it| {
+            it.state == MemberState::Failed
+                && recorded
+                    .iter()
+                    .any(|new| new.id != it.id && new.name == it.name && new.address == it.address)
+        });
+        nodes.extend(former.map(|it| it.id.clone()));
         if !nodes.is_empty() {
             // This fails until gossip has declared all these hosts failed, and while any other host is down.
             client.reclaim(&Reclaim { nodes, check: false }).await.map_err(daemon_failure)?;

@@ -214,9 +214,11 @@ impl Pod<'_> {
         let mut installer = cni::Installer::new(self.options);
         let (mut health, mut origin_check) =
             (Health::new(self.options, &self.client), Schedule::default());
+        let mut cluster = None;
         loop {
-            match self.client.status().await {
-                Err(error) => self.readiness.set(Err(daemon_failure(error))),
+            // A problem with the setup stops an update, but the node's pods may work nevertheless.
+            let (setup, verdict) = match self.client.status().await {
+                Err(error) => (Ok(()), Err(daemon_failure(error))),
                 Ok(status) => {
                     if origin_check.is_due(&()) {
                         let is_foreign = self.origin.is_foreign(Some(&status.cluster)).await;
@@ -225,16 +227,19 @@ impl Pod<'_> {
                         }
                         origin_check.record((), is_foreign.is_ok());
                     }
-                    let checked = async {
+                    let setup = async {
                         self.membership.publish(&self.client, &status).await?;
-                        installer.install(&self.client).await?;
-                        health.check().await
+                        installer.install(&self.client).await
                     };
-                    let checked = checked.await;
-                    let verdict = checked.as_ref().err().map(explain);
-                    self.readiness.set(checked);
-                    health.publish(verdict, &status.cluster).await;
+                    let setup = setup.await;
+                    cluster = Some(status.cluster);
+                    (setup, health.check().await)
                 }
+            };
+            let fault = verdict.as_ref().err().map(explain);
+            self.readiness.set(setup.and(verdict));
+            if let Some(cluster) = &cluster {
+                health.publish(fault, cluster).await;
             }
             sleep(CHECK_PERIOD).await;
         }

@@ -56,6 +56,9 @@ fn only_the_broken_node_is_unavailable(cluster: &Cluster) {
     cluster.lab.run(2, &format!("iptables -I {rule}"));
     cluster.lab.wait(CLIENT, &condition(2, true));
     cluster.lab.run(2, &format!("{{ {status} || true; }} | grep 4789"));
+    // The other node's `doctor` reports the blocked port too.
+    cluster.lab.wait(1, "netdbctl doctor | grep 4789");
+    cluster.lab.run(CLIENT, "kubectl -n kube-system wait pod --field-selector spec.nodeName=host1 --for condition=Ready --timeout 0");
     cluster.lab.run(CLIENT, &condition(1, false));
     cluster.lab.write(2, "/etc/cni/net.d/05-cilium.conflist", "{}");
     cluster.lab.run(2, &format!("iptables -D {rule}"));
@@ -97,7 +100,7 @@ fn ranges_of_deleted_nodes_are_reclaimed(cluster: &mut Cluster) {
         cluster.lab.power_cycle(host);
     }
     cluster.kubectl("delete node host2 host3");
-    cluster.lab.wait(1, "netdbctl hosts >hosts; ! grep failed hosts && grep 'host2 *left' hosts");
+    cluster.lab.wait(1, "netdbctl hosts >hosts; ! grep failed hosts && grep 'host2.*left' hosts");
     cluster.add_node(2);
     cluster.kubectl("delete pod two three --force --ignore-not-found");
     start_pod(cluster, "two", 2);

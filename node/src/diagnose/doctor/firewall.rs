@@ -32,6 +32,17 @@ use crate::dataplane::{
 const MAX_SENDERS: usize = 4;
 /// The runtime directory of Docker from a snap.
 const SNAP_DOCKER_DIR: &str = "/run/snap.docker";
+/// The ends of the messages that [`cuts_off_routed_networks`] recognises.
+const FOR_HOSTS: &str = "is required for communication between hosts";
+const FOR_OVERLAYS: &str = "is required for overlay networks";
+const ROUTED_TRAFFIC: &str = "traffic from containers on routed networks";
+
+/// Whether a finding says that this host's firewall separates its containers on routed networks from all others.
+pub(crate) fn cuts_off_routed_networks(finding: &Finding) -> bool {
+    let is_vital =
+        [FOR_HOSTS, FOR_OVERLAYS, ROUTED_TRAFFIC].iter().any(|end| finding.what.ends_with(end));
+    finding.cause == Cause::Firewall && finding.place != Some(Place::There) && is_vital
+}
 
 /// A port that other hosts need, and the firewall that blocks it.
 #[derive(Clone, Debug)]
@@ -107,14 +118,10 @@ pub(crate) fn required_ports(
     is_alone: bool,
     has_overlays: bool,
 ) -> Vec<RequiredPort> {
-    let purpose = if is_alone {
-        "other hosts need in order to join"
-    } else {
-        "is required for communication between hosts"
-    };
+    let purpose = if is_alone { "other hosts need in order to join" } else { FOR_HOSTS };
     let gossip = [Opening::Udp(gossip), Opening::Tcp(gossip)];
     let gossip = gossip.map(|opening| RequiredPort { opening, purpose, is_used: !is_alone });
-    let (purpose, is_used) = ("is required for overlay networks", has_overlays && !is_alone);
+    let (purpose, is_used) = (FOR_OVERLAYS, has_overlays && !is_alone);
     gossip
         .into_iter()
         .chain(vxlan.iter().map(|&opening| RequiredPort { opening, purpose, is_used }))
@@ -275,7 +282,7 @@ fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
     let finding = |(name, (dropper, traffic)): (String, (&Dropper, BTreeSet<Traffic>))| {
         let fix = dropper.open_forwarding(&forwarding.links);
         let blocked = if traffic.contains(&Traffic::Routed) {
-            "traffic from containers on routed networks"
+            ROUTED_TRAFFIC
         } else if traffic.contains(&Traffic::Egress) && traffic.contains(&Traffic::Published) {
             "outbound traffic from containers and connections to published ports"
         } else if traffic.contains(&Traffic::Egress) {

@@ -11,7 +11,7 @@ mod discovery;
 pub(crate) mod docker;
 mod endpoints;
 mod exits;
-pub(super) mod firewall;
+pub(crate) mod firewall;
 pub(crate) mod founder;
 mod host;
 mod host_access;

@@ -29,11 +29,11 @@ use core::net::{IpAddr, Ipv6Addr, SocketAddr};
 use ipnet::IpNet;
 
 use super::{
-    Base, Chain, Ct, Egress, Expr, Family, Field, Firewall, Header, Hook, HostFirewall, Kind,
-    LINK_NAME, Layer, Meta, OverlayAccess, Protocol, Register, Rule, SandboxFirewall, Set, Table,
-    Tables, Target, USER, Verdict, balance, bandwidth, devices, expr::RTN_LOCAL, frames,
-    half_closed, invalid, isolation, localhost, mesh, names, outbound_only, ports, replies, routed,
-    state, status, uplinks, wireguard,
+    Base, Bind, Chain, Ct, Egress, Expr, Family, Field, Firewall, Front, Header, Hook,
+    HostFirewall, Kind, LINK_NAME, Layer, Meta, OverlayAccess, Protocol, Register, Rule,
+    SandboxFirewall, Set, Table, Tables, Target, USER, Verdict, balance, bandwidth, devices,
+    expr::RTN_LOCAL, frames, half_closed, invalid, isolation, localhost, mesh, names,
+    outbound_only, ports, replies, routed, state, status, uplinks, wireguard,
 };
 use crate::{
     collect::CollectSmall,
@@ -133,7 +133,7 @@ impl HostFirewall {
         table.add_chain("guard", filter(Hook::Prerouting, RAW, self.guard_rules()));
         table.add_chain("leaving", filter(Hook::Output, RAW, self.untrack_outbound()));
         table.add_chain("prerouting", nat(Hook::Prerouting, DSTNAT, vec![jump_to_publish()]));
-        table.add_chain("output", nat(Hook::Output, DSTNAT, vec![jump_to_publish()]));
+        table.add_chain("output", nat(Hook::Output, DSTNAT, self.output_rules()));
         table.add_regular_chain(PUBLISH_CHAIN, publish);
         table.add_chain(USER, Chain::default());
         table.add_chain("forward", filter(Hook::Forward, FILTER, forward_rules(self)));
@@ -174,6 +174,19 @@ impl HostFirewall {
         let within = Set::of(&[Field::Link; 2], open.map(|name| link(name).repeat(2)));
         let sets = [(BRIDGES_SET, bridges), (INTERNAL_SET, closed), (SAME_BRIDGE_SET, within)];
         sets.map(|(name, set)| (name.into(), set))
+    }
+
+    /// A pod may have `hostPort: 53` next to systemd-resolved. The node keeps its resolver, which it needs to pull that
+    /// pod's image.
+    fn output_rules(&self) -> Vec<Rule> {
+        let is_dns = |front: &Front| front.bind == Bind::Any && front.port == 53;
+        let keeps_stub = !self.routed.is_empty() && self.published.keys().any(is_dns);
+        let to_stub = [family(Family::V4), match_subnet(&RESOLVED_STUB, load(Field::V4, FIRST))];
+        keeps_stub
+            .then(|| rule(&to_stub, Verdict::Accept))
+            .into_iter()
+            .chain([jump_to_publish()])
+            .collect()
     }
 
     fn guard_rules(&self) -> Vec<Rule> {
@@ -224,6 +237,10 @@ impl HostFirewall {
 /// see `localhost.rs`.
 const LOOPBACK: IpNet =
     IpNet::V4(ipnet::Ipv4Net::new_assert(core::net::Ipv4Addr::new(127, 0, 0, 0), 8));
+
+/// Contains the two addresses on which systemd-resolved listens.
+const RESOLVED_STUB: IpNet =
+    IpNet::V4(ipnet::Ipv4Net::new_assert(core::net::Ipv4Addr::new(127, 0, 0, 52), 30));
 
 /// Drops external packets for loopback addresses. DNAT runs before the kernel's own check, so a port
 /// published on 127.0.0.1 would otherwise be open to every neighbour.
