@@ -52,8 +52,12 @@ fn add_crates(to: &Path) -> Result<()> {
     )?;
     let metadata: Value =
         cargo("metadata --locked --format-version 1 --filter-platform host-tuple")?.parse()?;
-    for package in
-        metadata["packages"].as_array().into_iter().flatten().filter(|it| it["source"].is_string())
+    for package in metadata
+        .get("packages")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten()
+        .filter(|it| it["source"].is_string())
     {
         let field = |name: &str| package[name].as_str().unwrap_or_default();
         let (name, version) = (field("name"), field("version"));
