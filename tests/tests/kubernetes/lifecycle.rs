@@ -140,6 +140,8 @@ fn node_recovers_from_a_power_cut(cluster: &mut Cluster) {
 }
 
 fn uninstall(cluster: &Cluster) {
+    // The DaemonSet controller can miss the end of `minReadySeconds` if it replaces an unready pod out of turn.
+    cluster.wait_for_rollout();
     cluster.kubectl("delete pod --all");
     cluster.lab.run(CLIENT, step(UNINSTALL_GUIDE, "set env"));
     cluster.lab.run(CLIENT, step(UNINSTALL_GUIDE, "kubectl delete"));

@@ -51,7 +51,11 @@ fn pods_and_services_are_reachable_with_their_own_addresses() {
     cluster.switch_proxy_mode("nftables");
     survey(&cluster);
     for host in [1, 2] {
-        cluster.lab.wait(host, "netdbctl doctor");
+        // The lab has no upstream resolver, which `doctor` rightly reports.
+        cluster.lab.wait(
+            host,
+            "netdbctl status && ! netdbctl doctor | grep ^fault | grep -v 'upstream resolver'",
+        );
         cluster.lab.run(host, "iptables -P FORWARD DROP; ip6tables -P FORWARD DROP");
     }
     survey(&cluster);

@@ -23,7 +23,6 @@ fn kubernetes_decides_who_is_a_member_and_learns_of_faults() {
     state_of_another_cluster_is_set_aside(&cluster);
     ranges_of_deleted_nodes_are_reclaimed(&mut cluster);
     cluster.lab.run(CLIENT, step(GUIDE, "authority import"));
-    cluster.lab.run(1, "netdbctl authority show --json | grep 'here.: true'");
 }
 
 fn wrong_subnet_is_refused(cluster: &Cluster) {

@@ -1,8 +1,8 @@
 //! The longer help texts of `netdbctl device`.
 
 pub(crate) const DEVICE: &str = "\
-A device reaches the containers and services of its networks by name, through the
-host where you add it. It is not a member of the cluster.
+A device reaches the containers and services of its networks by name, through
+the host where you add it. It is not a member of the cluster.
 
 Examples:
   netdbctl device add --network shop my-laptop
