@@ -114,7 +114,16 @@ async fn child_on_a_full_disk() {
             Err(error) => break error,
         }
     };
-    let WriteError::NotDurable { error: cause, .. } = &error else { panic!("{error}") };
+    let cause = match &error {
+        // This write is stored when the disk recovers.
+        WriteError::NotDurable { error: cause, .. } => {
+            acknowledged.push(format!("k{}", acknowledged.len()));
+            cause
+        }
+        // One of the node's own writes has found the disk full first.
+        WriteError::Storage(cause) => cause,
+        _ => panic!("{error}"),
+    };
     assert!(matches!(cause, StorageError::DiskFull(_)), "{error}");
     assert!(is_failing(&db, |error| matches!(error, StorageError::DiskFull(_))).await);
     let refused = shared.create("refused", "v").await.unwrap_err();
@@ -127,7 +136,6 @@ async fn child_on_a_full_disk() {
     })
     .await;
     shared.create("after", "v").await.unwrap();
-    acknowledged.push(format!("k{}", acknowledged.len()));
     check_after_restart(&disk, db, &acknowledged).await;
 }
 
