@@ -31,7 +31,8 @@ pub(super) struct Health<'a> {
     client: &'a Client,
     api: ApiServer,
     failing_since: Option<Instant>,
-    report: Schedule<Option<String>>,
+    /// The verdict, and whether the node has Flannel's rules.
+    report: Schedule<(Option<String>, bool)>,
     /// The exported authority key. An export is slow, and is recorded as an event.
     authority: Option<String>,
 }
@@ -58,13 +59,14 @@ impl<'a> Health<'a> {
     pub(super) async fn publish(&mut self, verdict: Option<String>, cluster: &str) {
         self.failing_since =
             verdict.as_ref().map(|_| self.failing_since.unwrap_or_else(Instant::now));
+        let state = (verdict, has_nat_chain(FLANNEL_CHAIN));
         if self.failing_since.is_some_and(|since| since.elapsed() < GRACE_PERIOD)
-            || !self.report.is_due(&verdict)
+            || !self.report.is_due(&state)
         {
             return;
         }
-        let reported = self.report(verdict.as_deref(), cluster).await;
-        self.report.record(verdict, reported.is_ok());
+        let reported = self.report(state.0.as_deref(), state.1, cluster).await;
+        self.report.record(state, reported.is_ok());
         if let Err(failure) = reported {
             tracing::warn!(
                 "failed to report this node's state to Kubernetes: {}",
@@ -73,12 +75,17 @@ impl<'a> Health<'a> {
         }
     }
 
-    async fn report(&mut self, fault: Option<&str>, cluster: &str) -> Result<(), Failure> {
+    async fn report(
+        &mut self,
+        fault: Option<&str>,
+        has_flannel: bool,
+        cluster: &str,
+    ) -> Result<(), Failure> {
         write_fault(self.client.socket(), fault)?;
         let name = self.options.node_name.as_str();
         let node = self.api.node(name).await?;
         let updated = node_object::update(&self.api, (name, &node), cluster, fault).await;
-        let flannel = has_nat_chain(FLANNEL_CHAIN).then(|| {
+        let flannel = has_flannel.then(|| {
             format!(
                 "the iptables chain {FLANNEL_CHAIN} hides the addresses of clients from pods. Reboot the node, or run \
                  `iptables-save -t nat | grep -v FLANNEL | iptables-restore` there"
