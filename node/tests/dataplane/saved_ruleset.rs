@@ -6,12 +6,17 @@ use std::{
     process::{Command, Output},
 };
 
-use netnode::kernel::SentCounter;
+use netnode::kernel::{SentCounter, TestTable};
 use netnode_api::{
     doctor::Cause,
     endpoints::AttachEndpoint,
     policies::EndpointPolicy,
     services::{CreateService, PublishedPort},
+};
+
+use netnode_plan::{
+    host::firewall::testing::{PacketKind, TestPacket, Transport},
+    records::LinkName,
 };
 
 use crate::{
@@ -130,6 +135,27 @@ fn netnode_replaces_a_stale_copy_of_its_tables_and_keeps_the_administrators_rule
     daemons[1].start();
     until("the host has a new redirect", || header() != before);
     until("the host resolves names", resolves);
+}
+
+#[test]
+fn a_ruleset_that_is_saved_during_a_firewall_test_loads() {
+    let Some(lab) = Lab::new("a_ruleset_that_is_saved_during_a_firewall_test_loads", 1) else {
+        return;
+    };
+    let mut packets = Vec::new();
+    for (client, server) in [("192.0.2.9", "192.0.2.1:80"), ("2001:db8::9", "[2001:db8::1]:80")] {
+        let (client, server) = (client.parse().unwrap(), server.parse().unwrap());
+        for transport in [Transport::Tcp, Transport::Udp] {
+            for kind in [PacketKind::Published(server), PacketKind::Decrypted] {
+                let link = LinkName::new("eth0").unwrap();
+                packets.push(TestPacket { link, client, server, transport, kind });
+            }
+        }
+    }
+    let host = &lab.hosts[0].namespace;
+    let _table = inside(host, || TestTable::create(&packets, [7; 8])).unwrap();
+    assert!(by_hand(host, "nft list ruleset").contains("dnat"));
+    assert_it_loads(host);
 }
 
 #[test]

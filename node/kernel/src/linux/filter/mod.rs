@@ -65,6 +65,7 @@ pub use self::{
     flows::{FlowCount, FlowCounter, FlowCounters},
     resolved::DomainSets,
     sent::SentCounter,
+    trace::TestTable,
     tracking::ConnectionTracker,
 };
 use super::{

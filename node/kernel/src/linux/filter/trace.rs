@@ -115,10 +115,12 @@ pub(in super::super) fn legacy_tables() -> LegacyTables {
 }
 
 /// The temporary nftables table that traces test packets. It is removed on drop.
-struct TestTable(Socket);
+#[derive(Debug)]
+pub struct TestTable(Socket);
 
 impl TestTable {
-    fn create(packets: &[TestPacket], nonce: [u8; 8]) -> io::Result<Self> {
+    /// Installs the table in the calling thread's namespace.
+    pub fn create(packets: &[TestPacket], nonce: [u8; 8]) -> io::Result<Self> {
         let mut transaction = Transaction::replacing_table(INET, TEST_TABLE);
         for (name, chain) in test_chains(packets, nonce) {
             let definition = encode::add_chain(TEST_TABLE, name, chain.base.as_ref());

@@ -24,7 +24,8 @@ use crate::{
         firewall::{
             Chain, Expr, Header, Hook, Kind, Rule, Target, Verdict,
             render::{
-                DSTNAT, FIRST, RAW, address, address_field, chain, equals, family, register_after,
+                DSTNAT, FIRST, RAW, address, address_field, chain, equals, family, protocol,
+                register_after,
             },
         },
     },
@@ -196,7 +197,9 @@ pub fn test_chains(packets: &[TestPacket], nonce: [u8; 8]) -> Vec<(&'static str,
         let is_it = [is_test(), has(0, &packet.client_end(number).port().to_be_bytes())].concat();
         match packet.kind {
             PacketKind::Decrypted => decrypt.push([is_it, set_port(packet.server.port())].concat()),
-            PacketKind::Published(to) => publish.push([is_it, dnat_rule(to)].concat()),
+            PacketKind::Published(to) => {
+                publish.push([is_it, dnat_rule(packet.transport, to)].concat());
+            }
             _ => {}
         }
     }
@@ -240,11 +243,14 @@ fn set_port(port: u16) -> Rule {
     vec![Expr::Immediate(port.to_be_bytes().into(), FIRST), write, Expr::Untracked]
 }
 
-fn dnat_rule(to: SocketAddr) -> Rule {
+/// `nft` loads a translation of the port only after a match of the protocol, and the table may be in a saved ruleset.
+fn dnat_rule(transport: Transport, to: SocketAddr) -> Rule {
     let of = Family::of(to.ip());
     let port = register_after(FIRST, address_field(of));
     let mut rule = family(of);
     rule.extend([
+        protocol(FIRST),
+        equals(vec![transport as u8]),
         Expr::Immediate(address(to.ip()), FIRST),
         Expr::Immediate(to.port().to_be_bytes().into(), port),
         Expr::Dnat { family: of, address: FIRST, port: Some(port) },
