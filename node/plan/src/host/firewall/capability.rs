@@ -8,8 +8,8 @@ use core::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4};
 
 use super::{
     Backs, Bandwidth, Bind, Bridge, BridgeTracking, Clients, Edits, Egress, Firewall, Front,
-    GuardedContainer, HostAccess, HostBridge, HostFirewall, HostPort, Limited, OverlayAccess,
-    OverlayPort, PortHold, PortMode, Protocol, SeenFirewall, edits,
+    GroupList, GuardedContainer, HostAccess, HostBridge, HostFirewall, HostPort, Limited,
+    OverlayAccess, OverlayPort, PortHold, PortMode, Protocol, SeenFirewall, edits,
 };
 use crate::{
     access::{Group, Ports, Rule, Rules},
@@ -114,7 +114,8 @@ fn host_access(link: &LinkName, egress: &str) -> HostAccess {
 fn overlay_access(link: &LinkName, tracking: BridgeTracking) -> OverlayAccess {
     let ports = Some(Ports { protocol: Protocol::Tcp, first: 80, last: 81 });
     let mode = PortMode::Restricted(
-        [Rule { peer: Clients::Group(Group::Name("web".into())), ports }].into(),
+        [Rule { peer: Clients::Groups(GroupList::new([&Group::Name("web".into())])), ports }]
+            .into(),
     );
     let port = OverlayPort {
         name: link.clone(),

@@ -68,7 +68,9 @@ pub use access_host::{
     DOCKER_GATEWAY_BRIDGE, DOMAIN_SET_PREFIX, GuardedContainer, HostAccess, HostBridge, HostPort,
     PortHold, domain_set,
 };
-pub use access_overlay::{BridgeTracking, Clients, OverlayAccess, OverlayPort, PortMode};
+pub use access_overlay::{
+    BridgeTracking, Clients, GroupList, OverlayAccess, OverlayPort, PortMode,
+};
 pub use access_rules::DeniedPath;
 pub use balance::{balanced, slots};
 pub use bandwidth::{Bandwidth, Limited};

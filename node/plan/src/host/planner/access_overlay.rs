@@ -4,7 +4,6 @@
 use alloc::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    vec,
     vec::Vec,
 };
 use core::{mem, net::IpAddr};
@@ -16,7 +15,9 @@ use crate::{
     access::{Identity, Rule, Rules, Source, Workload},
     cow_map::CowMap,
     host::{
-        firewall::{BridgeTracking, Clients, Firewall, OverlayAccess, OverlayPort, PortMode},
+        firewall::{
+            BridgeTracking, Clients, Firewall, GroupList, OverlayAccess, OverlayPort, PortMode,
+        },
         links::{HOST, Netns, Setting, port_name},
         overlay::{self, BRIDGE, Claim, Lost},
     },
@@ -177,15 +178,23 @@ impl Planner {
     }
 }
 
-/// Replaces the names in a workload's ingress rules with the groups that they refer to.
+/// Replaces the names in a workload's ingress rules with the groups that they refer to, and merges the groups that have
+/// the same ports into one rule.
 fn resolve(workload: &Workload, rules: &Rules<Source>) -> BTreeSet<Rule<Clients>> {
-    let resolved = rules.valid.iter().flat_map(|rule| {
-        let clients = match &rule.peer {
-            Source::Any => vec![Clients::Any],
-            Source::Block(block) => vec![Clients::Block(*block)],
-            named => workload.groups(named).into_iter().map(Clients::Group).collect(),
+    let (mut resolved, mut groups) = (BTreeSet::new(), BTreeMap::<_, Vec<_>>::new());
+    for Rule { peer, ports } in &rules.valid {
+        let peer = match peer {
+            Source::Any => Clients::Any,
+            Source::Block(block) => Clients::Block(*block),
+            named => {
+                groups.entry(*ports).or_default().extend(workload.groups(named));
+                continue;
+            }
         };
-        clients.into_iter().map(|peer| Rule { peer, ports: rule.ports })
-    });
-    resolved.collect()
+        resolved.insert(Rule { peer, ports: *ports });
+    }
+    for (ports, groups) in groups.into_iter().filter(|(_, groups)| !groups.is_empty()) {
+        resolved.insert(Rule { peer: Clients::Groups(GroupList::new(&groups)), ports });
+    }
+    resolved
 }

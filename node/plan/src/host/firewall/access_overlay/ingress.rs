@@ -3,7 +3,7 @@
 //!
 //! | set or chain | purpose |
 //! | --- | --- |
-//! | `members-v4` | pairs of an address and one of its groups |
+//! | `members-v4` | pairs of an address and one of its groups, or a list with such a group |
 //! | `host-v4` | the host's own addresses on the network |
 //! | `restricted-v4`, `servers-v4` | the addresses of restricted endpoints, and their chains |
 //! | `decide` | selects the chain of the connection's server |
@@ -13,20 +13,19 @@
 
 use alloc::{collections::BTreeSet, format, vec, vec::Vec};
 
-use sha2::{Digest, Sha256};
-
 use super::{
     Clients, OverlayAccess, PortMode, add_element,
+    groups::{GroupList, encode_group},
     ports::{match_ip, pass_discovery},
 };
 use crate::{
-    access::{self, Group},
+    access,
     host::firewall::{
-        Ct, Expr, Field, Header, LINK_NAME, Layer, Rule, Set, Table, Verdict,
+        Ct, Expr, Field, Header, Layer, Rule, Set, Table, Verdict,
         access_rules::{DeniedPath, drop_attempts, match_ports},
         render::{
-            FIRST, address, address_field, ct_has, encode_link_name, equals, family, family_of,
-            load, load_source, match_subnet, protocol, register_after, rule, set_name,
+            FIRST, address, address_field, ct_has, equals, family, family_of, load, load_source,
+            match_subnet, protocol, register_after, rule, set_name,
         },
         state,
     },
@@ -43,7 +42,12 @@ const SERVERS_MAP: &str = "servers";
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 const TCP_SYN: u8 = 2;
 
-pub(super) fn render_endpoints(access: &OverlayAccess, table: &mut Table) {
+/// `lists` are those of all restricted endpoints, of which `access` may have only some.
+pub(super) fn render_endpoints(
+    access: &OverlayAccess,
+    lists: &BTreeSet<&GroupList>,
+    table: &mut Table,
+) {
     for of in Family::BOTH {
         let at = address_field(of);
         table.sets.extend([
@@ -55,8 +59,9 @@ pub(super) fn render_endpoints(access: &OverlayAccess, table: &mut Table) {
     }
     for (at, identity) in &access.members {
         let set = set_name(MEMBERS_SET, Family::of(*at));
+        let members = table.sets.entry(set).or_default();
         for group in &identity.0 {
-            add_element(table, &set, [address(*at), encode_group(group)].concat());
+            add_member(members, &address(*at), &encode_group(group), lists);
         }
     }
     for (id, port) in &access.ports {
@@ -107,18 +112,24 @@ pub(super) fn render_chains(layer: Layer, table: &mut Table) {
 /// Copies the kernel's members into `wanted`, except for addresses whose identity is known.
 pub(super) fn keep_unlisted_members(access: &OverlayAccess, there: &Table, wanted: &mut Table) {
     let known: BTreeSet<Vec<u8>> = access.members.keys().copied().map(address).collect();
+    let lists = access.lists();
     for of in Family::BOTH {
         let (name, length) = (set_name(MEMBERS_SET, of), address_field(of).bytes());
         if let (Some(there), Some(wanted)) = (there.sets.get(&name), wanted.sets.get_mut(&name))
             && wanted.is_compatible(there)
         {
-            let unlisted = there
-                .elements
-                .keys()
-                .filter(|key| key.get(..length).is_some_and(|at| !known.contains(at)));
-            wanted.elements.extend(unlisted.map(|key| (key.clone(), Vec::new())));
+            let pairs = there.elements.keys().filter_map(|key| key.split_at_checked(length));
+            for (at, group) in pairs.filter(|(at, _)| !known.contains(*at)) {
+                add_member(wanted, at, group, &lists);
+            }
         }
     }
+}
+
+/// Adds an address to a group, and to the lists that have this group.
+fn add_member(members: &mut Set, at: &[u8], group: &[u8], lists: &BTreeSet<&GroupList>) {
+    let lists = lists.iter().filter(|list| list.contains(group)).map(|list| &list.key[..]);
+    members.elements.extend(lists.chain([group]).map(|key| ([at, key].concat(), Vec::new())));
 }
 
 fn allow_rule(allowed: &access::Rule<Clients>, of: Family) -> Option<Rule> {
@@ -127,9 +138,9 @@ fn allow_rule(allowed: &access::Rule<Clients>, of: Family) -> Option<Rule> {
         Clients::Any => Vec::new(),
         Clients::Block(block) if family_of(block) != of => return None,
         Clients::Block(block) => match_subnet(block, source),
-        Clients::Group(group) => {
+        Clients::Groups(list) => {
             let second = register_after(FIRST, address_field(of));
-            vec![source, Expr::Immediate(encode_group(group), second), lookup(MEMBERS_SET, of)]
+            vec![source, Expr::Immediate(list.key.clone(), second), lookup(MEMBERS_SET, of)]
         }
     };
     Some(rule(&[match_ports(allowed.ports, Ct::ReplySourcePort), client], Verdict::Return))
@@ -153,18 +164,4 @@ fn match_untracked_reply() -> Vec<Expr> {
 
 fn lookup(prefix: &str, of: Family) -> Expr {
     Expr::Lookup { set: set_name(prefix, of), key: FIRST, into: None }
-}
-
-/// Encodes a group like an interface name, the only kind of text that a set can hold. A name that doesn't fit
-/// is replaced by 84 bits of its hash.
-fn encode_group(group: &Group) -> Vec<u8> {
-    let text = match group {
-        Group::Name(name) => format!("={name}"),
-        Group::Project(project) => format!("@{project}"),
-    };
-    if text.len() < LINK_NAME && text.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return encode_link_name(&text);
-    }
-    let hash = Sha256::digest(text).into_iter().take(LINK_NAME - 2).map(|byte| b'0' + byte % 64);
-    core::iter::once(b'#').chain(hash).chain([0]).collect()
 }

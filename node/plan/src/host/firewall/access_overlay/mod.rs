@@ -4,10 +4,14 @@
 //! | --- | --- |
 //! | `ports` | stateless rules that bind each bridge port to its addresses |
 //! | `ingress` | stateful rules that decide the connections to restricted endpoints |
+//! | `groups` | the keys of groups in the set of members |
 //! | `verdicts` | caches the decision in each connection's mark |
 
+mod groups;
 mod ingress;
 pub(super) mod ports;
+#[cfg(test)]
+mod tests;
 mod verdicts;
 
 use alloc::{collections::BTreeSet, vec::Vec};
@@ -15,12 +19,14 @@ use core::net::IpAddr;
 
 use ipnet::IpNet;
 
+pub use self::groups::GroupList;
+use self::groups::encode_group;
 use super::{
     Edit, Edits, Layer, SeenFirewall, Table, Tables,
     diff::{in_place_edits, layer_edits},
 };
 use crate::{
-    access::{Group, Identity, Rule},
+    access::{Identity, Rule},
     collect::CollectSmall,
     cow_map::CowMap,
     records::{EndpointId, LinkName, Mac},
@@ -84,8 +90,8 @@ pub enum PortMode {
 pub enum Clients {
     /// Every client.
     Any,
-    /// The members of a group.
-    Group(Group),
+    /// The members of any of these groups.
+    Groups(GroupList),
     /// The clients in an address block.
     Block(IpNet),
 }
@@ -122,7 +128,16 @@ impl OverlayAccess {
             old.members.extend(was.map(|identity| (*address, identity.clone())));
             new.members.extend(is.map(|identity| (*address, identity.clone())));
         }
-        let tables = new.endpoint_tables().into_iter().zip(old.endpoint_tables().into_values());
+        let (old_lists, lists) = (before.lists(), self.lists());
+        // The members of a new or removed list gain or lose an element, even if their groups are the same.
+        for list in lists.symmetric_difference(&old_lists) {
+            for (part, all) in [(&mut old, before), (&mut new, self)] {
+                let is_in = |of: &Identity| of.0.iter().any(|it| list.contains(&encode_group(it)));
+                part.members.insert_all(&all.members.filtered(|_, identity| is_in(identity)));
+            }
+        }
+        let old = old.endpoint_tables(&old_lists).into_values();
+        let tables = new.endpoint_tables(&lists).into_iter().zip(old);
         let edits = tables.map(|((layer, new), old)| (layer, in_place_edits(new, &old)));
         let mut edits: Edits = edits.filter(|(_, edits)| !edits.is_empty()).collect_small();
         // Additional elements of plain sets revoke no connection.
@@ -158,7 +173,7 @@ impl OverlayAccess {
         if !self.is_enforced() {
             return Tables::new();
         }
-        let mut tables = self.endpoint_tables();
+        let mut tables = self.endpoint_tables(&self.lists());
         let own_targets = self.binds_addresses.then(|| [ports::match_own_target()].into());
         ports::render_chains(own_targets, tables.entry(Layer::Bridges).or_default());
         if let Some(layer) = self.stateful_layer() {
@@ -170,13 +185,26 @@ impl OverlayAccess {
     }
 
     /// Renders the set elements and chains that belong to individual endpoints.
-    fn endpoint_tables(&self) -> Tables {
+    fn endpoint_tables(&self, lists: &BTreeSet<&GroupList>) -> Tables {
         let mut tables = Tables::new();
         ports::render_endpoints(self.ports.values(), tables.entry(Layer::Bridges).or_default());
         if let Some(layer) = self.stateful_layer() {
-            ingress::render_endpoints(self, tables.entry(layer).or_default());
+            ingress::render_endpoints(self, lists, tables.entry(layer).or_default());
         }
         tables
+    }
+
+    /// The lists of several groups that any endpoint's rules have.
+    fn lists(&self) -> BTreeSet<&GroupList> {
+        let rules = self.ports.values().filter_map(|port| match &port.mode {
+            PortMode::Restricted(rules) => Some(rules),
+            _ => None,
+        });
+        let lists = rules.flatten().filter_map(|rule| match &rule.peer {
+            Clients::Groups(list) if list.is_union() => Some(list),
+            _ => None,
+        });
+        lists.collect_small()
     }
 
     fn invalidate_verdicts(&self, generation: u32, edits: &mut Edits) {

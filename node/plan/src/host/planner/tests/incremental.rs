@@ -27,7 +27,7 @@ enum Input {
 fn inputs() -> impl Strategy<Value = Vec<(Input, bool)>> {
     let network = || proptest::sample::select(&[WEB, WEB, SEALED, HOSTED, LAN][..]);
     let (claims, bool) = (|| [1..7_u8, 1..7, 1..7], any::<bool>);
-    let allow = proptest::option::of("name-[1-6](:80)?|project");
+    let allow = proptest::option::of("(name-[1-6](:80)?,){0,3}(name-[1-6](:80)?|project)");
     let labels = (proptest::option::of("[ab]"), allow, proptest::bool::weighted(0.1)).prop_map(
         |(project, allow, is_pending)| PolicyLabels {
             project,

@@ -1,0 +1,60 @@
+//! The keys by which the set of members refers to groups, and to lists of groups.
+
+use alloc::{collections::BTreeSet, format, sync::Arc, vec::Vec};
+
+use sha2::{Digest, Sha256};
+
+use crate::{
+    access::Group,
+    host::firewall::{LINK_NAME, render::encode_link_name},
+};
+
+/// The groups that an endpoint's rules allow on the same ports. The set of members pairs the list's key with every
+/// address in these groups, so one lookup decides a connection however long the list is.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct GroupList {
+    /// Depends only on the groups. A list of one group has the key of that group.
+    pub(super) key: Vec<u8>,
+    groups: Arc<BTreeSet<Vec<u8>>>,
+}
+
+impl GroupList {
+    /// Creates a list. The order of the groups doesn't matter.
+    pub fn new<'a>(groups: impl IntoIterator<Item = &'a Group>) -> Self {
+        let mut keys = BTreeSet::new();
+        keys.extend(groups.into_iter().map(encode_group));
+        let key = match keys.first() {
+            Some(only) if keys.len() == 1 => only.clone(),
+            _ => hashed_key(b'+', &keys.iter().flatten().copied().collect::<Vec<u8>>()),
+        };
+        Self { key, groups: Arc::new(keys) }
+    }
+
+    /// Whether the list has the group with this key.
+    pub(super) fn contains(&self, group: &[u8]) -> bool {
+        self.groups.contains(group)
+    }
+
+    /// Whether the list has a key of its own.
+    pub(super) fn is_union(&self) -> bool {
+        self.groups.len() > 1
+    }
+}
+
+/// Encodes a group like an interface name, the only kind of text that a set can hold.
+pub(super) fn encode_group(group: &Group) -> Vec<u8> {
+    let text = match group {
+        Group::Name(name) => format!("={name}"),
+        Group::Project(project) => format!("@{project}"),
+    };
+    if text.len() < LINK_NAME && text.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return encode_link_name(&text);
+    }
+    hashed_key(b'#', text.as_bytes())
+}
+
+/// A key with 84 bits of the content's hash.
+fn hashed_key(prefix: u8, content: &[u8]) -> Vec<u8> {
+    let hash = Sha256::digest(content).into_iter().take(LINK_NAME - 2).map(|byte| b'0' + byte % 64);
+    core::iter::once(prefix).chain(hash).chain([0]).collect()
+}
