@@ -9,7 +9,7 @@ use crate::{
     Plugin,
     backends::join_services,
     container_endpoint::ContainerEndpoint,
-    engine::{Container, ContainerNetwork},
+    engine::{Container, ContainerNetwork, ContainerSummary},
     env::Env,
     error::{Result, if_found, ignore_not_found, is_not_found},
     gateway,
@@ -28,11 +28,6 @@ impl Plugin {
     /// Updates the names, health and services of a container's endpoints, and records any problems as notes.
     pub(crate) async fn sync_container(&self, id: &str, pending: &PendingEvents) -> Result<()> {
         let Self { env, services, publisher, policies, starting, .. } = self;
-        if let Some(network) = &pending.connects_to
-            && let Err(error) = register_name_early(env, id, network).await
-        {
-            tracing::debug!(container = id, %error, "failed to register a container's name before it started");
-        }
         let inspected = self.inspect_container(id, pending).await;
         env.listing.mark_inspected(id);
         let task = format!("read the names and labels of container {}", id.get(..12).unwrap_or(id));
@@ -150,15 +145,13 @@ pub(crate) async fn container_info(env: &Env, container: &Container) -> Result<C
 
 /// Registers a starting container's name before its process runs. Docker reports the aliases only after
 /// the start.
-async fn register_name_early(env: &Env, container: &str, network: &str) -> Result<()> {
-    let there = env.engine.network(network).await?.containers;
-    let Some(endpoint) = there.get(container) else { return Ok(()) };
-    let Some(listed) = env.engine.container_summary(container).await? else {
-        return Ok(());
-    };
+pub(crate) async fn register_name_early(
+    env: &Env,
+    key: &str,
+    listed: &ContainerSummary,
+) -> Result<()> {
     let host = &env.local_node().await?.name;
-    let dns_names = dns_names((listed.name(), &listed.id), &listed.labels, &[], host);
-    set_names(env, &endpoint_key(&endpoint.endpoint_id), dns_names).await
+    set_names(env, key, dns_names((listed.name(), &listed.id), &listed.labels, &[], host)).await
 }
 
 /// The endpoints of a running container, with internal networks last.

@@ -138,15 +138,10 @@ fn handle_event(env: &Env, event: Event, queue: &mut SyncQueue) {
     let action = action.split(':').next().unwrap_or_default();
     match (kind.as_str(), action) {
         ("network", "connect" | "disconnect") => {
-            let is_ours = env.state.network(&actor.id).is_some();
             if let Some(container) = actor.attributes.get("container") {
-                let connects_to = Some(actor.id.clone()).filter(|_| is_ours && action == "connect");
-                queue.enqueue(
-                    container.clone(),
-                    PendingEvents { connects_to, ..PendingEvents::default() },
-                );
+                queue.enqueue(container.clone(), PendingEvents::default());
             }
-            if is_ours {
+            if env.state.network(&actor.id).is_some() {
                 env.containers_changed.notify_one();
             }
         }
@@ -171,7 +166,7 @@ fn handle_event(env: &Env, event: Event, queue: &mut SyncQueue) {
 }
 
 /// Adds a new container and its ports to the inventory. Bypasses the sync queue, because the inspection blocks
-/// if the container starts immediately, which would delay the early registration of its name.
+/// until the start has finished if the container starts immediately.
 fn inspect_task(env: Arc<Env>, actor: Actor) -> impl Future<Output = TaskResult> {
     let Actor { id, attributes } = actor;
     let name = attributes.get("name").map_or("", String::as_str);

@@ -21,8 +21,6 @@ const MAX_WAITING: usize = 4096;
 /// The merged events that a container's next sync must handle.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PendingEvents {
-    /// The Docker ID of the network that the container is being connected to.
-    pub(crate) connects_to: Option<String>,
     pub(crate) signals: Signals,
     /// Whether the previous sync failed, and may have been partly applied.
     pub(crate) has_failed: bool,
@@ -51,7 +49,6 @@ impl SyncQueue {
         let put_off =
             self.retries.remove(&id).map(|(_, pending)| PendingEvents { tries: 0, ..pending });
         let entry = self.waiting.entry(id).or_insert_with(|| put_off.unwrap_or_default());
-        entry.connects_to = pending.connects_to.or_else(|| entry.connects_to.take());
         entry.has_failed |= pending.has_failed;
         for (signal, at) in pending.signals {
             entry.signals.entry(signal).and_modify(|last| *last = at.max(*last)).or_insert(at);
@@ -77,8 +74,7 @@ impl SyncQueue {
             .or(RETRY_DELAYS_MS.last())
             .copied()
             .unwrap_or_default();
-        let pending =
-            PendingEvents { connects_to: None, tries: pending.tries.saturating_add(1), ..pending };
+        let pending = PendingEvents { tries: pending.tries.saturating_add(1), ..pending };
         if self.waiting.contains_key(&id) {
             self.enqueue(id, pending);
         } else {
@@ -105,14 +101,9 @@ mod tests {
     #[test]
     fn events_are_merged_and_one_sync_runs_per_container() {
         let mut queue = SyncQueue::default();
-        queue.enqueue(
-            "a".into(),
-            PendingEvents { connects_to: Some("n".into()), ..PendingEvents::default() },
-        );
         queue.enqueue("a".into(), signal(15));
         queue.enqueue("a".into(), signal(1));
         let (id, pending) = queue.start_next(Instant::now()).unwrap();
-        assert_eq!(pending.connects_to.as_deref(), Some("n"));
         assert!(pending.signals.into_keys().eq([1, 15]));
         queue.enqueue("a".into(), PendingEvents::default());
         assert_eq!(queue.start_next(Instant::now()), None);
