@@ -193,6 +193,8 @@ impl Endpoints {
             if let Ok(Some(interface)) = found {
                 let hold = self.open_live_sandbox(path).await?;
                 let netns = hold.name().to_owned();
+                // This finds the container's process, whose exit then withdraws the endpoint immediately.
+                self.sandboxes.existing(Some([netns.clone()].into())).await?;
                 let namespace = self.sandboxes.identity_of(&netns).await;
                 let interface = match interface {
                     Some(interface) => interface,

@@ -29,8 +29,10 @@ const DETACH: Fallback = Fallback::note(
 
 /// Interval between checks for ended sandboxes when no notification arrives.
 const SANDBOX_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum delay between checks, because mounts and processes change constantly on some hosts.
-const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(50);
+/// Minimum delay until a change of mounts causes another check. It grows with the number of endpoints, like the cost of
+/// a check.
+const MOUNT_DELAY: Duration = Duration::from_millis(50);
+const MOUNT_DELAY_PER_ENDPOINT: Duration = Duration::from_micros(500);
 
 impl Endpoints {
     /// Withdraws endpoints of ended sandboxes, until the node stops.
@@ -42,10 +44,11 @@ impl Endpoints {
                 sleep(SANDBOX_POLL_INTERVAL).await;
                 continue;
             };
-            match timeout(SANDBOX_POLL_INTERVAL, notifications.next()).await {
-                Ok(Ok(())) => sleep(MIN_SCAN_INTERVAL).await,
-                Ok(Err(error)) => ends = Err(error),
-                Err(_) => {}
+            let count = u32::try_from(self.planning.locals().len()).unwrap_or(u32::MAX);
+            let delay = MOUNT_DELAY.max(MOUNT_DELAY_PER_ENDPOINT * count);
+            if let Ok(Err(error)) = timeout(SANDBOX_POLL_INTERVAL, notifications.next(delay)).await
+            {
+                ends = Err(error);
             }
         }
     }

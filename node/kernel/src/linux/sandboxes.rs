@@ -20,7 +20,10 @@ use std::{
 use netnode_plan::host::links::HOST;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use rustix::process::{Pid, PidfdFlags, Resource, Rlimit, getrlimit, pidfd_open, setrlimit};
-use tokio::io::{Interest, unix::AsyncFd};
+use tokio::{
+    io::{Interest, unix::AsyncFd},
+    time::sleep,
+};
 
 use super::{
     identity::Namespace,
@@ -242,11 +245,16 @@ impl Ends {
         })
     }
 
-    /// Waits until a watched process exits, or a namespace may have been unmounted.
+    /// Waits until a watched process exits, or a namespace may have been unmounted. Changes of mounts are reported only
+    /// after `mount_delay`, because they are frequent on some hosts.
     ///
     /// # Errors
     /// Polling failed.
-    pub async fn next(&mut self) -> io::Result<()> {
+    pub async fn next(&mut self, mount_delay: Duration) -> io::Result<()> {
+        let mounts = async {
+            sleep(mount_delay).await;
+            self.mounts.ready(Interest::PRIORITY).await
+        };
         tokio::select! {
             ended = self.processes.readable() => {
                 let mut events = [EpollEvent::empty(); MAX_EVENTS];
@@ -255,7 +263,7 @@ impl Ends {
                     ended?.clear_ready();
                 }
             }
-            changed = self.mounts.ready(Interest::PRIORITY) => changed?.clear_ready(),
+            changed = mounts => changed?.clear_ready(),
         }
         Ok(())
     }
