@@ -18,7 +18,10 @@ use netnode_plan::{
     records::{Aliases, EndpointId, MAX_ALIAS_PARTS, NetworkId},
     tables::{self, RowChange, catalog::Scope, services::Services},
 };
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    task,
+};
 
 use super::{
     hostnames::Hostnames,
@@ -38,6 +41,8 @@ use crate::{
 
 /// Interval between checks of all sandboxes.
 const SANDBOX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of sandboxes that are checked in one step. A new container's server waits for that step to end.
+const SANDBOXES_PER_CHECK: usize = 16;
 /// Delay before waiting again for a network to sync, after an error.
 const SYNC_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Capacity of the channel that reports newly synced networks.
@@ -66,7 +71,7 @@ pub(super) struct UpdateTask {
     /// The networks of each sandbox.
     pub(super) sandboxes: Sandboxes,
     /// Networks of this host's sandboxes, each with the task that waits for its rows.
-    pub(super) sync_tasks: BTreeMap<NetworkId, tokio::task::AbortHandle>,
+    pub(super) sync_tasks: BTreeMap<NetworkId, task::AbortHandle>,
     /// Shutdown requests, which are acknowledged once the sockets have been handed over.
     pub(super) stop_requests: mpsc::Receiver<oneshot::Sender<()>>,
 }
@@ -86,6 +91,7 @@ impl UpdateTask {
     pub(super) async fn run(mut self) -> Result<(), Stopped> {
         let mut tick = ticks(SANDBOX_CHECK_INTERVAL);
         let (synced_tx, mut synced) = mpsc::channel(SYNCED_QUEUE_LEN);
+        let mut unchecked = Vec::new();
         self.apply_table_changes();
         loop {
             let tables = &mut self.tables;
@@ -119,9 +125,16 @@ impl UpdateTask {
                     let _ = done.send(());
                     return Ok(());
                 }
-                _ = tick.tick() => {
+                _ = tick.tick(), if unchecked.is_empty() => {
                     self.update_sandboxes(&synced_tx, false).await;
-                    self.check_sandboxes().await;
+                    self.check_names().await;
+                    unchecked = self.servers.start_check(&self.sandboxes);
+                    Ok(())
+                }
+                // A server may have lost its redirect, or a container may have released the DNS port.
+                () = task::yield_now(), if !unchecked.is_empty() => {
+                    let batch = unchecked.drain(unchecked.len().saturating_sub(SANDBOXES_PER_CHECK)..);
+                    self.servers.reconcile(&self.sandboxes, &batch.collect()).await;
                     Ok(())
                 }
             }
@@ -210,7 +223,7 @@ impl UpdateTask {
         let named = self.hostnames.read(&self.sandboxes, &endpoints).await;
         self.store.set_hostnames(&paths, named);
         paths.extend(new_limits);
-        self.servers.reconcile(&self.sandboxes, Some(&paths)).await;
+        self.servers.reconcile(&self.sandboxes, &paths).await;
         if endpoints.values().any(|local| podman::container_id(local).is_some()) {
             self.update_podman_networks().await;
         }
@@ -226,11 +239,10 @@ impl UpdateTask {
         }
     }
 
-    /// Rechecks every sandbox: a container may have changed its host name, or released the DNS port.
-    async fn check_sandboxes(&mut self) {
+    /// Rereads the names that change without a notification.
+    async fn check_names(&mut self) {
         let named = self.hostnames.read(&self.sandboxes, &self.last.locals).await;
         self.store.set_hostnames(self.sandboxes.keys(), named);
-        self.servers.reconcile(&self.sandboxes, None).await;
         self.update_podman_networks().await;
     }
 

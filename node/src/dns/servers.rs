@@ -210,22 +210,24 @@ impl Servers {
         }
     }
 
-    /// Starts, updates and stops servers to match `sandboxes`, and publishes their status. `only` restricts
-    /// this to the given sandboxes.
-    pub(super) async fn reconcile(
-        &mut self,
-        sandboxes: &Sandboxes,
-        only: Option<&BTreeSet<String>>,
-    ) {
+    /// Starts a periodic check: closes the expired sockets of an earlier process, and returns the sandboxes that have or
+    /// need a server.
+    pub(super) fn start_check(&mut self, sandboxes: &Sandboxes) -> Vec<String> {
         if self.saved_until < Instant::now() || self.settings.listen.is_none() {
             for (name, _) in mem::take(&mut self.saved) {
                 systemd::remove_stored_fds(&name);
             }
         }
+        let statuses = self.status_tx.borrow();
+        let stale = statuses.keys().filter(|path| !sandboxes.contains_key(*path));
+        sandboxes.keys().chain(stale).cloned().collect()
+    }
+
+    /// Starts, updates and stops the servers of `paths` to match `sandboxes`, and publishes their status.
+    pub(super) async fn reconcile(&mut self, sandboxes: &Sandboxes, paths: &BTreeSet<String>) {
         let Some(at) = self.settings.listen else { return };
-        let all = || sandboxes.keys().chain(self.status_tx.borrow().keys()).cloned().collect();
         let mut openings = Vec::new();
-        for path in only.cloned().unwrap_or_else(all) {
+        for path in paths.iter().cloned() {
             let Some(networks) = sandboxes.get(&path) else {
                 self.release(&path, at).await;
                 self.status_tx.send_if_modified(|statuses| statuses.remove(&path).is_some());

@@ -202,11 +202,13 @@ impl Endpoints {
         let failed =
             failed.filter(|(_, state)| matches!(state, State::Conflict(_) | State::Error(_)));
         let faulty = failed.map(|(id, _)| id).chain(snapshot.paths.degraded.keys());
-        let faulty: BTreeSet<EndpointId> = faulty.copied().collect();
+        let subjects = fallbacks::subjects();
+        let on_record = subjects.iter().filter_map(|subject| subject.parse().ok());
+        let faulty: BTreeSet<EndpointId> = faulty.copied().chain(on_record).collect();
         move |id, local| {
             faulty.contains(&id)
                 || !snapshot.rejected.is_empty()
-                || failed_operations(id, local).next().is_some()
+                || subjects.binary_search(&local.netns).is_ok()
                 || ports::missing_support(&local.published).is_some()
                 || forwarding::describe_block(&snapshot, local).is_some()
         }

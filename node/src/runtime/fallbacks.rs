@@ -122,6 +122,11 @@ pub(crate) fn reasons(subject: &str) -> impl Iterator<Item = String> + use<> {
     reported(&record(), subject).into_iter().map(|(_, message)| message)
 }
 
+/// The endpoint IDs and sandbox paths that have failures on record, among other subjects.
+pub(crate) fn subjects() -> Vec<String> {
+    record().keys().cloned().collect()
+}
+
 /// Withdraws all failures of an endpoint or sandbox that is gone.
 pub(crate) fn forget(subject: &str) {
     record().remove(subject);

@@ -45,17 +45,26 @@ struct OpenNamespace {
     indexes: IndexCache,
 }
 
+/// The sysctl writers of the host's namespace and of netnode's own. A sandbox's path may come to refer to another
+/// namespace, so its writer is not kept.
+pub(super) type SysctlWriters = BTreeMap<Netns, settings::Writer>;
+
 /// Applies one batch of actions, reusing open namespaces and sockets.
 pub(super) struct Session<'a> {
     namespaces: &'a Namespaces,
     watches: &'a mut Watches,
+    writers: &'a mut SysctlWriters,
     entered: BTreeMap<Netns, OpenNamespace>,
     failures: Vec<Failure>,
 }
 
 impl<'a> Session<'a> {
-    pub(super) fn new(namespaces: &'a Namespaces, watches: &'a mut Watches) -> Self {
-        Self { namespaces, watches, entered: BTreeMap::new(), failures: Vec::new() }
+    pub(super) fn new(
+        namespaces: &'a Namespaces,
+        watches: &'a mut Watches,
+        writers: &'a mut SysctlWriters,
+    ) -> Self {
+        Self { namespaces, watches, writers, entered: BTreeMap::new(), failures: Vec::new() }
     }
 
     /// Applies all actions and returns the failures.
@@ -108,7 +117,10 @@ impl<'a> Session<'a> {
 
     fn try_apply(&mut self, action: &Action) -> io::Result<()> {
         match action {
-            Action::AddNamespace(network) => self.namespaces.add(*network),
+            Action::AddNamespace(network) => {
+                self.writers.remove(&Netns::Network(*network));
+                self.namespaces.add(*network)
+            }
             Action::RemoveNamespace(network) => {
                 // An open socket keeps the namespace and its VXLAN device alive. Delete the device explicitly
                 // to free its VNI immediately.
@@ -118,6 +130,7 @@ impl<'a> Session<'a> {
                     let _ = self.remove_link(&place, &name);
                 }
                 self.entered.remove(&place);
+                self.writers.remove(&place);
                 self.watches.close(&place);
                 self.namespaces.remove(*network)
             }
@@ -240,10 +253,14 @@ impl<'a> Session<'a> {
             self.failures.extend(failed);
             return self.change(at, &run);
         }
+        let mut writer = self.writers.remove(at).unwrap_or_default();
         let failed = match self.enter(at) {
-            Ok(entered) => entered.change(run),
+            Ok(entered) => entered.change(run, &mut writer),
             Err(error) => run.iter().map(|action| (action, clone_error(&error))).collect(),
         };
+        if at.sandbox_path().is_none() {
+            self.writers.insert(at.clone(), writer);
+        }
         let failed =
             failed.into_iter().filter(|(action, error)| !is_already_applied(action, error));
         let failed: Vec<Failure> =
@@ -260,8 +277,12 @@ impl OpenNamespace {
 
     /// Applies link changes in one namespace. Sysctls come first, because they depend only on the link and
     /// must be set before it is up.
-    fn change<'a>(&mut self, run: &'a [Action]) -> Vec<(&'a Action, io::Error)> {
-        let mut failed = self.write_sysctls(run);
+    fn change<'a>(
+        &mut self,
+        run: &'a [Action],
+        writer: &mut settings::Writer,
+    ) -> Vec<(&'a Action, io::Error)> {
+        let mut failed = self.write_sysctls(run, writer);
         let (mut requests, mut requested) = (Vec::new(), Vec::new());
         for action in run {
             match self.request(action) {
@@ -325,7 +346,11 @@ impl OpenNamespace {
         Ok(write::change(index, change, bridge))
     }
 
-    fn write_sysctls<'a>(&self, run: &'a [Action]) -> Vec<(&'a Action, io::Error)> {
+    fn write_sysctls<'a>(
+        &self,
+        run: &'a [Action],
+        writer: &mut settings::Writer,
+    ) -> Vec<(&'a Action, io::Error)> {
         let settings = run.iter().filter_map(|action| match action {
             Action::Change { name, change, .. } => {
                 sysctl(change).map(|(setting, value)| (action, name, setting, value))
@@ -337,7 +362,6 @@ impl OpenNamespace {
             return Vec::new();
         }
         let done = inside(&self.file, || {
-            let mut writer = settings::Writer::default();
             settings
                 .iter()
                 .filter_map(|(action, name, setting, value)| {

@@ -231,7 +231,7 @@ fn probe_features(netns: File) -> io::Result<Vec<MissingFeature>> {
     for (feature, name, kind) in kinds {
         let link = Box::new(Link::new(Mark::network(NetworkId([0; 16])), kind, 1500));
         let made = [Action::AddLink { at: Netns::Host, name, link }];
-        let failures = Session::new(&namespaces, &mut watches).act(&made);
+        let failures = Session::new(&namespaces, &mut watches, &mut BTreeMap::new()).act(&made);
         let unknown = |error: &io::Error| error.raw_os_error() == Some(Errno::EOPNOTSUPP as i32);
         if failures.iter().any(|failure| unknown(&failure.error)) {
             missing.push(feature);

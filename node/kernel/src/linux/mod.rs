@@ -139,6 +139,7 @@ pub struct Linux {
     filter: Option<SeenFirewall>,
     /// Notifications about packet filters and routing rules.
     watches: Watches,
+    writers: act::SysctlWriters,
 }
 
 impl Linux {
@@ -151,7 +152,7 @@ impl Linux {
         let host = File::open("/proc/self/ns/net")?;
         let watches = Watches::new(&host)?;
         let namespaces = Namespaces::persistent(host, folder, sandboxes)?;
-        Ok(Self { namespaces, filter: None, watches })
+        Ok(Self { namespaces, filter: None, watches, writers: BTreeMap::new() })
     }
 
     /// Notifies the waiters of `progress` at each step of a read or change, which shows that long work is advancing.
@@ -181,7 +182,12 @@ impl Linux {
     /// The folder can't be created.
     pub fn within(host: File, folder: PathBuf) -> io::Result<Self> {
         let watches = Watches::new(&host)?;
-        Ok(Self { namespaces: Namespaces::new(host, folder), filter: None, watches })
+        Ok(Self {
+            namespaces: Namespaces::new(host, folder),
+            filter: None,
+            watches,
+            writers: BTreeMap::new(),
+        })
     }
 }
 
@@ -379,7 +385,8 @@ impl Kernel for Linux {
         for (at, _) in watched_edits().filter(|(_, elements)| *elements > MAX_NOTIFIED_EDIT) {
             self.watches.mute(at);
         }
-        let failures = act::Session::new(&self.namespaces, &mut self.watches).act(actions);
+        let failures =
+            act::Session::new(&self.namespaces, &mut self.watches, &mut self.writers).act(actions);
         let of_host =
             |failed: &Failure| matches!(failed.action, Action::Filter { at: Netns::Host, .. });
         if failures.iter().any(of_host) {

@@ -169,8 +169,9 @@ pub(super) fn request(index: u32, setting: Setting, value: u32) -> Option<Reques
 
 /// Writes sysctls in the calling thread's namespace.
 ///
-/// Each directory of [`SYSCTL_DIR`] is opened only once, because the lookup scans the entries of all namespaces.
-#[derive(Default)]
+/// Each directory of [`SYSCTL_DIR`] stays open, because its lookup scans the entries of all newer namespaces. A writer
+/// must therefore be used in one namespace only.
+#[derive(Debug, Default)]
 pub(super) struct Writer {
     directories: BTreeMap<&'static str, File>,
 }
@@ -183,7 +184,12 @@ impl Writer {
         setting: Setting,
         value: u32,
     ) -> io::Result<()> {
-        match self.open(link, setting) {
+        // A directory is replaced if its kernel module is loaded again.
+        let opened = self.open(link, setting).or_else(|_| {
+            self.directories.clear();
+            self.open(link, setting)
+        });
+        match opened {
             Ok(mut file) => file.write_all(value.to_string().as_bytes()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             Err(error) => Err(error),

@@ -24,6 +24,8 @@ use crate::{
 
 /// The file name in the state directory.
 const FILE: &str = "endpoints.json";
+/// An upper bound on the bytes that the file has besides the values of its fields.
+const FIELD_NAMES_LEN: usize = 64;
 
 /// A released address that must not be reallocated yet, even after a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +77,24 @@ fn recovery(state_dir: &Path) -> Recovery {
     Recovery::Rebuild
 }
 
+/// A value and its JSON, which is generated again only if the value changes.
+#[derive(Debug, Default)]
+struct Serialised<T>(Option<(T, String)>);
+
+impl<T> Serialised<T> {
+    fn json<V>(&mut self, value: &V) -> Result<&str, serde_json::Error>
+    where
+        V: ToOwned<Owned = T> + Serialize + ?Sized,
+        T: PartialEq<V>,
+    {
+        let entry = match self.0.take().filter(|(known, _)| known == value) {
+            Some(known) => known,
+            None => (value.to_owned(), serde_json::to_string(value)?),
+        };
+        Ok(&self.0.insert(entry).1)
+    }
+}
+
 /// The endpoints file, with a cache of each endpoint's JSON.
 #[derive(Debug)]
 pub(crate) struct Store {
@@ -84,6 +104,8 @@ pub(crate) struct Store {
     /// The endpoints as of the last save. `json_cache` holds their serialised form.
     saved: Locals,
     json_cache: CowMap<EndpointId, String>,
+    saved_quarantine: Serialised<Vec<QuarantinedAddress>>,
+    saved_history: Serialised<History>,
     pub(crate) history: watch::Sender<History>,
 }
 
@@ -94,6 +116,8 @@ impl Store {
             quarantine,
             saved: Locals::new(),
             json_cache: CowMap::new(),
+            saved_quarantine: Serialised::default(),
+            saved_history: Serialised::default(),
             history: watch::Sender::default(),
         }
     }
@@ -131,16 +155,19 @@ impl Store {
                     None => drop(json_cache.remove(id)),
                 }
             }
-            json.reserve(json_cache.values().map(|text| text.len() + 1).sum());
+            let resting = self.saved_quarantine.json(resting)?;
+            let history = self.saved_history.json(&*self.history.borrow())?;
+            let length: usize = json_cache.values().map(|text| text.len() + 1).sum();
+            json.reserve(length + resting.len() + history.len() + FIELD_NAMES_LEN);
             json.push_str(r#""endpoints":["#);
             for (nth, text) in json_cache.values().enumerate() {
                 json.push_str(if nth == 0 { "" } else { "," });
                 json.push_str(text);
             }
             json.push_str(r#"],"resting":"#);
-            json.push_str(&serde_json::to_string(resting)?);
+            json.push_str(resting);
             json.push_str(r#","history":"#);
-            json.push_str(&serde_json::to_string(&*self.history.borrow())?);
+            json.push_str(history);
             Ok(())
         })?;
         (self.saved, self.json_cache) = (endpoints.clone(), json_cache);
