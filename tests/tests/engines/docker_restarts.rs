@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::PermissionsExt};
 use anyhow::{Context, Result, ensure};
 use netdb_tests::{
     effort::few_or_many,
-    engines::{Engines, Machine},
+    engines::{Engines, IMAGE, Machine},
     node::Node,
     wait::until,
 };
@@ -206,4 +206,43 @@ async fn a_damaged_plugin_state_is_reported_and_detaches_no_container() {
     machine.shell("mv /run/hidden.sock /run/docker.sock").await.unwrap();
     wait_finding(node, "docker.json").await;
     wait_endpoints(node, &["kept"]).await;
+}
+
+#[tokio::test]
+async fn neighbours_learn_the_new_mac_address_of_a_restarted_container() {
+    let test = "neighbours_learn_the_new_mac_address_of_a_restarted_container";
+    let Some(engines) = Engines::start(test, 1).await.unwrap() else { return };
+    let machine = &engines.machines[0];
+    machine
+        .docker(&[&CREATE[..], &["netnode", "--subnet", "10.77.0.0/24", "web"]].concat())
+        .await
+        .unwrap();
+    machine.container("client", &["--network", "web"], &[]).await.unwrap();
+    machine.container("server", &["--network", "web", "--ip", "10.77.0.9"], &[]).await.unwrap();
+    wait_ping(machine, "client", "10.77.0.9").await;
+    machine.docker(&["restart", "-t", "0", "server"]).await.unwrap();
+    let format = "{{.NetworkSettings.Networks.web.MacAddress}}";
+    let mac = machine.docker(&["inspect", "--format", format, "server"]).await.unwrap();
+    // The client sends nothing, so only an announcement can change its entry.
+    until("the client has the new MAC address", async || {
+        let neighbours = machine.docker(&["exec", "client", "ip", "neigh"]).await?;
+        ensure!(neighbours.contains(mac.trim()), "{neighbours}");
+        Ok(())
+    })
+    .await
+    .unwrap();
+}
+
+#[tokio::test]
+async fn a_container_in_the_hosts_pid_namespace_outlives_its_sidecar() {
+    let test = "a_container_in_the_hosts_pid_namespace_outlives_its_sidecar";
+    let Some(engines) = Engines::start(test, 1).await.unwrap() else { return };
+    let machine = &engines.machines[0];
+    machine.docker(&[&CREATE[..], &["null", "web"]].concat()).await.unwrap();
+    machine.container("agent", &["--network", "web", "--pid", "host"], &[]).await.unwrap();
+    // netnode looks for the container's process once a second.
+    let sidecar = ["run", "--rm", "--network", "container:agent", IMAGE, "sleep", "2"];
+    machine.docker(&sidecar).await.unwrap();
+    machine.container("client", &["--network", "web"], &[]).await.unwrap();
+    wait_ping(machine, "client", "agent").await;
 }

@@ -148,7 +148,10 @@ impl Sandboxes {
             }
             let found = match known {
                 Some(process) if process.is_in(namespace) => return true,
-                Some(process) => processes.find_in(namespace, process.is_contained),
+                // The process may have been the sidecar of a Docker container that shares the host's PID namespace.
+                Some(process) => {
+                    processes.find_in(namespace, process.is_contained && !is_dockers_mount(path))
+                }
                 None if !is_dockers_mount(path) => return true,
                 None => match processes.find_in(namespace, true) {
                     // During startup, Docker's helper processes enter and leave the namespace.

@@ -50,7 +50,10 @@ pub(super) fn plan(kept: &[LinkStates<'_>], changes: &[Action]) -> Vec<Action> {
         let Action::Change { at, name, change } = action else { continue };
         if matches!(
             change,
-            LinkChange::Mac(_) | LinkChange::AddAddress(_) | LinkChange::PutNeighbour(..)
+            LinkChange::Mac(_)
+                | LinkChange::AddAddress(_)
+                | LinkChange::PutNeighbour(..)
+                | LinkChange::Setting(..)
         ) {
             by_link.entry((at, name)).or_default().push(change);
         }
@@ -113,10 +116,15 @@ pub(super) fn plan(kept: &[LinkStates<'_>], changes: &[Action]) -> Vec<Action> {
     actions
 }
 
-/// The link's own addresses that are new, or all of them if its MAC address is new.
+/// The link's own addresses that are new, or all of them if its MAC address is new or a container runtime has just moved
+/// it. The runtime sets the addresses itself, but the move resets the link's settings.
 fn new_addresses(link: &Link, changes: &[&LinkChange]) -> Vec<Neighbour> {
     let Some(mac) = link.mac else { return Vec::new() };
-    let all = changes.iter().any(|change| matches!(change, LinkChange::Mac(_)));
+    let all = changes.iter().any(|change| match change {
+        LinkChange::Mac(_) => true,
+        LinkChange::Setting(..) => link.handed_over,
+        _ => false,
+    });
     let is_new = |net: &&IpNet| {
         all || changes
             .iter()
