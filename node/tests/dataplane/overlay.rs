@@ -154,7 +154,8 @@ fn damage_by_other_programs_is_repaired() {
         settle(&mut lab, &[&net]);
         all_reach_all(&net);
     }
-    // The namespace is unmounted, and everything in it is gone.
+    // The namespace is unmounted while the sockets that watch its packet filter keep it alive.
+    lab.hosts[0].kernel.firewall(&place).unwrap();
     let namespace = lab.network_namespace(0, net.id);
     umount2(&namespace, MntFlags::MNT_DETACH).unwrap();
     fs::remove_file(&namespace).unwrap();

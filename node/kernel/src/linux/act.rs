@@ -118,7 +118,8 @@ impl<'a> Session<'a> {
     fn try_apply(&mut self, action: &Action) -> io::Result<()> {
         match action {
             Action::AddNamespace(network) => {
-                self.writers.remove(&Netns::Network(*network));
+                // Another program may have unmounted an earlier namespace, which holds the VNI while it is open.
+                self.release(&Netns::Network(*network));
                 self.namespaces.add(*network)
             }
             Action::RemoveNamespace(network) => {
@@ -129,9 +130,7 @@ impl<'a> Session<'a> {
                     // Not every network has a VXLAN device.
                     let _ = self.remove_link(&place, &name);
                 }
-                self.entered.remove(&place);
-                self.writers.remove(&place);
-                self.watches.close(&place);
+                self.release(&place);
                 self.namespaces.remove(*network)
             }
             Action::AddLink { at, name, link } => self.add(at, name, link),
@@ -165,6 +164,13 @@ impl<'a> Session<'a> {
                 })
             }
         }
+    }
+
+    /// Closes all files and sockets that are open in a namespace.
+    fn release(&mut self, at: &Netns) {
+        self.entered.remove(at);
+        self.writers.remove(at);
+        self.watches.close(at);
     }
 
     /// Uses the netfilter socket that stays open in a sandbox, if there is one: closing any such socket after an edit
