@@ -204,7 +204,7 @@ async fn record_sandbox_exit(control: &Control, network: NetworkId, name: &str) 
     if !is_provisional(Kind::Endpoint, name) {
         let on = networks.catalog().get(network).map(|it| it.record.name.to_string());
         let subject = (Kind::Endpoint, name, on.as_deref());
-        let what = "detached because its network namespace was removed";
+        let what = "detached because its container has exited";
         journal.record_without_logging(db, subject, Action::Detached, what, None).await;
     }
 }
