@@ -35,6 +35,25 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long `Join` waits for the labels. Docker abandons the request after 30 s.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// What Docker's API says about a joining endpoint.
+pub(crate) struct Joining {
+    pub(crate) container: Option<ContainerSummary>,
+    /// Whether the API answers at all.
+    is_serving: bool,
+}
+
+impl Joining {
+    pub(crate) async fn look_up(env: &Env, join: &Join) -> Self {
+        let is_serving = env.engine.is_serving(PING_TIMEOUT).await;
+        let container = if is_serving {
+            timeout(LOOKUP_TIMEOUT, joining_container(env, join)).await.ok().flatten()
+        } else {
+            None
+        };
+        Self { container, is_serving }
+    }
+}
+
 /// Derives and applies the policies of containers.
 #[derive(Debug, Default)]
 pub(crate) struct Policies {
@@ -42,22 +61,16 @@ pub(crate) struct Policies {
 }
 
 impl Policies {
-    /// Sets the policy of a joining endpoint. Fails if its rules can't be enforced. Returns the container, if
-    /// Docker's API has identified it.
+    /// Sets the policy of a joining endpoint. Fails if its rules can't be enforced.
     pub(crate) async fn admit(
         &self,
         env: &Env,
         join: &Join,
         endpoint: &Endpoint,
-    ) -> Result<Option<ContainerSummary>> {
+        Joining { container, is_serving }: &Joining,
+    ) -> Result<()> {
         let key = endpoint_key(&join.endpoint_id);
-        let is_serving = env.engine.is_serving(PING_TIMEOUT).await;
-        let container = if is_serving {
-            timeout(LOOKUP_TIMEOUT, joining_container(env, join)).await.ok().flatten()
-        } else {
-            None
-        };
-        let policy = if let Some(container) = &container {
+        let policy = if let Some(container) = container {
             let ContainerSummary { id, labels, .. } = container;
             let mut policy = self.label_policy(env, id, labels).await.policy;
             check_other_networks(env, container, &policy).await?;
@@ -71,7 +84,7 @@ impl Policies {
             }
             policy
         } else if env.state.is_overlay(&join.network_id)
-            && (is_serving || may_have_rules(env, endpoint).await?)
+            && (*is_serving || may_have_rules(env, endpoint).await?)
         {
             let note = "all traffic is dropped until netnode can read the container's labels from Docker. If \
                         this persists, check the `docker_engine` setting";
@@ -88,7 +101,7 @@ impl Policies {
             };
             env.node.change_endpoint(&key, &change).await?;
         }
-        Ok(container)
+        Ok(())
     }
 
     /// Sets the policy of a running container's endpoint, which ends its pending state.

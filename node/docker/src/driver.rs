@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use crate::{
     Plugin,
+    access::Joining,
     containers::register_name_early,
     env::Env,
     error::{Result, ignore_not_found, is_not_found},
@@ -52,15 +53,17 @@ impl Plugin {
     pub(crate) async fn join(&self, request: Join) -> Result<Value> {
         let key = endpoint_key(&request.endpoint_id);
         let endpoint = self.env.node.endpoint(&key).await?;
-        let container = self.policies.admit(&self.env, &request, &endpoint).await?;
+        let joining = Joining::look_up(&self.env, &request).await;
+        let container = joining.container.as_ref();
         // An endpoint that joins again keeps its aliases. After a failure, the container's sync sets the name.
-        if let Some(container) = container.as_ref().filter(|_| endpoint.aliases.is_empty())
+        if let Some(container) = container.filter(|_| endpoint.aliases.is_empty())
             && let Err(error) = register_name_early(&self.env, &key, container).await
         {
             tracing::debug!(container = container.id, %error, "failed to register a container's name before it started");
         }
+        self.policies.admit(&self.env, &request, &endpoint, &joining).await?;
         let Join { network_id, sandbox_key, .. } = request;
-        gateway::prepare(&self.env, (&key, &endpoint), &sandbox_key, container.as_ref()).await?;
+        gateway::prepare(&self.env, (&key, &endpoint), &sandbox_key, container).await?;
         if self.env.state.set_followed(&network_id, false)? {
             self.env.networks_changed.notify_one();
         }
