@@ -1,6 +1,11 @@
 //! The keys by which the set of members refers to groups, and to lists of groups.
 
-use alloc::{collections::BTreeSet, format, sync::Arc, vec::Vec};
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    format,
+    sync::Arc,
+    vec::Vec,
+};
 
 use sha2::{Digest, Sha256};
 
@@ -17,6 +22,9 @@ pub struct GroupList {
     pub(super) key: Vec<u8>,
     groups: Arc<BTreeSet<Vec<u8>>>,
 }
+
+/// Lists by their keys.
+pub(super) type Lists<'a> = BTreeMap<&'a [u8], &'a GroupList>;
 
 impl GroupList {
     /// Creates a list. The order of the groups doesn't matter.

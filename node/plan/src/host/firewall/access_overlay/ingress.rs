@@ -15,7 +15,7 @@ use alloc::{collections::BTreeSet, format, vec, vec::Vec};
 
 use super::{
     Clients, OverlayAccess, PortMode, add_element,
-    groups::{GroupList, encode_group},
+    groups::{Lists, encode_group},
     ports::{match_ip, pass_discovery},
 };
 use crate::{
@@ -43,11 +43,7 @@ const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 const TCP_SYN: u8 = 2;
 
 /// `lists` are those of all restricted endpoints, of which `access` may have only some.
-pub(super) fn render_endpoints(
-    access: &OverlayAccess,
-    lists: &BTreeSet<&GroupList>,
-    table: &mut Table,
-) {
+pub(super) fn render_endpoints(access: &OverlayAccess, lists: &Lists<'_>, table: &mut Table) {
     for of in Family::BOTH {
         let at = address_field(of);
         table.sets.extend([
@@ -127,8 +123,8 @@ pub(super) fn keep_unlisted_members(access: &OverlayAccess, there: &Table, wante
 }
 
 /// Adds an address to a group, and to the lists that have this group.
-fn add_member(members: &mut Set, at: &[u8], group: &[u8], lists: &BTreeSet<&GroupList>) {
-    let lists = lists.iter().filter(|list| list.contains(group)).map(|list| &list.key[..]);
+fn add_member(members: &mut Set, at: &[u8], group: &[u8], lists: &Lists<'_>) {
+    let lists = lists.iter().filter(|(_, list)| list.contains(group)).map(|(key, _)| *key);
     members.elements.extend(lists.chain([group]).map(|key| ([at, key].concat(), Vec::new())));
 }
 

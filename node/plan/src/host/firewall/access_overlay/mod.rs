@@ -20,7 +20,7 @@ use core::net::IpAddr;
 use ipnet::IpNet;
 
 pub use self::groups::GroupList;
-use self::groups::encode_group;
+use self::groups::{Lists, encode_group};
 use super::{
     Edit, Edits, Layer, SeenFirewall, Table, Tables,
     diff::{in_place_edits, layer_edits},
@@ -130,7 +130,8 @@ impl OverlayAccess {
         }
         let (old_lists, lists) = (before.lists(), self.lists());
         // The members of a new or removed list gain or lose an element, even if their groups are the same.
-        for list in lists.symmetric_difference(&old_lists) {
+        let is_changed = |key: &[u8]| lists.contains_key(key) != old_lists.contains_key(key);
+        for (_, list) in lists.iter().chain(&old_lists).filter(|(key, _)| is_changed(key)) {
             for (part, all) in [(&mut old, before), (&mut new, self)] {
                 let is_in = |of: &Identity| of.0.iter().any(|it| list.contains(&encode_group(it)));
                 part.members.insert_all(&all.members.filtered(|_, identity| is_in(identity)));
@@ -185,7 +186,7 @@ impl OverlayAccess {
     }
 
     /// Renders the set elements and chains that belong to individual endpoints.
-    fn endpoint_tables(&self, lists: &BTreeSet<&GroupList>) -> Tables {
+    fn endpoint_tables(&self, lists: &Lists<'_>) -> Tables {
         let mut tables = Tables::new();
         ports::render_endpoints(self.ports.values(), tables.entry(Layer::Bridges).or_default());
         if let Some(layer) = self.stateful_layer() {
@@ -195,13 +196,13 @@ impl OverlayAccess {
     }
 
     /// The lists of several groups that any endpoint's rules have.
-    fn lists(&self) -> BTreeSet<&GroupList> {
+    fn lists(&self) -> Lists<'_> {
         let rules = self.ports.values().filter_map(|port| match &port.mode {
             PortMode::Restricted(rules) => Some(rules),
             _ => None,
         });
         let lists = rules.flatten().filter_map(|rule| match &rule.peer {
-            Clients::Groups(list) if list.is_union() => Some(list),
+            Clients::Groups(list) if list.is_union() => Some((&list.key[..], list)),
             _ => None,
         });
         lists.collect_small()
