@@ -150,8 +150,10 @@ fn build_for(shell: &Shell, arch: Arch, dev: bool) -> Result<Binaries> {
     if !dev {
         let remap = |from: &Path, to| format!("'--remap-path-prefix={}={to}'", from.display());
         let remaps = [remap(&cargo_home()?, "/cargo"), remap(root(), "/netdb")].join(", ");
+        let script = root().join("xtask/src/dist/sections.ld");
+        let flags = format!("{remaps}, '-Clink-arg=-Wl,-T,{}'", script.display());
         // In addition to the flags in the tree's configuration, which $RUSTFLAGS would replace.
-        build.args(["--config", &format!("build.rustflags = [{remaps}]")]);
+        build.args(["--config", &format!("build.rustflags = [{flags}]")]);
     }
     let mut output = target_dir();
     if arch != Arch::NATIVE {
