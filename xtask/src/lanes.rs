@@ -10,6 +10,7 @@ mod library;
 mod newest;
 mod nextest;
 pub(crate) mod package;
+mod record;
 mod simulator;
 mod suites;
 pub(crate) mod upgrade;
@@ -21,11 +22,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use clap::Args;
 use netdb_tests::skips::LEFT_TO_VM;
 
-use crate::{api, fuzz, shell::Shell, soak};
+use self::record::Record;
+use crate::{
+    api, fuzz,
+    shell::{Shell, root, target_dir},
+    soak,
+};
 
 /// Every lane, in the order in which they run.
 const ALL: &[Lane] = &[
@@ -64,7 +70,8 @@ const MAX_NAMED: usize = 5;
 /// The factor for a lane's time limit in a long run.
 const LONG_FACTOR: u32 = 8;
 
-/// Results of a lane that did not pass.
+/// The results of a lane.
+const PASSED: &str = "passed";
 const FAILED: &str = "FAILED";
 const SKIPPED: &str = "SKIPPED";
 
@@ -76,6 +83,9 @@ pub(crate) struct Options {
     /// Run every lane, with more cases, seeds and nodes: the run before a release
     #[arg(long)]
     long: bool,
+    /// With --long: skip the lanes that have already passed on this commit
+    #[arg(long, requires = "long")]
+    resume: bool,
     /// List the lanes without running them
     #[arg(long)]
     list: bool,
@@ -129,8 +139,22 @@ pub(crate) fn run(size: Size, options: &Options) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let mut rows = Vec::new();
+    let mut record = Record::open(root(), &target_dir()).filter(|_| options.long);
+    ensure!(
+        record.is_some() || !options.resume,
+        "--resume needs a git commit without uncommitted changes; commit or stash them"
+    );
     for lane in chosen(ALL, size, options)? {
+        let earlier = record.as_ref().filter(|_| options.resume).and_then(|it| it.get(lane.name));
+        if let Some((took, mut notes)) = earlier {
+            notes.insert(0, "in an earlier run on this commit".to_owned());
+            rows.push(Row { lane: lane.name, result: PASSED, took, notes });
+            continue;
+        }
         let row = one(lane, options.long);
+        if let Some(record) = &mut record {
+            record.put(lane.name, (row.result == PASSED).then(|| (row.took, row.notes.clone())))?;
+        }
         // Every other lane would only repeat the compiler's errors.
         let is_hopeless = lane.name == suites::BUILD.name && row.result == FAILED;
         rows.push(row);
@@ -180,7 +204,7 @@ fn one(lane: &Lane, long: bool) -> Row {
     let took = started.elapsed();
     let mut notes = notes(&shell.skips());
     let result = match verdict {
-        Ok(Verdict::Passed) => "passed",
+        Ok(Verdict::Passed) => PASSED,
         Ok(Verdict::Skipped(why)) => {
             notes.push(why);
             SKIPPED
@@ -227,7 +251,7 @@ fn table(rows: &[Row]) {
     let count = |result| rows.iter().filter(|row| row.result == result).count();
     println!(
         "\nlanes: {} passed, {} failed, {} skipped, in {:.1} minutes",
-        count("passed"),
+        count(PASSED),
         count(FAILED),
         count(SKIPPED),
         rows.iter().map(|row| row.took).sum::<Duration>().as_secs_f64() / 60.0
@@ -254,7 +278,7 @@ mod tests {
 
     fn names(size: Size, long: bool, only: &[&str]) -> Result<Vec<&'static str>> {
         let only: Vec<String> = only.iter().map(|name| (*name).to_owned()).collect();
-        let options = Options { only, long, list: false };
+        let options = Options { only, long, resume: false, list: false };
         Ok(chosen(LANES, size, &options)?.into_iter().map(|lane| lane.name).collect())
     }
 

@@ -70,30 +70,28 @@ pub(super) const DAEMON: Lane = Lane {
 pub(super) const SAMPLE: Lane = Lane {
     name: "sample",
     size: Size::Quick,
-    about: "a sample of the lane dataplane; needs root",
+    about: "the basic tests of the data plane; needs root",
     limit: LIMIT,
     run: |shell| {
         if let Err(why) = tools::namespaces(shell) {
             return Ok(Verdict::Skipped(format!("{why:#}")));
         }
-        nextest::run(shell, &format!("binary(dataplane) & test(/^({})/)", SAMPLE_TESTS.join("|")))
+        nextest::run(shell, &format!("binary(dataplane) & {}", sample()))
     },
 };
 
 pub(super) const DATAPLANE: Lane = Lane {
     name: "dataplane",
     size: Size::Ci,
-    about: "networks, names, services and the dashboard on this machine's kernel; needs root",
+    about: "the other tests of networks, names, services and the dashboard on this machine's kernel; needs root",
     limit: LIMIT,
     run: |shell| {
         if let Err(why) = tools::namespaces(shell) {
             return Ok(Verdict::Skipped(format!("{why:#}")));
         }
         tools::clients(shell);
-        nextest::run(
-            shell,
-            "binary(dataplane) - test(/^wireguard::(devices|direct|exposure|recovery|relayed)::/)",
-        )
+        let left_to_vm = "test(/^wireguard::(devices|direct|exposure|recovery|relayed)::/)";
+        nextest::run(shell, &format!("binary(dataplane) - {left_to_vm} - {}", sample()))
     },
 };
 
@@ -134,6 +132,10 @@ pub(super) const KUBERNETES: Lane = Lane {
 
 /// The time limit of a lane, which may have to build first.
 const LIMIT: Duration = Duration::from_mins(30);
+
+fn sample() -> String {
+    format!("test(/^({})/)", SAMPLE_TESTS.join("|"))
+}
 
 /// Runs the engine tests. The whole lane is skipped if an engine is missing. Individual tests are skipped
 /// only if their newer engine can't be downloaded.
