@@ -17,6 +17,7 @@ pub(crate) enum Unit {
     /// Bytes, shown in MiB.
     BinaryBytes,
     BytesPerSecond,
+    PerSecond,
     /// Millionths of one core.
     Millionths,
 }
@@ -37,6 +38,7 @@ impl Unit {
             Self::Bytes => format!("{:.1} MB", value / 1e6),
             Self::BinaryBytes => format!("{:.1} MiB", value / 1_048_576.0),
             Self::BytesPerSecond => format!("{value:.0} B/s"),
+            Self::PerSecond => format!("{value:.0}/s"),
             Self::Millionths => format!("{:.2} %", value / 1e4),
         }
     }

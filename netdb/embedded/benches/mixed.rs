@@ -1,7 +1,7 @@
 //! Single writes during a bulk load: three nodes write 20,000 rows each as fast as they can, and one of them
 //! a single row every 5 ms as well. All nodes run in this process, on the loopback.
 //!
-//! Prints one line for each round: `cargo bench --package netdb-embedded --bench mixed -- NODES`.
+//! Prints one line for each round, and one for all rounds: `cargo bench --package netdb-embedded --bench mixed -- NODES`.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a figure of what failed is none")]
 
@@ -34,17 +34,42 @@ async fn main() {
             NetDb::open_or_join(config(nth), &token, &[nodes[0].local_addr()]).await.unwrap(),
         );
     }
+    let mut rounds = Vec::new();
     for round in 0..ROUNDS {
         let mut networks = Vec::new();
         for node in &nodes {
             networks.push(node.ensure_attached(&format!("round-{round}")).await.unwrap());
         }
         sleep(Duration::from_secs(2)).await;
-        measure(&nodes, &networks, &format!("round-{round}")).await;
+        let measured = measure(&nodes, &networks, &format!("round-{round}")).await;
+        report(&format!("round {round}"), std::slice::from_ref(&measured));
+        rounds.push(measured);
     }
+    // One round has fewer than 100 single rows, which are too few for a 99th percentile.
+    report("single rows", &rounds);
 }
 
-async fn measure(nodes: &[NetDb], networks: &[Network], name: &str) {
+struct Round {
+    singles: Vec<Duration>,
+    all_rows: Duration,
+    frames_lost: u64,
+}
+
+fn report(label: &str, rounds: &[Round]) {
+    let percentile = |mut times: Vec<Duration>, percent: usize| {
+        times.sort_unstable();
+        times[(times.len() - 1) * percent / 100].as_secs_f64()
+    };
+    let singles: Vec<_> = rounds.iter().flat_map(|round| round.singles.clone()).collect();
+    let [p50, p99] = [50, 99].map(|percent| percentile(singles.clone(), percent) * 1e3);
+    let all = percentile(rounds.iter().map(|round| round.all_rows).collect(), 50);
+    let (count, lost) = (singles.len(), rounds.iter().map(|round| round.frames_lost).sum::<u64>());
+    println!(
+        "{label}: p50 {p50:.1} ms, p99 {p99:.1} ms of {count} rows; all rows everywhere after {all:.2} s; {lost} frames lost"
+    );
+}
+
+async fn measure(nodes: &[NetDb], networks: &[Network], name: &str) -> Round {
     let table = |node: usize, name| networks[node].table(name, Lifetime::Owner).unwrap();
     let (lost, began) = (frames_lost(nodes).await, Instant::now());
     let mut writers: JoinSet<()> =
@@ -67,13 +92,11 @@ async fn measure(nodes: &[NetDb], networks: &[Network], name: &str) {
         sleep(BETWEEN).await;
         while writers.try_join_next().is_some() {}
     }
-    times.sort_unstable();
-    let at = |percent: usize| times[(times.len() - 1) * percent / 100].as_secs_f64() * 1e3;
-    let (all, lost) = (began.elapsed().as_secs_f64(), frames_lost(nodes).await - lost);
-    let (count, p50, p99) = (times.len(), at(50), at(99));
-    println!(
-        "single rows: p50 {p50:.1} ms, p99 {p99:.1} ms of {count} rows; all rows everywhere after {all:.2} s; {lost} frames lost"
-    );
+    Round {
+        singles: times,
+        all_rows: began.elapsed(),
+        frames_lost: frames_lost(nodes).await - lost,
+    }
 }
 
 async fn write_bulk(table: Table) {

@@ -3,6 +3,7 @@
 //!
 //! This program runs itself again in namespaces of its own, so it does not change the machine.
 
+pub(super) mod connections;
 mod crowd;
 mod delays;
 mod swarm;
@@ -145,9 +146,13 @@ impl Testbed {
             Some(swarm) => Some(swarm.layers().await?),
             None => None,
         };
+        let routed = Layers::routed(&mut self.hosts)?;
         eprintln!("round trips and TCP streams, beside those of the plain underlay");
         let time = Duration::from_secs(options.seconds);
-        lines.extend(wire::measure(&self.layers()?, theirs.as_ref(), time)?);
+        lines.extend(wire::measure(&self.layers()?, &routed, theirs.as_ref(), time)?);
+        eprintln!("new connections to a service");
+        let outside = self.hosts.add()?.namespace;
+        lines.extend(connections::measure(self, &outside).await?);
         Ok(lines)
     }
 

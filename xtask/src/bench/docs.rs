@@ -31,7 +31,7 @@ const PAGES: [&str; 3] =
 /// A name, a command in which `DIR` is the directory of the shipped programs, and the parser of its output.
 type Benchmark = (&'static str, &'static str, fn(&str) -> Result<Figures>);
 
-const BENCHMARKS: [Benchmark; 12] = [
+const BENCHMARKS: [Benchmark; 13] = [
     (
         "cluster",
         "xtask bench cluster --json --loss 0 --only-real --only idle,create,burst --programs DIR",
@@ -46,6 +46,7 @@ const BENCHMARKS: [Benchmark; 12] = [
     ("engines", "xtask bench engines --json --programs DIR", results::lines),
     ("discovery", "xtask bench discovery --json --programs DIR", results::lines),
     ("services", "xtask bench services --json --programs DIR", results::lines),
+    ("policies", "xtask bench policies --json --programs DIR", results::lines),
     ("dns", "xtask bench dns --json --programs DIR", results::dns),
     ("dashboard", "tests/dashboard-bench DIR", results::text),
     ("wireguard", "tests/vm/run -t 600 -- tests/vm/wireguard-bench DIR", results::text),

@@ -3,6 +3,8 @@
 //! Clients run on the first host. The second host has the servers with rules, and the third host those
 //! without. Samples alternate between the two networks, so that noise affects both alike.
 
+mod egress;
+
 use std::{
     net::{SocketAddr, TcpListener, TcpStream, UdpSocket},
     path::{Path, PathBuf},
@@ -21,11 +23,10 @@ use netnode_api::{
     endpoints::AttachEndpoint,
     policies::{EndpointPolicy, Learn},
 };
-use rustix::net::sockopt::set_socket_linger;
 use tokio::{runtime::Runtime, time::sleep};
 
 use super::{
-    dataplane::Testbed,
+    dataplane::{Testbed, connections},
     lines::{self, Line, Unit},
     netns,
     programs::Programs,
@@ -38,14 +39,13 @@ pub(super) const ABOUT: &str =
 /// The time limit, excluding the build.
 const LIMIT: Duration = Duration::from_mins(10);
 /// The targets: the relative cost of a connection, and the additional CPU time of an update.
-const CONNECTION_TARGET_RATIO: f64 = 1.3;
+const CONNECTION_TARGET_RATIO: f64 = 1.1;
 const UPDATE_TARGET_US: f64 = 500.0;
 /// The number of rules of each server.
 const SERVER_RULES: usize = 50;
 /// The size of each network, and how many of its containers are servers. One host has all 1,000 rules.
 const CONTAINERS: usize = 200;
 const SERVERS: usize = 20;
-const CONNECTIONS_PER_SAMPLE: u32 = 100;
 /// The time that a host gets to receive and apply one change.
 const UPDATE_TIME: Duration = Duration::from_millis(50);
 /// How long the CPU time of the records is measured. The daemon's periodic comparison runs twice in that time.
@@ -82,9 +82,13 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
 }
 
 async fn apart(options: &Options) -> Result<ExitCode> {
-    let testbed = Testbed::make(&options.programs).await?;
-    let measured = measure(&testbed, options.rounds).await;
-    let lines = measured.inspect_err(|_| eprintln!("{}", testbed.cluster.tails()))?;
+    let mut testbed = Testbed::make(&options.programs).await?;
+    let outside = testbed.hosts.add()?;
+    let measured = async {
+        let egress = egress::measure(&testbed, &outside, options.rounds).await?;
+        anyhow::Ok([measure(&testbed, options.rounds).await?, egress].concat())
+    };
+    let lines = measured.await.inspect_err(|_| eprintln!("{}", testbed.cluster.tails()))?;
     println!("{}", if options.json { lines::json(&lines)? } else { lines::table(&lines) });
     Ok(ExitCode::SUCCESS)
 }
@@ -264,21 +268,10 @@ impl Network<'_> {
     }
 }
 
-/// The mean time to open and close a connection, in microseconds. The kernel processes the packets of both
-/// hosts within this thread's system calls, so on an idle machine this is their CPU time.
 fn time_connection(client: &Path, server: &TcpListener) -> Result<f64> {
-    inside(client, || {
-        let began = Instant::now();
-        (0..CONNECTIONS_PER_SAMPLE).try_for_each(|_| connect(server))?;
-        Ok(began.elapsed().as_secs_f64() * 1e6 / f64::from(CONNECTIONS_PER_SAMPLE))
-    })?
+    connections::time_connection(client, server.local_addr()?, server)
 }
 
-/// Opens a connection and resets it, which frees its port immediately.
 fn connect(server: &TcpListener) -> Result<()> {
-    let stream = TcpStream::connect_timeout(&server.local_addr()?, WAIT_TIMEOUT)?;
-    let _accepted = server.accept()?;
-    set_socket_linger(&stream, Some(Duration::ZERO))?;
-    drop(stream);
-    Ok(())
+    connections::connect(server.local_addr()?, server, WAIT_TIMEOUT)
 }

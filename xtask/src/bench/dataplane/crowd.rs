@@ -4,21 +4,26 @@
 //! All measurements use the first host. The "empty" host has one endpoint, which keeps the network set up.
 
 use std::{
+    net::{IpAddr, SocketAddr, TcpListener},
     ops::Range,
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
-use netdb_tests::{dns::Asker, endpoints::plug, wait::WAIT_TIMEOUT};
-use netnode_api::endpoints::{AttachEndpoint, EndpointState};
+use netdb_tests::{dns::Asker, namespaces::inside, wait::WAIT_TIMEOUT};
+use netnode_api::{
+    endpoints::{AttachEndpoint, EndpointState},
+    services::CreateService,
+};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::sleep;
 
 use super::{
     super::lines::{Line, Unit},
     NETWORK, Testbed,
+    connections::{TARGET_PORT, connect},
 };
 use crate::figures::percentile;
 use crate::process;
@@ -27,6 +32,7 @@ use crate::process;
 const BURST: usize = 100;
 /// The number of bursts that are timed.
 const BURSTS: usize = 3;
+const MAX_BACKEND_ROUNDS: u16 = 9;
 /// The pause that lets netnode and the kernel finish background work after a burst.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// The pause between two requests for the state of an endpoint that is not ready.
@@ -39,6 +45,7 @@ pub(super) async fn measure(testbed: &mut Testbed, count: usize, rounds: u16) ->
     let mut crowd = Crowd { testbed, sandboxes };
     eprintln!("endpoints come and go on an empty host");
     let empty = crowd.single_attaches(rounds).await?;
+    let backend_empty = crowd.backend_attaches(rounds).await?;
     let (attached_empty, detached_empty) = crowd.bursts(0..BURST).await?;
     eprintln!("{count} endpoints come to it");
     for nth in 0..count - BURST {
@@ -48,6 +55,7 @@ pub(super) async fn measure(testbed: &mut Testbed, count: usize, rounds: u16) ->
     crowd.attach(count - BURST..count).await?;
     let full = crowd.single_attaches(rounds).await?;
     let memory_full = crowd.resident().await?;
+    let backend_full = crowd.backend_attaches(rounds).await?;
     eprintln!("all of them go");
     let all = || (0..count).step_by(BURST).map(|first| first..count.min(first + BURST));
     for burst in all() {
@@ -67,6 +75,8 @@ pub(super) async fn measure(testbed: &mut Testbed, count: usize, rounds: u16) ->
         time("attach on a full host", &full),
         Line::new("attach, full / empty: medians", Unit::Share, &[median]).aim(1.5),
         Line::new("attach, full / empty: 99th percentiles", Unit::Share, &[tail]).aim(2.0),
+        time("backend attach → in use, empty host", &backend_empty),
+        time("backend attach → in use, full host", &backend_full),
         time("100 attached at once, empty host", &attached_empty).aim(500_000.0),
         time("100 detached at once, empty host", &detached_empty).aim(500_000.0),
         time("100 attached at once, full host", &attached_full).aim(1_000_000.0),
@@ -94,9 +104,50 @@ impl Crowd<'_> {
             let name = format!("single{round}");
             let sandbox = namespaces.make(&name)?;
             let began = Instant::now();
-            plug(node, NETWORK, &name, &sandbox).await?;
+            self.attach_ready(name.clone(), &sandbox, None).await?;
             samples.push(began.elapsed());
             node.client().detach_endpoint(NETWORK, &name).await?;
+            namespaces.remove(&sandbox)?;
+        }
+        Ok(samples)
+    }
+
+    /// Times from the attach of a service's only backend until the container that netnode updates last can connect to it.
+    /// Another service keeps its backend, as in a Compose project.
+    async fn backend_attaches(&self, rounds: u16) -> Result<Vec<Duration>> {
+        let (client, namespaces) = (self.testbed.node(0)?.client(), &self.testbed.hosts.namespaces);
+        let create = async |name: &str| {
+            let service =
+                CreateService { name: name.into(), network: NETWORK.into(), ..Default::default() };
+            let vip: IpAddr = client
+                .create_service(&service)
+                .await?
+                .vips
+                .first()
+                .context("it has no address")?
+                .parse()?;
+            anyhow::Ok((namespaces.make(name)?, SocketAddr::new(vip, TARGET_PORT)))
+        };
+        let ((other, _), (backend, vip)) = (create("other").await?, create("timed").await?);
+        self.attach_ready("other-1".into(), &other, Some("other")).await?;
+        let server = inside(&backend, || TcpListener::bind(("0.0.0.0", TARGET_PORT)))??;
+        // Sandboxes are updated in the order of their paths.
+        let last = &self.testbed.sandbox(0)?.0;
+        let mut samples = Vec::new();
+        for _ in 0..rounds.min(MAX_BACKEND_ROUNDS) {
+            sleep(SETTLE_TIME).await;
+            let began = Instant::now();
+            self.attach_ready("timed-1".into(), &backend, Some("timed")).await?;
+            while let Err(error) = inside(last, || connect(vip, &server, POLL_INTERVAL))? {
+                ensure!(began.elapsed() < WAIT_TIMEOUT, "the backend is not used: {error}");
+                sleep(Duration::from_millis(1)).await;
+            }
+            samples.push(began.elapsed());
+            client.detach_endpoint(NETWORK, "timed-1").await?;
+        }
+        client.detach_endpoint(NETWORK, "other-1").await?;
+        for (service, sandbox) in [("other", other), ("timed", backend)] {
+            client.remove_service(service).await?;
             namespaces.remove(&sandbox)?;
         }
         Ok(samples)
@@ -120,12 +171,22 @@ impl Crowd<'_> {
         Ok(began.elapsed())
     }
 
-    /// Attaches an endpoint and polls until it is ready: on a slow machine the request returns before that.
     async fn attach_one(&self, nth: usize) -> Result<()> {
+        let sandbox = self.sandboxes.get(nth).context("there is this sandbox")?;
+        self.attach_ready(name(nth), sandbox, None).await
+    }
+
+    /// Attaches an endpoint and polls until it is ready: on a slow machine the request returns before that.
+    async fn attach_ready(
+        &self,
+        name: String,
+        sandbox: &Path,
+        service: Option<&str>,
+    ) -> Result<()> {
         let client = self.testbed.node(0)?.client();
-        let netns = self.sandboxes.get(nth).context("there is this sandbox")?.display().to_string();
-        let (network, name) = (NETWORK.to_owned(), name(nth));
-        let wanted = AttachEndpoint { network, name, netns, ..AttachEndpoint::default() };
+        let (network, netns) = (NETWORK.to_owned(), sandbox.display().to_string());
+        let service = service.map(str::to_owned);
+        let wanted = AttachEndpoint { network, name, netns, service, ..AttachEndpoint::default() };
         let (mut endpoint, began) = (client.attach_endpoint(&wanted).await?, Instant::now());
         while endpoint.state != EndpointState::Ready {
             ensure!(began.elapsed() < WAIT_TIMEOUT, "{} is {:?}", wanted.name, endpoint.state);

@@ -10,7 +10,11 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow};
-use netdb_tests::{hosts::Host, namespaces::inside, ping::round_trips};
+use netdb_tests::{
+    hosts::{Host, Hosts},
+    namespaces::{by_hand, inside},
+    ping::round_trips,
+};
 
 use super::super::lines::{Line, Unit};
 
@@ -60,21 +64,69 @@ struct Medians {
     share: f64,
 }
 
-/// Measures our overlay, and alternately that of swarm if given. `time` is for all streams of one kind.
-pub(super) fn measure(ours: &Layers, swarm: Option<&Layers>, time: Duration) -> Result<Vec<Line>> {
-    let mut measured = Measured::default();
-    let mut beside = Measured::default();
-    let mut both = vec![(ours, &mut measured)];
-    both.extend(swarm.map(|theirs| (theirs, &mut beside)));
+/// Measures our overlay, routed veth pairs, and the overlay of swarm if given, in turns. `time` is for all streams of one
+/// kind.
+pub(super) fn measure(
+    ours: &Layers,
+    routed: &Layers,
+    swarm: Option<&Layers>,
+    time: Duration,
+) -> Result<Vec<Line>> {
+    let [mut measured, mut limit, mut beside] = <[Measured; 3]>::default();
+    let mut all = vec![(ours, &mut measured), (routed, &mut limit)];
+    all.extend(swarm.map(|theirs| (theirs, &mut beside)));
     for _ in 0..PAIRS {
-        for (layers, measured) in &mut both {
+        for (layers, measured) in &mut all {
             measured.pair(layers, time / PAIRS)?;
         }
     }
-    Ok(match swarm {
+    let mut lines = match swarm {
         Some(_) => measured.lines(&beside.medians(), "swarm, here and now"),
         None => measured.lines(&SWARM, "swarm, on such a machine"),
-    })
+    };
+    let Medians { plain_trip, trip, rate, share, .. } = limit.medians();
+    lines.extend([
+        Line::new(
+            "round trip, what routed veth pairs add",
+            Unit::Microseconds,
+            &[trip - plain_trip],
+        ),
+        Line::new("TCP through routed veth pairs", Unit::Gigabits, &[rate]),
+        Line::new("TCP, routed veth pairs over underlay", Unit::Share, &[share]),
+    ]);
+    Ok(lines)
+}
+
+impl Layers {
+    /// Adds two hosts that route between their containers without a tunnel, a bridge or a packet filter. No container
+    /// network that uses veth pairs can be faster.
+    pub(super) fn routed(hosts: &mut Hosts) -> Result<Self> {
+        let (first, second) = (hosts.add()?, hosts.add()?);
+        let container = |own: u8, host: &Host, (other, via): (u8, &Host)| -> Result<PathBuf> {
+            let sandbox = hosts.namespaces.make(&format!("routed{own}"))?;
+            for (namespace, command) in [
+                (
+                    &host.namespace,
+                    format!(
+                        "ip link add inner up type veth peer name eth0 netns {}",
+                        sandbox.display()
+                    ),
+                ),
+                (&host.namespace, format!("ip address add 10.99.{own}.1/24 dev inner")),
+                (&host.namespace, format!("ip route add 10.99.{other}.0/24 via {}", via.address)),
+                (&host.namespace, "sysctl -w net.ipv4.ip_forward=1".to_owned()),
+                (&sandbox, format!("ip address add 10.99.{own}.2/24 dev eth0")),
+                (&sandbox, "ip link set eth0 up".to_owned()),
+                (&sandbox, format!("ip route add default via 10.99.{own}.1")),
+            ] {
+                by_hand(namespace, &command)?;
+            }
+            Ok(sandbox)
+        };
+        let (from, to) = (container(1, &first, (2, &second))?, container(2, &second, (1, &first))?);
+        let through = NetPath { from, to, address: [10, 99, 2, 2].into() };
+        Ok(Self { plain: NetPath::between_hosts(&first, &second), through })
+    }
 }
 
 impl NetPath {
