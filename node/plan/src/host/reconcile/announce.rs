@@ -48,13 +48,7 @@ pub(super) fn plan(kept: &[LinkStates<'_>], changes: &[Action]) -> Vec<Action> {
     let mut by_link: BTreeMap<(&Netns, &LinkName), Vec<&LinkChange>> = BTreeMap::new();
     for action in changes {
         let Action::Change { at, name, change } = action else { continue };
-        if matches!(
-            change,
-            LinkChange::Mac(_)
-                | LinkChange::AddAddress(_)
-                | LinkChange::PutNeighbour(..)
-                | LinkChange::Setting(..)
-        ) {
+        if may_need_announcement(change) {
             by_link.entry((at, name)).or_default().push(change);
         }
     }
@@ -114,6 +108,11 @@ pub(super) fn plan(kept: &[LinkStates<'_>], changes: &[Action]) -> Vec<Action> {
         }
     }
     actions
+}
+
+fn may_need_announcement(change: &LinkChange) -> bool {
+    use LinkChange::{AddAddress, Mac, PutNeighbour, Setting};
+    matches!(change, Mac(_) | AddAddress(_) | PutNeighbour(..) | Setting(..))
 }
 
 /// The link's own addresses that are new, or all of them if its MAC address is new or a container runtime has just moved
