@@ -21,8 +21,8 @@ const MAX_COMPONENTS: usize = 64;
 pub struct ProcessRoot(File);
 
 impl ProcessRoot {
-    /// Opens the root of a process in the network namespace. With `is_contained`, the process must be in a
-    /// separate PID namespace.
+    /// Opens the root of a process in the network namespace. With `is_contained`, the process must belong to a
+    /// container.
     pub fn find(namespace: &Namespace, is_contained: bool) -> Option<Self> {
         let process = Processes::default().find_in(namespace, is_contained)?;
         File::open(format!("/proc/{}/root", process.pid)).ok().map(Self)

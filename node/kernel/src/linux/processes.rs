@@ -1,6 +1,6 @@
 //! Finds the processes in a network namespace, to determine whether its container is still running.
 
-use std::fs;
+use std::{fs, path::Path};
 
 use super::identity::{Namespace, NamespaceId};
 
@@ -11,15 +11,19 @@ const OWN_PID_NAMESPACE: &str = "/proc/self/ns/pid";
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Process {
     pub(super) pid: i32,
-    /// Whether the process is in a separate PID namespace. An administrator's `nsenter --net … tcpdump` is
-    /// not, and so doesn't keep the container alive.
+    /// Whether the process is in a separate PID namespace, or in a Docker container's root directory. An administrator's
+    /// `nsenter --net … tcpdump` is in neither, and so doesn't keep the container alive.
     pub(super) is_contained: bool,
 }
 
 impl Process {
     pub(super) fn new(pid: i32) -> Self {
-        let pids = [&format!("/proc/{pid}/ns/pid"), OWN_PID_NAMESPACE].map(NamespaceId::at);
-        Self { pid, is_contained: matches!(pids, [Ok(there), Ok(own)] if there != own) }
+        let differ = |paths: [&str; 2]| matches!(paths.map(NamespaceId::at), [Ok(there), Ok(own)] if there != own);
+        // With `--pid=host`, only its root directory identifies a Docker container.
+        let root = format!("/proc/{pid}/root");
+        let is_contained = differ([&format!("/proc/{pid}/ns/pid"), OWN_PID_NAMESPACE])
+            || (differ([&root, "/"]) && Path::new(&root).join(".dockerenv").exists());
+        Self { pid, is_contained }
     }
 
     /// Whether the process still runs in the namespace. Returns true on transient errors.
@@ -33,7 +37,7 @@ impl Process {
 pub(super) struct Processes(Vec<(NamespaceId, i32)>);
 
 impl Processes {
-    /// Finds a process in the network namespace. With `contained`, it must be in a separate PID namespace.
+    /// Finds a process in the network namespace. With `contained`, it must belong to a container.
     pub(super) fn find_in(&mut self, namespace: &Namespace, contained: bool) -> Option<Process> {
         let mut found = self.find_cached(namespace, contained);
         // Scan twice: the last process may have exited after forking a child whose PID the scan had already

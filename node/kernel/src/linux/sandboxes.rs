@@ -148,15 +148,12 @@ impl Sandboxes {
             }
             let found = match known {
                 Some(process) if process.is_in(namespace) => return true,
-                // The process may have been the sidecar of a Docker container that shares the host's PID namespace.
-                Some(process) => {
-                    processes.find_in(namespace, process.is_contained && !is_dockers_mount(path))
-                }
+                Some(process) => processes.find_in(namespace, process.is_contained),
                 None if !is_dockers_mount(path) => return true,
                 None => match processes.find_in(namespace, true) {
                     // During startup, Docker's helper processes enter and leave the namespace.
                     None if opened_at.elapsed() < STARTUP_GRACE => return true,
-                    // A container may share the host's PID namespace.
+                    // A container that shares the host's PID namespace may have removed `/.dockerenv`.
                     found => found.or_else(|| processes.find_in(namespace, false)),
                 },
             };
