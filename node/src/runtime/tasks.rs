@@ -26,16 +26,19 @@ use futures_util::{FutureExt, future::BoxFuture};
 use tokio::{
     sync::watch,
     task::{JoinError, JoinHandle, spawn_blocking},
-    time::{Instant, sleep},
+    time::{Instant, sleep, sleep_until},
 };
 
-use super::timers::Retry;
+use super::timers::{Retry, next_poll};
 
 /// The first delay before a restart. It lets the cancelled subtasks of the failed task end.
 const MIN_RESTART_DELAY: Duration = Duration::from_millis(200);
 const MAX_RESTART_DELAY: Duration = Duration::from_mins(1);
 /// How long a panic is reported, and how long a task must run to reset its backoff.
 const RECOVERY_TIME: Duration = Duration::from_mins(10);
+/// How long a task that has returned waits before it reports that. A panic in another task closes that task's channels
+/// before the panic is caught, and the user must see the panic instead of its consequence.
+const UNWIND_TIME: Duration = Duration::from_secs(2);
 
 /// Describes the first failure that the daemon can't survive.
 static FATAL: LazyLock<watch::Sender<Option<String>>> = LazyLock::new(watch::Sender::default);
@@ -44,7 +47,11 @@ static PANICS: Mutex<BTreeMap<&'static str, (Instant, String)>> = Mutex::new(BTr
 
 /// Spawns a task that must run for as long as the daemon does.
 pub(crate) fn essential(name: &'static str, task: impl Future + Send + 'static) {
-    exit_on_panic(name, task.map(move |_| exit(format!("{name} stopped unexpectedly"))));
+    exit_on_panic(name, async move {
+        task.await;
+        sleep(UNWIND_TIME).await;
+        exit(format!("{name} stopped unexpectedly"));
+    });
 }
 
 /// Spawns a task whose panic stops the daemon.
@@ -96,7 +103,7 @@ pub(crate) fn periodic<S: Send + 'static>(
         Box::pin(async move {
             sleep(period).await;
             while step(state).await.is_some() {
-                sleep(period).await;
+                sleep_until(next_poll(period)).await;
             }
         })
     });

@@ -1,14 +1,39 @@
 //! The timers for retries, and for periodic work in a task that also handles events.
 
-use std::time::Duration;
+use std::{sync::LazyLock, time::Duration};
 
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval, interval_at, sleep};
 
 /// Ticks at once and then every `period`. Slow work delays the next tick instead of causing a burst.
 pub(crate) fn ticks(period: Duration) -> Interval {
     let mut ticks = interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks
+}
+
+/// Like [`ticks`], but on the whole seconds of [`next_poll`]. The second tick can be up to a second early.
+pub(crate) fn polls(period: Duration) -> Interval {
+    let mut ticks = interval_at(whole_second(Instant::now()), period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    ticks
+}
+
+/// The time at which a task that polls every `period` runs again, give or take half a second.
+///
+/// Waking up costs an idle daemon more CPU time than its work, so all such tasks wake up on the same whole seconds.
+pub(crate) fn next_poll(period: Duration) -> Instant {
+    let due = Instant::now() + period;
+    if period < Duration::from_secs(1) {
+        due
+    } else {
+        whole_second(due + Duration::from_millis(500))
+    }
+}
+
+/// Rounds a time down to a whole number of seconds since the first call.
+fn whole_second(time: Instant) -> Instant {
+    static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
+    time - Duration::from_nanos(time.saturating_duration_since(*EPOCH).subsec_nanos().into())
 }
 
 /// Paces the attempts of `while retry.next().await { .. }`.
@@ -56,6 +81,21 @@ impl Retry {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn tasks_that_start_at_different_times_poll_together() {
+        let second = Duration::from_secs(1);
+        sleep(second * 60).await;
+        let mut ticks = polls(second);
+        let first = ticks.tick().await;
+        for _ in 0..10 {
+            sleep(Duration::from_millis(370)).await;
+            let due = next_poll(second * 2);
+            assert_eq!((due - first).subsec_nanos(), 0);
+            assert!((due - Instant::now()).abs_diff(second * 2) <= second / 2);
+        }
+        assert_eq!(next_poll(second / 10) - Instant::now(), second / 10);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn backoff_is_capped_and_the_last_attempt_follows_the_timeout() {

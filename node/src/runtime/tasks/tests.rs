@@ -32,8 +32,21 @@ async fn a_task_restarts_with_its_state_and_with_backoff() {
     assert!(!is_reported("the flaky task"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_essential_task_that_returns_stops_the_daemon() {
     essential("the short task", async {});
     assert_eq!(fatal_failure().await, "the short task stopped unexpectedly");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_panic_is_reported_instead_of_the_task_that_returns_because_of_it() {
+    let (sender, mut receiver) = mpsc::channel::<()>(1);
+    essential("the consumer", async move { receiver.recv().await });
+    essential("the producer", async move {
+        // On another thread, the consumer can return while the producer unwinds.
+        drop(sender);
+        sleep(Duration::from_millis(100)).await;
+        panic!("a bug");
+    });
+    assert_eq!(fatal_failure().await, "the producer failed with an internal error: a bug");
 }
