@@ -35,7 +35,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long `Join` waits for the labels. Docker abandons the request after 30 s.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What Docker's API says about a joining endpoint.
+/// The result of asking Docker's API about a joining endpoint.
 pub(crate) struct Joining {
     pub(crate) container: Option<ContainerSummary>,
     /// Whether the API answers at all.

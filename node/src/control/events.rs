@@ -131,7 +131,7 @@ pub(crate) async fn record_events(control: Arc<Control>, rejected_joins: &mut u6
         (control.endpoints.watch(), control.endpoints.sandboxes.watch_ended());
     let mut given_away = control.endpoints.addresses.watch_reassigned();
     let (mut members, mut faults) = (BTreeMap::new(), BTreeMap::new());
-    let mut joins = timers::ticks(JOIN_CHECK_INTERVAL);
+    let mut joins = timers::polls(JOIN_CHECK_INTERVAL);
     loop {
         tokio::select! {
             _ = joins.tick() => {

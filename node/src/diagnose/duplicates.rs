@@ -3,9 +3,12 @@
 use std::{net::SocketAddr, time::Duration};
 
 use netdb::{Events, EventsError, MemberInfo, NetDb, NodeEvent, NodeId, Stopped};
-use tokio::time::timeout;
+use tokio::time::timeout_at;
 
-use crate::cluster::tables::{cluster_table, text_by_node};
+use crate::{
+    cluster::tables::{cluster_table, text_by_node},
+    runtime::timers::next_poll,
+};
 
 /// The cluster-wide table that maps a node ID to the address of its duplicate.
 const TABLE: &str = "duplicates";
@@ -37,7 +40,7 @@ pub(crate) async fn watch(db: NetDb, period: Duration) {
             return;
         }
         // The event only wakes the loop, and the next iteration reads the current state.
-        let _ = timeout(period, wait_for_copy(&mut events)).await;
+        let _ = timeout_at(next_poll(period), wait_for_copy(&mut events)).await;
     }
 }
 

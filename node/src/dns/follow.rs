@@ -35,7 +35,7 @@ use crate::{
     runtime::{
         fallbacks::Fallback,
         tasks,
-        timers::{Retry, ticks},
+        timers::{Retry, polls},
     },
 };
 
@@ -89,7 +89,7 @@ pub(super) struct LastInputs {
 impl UpdateTask {
     /// Runs until the node stops.
     pub(super) async fn run(mut self) -> Result<(), Stopped> {
-        let mut tick = ticks(SANDBOX_CHECK_INTERVAL);
+        let mut tick = polls(SANDBOX_CHECK_INTERVAL);
         let (synced_tx, mut synced) = mpsc::channel(SYNCED_QUEUE_LEN);
         let mut unchecked = Vec::new();
         self.apply_table_changes();
@@ -132,7 +132,7 @@ impl UpdateTask {
                     Ok(())
                 }
                 // A server may have lost its redirect, or a container may have released the DNS port.
-                () = task::yield_now(), if !unchecked.is_empty() => {
+                () = std::future::ready(()), if !unchecked.is_empty() => {
                     let batch = unchecked.drain(unchecked.len().saturating_sub(SANDBOXES_PER_CHECK)..);
                     self.servers.reconcile(&self.sandboxes, &batch.collect()).await;
                     Ok(())

@@ -16,10 +16,13 @@ use netnode_plan::{
     },
     records::{NetworkId, PEER_KEY, PEERS},
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, timeout_at};
 
 use super::{DetachError, Endpoints, resolv_conf::restore_unless_shared, sandboxes::SandboxError};
-use crate::{dataplane::planning::Removed, runtime::fallbacks::Fallback};
+use crate::{
+    dataplane::planning::Removed,
+    runtime::{fallbacks::Fallback, timers::next_poll},
+};
 
 const DETACH: Fallback = Fallback::note(
     Cause::Endpoint,
@@ -46,8 +49,8 @@ impl Endpoints {
             };
             let count = u32::try_from(self.planning.locals().len()).unwrap_or(u32::MAX);
             let delay = MOUNT_DELAY.max(MOUNT_DELAY_PER_ENDPOINT * count);
-            if let Ok(Err(error)) = timeout(SANDBOX_POLL_INTERVAL, notifications.next(delay)).await
-            {
+            let poll = next_poll(SANDBOX_POLL_INTERVAL);
+            if let Ok(Err(error)) = timeout_at(poll, notifications.next(delay)).await {
                 ends = Err(error);
             }
         }

@@ -18,7 +18,7 @@ use netnode_plan::{
 
 use super::Endpoints;
 use crate::{
-    runtime::{fallbacks::Fallback, tasks, timers::ticks},
+    runtime::{fallbacks::Fallback, tasks, timers::polls},
     services::Services,
 };
 
@@ -37,7 +37,7 @@ type UdpServers = BTreeSet<(String, IpAddr)>;
 impl Endpoints {
     /// Runs until the node stops.
     pub(super) async fn monitor_exits(self, services: Services) {
-        let (mut snapshot, mut tick) = (self.planning.watch(), ticks(CHECK_INTERVAL));
+        let (mut snapshot, mut tick) = (self.planning.watch(), polls(CHECK_INTERVAL));
         let mut served = UdpServers::new();
         while self.gate.wait_open().await.is_ok() {
             let is_due = tokio::select! {
@@ -86,6 +86,11 @@ impl Endpoints {
     }
 
     async fn keep_reply_sources(&self, servers: UdpServers) {
+        if servers.is_empty() {
+            // Most hosts have no such server, and need not wake a thread.
+            KEEP_SOURCE.check(Ok::<_, String>(()));
+            return;
+        }
         let sandboxes = self.sandboxes();
         let install = move || {
             let open =

@@ -14,11 +14,11 @@ use netnode_plan::wireguard::{PeerPath, Stage};
 use tokio::{
     net::lookup_host,
     sync::watch,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep_until, timeout},
 };
 
 use super::{WireGuard, store::PeerName};
-use crate::settings::Endpoint;
+use crate::{runtime::timers::next_poll, settings::Endpoint};
 
 /// Interval between checks of the paths.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -69,7 +69,7 @@ pub(super) async fn run(mut wireguard: WireGuard, sender: watch::Sender<Resolved
             publish(&sender, &names, &found);
         }
         publish(&sender, &names, &found);
-        sleep(POLL_INTERVAL).await;
+        sleep_until(next_poll(POLL_INTERVAL)).await;
         if wireguard.status.has_changed().is_err() {
             return;
         }

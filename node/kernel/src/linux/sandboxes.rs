@@ -22,7 +22,7 @@ use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTime
 use rustix::process::{Pid, PidfdFlags, Resource, Rlimit, getrlimit, pidfd_open, setrlimit};
 use tokio::{
     io::{Interest, unix::AsyncFd},
-    time::sleep,
+    time::sleep_until,
 };
 
 use super::{
@@ -251,9 +251,11 @@ impl Ends {
     /// # Errors
     /// Polling failed.
     pub async fn next(&mut self, mount_delay: Duration) -> io::Result<()> {
+        let earliest = Instant::now() + mount_delay;
         let mounts = async {
-            sleep(mount_delay).await;
-            self.mounts.ready(Interest::PRIORITY).await
+            let changed = self.mounts.ready(Interest::PRIORITY).await;
+            sleep_until(earliest.into()).await;
+            changed
         };
         tokio::select! {
             ended = self.processes.readable() => {
