@@ -40,7 +40,14 @@ struct Boot {
 
 /// The tests that other lanes skip in favour of this one, and the tests that depend on the kernel. Emulation is slow, so CI
 /// tries each feature of the kernel once, and long runs try the rest. Debian 11 (bullseye) has the oldest supported kernel.
+/// The slowest boot is first.
 const BOOTS: &[Boot] = &[
+    Boot {
+        size: Size::Ci,
+        options: "-t 540",
+        binary: DATAPLANE,
+        tests: &["ipsec::encrypted_overlays_send", "wireguard::direct"],
+    },
     Boot {
         size: Size::Ci,
         options: "-t 540 -d bullseye",
@@ -62,12 +69,6 @@ const BOOTS: &[Boot] = &[
             "macvlan::dockers_example_works_on_a_vlan",
             "firewall_tests::the_advice",
         ],
-    },
-    Boot {
-        size: Size::Ci,
-        options: "-t 540",
-        binary: DATAPLANE,
-        tests: &["ipsec::encrypted_overlays_send", "wireguard::direct"],
     },
     Boot { size: Size::Ci, options: "-t 540", binary: END_TO_END, tests: &["pages::devices"] },
     Boot {
