@@ -18,8 +18,8 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 
 use crate::{
-    lanes::{Lane, Size, Verdict, upgrade::LATEST_RELEASE},
-    shell::{Shell, cargo, output, root, target_dir},
+    lanes::{Lane, Size, Verdict, prebuild::checks_dir, upgrade::LATEST_RELEASE},
+    shell::{Shell, cargo, output, root},
 };
 
 /// The CI lane that checks the documentation and the public API.
@@ -111,11 +111,11 @@ fn check_released_items(items: &str) -> Result<()> {
 fn current(shell: &Shell) -> Result<Api> {
     // Rustdoc's lints don't depend on the output format, so this run checks the documentation of all packages too.
     let mut doc = cargo(["doc", "--no-deps", "--workspace"]);
-    doc.env("RUSTDOC", root().join("xtask/rustdoc-json"));
+    doc.arg("--target-dir").arg(checks_dir()).env("RUSTDOC", root().join("xtask/rustdoc-json"));
     shell.run(doc.env("RUSTDOCFLAGS", "-D warnings -Z unstable-options --output-format json"))?;
     let mut api = Api { items: HEAD.to_owned(), exhaustive: BTreeSet::new() };
     for library in LIBRARIES {
-        let json = target_dir().join("doc").join(library.replace('-', "_")).with_extension("json");
+        let json = checks_dir().join("doc").join(library.replace('-', "_")).with_extension("json");
         let items =
             read(&json).with_context(|| format!("reading what rustdoc says of {library}"))?;
         write!(api.items, "\n# {library}\n\n{items}")?;

@@ -10,6 +10,7 @@ mod library;
 mod newest;
 mod nextest;
 pub(crate) mod package;
+pub(crate) mod prebuild;
 mod record;
 mod simulator;
 mod suites;
@@ -26,7 +27,7 @@ use anyhow::{Result, bail, ensure};
 use clap::Args;
 use netdb_tests::skips::LEFT_TO_VM;
 
-use self::record::Record;
+use self::{prebuild::Prebuild, record::Record};
 use crate::{
     api, fuzz,
     shell::{Shell, root, target_dir},
@@ -44,14 +45,14 @@ const ALL: &[Lane] = &[
     checks::FORMAT,
     checks::SNIPPETS,
     checks::DENY,
-    checks::CLIPPY,
-    api::LANE,
     library::CRATES,
     suites::DATAPLANE,
     suites::END_TO_END,
     suites::ENGINES,
     vm::LANE,
     upgrade::LANE,
+    checks::CLIPPY,
+    api::LANE,
     simulator::SWEEP,
     simulator::MUTANTS,
     package::LANE,
@@ -139,11 +140,13 @@ pub(crate) fn run(size: Size, options: &Options) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let mut rows = Vec::new();
-    let mut record = Record::open(root(), &target_dir()).filter(|_| options.long);
+    let mut record = options.long.then(|| Record::open(root(), &target_dir())).flatten();
     ensure!(
         record.is_some() || !options.resume,
         "--resume needs a git commit without uncommitted changes; commit or stash them"
     );
+    let is_whole_ci = size == Size::Ci && options.only.is_empty();
+    let _prebuild = is_whole_ci.then(|| Prebuild::start(&[checks::CLIPPY.name, api::LANE.name]));
     for lane in chosen(ALL, size, options)? {
         let earlier = record.as_ref().filter(|_| options.resume).and_then(|it| it.get(lane.name));
         if let Some((took, mut notes)) = earlier {

@@ -4,7 +4,7 @@ use std::{fs, process::Command, time::Duration};
 
 use netdb_tests::markdown::code_blocks;
 
-use super::{Lane, Size, Verdict};
+use super::{Lane, Size, Verdict, prebuild::checks_dir};
 use crate::{
     advisories, fuzz,
     shell::{cargo, root, target_dir},
@@ -67,6 +67,7 @@ pub(super) const CLIPPY: Lane = Lane {
             cargo(["clippy", "--workspace", "--all-targets", "--features", fuzz::FEATURE]);
         // Clippy links nothing, so the library need not exist. Naming one skips the build of libFuzzer's C++ sources.
         clippy.env("CUSTOM_LIBFUZZER_PATH", "/nonexistent/libfuzzer.a");
+        clippy.arg("--target-dir").arg(checks_dir());
         shell.run(clippy.args(["--", "-D", "warnings"]))?;
         Ok(Verdict::Passed)
     },
