@@ -217,6 +217,7 @@ fn lay_out(shell: &Shell, arch: Arch, programs: &Binaries, generators: &Binaries
         ("README.md", "usr/share/doc/netnode"),
         ("CHANGELOG.md", "usr/share/doc/netnode"),
         ("CONTRIBUTING.md", "usr/share/doc/netnode"),
+        ("SECURITY.md", "usr/share/doc/netnode"),
         ("LICENSE-MIT", "usr/share/doc/netnode"),
         ("LICENSE-APACHE", "usr/share/doc/netnode"),
     ] {
