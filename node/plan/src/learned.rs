@@ -34,11 +34,11 @@ pub struct Tracked {
     pub flow: Flow,
     /// The client's port, or the ID of a ping.
     pub source_port: u16,
-    /// Whether the TCP connection is older than tracking, so that its client and server may be swapped.
+    /// Whether conntrack picked up this TCP connection mid-stream, in which case its client and server may be swapped.
     pub is_picked_up: bool,
 }
 
-/// The addresses that tell the connections of one container apart.
+/// The addresses and ports that are needed to classify the connections of one container.
 #[derive(Clone, Debug, Default)]
 pub struct Sandbox {
     /// The container's addresses on overlays.
@@ -62,7 +62,7 @@ pub enum Peer {
     Destination(IpAddr),
 }
 
-/// The containers that get the same labels.
+/// A group of containers for which one set of policy labels is suggested, such as the replicas of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Subject {
     /// The Compose project.
@@ -83,13 +83,15 @@ pub enum Fact {
     Egress(String),
     /// A connection needed this egress rule for a public address, whose name is unknown.
     Unnamed(String),
-    /// A connection to this address and port used a name, which has its own rule.
+    /// A connection to this address and port was made by domain name. The name has its own egress rule, so the address
+    /// needs none.
     Named(String),
-    /// A client whose name is unknown has connected, as this ingress rule for its address says.
+    /// A client whose name is unknown has connected. Holds the client's address and the port, in the syntax of an
+    /// ingress rule.
     Stranger(String),
     /// The host with this ID has recorded connections.
     Recorded(String),
-    /// This ingress rule keeps a published port as open as it is.
+    /// This ingress rule is needed to keep a published port reachable by the clients that can reach it now.
     Published(String),
     /// The container resolved this name.
     Resolved(String),
@@ -113,12 +115,13 @@ pub struct Labels {
 }
 
 impl Sandbox {
-    /// The peer and the server's port of a connection. Returns `None` if no label decides the connection, or if
-    /// netnode has made it.
+    /// The peer and the server's port of a connection. Returns `None` if this container's policy labels don't apply to
+    /// the connection, or if netnode itself opened it.
     pub fn classify(&self, tracked: Tracked) -> Option<(Peer, Option<(Protocol, u16)>)> {
         let Tracked { flow, source_port, is_picked_up } = tracked;
         let (mut client, mut server) = (SocketAddr::new(flow.from, source_port), flow.front);
-        // A container may masquerade the connections of others.
+        // Use the source address after NAT, because a container may masquerade connections that it forwards for other
+        // clients.
         let mut source = flow.back;
         let is_own = |at: IpAddr| self.overlays.contains_key(&at) || self.is_exit(at);
         let is_swapped = if is_own(client.ip()) {
@@ -259,7 +262,8 @@ impl Labels {
     }
 }
 
-/// Describes the unknown clients of the ports that no rule opens. Their addresses may pass to any container.
+/// Builds a note for each unnamed client of a port that no rule opens. Such a client gets no rule, because its address
+/// may later be assigned to any container.
 fn strangers<'a>(
     facts: &'a BTreeSet<Fact>,
     allow: &'a BTreeSet<String>,

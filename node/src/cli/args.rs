@@ -276,7 +276,7 @@ pub(crate) fn command() -> Command {
         .subcommands(generator_commands().map(without_settings))
 }
 
-/// Replaces the error for a command that belongs to `netdbctl`.
+/// Replaces clap's error with a hint if the unknown subcommand belongs to `netdbctl`.
 fn refer_to_client(error: clap::Error) -> clap::Error {
     const COMMANDS: &str = "status doctor why hosts members ps network service policy endpoint device token leave dashboard events";
     let typed = error.get(clap::error::ContextKind::InvalidSubcommand).map(ToString::to_string);
@@ -406,7 +406,8 @@ fn advanced_flags() -> String {
     format!("Advanced settings (described by --help-all):\n{}", flags.join(" "))
 }
 
-/// One flag per name. With a clap alias, using both names would silently discard one value.
+/// Builds a separate flag for a setting's name and for its alias. With a clap alias, passing both names would silently
+/// discard one value.
 fn setting_flags(setting: &'static Setting) -> impl Iterator<Item = Arg> {
     let reloadable = if setting.live { " (reloadable)" } else { "" };
     setting.names().map(move |name| {
@@ -435,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn clap_definition_passes_its_debug_assertions() {
         command().debug_assert();
     }
 
@@ -477,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn both_names_of_a_flag_reach_the_settings() {
+    fn flag_and_its_alias_are_both_passed_on_to_the_settings_parser() {
         let parsed = parsed("netnode --host-expiry 1d run --give-up-after 2d").unwrap();
         let expected = [("host_expiry", "1d".to_owned()), ("give_up_after", "2d".to_owned())];
         assert_eq!(parsed.sources.flags, expected);

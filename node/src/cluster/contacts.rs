@@ -82,7 +82,7 @@ impl Contacts {
 
     async fn search_if_isolated(&self, db: &NetDb) -> Option<()> {
         let node = db.info().await.ok()?.node;
-        // With WireGuard, the names are resolved to peer endpoints instead.
+        // Skip this with WireGuard, which resolves the stored names to peer endpoints instead.
         if node.isolated && !is_inside(node.member.addr.ip()) {
             let peers = self.peers.lock().await.clone();
             let (resolved, _) = resolve_all(&peers).await.unwrap_or_default();

@@ -6,7 +6,8 @@ use netnode_kernel::outside_peers;
 
 use crate::runtime::state_file::remove_file;
 
-/// An empty marker file in the state directory. At boot, the host's addresses may not exist yet.
+/// An empty file in the state directory, which marks the host as using IPv6. This is stored because at boot the host's
+/// addresses may not exist yet.
 pub(crate) const FILE: &str = "ipv6";
 
 /// Whether this host can reach other machines only over IPv6.

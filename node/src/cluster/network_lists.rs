@@ -8,9 +8,9 @@ use netnode_plan::records::NetworkId;
 
 use super::tables::delete_if_present;
 
-/// The networks that have a reader of the read-only Docker API on the host.
+/// The table in which each host lists the networks on which a local container uses the read-only Docker API.
 pub(crate) const READERS: &str = "docker-readers";
-/// The networks on which the host has no endpoint except for `host_access` and devices.
+/// The table in which each host lists the networks on which its only endpoints are for `host_access` and devices.
 pub(crate) const HOST_ONLY: &str = "host-only";
 /// The number of IDs that fit into a row.
 const MAX_NETWORKS: usize = 4096;

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::{sync::watch, time::timeout};
 
-/// This timeout is expected to expire only while the node is stopping.
+/// How long to wait for a write to appear in the snapshot. It is expected to expire only while the node is stopping.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits until the snapshot satisfies `is_visible`.

@@ -23,18 +23,19 @@ use super::{
 const TABLE: &str = "host-shutdowns";
 /// How long a stopping host waits for its disk.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The start of the year 10,000, which RFC 3339 can't express.
+/// The upper limit for a shutdown time: the start of the year 10,000, which RFC 3339 can't express.
 const MAX_TIME_US: u64 = 253_402_300_800_000_000;
 
-/// Whether this process has begun to stop, so that the row is its own.
+/// Whether this process has begun to stop. If so, the host's shutdown row is current, and must not be deleted as a
+/// leftover of the previous run.
 static IS_STOPPING: AtomicBool = AtomicBool::new(false);
 
 /// The last shutdown of a host that is down.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Shutdown {
-    /// The host's name, which a restarted host doesn't know otherwise.
+    /// The name of the host that shut down. A reader that has restarted since has no other way to know it.
     pub(crate) name: netdb::Name,
-    /// The cluster time.
+    /// The time of the shutdown, in microseconds since the Unix epoch by cluster time.
     pub(crate) at_us: u64,
 }
 
@@ -62,8 +63,8 @@ pub(crate) async fn record(db: &NetDb) {
     }
 }
 
-/// Deletes this host's row, also if it arrives later from a host that kept it while this host's disk was restored. Runs
-/// until the node stops.
+/// Deletes this host's shutdown row whenever it appears, until the node stops. After this host's disk is restored from
+/// a backup, the row may arrive later from another host.
 pub(crate) async fn withdraw(db: NetDb) -> Option<()> {
     let table = cluster_table(&db, TABLE).await.ok()?;
     let mut changes = table.watch().await.ok()?;

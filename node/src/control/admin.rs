@@ -151,7 +151,7 @@ pub(super) async fn token(State(control): State<Arc<Control>>) -> Result<Json<To
     let mut token = control.db.token().await?.ok_or_else(missing)?;
     let now = control.db.cluster_time().await?;
     if token.expires.is_some_and(|at| at <= now) {
-        // No host can join with an expired token.
+        // Replace an expired token, because no host could join with it.
         token = control.db.rotate_token(Some(TOKEN_LASTS)).await?;
         tracing::info!(id = %token.id, "created a new join token because the previous token had expired");
     }
@@ -194,7 +194,8 @@ impl Control {
     async fn token_response(&self, token: TokenInfo) -> Result<Json<Token>, ApiError> {
         let advertised = self.db.info().await?.node.member.addr;
         let address = self.wireguard.join_address().unwrap_or_else(|| {
-            // A host that listens everywhere advertises the loopback address only while it is offline.
+            // A host that listens on all addresses advertises the loopback address only while it is offline, so show a
+            // placeholder instead.
             let is_offline =
                 advertised.ip().is_loopback() && self.db.local_addr().ip().is_unspecified();
             if is_offline {

@@ -41,7 +41,7 @@ pub(super) async fn add(
     let name = Name::new(&name)?;
     let networks = find_networks(&control, [&network].into_iter().chain(&more_networks))?;
     let (own, listed) = (control.devices.own().await, control.devices.others().await?);
-    // A removal applies to the key on all hosts.
+    // Reject a public key that another device uses on any host, because removing a device revokes its key on all hosts.
     let mut all = own.iter().chain(listed.iter().map(|it| &it.device));
     if let Some(other) = all.find(|it| it.public_key == public_key && it.name != name) {
         return Err(DeviceError::from(Refusal::KeyInUse(other.name.clone())).into());
@@ -112,8 +112,8 @@ fn prefer<T>(all: &mut Vec<T>, is_preferred: impl Fn(&T) -> bool) {
     }
 }
 
-/// Gives a device access to the networks of `new` after those of its `earlier` entry, and returns its settings. `is_moved`
-/// is set if that entry is not in this host's file.
+/// Gives a device access to the networks in `new`, in addition to those in its `earlier` entry, and returns its
+/// configuration. `is_moved` is set if the earlier entry is not in this host's devices file.
 async fn configure(
     control: &Control,
     mut new: NewDevice,
@@ -200,7 +200,7 @@ pub(super) async fn remove(
     let (Query(RemoveDevice { network, host }), name) = (query?, Name::new(&name)?);
     let found = network.as_ref().and_then(|network| control.networks.find(network).ok());
     let id = found.map(|(id, it)| original_id(id, &it.record));
-    // The stored name also matches a network that has been removed.
+    // Also match by the stored network name, so that access to a network that has been removed can still be revoked.
     let is_selected = |it: &Grant| {
         id == Some(it.network) || network.as_ref().is_none_or(|name| name == it.name.as_str())
     };
@@ -417,7 +417,7 @@ mod tests {
     use super::with_port;
 
     #[test]
-    fn an_endpoint_always_has_a_port_and_cannot_add_lines_to_the_file() {
+    fn wireguard_endpoint_gets_a_default_port_and_cannot_inject_config_lines() {
         for (text, expected) in [
             ("home.example.org", Some("home.example.org:7950")),
             ("192.0.2.1:443", Some("192.0.2.1:443")),

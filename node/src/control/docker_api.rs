@@ -135,7 +135,7 @@ impl Api {
         })
     }
 
-    /// The view of the container that has sent the request.
+    /// Returns the discovery data that the requesting container is allowed to see.
     async fn view(&mut self) -> Result<Arc<View>, Refusal> {
         Ok(Arc::clone(self.snapshot().await?.view_for(&control_groups())))
     }
@@ -155,7 +155,8 @@ impl Api {
                 .map(|(action, id)| json::event(&action, id, SystemTime::now()).to_string() + "\n")
                 .collect::<String>()
         };
-        // The client has listed the containers before it subscribed, and may have missed a change since.
+        // Start with a dummy event that makes the client list the containers again, because it may have missed a change
+        // between its last listing and this subscription.
         let refresh = lines(vec![("start".to_owned(), &"0".repeat(64))]);
         let Self { discovery: Discovery { mut snapshot, followers, .. }, mut stopping, .. } = self;
         snapshot.mark_changed();

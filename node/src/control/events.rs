@@ -169,7 +169,8 @@ pub(crate) async fn record_events(control: Arc<Control>, rejected_joins: &mut u6
                 let may_be_faulty = control.endpoints.may_be_faulty();
                 let all = control.endpoints.select(|id, local| faults.contains_key(&id) || may_be_faulty(id, local));
                 let mut all: Vec<_> = all.iter().map(|it| (it.id, endpoints::to_api(&control, it))).collect();
-                // Skip provisional names. A persistent fault is recorded later, under the container's name.
+                // Skip endpoints that still have a placeholder name. If the fault persists, it is recorded later under
+                // the container's name.
                 all.retain(|(_, it)| !(it.handed_over && is_provisional(Kind::Endpoint, &it.name)));
                 let now = all.iter().filter(|(_, it)| is_faulty(it)).map(|(id, it)| (*id, find::describe_state(it)));
                 let now: BTreeMap<_, String> = now.collect();

@@ -55,7 +55,7 @@ pub(crate) async fn serve(services: Services, endpoints: Endpoints) {
             open.keys().filter(|port| !wanted.contains_key(*port)).copied().collect();
         for HealthServer { server, stop } in gone.iter().filter_map(|port| open.remove(port)) {
             stop.send_replace(true);
-            // Another service may get the port next, so slow clients are cut off.
+            // Don't wait long for slow clients, because another service may need the port next.
             let _ = timeout(SHUTDOWN_TIMEOUT, server.ended()).await;
         }
         programs.0.retain(|port, _| wanted.keys().any(|(wanted, _)| wanted == port));
@@ -138,7 +138,8 @@ mod tests {
         let program = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = program.local_addr().unwrap().port();
         let mut programs = ForeignListeners::default();
-        // The kernel's list may skip a socket while other sockets are being opened or closed.
+        // Try several times, because the kernel's socket list may skip a socket while other sockets are being opened or
+        // closed.
         for _ in 0..3 {
             assert!(programs.listen(port).await.is_err());
         }

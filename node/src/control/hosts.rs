@@ -55,7 +55,8 @@ pub(super) enum HostRequest {
     Policies { after: Option<EndpointId> },
     /// The connections that the host has denied since a cluster time, starting at the part with index `from`.
     Denials { since_us: u64, from: usize },
-    /// Makes the host store the latest connections of its containers, and count a network's observations.
+    /// Makes the host record its containers' current connections for policy learning, and return the number of
+    /// observations for this network.
     Learned { network: String },
 }
 

@@ -115,7 +115,7 @@ pub(super) async fn reclaim(
     let from: BTreeSet<NodeId> = lost.iter().map(|one| one.from).chain(down.clone()).collect();
     let inherited = |all: Vec<Takeover>| all.into_iter().filter(|one| from.contains(&one.from));
     let ranges: Vec<Takeover> = if check {
-        // Ranges that were reclaimed a moment ago will be taken over as well.
+        // In a dry run, also list the ranges whose takeover an earlier reclaim has started but not yet completed.
         inherited(ipam.pending_takeovers().await?).chain(lost).collect()
     } else {
         ipam.reclaim(&down, Heir::Anyone).await.map_err(|error| reclaim_error(&error, &names))?;

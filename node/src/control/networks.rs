@@ -35,7 +35,7 @@ use crate::networks::{NetworkError, api::network, scopes::JoinScopeError};
 pub(super) async fn list(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Vec<Network>>, ApiError> {
-    // A client that was notified by a table watch must find the change in this list.
+    // Wait for the latest tables, so that a client that a table watch has notified finds the change in this list.
     control.networks.tables().latest().await?;
     let catalog = control.networks.catalog();
     let mut all: Vec<Network> =
@@ -74,7 +74,7 @@ pub(super) async fn create(
     }
     let (id, listed) = match control.networks.create(request, ipv6).await {
         Ok(created) => created,
-        // Another request created it meanwhile.
+        // Another request may have created the network concurrently. With `or_existing`, return that network.
         Err(error) => {
             return answer(existing().ok_or_else(|| create_error(&control, error))?).await;
         }

@@ -187,7 +187,8 @@ fn parse_labels(
         labels.insert(ALIASES.to_owned(), aliases.join(","));
     }
     let Some(all) = labels.get(ALIASES) else { return Ok(labels) };
-    // Check the aliases before joining too, because a comma would split an alias in two.
+    // Also validate each alias before it is joined into the comma-separated label, because a comma would split an alias
+    // in two.
     for alias in aliases.iter().map(String::as_str).chain(all.split(',')) {
         check_alias(alias.trim()).map_err(|why| Problem::new(Code::Invalid, why))?;
     }

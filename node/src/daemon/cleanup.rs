@@ -57,7 +57,7 @@ const ENDPOINTS_FILE: &str = "endpoints.json";
 pub(super) async fn detach_all(endpoints: &Endpoints) -> BTreeSet<String> {
     let all = endpoints.list();
     let sandboxes = all.iter().map(|endpoint| endpoint.local.netns.clone()).collect();
-    // The host's own endpoint belongs to the routing mesh, which would only attach it again.
+    // Skip the endpoints in the host's namespace, because the routing mesh would only attach its own endpoint again.
     let others = all.iter().filter(|endpoint| endpoint.local.netns != HOST);
     let detached =
         stream::iter(others).for_each_concurrent(MAX_CONCURRENT_DETACHES, async |endpoint| {
@@ -89,7 +89,7 @@ pub(crate) async fn clean_up(settings: &Settings) -> Result<(), Failure> {
     if !state_dir.exists() {
         return Ok(());
     }
-    // This fails if a netnode is running.
+    // Bind the control socket as a guard, which fails if netnode is running.
     let _socket = ControlSocket::bind(&settings.socket, None).await.map_err(Failure::new)?;
     let (held, sandboxes) = Endpoints::prepare_cleanup(state_dir).await.map_err(Failure::new)?;
     let swept = clean_stopped_host(state_dir, held, sandboxes, &[ENDPOINTS_FILE]).await;

@@ -50,11 +50,12 @@ where
         started => return started,
     }
     tracing::warn!("the disk is full; using netnode's reserved disk space to start");
-    // If the file stays, the second attempt reports the full disk.
+    // Ignore an error here: if the file can't be deleted, the second attempt reports the full disk.
     let _ = remove_file(path);
     let started = start().await;
     if started.is_err() {
-        // The next start needs the space, which another process could fill in the meantime.
+        // The second attempt failed too, so reserve the space again for the next start, before another process fills
+        // it.
         reserve(path.to_owned()).await;
     }
     started

@@ -55,7 +55,8 @@ fn log_event(event: &NodeEvent, names: &BTreeMap<NodeId, Name>) {
             tracing::info!(name = called(node), %node, ?state, "host state changed");
         }
         NodeEvent::Synced(network) => tracing::info!(%network, "network synchronised"),
-        // This is a duplicate of this node, which the `duplicates` module logs with advice.
+        // Both sides have the same node ID, so this node has been cloned. The `duplicates` module logs that, with
+        // advice.
         NodeEvent::Conflict { nodes: [one, other], .. } if one == other => {}
         NodeEvent::Conflict { claimed, nodes: [one, other] } => {
             tracing::warn!(%one, %other, "two hosts are both using {claimed}; reconfigure one of them");

@@ -181,7 +181,8 @@ async fn start_components(
     settings: &Settings,
     docker: Option<netnode_docker::Config>,
 ) -> Result<Context, Failure> {
-    // Leftover tables affect no traffic, and a daemon without privileges can't remove them.
+    // Ignore errors, because leftover temporary nftables tables affect no traffic, and a daemon without privileges
+    // can't remove them.
     let _ = tokio::task::spawn_blocking(netnode_kernel::remove_temporary_tables).await;
     let wireguard = WireGuard::start(db, settings).await?;
     let state_dir = &settings.state_dir;

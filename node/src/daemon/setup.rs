@@ -205,7 +205,8 @@ async fn start_service(resolved: &Resolved) -> Result<bool, Failure> {
         .map(|why| format!("{}; {}", why.message, why.hint))
         .or(started.err())
     {
-        // A second attempt would only say that this host is a member already.
+        // Say that the host is a member despite the failure, because repeating the command would only report that it
+        // already is.
         return Err(Failure::new(format!(
             "this host is now part of the cluster, but {UNIT} failed to start"
         ))
@@ -346,7 +347,8 @@ pub(crate) async fn join_cluster(
     let uses_v6 =
         stored.is_none() && (addresses.iter().all(SocketAddr::is_ipv6) || ipv6::is_only_option());
     if stored.is_none() && !uses_v6 && dual_stack.listen != config.listen {
-        // The host will listen on the configured address.
+        // Recreate the joiner on the configured listen address, which the daemon will use, instead of the dual-stack
+        // address.
         drop(newcomer);
         newcomer = Joiner::new(&config, token).await?;
     }
@@ -370,7 +372,7 @@ async fn rejoin(
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
     let client = Client::new(&resolved.settings.socket).with_timeout(REJOIN_TIMEOUT);
-    // The socket may belong to a node with another state directory.
+    // Compare the node IDs, because the socket may belong to a daemon with another state directory.
     let stored = NetDb::stored_id(&resolved.settings.state_dir).ok().flatten();
     let running = client.status().await.ok().map(|status| status.node);
     if running.is_none() || running != stored.map(|node| node.to_string()) {
@@ -401,7 +403,8 @@ async fn print_faults(socket: &Path) {
     let Ok(Ok(found)) = timeout(DIAGNOSIS_TIMEOUT, Client::new(socket).doctor()).await else {
         return print_note("Run `netdbctl doctor` to check connectivity to the other hosts.");
     };
-    // A rule that overlays will need is worth adding now.
+    // Also print the findings that `netdbctl doctor --fix` can repair, because a firewall rule that overlays will need
+    // later is worth adding now.
     let is_down = |finding: &&Finding| finding.cause == Cause::Down && found.members == 0;
     for finding in found.findings.iter().filter(|it| it.is_fault || it.is_safe || is_down(it)) {
         let text = if finding.is_safe { finding.what.clone() } else { finding.told() };
@@ -456,7 +459,7 @@ mod tests {
     use crate::settings::Sources;
 
     #[test]
-    fn shown_settings_are_a_valid_file() {
+    fn config_show_output_is_a_valid_configuration_file() {
         let flags = vec![("profile", "wan".to_owned()), ("mtu", "1000".to_owned())];
         let resolved = Sources { flags, ..Sources::default() }.resolve().unwrap();
         let mut shown = Vec::new();

@@ -61,7 +61,7 @@ async fn idle(status: &str, signals: &mut Signals) {
             _ = signals.terminate.recv() => break,
             _ = signals.interrupt.recv() => break,
             _ = signals.hangup.recv() => {
-                // Settings are read when the service is started again.
+                // Only acknowledge the reload. The settings are read when the service is next started.
                 systemd::notify_reloading();
                 systemd::notify_ready(status);
             }

@@ -10,7 +10,8 @@ use netnode_plan::host::{
     reconcile::{Action, LinkChange},
 };
 
-/// Plans the missing namespaces that need rules. Their rules can be planned only once they exist.
+/// Returns the actions that create the missing overlay namespaces that need policy rules. A namespace's rules can be
+/// planned only once it exists.
 pub(super) fn plan_namespaces(wanted: &Desired, seen: &Seen) -> Vec<Action> {
     let add = |at: &Netns| match at {
         Netns::Network(id) if !seen.contains_key(at) => {
@@ -21,8 +22,8 @@ pub(super) fn plan_namespaces(wanted: &Desired, seen: &Seen) -> Vec<Action> {
     wanted.firewalls.keys().filter_map(add).collect()
 }
 
-/// Whether an action lets traffic pass a bridge, and therefore follows the rules of overlays. The removal of
-/// links and the settings of bridges precede all such actions.
+/// Whether an action lets traffic cross a bridge, and must therefore run after the overlays' policy rules are
+/// installed. Link removals and bridge settings run before all such actions.
 pub(super) fn opens_path(action: &Action) -> bool {
     attached_in(action).is_some() || action.is_entry()
 }
@@ -48,12 +49,13 @@ pub(super) fn act(kernel: &mut impl Kernel, actions: &[Action], wanted: &Desired
     failures
 }
 
-/// Detaches the guarded ports of the namespaces whose rules have failed, unless earlier rules still guard them. The
-/// next reconciliation that installs the rules attaches them again.
+/// Detaches the ports that need policy rules in the namespaces where installing the rules failed, unless the previously
+/// installed rules still cover them. The next reconciliation that installs the rules attaches the ports again.
 pub(super) fn detach_unprotected(kernel: &mut impl Kernel, failures: &[Failure], wanted: &Desired) {
     for failure in failures {
         let Some(at) = unprotected_by(failure) else { continue };
-        // If a setting of the bridge has failed, the earlier rules see no packets.
+        // The previously installed rules count only if the ruleset update itself failed. If a bridge setting failed
+        // instead, those rules see no packets.
         let kept = matches!(failure.action, Action::Filter { .. })
             .then(|| kernel.firewall(at).ok())
             .flatten();

@@ -227,7 +227,8 @@ impl KeyExchange {
 
     /// Whether `node` owns the tunnel address `at`, and may therefore exchange keys for it.
     async fn is_owner(&mut self, wanted: &Wanted, node: NodeId, at: IpAddr) -> bool {
-        // The member may be new, or have another address by now.
+        // Refresh the cached member list before rejecting the node, because it may have just joined or changed its
+        // address.
         if !wanted.is_owner(node, at, &self.members, &self.history) {
             self.refresh_members(Some(wanted)).await;
         }
@@ -286,7 +287,7 @@ impl KeyExchange {
         };
         let DesiredEncryption::Tunnels(wanted) = self.desired.borrow().clone() else { return };
         let local = wanted.tunnels.from(at);
-        // The address may be another node's by now.
+        // Check the owner again, because the address may have passed to another node since the request was sent.
         if let Some(answer) = answer
             && self.is_owner(&wanted, node, at).await
         {
@@ -321,7 +322,7 @@ impl KeyExchange {
         self.history.note_keys(asker, at, now_s);
         if let Some(answer) = INSTALL_KEYS.check(self.generate_keys(local, &question, now_s).await)
         {
-            // It fails only if the node is stopping.
+            // Answering fails only if the node is stopping.
             let _ = request.answer(answer.encode()).await;
         } else {
             self.last_read = None;
@@ -366,13 +367,13 @@ impl KeyExchange {
 
 /// Whether the port is bound by a kernel tunnel rather than by an unprivileged process.
 fn is_tunnel_port(port: u16) -> bool {
-    // Where `/proc` can't be read, nothing else here works either.
+    // Treat an error as `false`. If `/proc` can't be read, the rest of the data plane can't work either.
     is_roots_port(port).unwrap_or(false)
 }
 
 /// Sends an empty response immediately, so that the peer retries.
 async fn refuse(request: Request) {
-    // It fails only if the node is stopping.
+    // Answering fails only if the node is stopping.
     let _ = request.answer(Vec::new()).await;
 }
 

@@ -178,7 +178,7 @@ impl PathTester {
                 },
                 Some(Ok((request, end))) = self.pending_responses.join_next() => {
                     let answer = self.paths.answer(request.from(), request.body(), &end);
-                    // It fails only if the node is stopping.
+                    // Answering fails only if the node is stopping.
                     let _ = request.answer(answer).await;
                 }
                 Some(Ok((path, answer))) = self.pending_requests.join_next() => {
@@ -198,7 +198,8 @@ impl PathTester {
             self.drain_outputs();
             let retried = self.paths.take_retried();
             self.measure_loss(retried);
-            // A requested test may follow a change to this host's firewall, which the description of a fault names.
+            // Publish the faults after a requested test even if they are unchanged, because their descriptions name
+            // this host's firewall, which the user may have just changed.
             let is_requested =
                 std::mem::replace(&mut described_tests, self.handled_tests) != self.handled_tests;
             if self.paths.take_changed() | self.losses.take_changed() | is_requested {
@@ -233,7 +234,8 @@ impl PathTester {
             no_offload |=
                 missing.iter().any(|network| matches!(sockets.has_offload(*network), Ok(false)));
             let open = |network| {
-                // Open the socket first, so that it reports if the tunnel is recreated with offload enabled.
+                // Open the socket before disabling offload. If the tunnel is recreated with offload enabled in between,
+                // the socket fails, which reveals that.
                 let socket = sockets.open(network);
                 if no_offload && socket.is_ok() {
                     stop_offload(&sockets, network);

@@ -138,8 +138,8 @@ fn compare(
     Ok((report, view))
 }
 
-/// Whether an action removes a link that is about to lose the host's rules. The link must be removed first, because
-/// its containers may still be running.
+/// Whether an action removes a link whose host firewall rules are also about to be removed. The link must be removed
+/// before the rules, because its containers may still be running.
 fn precedes_rules(
     action: &Action,
     wanted: &Desired,
@@ -151,14 +151,15 @@ fn precedes_rules(
     let stays = |bridge| wanted.firewalls.host().is_some_and(|it| it.bridges.contains_key(bridge));
     match (at, &link.port_of) {
         (Netns::Host, Some((bridge, _))) => rules.guards_port(name) || !stays(bridge),
-        // Routed containers, and the host's own endpoints.
+        // A link without a bridge goes first if it belongs to an endpoint: a routed container, or one of the host's own
+        // endpoints.
         (Netns::Host, None) => link.mark.is_some_and(|mark| mark.endpoint.is_some()),
         _ => matches!(link.kind, Some(Kind::Vxlan { .. })),
     }
 }
 
-/// Applies the actions, host firewall rules first. Without their rules, encrypted tunnels are not created,
-/// because they could carry cleartext, and ports with network policies are not attached.
+/// Applies the actions, starting with the host's firewall rules. If those rules can't be installed, ports with network
+/// policies are not attached, and encrypted tunnels are not created, because they could carry cleartext.
 fn act(kernel: &mut impl Kernel, pending: &[Action], wanted: &Desired) -> Vec<Failure> {
     let Some(host) = wanted
         .firewalls
@@ -267,8 +268,9 @@ impl Comparer {
         self.compare_with(kernel, wanted, view)
     }
 
-    /// Restores the host's rules ahead of a full comparison if they include policies, because denied clients can
-    /// connect until then. That comparison reports any error.
+    /// If the host's rules include network policies, restores them immediately instead of waiting for the full
+    /// comparison, because denied clients can connect while the rules are missing. Errors are left for that comparison
+    /// to report.
     pub(super) fn restore_policies(&mut self, kernel: &mut impl Kernel) {
         let Some(ConvergedState { view, wanted, .. }) = &self.settled else { return };
         if wanted.firewalls.host().is_some_and(|it| it.host_access.is_some())
@@ -308,7 +310,7 @@ impl Comparer {
             .last()
             .filter(|_| batch.len() == SANDBOXES_PER_SCAN)
             .map(|place| (*place).clone());
-        // A missing sandbox may have reappeared.
+        // Also scan the sandboxes that were missing, because they may have reappeared.
         let missing = wanted.links.keys().filter(|place| !view.seen().contains_key(place));
         let paths = batch.into_iter().chain(missing).filter_map(Netns::sandbox_path);
         let paths = paths.map(str::to_owned).collect();

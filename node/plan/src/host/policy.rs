@@ -43,7 +43,8 @@ pub const TABLE: u32 = 0x6e6e;
 /// puts just before that table. A lower value is used if foreign rules come earlier.
 pub const PRIORITY: u32 = 30_077;
 
-/// The number of entry nodes up to which checking each node's rule costs too little to be worth skipping.
+/// With up to this many entry nodes, unmarked packets traverse every node's rule. With more nodes, a `goto` rule skips
+/// those rules.
 const MAX_UNSKIPPED_NODES: usize = 16;
 
 /// The main table (`RT_TABLE_MAIN`).
@@ -174,8 +175,8 @@ impl Policy {
             rules.push(unknown);
         }
         if self.families.contains(&Family::V4) {
-            // The packet's own route lookup has the same mark as the `rp_filter` lookup, but only the former
-            // has the mesh link as its input interface.
+            // The route lookup for a packet and its `rp_filter` lookup have the same mark. These two rules tell them
+            // apart by the input interface, which is the mesh link only in the former lookup.
             let link = Some(self.link.clone());
             rules.push(rule(Family::V4, 1, mark::CAME, link, MAIN_TABLE));
             rules.push(rule(Family::V4, 2, mark::CAME, None, TABLE));

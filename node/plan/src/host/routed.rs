@@ -35,8 +35,8 @@ pub fn link_name(endpoint: EndpointId) -> Option<LinkName> {
     LinkName::new(format!("{ROUTED_PREFIX}{endpoint}").get(..LinkName::MAX_LEN)?).ok()
 }
 
-/// Makes the host a router between its `endpoints` and the remote addresses in `next_hops`. Until `heard`,
-/// `next_hops` may be incomplete.
+/// Makes the host a router between its `endpoints` and the remote addresses in `next_hops`. `heard` is whether the rows
+/// of the other nodes have arrived; until then, `next_hops` may be incomplete.
 pub fn add_router(
     desired: &mut Desired,
     network: &Network<'_>,
@@ -69,7 +69,7 @@ pub fn plug(network: &Network<'_>, mtu: u32, endpoint: &Endpoint) -> Desired {
     let Some(name) = link_name(interface.id) else { return desired };
     let (mut host_end, mut end) = interface.veth_pair(network.id, mtu, record.has_v6());
 
-    // Without a prefix, no other container is on-link, so every packet goes to the gateway.
+    // Assign /32 and /128 addresses, so that no other container is on-link and every packet goes to the gateway.
     end.addresses = interface.addresses.iter().map(|net| IpNet::from(net.addr())).collect_small();
     let defaults = default_routes(record, &interface.addresses, &interface.attached);
     for gateway in defaults.iter().filter_map(|route| route.via) {
@@ -91,7 +91,8 @@ pub fn plug(network: &Network<'_>, mtu: u32, endpoint: &Endpoint) -> Desired {
     host_end.settings.clone_from(&end.settings);
     enable_forwarding(&mut host_end, record);
     if endpoint.has_published_ports() {
-        // The setting is otherwise left alone, because the CNI plugin `portmap` enables it too.
+        // Published ports need `route_localnet`. It is never switched off here, because the CNI plugin `portmap` also
+        // enables it.
         host_end.settings.insert(Setting::RouteLocalnet, 1);
     }
 

@@ -46,7 +46,8 @@ impl Tunnels {
             let is_advertised = |from: &IpAddr| *from == local || moved.further.contains(from);
             sources.get(at).is_none_or(is_advertised)
         });
-        // If the tunnel has a fixed source address, it applies to all destinations.
+        // Keep per-destination source addresses only if the tunnel has no fixed source address, which would apply to
+        // all destinations.
         sources.retain(|_, from| moved.source().is_unspecified() && moved.further.contains(from));
         Self { sources, ..moved }
     }
@@ -74,8 +75,9 @@ impl Tunnels {
         self.sources.get(&to).copied().unwrap_or(self.local)
     }
 
-    /// The source address with which tunnels are created. With several IPv4 addresses it is unspecified, so
-    /// that the kernel chooses per packet. For IPv6, the kernel can't report that setting back.
+    /// The source address with which tunnels are created. With several IPv4 addresses it is unspecified, so that the
+    /// kernel chooses per packet. IPv6 tunnels always have a fixed source, because the kernel can't report an
+    /// unspecified source back.
     pub fn source(&self) -> IpAddr {
         let has_several = self.local.is_ipv4() && self.further.iter().any(IpAddr::is_ipv4);
         if has_several { Ipv4Addr::UNSPECIFIED.into() } else { self.local }

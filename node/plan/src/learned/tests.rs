@@ -1,4 +1,4 @@
-//! Tests of the way from tracked connections to labels.
+//! Tests of deriving policy labels from tracked connections.
 
 use proptest::prelude::*;
 
@@ -28,17 +28,17 @@ fn classify(from: &str, to: &str, is_picked_up: bool) -> Option<String> {
 }
 
 #[test]
-fn only_the_connections_that_labels_decide_are_recorded() {
+fn only_connections_subject_to_policy_labels_are_recorded() {
     for (from, to, expected) in [
         ("10.0.0.3:900", "10.0.0.2:50000", Some("from 10.0.0.3:50000")),
         ("172.18.0.2:40000", "203.0.113.1:443", Some("to 203.0.113.1:443")),
         ("172.18.0.2:40000", "172.18.0.1:22", Some("to 172.18.0.1:22")),
-        // The server's host records a connection within the network.
+        // An outgoing connection within the network is recorded on the server's host, and not here.
         ("10.0.0.2:40000", "10.0.0.3:80", None),
         ("10.0.0.2:40000", "10.0.0.2:80", None),
         ("127.0.0.1:40000", "127.0.0.11:53", None),
         ("172.18.0.2:40000", "192.168.1.1:53", None),
-        // A visitor of a published port, and one of netnode's probes.
+        // Neither an external client of a published port nor a probe from netnode is recorded.
         ("203.0.113.1:40000", "172.18.0.2:80", None),
         ("10.0.0.3:64000", "10.0.0.2:80", None),
     ] {
@@ -47,7 +47,7 @@ fn only_the_connections_that_labels_decide_are_recorded() {
 }
 
 #[test]
-fn the_listening_side_of_an_older_connection_is_its_server() {
+fn connection_that_predates_tracking_gets_its_direction_from_the_listening_port() {
     for (client, server, expected) in [
         ("10.0.0.3:900", "10.0.0.2:50000", Some("from 10.0.0.3:50000")),
         ("172.18.0.2:900", "203.0.113.1:443", Some("to 203.0.113.1:443")),
@@ -60,7 +60,7 @@ fn the_listening_side_of_an_older_connection_is_its_server() {
 }
 
 #[test]
-fn a_client_is_named_in_full_outside_its_project_and_if_its_name_is_a_keyword() {
+fn client_name_gets_a_project_prefix_if_in_another_project_or_equal_to_a_keyword() {
     let of =
         |project: &str, name: &str| Subject { project: Some(project.into()), name: name.into() };
     for (client, expected) in [
@@ -75,7 +75,7 @@ fn a_client_is_named_in_full_outside_its_project_and_if_its_name_is_a_keyword() 
 }
 
 #[test]
-fn labels_allow_the_facts_and_explain_the_rest() {
+fn suggested_rules_cover_observed_connections_and_notes_list_what_to_check() {
     let address = "203.0.113.1".parse().unwrap();
     let mut facts = BTreeSet::from([Fact::Running]);
     assert_eq!(Labels::new(&facts).egress.unwrap(), NONE);
@@ -97,7 +97,7 @@ fn labels_allow_the_facts_and_explain_the_rest() {
 }
 
 #[test]
-fn a_name_replaces_its_address_and_an_unknown_client_gets_no_rule() {
+fn domain_rule_replaces_the_ip_rule_and_an_unnamed_client_gets_no_rule() {
     let to = ("203.0.113.1".parse().unwrap(), Zone::Internet);
     let mut facts: BTreeSet<_> = Fact::outbound(to, &[], HTTPS).into_iter().collect();
     facts.insert(Fact::Stranger("10.0.0.9:443".into()));
@@ -111,7 +111,7 @@ fn a_name_replaces_its_address_and_an_unknown_client_gets_no_rule() {
 
 proptest! {
     #[test]
-    fn a_name_from_a_container_never_allows_more_than_one_destination_and_port(
+    fn untrusted_dns_name_never_yields_a_rule_for_more_than_one_destination_and_port(
         name in r"(any|internet|none|\*|a|example|org|1|::|/0|[.,: \n\x22\\]|\PC){1,6}"
     ) {
         let address = "203.0.113.1".parse().unwrap();

@@ -138,7 +138,8 @@ impl Alarm {
             self.0 = level;
             return Some(level);
         }
-        // Usage that varies around a limit would cause one warning after another.
+        // Lower the level only once usage is well below its threshold. Otherwise, usage that fluctuates around a
+        // threshold would repeat the warning.
         self.0 = self.0.min(Level::of(percent.saturating_add(HYSTERESIS_PERCENT)));
         None
     }

@@ -110,7 +110,7 @@ mod tests {
     use crate::records::{decode, encode};
 
     #[test]
-    fn addresses_are_bounded() {
+    fn record_with_too_many_host_addresses_is_rejected() {
         let of = |count| encode(&AddressesRecord { addresses: vec![[1; 16].into(); count] });
         assert!(decode::<AddressesRecord>(&of(MAX_HOST_ADDRESSES)).is_ok());
         assert!(decode::<AddressesRecord>(&of(MAX_HOST_ADDRESSES + 1)).is_err());

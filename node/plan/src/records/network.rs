@@ -235,7 +235,8 @@ impl NetworkRecord {
         self.driver.is_tunnelled() && !self.is_routed()
     }
 
-    /// The MTU that the user has chosen for outbound traffic, if that traffic can take another link than the network's.
+    /// The network's `mtu` option, if it also applies to traffic that leaves the network through another link. That
+    /// excludes internal networks and networks that are directly on the LAN.
     pub fn exit_mtu(&self) -> Option<u32> {
         self.options.mtu.filter(|_| !self.options.internal && !self.driver.is_on_wire())
     }

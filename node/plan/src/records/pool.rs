@@ -159,7 +159,7 @@ impl Pool {
             };
             penalty.iter_mut().take(last + 1).skip(first).for_each(|known| *known = with);
         };
-        // Narrow routes come last and override wide ones.
+        // Apply the routes in order of prefix length, so that a narrow route overrides a wide route.
         let routes = routes.into_iter().map(|route| (route.prefix_len(), route));
         for (len, route) in routes.collect_small::<BTreeSet<_>>() {
             mark(&route, len);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn routes_never_use_up_a_pool() {
+    fn pool_still_offers_subnets_when_host_routes_cover_all_of_it() {
         let pool = Pool::new(net("10.0.0.0/8"), 12).unwrap();
         let choices = |taken: &[&str], routes: &[&str]| {
             pool.choices(taken.iter().map(|t| net(t)), routes.iter().map(|r| net(r)))

@@ -184,7 +184,7 @@ impl<'de> Deserialize<'de> for ServiceRecord {
                 let count = record.labels.get(&port.label()).and_then(|count| count.parse().ok());
                 port.count = count.unwrap_or(1);
             }
-            // This also removes the labels of ports that an earlier release has unpublished.
+            // Remove all range labels, including leftovers for ports that an earlier release has unpublished.
             record.labels.retain(|name, _| !name.starts_with(RANGE_LABEL));
         }
         Ok(record)
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_bounded() {
+    fn empty_or_oversized_port_ranges_are_rejected() {
         let checked = |ports: &[PublishedPort]| service(ports).check();
         let refused = |error| Err(ServiceError::Range(error));
         assert_eq!(checked(&[range(49_152, 49_152, MAX_RANGE), range(1, 2, 1024)]), Ok(()));
@@ -242,7 +242,8 @@ mod tests {
         assert_eq!(checked(&[range(1, 65_535, 2)]), refused(beyond));
         let shifted = [range(1, 2, 1000), range(2000, 3000, 25)];
         assert_eq!(checked(&shifted), refused(RangeError::Shifted(MAX_SHIFTED + 1)));
-        // Earlier releases drop a row with too many labels.
+        // The label that stores the range counts towards the label limit, because earlier releases drop a row with too
+        // many labels.
         let mut full = service(&[range(1, 1, 2)]);
         full.labels = (0..MAX_LABELS).map(|n| (n.to_string(), String::new())).collect();
         assert_eq!(full.check(), Err(ServiceError::Labels));

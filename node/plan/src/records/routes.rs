@@ -12,8 +12,8 @@ use crate::collect::CollectSmall;
 
 /// Maximum number of routes that a node publishes. Beyond it, the largest networks are kept.
 pub const MAX_ROUTES: usize = 256;
-/// One host's routes may cover at most a quarter of a pool, because some nodes treat covered subnets as
-/// taken.
+/// One host's advertised routes may cover at most a quarter of a pool (its size shifted right by this value), because
+/// some nodes treat covered subnets as unavailable.
 const MAX_POOL_COVERAGE_SHIFT: u32 = 2;
 
 /// The networks that a host has its own routes to. Other nodes avoid overlapping subnets where possible,

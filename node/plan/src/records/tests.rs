@@ -49,7 +49,7 @@ fn dockers_macvlan_example_round_trips_as_a_network_record() {
 }
 
 #[test]
-fn a_parent_is_an_interface_or_a_vlan_on_one() {
+fn macvlan_parent_is_an_interface_or_a_vlan_subinterface() {
     assert_eq!(Parent::new("eth0").unwrap().vlan, None);
     let vlan = Parent::new("eth0.41").unwrap().vlan;
     assert_eq!(vlan, Some((LinkName::new("eth0").unwrap(), 41)));
@@ -120,7 +120,7 @@ fn out_of_range_or_unsupported_options_are_rejected() {
     let bridge = with(Driver::Bridge, "10.0.0.0/24", &|o| o.vni = Some(5));
     assert_eq!(bridge, Err("the bridge driver does not support the vni option".into()));
     assert!(v4(&|o| o.labels = [("k".repeat(MAX_LABEL + 1), "x".into())].into()).is_err());
-    // A parent whose parts disagree can only be forged.
+    // A `Parent` whose `vlan` field contradicts its name can only come from a forged row, and must be rejected.
     let forged = Parent { name: LinkName::new("eth0.5").unwrap(), vlan: None };
     assert!(with(Driver::Macvlan, "10.0.0.0/24", &|o| o.parent = Some(forged.clone())).is_err());
 }

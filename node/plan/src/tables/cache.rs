@@ -129,7 +129,7 @@ impl TableCache {
             self.outputs.push(output);
         }
         self.index_network(id);
-        // The row of a network may come after those of its services and endpoints.
+        // Reindex the network's services and endpoints, because their rows may have arrived before the network's row.
         for service in self.services.on(id).map(|(service, _)| service).collect::<Vec<_>>() {
             self.index_service(service);
         }

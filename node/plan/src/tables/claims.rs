@@ -69,8 +69,8 @@ impl<C: Claim, A, I> Clone for Claims<C, A, I> {
 }
 
 impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
-    /// Replaces a claimant's claims `before` with its age and claims `now`. Returns the other claimants whose
-    /// conflicts changed.
+    /// Replaces the claims of claimant `id`. `before` holds its previous claims, and `now` its age and new claims, or
+    /// `None` to remove it. Returns the other claimants whose conflicts changed.
     pub(crate) fn replace(&mut self, id: I, before: &[C], now: Option<(A, Vec<C>)>) -> BTreeSet<I> {
         let (age, now) = now.unzip();
         let now = now.unwrap_or_default();
@@ -84,7 +84,8 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
                 entries.extend(age.clone().map(|age| ClaimEntry { age, id, claim, with: None }));
             }
             entries.sort_by(|one, other| (&one.age, one.id).cmp(&(&other.age, other.id)));
-            // Skip the quadratic resolution where possible, because thousands of subnets share one key.
+            // Resolve conflicts only if a changed claim clashes with another claimant's. Resolution takes quadratic
+            // time, and thousands of subnets share one key.
             let is_rival = |entry: &ClaimEntry<C, A, I>| {
                 let mut own = before.iter().chain(&now).filter(|claim| claim.place() == place);
                 entry.id != id && own.any(|claim| claim.clashes(&entry.claim))

@@ -106,7 +106,8 @@ impl HostNets {
         }
     }
 
-    /// The LAN or route that a route to `subnet` would compete with. If the host `is_attached`, it has that route already.
+    /// Finds a LAN or host route that overlaps `subnet`. If the host `is_attached` to the network, its own route to
+    /// `subnet` is ignored.
     pub fn rival_of(&self, subnet: IpNet, is_attached: bool) -> Option<IpNet> {
         // A VPN may route all addresses as two halves, which mean the same as a default route.
         let routes = self.routes.iter().copied().filter(|route| route.prefix_len() > 1);
@@ -193,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subnet_competes_with_lans_and_routes_but_not_with_its_own_route() {
+    fn subnet_overlap_check_reports_lans_and_routes_but_ignores_the_subnets_own_route() {
         let net = |text: &str| text.parse::<IpNet>().unwrap();
         let routes = ["0.0.0.0/1", "10.200.0.0/16", "10.0.16.0/20"].map(net).into();
         let host = HostNets { routes, ..host() };
@@ -204,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn only_interfaces_of_other_pod_networks_are_suggested_for_removal() {
+    fn overlap_error_suggests_deleting_only_leftover_flannel_and_cni_interfaces() {
         let subnet = "10.244.0.0/16".parse().unwrap();
         for (name, is_suggested) in [("cni0", true), ("flannel.1", true), ("eth0", false)] {
             let error = OwnLan { subnet, link: LinkName::new(name).unwrap(), address: subnet };
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn host_gateway_and_tunnel_addresses_are_listed_as_needed() {
+    fn host_gateway_and_tunnel_addresses_are_listed_for_overlay_subnets_to_avoid() {
         let host = host();
         let outcome: Vec<_> = host.needed().map(|needed| needed.to_string()).collect();
         assert_eq!(outcome, ["10.78.0.2/32", "10.78.0.254/32", "10.99.0.2/32"]);

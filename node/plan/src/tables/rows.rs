@@ -165,7 +165,7 @@ pub struct Rows {
     shares: CowMap<(NodeId, ServiceId), OwnedRow<MeshRecord>>,
     ingress_ports: CowMap<(NodeId, ServiceId), OwnedRow<IngressRecord>>,
     addresses: CowMap<NodeId, OwnedRow<AddressesRecord>>,
-    /// The failed nodes whose rows count as those of suspected nodes.
+    /// The failed nodes that are treated as only suspected, because their containers still answer probes.
     revived: BTreeSet<NodeId>,
 }
 
@@ -215,7 +215,8 @@ impl Tables {
         changed
     }
 
-    /// Treats these endpoints of failed nodes, and their nodes' other rows on the network, as those of suspected nodes.
+    /// Treats the failed nodes of these endpoints as only suspected. This applies to the endpoints' rows, and to those
+    /// nodes' other rows on the network.
     pub(super) fn revive(&mut self, network: NetworkId, holders: &BTreeSet<Holder>) {
         fn of<K: Copy + Ord, T>(rows: &mut CowMap<K, OwnedRow<T>>, is_kept: impl Fn(K) -> bool) {
             let kept =

@@ -1,7 +1,7 @@
 //! Keeps a failed node's endpoints in service while they answer probes, because only its daemon may have failed.
 //!
-//! Their rows count as those of a suspected node, which makes their backends a last resort. The node's other rows on the
-//! network follow its endpoints.
+//! The rows of such endpoints are treated as if the node were only suspected, which makes their backends a last resort.
+//! The node's other rows on the network are then treated in the same way.
 
 use alloc::{collections::BTreeSet, vec::Vec};
 
@@ -39,7 +39,7 @@ pub fn candidates(rows: &Rows) -> Vec<(Holder, &EndpointRecord, OwnerState)> {
     all
 }
 
-/// Returns the rows as the drivers should see them.
+/// Returns a copy of the tables in which the failed nodes of the `answering` endpoints count as only suspected.
 pub fn apply(replicated: &Tables, answering: &Answering) -> Tables {
     let mut shown = replicated.clone();
     for network in answering.iter().map(|(network, _)| *network).collect::<BTreeSet<_>>() {
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_answering_endpoint_without_a_live_rival_is_kept() {
+    fn failed_nodes_endpoint_stays_in_service_only_if_it_answers_and_is_not_replaced() {
         let mut tables = Tables::default();
         let db = put(&mut tables, (1, 1), "db", 1, OwnerState::Failed);
         let silent = put(&mut tables, (1, 2), "job", 2, OwnerState::Failed);

@@ -16,8 +16,8 @@ pub const CLUSTER_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(244, 0, 0, 
 /// The range that contains every host's [link address](Addresses::link).
 pub const LINK_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(246, 0, 0, 0), 7);
 
-/// The number of candidate addresses per node. With more, a node could target another node's address without
-/// generating a new identity.
+/// The number of candidate addresses per node. It is small, because with many candidates a malicious node could pick
+/// another node's address without generating a new identity.
 pub(super) const ADDRESS_CANDIDATES: u8 = 8;
 /// Addresses in each range, without its first and last.
 const ADDRESSES_PER_RANGE: u32 = (1 << 25) - 2;

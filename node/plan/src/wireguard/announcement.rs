@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn no_member_can_announce_for_another_or_take_its_key() {
+    fn announcement_with_another_members_identity_or_wireguard_key_is_rejected() {
         let (honest, liar) = (keys(1), keys(2));
         let own = honest.announcement(5, 7941);
         assert_eq!(Announcement::open(CLUSTER, &honest.sign(&own)), Ok(own.clone()));
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn spreads_flag_is_appended_so_that_older_releases_can_decode() {
+    fn relay_spreading_flag_is_appended_so_that_older_releases_can_still_decode() {
         let (keys, plain) = (keys(1), keys(1).announcement(5, 7941));
         let spreading = Announcement { spreads: true, ..plain.clone() };
         let (record, row) = (codec::encode(&plain), keys.sign(&spreading));

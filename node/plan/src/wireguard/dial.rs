@@ -69,7 +69,8 @@ impl Dial {
     /// host.
     fn restart_if_changed(&mut self, now: Time, pair: &Pair<'_>) {
         let has_public_path = pair.isolated_for.is_none();
-        // Without a public host, most other hosts may be unreachable.
+        // After losing its last direct path to a public host, this host has no public relay, so most other hosts may be
+        // unreachable.
         let is_stranded =
             core::mem::replace(&mut self.had_public_path, has_public_path) && !has_public_path;
         let could_coordinate =
@@ -135,7 +136,7 @@ impl Dial {
         let mut remaining = pair.endpoints(last);
         remaining.reverse();
         let passes_turn = turn.map_or(pair.can_coordinate(), |is_last| !is_last);
-        // Only one host sends a probe in each round, so the turn can't bounce back and forth.
+        // Only one of the two hosts sends a probe in each round, so they can't keep asking each other to dial first.
         let probed_router = pair.router().filter(|_| passes_turn && pair.dials_first(self.round));
         let next_step_at =
             if probed_router.is_some() { now + pair.options.handshake_timeout } else { now };
@@ -172,12 +173,13 @@ impl Dial {
             return DialStep { reset: Some(Reset::Dial(at)), ..DialStep::default() };
         }
         if attempt.is_outdated {
-            // Keep the turn, because this host's router may not be open for the other host's handshakes yet.
+            // The endpoints are outdated, so don't ask the other host to dial yet: this host's router may not be open
+            // for its handshakes.
             self.attempt = None;
             return DialStep { reset: Some(Reset::Listen), ..DialStep::default() };
         }
-        // The other host's handshakes would arrive before this host's router is open. Its next announcement
-        // restarts the attempt.
+        // If the other host's router is still unknown, don't ask that host to dial, because its handshakes would arrive
+        // before this host's router is open. Its next announcement restarts the attempt.
         let is_early = self.round == 0 && pair.is_router_unknown();
         let passes_turn = attempt.passes_turn && !is_early;
         let outgoing = passes_turn.then_some(Relayed::Turn { round: self.round, is_last: true });

@@ -105,7 +105,8 @@ impl Link {
             byte_counters: (0, 0),
             unanswered_since: None,
             check: None,
-            // The other end may use a direct path from before this host restarted.
+            // Report the path as lost, because the other host may still be using a direct path from before this host
+            // restarted.
             loss_report: (!is_used).then_some((now, 0)),
             idle_deadline: now + IDLE_TIMEOUT,
             is_closing: false,
@@ -147,7 +148,8 @@ impl Link {
                 State::Up => self.working_endpoint = peer.endpoint,
                 State::Silent => {
                     self.activate(now);
-                    // The other end may have changed to the relay meanwhile.
+                    // Check the path with a ping, because the other host may have switched to the relay while the path
+                    // was silent.
                     self.begin_check(false);
                 }
                 State::Relayed => self.begin_check(false),
@@ -173,7 +175,8 @@ impl Link {
             check.ticks = check.ticks.saturating_add(1);
         }
         let unanswered = self.unanswered_since.map(|since| now.since(since));
-        // A pong may be read after its session has ended. The kernel then has no endpoint, and counts nothing as sent.
+        // A path without an endpoint is lost too. That happens if a pong is read after its session has ended. The
+        // kernel then counts nothing as sent, so the silence timeout would never fire.
         let is_lost =
             self.endpoint.is_none() || unanswered.is_some_and(|span| span >= SILENCE_TIMEOUT);
         if self.state == State::Up && is_lost {

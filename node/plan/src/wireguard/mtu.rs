@@ -20,7 +20,7 @@ const MAX_SEARCHES: usize = 4;
 const SMALL_PROBE: u32 = 64;
 /// WireGuard pads packets to a multiple of this size. Sizes that differ by such multiples get the same padding.
 const STEP: u32 = 16;
-/// The sizes to try, as steps below the link's MTU. Common paths are within the first twelve.
+/// The sizes to try, each as the number of `STEP`s below the link's MTU. The first twelve cover the common path MTUs.
 const STEPS: [u32; 18] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 14, 18, 26, 36, 49];
 
 /// The MTU searches of one host. Other hosts are identified by their cluster address.
@@ -32,7 +32,7 @@ pub struct PathMtus {
     paths: BTreeMap<Ipv4Addr, PeerPath>,
     /// The hosts that wait for a search, or are being searched.
     searches: BTreeMap<Ipv4Addr, Search>,
-    /// The time of the next routine search, and the host of the last.
+    /// The time of the next routine search, and the host that the previous routine search covered.
     routine: (Time, Ipv4Addr),
 }
 
@@ -93,7 +93,8 @@ impl PathMtus {
             } else if search.answered_rounds < MAX_ROUNDS {
                 return search.silent_rounds < MAX_ROUNDS;
             } else if search.largest >= MIN_MTU {
-                // If only the small probe was answered, a firewall may limit the size of pings.
+                // Record a limit only if a probe of at least `MIN_MTU` was answered. If only the small probe was
+                // answered, the cause may be a firewall that limits the size of pings.
                 limits.insert(*host, search.largest);
             }
             false
@@ -116,7 +117,7 @@ impl PathMtus {
                 (search.is_running, running) = (true, running + 1);
             }
             let sizes = STEPS.map(|steps| link_mtu.saturating_sub(steps * STEP)).into_iter();
-            // Most paths are unchanged, so the first probes have only the two likely sizes.
+            // Most paths are unchanged, so at first probe only the link's MTU and the path's previous limit.
             let is_likely = |size: &u32| *size == link_mtu || self.limits.get(host) == Some(size);
             let sizes = sizes.filter(|size| *size > search.largest && *size >= MIN_MTU);
             let sizes = sizes.filter(|size| search.answered_rounds > 0 || is_likely(size));
@@ -166,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_narrow_path_is_lowered_and_it_is_raised_again() {
+    fn mtu_is_lowered_only_for_the_affected_path_and_raised_when_it_recovers() {
         let mut mtus = started();
         for (minute, (path, expected)) in
             (0..).zip([(1412, Some(1404)), (1200, Some(1196)), (1372, Some(1372)), (1420, None)])
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn loss_and_filtered_pings_change_nothing() {
+    fn packet_loss_and_filtered_pings_do_not_lower_the_path_mtu() {
         let (mut mtus, mut count) = (started(), 0);
         run(&mut mtus, 0, |_| false);
         run(&mut mtus, 1, |size| size < 100);

@@ -152,7 +152,8 @@ impl Pair<'_> {
         let has_open_end = self.is_dialable() || self.own.is_public;
         let (first, most) = match (self.can_coordinate(), self.isolated_for.is_some()) {
             (true, _) if has_open_end => (2, 300),
-            // The backoff grows only after four attempts, because a single lost packet makes an attempt fail.
+            // Start below the minimum `least`, so that the backoff grows only after four attempts. A single lost packet
+            // is enough to make an attempt fail.
             (true, _) => (NAT_MAPPING_EXPIRY_S / 4, 600),
             (false, true) if self.is_dialable() => (1, 1),
             (false, true) => (2, 16),
@@ -160,13 +161,13 @@ impl Pair<'_> {
             (false, false) => (2, 120),
         };
         let least = if self.can_coordinate() && !has_open_end { NAT_MAPPING_EXPIRY_S } else { 1 };
-        // Simultaneous handshakes both fail, so the two ends must not stay synchronised.
+        // Delay one of the two hosts by a second, because simultaneous handshakes both fail.
         let ([own, ..], [other, ..]) = (self.nodes.0.0, self.nodes.1.0);
         let is_late = (self.nodes.0 < self.nodes.1) == (own ^ other ^ round).is_multiple_of(2);
         let jitter = Duration::from_millis(u64::from(is_late) * 1_000);
         let backoff = Duration::from_secs((first << round.min(8)).clamp(least, most));
-        // A failed attempt with one host can change the port mapping for another. Per-pair jitter keeps that
-        // from repeating indefinitely.
+        // A failed attempt to reach one host can change the router's port mapping towards another host. Per-pair jitter
+        // keeps such attempts from disturbing each other indefinitely.
         let share = if least == NAT_MAPPING_EXPIRY_S && round >= 3 { own ^ other } else { 0 };
         backoff + jitter + backoff * u32::from(share) / 1024
     }

@@ -192,8 +192,8 @@ impl Peers {
     fn add_host(&mut self, now: Time, node: NodeId, member: Member) {
         let (key, addresses) = (member.announcement.key(), member.announcement.addresses());
         if addresses == self.own.addresses() {
-            // The node with the higher ID changes its addresses, while it can still reach the hosts that knew
-            // it first.
+            // In an address collision, the node with the higher ID picks new addresses. It does so now, while it can
+            // still reach the hosts that learnt its addresses first.
             let is_free = |addresses| !self.by_address.contains_key(&addresses);
             if node > self.node || !self.own.redraw(is_free) {
                 return;
@@ -290,7 +290,7 @@ impl Peers {
         if has_changed {
             self.reconcile(now);
         }
-        // Reply through the relay that delivered the message, because the other end may have lost the
+        // Reply through the relay that delivered the message, because the other host may have lost its path to the
         // preferred relay.
         self.outputs.extend(
             outbox.into_iter().filter_map(|outgoing| to_output(outgoing, (about, to), Some(from))),
@@ -392,8 +392,8 @@ impl Peers {
         let has_public_path =
             self.relays.has_public || self.own.is_public && !self.relays.preferred.is_empty();
         self.isolated_since = (!has_public_path).then(|| self.isolated_since.unwrap_or(now));
-        // The flag stays set when the cluster shrinks, so that pairs keep their relays. After a restart it is
-        // recovered from other hosts.
+        // Relay spreading stays enabled when the cluster shrinks, so that pairs of hosts keep their relays. After a
+        // restart, the flag is recovered from other hosts' announcements.
         self.own.spreads |= self.hosts.len() >= FULL_MESH_LIMIT
             || self.hosts.values().any(|host| host.member.announcement.spreads);
         self.own.relays.clone_from(&self.relays.preferred);
@@ -510,7 +510,8 @@ impl<'a> PairContext<'a> {
     fn needs_direct_path(&self, pair: &Pair<'_>) -> bool {
         let Pair { nodes: (_, node), own, other, .. } = pair;
         let is_relay = self.relays.wanted.contains(node) || other.lists_relay(self.node);
-        // Gossip within a site or data centre must not depend on a single relay.
+        // Hosts behind the same router, or two hosts without NAT, keep a direct path, so that gossip within a site or
+        // data centre doesn't depend on a single relay.
         let is_near = own.shares_router(other) || !own.is_behind_nat() && !other.is_behind_nat();
         let is_stranded = !pair.has_relay && !own.relays.is_empty();
         is_relay || pair.is_live && (is_stranded || is_near && pair.has_relay)

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn equally_good_relays_share_the_pairs() {
+    fn host_pairs_are_spread_evenly_over_equally_good_relays() {
         let mut relays = public();
         let all = relays_of_pairs(&relays, 40);
         let mut counts = BTreeMap::<NodeId, usize>::new();
@@ -162,7 +162,7 @@ mod tests {
             *counts.entry(*relay).or_default() += 1;
         }
         assert!(counts.values().all(|count| (200..320).contains(count)), "{counts:?}");
-        // When a relay is demoted, only its own pairs move.
+        // When a relay is demoted, only the host pairs that used it switch to other relays.
         relays[2].is_filtered = true;
         let worse = relays[2].node();
         let mut pairs = all.iter().zip(relays_of_pairs(&relays, 40));

@@ -69,7 +69,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn hosts_always_share_an_address_kind_while_wireguard_is_toggled(
+        fn hosts_always_share_underlay_or_wireguard_addresses_while_wireguard_is_toggled(
             steps in prop::collection::vec((0..4_usize, prop::bool::weighted(0.1)), 0..200),
         ) {
             let (mut hosts, mut is_on) = ([Stage::Off; 4], true);

@@ -98,7 +98,7 @@ impl Rig {
         }
     }
 
-    /// Lets time pass until this host passes the turn to another one.
+    /// Runs ticks until this host asks `other` to dial next, and returns that `Turn` message.
     fn until_turn(&mut self, other: &Announcement) -> Relayed {
         let turn = |message: Message| match message {
             Message::To(node, turn @ Relayed::Turn { .. }) if node == other.node() => Some(turn),
@@ -171,7 +171,7 @@ fn unresponsive_peer_keeps_its_direct_path_until_it_agrees_to_relay() {
 }
 
 #[test]
-fn no_handshake_goes_to_loopback_metadata_or_back_into_the_link() {
+fn loopback_cloud_metadata_and_in_tunnel_addresses_are_never_dialled() {
     let mut other = host(2);
     other.is_public = true;
     let wrong = ["127.0.0.1", "169.254.169.254", "244.0.0.9", "::1"];
@@ -251,7 +251,7 @@ fn address_collision_makes_the_higher_node_id_choose_a_new_address() {
 }
 
 #[test]
-fn a_former_member_has_no_peer_and_no_address_at_the_relay() {
+fn removed_member_loses_its_wireguard_peer_and_its_allowed_ip_on_the_relay_peer() {
     let other = host(2);
     let mut rig = Rig::new(core::slice::from_ref(&other));
     rig.members(&[]);
@@ -276,8 +276,8 @@ fn unobserved(mut host: Announcement) -> Announcement {
 }
 
 #[test]
-fn hole_punching_dials_the_peers_router_before_passing_the_turn() {
-    // The router is announced while its LAN is being dialled, or after that.
+fn hole_punching_dials_the_peers_router_before_asking_the_peer_to_dial() {
+    // The peer announces its router's address either while its LAN address is being dialled, or afterwards.
     for ticks in [1, 10] {
         let other = behind_router(false);
         let mut rig = Rig::new(&[unobserved(other.clone())]);
@@ -349,7 +349,7 @@ fn messages_from_an_ended_session_do_not_keep_a_path_up() {
 }
 
 #[test]
-fn the_host_behind_a_router_that_answers_probes_dials_first() {
+fn peer_dials_first_if_its_router_answers_a_probe_with_port_unreachable() {
     let other = behind_router(false);
     let mut rig = Rig::new(core::slice::from_ref(&other));
     rig.ticks(1);

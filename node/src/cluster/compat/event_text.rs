@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_of_older_releases_maps_to_actions() {
+    fn event_text_of_older_releases_maps_to_typed_actions() {
         for (what, action) in [
             ("created", Action::Created),
             ("changed", Action::Changed),
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_event_without_an_action_is_parsed() {
+    fn action_is_derived_from_the_event_text_only_if_the_action_field_is_missing() {
         let mut event = json!({
             "at_us": 1, "host": { "id": "a" }, "kind": "network", "name": "web", "what": "created",
         });

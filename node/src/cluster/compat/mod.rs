@@ -41,7 +41,7 @@ const MIN_PORT_RANGE_PROTOCOL: u8 = 4;
 /// How long to wait for the row of a host that has just started.
 const ADVERTISEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the `Owner` row waits for the `Cluster` row.
+/// How long the write of the `Owner` feature row waits for the `Cluster` feature row to be stored.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -59,13 +59,13 @@ pub(crate) struct Unsupported {
 /// The outcome of a check. The outer error means that this node has stopped.
 type Checked<E = Unsupported> = Result<Result<(), E>, Stopped>;
 
-/// Writes this host's rows. Retries until that succeeds or the node stops.
+/// Writes the rows that advertise this host's features. Retries until that succeeds or the node stops.
 pub(crate) async fn advertise(db: NetDb) {
     write_in_order(write_row(&db, Lifetime::Cluster), write_row(&db, Lifetime::Owner)).await;
 }
 
-/// Writes the `Cluster` row first, so that a host that has passed a check still passes when it is switched off.
-/// That row needs disk space, so it must not hold back the `Owner` row for ever.
+/// Writes the `Cluster` feature row before the `Owner` row, so that a host that has passed a feature check still passes
+/// after it is switched off. The `Cluster` row needs disk space, so the `Owner` row waits for it only until a timeout.
 async fn write_in_order(cluster: impl Future<Output = ()>, owner: impl Future<Output = ()>) {
     let mut cluster = pin!(cluster);
     let is_stored = timeout(STORE_TIMEOUT, &mut cluster).await.is_ok();
@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_owner_row_waits_for_a_slow_disk_but_not_for_a_full_disk() {
+    async fn persistent_feature_row_is_written_first_unless_the_disk_write_times_out() {
         use Lifetime::{Cluster, Owner};
         for (delay, order) in
             [(STORE_TIMEOUT / 2, [Cluster, Owner]), (STORE_TIMEOUT * 2, [Owner, Cluster])]

@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_from_other_hosts_are_not_quoted() {
+    fn suggested_commands_are_stripped_from_other_hosts_error_text() {
         assert_eq!(without_remedy("blocked by ufw; to let it pass: ipta"), "blocked by ufw");
         assert_eq!(without_remedy("the bridge is full"), "the bridge is full");
     }

@@ -156,7 +156,7 @@ impl RowLocks {
     pub(crate) async fn release(&self, lock: RowLock) {
         let Some(coordinator) = lock.coordinator else { return };
         let request = Request::Release(lock.key, lock.ticket, lock.written.unwrap_or(lock.last));
-        // If the request is lost, the lease expires.
+        // Ignore a failure: if the release request is lost, the lock's lease expires anyway.
         self.client.send_to_node(coordinator, &request.encode()).await;
     }
 
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn eight_live_or_suspected_nodes_are_tried_by_rank() {
+    fn coordinator_candidates_are_the_eight_highest_ranked_live_or_suspected_nodes() {
         use MemberState::{Alive, Failed, Left, Restarting, Suspect};
         let nodes = (0..30).map(|n| NodeId([n; 16]));
         let members =
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_keep_their_released_encoding() {
+    fn lock_request_wire_format_matches_earlier_releases() {
         let acquire = [&[1][..], &ROW, &[3; 8]].concat();
         let release = [&[2][..], &ROW, &[3; 8], &5_u64.to_be_bytes(), &[1; 16]].concat();
         for (request, bytes) in [
@@ -345,7 +345,8 @@ mod tests {
         locks.release(&ROW, ticket(1), written(5));
         assert_eq!(locks.acquire(ROW, ticket(3), now), None, "the other one has waited for longer");
         assert_eq!(locks.acquire(ROW, ticket(2), now), Some(written(5)));
-        // Release a lock that was never granted, and then a lock without a write.
+        // Neither releasing a lock that was never granted nor releasing a lock without a write may lose the stamp of
+        // the last write.
         locks.release(&ROW, ticket(3), Stamp::default());
         assert_eq!(locks.acquire(ROW, ticket(4), now), None);
         locks.release(&ROW, ticket(2), Stamp::default());

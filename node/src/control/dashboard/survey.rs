@@ -32,8 +32,8 @@ use crate::{
     observe::journal::is_provisional,
 };
 
-/// The poll interval grows with the number of hosts, to keep the load constant. Beyond the maximum interval,
-/// hosts would stop counting traffic between polls.
+/// The poll interval grows by this much per host, to keep the load constant. It is capped, because with a longer
+/// interval hosts would stop counting traffic between polls.
 const INTERVAL_PER_HOST: Duration = Duration::from_millis(40);
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(12);
@@ -297,7 +297,8 @@ impl Survey {
                 ReportPart::Endpoint(endpoint) => host.endpoints.push(endpoint),
             }
         }
-        // Hash the received list, so that the next round repairs a change between two response pages.
+        // Hash the endpoints as received. If the list changed between two pages of the response, the hash won't match
+        // the host's, and the next round fetches the list again.
         if host.changed == self.version {
             host.have.endpoints = Some(hash_endpoints(&host.endpoints));
         }

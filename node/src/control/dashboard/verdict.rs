@@ -65,10 +65,12 @@ pub(super) fn problems(
     let (common_hosts, impaired) =
         (common_hosts(found, |of| &of.cut_off), common_hosts(found, |of| &of.impaired));
     if !common_hosts.is_empty() && common_hosts.is_subset(down) {
-        // Tunnels to a dead host lose packets, too.
+        // Don't report blocked traffic separately if the hosts involved are down, which already explains the packet
+        // loss.
         causes.remove(&(false, Cause::Blocked));
     }
-    // Other hosts see a closed port as lost packets, or as a host that is cut off.
+    // Don't report blocked traffic separately if a firewall finding explains it. Other hosts see a closed port as lost
+    // packets, or as an unreachable host.
     let firewalls = causes.get(&(false, Cause::Firewall)).into_iter().flatten();
     let firewalled: BTreeSet<String> =
         firewalls.filter(|(_, it)| it.rule.is_some()).map(|(host, _)| (*host).clone()).collect();
@@ -116,7 +118,8 @@ pub(super) fn problems(
     all
 }
 
-/// Removes the hosts that were shut down in an orderly way from the hosts that are down.
+/// Removes the hosts that were shut down in an orderly way from the "host is down" problems, and drops any such problem
+/// that has no hosts left.
 pub(super) fn excuse<T>(
     mut problems: Vec<Problem>,
     shut_down: &BTreeMap<netdb::NodeId, T>,

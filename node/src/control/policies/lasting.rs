@@ -14,12 +14,14 @@ use crate::{cluster::clock, control::Control, runtime::fallbacks::Fallback};
 const RESTORE: Fallback =
     Fallback::retried(Cause::Network, "restore the policy rules of a recreated network");
 
-/// How long a host waits before it restores the rules of a network that is older than this. After a host was off, it
-/// may receive the network before it learns that the rules were restored, and perhaps removed again.
+/// The delay before a host restores the kept rules of a network, unless the network is newer than this delay. A host
+/// that was offline may receive a network's row before it learns that the rules were already restored, and perhaps
+/// removed again.
 const SYNC_DELAY: Duration = Duration::from_secs(3);
 
-/// Restores the kept rules that the creator of a network has missed, because it runs an older release or had not
-/// received them yet. Runs until the node stops.
+/// When Docker removes a network, its rules are kept by network name. This task copies them to a recreated network
+/// whose creator did not, because that host runs an older release or had not received the rules yet. Runs until the
+/// node stops.
 pub(in crate::control) async fn restore_kept_rules(control: Arc<Control>) -> Option<()> {
     let (mut catalog, mut kept) =
         (control.networks.watch(), control.networks.watch_kept_rules().await?);
@@ -29,7 +31,7 @@ pub(in crate::control) async fn restore_kept_rules(control: Arc<Control>) -> Opt
             |created_us: u64| Duration::from_micros(now_us.abs_diff(created_us)) < SYNC_DELAY;
         let mut is_done = RESTORE.check(control.restore_rules(is_new).await);
         while is_done != Some(true) || !control.networks.orphaned_rules().await.ok()?.is_empty() {
-            // The rules of a removed network may be about to be deleted.
+            // Wait before keeping rules whose network is gone, because their deletion may still be on its way.
             let orphans = control.networks.orphaned_rules().await.ok()?;
             sleep(SYNC_DELAY).await;
             RESTORE.check(control.networks.keep_orphaned_rules(orphans).await);
@@ -55,8 +57,8 @@ pub(in crate::control) async fn record_flushes(control: Arc<Control>) -> Option<
 }
 
 impl Control {
-    /// Moves kept rules to the networks that now have their names, if `is_due` accepts a network's creation time.
-    /// Returns whether no such network is left.
+    /// Moves the rules kept from removed networks to the new networks with the same names. `is_due` selects the
+    /// networks by creation time. Returns `false` if any network was skipped.
     async fn restore_rules(&self, is_due: impl Fn(u64) -> bool) -> Result<bool, WriteError> {
         let mut is_done = true;
         for (id, record) in self.networks.heirs_of_kept_rules().await? {

@@ -111,7 +111,8 @@ pub(super) async fn remove(
         Some(why) => Problem::new(Code::NotFound, why).into(),
         None => error,
     })?;
-    // Kept rules that are still waiting to be deleted would come back.
+    // Also delete matching rules that were kept from an earlier network with this name, or they would be restored
+    // later.
     let name = listed.record.name.as_str();
     let is_removed =
         |kept: &StoredRule| rules.contains(&StoredRule { network: id, ..kept.clone() });
@@ -145,7 +146,8 @@ async fn remove_kept(
     let unbound = |rule: &StoredRule| StoredRule { network: id, ..rule.clone() };
     let (stored, short): (BTreeSet<_>, _) =
         (kept.iter().map(unbound).collect(), wanted.subject.to_ascii_lowercase());
-    // No container is left that could tell the full name of a Compose service.
+    // Look up a Compose service's full name (`PROJECT_SERVICE`) in the stored rules, because no container is left to
+    // provide it.
     let named = stored
         .iter()
         .map(|it| &it.subject)
@@ -167,7 +169,8 @@ async fn remove_kept(
     Ok(Some(ChangedRules { allow, egress, warnings: Vec::new() }))
 }
 
-/// Finds the stored rules that a request means. The names in the request are resolved only if they aren't stored.
+/// Finds the stored rules that a request refers to. A name in the request is resolved to endpoints only if no stored
+/// rule has that exact name.
 fn select_stored(
     (id, network): (NetworkId, &str),
     stored: &BTreeSet<StoredRule>,
@@ -186,7 +189,7 @@ fn select_stored(
     subjects.iter().try_for_each(|it| check_subject(it))?;
     let of_subjects = stored.iter().filter(|it| wanted.all && subjects.contains(&it.subject));
     let mut rules: BTreeSet<_> = of_subjects.cloned().collect();
-    // A later release may have stored a rule that this release can't parse.
+    // Keep the text of a rule that can't be parsed, because a later release may have stored it.
     let canonical = |it: StoredRule| StoredRule {
         rule: normalise(it.direction, &it.rule).unwrap_or(it.rule),
         ..it
@@ -297,7 +300,8 @@ impl Control {
         Ok((Overview::new(self.networks.catalog(), hosts.collect()), names.all(silent)))
     }
 
-    /// Closes the containers of an existing network, as the option `isolate` does for a new network.
+    /// Isolates an existing network, so that its containers accept only the connections that a rule allows. The option
+    /// `isolate` does the same for a new network.
     pub(super) async fn isolate(
         &self,
         network: NetworkId,

@@ -53,7 +53,8 @@ impl Resolver {
         let qualified = project.map(|project| format!("{project}_{lower}").to_ascii_lowercase());
         let is_known =
             qualified.iter().chain([&lower]).any(|it| self.members_named(it).next().is_some());
-        // A name for a future container must not be mistaken for the start of an ID.
+        // Ignore ID matches for short text, so that the name of a container that doesn't exist yet is not mistaken for
+        // an ID prefix.
         let mut found = select_on_hosts(&self.0, text);
         found.retain(|it| it.matches(text) != Some(Match::Id) || text.len() >= SHORT_ID_LEN);
         if !is_name || is_known || found.is_empty() {

@@ -1,4 +1,5 @@
-//! API handlers for the connections that hosts record: those that rules have denied, and those of networks that learn.
+//! API handlers for the connections that hosts record: connections that rules have denied, and connections on networks
+//! in learning mode.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -53,7 +54,7 @@ pub(in crate::control) async fn denied(
     let Query(PolicyQuery { network }) = query?;
     let mut all = control.denials(0).await?;
     if let Some(text) = network {
-        // The records outlast their network.
+        // Match the name against the recorded denials first, because they remain after their network is removed.
         let is_known = all.denials.iter().any(|it| it.network == text);
         let name =
             if is_known { text } else { control.networks.find(&text)?.1.record.name.to_string() };
@@ -184,7 +185,8 @@ impl Control {
         })
     }
 
-    /// Finds the session of a network, which may be absent after `docker compose down`.
+    /// Finds a network's learning session. The network itself may no longer exist, for example after `docker compose
+    /// down`.
     async fn learned_network(&self, text: &str) -> Result<(String, Session), ApiError> {
         let mut sessions = self.policies.learning.sessions().await?;
         let name = if sessions.contains_key(text) {
@@ -196,7 +198,8 @@ impl Control {
         Ok((name, session))
     }
 
-    /// Makes all hosts read their containers, and waits for their rows. Describes the hosts whose records are missing.
+    /// Makes all hosts record their containers' current connections, and waits for those rows to arrive. Returns a note
+    /// for the hosts whose records are missing.
     async fn flush_observations(&self, network: &str) -> Result<Vec<String>, Stopped> {
         let (learning, mut notes) = (&self.policies.learning, Vec::new());
         let next = |_, _: Option<&usize>| HostRequest::Learned { network: network.to_owned() };

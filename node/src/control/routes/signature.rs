@@ -29,11 +29,11 @@ pub(super) trait Input {
 impl Input for () {}
 impl<T> Input for State<T> {}
 impl<T> Input for Path<T> {}
-/// The route declares the format of a streamed body.
+/// A streamed request body has no schema here, because its route declares the format.
 impl Input for axum::body::Body {}
 
 impl<T: JsonSchema> Input for Query<T> {
-    // Inlined, so that each field becomes a parameter.
+    // Inline the schema instead of referring to it, so that each field becomes a query parameter.
     const QUERY: Option<SchemaFn> = Some(T::json_schema);
 }
 
@@ -51,7 +51,7 @@ pub(super) trait Output {
 }
 
 impl Output for StatusCode {}
-/// The route declares the format of a text or a stream.
+/// A text or streaming response has no schema here, because its route declares the format.
 impl Output for Response {}
 
 impl<T: JsonSchema> Output for Json<T> {

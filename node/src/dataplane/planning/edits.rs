@@ -38,7 +38,8 @@ pub(crate) enum Edit {
     /// Removes an endpoint from disk without replanning. `link` is a replacement egress link for its
     /// container.
     Remove { id: EndpointId, link: Option<Box<EgressLink>>, reply: RemoveReply },
-    /// Removes an endpoint whose sandbox has ended, even if the disk can't be written. The next start would remove it again.
+    /// Removes an endpoint whose sandbox no longer exists, even if the disk can't be written. That is safe, because the
+    /// next start would remove the endpoint again.
     RemoveEnded { id: EndpointId, reply: RemoveReply },
 }
 
@@ -119,7 +120,7 @@ impl Planning {
         if edits.is_empty() {
             return;
         }
-        // The network of a new endpoint may only just have been created.
+        // Load the latest tables, because the network of a new endpoint may only just have been created.
         self.load_tables();
         let mut locals = Locals::clone(self.planner.locals());
         let (mut added, mut removed) = (Vec::new(), Vec::new());
@@ -184,7 +185,8 @@ impl Planning {
                 }
                 Vec::new()
             }
-            // The endpoint's interface has followed its gateway link into the sandbox.
+            // The gateway link was attached to this sandbox before the endpoint's own interface moved there, so keep
+            // the link.
             Some(before) if before.link_sandbox() == sandbox => {
                 local.egress_link = before.egress_link;
                 Vec::new()

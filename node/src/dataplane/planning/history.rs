@@ -27,7 +27,8 @@ struct Entry {
 impl History {
     /// Records a detached endpoint, replacing entries on its network that share its name or an address.
     pub(super) fn add(&mut self, local: &Local) {
-        // Docker requests an address before it identifies the container.
+        // Don't record the dynamic addresses of Docker's endpoints. Docker requests an address before it identifies the
+        // container, so the entry could never be looked up.
         if local.handed_over && local.fixed.is_empty() {
             return;
         }
@@ -37,7 +38,8 @@ impl History {
             old.network != local.network || !is_replaced
         });
         if self.0.len() >= MAX_ENTRIES {
-            // A container with a fixed address can't start without it, so these are forgotten last.
+            // Evict entries without a fixed address first, because a container with a fixed address can't start without
+            // it.
             self.0.remove(self.0.iter().position(|old| old.fixed.is_empty()).unwrap_or(0));
         }
         self.0.push_back(Entry {
@@ -80,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_belongs_to_its_last_user() {
+    fn address_is_remembered_only_for_the_last_endpoint_that_used_it() {
         let mut history = History::default();
         for (name, last) in [("a", 2), ("a", 3), ("b", 4), ("c", 4)] {
             history.add(&local(name, last));

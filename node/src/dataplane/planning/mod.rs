@@ -89,7 +89,7 @@ const MAX_COMMANDS: usize = 128;
 pub(crate) enum Command {
     /// Adds or removes an endpoint.
     Edit(Edit),
-    /// Replans, which applies earlier removals.
+    /// Replans, which applies earlier `Edit::Remove` commands to the kernel.
     Plan(oneshot::Sender<()>),
     /// Sets the error for each sandbox whose egress link could not be created.
     EgressErrors(BTreeMap<String, String>),
@@ -99,7 +99,7 @@ pub(crate) enum Command {
     CompareRows { tunnels: Vec<IpAddr>, reply: oneshot::Sender<BTreeSet<OwnRow>> },
     /// Releases netnode's reservations of the service ports that Docker publishes on this host.
     DockerPorts { ports: DockerPorts, released: oneshot::Sender<()> },
-    /// The container of a waiting endpoint is running, but its sandbox can't be found.
+    /// Reports that an endpoint's container is running, but that its sandbox can't be found to complete the attach.
     HandOverFailed { id: EndpointId, state: State, reply: oneshot::Sender<()> },
     /// Allows plans to be applied to the kernel.
     StartReconciling,

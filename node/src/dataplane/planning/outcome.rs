@@ -45,7 +45,8 @@ pub(super) fn state_of(wanted: &Desired, report: &Report, id: EndpointId, local:
     if let Some(obstacle) = report.obstacles.iter().find(blocks) {
         return State::Error(obstacle.to_string());
     }
-    // The rules that an overlay last accepted keep its attached endpoints working.
+    // Ignore a policy update that the kernel rejected, because the overlay's previous rules keep its attached endpoints
+    // working.
     let is_kept = |action: &Action| matches!(action, Action::Filter { at: at @ Netns::Network(_), .. } if report.rejected.contains_key(&(at.clone(), FilterFeature::Policies)));
     let affects = |action: &Action| affects(action, wanted, id, local) && !is_kept(action);
     if let Some(why) = report
@@ -65,7 +66,8 @@ pub(super) fn state_of(wanted: &Desired, report: &Report, id: EndpointId, local:
     }
 }
 
-/// The rejection that keeps an action from being applied.
+/// If an action is withheld because the kernel rejected the rules that it depends on, returns the reason for that
+/// rejection.
 fn withheld_by<'a>(action: &Action, wanted: &Desired, report: &'a Report) -> Option<&'a String> {
     let key = match action {
         Action::Change {
@@ -93,7 +95,7 @@ fn affects(action: &Action, wanted: &Desired, id: EndpointId, local: &Local) -> 
         Action::AddNamespace(network) | Action::RemoveNamespace(network) => on(*network),
         Action::AddLink { at, name, .. } | Action::Change { at, name, .. } => {
             let link = desired_link(wanted, at, name);
-            // `lo` is never in a plan.
+            // A link that is not in the plan, such as `lo`, affects the endpoints that use its namespace.
             link.map_or(*at != Netns::Host && uses_namespace(at), |link| {
                 let of = link.mark.endpoint;
                 on(link.mark.network) && (of.is_none() || of == Some(id) || of == link_id(local))

@@ -181,7 +181,8 @@ impl Planning {
         if (are_new || self.ports.held.is_incomplete())
             && let Some(host) = wanted.firewalls.host()
         {
-            // Ingress ports are on the mesh link, which other processes do not use.
+            // Don't reserve the routing mesh's internal ingress ports, because they are on the mesh link, which other
+            // processes do not use.
             let open = host.published.iter().filter(|(front, _)| !host.is_entrance(front));
             let left = self.ports.host_processes.all().iter().chain(&self.ports.docker_candidates);
             let left: BTreeSet<_> = left.map(|port| port_key(&port.front)).collect();
@@ -240,7 +241,8 @@ fn bind_once(port: &Published, freebind: bool) -> io::Result<()> {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => Err(error),
             _ => Ok(()),
         }),
-        // A process on that port may listen on other links only.
+        // Don't probe a port that is bound to an interface, because a process that uses the port may listen only on
+        // other interfaces.
         Bind::Link(_) => Ok(()),
     }
 }

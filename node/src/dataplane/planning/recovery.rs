@@ -40,7 +40,8 @@ pub(super) async fn start(
         (kernel, found, bridge_tracking(), host.is_ok_and(|host| firewall::has_entrances(&host)))
     });
     let (kernel, found, bridge_tracking, has_entrances) = reading.await.map_err(|_| Stopped)?;
-    // The first survey of the host may fail, which must not block restricted endpoints.
+    // Tell the planner about bridge connection tracking now, so that endpoints with policy rules are not blocked if the
+    // first survey of the host fails.
     planner.handle_setup(HostSetup { bridge_tracking, ..HostSetup::default() });
     planner.handle_remembered(found);
     Ok((planner, Some(kernel), has_entrances))

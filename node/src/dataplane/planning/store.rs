@@ -24,7 +24,7 @@ use crate::{
 
 /// The file name in the state directory.
 const FILE: &str = "endpoints.json";
-/// An upper bound on the bytes that the file has besides the values of its fields.
+/// An upper bound on the file's JSON overhead in bytes, such as field names and punctuation.
 const FIELD_NAMES_LEN: usize = 64;
 
 /// A released address that must not be reallocated yet, even after a restart.
@@ -58,7 +58,8 @@ struct Content {
     history: History,
 }
 
-/// Without the file, netnode would disconnect the running containers. After a reboot there are none.
+/// Chooses how to recover from a damaged endpoints file. Starting without the file would disconnect the running
+/// containers, so it is rebuilt automatically only if no netnode networks exist on the host, as after a reboot.
 fn recovery(state_dir: &Path) -> Recovery {
     let mut namespaces =
         std::fs::read_dir(state_dir.join(super::NAMESPACES_DIR)).into_iter().flatten().flatten();
@@ -231,7 +232,7 @@ mod tests {
                 Mac([2, 0, 0, 0, 0, 1]),
             )
         };
-        // Earlier releases parse this field, and know single ports of TCP and UDP only.
+        // Earlier releases parse the `published` field, so it must contain only single TCP and UDP ports.
         let stored = serde_json::to_value(&local).unwrap();
         assert_eq!(stored["published"], serde_json::json!(["[::1]:8080:80/udp"]));
         assert_eq!(local.networks().count(), local.interfaces().count());

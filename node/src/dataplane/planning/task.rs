@@ -250,7 +250,8 @@ impl Planning {
     }
 
     fn fail_hand_over(&mut self, id: EndpointId, state: State) {
-        // The planner remembers which ports Docker's gateway has now, and the container's port must be among them.
+        // Reread the ports of Docker's gateway bridge first. The planner records the current ports with the failure,
+        // and the container's port must be among them.
         self.docker_gateway.invalidate();
         self.docker_gateway.update(&mut self.planner);
         self.planner.handle_failed_hand_over(id, state);
@@ -272,7 +273,8 @@ impl Planning {
             self.planner.handle_missing_conntrack_labels();
             self.planner.plan(&self.ports.busy);
         }
-        // Only a plan reveals whether Docker's ports matter, and it must not be applied without them.
+        // Only a plan shows whether the ports of Docker's gateway bridge are needed. If they are, and have changed,
+        // plan again before anything is applied.
         if self.docker_gateway.update(&mut self.planner) {
             self.planner.plan(&self.ports.busy);
         }

@@ -26,7 +26,7 @@ pub struct Rival {
     pub node: NodeId,
     /// The other endpoint's name.
     pub name: Name,
-    /// Whether the other endpoint wins, being older.
+    /// Whether the other endpoint wins the conflict because it is older.
     pub wins: bool,
 }
 
@@ -96,7 +96,8 @@ pub fn namesakes(
     for (place, row) in rows.iter().filter(|(_, row)| row.live) {
         let (there, name) = (rank(*place, row), &row.record.name);
         for (at, here) in own.get(&CaselessName(name.as_str())).into_iter().flatten() {
-            // An endpoint that moves has a row on both nodes.
+            // An endpoint that is moving has a row on its old node and on its new node, and must not conflict with
+            // itself.
             let is_other = at.1 != place.1 && !is_replica(here.record, row.record);
             if is_other && found.get(&at.1).is_none_or(|(known, _)| there > *known) {
                 let (node, wins) = (place.0, there > rank(*at, here));

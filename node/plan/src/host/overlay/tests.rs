@@ -132,7 +132,7 @@ fn host_interfaces_on_an_overlay_are_added_to_the_firewall() {
     assert_eq!(own_links(false, HOST, false), [(link.clone(), Egress::Masqueraded)].into());
     assert_eq!(own_links(true, HOST, false), [(link, Egress::Closed)].into());
     assert_eq!(own_links(false, "/run/1", false), BTreeMap::new());
-    // The interface is only waiting on the host for a container runtime.
+    // An interface that is on the host only until a container runtime moves it is not added to the firewall.
     assert_eq!(own_links(false, HOST, true), BTreeMap::new());
 }
 
@@ -146,7 +146,7 @@ fn fdb_entry_follows_a_moved_endpoint() {
         let rows = [mine.clone(), old.clone(), (new.0, new.1, live, new.3.clone())];
         let outcome = desired(&network(&record, &rows));
         let tunnels: Vec<_> = vxlan(&outcome).fdb_remote.values().collect();
-        // The move holds even if the new node fails before the old node has deleted its row.
+        // The entry points to the new node even if that node fails before the old node has deleted its row.
         assert_eq!(tunnels, [&"192.0.2.3".parse::<IpAddr>().unwrap()]);
         assert_eq!(outcome.clashes, []);
     }
@@ -258,7 +258,7 @@ fn overlay_without_local_endpoints_plans_nothing() {
     assert_eq!(desired(&network(&record, &rows)).wanted, Desired::default());
 }
 
-/// A node that starts while it is cut off knows only its own rows, and its traffic has to go on.
+/// A node that starts during a partition knows only its own rows, but its containers must still reach other hosts.
 #[test]
 fn remote_fdb_entries_are_kept_until_the_first_sync() {
     let record = record();
@@ -343,7 +343,8 @@ proptest! {
     fn oldest_live_endpoint_wins_an_address_conflict(
         rows in prop::collection::btree_map(1u8..9, (1u8..5, 1u8..4, 0u64..4, 0u32..3, any::<bool>()), 1..9),
     ) {
-        // One in four comes from a release that did not record the time.
+        // An attach time of 0 (one endpoint in four) stands for an endpoint of an earlier release, whose ID has no
+        // timestamp.
         let id = |n: u8, at: u64| if at == 0 { id(n) } else { EndpointId::new([n; 8], at) };
         let records: Vec<_> = rows.iter().map(|(n, (node, address, at, moves, live))| {
             let mut record = endpoint(*n, "192.0.2.9", *moves);
@@ -398,7 +399,7 @@ proptest! {
             let held = map[holder].record.addresses.iter().any(|net| net.addr() == *address);
             prop_assert!(held);
         }
-        // No address is left without a holder, unless its endpoint moved.
+        // Every address that a row claims is assigned to some endpoint, unless that row's endpoint has moved.
         for (place, row) in &map {
             for net in &row.record.addresses {
                 let moved = map.iter().any(|((_, other), there)| {

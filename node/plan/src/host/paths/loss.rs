@@ -163,7 +163,7 @@ mod tests {
 
     const PATH: Path = Path { node: NodeId([2; 16]), encrypted: false };
 
-    /// Runs one series, in which the packets with these numbers are lost.
+    /// Runs one series of test packets. `is_lost` selects the packets to drop by their sequence number.
     fn run(tests: &mut LossTests, is_lost: fn(u16) -> bool) -> Option<u16> {
         for _ in 0..=BATCHES_PER_SERIES {
             for (_, frame) in tests.handle_timeout(tests.poll_timeout().unwrap()) {

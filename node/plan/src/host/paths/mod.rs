@@ -158,7 +158,7 @@ pub struct Paths {
     /// The start of the one-second rate limit window, and the number of echoes sent in it.
     echo_window: (Time, u32),
     outputs: VecDeque<Output>,
-    /// Paths that work, but whose last test had to repeat packets.
+    /// Paths that work, but whose last test had to retransmit packets.
     needed_retries: BTreeSet<Path>,
     /// Whether [`Paths::faults`] has changed since the last call of [`Paths::take_changed`].
     changed: bool,
@@ -207,7 +207,8 @@ impl Paths {
         core::mem::take(&mut self.changed)
     }
 
-    /// The paths that have lost a test packet since the last call, although they work: see [`LossTests`].
+    /// Takes the paths that work but have lost a test packet since the last call, so that [`LossTests`] can measure
+    /// them.
     pub fn take_retried(&mut self) -> BTreeSet<Path> {
         core::mem::take(&mut self.needed_retries)
     }
@@ -245,7 +246,7 @@ impl Paths {
                     self.tested.insert(*path, tested);
                 }
             }
-            // The peer may learn about this host slightly later.
+            // Delay the first test, because the peer may learn about this host and create its tunnel slightly later.
             self.test_soon(now + TUNNEL_SETUP_DELAY, *path);
         }
     }
@@ -449,7 +450,8 @@ impl Paths {
                 continue;
             };
             running.echoes.record_packet(packet.size, is_intact);
-            // After a report request, the peer sends echoes even for packets that it never received.
+            // A full set of echoes proves that the path works only before a report is requested. After that request,
+            // the peer also echoes packets that it never received.
             let is_whole = running.sizes.iter().all(|size| running.echoes.intact.contains(size));
             if is_whole && !running.report_requested {
                 self.needed_retries.extend((running.rounds > 1).then_some(path));
@@ -479,10 +481,10 @@ impl Paths {
         records::decode::<ReportRequest>(question).ok().map(|question| question.network)
     }
 
-    /// Handles a peer's report request, and sends echoes for all its packets, because lost packets were never
-    /// echoed.
+    /// Handles a peer's report request. Sends an echo for every packet of the peer's test, including lost packets, so
+    /// that the peer can test the return direction separately.
     ///
-    /// Returns whether the path is encrypted, and whether any packet is missing. If one is, the response
+    /// Returns whether the path is encrypted, and whether any packet is missing. If a packet is missing, the response
     /// should identify the local firewall that blocks it.
     pub fn handle_question(
         &mut self,

@@ -4,8 +4,9 @@
 //! Ethernet 14 | IPv4 20 | UDP 8 | "netnodep" 8 | kind 1 | sender 16 | nonce 8 | zeros
 //! ```
 //!
-//! The UDP checksum is left to the network card, as the kernel does for containers: the field has the sum of the
-//! pseudo-header (RFC 768, RFC 1071). Only the smallest packets have it already: they arrive where cards write wrong ones.
+//! The UDP checksum is offloaded to the network card, as it is for containers: the field holds only the sum of the
+//! pseudo-header (RFC 768, RFC 1071). The smallest packets carry a complete checksum instead, so they still arrive if
+//! the card computes wrong checksums.
 
 use alloc::vec::Vec;
 
@@ -33,7 +34,7 @@ const IPPROTO_UDP: u8 = 17;
 /// Link-local addresses (RFC 3927), so that the packet goes no further than the destination bridge.
 const SOURCE_IP: [u8; 4] = [169, 254, 77, 2];
 const DESTINATION_IP: [u8; 4] = [169, 254, 77, 3];
-/// The port of netnode, so that people recognise the packets.
+/// The UDP port of test packets. It is netnode's own port, so that people recognise the packets in a capture.
 const PORT: [u8; 2] = 7940_u16.to_be_bytes();
 
 /// A frame with a test packet.
@@ -174,7 +175,8 @@ mod tests {
             let mut frame = packet.encode(NodeId([2; 16])).bytes;
             finish_checksum(&mut frame);
             frame[at] ^= by;
-            // Ethernet has a checksum of its own, and the source address of IP is not looked at.
+            // Only corruption of the UDP datagram must be detected: Ethernet has its own checksum, and the decoder
+            // ignores the source IP address.
             if at >= ETHERNET_LEN + IP_LEN {
                 prop_assert!(Packet::decode(&frame) != Some((packet, true)) || at > frame.len());
             }

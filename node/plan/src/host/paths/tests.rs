@@ -1,4 +1,4 @@
-//! Hosts that test each other over an underlay that loses, cuts and damages packets.
+//! Tests of path fault detection, with simulated hosts on an underlay that drops or corrupts packets.
 
 use alloc::{
     string::{String, ToString},
@@ -12,7 +12,7 @@ const NETWORK: NetworkId = NetworkId([1; 16]);
 const OVERHEAD: u16 = 50;
 const MTU: u16 = 1450;
 
-/// Decides the fate of a packet from its sender, receiver and size.
+/// Decides what the simulated underlay does with a packet, given its sender, receiver and size.
 type Underlay = fn(usize, usize, u16) -> Fate;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -270,7 +270,7 @@ fn path_fault_message_gives_the_cause_and_the_fix() {
 }
 
 #[test]
-fn commands_name_the_link_of_each_host() {
+fn suggested_fix_commands_use_each_hosts_own_interface_name() {
     let on = |link: &str| End { link: link.parse().ok(), ..End::default() };
     let narrow =
         |here, there| describe([Some(Trouble::Narrow(1400)), None], &[], &on(here), &on(there));

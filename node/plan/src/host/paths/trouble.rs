@@ -27,12 +27,14 @@ pub struct Arrived {
     pub damaged: bool,
 }
 
-/// A host's description of its own end of a path. Earlier releases report only the first firewall.
+/// A host's description of its own end of a path. Earlier releases report only the first firewall that blocks the
+/// packets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct End {
     /// The firewalls that block the packets.
     pub barriers: Vec<Barrier>,
-    /// Whether `barriers` is unconfirmed. Earlier releases read the rules instead of testing them.
+    /// Whether `barriers` is unconfirmed, because the host runs an earlier release, which reads its firewall rules
+    /// instead of testing them.
     pub is_guess: bool,
     /// The UDP port of the host's tunnels.
     pub port: Option<u16>,
@@ -166,7 +168,8 @@ impl Troubles {
                         "packets {direction} {host} are dropped if they are larger than {most} bytes"
                     );
                     if here.link.as_ref().is_some_and(|link| link.as_str() == wireguard::LINK) {
-                        // netnode would undo a change of this link, and adapts only if both hosts answer its pings.
+                        // Don't suggest `ip link set` for the WireGuard link, because netnode would undo the change.
+                        // netnode adapts that link's MTU itself, but only if both hosts answer its pings.
                         let what = format!(
                             "{what}. If this lasts for more than a minute, set `wireguard_mtu = {most}` on both hosts, \
                              and restart netnode there"

@@ -1,4 +1,5 @@
-//! Plans the network policies in the host's namespace. Rules are parsed only for outdated containers.
+//! Plans the network policies in the host's namespace. Rules are parsed only for the containers whose inputs have
+//! changed since the last plan.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +26,7 @@ use crate::{
 pub struct DockerGateway {
     /// The port, if any, of each sandbox that could be inspected.
     pub sandboxes: BTreeMap<String, Option<HostPort>>,
-    /// The ports that lead to none of those sandboxes.
+    /// The bridge ports that could not be matched to any entry of `sandboxes`.
     pub other_ports: BTreeSet<LinkName>,
 }
 
@@ -33,12 +34,14 @@ pub struct DockerGateway {
 #[derive(Clone, Debug, Default)]
 pub(super) struct HostAccessPlan {
     docker: DockerGateway,
-    /// The guarded containers. The entry [`HOST`] stands for endpoints that are waiting for their sandboxes.
+    /// The containers that network policies restrict, by sandbox. The entry [`HOST`] stands for all endpoints that are
+    /// not yet in their containers.
     containers: CowMap<String, GuardedContainer>,
-    /// `None` if nothing is guarded, or if an input has changed.
+    /// The last result. `None` if policies restrict no container, or if an input has changed.
     cached: Option<Arc<HostAccess>>,
-    /// The waiting endpoints whose sandboxes can't be found. Each has its error, and the unidentified ports at
-    /// the time of the failure, one of which may be its container's port.
+    /// The endpoints that are not yet in their containers, and whose sandboxes can't be found. Each has its error, and
+    /// the ports of Docker's gateway bridge that were unidentified at the time of the failure, one of which may be its
+    /// container's port.
     failed: BTreeMap<EndpointId, (State, BTreeSet<LinkName>)>,
     has_docker: bool,
     has_domains: bool,
@@ -73,20 +76,22 @@ impl Planner {
         (self.host_access.docker, self.host_access.cached, self.stale) = (now, None, true);
     }
 
-    /// Records that the container of a waiting endpoint has started, but its sandbox can't be found. The
-    /// container already has its gateway port, so ports that appear later need not be held for it.
+    /// Records that an endpoint's container has started, but its sandbox can't be found. The container already has its
+    /// port on Docker's gateway bridge, so ports that appear later belong to other containers, and need not be blocked
+    /// for this endpoint.
     pub fn handle_failed_hand_over(&mut self, id: EndpointId, error: State) {
         let access = &mut self.host_access;
         access.failed.insert(id, (error, access.docker.other_ports.clone()));
         (access.cached, self.stale) = (None, true);
     }
 
-    /// The error of an endpoint's hand-over, until the endpoint has a sandbox.
+    /// The error from looking up the sandbox of an endpoint that was handed to a container runtime. It is kept until
+    /// the endpoint has a sandbox.
     pub fn failed_hand_over(&self, id: EndpointId) -> Option<&State> {
         self.host_access.failed.get(&id).map(|(error, _)| error)
     }
 
-    /// Adds the host's policies to a plan that has all links.
+    /// Adds the policies of the host's namespace to `plan`, which must already contain all links.
     pub(super) fn plan_host_access(&mut self, plan: &mut Plan) {
         self.host_access.failed.retain(|id, _| self.locals.get(id).is_some_and(Local::is_waiting));
         if self.outdated.all || !self.outdated.containers.is_empty() {
@@ -123,7 +128,7 @@ impl Planner {
         for (id, local) in self.locals.iter().filter(|(_, it)| is_outdated(&it.netns)) {
             let container = outdated.entry(&local.netns).or_default();
             container.ports.extend(self.host_port(*id, local));
-            // The labels stay in force if the network has been removed.
+            // An endpoint's policy labels are still enforced after its network has been removed.
             let applies =
                 self.catalog.get(local.network).is_none_or(|it| it.record.supports_policies());
             if applies && (local.netns != HOST || local.is_waiting()) {
@@ -208,7 +213,8 @@ impl Planner {
     }
 
     fn guarded_docker_endpoints(&self) -> impl Iterator<Item = (&EndpointId, &Local)> {
-        // The waiting endpoints of all containers share one entry.
+        // Endpoints that are not yet in their containers all share the `HOST` entry of `containers`, so check each
+        // endpoint's own workload.
         self.locals.iter().filter(move |(_, local)| {
             local.handed_over
                 && self.host_access.containers.contains_key(&local.netns)

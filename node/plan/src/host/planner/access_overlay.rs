@@ -1,5 +1,5 @@
-//! Plans the network policies in the namespaces of overlays. Rules are parsed only for outdated containers,
-//! and identities are derived only for outdated addresses.
+//! Plans the network policies in the namespaces of overlays. Rules are parsed and identities are derived only for the
+//! containers and addresses whose inputs have changed since the last plan.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -29,7 +29,8 @@ const UNSUPPORTED: &str = "the endpoint's traffic is blocked, because this host'
     rules; run `netdbctl doctor` to see what the kernel needs, or remove the rules";
 
 impl Planner {
-    /// Marks the addresses whose identity a row affects. Must run before the change is applied.
+    /// Marks for replanning the addresses whose policy identity a row change affects. Must run before the change is
+    /// applied.
     pub(super) fn mark_members(&mut self, change: &RowChange) {
         let (network, holder, new) = match change {
             RowChange::Endpoint(network, holder, row) => {
@@ -44,7 +45,7 @@ impl Planner {
         }
     }
 
-    /// Adds the policies of all overlays to a plan that has their links.
+    /// Adds the policies of all overlays to `plan`, which must already contain the overlays' links.
     pub(super) fn plan_overlay_access(&mut self, plan: &mut Plan) {
         let mut before = mem::take(&mut self.overlay_access);
         let wanted = Arc::make_mut(&mut plan.desired);
@@ -118,7 +119,8 @@ impl Planner {
         }
     }
 
-    /// Whether other hosts may rely on the source addresses of this host's containers.
+    /// Whether other hosts may have ingress rules on this network, and therefore rely on the source addresses of this
+    /// host's containers.
     fn has_remote_ingress_rules(&self, network: NetworkId) -> bool {
         let mut labels = self.tables.of(network).into_iter().flat_map(Rows::all_labels);
         self.catalog.rules(network).any(|rule| rule.direction == Direction::Ingress)

@@ -75,7 +75,7 @@ impl Containers {
 }
 
 impl Planner {
-    /// Replaces the addresses that single containers balance.
+    /// Replaces the additional addresses that are load-balanced only inside specific containers.
     pub fn handle_forwards(&mut self, forwards: Forwards) {
         let before = mem::replace(&mut self.forwards, forwards);
         for id in before.keys().chain(self.forwards.keys()) {
@@ -178,7 +178,8 @@ impl Planner {
         (desired, bridge_endpoints)
     }
 
-    /// The links of an endpoint on its own network, unless the host is its gateway there.
+    /// The links that connect an endpoint to its own network. Returns `None` if the host is the endpoint's gateway on
+    /// that network.
     fn plug(&self, id: EndpointId, local: &Local) -> Option<Desired> {
         let plan = self.networks.get(&local.network)?;
         let (record, mtu) = (&self.catalog.get(local.network)?.record, plan.link_mtu()?);

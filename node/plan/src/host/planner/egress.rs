@@ -139,7 +139,8 @@ fn default_route_rank(
     catalog: &Catalog,
 ) -> Option<(bool, Reverse<i32>, bool, LinkName)> {
     let record = catalog.get(local.network).map(|listed| &listed.record);
-    // A container runtime configures the routes of the interfaces that it takes over, except for macvlan.
+    // A container runtime configures the routes of an interface that is handed over to it, so netnode adds no default
+    // route there. Macvlan interfaces are the exception.
     let is_ours = !local.handed_over || record.is_some_and(|on| on.driver.is_on_wire());
     let leads_out = match record {
         Some(record) => is_ours && !record.options.internal && !local.is_device_gateway(),
@@ -258,7 +259,8 @@ impl<'a> EgressInterfaces<'a> {
                     interface,
                     default_route: true,
                     handed_over: false,
-                    // The runtime may set a default route of its own at any time, too.
+                    // Treat every container of a runtime like a Docker container, because the runtime may add its own
+                    // default route at any time.
                     beside_docker: local.beside_docker || local.handed_over,
                 };
                 (out.id.unwrap_or(id), attached, out.mac, &out.addresses)
@@ -342,7 +344,8 @@ impl Planner {
             if let Some(link) = wanted.link_mut(&place, &out.interface).filter(|_| out.lacks_v6) {
                 link.settings.insert(Setting::DisableV6, 1);
             }
-            // The host's policy rules cover a container only once its endpoint has been handed over.
+            // Keep a restricted container's gateway port down until its endpoint has been handed over, because the
+            // host's policy rules don't cover the container before then.
             if local.is_waiting()
                 && local.workload(&self.catalog).is_guarded()
                 && let Some(name) = port_name(out.id.unwrap_or(*id))
@@ -407,7 +410,8 @@ fn other_family_egress<'a>(
     first.map(|(_, id, local)| (id, local, is_v4))
 }
 
-/// The existing connections that a container keeps. A container without backends keeps all of them.
+/// Selects which existing connections a container keeps, from the state of its service backends. A container without
+/// backends keeps all its connections.
 fn kept_connections(endpoints: &[(EndpointId, &Local)]) -> Option<Kept> {
     let backends = endpoints.iter().filter_map(|(_, local)| local.backend.as_ref());
     let publishes = endpoints.iter().any(|(_, l)| l.backend.is_none() && !l.published.is_empty());

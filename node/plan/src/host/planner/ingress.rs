@@ -115,8 +115,8 @@ impl Planner {
         if let Some(link) = wanted.link_mut(&Netns::Host, &local.interface) {
             link.settings.extend(mesh_link_sysctls(local));
             link.neighbours.extend(policy.neighbours());
-            // Use static entries, because the kernel's source address for solicitations takes a second or two
-            // to become usable.
+            // Use static neighbour entries, because the source address of the kernel's neighbour solicitations takes a
+            // second or two to become usable.
             link.neighbours.extend(mesh.neighbours);
         }
         wanted.policy = (!masquerades).then_some(policy);
@@ -125,7 +125,8 @@ impl Planner {
         let addresses = local.addresses.iter().map(IpNet::addr).collect_small();
         let link = Some(firewall::Mesh { link, addresses, nodes, hosts: mesh.hosts, masquerades });
         let subnets = local.addresses.iter().map(IpNet::trunc).collect_small();
-        // The mesh has rules of its own for its link.
+        // Remove the ingress link from the host's ordinary links, because the routing mesh has its own firewall rules
+        // for it.
         wanted.firewalls.host_mut().and_then(|host| host.own_links.remove(&local.interface));
         let firewall = HostFirewall {
             published: mesh.published,
@@ -159,8 +160,8 @@ fn mesh_link_sysctls(local: &Local) -> impl Iterator<Item = (Setting, u32)> {
     let v6 = local.addresses.iter().any(|net| net.addr().is_ipv6());
     let v4 = [
         (Setting::Forwarding, 1),
-        // Loose mode overrides a strict host setting. A connection that is forwarded again leaves on the same
-        // link.
+        // Loose reverse path filtering overrides a strict host setting. It is needed because a connection that is
+        // forwarded again leaves on the link on which it arrived.
         (Setting::RpFilter, 2),
         (Setting::SrcValidMark, 1),
         (Setting::RouteLocalnet, 1),

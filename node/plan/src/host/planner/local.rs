@@ -93,7 +93,8 @@ pub struct Local {
     /// The resolvers for the sandbox's external names. If the list is empty, the host's resolvers are used.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dns_servers: Vec<IpAddr>,
-    /// The address at which a device gateway answers DNS queries.
+    /// If this endpoint is the gateway for devices such as laptops and phones, the address at which it answers their
+    /// DNS queries.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device_resolver: Option<Ipv4Addr>,
 }
@@ -109,7 +110,8 @@ pub struct EgressLink {
     pub addresses: Vec<IpNet>,
     /// The MAC address.
     pub mac: Mac,
-    /// The original endpoint's ID, if the link was inherited. Link names are still derived from that ID.
+    /// The ID of the endpoint that the link was created for, if another endpoint has inherited the link. Link names are
+    /// still derived from that ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<EndpointId>,
     /// The outbound traffic that the link carries.
@@ -169,12 +171,12 @@ pub enum Taken {
         /// The endpoint that uses the name.
         id: EndpointId,
     },
-    /// The client's identifier is in use.
+    /// Another endpoint already has this caller-defined key.
     #[error("key {key} is already used by endpoint {with}")]
     Key {
-        /// The requested identifier.
+        /// The requested key.
         key: String,
-        /// The endpoint that uses the identifier.
+        /// The endpoint that has the key.
         with: Name,
     },
 }
@@ -272,8 +274,8 @@ impl Local {
     pub fn workload(&self, catalog: &Catalog) -> Workload {
         let identity = access::Identity::new(&self.name, self.backend.as_ref(), Some(&self.policy));
         let mut workload = Workload::new(identity, Some(&self.policy), self.network, catalog);
-        // Devices reach the internet outside the tunnel, and the host through its uplink, so egress rules would
-        // only break their DNS.
+        // Device gateways and `host_access` endpoints get no egress rules. Devices reach the internet outside the
+        // tunnel, and the host through its uplink, so the rules would only break their DNS.
         workload.egress.take_if(|_| self.is_device_gateway() || self.is_host_access());
         workload
     }

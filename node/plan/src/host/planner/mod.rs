@@ -92,8 +92,8 @@ pub struct Host {
     pub vxlan_port: u16,
     /// UDP port of encrypted overlays.
     pub sealed_port: u16,
-    /// The resolver address in each sandbox to which DNS queries for gateways are redirected, if redirection
-    /// is enabled.
+    /// The in-sandbox resolver address to which DNS queries sent to a gateway address are redirected. `None` if
+    /// redirection is disabled.
     pub names_at: Option<SocketAddr>,
     /// The resolver address in each sandbox, unless DNS is off.
     pub resolver: Option<SocketAddr>,
@@ -187,7 +187,7 @@ pub struct Planner {
 impl Planner {
     /// Creates a planner with the endpoints that exist at startup.
     pub fn new(host: Host, locals: Arc<Locals>) -> Self {
-        // A host that had nothing attached has nothing stale.
+        // A host without endpoints has no stale kernel entries, so it need not wait for the rows of other nodes.
         let heard = locals.is_empty();
         let balances = Balances::new(host.node);
         let (tables, catalog, services) = (Tables::default(), Arc::default(), Arc::default());
@@ -252,7 +252,8 @@ impl Planner {
             let row = row.as_ref().map(|held| (&*held.record, held.state));
             let seen = row.map(|(record, state)| (record, seen_as(&self.cut_off, place.0, state)));
             self.balances.put_endpoint(*network, place.0, place.1, seen);
-            // Local endpoints are planned without their rows, which matter only for backends.
+            // Local endpoints are planned from local state, so a change to this host's own row needs a new plan only if
+            // the endpoint is a backend.
             let before = self.tables.of(*network).and_then(|rows| rows.endpoint(*place));
             let serves = [before, row].into_iter().flatten().any(|(row, _)| row.backend.is_some());
             matters = place.0 != self.host.node || serves;
@@ -303,7 +304,8 @@ impl Planner {
             if listed != self.catalog.get(network) {
                 self.outdated.mark_containers_on(network, &self.locals);
             }
-            // Replan a displaced network too, because its conflict message names the other network.
+            // Also replan a network that has lost its VNI or subnet, because its conflict message contains the name of
+            // the winning network.
             if listed != self.catalog.get(network) || catalog.displaced(network).is_some() {
                 self.outdated.networks.insert(network);
             }
@@ -361,8 +363,8 @@ impl Planner {
         self.plan.mesh.entrances = entrances;
     }
 
-    /// Restores the backends found in the kernel at startup. Remote backends stay in use until another node's
-    /// rows arrive.
+    /// Restores the load balancer backends found in the kernel at startup. The remote backends among them stay in use
+    /// until another node's rows arrive.
     pub fn handle_remembered(&mut self, all: BTreeMap<NetworkId, Remembered>) {
         for (network, remembered) in all {
             self.balances.remember(network, remembered);

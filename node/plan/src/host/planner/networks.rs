@@ -149,7 +149,7 @@ impl Planner {
             Driver::Bridge => {
                 (plan.mtu, plan.has_links) =
                     (Some(bridge::mtu(record, self.host.uplink_mtu)), true);
-                // Names may differ in case alone.
+                // A bridge is host-local, but its endpoints can still have conflicting names that differ only in case.
                 self.record_conflicts(&[], &rows, &mut plan);
             }
             Driver::Host | Driver::None => {}
@@ -166,7 +166,8 @@ impl Planner {
     /// The rows of this host's endpoints on a network, as they are to be published.
     pub(super) fn own_records(&self, network: NetworkId) -> BTreeMap<EndpointId, EndpointRecord> {
         let (tunnels, mtu) = (self.host.tunnels.advertised(), self.host.tunnel_mtu());
-        // Links on the gateway have no names, and no rows.
+        // Skip endpoints that only have a gateway link on this network, because gateway links have no DNS names and no
+        // rows.
         let own = self.locals_on(network).filter(|(_, local)| local.network == network);
         own.map(|(id, local)| (id, local.record(&tunnels, mtu))).collect()
     }

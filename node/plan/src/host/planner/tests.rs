@@ -159,7 +159,7 @@ impl Step {
         match self {
             Self::Endpoint { network, node, n, .. } => (0, *network, *node, *n),
             Self::Peer { network, node, .. } => (1, *network, *node, 0),
-            // An endpoint is on one network.
+            // A local endpoint is on only one network at a time, so its key does not depend on the network.
             Self::Local { n, .. } => (2, WEB, 0, *n),
         }
     }
@@ -194,7 +194,7 @@ impl Step {
     }
 }
 
-/// The share of each backend of a virtual address.
+/// For each virtual IP in each namespace, the number of load balancer slots of each backend.
 type Shares = BTreeMap<(Netns, IpAddr), BTreeMap<IpAddr, usize>>;
 
 /// A plan without its history-dependent parts: the order of slots, and ingress ports that are reserved for
@@ -234,8 +234,8 @@ proptest! {
         let mut quick = planner();
         last.values().rev().for_each(|step| step.happen(&mut quick));
         quick.handle_settled();
-        // A host port stays with its previous endpoint, so it is independent of history only with a single
-        // candidate.
+        // A host port stays with the endpoint that had it first, so the two plans may differ if several endpoints
+        // compete for it. In that case, reset the port assignments before comparing.
         let serving = quick.locals().values().filter(|l| l.backend.is_some() && l.network == WEB);
         if serving.count() > 1 {
             for planner in [&mut slow, &mut quick] {
@@ -374,7 +374,7 @@ fn new_connections_prefer_reachable_hosts() {
 
 const TUNNEL: [u8; 4] = [192, 0, 2, 1];
 
-/// Writes a row of this host as it should be.
+/// Writes the correct value of one of this host's rows, as the daemon would.
 fn publish(planner: &mut Planner, row: OwnRow) {
     let (tunnels, mtu) = ([IpAddr::from(TUNNEL)], planner.host().tunnel_mtu());
     let locals = Arc::clone(planner.locals());

@@ -70,8 +70,8 @@ impl ForeignRule {
         }
     }
 
-    /// Whether a rejecting rule bans clients of containers. Other rejecting rules are kill switches for the
-    /// host's own packets.
+    /// Whether this rejecting rule blocks clients from reaching containers. Any other rejecting rule is a kill switch
+    /// for the host's own packets.
     fn bans_clients(&self, setup: &HostSetup, ours: &BTreeSet<IpNet>) -> bool {
         let is_ours = |net: IpNet| ours.iter().any(|own| own.contains(&net) || net.contains(own));
         let is_hosts = |net| setup.addresses.iter().any(|own| IpNet::from(own.addr()) == net);
@@ -89,9 +89,10 @@ impl ForeignRule {
 pub struct Routing {
     /// Priority of the first rule of the routing mesh, in place of [`PRIORITY`].
     pub mesh: BTreeMap<Family, u32>,
-    /// The IP versions in which a foreign rule has that priority too. Skipping the mesh rules would skip that rule.
+    /// The IP versions in which a foreign rule has the same priority as the mesh rules. A jump over the mesh rules
+    /// would also skip that foreign rule.
     pub shares_priority: BTreeSet<Family>,
-    /// Rules for our subnets, then those for marks.
+    /// The rules for our subnets, followed by the rules for packet marks.
     pub rules: Vec<Rule>,
 }
 
@@ -230,7 +231,7 @@ mod tests {
             fit(1, vec![all(0, LOCAL_TABLE), all(MAIN_PRIORITY, MAIN_TABLE)]),
             Fit::default()
         );
-        // With VRFs the local table comes last.
+        // On a host with VRFs, the rule for the local table comes after the foreign rules.
         assert_eq!(fit(1, vec![all(1000, 0), all(32_765, LOCAL_TABLE)]), Fit::default());
         for (local, theirs, expected) in [
             (0, 5270, (5267, 5269, 0)),

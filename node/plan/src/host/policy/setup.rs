@@ -15,8 +15,8 @@ use crate::{
 pub struct HostSetup {
     /// Addresses of links that are not ours, each with its prefix length.
     pub addresses: BTreeSet<IpNet>,
-    /// The public networks to which the host has on-link routes. Its addresses don't reveal them if they are /32 or
-    /// /128, as DHCP assigns them for IPv6.
+    /// The public networks to which the host has on-link routes. They can't be derived from `addresses` if an address
+    /// is a /32 or /128, as with DHCPv6.
     pub lans: Vec<IpNet>,
     /// Routing rules that are not ours, in the kernel's order.
     pub rules: Vec<ForeignRule>,

@@ -1,4 +1,4 @@
-//! Carrying out a plan leaves nothing to do.
+//! Tests that policy routing converges: after the planned changes are applied, the next plan is empty.
 
 use super::*;
 use crate::{
@@ -17,7 +17,7 @@ fn policy() -> Policy {
     Policy { link: name("mesh0"), families: Family::BOTH.into(), nodes: BTreeMap::new() }
 }
 
-/// A host with the link.
+/// A kernel model that has the mesh link.
 fn model() -> Model {
     let mark = Some(Mark::network(NetworkId([1; 16])));
     let link = SeenLink { mark, up: true, ..SeenLink::default() };
@@ -26,7 +26,7 @@ fn model() -> Model {
     model
 }
 
-/// Carries out the plan, and checks that nothing is left to do.
+/// Applies the planned changes, and asserts that the next plan is empty.
 fn settle(model: &mut Model, wanted: Option<&Policy>) -> Vec<PolicyChange> {
     let changes = plan(wanted, &Routing::default(), &model.policy, &model.seen[&Netns::Host]);
     for change in &changes {
@@ -48,7 +48,7 @@ fn rules_are_installed_once_and_removed_when_unused() {
 }
 
 #[test]
-fn other_packets_skip_the_rules_of_many_nodes_but_never_a_foreign_rule() {
+fn non_mesh_packets_skip_long_lists_of_per_node_rules_but_never_a_foreign_rule() {
     let rules = |count: u8, routing: &Routing| {
         let nodes = (1..=count).map(|it| ((it.into(), Family::V4), IpAddr::from([10, 9, 0, it])));
         let rules = Policy { nodes: nodes.collect(), ..policy() }.rules(routing).into_iter();
@@ -84,7 +84,7 @@ fn routes_are_added_before_rules_and_removed_after_rules() {
 }
 
 #[test]
-fn lost_and_surplus_rules_are_repaired() {
+fn missing_routing_rules_are_restored_and_extra_rules_are_removed() {
     let mut whole = model();
     settle(&mut whole, Some(&policy()));
     for nth in 0..whole.policy.rules.len() {
@@ -126,7 +126,7 @@ fn policy_routes_wait_for_their_link_and_are_removed_with_the_link() {
 }
 
 #[test]
-fn the_link_has_neighbour_entries_for_the_gateways() {
+fn mesh_link_has_neighbour_entries_for_the_policy_route_gateways() {
     let neighbours = policy().neighbours();
     for entry in policy().routes() {
         assert!(neighbours[&entry.route.via.unwrap()].is_an_interfaces());
@@ -134,7 +134,7 @@ fn the_link_has_neighbour_entries_for_the_gateways() {
 }
 
 #[test]
-fn our_copy_of_a_rule_moves_behind_the_original() {
+fn our_duplicate_of_a_foreign_routing_rule_is_reordered_after_the_original() {
     let copy = Rule { mark: mark::UPLINK, mask: u32::MAX, ..Rule::new(Family::V4, 100, 7) };
     let routing = Routing { rules: [copy.clone()].into(), ..Routing::default() };
     let seen =

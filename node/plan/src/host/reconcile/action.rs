@@ -59,8 +59,8 @@ pub enum Action {
     },
     /// Changes the host's policy routing.
     Policy(policy::PolicyChange),
-    /// Flushes the conntrack entries of virtual addresses that are untranslated, or whose backend no longer
-    /// keeps its flows.
+    /// Flushes the conntrack entries of connections to virtual IPs that were never translated to a backend, or whose
+    /// backend must not keep its existing connections.
     EndFlows {
         /// The namespace whose entries are flushed.
         at: Netns,
@@ -125,7 +125,7 @@ impl fmt::Display for Action {
             Self::AddLink { at, name, .. } => write!(f, "create interface {name} in {at}"),
             Self::RemoveLink { at, name } => write!(f, "remove interface {name} from {at}"),
             Self::Change { at, name, change } => write!(f, "{change} on interface {name} in {at}"),
-            // There may be thousands of edits.
+            // Don't list the edits, because there may be thousands.
             Self::Filter { at, .. } => write!(f, "update the nftables rules in {at}"),
             Self::Policy(_) => f.write_str("update the host's routing rules"),
             Self::EndFlows { at, .. } => {

@@ -56,7 +56,8 @@ pub(super) fn plan(kept: &[LinkStates<'_>], changes: &[Action]) -> Vec<Action> {
     if by_link.is_empty() {
         return actions;
     }
-    // A new bridge has no neighbours with stale entries, because sandboxes are attached with it or later.
+    // Consider only bridges that already existed. No sandbox is attached before its bridge is created, so on a new
+    // bridge no neighbour has stale entries.
     let bridges =
         kept.iter().filter(|(_, _, link, there)| link.kind == Kind::Bridge && there.mark.is_some());
     let bridges: BTreeMap<_, _> =
@@ -95,7 +96,8 @@ pub(super) fn plan(kept: &[LinkStates<'_>], changes: &[Action]) -> Vec<Action> {
                     continue;
                 };
                 let own = new_addresses(link, changes);
-                // A correction would turn a permanent entry into a dynamic one.
+                // Skip addresses that have a permanent neighbour entry, because a correction would make that entry
+                // dynamic.
                 let learnt = own.iter().filter(|(address, _)| !fixed.contains_key(address));
                 for (address, mac) in learnt.filter(|_| **bridge_at == Netns::Host) {
                     push_change(bridge_at, bridge, LinkChange::CorrectNeighbour(*address, *mac));

@@ -10,7 +10,8 @@ use crate::host::links::{Link, SeenLink, Setting};
 pub(super) fn adapt<'a>(link: &'a Link, there: &SeenLink) -> Cow<'a, Link> {
     let mut link = Cow::Borrowed(link);
     let exists = there.mark == Some(link.mark);
-    // A link that a container runtime has moved arrives with the kernel's defaults.
+    // netnode still controls a sysctl that has the desired value. It also controls a sysctl that has the kernel's
+    // default on a link that a container runtime has moved, because the move resets sysctls.
     let is_ours = |setting: &Setting, wanted: &u32| {
         let seen = there.settings.get(setting).copied();
         seen == Some(*wanted) || (link.handed_over && seen == setting.container_default())

@@ -77,7 +77,7 @@ pub fn plan(wanted: &Wanted, seen: &Seen) -> Plan {
         })
         .filter(|(place, name, link)| !comparison.is_moved_by_runtime((place, name), link))
         .collect();
-    // Creating one end of a veth pair creates the other; a link on top of another needs that first.
+    // Order matters: creating one end of a veth pair also creates its peer, and a stacked link needs its parent first.
     links.sort_by_key(|(_, _, link)| creation_order(&link.kind));
     let mut kept = Vec::with_capacity(links.len());
     for (at, name, link) in links {
@@ -187,8 +187,8 @@ impl<'a> Comparison<'a> {
                     self.veth_creators.get(&end).and_then(|creator| self.observed_link(*creator));
                 creator.is_some_and(is_veth)
             }
-            // Accept privileged source ports even if they aren't required, because recreating a tunnel loses
-            // packets.
+            // Keep an existing tunnel that uses privileged source ports even if they aren't required, because
+            // recreating a tunnel loses packets.
             (
                 Kind::Vxlan { vni, port, local, low_ports: false },
                 Some(Kind::Vxlan { vni: v, port: p, local: l, .. }),
@@ -241,7 +241,7 @@ fn property_changes(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
     // Apply settings before the link is up, or it could accept a router advertisement.
     let new = there.settings.is_empty() && !there.up;
     for (setting, value) in &link.settings {
-        // A setting that the kernel lacks was not read back, and can't be set.
+        // On an existing link, a sysctl without an observed value is unsupported by the kernel, so don't try to set it.
         let seen = there.settings.get(setting);
         if seen.is_some_and(|seen| seen != value) || (seen.is_none() && new) {
             changes.push(LinkChange::Setting(*setting, *value));
@@ -272,7 +272,8 @@ fn property_changes(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
 /// The changes to a link's addresses, routes, forwarding entries and neighbour entries.
 fn entry_changes(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
     let mut changes = Vec::new();
-    // The kernel drops entries when IPv6 is switched on or off, or the bridge changes: they are set again.
+    // The kernel drops a link's entries when IPv6 is toggled or the link moves to another bridge, so in those cases the
+    // entries are added again.
     let v6 = |settings: &BTreeMap<Setting, u32>| settings.get(&Setting::DisableV6).copied();
     let (v6_wanted, v6_seen) = (v6(&link.settings), v6(&there.settings));
     let kept_v6 = v6_wanted.is_none() || v6_seen.is_none() || v6_wanted == v6_seen;
@@ -292,7 +293,8 @@ fn entry_changes(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
     let lost = there.lost.iter().filter(|lost| lost.is_needed_by(link));
     changes.extend(lost.copied().map(LinkChange::Restore));
     route_changes(link, there, &mut changes);
-    // There may be ten thousand of each: both maps are walked once, in order.
+    // There may be ten thousand forwarding and neighbour entries, so walk the desired and observed maps together in one
+    // pass.
     let mut stale = Vec::new();
     for (mac, wanted, seen) in merge_join(&link.fdb_remote, &there.fdb_remote) {
         match (wanted, seen) {
@@ -328,7 +330,7 @@ fn entry_changes(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
 }
 
 fn route_changes(link: &Link, there: &SeenLink, changes: &mut Vec<LinkChange>) {
-    // A route through a gateway may in turn need an on-link route of ours.
+    // Add on-link routes first, because a route through a gateway may need one of them to reach that gateway.
     for has_gateway in [false, true] {
         let new =
             link.routes.difference(&there.routes).filter(|it| it.via.is_some() == has_gateway);
@@ -342,7 +344,8 @@ fn route_changes(link: &Link, there: &SeenLink, changes: &mut Vec<LinkChange>) {
         changes.extend(new.map(LinkChange::PutRoute));
     }
     changes.extend(there.routes.difference(&link.routes).cloned().map(LinkChange::RemoveRoute));
-    // These routes come last, because each proves that the changes before it were made.
+    // Routes in other tables are added last, because a later plan takes their presence as proof that the preceding
+    // changes were applied.
     for (table, route) in link.table_routes.difference(&there.table_routes) {
         if *table == REPLY_TABLE && route.to.addr().is_unspecified() {
             let is_v6 = route.to.addr().is_ipv6();

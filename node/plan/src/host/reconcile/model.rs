@@ -127,7 +127,7 @@ impl Model {
             self.seen.get_mut(peer_at).and_then(|links| links.remove(peer));
             self.remove_dependents(peer_at, peer);
         }
-        // Removing the peer end removes the created end, too.
+        // Removing the peer end of a veth pair also removes the end that created the pair.
         if link.kind == Some(Kind::VethEnd) {
             let made = |seen: &SeenLink| matches!(&seen.kind, Some(Kind::Veth { peer_at, peer }) if peer_at == at && peer == name);
             for links in self.seen.values_mut() {

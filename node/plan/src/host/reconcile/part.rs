@@ -57,8 +57,8 @@ impl Part {
             if !matches!(at, Netns::Sandbox(_)) {
                 return Some((at.clone(), select_links(links, names)));
             }
-            // The sandbox may have been reread. Any other link of ours in it was moved there by a container
-            // runtime.
+            // In a sandbox, compare the unmarked links and the links of the affected endpoints. If the sandbox was
+            // reread, it may contain other links of ours that a container runtime moved there.
             let is_of = |link: &SeenLink| link.mark.is_none_or(|mark| self.marks.contains(&mark));
             let links = links.iter().filter(|(_, link)| is_of(link));
             Some((at.clone(), links.map(|(name, link)| (name.clone(), link.clone())).collect()))

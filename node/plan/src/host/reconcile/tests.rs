@@ -1,4 +1,4 @@
-//! Carrying out a plan leaves nothing to do, and foreign links stay as they are.
+//! Tests that reconciliation converges in one pass, and never modifies links that netnode doesn't manage.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -63,7 +63,7 @@ fn model() -> Model {
     model
 }
 
-/// Carries out the plan, and checks that nothing is left to do.
+/// Applies the planned actions, and asserts that the next plan is empty.
 fn settle(model: &mut Model, wanted: &Wanted) -> Vec<Action> {
     let plan = plan(wanted, &model.seen);
     assert_eq!(plan.obstacles, []);
@@ -182,7 +182,7 @@ fn link_is_recreated_when_its_kind_changes() {
 }
 
 #[test]
-fn foreign_links_and_entries_stay() {
+fn links_and_entries_not_managed_by_netnode_are_left_unchanged() {
     let mut model = model();
     settle(&mut model, &wanted());
     let place = Netns::Network(NETWORK);
@@ -227,7 +227,7 @@ fn ownership_marks_round_trip_through_text() {
     for endpoint in [None, Some(EndpointId([5; 16]))] {
         let mark = Mark { network: NETWORK, endpoint };
         assert_eq!(mark.to_string().parse(), Ok(mark));
-        // IFALIASZ less one.
+        // The text must fit in an interface alias, which holds `IFALIASZ` - 1 bytes.
         assert!(mark.to_string().len() < 256);
     }
     for other in ["", "netnode:", "netnode:7", "eth0", "netnode:07:07"] {
@@ -264,7 +264,7 @@ fn new_or_changed_mac_address_is_announced_to_neighbours() {
         });
         told.collect()
     };
-    // On a new bridge nobody has stale entries.
+    // A new bridge needs no announcements, because no neighbour has stale entries yet.
     assert_eq!(told(settle(&mut model, &wanted())), []);
     let mut other = wanted();
     let at = Netns::Network(NETWORK);

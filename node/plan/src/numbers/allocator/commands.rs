@@ -97,13 +97,14 @@ impl<Q, T> Allocator<Q, T> {
         }
     }
 
-    /// Keeps an explicitly requested number on this node, even after its release.
+    /// Keeps an explicitly requested number in this node's ranges even after its release, so that its user can get it
+    /// again.
     pub fn keep_fixed(&mut self, now: Time, id: SpaceId, number: u128) {
         self.with_space(now, id, |open| open.ring.keep_fixed(now, number));
     }
 
-    /// Updates the users of individual numbers according to one source. `None` means that the source no
-    /// longer has a user.
+    /// Updates which node uses each number, according to the rows of kind `by`. `None` means that no row of that kind
+    /// uses the number any more.
     pub fn change_users(
         &mut self,
         now: Time,

@@ -21,7 +21,8 @@ use crate::numbers::{
 /// The table of inherited ranges in the cluster network. A key is the space, the first number and the former
 /// holder. The value is the end of the range.
 pub const INHERITED: &str = "inherited";
-/// Maximum number of rows per space. The oldest rows are deleted first, because spot instances never return.
+/// Maximum number of rows per space. A limit is needed because some former holders, such as spot instances, never
+/// return to delete their rows. The oldest rows are deleted first.
 const MAX_ROWS_PER_SPACE: usize = 64;
 
 /// The end of an inherited range, and the timestamp of its row.
@@ -55,7 +56,8 @@ impl<Q, T> Allocator<Q, T> {
         self.inheritances.range((id, 0, NodeId([0; 16]))..=(id, u128::MAX, MAX_NODE_ID))
     }
 
-    /// Writes the row for a range that this node inherits, long before the node can allocate from the range.
+    /// Writes the `INHERITED` row for a range that this node takes over. This happens long before the node can allocate
+    /// from the range.
     pub(super) fn record_inheritance(&mut self, (id, start): (SpaceId, u128), row: &Row) {
         let State::Inherited { from, .. } = row.state else { return };
         let key = (id, start, from);

@@ -237,7 +237,8 @@ impl<Q, T> Allocator<Q, T> {
     ) {
         let peers = Peers::new(self.me, cluster, members, roster);
         if peers.is_trusted() && !self.peers.is_trusted() {
-            // Events for the rows that brought this node in sync may not have been delivered yet.
+            // Reread the ranges before treating this node as in sync, because the events for the newly synchronised
+            // rows may not have been delivered yet.
             self.next_peers = Some(peers);
             self.outputs.push_back(Output::ReadRanges);
         } else {
@@ -322,7 +323,7 @@ impl<Q, T> Allocator<Q, T> {
         let ticket = |ticket, opening| Ticket { space: id, opening, id: ticket };
         while let Some(output) = open.ring.poll_output() {
             let output = match output {
-                // A row that no other node reads is not written.
+                // No other node reads the ranges of a host-local space, so skip the write and report it as complete.
                 ring::Output::Write { id, row, .. } if open.is_local => {
                     open.ring.handle_written(now, id, row);
                     continue;

@@ -16,7 +16,8 @@ const SEARCH_SPACING_PER_NODE: Duration = Duration::from_millis(10);
 const MAX_RANGES_FOR_PREFETCH: usize = 131_072;
 
 impl<Q, T> Allocator<Q, T> {
-    /// Brings the next check forward, because the creator of a new space may be switched off at any moment.
+    /// Schedules the next reserve check early, so that this node obtains numbers of a new space while its creator,
+    /// which holds all of them, is still running.
     pub(super) fn prefetch_soon(&mut self, now: Time) {
         self.next_prefetch = self.next_prefetch.min(now + self.search_spacing());
     }

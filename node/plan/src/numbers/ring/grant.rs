@@ -107,12 +107,14 @@ pub(super) fn promise_share(
     if let Some(span) = promised_to(to, ledger).find(overlaps_window) {
         return Ok(span.start);
     }
-    // A node that has just joined may not know of the absent members yet.
+    // The holder limits the size too, because a requester that has just joined may not know about the absent members,
+    // and may ask for too much.
     let max_len = share_limit(to, ledger, members).map_or(max_len, |limit| limit.min(max_len));
     let spare = choose_range_to_grant(max_len, ledger)
         .filter(|(_, piece)| piece.end - piece.start >= min_len);
     let Some((start, piece)) = spare else {
-        // A request for more than one number is a prefetch, which does not wait.
+        // Suggest a retry delay only for a request that needs a single number. A request with a larger minimum is a
+        // prefetch, which does not wait.
         let delay = time_until_free(now, ledger).filter(|_| min_len <= 1);
         return Err(delay.map_or(Reply::Nothing, Reply::later));
     };
@@ -147,8 +149,9 @@ pub(super) fn promise_number(
     Ok(n)
 }
 
-/// The maximum size of a grant while members are absent. It is a share of the live nodes' ranges, because the
-/// other ranges may be unavailable for days. A busy recipient can grow by a quarter with each grant.
+/// The maximum size of a grant while members are absent. It is a fair share of only the live nodes' ranges, because the
+/// absent nodes' ranges may be unavailable for days. A recipient that already holds many numbers may instead get a
+/// quarter of that count.
 pub(super) fn share_limit(to: NodeId, ledger: &Ledger, members: &Members) -> Option<u128> {
     members.any_absent().then(|| {
         let live = ledger.ranges().holders().filter(|node| members.is_me_or_alive(*node));
@@ -226,7 +229,7 @@ pub(super) fn send_offers(ledger: &mut Ledger, members: &Members, outbox: &mut O
 /// Promises each own range to a remaining node, chosen by rendezvous hashing. This node must be in sync.
 pub(super) fn hand_over(ledger: &mut Ledger, members: &Members, outbox: &mut Outbox) {
     let recipients: Vec<NodeId> = members.recipients().collect();
-    // The recipient restarts the quarantine, so quarantined ranges need not wait.
+    // Hand over quarantined ranges too, without waiting, because the recipient restarts their quarantine.
     let held = ledger.own_rows().filter(|(start, row)| ledger.is_held(*start, row));
     for span in ledger.ranges().spans(held).collect::<Vec<_>>() {
         let start = span.start;
@@ -245,7 +248,8 @@ fn free_run_to_hand_over(
     ledger: &Ledger,
     members: &Members,
 ) -> Option<Range<u128>> {
-    // If a range is quarantined as a whole, this node does not know which of its numbers were in use.
+    // Nothing is split off a range that is quarantined as a whole, because this node does not know which of its numbers
+    // were in use.
     if ledger.quarantined_until(span.start).is_some()
         || ledger.ranges().len() >= MAX_ROWS
         || !ledger.numbers().any_used_or_quarantined(span)

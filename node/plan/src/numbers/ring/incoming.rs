@@ -45,7 +45,7 @@ impl Incoming {
     }
 
     pub(super) fn insert(&mut self, start: u128, confirmation: Confirmation, ledger: &Ledger) {
-        // An older version belongs to a transfer that is already complete.
+        // Ignore a confirmation that is older than the row, because its transfer is already complete.
         let is_current = confirmation.version >= ledger.ranges().version(start);
         let has_room = self.len() < MAX_CONFIRMATIONS || self.confirmations.contains_key(&start);
         if is_current && start < ledger.space().size() && has_room {

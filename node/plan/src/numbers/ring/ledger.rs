@@ -55,7 +55,8 @@ pub(super) struct Ledger {
     writes: PendingWrites,
     /// Rows that the table refused, to be written again.
     refused: BTreeMap<u128, Row>,
-    /// Own ranges whose rows this node has no record of writing, because they are newer than its disk was.
+    /// Ranges that the table assigns to this node, but whose rows this node has no record of writing, because its disk
+    /// lost those writes.
     unverified: BTreeSet<u128>,
     /// Ranges whose numbers were recently in use on another node, and when their quarantine ends.
     quarantined: BTreeMap<u128, Time>,
@@ -80,7 +81,8 @@ impl Ledger {
                 ranges.set(start, Some(row));
             }
         }
-        // A range that another node also claims may have been unverified before the restart.
+        // Treat an own range that another node's row overlaps as unverified, because it may have been unverified before
+        // the restart.
         let is_disputed = |start: &u128| ranges.covered_by(*start).is_some_and(|by| by != me);
         let unverified =
             ranges.held_by(me).map(|(start, _)| start).filter(is_disputed).collect_small();
@@ -150,8 +152,9 @@ impl Ledger {
             && !self.writes.has_follow_up(start)
     }
 
-    /// Whether an unverified range may be allocated from. A power cut can lose a write that a peer has, and only a
-    /// node that is in sync can write the row again. Until then it is enough that no other node's range overlaps.
+    /// Whether this node may allocate from an unverified range. After a power cut, a peer may have a row that this
+    /// node's disk lost, and this node can rewrite the row only once it is in sync. Until then, allocation is allowed
+    /// if no other node's range overlaps the range.
     fn is_undisputed(&self, start: u128) -> bool {
         let before = self.ranges.iter().take_while(|(other, _)| *other < start);
         let mut covering = before.filter(|(_, row)| row.end > start);
@@ -547,7 +550,8 @@ impl Ledger {
             return false;
         }
         let version = row.version + 1;
-        // This row cuts off the preceding row, so numbers that the preceding row claims beyond it have no holder.
+        // This row truncates the preceding row. Numbers that the preceding row claims beyond this range would have no
+        // holder, so give them a row first.
         if let Some(hole) = self.hole_after(&span) {
             if !self.writes.is_pending(hole.start) {
                 self.write_held(hole, version, outbox);
@@ -561,8 +565,8 @@ impl Ledger {
         true
     }
 
-    /// Creates rows for holes that an own row claims beyond the next row. They must be durable before the claim is
-    /// shortened. Returns `true` while such a write is pending.
+    /// An own row may claim numbers beyond the next row. Creates rows for the claimed numbers that no row covers, which
+    /// must be durable before the claim is shortened. Returns `true` while such a write is pending.
     fn fill_claimed_holes(&mut self, start: u128, outbox: &mut Outbox) -> bool {
         let Some((row, span)) = self.ranges.get_with_span(start) else { return false };
         let mut at = span.end;

@@ -14,7 +14,8 @@ use netdb_gossip_core::{
 
 use super::{Peers, Space};
 
-/// Upper bound for failure detection. A node that was seen to fail this long after a row was written has that row.
+/// An upper bound on the time to detect a failure. A node that was detected as failed at least this long after a row
+/// was written was still running at the time of the write, and has received that row.
 const MAX_DETECTION_DELAY: Duration = Duration::from_secs(15);
 /// A range is small if it is no longer than a fair share divided by this value.
 const SMALL_RANGE_DIVISOR: u128 = 4;
@@ -137,9 +138,9 @@ impl Members {
         absent.filter(|node| !lost.iter().all(|lost| self.failed_separately(*node, *lost)))
     }
 
-    /// Whether the two nodes failed too far apart to have exchanged ranges unseen (rule 6). The majority must
-    /// have recorded the absence of `absent`, and the node that failed later must have known that the other
-    /// was absent.
+    /// Whether `absent` and `lost` failed so far apart in time that they can't have exchanged ranges without this node
+    /// seeing it (rule 6). The majority must have recorded the absence of `absent`, and the node that failed later must
+    /// have known that the other node was absent.
     fn failed_separately(&self, absent: NodeId, lost: NodeId) -> bool {
         let down_since = |node| self.roster.nodes.get(&node)?.down_since;
         let knew = |later, earlier| {
@@ -159,8 +160,9 @@ impl Members {
         self.alive_since.values().flatten().all(|since| *since + period <= now)
     }
 
-    /// Chooses the successor for a block of `lost` by rendezvous hashing. Nodes that joined before `lost` are
-    /// preferred because they outlived it, whereas a spot instance would soon be lost with the range again.
+    /// Chooses the node that takes over one block of the ranges of node `lost`, by rendezvous hashing. Nodes that
+    /// joined before `lost` are preferred, because they have outlived it. A newer node may be a spot instance, whose
+    /// loss would soon require another takeover.
     pub(super) fn successor(&self, block: &[u8], lost: NodeId) -> Option<NodeId> {
         let candidates = self.recipients().chain([self.me]);
         let joined = |node| self.roster.nodes.get(&node).map(|entry| entry.admitted_at);
@@ -172,8 +174,8 @@ impl Members {
         self.absent_count > 0
     }
 
-    /// One node's equal share of `total` numbers. The share shrinks with every absent member, or hosts that fail
-    /// one after another would strand the whole space before the first of them expires.
+    /// One node's equal share of `total` numbers. The share shrinks with every absent member. Otherwise, hosts that
+    /// fail one after another could hold the whole space before the first of them expires and its ranges are reclaimed.
     pub(super) fn fair_share(&self, total: u128) -> u128 {
         let parts = (self.alive_since.len() + 1).saturating_mul(self.absent_count + 1);
         (total / u128::try_from(parts).unwrap_or(1)).max(1)

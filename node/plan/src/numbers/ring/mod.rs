@@ -263,7 +263,8 @@ impl Ring {
         let Some(write) = self.ledger.finish_write(id) else { return };
         self.cancel_follow_up(write.follow_up.as_ref());
         if write.is_latest {
-            // The remainder of a range after a promised piece must not be left without a row.
+            // Retry the write of a new row. Otherwise, the remainder of a range after a promised piece would be left
+            // without a row.
             if let Some(row) = write.row.filter(|_| shown.is_none()) {
                 self.ledger.retry_later(write.start, row);
             }
@@ -388,7 +389,8 @@ impl Ring {
     /// Declares that the table may be out of date. The ring changes no range until it is in sync again.
     pub fn handle_behind(&mut self) {
         if mem::take(&mut self.ledger.mode.synced) {
-            // The promised ranges may have been taken over since their holders confirmed.
+            // Discard the stored confirmations, because the promised ranges may have been taken over since their
+            // holders confirmed them.
             self.incoming = Incoming::default();
         }
     }
@@ -437,8 +439,8 @@ impl Ring {
         }
     }
 
-    /// Accepts promised ranges and serves pending requests after a change. This must send no requests, or a
-    /// changed row would make all nodes send theirs simultaneously.
+    /// Accepts promised ranges and serves pending allocations after a change. This must send no requests to peers, or
+    /// one changed row would make all nodes send requests simultaneously.
     fn advance(&mut self, now: Time) {
         let Self { ledger, members, outbox, .. } = self;
         ledger.expire_quarantine(now);

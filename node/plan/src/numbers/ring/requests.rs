@@ -195,7 +195,8 @@ impl Requests {
                     _ => Refusal::HolderUnknown,
                 },
             };
-            // Holders reply `Later` for as long as they are not in sync.
+            // Holders reply `Later` for as long as they are not in sync. If this node is not in sync either, report
+            // that as the cause instead of a temporary shortage.
             let needs_sync = !ledger.mode.synced
                 && !ledger.has_blocked_ranges()
                 && matches!(why, Refusal::Unsettled(_) | Refusal::HolderUnknown);

@@ -147,7 +147,8 @@ impl Search {
             (Purpose::Quarantined, None | Some(Reply::Confirmed { .. }), _) => {
                 self.handle_share_reply(now, from, 1, reply);
             }
-            // A refusal of one number says nothing about the holder's other numbers.
+            // The holder stays eligible in this round, because refusing one number says nothing about its other
+            // numbers.
             (Purpose::Quarantined, _, Some(round)) => drop(round.asked.remove(&from)),
             _ => {}
         }
@@ -199,7 +200,8 @@ impl Search {
         if round.count(Outcome::Pending) > 0 {
             round.raise_concurrency();
         } else if round.prefetch_budget.is_none() {
-            // A holder that is still starting refuses requests. It is asked again only now, after all other holders.
+            // A holder that is still starting refuses requests. Retry such holders only on a tick, so that all other
+            // holders are asked first.
             round.asked.retain(|_, outcome| *outcome != Outcome::Silent);
         }
         if round.retry_at <= now {
@@ -319,8 +321,8 @@ impl Search {
     }
 
     /// Chooses the next holder to ask. Holders that can grant a fair share come first, which limits fragmentation.
-    /// Holders whose rows hint at no free numbers come last, since a node that is new to a network does not know
-    /// its endpoints.
+    /// Holders whose rows hint at no free numbers come last. The hint is needed because a node that is new to a network
+    /// does not know its endpoints, and so can't tell which numbers are in use.
     fn next_holder(
         &self,
         now: Time,
@@ -337,7 +339,8 @@ impl Search {
             let window = ledger.space().window();
             let parts = [round.scan_start..window.end, window.start..round.scan_start];
             parts.into_iter().find_map(|part| {
-                // A holder grants half of a run, rounded up.
+                // A holder grants only half of a free run, rounded up, so look for a run of about twice the needed
+                // length.
                 let run_len = min_len.saturating_mul(2) - u128::from(!is_prefetch);
                 first_holder_in(part, run_len, ledger, |row| {
                     (!use_hint || may_have_free(row, if is_prefetch { run_len } else { 1 }))

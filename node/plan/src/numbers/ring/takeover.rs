@@ -129,7 +129,7 @@ pub(super) fn reclaimable_ranges(
     members: &Members,
 ) -> Result<Vec<(NodeId, Range<u128>)>, TakeoverError> {
     let (mode, ranges) = (ledger.mode, ledger.ranges());
-    // A sole survivor has no peer to synchronise with.
+    // The only surviving node may take over ranges without being in sync, because it has no peer to synchronise with.
     if mode.leaving || !(mode.synced || mode.agrees_with_peers || members.is_sole_survivor(down)) {
         return Err(TakeoverError::NotSynced);
     }
@@ -156,7 +156,7 @@ pub(super) fn reassign(
     let Some((row, span)) = ledger.ranges().get_with_span(start) else { return };
     let Some(from) = lost_node(row, down, members) else { return };
     let holder = match heir {
-        // A range that was promised to a node that is down stays with its holder.
+        // If only the recipient of a promised range is down, the range stays with its current holder.
         _ if !members.is_gone(row.holder, down) => row.holder,
         Heir::Me => ledger.me(),
         Heir::Anyone => {
@@ -173,7 +173,8 @@ fn successor(start: u128, ledger: &Ledger, members: &Members) -> Option<NodeId> 
     let row = ledger.ranges().get(start)?;
     let stays = |node| !members.is_gone(node, &[]);
     match row.state {
-        // The recipient knows whether it has already accepted the range.
+        // If the holder has left, the recipient is the successor, because only the recipient knows whether it has
+        // already accepted the range.
         State::Promised(to) if members.is_former_member(row.holder) && stays(to) => Some(to),
         State::Promised(to) if members.is_former_member(to) && stays(row.holder) => {
             Some(row.holder)

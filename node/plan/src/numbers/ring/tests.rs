@@ -41,7 +41,7 @@ fn numbers_are_allocated_in_order_and_quarantined_on_release() {
 }
 
 #[test]
-fn share_takes_one_round_trip_and_at_most_half_the_free_numbers() {
+fn range_request_needs_one_round_trip_and_gets_at_most_half_the_free_numbers() {
     let mut net = Net::new(3, &space(100));
     assert_eq!(net.take(0, Requested::Any), Ok(0));
     assert_eq!(net.take(1, Requested::Any), Ok(67), "a third of it, from the end");
@@ -102,7 +102,7 @@ fn every_free_number_is_allocated_at_99_percent_usage() {
         net.take(n % 5, Requested::Any).unwrap();
     }
     assert!(matches!(net.take(2, Requested::Any), Err(Refusal::Full(_))));
-    // Ten numbers all over the space, and one node that needs all of them.
+    // Free ten numbers scattered across the space, and let one node allocate all of them.
     let freed: Vec<u128> = (0..10).map(|n| n * 97 + 5).collect();
     for n in &freed {
         net.release_anywhere(*n);
@@ -226,7 +226,7 @@ fn concurrent_reclaims_of_a_lost_node_converge() {
     assert!(net.take(0, Requested::Any).is_ok(), "it is given a share as any node");
 }
 
-/// The majority has recorded that a host failed at this second.
+/// Marks `host` in the roster as down since `second`, with the majority recording its absence 15 seconds later.
 fn record_absence(ring: &mut Ring, host: usize, second: u64) {
     let entry = ring.members.roster_mut().nodes.entry(node(host)).or_default();
     let at = |second| Some(netdb_gossip_core::time::Wall(second * 1_000_000));
@@ -234,7 +234,7 @@ fn record_absence(ring: &mut Ring, host: usize, second: u64) {
 }
 
 #[test]
-fn a_takeover_waits_only_for_hosts_that_failed_with_the_lost_one() {
+fn range_takeover_waits_only_for_hosts_that_failed_at_the_same_time_as_the_holder() {
     for (second, waits) in [(0, false), (90, true), (110, true), (200, false)] {
         let mut net = Net::new(3, &space(64));
         net.kill(0);
@@ -249,7 +249,7 @@ fn a_takeover_waits_only_for_hosts_that_failed_with_the_lost_one() {
 }
 
 #[test]
-fn minority_transfers_no_ranges_with_a_previously_absent_host() {
+fn minority_partition_exchanges_no_ranges_with_a_host_already_recorded_as_absent() {
     for (knows, missing) in [(0, 1), (1, 0)] {
         let mut net = Net::new(2, &space(64));
         net.with(knows, |ring, _| record_absence(ring, missing, 0));
@@ -260,7 +260,7 @@ fn minority_transfers_no_ranges_with_a_previously_absent_host() {
 }
 
 #[test]
-fn minority_allocates_from_the_end_of_its_range() {
+fn node_in_a_minority_partition_allocates_from_the_end_of_its_range() {
     let mut net = Net::new(1, &space(64));
     let ends = Some(netdb_gossip_core::time::Wall(1));
     net.with(0, |ring, _| ring.members.roster_mut().lease_ends = ends);
@@ -269,7 +269,8 @@ fn minority_allocates_from_the_end_of_its_range() {
 
 #[test]
 fn reclaim_finds_ranges_whose_transfer_to_the_lost_node_was_missed() {
-    // Host 1 does not hear that host 2 took the range of the leaving host 0, or not even of the promise.
+    // Host 0 leaves and hands its range to host 2. Host 1 misses host 2's acceptance and, in the second case, also host
+    // 0's promise.
     for dropped_row_links in [vec![(2, 1)], vec![(0, 1), (2, 1)]] {
         let mut net = Net::new(3, &space(64));
         net.dropped_row_links = dropped_row_links;
@@ -385,7 +386,7 @@ fn ring_bounds_its_queues_and_rejects_invalid_input() {
 fn adjacent_ranges_of_a_lost_or_leaving_node_go_to_one_successor() {
     for leaves in [false, true] {
         let mut net = Net::new(5, &space(1 << 16));
-        // Single numbers with gaps between them, each a range of its own.
+        // Allocate every second number, so that each becomes a separate range.
         (1..20).for_each(|n| assert_eq!(net.take(4, Requested::Exact(2 * n)), Ok(2 * n)));
         net.run(Duration::from_secs(31));
         if leaves {

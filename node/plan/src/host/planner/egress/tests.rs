@@ -20,7 +20,7 @@ use crate::{
 };
 
 const GATEWAY: NetworkId = NetworkId([9; 16]);
-/// The bridge that has IPv6 as well.
+/// The number of the dual-stack bridge network.
 const DUAL: u8 = 4;
 /// Overlays, bridges, a macvlan, and an internal overlay.
 const KINDS: [(u8, Driver, bool); 6] = [
@@ -64,7 +64,7 @@ fn catalog() -> Catalog {
     Catalog::new(shared, own.into_iter().chain([(GATEWAY, gateway)]))
 }
 
-/// An endpoint in the sandbox with a number.
+/// Builds endpoint number `n`, on network number `on` and in sandbox number `sandbox`.
 fn local(n: u8, on: u8, sandbox: u8, gw_priority: i32) -> Local {
     Local {
         gw_priority,
@@ -92,7 +92,7 @@ fn link(n: u8) -> EgressLink {
     )
 }
 
-/// Attaches as the daemon does: with a link if the container needs one.
+/// Attaches an endpoint as the daemon does, adding a gateway link if the container needs one.
 fn attach(locals: &mut Locals, n: u8, mut new: Local, catalog: &Catalog) {
     let sandbox = new.netns.clone();
     let mut there = locals.clone();
@@ -214,7 +214,8 @@ fn published_ports_follow_the_network_with_the_default_route() {
     assert_eq!(led(&locals), [(8081, on_bridge.clone()), (8083, on_bridge)]);
     detach(&mut locals, 3, &catalog);
     assert_eq!(led(&locals), [(8081, "10.9.0.103:80".into())]);
-    // Replies would leave through the macvlan's own gateway.
+    // Once the macvlan has the default route, the published port is unreachable, because replies would leave through
+    // the macvlan's gateway.
     attach(&mut locals, 5, local(5, 5, 0, 9), &catalog);
     let (of, port, why) = unreached(&locals, &catalog).unwrap();
     assert_eq!(

@@ -1,4 +1,4 @@
-//! Planning only what changed gives the plan that planning everything would.
+//! Tests that incremental planning produces the same plan as planning from scratch.
 
 use super::*;
 use crate::{
@@ -8,7 +8,7 @@ use crate::{
 
 const LAN: NetworkId = NetworkId([5; 16]);
 
-/// Ids, names, addresses and sandboxes are few, so that they collide.
+/// A random input to the planner. IDs, names, addresses and sandboxes come from small sets, so that they often collide.
 #[derive(Clone, Debug)]
 enum Input {
     Other(Step),
@@ -59,7 +59,7 @@ fn inputs() -> impl Strategy<Value = Vec<(Input, bool)>> {
     proptest::collection::vec((input, proptest::bool::weighted(0.8)), 0..50)
 }
 
-/// An endpoint with the name, the address and the MAC address that have these numbers.
+/// Builds an endpoint whose name, IP address and MAC address are derived from the three given numbers.
 fn claiming(network: NetworkId, n: u8, [called, address, mac]: [u8; 3]) -> Local {
     let plain = local(network, n);
     let egress_link = plain.egress_link.clone().filter(|_| [WEB, SEALED].contains(&network));
@@ -156,7 +156,7 @@ impl Input {
 
 proptest! {
     #[test]
-    fn incremental_policy_edits_leave_nothing_for_a_full_comparison(inputs in inputs()) {
+    fn full_comparison_finds_no_differences_after_incremental_policy_edits(inputs in inputs()) {
         let mut planner = planner();
         planner.handle_heard();
         Input::FiltersBridges(false).happen(&mut planner);
@@ -195,7 +195,7 @@ proptest! {
     }
 }
 
-/// The reconciler looks only at what two plans don't share.
+/// Unchanged parts must be shared between plans, because the reconciler compares only the parts that are not shared.
 #[test]
 fn adding_an_endpoint_reuses_the_plans_of_other_endpoints() {
     let mut planner = planner();

@@ -11,7 +11,7 @@ use super::{
     net::{Net, node},
 };
 
-/// A ring of node 0 whose disk has two ranges of its own, and the upper half at node 1.
+/// Builds node 0's ring as loaded from disk: node 0 holds two ranges, and node 1 holds the upper half of the space.
 fn restarted(space: Space) -> Ring {
     let row =
         |end, host| Row { end, version: 1, holder: node(host), state: State::Held, free_bits: 7 };
@@ -52,7 +52,7 @@ fn assert_changes_nothing(ring: &mut Ring) {
 }
 
 #[test]
-fn isolated_node_allocates_numbers_least_likely_used_since_a_backup() {
+fn isolated_node_skips_numbers_it_may_have_allocated_since_its_last_backup() {
     for (space, safest) in [(addresses(), 72..88), (Space::plain(256).unwrap(), 112..128)] {
         let first = |start| {
             let mut ring = restarted(space.clone());
@@ -68,7 +68,7 @@ fn isolated_node_allocates_numbers_least_likely_used_since_a_backup() {
 }
 
 #[test]
-fn a_write_that_a_power_cut_has_lost_does_not_stop_allocation() {
+fn node_still_allocates_from_a_range_whose_last_write_was_lost_in_a_power_cut() {
     let mut ring = restarted(addresses());
     ring.handle_peers(Time(0), &without_peer(true, false));
     ring.start_allocating(Time(0));

@@ -31,7 +31,7 @@ fn a_row_is_pending_until_its_latest_write_finishes() {
 }
 
 #[test]
-fn a_split_writes_the_remainder_then_the_promise_then_the_shortened_range() {
+fn range_split_writes_the_tail_row_then_the_transfer_then_the_shortened_head_row() {
     let (mut ledger, mut outbox) = (ledger(0, State::Held), Outbox::default());
     ledger.promise(0, 4..8, node(1), &mut outbox);
     for expected in [8..16, 4..8, 0..4] {
@@ -46,7 +46,7 @@ fn a_split_writes_the_remainder_then_the_promise_then_the_shortened_range() {
 }
 
 #[test]
-fn a_promise_is_accepted_only_with_a_matching_confirmation() {
+fn range_transfer_is_accepted_only_with_a_matching_confirmation() {
     for (sender, version, holder) in [(1, 1, 0), (2, 1, 1), (1, 0, 1), (1, 2, 1)] {
         let (mut ledger, mut incoming) = (ledger(1, State::Promised(node(0))), Incoming::default());
         let confirmation = Confirmation { from: node(sender), version, needs_quarantine: false };
@@ -68,7 +68,7 @@ fn an_unanswered_request_is_relayed_once() {
 }
 
 #[test]
-fn an_absent_member_shrinks_shares_and_restarts_the_stability_period() {
+fn absent_member_shrinks_range_grants_and_its_return_restarts_the_stability_timer() {
     let (mut members, later) = (members(), NOW + WAITING_PERIOD);
     assert_eq!(members.fair_share(60), 20);
     members.replace(later, [(node(1), true), (node(2), false)]);

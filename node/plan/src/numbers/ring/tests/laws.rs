@@ -107,7 +107,7 @@ fn heal_and_converge(net: &mut Net) {
             net.restart(host);
         }
     }
-    // This matches how long a leaving node waits for its handover.
+    // Wait up to 15 seconds, which is how long a leaving node waits for its ranges to be handed over.
     for _ in 0..15 {
         net.run(Duration::from_secs(1));
         if net.depart() {
@@ -115,7 +115,8 @@ fn heal_and_converge(net: &mut Net) {
         }
     }
     assert!(net.leaving.is_empty(), "{:?} are left with ranges", net.leaving);
-    // Small idle ranges may move between neighbours, but must eventually stop.
+    // Small idle ranges may be transferred between adjacent holders for a while, but the transfers must eventually
+    // stop.
     net.run(Duration::from_mins(4));
     for _ in 0..20 {
         if !net.moves() {
@@ -150,7 +151,7 @@ proptest! {
 
 proptest! {
     #[test]
-    fn nodes_that_leave_strand_no_range(
+    fn no_range_stays_assigned_to_a_node_that_has_left(
         steps in prop::collection::vec(step(), 0..200),
         leavers in prop::collection::vec((0..200usize, 0..HOSTS - 1), 1..HOSTS),
     ) {
@@ -163,7 +164,8 @@ proptest! {
                 }
             }
             match step {
-                // A node that is killed meanwhile did not leave.
+                // Skip these steps for a leaving node. Killing it would turn its orderly leave into a failure, which
+                // this test does not cover.
                 Step::Kill(host) | Step::Restart(host) | Step::Take(host) | Step::Exact(host, _)
                     if net.leaving.contains(&host) => {}
                 step => act(&mut net, step),

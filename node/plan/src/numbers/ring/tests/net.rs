@@ -49,10 +49,10 @@ pub(super) struct Net {
     pub(super) prefetches: bool,
     /// Two nodes that can't reach each other, and reach all others.
     pub(super) partitioned_pair: Option<(usize, usize)>,
-    /// Rows of the first node never reach the second.
+    /// Pairs `(from, to)` of nodes between which row replication is dropped in that direction.
     pub(super) dropped_row_links: Vec<(usize, usize)>,
     pub(super) asks: usize,
-    /// Nodes that are about to leave, and those that have left.
+    /// `leaving` holds the nodes that are about to leave, and `left` the nodes that have left.
     pub(super) leaving: BTreeSet<usize>,
     pub(super) left: BTreeSet<usize>,
     pub(super) evicted: BTreeSet<usize>,
@@ -411,7 +411,7 @@ impl Net {
         panic!("no answer: {:?}", self.ring(host));
     }
 
-    /// The result of a request, unless the request still waits.
+    /// The result of an allocation request, or `None` if it is still pending.
     pub(super) fn answer(&self, host: usize, request: u64) -> Option<&Result<u128, Refusal>> {
         self.answers.get(&(host, request))
     }
@@ -440,7 +440,7 @@ impl Net {
         self.with(host, Ring::leave);
     }
 
-    /// A node stops its endpoints, and hands its ranges over from now on.
+    /// Makes a node begin to leave: it stops its endpoints and starts handing over its ranges.
     pub(super) fn begin_leaving(&mut self, host: usize) {
         for n in self.given(host) {
             self.release(host, n);
