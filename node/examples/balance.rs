@@ -35,11 +35,11 @@ use netnode_plan::{
 
 /// The numbers of services to measure.
 const COUNTS: [u16; 3] = [100, 1_000, 10_000];
-/// How often all of them are loaded, into a sandbox each.
+/// How many times all services are loaded, each time into a new sandbox.
 const LOADS: u32 = 5;
-/// How often one backend goes and comes back.
+/// How many times a backend is removed and added again.
 const CHANGES: u16 = 100;
-/// Connections, to a virtual address and to its backend in turn.
+/// The number of connections to measure, alternating between a virtual address and its backend.
 const CONNECTIONS: u32 = 1_000;
 
 fn main() {
@@ -113,7 +113,7 @@ impl Rules {
         let began = Instant::now();
         let report = bring(&mut self.comparer, &mut self.kernel, &desired).unwrap();
         let took = began.elapsed();
-        // Its steps may be thousands of elements long.
+        // Print only the failures, because the report's steps may have thousands of elements.
         let failed: Vec<String> = report.failures.iter().map(ToString::to_string).collect();
         assert!(report.is_settled(), "{failed:?}");
         micros(took)
@@ -125,7 +125,7 @@ impl Rules {
         self.balance.put(vip, Some(spread));
     }
 
-    /// The first service leads to the sandbox itself.
+    /// Makes the sandbox's own address the only backend of the first service.
     fn lead_here(&mut self) {
         let weights = [(BACKEND, 1)].into();
         self.balance.put(VIP, Some(Spread::new(None, &weights, BTreeMap::new())));
@@ -133,7 +133,7 @@ impl Rules {
     }
 }
 
-/// A virtual address, and an address of the sandbox.
+/// The first service's virtual address, and the sandbox's own address, which serves as its backend.
 const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 1, 0, 0));
 const BACKEND: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 2, 0, 1));
 
@@ -142,7 +142,8 @@ fn many(services: u16) -> Balance {
     for number in 0..services {
         let [high, low] = number.to_be_bytes();
         let vip = [10, 1, high, low].into();
-        // Each number of slots is in use, as where there are many services.
+        // Give the first services 1 to 10 backends, so that every slot count occurs, as it does in a cluster with many
+        // services.
         let backends = if high == 0 { low.clamp(1, 10) } else { 10 };
         balance.put(vip, Some(Spread::new(None, &weights(vip, backends), BTreeMap::new())));
     }

@@ -55,7 +55,8 @@ impl Plugin {
         let endpoint = self.env.node.endpoint(&key).await?;
         let joining = Joining::look_up(&self.env, &request).await;
         let container = joining.container.as_ref();
-        // An endpoint that joins again keeps its aliases. After a failure, the container's sync sets the name.
+        // Register the container's name before it starts, unless the endpoint has aliases from an earlier `Join`. If
+        // this fails, the container's next sync sets the name.
         if let Some(container) = container.filter(|_| endpoint.aliases.is_empty())
             && let Err(error) = register_name_early(&self.env, &key, container).await
         {
@@ -68,7 +69,7 @@ impl Plugin {
             self.env.networks_changed.notify_one();
         }
         let known = self.env.state.network(&network_id);
-        // Docker binds the ports of the container next.
+        // Docker binds the container's published ports after `Join`, so netnode must release those ports first.
         self.env.inventory.wait_for_port_release().await;
         self.hand_overs.start(&self.env, key, sandbox_key);
         if known.is_some_and(|known| known.definition.driver == MACVLAN) {

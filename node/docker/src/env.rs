@@ -1,4 +1,4 @@
-//! The resources that all components of the plugin borrow.
+//! The settings, clients and state that all components of the plugin share.
 
 use std::{path::PathBuf, time::Duration};
 

@@ -248,7 +248,8 @@ async fn orphaned_endpoints(env: &Env) -> Result<BTreeSet<String>> {
 /// The keys of the endpoints that the engine has on our networks.
 async fn docker_endpoint_keys(env: &Env) -> Result<BTreeSet<String>> {
     let mut endpoints = BTreeSet::new();
-    // The stored networks would not do: if their file was lost, every endpoint would count as an orphan.
+    // Ask Docker for the networks instead of using the state file: if that file was lost, every endpoint would count as
+    // an orphan.
     for network in env.engine.networks().await?.iter().filter(|it| it.driver == env.driver) {
         let Some(there) = if_found(env.engine.network(&network.id).await)? else { continue };
         endpoints.extend(there.containers.values().map(|it| endpoint_key(&it.endpoint_id)));

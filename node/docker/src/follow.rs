@@ -37,7 +37,8 @@ pub(crate) async fn follow_networks(env: &Env, registry: &Registry) {
         loop {
             // A timeout triggers a reconciliation too.
             let _ = timeout(RECONCILE_INTERVAL, env.networks_changed.notified()).await;
-            // This runs in the same task, because a reconciliation may remove a network without containers.
+            // Reattach containers in this task, so that a reconciliation can't remove a network while its containers
+            // are disconnected.
             reattach::resume(env).await;
             let merged = merge_networks(env).await;
             has_reattached &= matches!(merged, Ok(false));
@@ -66,11 +67,13 @@ pub(crate) async fn follow_networks(env: &Env, registry: &Registry) {
     tokio::join!(reconcile, tables::watch(env, WATCHED_TABLES, &env.networks_changed));
 }
 
-/// Returns whether a running container has to follow its network's switch.
+/// Switches Docker networks to an older cluster network with the same name, where that is safe. Returns whether any has
+/// switched, in which case running containers may have to be reattached.
 async fn merge_networks(env: &Env) -> Result<bool> {
     let has_switched = merge::switch_where_safe(env).await?;
     for (id, known) in env.state.snapshot().networks {
-        // The network can't be removed before its container has moved.
+        // Keep the claim on the previous cluster network until all local containers have left it, because it can't be
+        // removed before that.
         if let Some(network) = known.predecessor
             && env.node.endpoints().await?.iter().all(|it| !merge::is_user(it, &network))
         {
@@ -92,7 +95,7 @@ async fn reconcile_networks(env: &Env, registry: &Registry) -> Result<Vec<String
         let (cluster, claims) = (env.node.networks().await?, claims(env).await?);
         let own = &env.local_node().await?.id;
         let stored = env.state.change(|all| {
-            // Docker creates this network once, with a random ID.
+            // Docker creates the network `none` once, with a random ID, so that ID identifies the Docker installation.
             if let Some(none) = engine.iter().find(|it| it.spec.name == "none") {
                 all.set_owner(&none.id, own, |id| engine.iter().any(|it| it.id == id));
             }

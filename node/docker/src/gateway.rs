@@ -23,7 +23,8 @@ pub(crate) async fn prepare(
     let has_v6 = endpoint.addresses.iter().any(|address| address.contains(':'));
     let prepare = PrepareContainer {
         netns: netns.to_owned(),
-        // A failed lookup must not stop the container. netnode adds a missing interface after the start.
+        // A failed lookup must not keep the container from starting. If it does publish ports, netnode adds the missing
+        // interface after the start.
         publishes: may_publish(env, endpoint, container).await.unwrap_or(false),
         ipv6_gateway: has_v6 && !has_v6_gateway(env, container).await.unwrap_or(false),
     };
@@ -46,7 +47,7 @@ async fn may_publish(
     if !spec.publish.is_empty() {
         return Ok(true);
     }
-    // Ports can also be published with `netdbctl`.
+    // Even without the label, the service may have ports that were published with `netdbctl`.
     Ok(!env.node.service(&spec.service).await?.service.ports.is_empty())
 }
 

@@ -39,7 +39,7 @@ impl HandOvers {
     pub(crate) fn start(&self, env: &Arc<Env>, key: String, sandbox: String) {
         let (env, tasks, endpoint) = (env.clone(), self.0.clone(), key.clone());
         let task = tokio::spawn(async move {
-            // After a panic, the container's next sync starts another hand-over.
+            // If this task panics, the container's next sync reports the sandbox again.
             let _ = panics::catch(&endpoint, report_sandbox(&env, &endpoint, sandbox)).await;
             lock(&tasks).remove(&endpoint);
         });
@@ -65,7 +65,7 @@ impl HandOvers {
 }
 
 impl Drop for HandOvers {
-    /// Ends the tasks, because the plugin's next run could not cancel them.
+    /// Aborts the hand-over tasks, because a restarted plugin would have no handles with which to cancel them.
     fn drop(&mut self) {
         lock(&self.0).values().for_each(AbortHandle::abort);
     }
@@ -84,13 +84,14 @@ async fn report_sandbox(env: &Env, key: &str, sandbox: String) {
             ),
             _ => return,
         };
-        // The report releases gateway ports that appear later, so the container must already have its port.
+        // Report the error only after the container has started. The report unblocks ports that appear on Docker's
+        // gateway bridge later, so the container must already have its port.
         if has_started && !is_reported {
             tracing::warn!(endpoint = key, "{why}");
             let error = EndpointState::Error(why.clone());
             is_reported = env.node.report_endpoint(key, &error).await.is_ok();
         }
-        // The container's next sync starts another hand-over.
+        // Give up after the deadline. The container's next sync tries again.
         if Instant::now() > deadline {
             if !is_reported {
                 let name = placeholder_name(key.trim_start_matches(KEY));

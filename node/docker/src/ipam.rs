@@ -1,5 +1,5 @@
-//! The addresses of the IPAM driver. An address is reserved by creating an endpoint that a container later
-//! takes over.
+//! Allocates addresses for the IPAM driver. An address is reserved by creating an endpoint that a container later takes
+//! over.
 
 use std::net::IpAddr;
 
@@ -31,7 +31,8 @@ pub(crate) async fn request_address(
     let with_length =
         |address: &str| format!("{}/{}", strip_prefix_len(address), pool.prefix_len());
     let mac = text(&request.options, MAC_ADDRESS);
-    // The engine asks for the gateway as soon as it has accepted a subnet.
+    // Any address request proves that Docker has accepted the subnet. Docker asks for the gateway immediately after
+    // accepting it.
     registry.accept_pool(&request.pool_id);
     if request.is_gateway() && request.address.is_empty() {
         let all = env.node.networks().await?;
@@ -40,7 +41,7 @@ pub(crate) async fn request_address(
         let own = subnets
             .filter(|subnet| subnet.subnet == request.pool_id)
             .find_map(|subnet| subnet.gateway.clone());
-        // `hosts` begins with the network's own address for IPv6.
+        // For IPv6, `hosts()` begins with the subnet's network address, so skip that address.
         let mut hosts = pool.hosts().filter(|host| *host != pool.network());
         let first = || hosts.next().map(|first| first.to_string());
         return Ok(own.or_else(first).map(|gateway| with_length(&gateway)).unwrap_or_default());

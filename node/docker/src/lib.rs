@@ -146,9 +146,9 @@ pub struct Config {
     pub notes: Notes,
     /// Receives the names, networks and ports of local containers.
     pub inventory: Inventory,
-    /// The socket of the read-only Docker API. A container that mounts it becomes a reader.
+    /// The socket of the read-only Docker API, which proxies mount to discover the containers of all hosts.
     pub api: PathBuf,
-    /// Receives all local containers and networks, for that API.
+    /// Receives all local containers and networks, for the read-only Docker API.
     pub listing: discovery::SharedListing,
     /// Validates policy rules, whose syntax the daemon defines.
     pub check_rules: CheckRules,
@@ -168,7 +168,7 @@ impl Config {
 /// A panic in a permanent part of the plugin continues in the caller, which may call `run` again with a clone of
 /// `config`. A panic in one request or in one container's sync is logged, and doesn't stop the plugin.
 pub async fn run(config: Config) -> Infallible {
-    // An earlier run may have ended while it was connected to Docker.
+    // Reset the shared state, because an earlier call of `run` may have ended while it was connected to Docker.
     config.inventory.set_connected(false);
     config.listing.clear();
     config.notes.clear();
@@ -176,7 +176,8 @@ pub async fn run(config: Config) -> Infallible {
     let plugin = Arc::new(Plugin::new(&config));
     let descriptions = config.state.with_file_name(INVENTORY_FILE);
     config.inventory.load(&descriptions);
-    // A request that outlived this run could overwrite the state file of the next run.
+    // Cancel in-flight requests when `run` ends. Otherwise they could overwrite the state file after the plugin has
+    // restarted.
     let (_running, ended) = watch::channel(());
     let shared = plugin.clone();
     let answer = move |method: String, body: Bytes| {

@@ -37,7 +37,8 @@ pub struct FoundContainer {
     /// The networks with netnode's driver, each with the key that the container's endpoint should have.
     #[serde(default)]
     pub endpoints: BTreeMap<String, String>,
-    /// Whether the container whose network namespace it shares has been restarted or removed since it started.
+    /// Whether this container shares the network namespace of another container that has since been restarted or
+    /// removed.
     #[serde(default)]
     pub is_stranded: bool,
 }
@@ -81,7 +82,8 @@ async fn examine<'a>(
                 .endpoints
                 .extend(is_ours.then(|| (name.clone(), endpoint_key(&on.endpoint_id))));
         }
-        // Docker gives a container a new namespace at each start.
+        // Docker gives a container a new namespace at each start, so containers that share its old namespace are left
+        // behind.
         if let Some(owner) = container.host_config.network_mode.strip_prefix("container:") {
             let is_gone =
                 !all.iter().any(|it| it.is_running() && (it.id == owner || it.name() == owner));

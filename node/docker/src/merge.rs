@@ -1,4 +1,5 @@
-//! Switches a Docker network to the older of two cluster networks that hosts created under one name while they were apart.
+//! Merges two cluster networks that hosts created under the same name while they could not reach each other, by
+//! switching the Docker network to the older of the two.
 //!
 //! Containers get new addresses on the older network, and programs such as nginx resolve a name only once. Containers
 //! that can reach each other therefore switch together, when none of them is running.
@@ -16,14 +17,15 @@ use crate::{
     state::StoredNetwork,
 };
 
-/// Records the successor of each network, and switches the networks on which no container can lose a peer. Returns whether
-/// any network has switched.
+/// Records for each network the older network with the same name (its successor), and switches to it if no container
+/// would lose contact with another. Returns whether any network has switched.
 pub(crate) async fn switch_where_safe(env: &Env) -> Result<bool> {
     let (all, mut has_switched) = (env.node.networks().await?, false);
     for (id, known) in env.state.snapshot().networks {
         let mut successor = find_successor(&known, &all);
         if let Some(network) = known.network.as_deref().filter(|_| successor.is_some()) {
-            // The older network would lack these rules.
+            // Don't switch a network that has policy rules other than from labels, because the older network would lack
+            // them.
             let policies = env.node.policies(Some(network)).await?.policies;
             successor.take_if(|_| policies.iter().any(|it| it.origin != "label"));
         }
@@ -74,7 +76,8 @@ fn find_successor(known: &StoredNetwork, all: &[Network]) -> Option<String> {
         |id: &String| all.iter().find(|it| it.id == *id && it.labels.contains_key(MANAGED_LABEL));
     let own = find(known.network.as_ref()?)?;
     let older = find(&own.conflicts.iter().find(|it| it.kind == Some(Resource::Name))?.with)?;
-    // With an IPAM driver, Docker knows the subnets, and requests addresses without naming the network.
+    // Switch only if Docker knows no subnets. With an IPAM driver it knows them, and requests addresses without naming
+    // the network.
     let is_alike = known.definition.subnets.is_empty() && known.definition.check(older).is_ok();
     (is_alike && known.predecessor.is_none()).then(|| older.id.clone())
 }

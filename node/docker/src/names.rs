@@ -8,8 +8,8 @@ use crate::{notes::Note, policy_labels::intended_label};
 
 pub(crate) const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 pub(crate) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
-/// True for `docker compose run` containers, which are not backends. This label also identifies Compose
-/// containers, because the two labels above can be inherited from an image that Compose built.
+/// The label that is true for `docker compose run` containers, which are not backends. It also identifies Compose
+/// containers, because the project and service labels can be inherited from an image that Compose built.
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 /// The label that selects a container's service in the cluster.
 pub(crate) const SERVICE_LABEL: &str = "netnode.service";
@@ -17,7 +17,7 @@ pub(crate) const SERVICE_LABEL: &str = "netnode.service";
 pub(crate) const PUBLISH_LABEL: &str = "netnode.publish";
 /// The label that makes clients use the containers on their own host.
 pub(crate) const PREFER_LOCAL_LABEL: &str = "netnode.prefer-local";
-/// The label that says that writable volumes on several hosts are intended, and its values.
+/// The label with which a user confirms that writable volumes on several hosts are intended, and its valid values.
 const VOLUMES_LABEL: &str = "netnode.volumes";
 const VOLUMES_LABEL_VALUES: [&str; 2] = ["per-host", "shared"];
 /// The labels with a container's ingress and egress rules.
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_without_effect_are_noted() {
+    fn labels_without_effect_are_reported() {
         let message =
             |all: &[(&str, &str)]| label_notes("/c1", &labels(all)).pop().map(|it| it.what);
         assert_eq!(message(&[(PUBLISH_LABEL, "80"), (SERVICE_LABEL, "web"), ("other", "x")]), None);

@@ -187,7 +187,8 @@ pub(crate) fn is_unspecified_pool(pool: &str) -> bool {
     pool.is_empty() || pool.parse().is_ok_and(|pool: IpNet| pool.addr().is_unspecified())
 }
 
-/// Replaces a request for any subnet with the subnets of the network, so that another engine gets the same ones.
+/// If `spec` leaves the choice of subnet open, fills in the cluster network's subnets, so that Docker uses the same
+/// subnets on every host.
 pub(crate) fn with_subnets(mut spec: Spec, network: &Network, driver: &str) -> Spec {
     if spec.ipam.config.iter().any(|config| is_unspecified_pool(&config.subnet)) {
         spec.ipam.config = to_docker_spec(network, driver).ipam.config;
@@ -203,8 +204,8 @@ pub(crate) fn strip_prefix_len(address: &str) -> &str {
 mod tests {
     use super::*;
 
-    /// As Docker 28.5 asked after `docker network create --ipam-driver … --subnet 10.50.0.0/16 --gateway 10.50.0.1
-    /// --aux-address rtr=10.50.1.5 -o com.docker.network.driver.mtu=1400 -o netnode.network=web`.
+    /// The request that Docker 28.5 sent for `docker network create --ipam-driver … --subnet 10.50.0.0/16 --gateway
+    /// 10.50.0.1 --aux-address rtr=10.50.1.5 -o com.docker.network.driver.mtu=1400 -o netnode.network=web`.
     const FULL: &str = r#"{"NetworkID": "439267e6abe8", "Options": {"com.docker.network.enable_ipv4": true,
         "com.docker.network.enable_ipv6": false, "com.docker.network.generic": {
         "com.docker.network.driver.mtu": "1400", "netnode.network": "web"}}, "IPv4Data": [{"AddressSpace": "netnode",

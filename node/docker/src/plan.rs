@@ -15,7 +15,8 @@ use crate::{
     state::{StoredNetwork, StoredState},
 };
 
-/// The grace period for a new network without a claim, while its creator waits for Docker to reveal the name.
+/// How long a new cluster network is kept although no host claims it. Its creator can claim it only after Docker has
+/// revealed the network's name.
 const CLAIM_TIMEOUT_US: u64 = 60_000_000;
 /// The routing mesh's network, which is never mirrored.
 const INGRESS: &str = "ingress";
@@ -147,7 +148,8 @@ fn create_or_drop(snapshot: &Snapshot<'_>, network: &Network) -> Option<Step> {
         let is_it = match (&known.network, in_docker) {
             (Some(other), _) => *other == id,
             (None, Some(in_docker)) => cluster_name(&in_docker.spec.name) == network.name,
-            // The user is creating a network whose name is not known yet.
+            // The user is creating a Docker network whose name is not known yet. It may be this network, so don't
+            // mirror it yet.
             (None, None) => true,
         };
         is_it || known.definition.name == network.name

@@ -66,7 +66,7 @@ impl LabelPolicy {
     }
 }
 
-/// The policy label that a key is, or resembles.
+/// The policy label that `key` names, either exactly or with a typo.
 pub(crate) fn intended_label(key: &str) -> Option<&'static str> {
     let key = key.trim().to_ascii_lowercase().replace("ingress", "allow");
     [ALLOW_LABEL, EGRESS_LABEL].into_iter().find(|label| {
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_kept_up_to_the_size_limit() {
+    fn a_rule_list_is_accepted_only_up_to_the_size_limit() {
         for len in [0, MAX_RULES_LEN, MAX_RULES_LEN + 1] {
             let labels = [(ALLOW_LABEL.to_owned(), "a".repeat(len))].into();
             let found = LabelPolicy::new(&labels, &BTreeSet::new(), |_| None);

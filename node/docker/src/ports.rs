@@ -14,7 +14,7 @@ const PROTOCOLS: [&str; 2] = ["tcp", "udp"];
 const SYNTAX_HINT: &str = "expected PORT:PORT[/udp][@host], such as 8080:80";
 /// The maximum size of a service label, in bytes. A longer container label is split into parts.
 const MAX_PART_BYTES: usize = 256;
-/// Enough parts for more ports than a service can have.
+/// The maximum number of parts into which the publish label is split. They hold more ports than a service can have.
 const MAX_PARTS: usize = 16;
 
 /// Parses a comma-separated list such as `8080:80, 53:53/udp`. Also returns a message for each invalid entry.

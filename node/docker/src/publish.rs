@@ -35,7 +35,7 @@ pub(crate) struct Publisher {
 }
 
 impl Publisher {
-    /// Publishes the ports from a container's label on `first`, and clears the label on its other services.
+    /// Publishes the ports from a container's label on its first service, and clears the stored label on its `others`.
     pub(crate) async fn apply_label(
         &self,
         env: &Env,

@@ -20,11 +20,12 @@ use crate::{
     tables,
 };
 
-/// Docker lists a stopping container as running until it has disconnected it.
+/// The delay before a missing endpoint is checked again, because Docker lists a stopping container as running until it
+/// has disconnected it.
 const STOP_TIME: Duration = Duration::from_secs(2);
 
-/// Disconnects and reconnects the containers without an endpoint. Returns false if the tables aren't synchronised yet,
-/// so that a network of the same name could be missed.
+/// Disconnects and reconnects the containers that have lost their endpoint. Returns false and does nothing if the
+/// tables aren't synchronised yet, because a cluster network with the same name could be missed.
 pub(crate) async fn reattach_lost(env: &Env, registry: &Registry) -> Result<bool> {
     let before = lost(env).await?;
     if before.is_empty() {
@@ -35,7 +36,8 @@ pub(crate) async fn reattach_lost(env: &Env, registry: &Registry) -> Result<bool
         return Ok(false);
     }
     for (container, name, network, _) in &before & &lost(env).await? {
-        // If the cluster can't have the network, the container is left alone, and `doctor` reports it.
+        // Recreate the cluster network if it is missing. If that fails, the container is left alone, and `doctor`
+        // reports it.
         let (bound, all) =
             (env.state.network(&network).and_then(|it| it.network), env.node.networks().await?);
         if !all.iter().any(|it| Some(&it.id) == bound.as_ref())
@@ -82,9 +84,11 @@ async fn try_connect(
     Ok(env.state.change(|all| all.reattachments.retain(|it| it != pending))?)
 }
 
-/// The ID and name of each such container, and the IDs of its network and of Docker's endpoint.
+/// Lists the running containers whose endpoint is missing or is on a previous cluster network. Each item has the
+/// container's ID and name, and the IDs of Docker's network and endpoint.
 async fn lost(env: &Env) -> Result<BTreeSet<(String, String, String, String)>> {
-    // Query Docker before netnode, which learns of a new endpoint first.
+    // Query Docker before netnode. netnode learns of a new endpoint first, so in this order a new endpoint never
+    // appears to be lost.
     let (networks, containers) = (env.engine.networks().await?, env.engine.containers().await?);
     let endpoints = env.node.endpoints().await?.into_iter();
     let keys: BTreeMap<_, _> =

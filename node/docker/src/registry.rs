@@ -38,7 +38,7 @@ const MAX_POOLS: usize = 64;
 /// The maximum number of subnets that Docker may reject. Unless it gets an error, Docker keeps requesting
 /// subnets for as long as they overlap the host's routes.
 const MAX_OFFERS: usize = 8;
-/// The lifetime of an unaccepted offer, after which Docker is assumed to have exited.
+/// How long a subnet that netnode has offered to Docker may stay unaccepted before Docker is assumed to have exited.
 const OFFER_TTL: Duration = Duration::from_mins(1);
 
 /// The subnets and networks that are being created.
@@ -241,8 +241,8 @@ struct PendingPool {
 }
 
 impl Pools {
-    /// Records the subnet that answers a request. If this exceeds the limit, returns the provisional network
-    /// of the dropped pool.
+    /// Records the subnet that netnode has offered for a request. If there are too many pending pools, drops one and
+    /// returns the ID of its provisional network.
     fn insert(&self, request: RequestPool, offer: Offer) -> Option<String> {
         let (pool, provisional_network) = offer;
         let (name, range) = (network_option(&request.options).to_owned(), request.sub_pool);

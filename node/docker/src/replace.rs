@@ -1,5 +1,6 @@
-//! Replaces a network that has outlived its Compose project only because it has devices, when the project returns with
-//! other settings. The new network takes over the devices and the subnets, so that the devices' files keep working.
+//! Replaces a cluster network when its Compose project is started again with other settings, if only WireGuard devices
+//! have kept the network alive. The new network takes over the devices and the subnets, so that the devices'
+//! configuration files keep working.
 
 use netnode_api::networks::{CreateNetwork, Network, REPLACES_LABEL};
 
@@ -10,7 +11,8 @@ use crate::{
     networks::{MANAGED_LABEL, cluster_name, find_by_subnet},
 };
 
-/// Replaces the cluster network that the Docker network with this ID is about to be registered as, if necessary.
+/// Before the Docker network `id` is registered, replaces the cluster network with the same name if its settings differ
+/// and only WireGuard devices still use it.
 pub(crate) async fn if_only_devices_remain(
     env: &Env,
     id: &str,

@@ -79,8 +79,8 @@ impl Services {
         let definition = known
             .find(|known| known.network.as_ref() == Some(&create.network))
             .map(|it| it.definition);
-        // Containers can request fixed addresses only in an explicit subnet, and an IP range already
-        // separates them from allocated addresses.
+        // Choose addresses only in an explicit subnet without an IP range. Containers can request fixed addresses only
+        // in an explicit subnet, and an IP range already separates them from allocated addresses.
         if let Some(definition) = definition
             .filter(|definition| !definition.subnets.is_empty() && definition.ip_ranges.is_empty())
         {
@@ -117,7 +117,8 @@ async fn remove_if_moved(
     if !is_idle(service) || networks.contains(&service.network) {
         return Ok(false);
     }
-    // Compose may remove this host's old container after it has started the new one.
+    // Ignore this host's own Compose containers, because Compose may remove the old container only after it has started
+    // the new one.
     let own = &env.local_node().await?.id;
     let is_used = tables::nodes_using(env, service)
         .await?

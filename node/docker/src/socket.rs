@@ -32,7 +32,7 @@ use crate::{Notes, protocol::error_response};
 const MAX_CONNECTIONS: usize = 256;
 /// The maximum size of a request body, in bytes. Docker sends a few hundred.
 const MAX_BODY: usize = 1 << 20;
-/// Applies separately to a request's head and body, so that stalled clients cannot lock Docker out.
+/// The timeout for reading a request's head, and again for its body, so that stalled clients cannot lock Docker out.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between checks that the socket file still exists.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -69,7 +69,7 @@ impl PluginSocket {
             DirBuilder::new().recursive(true).mode(0o755).create(folder)?;
         }
         let temporary = path.with_extension(format!("{}.new", std::process::id()));
-        // Left by an earlier process with the same PID.
+        // Remove any socket file left by an earlier process with the same PID.
         let _ = fs::remove_file(&temporary);
         let listener = UnixListener::bind(&temporary)?;
         let metadata = fs::symlink_metadata(&temporary)?;

@@ -69,14 +69,18 @@ pub(crate) struct StoredNetwork {
     /// An older cluster network with the same name and settings, to which this network is going to switch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) successor: Option<String>,
-    /// The cluster network that it has switched from, until this host's claim on it is released.
+    /// The cluster network that this Docker network used before it switched. It is kept until this host releases its
+    /// claim on that network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) predecessor: Option<String>,
 }
 
 impl StoredState {
-    /// Records whose state this is. The user hasn't removed networks that are missing from another Docker installation,
-    /// as after a restore on a new machine, and a node that has joined a cluster anew mirrors all its networks.
+    /// Records the Docker installation and node that this state belongs to.
+    ///
+    /// If the installation has changed, as after a restore on a new machine, its missing networks are forgotten instead
+    /// of being treated as removed by the user. If either has changed, as after joining a cluster anew, all cluster
+    /// networks are mirrored again.
     pub(crate) fn set_owner(&mut self, engine: &str, node: &str, exists: impl Fn(&str) -> bool) {
         let Some((last_engine, last_node)) = self.owner.replace((engine.into(), node.into()))
         else {
@@ -121,7 +125,7 @@ impl State {
             Err(error) => Err(error),
         };
         let loss = read.as_ref().err().map(|error| {
-            // The next change would overwrite the file.
+            // Move the unreadable file aside, because the next change would overwrite it.
             let path = files::set_aside(path).unwrap_or(path.to_owned());
             Note::warning(format!(
                 "netnode failed to load {}: {error}. Restart the Docker containers on netnode networks, and then \
@@ -165,7 +169,8 @@ impl State {
         let before = stored.clone();
         let changed = change(&mut stored);
         if *stored != before {
-            // A retry must fail too, or a container would start without the record that protects it after a reboot.
+            // If the write fails, roll back `restricted` so that a retry has to write again. Otherwise a container
+            // could start without the record that protects it after a reboot.
             files::replace(&self.path, &serde_json::to_vec(&*stored)?, Fsync::FileAndDirectory)
                 .inspect_err(|_| stored.restricted = before.restricted)?;
         }
@@ -192,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_that_another_engine_lacks_were_not_removed_by_the_user() {
+    fn networks_missing_from_a_new_docker_installation_do_not_count_as_removed() {
         let known = StoredNetwork { listed: true, ..StoredNetwork::default() };
         let mut state = StoredState {
             networks: [("a".into(), known)].into(),

@@ -13,7 +13,8 @@ use tokio::{
 
 use super::*;
 
-/// Shorter than the timeout of the plugin's own requests, which would also close their connections.
+/// The test deadline. It is shorter than the timeout of the plugin's own requests, so that a closed connection can't be
+/// the result of that timeout.
 const DEADLINE: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -34,7 +35,7 @@ async fn a_panic_in_a_sync_or_a_request_is_reported_and_the_plugin_continues() {
 }
 
 #[tokio::test]
-async fn a_panic_in_a_review_ends_the_run_and_a_second_run_starts_cleanly() {
+async fn a_panic_while_reviewing_services_stops_the_plugin_and_it_restarts_cleanly() {
     let (_folder, config) = host();
     let engine =
         serve(&config.engine, |path| engine_response(path, &json!({ "netnode.service": "web" })));
@@ -51,7 +52,7 @@ async fn a_panic_in_a_review_ends_the_run_and_a_second_run_starts_cleanly() {
 }
 
 #[tokio::test]
-async fn requests_end_with_their_run() {
+async fn in_flight_requests_are_cancelled_when_the_plugin_stops() {
     let (_folder, config) = host();
     let node = UnixListener::bind(&config.node).unwrap();
     let running = tokio::spawn(run(config.clone()));

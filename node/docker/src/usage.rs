@@ -41,7 +41,7 @@ pub(crate) struct NetworkUsage {
     /// The mistakes in the policy labels of the running containers.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     mistakes: BTreeSet<String>,
-    /// The path of a writable volume in a running container, unless a label says that it is intended.
+    /// The path of a writable volume in a running container, unless the `netnode.volumes` label marks it as intended.
     #[serde(skip_serializing_if = "Option::is_none")]
     volume: Option<String>,
 }
@@ -101,7 +101,7 @@ pub(crate) fn unused_label_notes(
     ours: impl Fn(&str) -> bool,
 ) -> Vec<Note> {
     let note = |container: &ContainerSummary| {
-        // The label for readers is meant for containers on other networks.
+        // Ignore the `netnode.discover` label, which is meant for containers that are not on a netnode network.
         let mut labels = names::netnode_labels(&container.labels);
         let (label, value) = labels.find(|(label, _)| *label != names::DISCOVER_LABEL)?;
         let mut networks = container.network_settings.networks.values();
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_that_are_stopped_or_never_ran_count_as_users() {
+    fn stopped_and_never_started_containers_count_as_using_their_service() {
         let table = table(&[("a", "exited", ("pg", "")), ("b", "created", ("pg", ""))]);
         assert_eq!(table.nodes("db", "n1"), ["a", "b"]);
         assert_eq!(table.nodes("db", "n2"), [""; 0]);
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn writable_volumes_on_two_hosts_are_noted_unless_they_are_intended() {
+    fn writable_volumes_on_two_hosts_cause_a_warning_unless_a_label_allows_them() {
         let note = |hosts: &[&str], label: &str| {
             let (ids, mut table) =
                 ([("app".to_owned(), "n1".to_owned())].into(), Usages::default());

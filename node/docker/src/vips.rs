@@ -13,7 +13,7 @@ use std::{
 use ipnet::IpNet;
 use netnode_api::services::Service;
 
-/// Only this many addresses at the start of a subnet are considered.
+/// Only the first 2^12 addresses of a subnet are considered for virtual IPs.
 const MAX_SIZE_BITS: u8 = 12;
 
 /// The parts of a subnet to choose from, in sixteenths and in order of preference. A host that is down may own the upper
@@ -32,7 +32,8 @@ pub(crate) fn choose(subnets: &[String], part: &Range<u32>, services: &[Service]
     chosen.map(|vip| vip.to_string()).collect()
 }
 
-/// The addresses in one part of a subnet from the top, without multiples of five.
+/// The addresses in one part of a subnet, in descending order. IPv4 addresses whose last byte is a multiple of five are
+/// skipped.
 fn candidates(subnet: IpNet, part: &Range<u32>) -> impl Iterator<Item = IpAddr> + use<> {
     let size = 1_u32 << (subnet.max_prefix_len() - subnet.prefix_len()).min(MAX_SIZE_BITS);
     let offsets = size * part.start / 16..size / 8 * part.end / 2;

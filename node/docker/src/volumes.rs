@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn volumes_and_data_directories_count_but_configuration_does_not() {
+    fn volumes_and_data_directories_hold_data_but_configuration_mounts_do_not() {
         for (kind, source, destination, is_data) in [
             ("volume", "", "/var/lib/postgresql/data", true),
             ("volume", "", "/etc/pihole", true),

@@ -6,7 +6,7 @@ use crate::{Allow, Arguments, Firewall, Fix, Opening, Step};
 
 const PERMANENT: &str = "firewall-cmd --permanent";
 
-/// All names in `fix` must be plain words.
+/// Builds the commands for a fix. All names in the fix must be plain words, which need no quoting.
 pub(crate) fn build(Fix { firewall, allow }: &Fix) -> Option<Vec<Step>> {
     let (prefix, rules) = match firewall {
         Firewall::Firewalld { zone } => return firewalld(zone.as_deref(), allow),
@@ -91,8 +91,8 @@ fn nft(allow: &Allow) -> Option<Vec<String>> {
 
 fn firewalld(zone: Option<&str>, allow: &Allow) -> Option<Vec<Step>> {
     Some(match allow {
-        // Only a policy that the administrator has written filters the host's own packets, and Docker manages the zone
-        // of its bridges.
+        // There is no command for these cases. firewalld filters outgoing packets only by a policy that the
+        // administrator has written, and Docker manages the zone of its own bridges.
         Allow::Port { is_outgoing: true, .. } | Allow::Egress { .. } => return None,
         Allow::Port { opening, .. } => {
             let zone = zone.map(|zone| format!("--zone={zone}")).unwrap_or_default();

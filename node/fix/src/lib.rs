@@ -54,7 +54,7 @@ pub enum Firewall {
         is_legacy: bool,
         /// The table that drops the packets.
         table: String,
-        /// The built-in chain that they pass.
+        /// The built-in chain that the dropped packets traverse.
         chain: String,
     },
     /// `nft`.
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_name_can_add_an_option_or_a_command() {
+    fn names_cannot_inject_options_or_commands_into_a_firewall_fix() {
         for name in ["a b", "a;flush", "--modprobe=x", "$(id)", "a\"", "", &"x".repeat(65)] {
             let (bad, good) = (|| name.to_owned(), || "fw".to_owned());
             let port =

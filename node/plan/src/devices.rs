@@ -26,7 +26,8 @@ use crate::{
 pub const POLICY_NAME: &str = "devices";
 /// The maximum number of networks of one device.
 pub const MAX_NETWORKS: usize = 16;
-/// The label of a network that has replaced another, and has taken over its devices. The value is the original ID.
+/// The label on a network that has replaced another network and taken over its WireGuard devices. The value is the ID
+/// of the original network.
 const REPLACES_LABEL: &str = "netnode.replaces";
 /// The start of the names of a gateway's interfaces on overlays.
 pub const OVERLAY_LINK: &str = "nn-devices";
@@ -46,17 +47,18 @@ pub fn overlay_link(rank: u8) -> String {
     if rank == 0 { OVERLAY_LINK.into() } else { format!("{OVERLAY_LINK}{rank}") }
 }
 
-/// The start of the names of a host's gateway endpoints. The name in release 0.2.0 lacks the last hyphen.
+/// The name prefix of a host's device gateway endpoints. In release 0.2.0, the name lacked the final hyphen.
 pub fn endpoint_prefix(node: NodeId) -> String {
     format!("{POLICY_NAME}-{}-", node.short())
 }
 
-/// The ID by which devices refer to a network: that of the first network in a line of replacements.
+/// The ID by which devices refer to a network. If the network has replaced others, this is the ID of the original
+/// network.
 pub fn original_id(id: NetworkId, record: &NetworkRecord) -> NetworkId {
     record.options.labels.get(REPLACES_LABEL).and_then(|text| text.parse().ok()).unwrap_or(id)
 }
 
-/// The current network for an original ID.
+/// Finds the network with this ID, or the network that has replaced it.
 pub fn find_network(catalog: &Catalog, original: NetworkId) -> Option<(NetworkId, &Listed)> {
     let successor = || catalog.iter().find(|(id, it)| original_id(*id, &it.record) == original);
     catalog.get(original).map(|listed| (original, listed)).or_else(successor)

@@ -1,5 +1,5 @@
-//! Answers who can reach a container through any of its networks and published ports, and finds the *gaps*: the
-//! ways around rules that the user has written.
+//! Determines which clients can reach a container through its networks and published ports, and finds *gaps*: paths
+//! that bypass the policy rules which the user has written.
 
 #[cfg(test)]
 mod tests;
@@ -53,7 +53,7 @@ pub struct Overlay {
     workload: Workload,
     /// The ingress rules for this container, without those for the whole network.
     own: Option<Rules<Source>>,
-    /// The directions in which a command has added a rule for this container.
+    /// The directions (ingress, egress) in which this container has a rule that was added with `netdbctl policy`.
     stored: BTreeSet<Direction>,
 }
 
@@ -76,7 +76,7 @@ pub enum Exit {
     Anywhere,
 }
 
-/// A way to a container.
+/// A path over which clients can reach a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Path<'a> {
     /// The network with this name.
@@ -94,7 +94,7 @@ pub enum Clients {
     Only(Vec<Group>, Vec<IpNet>),
 }
 
-/// A way around a container's rules.
+/// A path that bypasses a container's policy rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gap {
     /// The index of the container.
@@ -123,7 +123,7 @@ pub fn gaps(containers: &[Container]) -> Vec<Gap> {
     gaps
 }
 
-/// Describes a rule that was meant to have a port, as in `web 5432`, and so allows every port.
+/// Warns about a port that is missing its colon, as in `web 5432`, because the rule then allows every port.
 pub fn detached_port(direction: Direction, rules: &[String]) -> Option<String> {
     rules.iter().zip(rules.iter().skip(1)).find_map(|(peer, port)| {
         normalise(direction, port).err()?;
@@ -227,7 +227,8 @@ impl Container {
         self.published.iter().chain(&self.docker_ports)
     }
 
-    /// Docker publishes its ports through a network with its own gateway if the container has one.
+    /// The network without policy rules through which Docker publishes this port, if any. Docker prefers a network that
+    /// has its own gateway, if the container is on one.
     fn unfiltered_network_of(&self, published: &Published) -> Option<&str> {
         let mut exits = self.other_networks.iter().filter(|it| it.exit == Some(Exit::Anywhere));
         exits.next().filter(|_| self.docker_ports.contains(published)).map(|it| &*it.name)
@@ -266,7 +267,7 @@ impl Container {
         gaps.into_iter().map(|(_, gap)| gap).collect()
     }
 
-    /// One port of each range that the rules and the published ports treat alike.
+    /// Returns one sample port from each range of ports that the rules and the published ports treat alike.
     fn distinct_ports(&self) -> BTreeSet<Port> {
         let rules = self.overlays.iter().flat_map(|it| &it.workload.ingress);
         let ranges = rules.flat_map(|it| &it.valid).filter_map(|it| it.ports);
@@ -357,14 +358,14 @@ impl Container {
     }
 }
 
-/// The container's ports in a mapping.
+/// The container-side ports of a published port or range.
 pub fn target_of(published: &Published) -> Ports {
     let last = published.to.saturating_add(published.front.count.saturating_sub(1));
     Ports { protocol: published.front.protocol, first: published.to, last }
 }
 
-/// Finds the replicas whose labels differ, as after `docker compose up` on only one host, and the rules from commands
-/// that restrict only some replicas.
+/// Finds replicas whose policy labels differ, as after `docker compose up` on only one host, and rules added with
+/// `netdbctl policy` that restrict only some replicas.
 fn different_replicas(containers: &[Container]) -> Vec<Gap> {
     let mut services = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
     for (index, container) in containers.iter().enumerate() {
@@ -381,7 +382,7 @@ fn different_replicas(containers: &[Container]) -> Vec<Gap> {
     let mut gaps = Vec::new();
     for ((_, subject, direction), variants) in services {
         for (variant, replicas) in variants.iter().filter(|(it, _)| **it != (None, false)) {
-            // The replicas without rules come first.
+            // Compare with the first differing variant. The variant without rules sorts first, so it is preferred.
             let Some((other, there)) = variants.iter().find(|(other, _)| *other != variant) else {
                 continue;
             };

@@ -1,4 +1,5 @@
-//! The fields of a container that readers may see. The environment, the command and the mounts are never among them.
+//! The container fields that the read-only Docker API exposes. The environment, the command and the mounts are never
+//! among them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{engine, keys::endpoint_key};
 
-/// The limit of [`Description::ports`]. Proxies use the lowest port, and a range can have thousands.
+/// The maximum number of entries in [`Description::ports`]. Proxies use the lowest port, and a range can have
+/// thousands.
 const MAX_PORTS: usize = 256;
 /// The prefixes of the labels that make a container visible on other hosts.
 const SHARED_PREFIXES: [&str; 3] = ["traefik.", "caddy", "prometheus"];
@@ -36,7 +38,7 @@ pub struct Description {
     pub(super) labels: BTreeMap<String, String>,
 }
 
-/// How the readers on this host reach a container.
+/// The networks, addresses and published ports through which a proxy on this host can reach a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Placement {
     /// Docker's network mode.
@@ -47,7 +49,7 @@ pub struct Placement {
     pub(super) bindings: BTreeMap<String, Vec<(String, String)>>,
 }
 
-/// A container on one network.
+/// A container's attachment to one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Attachment {
     /// The network's ID in this host's Docker.
@@ -58,7 +60,7 @@ pub struct Attachment {
     pub endpoint_key: Option<String>,
 }
 
-/// A container of any host.
+/// A container on this host or on another host of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Container {
     /// Docker's ID.
@@ -130,7 +132,8 @@ impl Placement {
         Self { mode, networks, bindings: BTreeMap::new() }
     }
 
-    /// `is_ours` takes a Docker network ID.
+    /// The placement of a container on this host. `is_ours` returns whether netnode manages the Docker network with the
+    /// given ID.
     pub(super) fn local(container: &engine::Container, is_ours: impl Fn(&str) -> bool) -> Self {
         let settings = &container.network_settings;
         let networks = settings.networks.iter().map(|(name, on)| {
@@ -160,7 +163,7 @@ impl Placement {
 }
 
 impl Container {
-    /// Whether the container may stop answering at any moment.
+    /// Whether the container may stop answering at any moment, because it is stopping or its host may be down.
     pub(super) fn is_doubtful(&self) -> bool {
         self.is_suspected || self.description.is_stopping
     }

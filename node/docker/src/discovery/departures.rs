@@ -1,4 +1,4 @@
-//! Forwards a proxy's connections for a container that has just gone to that container's replicas.
+//! When a container disappears, forwards a proxy's connections to that container's replicas instead.
 //!
 //! Traefik applies a change up to 2 s late. Its connections to an address that no longer exists would hang instead of
 //! failing, so even its retries wouldn't help.
@@ -12,28 +12,28 @@ use std::{
 
 use super::{Container, Description, View, labels::are_replicas};
 
-/// How long an address is forwarded.
+/// How long connections to a departed container's address are forwarded to its replicas.
 const FORWARD_TIME: Duration = Duration::from_secs(5);
 /// How long a proxy may keep an idle connection that was forwarded. Traefik's default is 90 s.
 const IDLE_CONNECTION_TIME: Duration = Duration::from_mins(2);
-/// The maximum number of addresses for one reader. Further addresses are not forwarded.
+/// The maximum number of departed addresses that are forwarded for one proxy. Further addresses are not forwarded.
 const MAX_DEPARTURES: usize = 1024;
 
-/// The addresses that have left one reader's view, each with the name of its network.
+/// The addresses of the containers that have disappeared from one proxy's view, each with the name of its network.
 #[derive(Debug, Default)]
 pub struct Departures(BTreeMap<(String, IpAddr), Departure>);
 
 #[derive(Debug)]
 struct Departure {
     container: Arc<Description>,
-    /// The time of the departure, or of the return.
+    /// The time at which the address disappeared from the view or, if it has returned, reappeared.
     since: Instant,
     has_returned: bool,
     /// The replicas that may have received forwarded connections.
     replicas: BTreeSet<IpAddr>,
 }
 
-/// An address that acts as a virtual IP in a reader's network namespace.
+/// A departed container's address, which acts as a virtual IP in the proxy's network namespace.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Forward {
     /// The network's name in Docker.
@@ -82,7 +82,8 @@ impl Departure {
     fn forward(&mut self, (network, address): (&String, IpAddr), view: &View) -> Option<Forward> {
         let forward = |to, kept| Forward { network: network.clone(), address, to, kept };
         if self.has_returned {
-            // The proxy would keep reusing its forwarded connections, and never reach the container.
+            // The address is in use again, so end the connections that were forwarded to replicas. Otherwise the proxy
+            // would keep reusing them, and never reach the container.
             return (!self.replicas.is_empty()).then(|| forward([address].into(), BTreeSet::new()));
         }
         let replicas = routed(view).filter(|it| are_replicas(&it.description, &self.container));
@@ -90,7 +91,8 @@ impl Departure {
         let to = to.flat_map(|on| &on.addresses).filter(|it| it.is_ipv4() == address.is_ipv4());
         let to: BTreeSet<IpAddr> = to.copied().collect();
         self.replicas.extend(&to);
-        // A refusal would also end the requests that a container is still answering.
+        // Without a replica, refuse connections only once the container is gone. Refusing earlier would also end the
+        // requests that the container is still answering.
         let is_needed = !to.is_empty() || !view.addresses.contains(&address);
         is_needed.then(|| forward(to, self.replicas.clone()))
     }

@@ -19,7 +19,7 @@ pub struct Filters {
     names: Vec<Regex>,
 }
 
-/// Docker accepts both forms.
+/// The values of one filter. Docker accepts both a list and a map to booleans.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Values {

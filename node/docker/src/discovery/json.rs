@@ -1,4 +1,4 @@
-//! The responses of the Docker Engine API, limited to the fields that readers may see.
+//! The responses of the Docker Engine API, limited to the fields that the read-only API exposes.
 
 use std::{
     collections::BTreeMap,

@@ -35,7 +35,7 @@ pub struct LocalContainer {
     pub description: Arc<Description>,
     /// The networks and addresses.
     pub placement: Arc<Placement>,
-    /// Whether the container mounts the socket.
+    /// Whether the container mounts the socket of the read-only Docker API.
     pub is_reader: bool,
     /// The ID and start time of the main process, if the container is running.
     pub process: Option<(u32, SystemTime)>,
@@ -63,7 +63,7 @@ impl Listing {
         self.has_networks && self.uninspected.as_ref().is_some_and(BTreeSet::is_empty)
     }
 
-    /// The containers that mount the socket, by ID.
+    /// The containers that mount the socket of the read-only Docker API, by ID.
     pub fn readers(&self) -> impl Iterator<Item = (&String, &LocalContainer)> {
         self.containers.iter().filter(|(_, container)| container.is_reader)
     }
@@ -74,7 +74,7 @@ impl Listing {
         &owner.and_then(|id| self.containers.get(id)).unwrap_or(container).placement
     }
 
-    /// The names of the networks on which a reader sees the containers of other hosts.
+    /// The names of the networks on which `reader`, a client of the read-only API, sees the containers of other hosts.
     pub fn networks_read_by<'a>(&'a self, reader: &'a LocalContainer) -> BTreeSet<&'a str> {
         reader.chosen_networks().unwrap_or_else(|| {
             self.placement_of(reader).networks.keys().map(String::as_str).collect()
@@ -83,13 +83,13 @@ impl Listing {
 }
 
 impl LocalContainer {
-    /// The networks that the container's label names, if it has that label.
+    /// The networks that the container's `netnode.discover` label names, if it has that label.
     pub fn chosen_networks(&self) -> Option<BTreeSet<&str>> {
         let names = self.description.labels.get(DISCOVER_LABEL)?.split(',').map(str::trim);
         Some(names.filter(|name| !name.is_empty()).collect())
     }
 
-    /// `is_ours` takes a Docker network ID.
+    /// Builds a container's entry. `is_ours` returns whether netnode manages the Docker network with the given ID.
     pub(crate) fn new(
         container: &engine::Container,
         socket: &Path,
@@ -97,7 +97,8 @@ impl LocalContainer {
         is_ours: impl Fn(&str) -> bool,
     ) -> Self {
         let placement = Placement::local(container, is_ours);
-        // Only these containers have their stop signal on record until they exit.
+        // Only a container with a netnode endpoint is shown as stopping, because only then is its stop signal recorded
+        // until it exits.
         let has_endpoint = placement.networks.values().any(|on| on.endpoint_key.is_some());
         let started_at = humantime::parse_rfc3339(&container.state.started_at).ok();
         Self {
@@ -143,7 +144,8 @@ impl SharedListing {
         });
     }
 
-    /// Stops waiting for a container, so that one which Docker fails to inspect doesn't hide all others.
+    /// Marks a container as inspected, even if the inspection failed. Otherwise the listing would stay incomplete,
+    /// which would hide all other containers.
     pub(crate) fn mark_inspected(&self, id: &str) {
         self.0.send_if_modified(|listing| {
             listing.uninspected.as_mut().is_some_and(|ids| ids.remove(id) && ids.is_empty())

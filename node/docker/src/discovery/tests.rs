@@ -63,7 +63,7 @@ fn a_conflict_between_hosts_hides_the_lower_ranked_container() {
 }
 
 #[test]
-fn containers_conflict_only_if_traefik_would_discard_their_object() {
+fn containers_conflict_only_if_they_define_the_same_traefik_object_differently() {
     let port = |number, host, port| {
         container(
             number,
@@ -83,7 +83,7 @@ fn containers_conflict_only_if_traefik_would_discard_their_object() {
 }
 
 #[test]
-fn a_doubtful_container_is_shown_only_if_no_replica_is_ready() {
+fn a_container_that_may_stop_answering_is_shown_only_if_no_replica_is_ready() {
     let suspected = Container { is_suspected: true, ..web(2, "b", "x") };
     let stopping = with(web(3, "a", "x"), |it| it.is_stopping = true);
     let own_router = container(1, "a", "web", &[("traefik.http.routers.a.rule", "x")]);
@@ -145,7 +145,7 @@ fn an_address_without_a_replica_is_refused_only_when_its_container_is_gone() {
 }
 
 #[test]
-fn filters_select_like_dockers_and_unknown_filters_are_refused() {
+fn filters_match_as_in_docker_and_unknown_filters_are_rejected() {
     let it = container(1, "b", "web", &[("zone", "a=b")]);
     for (text, expected) in [
         ("", true),

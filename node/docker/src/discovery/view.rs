@@ -1,4 +1,4 @@
-//! Merges the containers of all hosts into the list that a reader sees.
+//! Merges the containers of all hosts into the list that a client of the read-only Docker API sees.
 
 use std::{
     cmp::Reverse,
@@ -11,12 +11,13 @@ use super::{
     labels::{Definitions, Options, are_replicas, is_enabled, service_of},
 };
 
-/// The containers that a reader sees.
+/// The containers that one client of the read-only Docker API sees.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct View {
     /// The containers by ID.
     pub containers: BTreeMap<String, Container>,
-    /// The containers that would be ready, but are left out because of their labels.
+    /// The containers that would be ready, but are left out because their Traefik labels conflict with another
+    /// container's.
     pub conflicts: Vec<Conflict>,
     /// The addresses of all containers, including the containers that are left out.
     pub(super) addresses: BTreeSet<IpAddr>,
@@ -76,7 +77,7 @@ fn drop_replaceable(all: &mut Vec<Container>) {
 fn drop_conflicting(all: &mut Vec<Container>) -> Vec<Conflict> {
     all.sort_by_cached_key(|it| {
         let of = &it.description;
-        // Traefik may be configured to ignore containers without `traefik.enable`.
+        // Prefer containers that set `traefik.enable`, because Traefik may be configured to ignore the others.
         let is_exposed = is_enabled(of) == Some(true);
         Reverse((of.is_ready(), is_exposed, !it.is_doubtful(), it.is_local, of.created_at()))
     });

@@ -34,7 +34,7 @@ pub(crate) use objects::{
     Mount, Spec,
 };
 
-/// Allows for inspecting a starting container, which blocks until the container has started.
+/// The request timeout. It is long because inspecting a starting container blocks until the container has started.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// The maximum size of one event, in bytes.

@@ -18,7 +18,8 @@ use crate::{
 
 /// Docker's default network, on which containers have no names.
 const DEFAULT_BRIDGE: &str = "bridge";
-/// The limits of [`ContainerInfo::bound_ports`], which other hosts request: its length, and the size of one range.
+/// The maximum number of ranges in [`ContainerInfo::bound_ports`], and of ports in one range. Both are limited because
+/// other hosts request that list.
 const MAX_BOUND_RANGES: usize = 512;
 const MAX_RANGE_LEN: u16 = 1024;
 
@@ -57,13 +58,13 @@ pub(super) struct Attachment {
     /// The container's DNS names, if Docker manages the network.
     pub(super) names: BTreeSet<String>,
     pub(super) addresses: Vec<IpAddr>,
-    /// Known only if the container is also on one of netnode's networks.
+    /// Whether the network is internal. This is known only if the container is also on one of netnode's networks.
     #[serde(default)]
     pub(super) is_internal: bool,
 }
 
 impl ContainerInfo {
-    /// Builds an inventory entry. Both predicates take a Docker network ID.
+    /// Builds an inventory entry. `is_ours` and `is_internal` both take a Docker network ID.
     pub(crate) fn from_container(
         container: &Container,
         is_ours: impl Fn(&str) -> bool,
@@ -74,8 +75,8 @@ impl ContainerInfo {
         let mut joined: Vec<_> = joined
             .filter(|(_, on)| container.state.running && !on.endpoint_id.is_empty())
             .collect();
-        // Use Docker's order for bridge networks, which have one gateway per IP family unless they are
-        // internal.
+        // Sort the networks as Docker sorts bridge networks: by priority, number of gateways and name. A network has
+        // one gateway per IP family unless it is internal.
         joined.sort_by_key(|(network, on)| {
             let gateways = if is_internal(&on.network_id) { 0 } else { on.addresses().len() };
             (Reverse(on.gw_priority), Reverse(gateways), *network)

@@ -38,7 +38,7 @@ struct Shared {
     index: RwLock<Index>,
     /// Notified when the inventory needs to be saved.
     needs_save: Notify,
-    /// Counts the changes of Docker's ports.
+    /// Incremented whenever the ports that Docker publishes change.
     ports_version: watch::Sender<u64>,
     /// The latest `ports_version` for which netnode has released ports.
     released_version: watch::Sender<u64>,
@@ -81,7 +81,7 @@ impl Inventory {
         self.0.ports_version.subscribe()
     }
 
-    /// Reports that netnode no longer holds the ports that Docker needs in this version.
+    /// Reports that netnode has released the ports that Docker needs, as of this value of `ports_version`.
     pub fn set_released(&self, version: u64) {
         self.0.released_version.send_replace(version);
     }
@@ -108,7 +108,7 @@ impl Inventory {
     pub(crate) async fn wait_for_port_release(&self) {
         let version = *self.0.ports_version.borrow();
         let mut released = self.0.released_version.subscribe();
-        // After the timeout, Docker reports a port that is still in use.
+        // Continue after the timeout. If a port is still in use, Docker reports that itself.
         let _ = timeout(RELEASE_TIMEOUT, released.wait_for(|released| *released >= version)).await;
     }
 
@@ -148,7 +148,8 @@ impl Index {
         self.is_connected
     }
 
-    /// The resolver of the container that has an endpoint with one of these keys; `None` until it is described.
+    /// The resolver of the container that has an endpoint with one of these keys; `None` until that container has been
+    /// inspected.
     pub fn resolver<'k>(&self, mut keys: impl Iterator<Item = &'k str>) -> Option<Resolver<'_>> {
         let container = keys.find_map(|key| self.containers.get(self.by_endpoint.get(key)?))?;
         Some(Resolver { index: self, container })

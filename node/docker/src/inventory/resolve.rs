@@ -37,7 +37,7 @@ impl Resolver<'_> {
         self.container.networks.iter().any(|on| !on.names.is_empty())
     }
 
-    /// The container's upstream resolvers, unless an earlier release described it.
+    /// The container's upstream resolvers, or `None` if an earlier release saved its inventory entry.
     pub fn dns_settings(&self) -> Option<&DnsSettings> {
         self.container.dns.as_ref()
     }
@@ -64,7 +64,8 @@ impl Resolver<'_> {
             }
         }
         if let Some(network) = network {
-            // Docker's resolver answers for its own networks.
+            // Translate a link alias only on netnode's networks, because Docker's resolver answers for its own
+            // networks.
             let target = link.filter(|_| network.endpoint_key.is_some());
             let target = target
                 .map(|it| format!("{}.{}", self.link_target_name(short, it), network.network_name));
@@ -100,9 +101,10 @@ impl Resolver<'_> {
         split.unwrap_or((name, None))
     }
 
-    /// The cluster's name for the target of a link.
+    /// The name to look up in the cluster for the target of a `links:` alias.
     fn link_target_name(&self, alias: &str, target: &str) -> String {
-        // Compose adds aliases for each replica, such as `web-1` and `shop-web-1`.
+        // Compose adds aliases for each replica, such as `web-1` and `shop-web-1`. These must resolve to that replica,
+        // not to its service.
         if target.ends_with(alias) && alias.ends_with(|last: char| last.is_ascii_digit()) {
             return target.to_owned();
         }

@@ -104,7 +104,7 @@ fn link_alias_resolves_to_the_service_of_its_target() {
 }
 
 #[test]
-fn lookups_on_dockers_networks_are_incomplete_until_all_containers_are_described() {
+fn lookups_on_docker_networks_are_incomplete_until_all_containers_are_inspected() {
     let inventory = Inventory::default();
     let is_complete = || {
         let key = "docker:app-worker-1@z_shared";
@@ -159,7 +159,7 @@ async fn inventory_is_saved_and_restored_across_restarts() {
 }
 
 #[test]
-fn the_file_does_not_replace_newer_descriptions() {
+fn loading_the_saved_inventory_does_not_overwrite_newer_entries() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("containers.json");
     let saved = BTreeMap::from([("removed", ContainerInfo::default())]);

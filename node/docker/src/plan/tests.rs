@@ -275,7 +275,7 @@ fn replica_that_duplicates_a_user_created_network_is_removed() {
 }
 
 #[test]
-fn a_network_that_lost_its_name_is_not_mirrored() {
+fn a_network_that_lost_a_name_conflict_is_not_mirrored_to_docker() {
     for (kind, is_mirrored) in
         [(Resource::Name, false), (Resource::DnsName, true), (Resource::Vni, true)]
     {

@@ -118,7 +118,8 @@ impl<'a> Session<'a> {
     fn try_apply(&mut self, action: &Action) -> io::Result<()> {
         match action {
             Action::AddNamespace(network) => {
-                // Another program may have unmounted an earlier namespace, which holds the VNI while it is open.
+                // Close our handles to any earlier namespace of this network. Another program may have unmounted it,
+                // but it keeps the VNI in use while it is open.
                 self.release(&Netns::Network(*network));
                 self.namespaces.add(*network)
             }

@@ -128,8 +128,8 @@ pub fn missing_sctp() -> Option<MissingFeature> {
     lacks_sctp(Path::new("/proc/sys/net/netfilter")).then_some(SCTP)
 }
 
-/// Whether conntrack is active but lacks SCTP. It has sysctls for each supported protocol, but only after a
-/// rule has needed it.
+/// Whether conntrack is active but lacks SCTP. Conntrack has sysctls for each protocol that it supports, but they
+/// appear only after a rule has needed connection tracking.
 fn lacks_sctp(settings: &Path) -> bool {
     let has =
         |name: &str| settings.join(format!("nf_conntrack_{name}_timeout_established")).exists();
@@ -151,8 +151,8 @@ pub fn missing_features() -> io::Result<Vec<MissingFeature>> {
     in_temporary_namespace(probe_features)
 }
 
-/// Whether the kernel accepts the rules of a capability, which are installed in a temporary namespace once. If the
-/// trial can't run, the capability is assumed until the next call, and the reconciler reports any rejection.
+/// Whether the kernel supports a capability. Its rules are tried once in a temporary namespace, and the result is
+/// cached. If the trial can't run, support is assumed until the next call, and the reconciler reports any rejection.
 pub fn supports(capability: Capability) -> bool {
     static KNOWN: Mutex<BTreeMap<Capability, bool>> = Mutex::new(BTreeMap::new());
     let known = || KNOWN.lock().unwrap_or_else(PoisonError::into_inner);

@@ -128,7 +128,8 @@ pub(super) fn for_each_connection(
         let is_picked_up = flags.is_some_and(|it| it & PICKED_UP != 0);
         let has_handshake =
             [Protocol::Tcp, Protocol::Sctp].map(Protocol::number).contains(&flow.protocol);
-        // One exchange, such as a keepalive, doesn't make an older connection assured.
+        // A connection that was open before tracking began counts as open once it has a reply, because a single
+        // exchange, such as a keepalive, doesn't set `ASSURED`.
         let is_open = read.number(STATUS)? & ASSURED != 0 || (is_picked_up && flow.is_answered);
         (is_open || !has_handshake)
             .then_some((read.number(ID)?, Tracked { flow, source_port, is_picked_up }))
@@ -140,7 +141,7 @@ pub(super) fn for_each_connection(
     })
 }
 
-/// Lists the namespace's connections that match, given their source ports.
+/// Lists the namespace's connections for which `is_match`, which also receives the source port, returns true.
 pub(super) fn find(
     socket: &mut Socket,
     is_match: impl Fn(&Flow, u16) -> bool,

@@ -24,9 +24,10 @@ pub struct DnsSockets {
     pub udp: UdpSocket,
     /// The listener for TCP queries.
     pub tcp: TcpListener,
-    /// Manages the `nf_tables` rules that redirect port 53 to the sockets' port. Closing all three ends the redirect.
+    /// The netlink socket that manages the `nf_tables` rules which redirect port 53 to the server's port. Closing it
+    /// together with `udp` and `tcp` ends the redirect.
     pub redirect: Option<OwnedFd>,
-    /// The kernel's error if it rejected the redirect, or otherwise its rules for nested containers.
+    /// The kernel's error if it rejected the port 53 redirect, or else if it rejected the rules for nested containers.
     pub rejection: Option<io::Error>,
 }
 
@@ -91,9 +92,9 @@ impl DnsSockets {
             });
         Ok(match redirect.filter(|_| is_redirected) {
             _ if own != of_tcp => None,
-            // Tables of earlier releases lack the rules for a moved resolver.
+            // Add the rules of `moved_resolver`, which a table created by an earlier release lacks.
             Some(owner) => Some(Self::with_moved_resolver((udp, tcp), owner, at, own.port())),
-            // Sockets on port 53 are replaced, because the redirect may be possible now.
+            // Don't reuse sockets on port 53 itself, because redirecting that port may have become possible.
             None => (own == at && at.port() != PORT).then_some(Self {
                 udp,
                 tcp,
@@ -112,7 +113,8 @@ impl DnsSockets {
         Ok(Self::with_moved_resolver((udp, tcp), socket, at, port))
     }
 
-    /// Adds the rules for queries sent to another address. Queries to `at` work without these rules.
+    /// Adds the rules for containers that query Docker's resolver at another address (see `moved_resolver`). Queries to
+    /// `at` work without these rules.
     fn with_moved_resolver(
         (udp, tcp): (UdpSocket, TcpListener),
         mut owner: Socket,

@@ -35,8 +35,8 @@ const HEADER_LEN: usize = 4;
 /// Maximum number of addresses per port. Docker assigns one for each IP version.
 const MAX_ADDRESSES: usize = 8;
 
-/// Reads the ports of Docker's gateway bridge, and assigns them to the sandboxes at `paths`. A port keeps the
-/// addresses that it has in `before`, because a container with `NET_ADMIN` can change them.
+/// Reads the ports of Docker's gateway bridge, and assigns them to the sandboxes at `paths`. The addresses of a port in
+/// `before` are not read again, because a container with `NET_ADMIN` can change them.
 ///
 /// # Errors
 /// The host's links can't be read.
@@ -82,7 +82,8 @@ pub fn docker_gateway(
     Ok(found)
 }
 
-/// Removes the addresses of new ports that another port has too. An address selects a container's rules.
+/// Removes from each new bridge port the addresses that another port also has, because an address determines which
+/// container's policy rules apply.
 fn remove_disputed(found: &mut DockerGateway, new: &[&str]) {
     let claims: Vec<IpAddr> =
         found.sandboxes.values().flatten().flat_map(|port| port.addresses.clone()).collect();
@@ -106,7 +107,8 @@ fn namespace_id(socket: &mut Socket, namespace: &Namespace) -> io::Result<u32> {
     id.map(u32::from_ne_bytes).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// Reads the addresses of a port's other end. Returns `None` until it is up, which Docker does last.
+/// Reads the addresses of the container's end of a bridge port's veth pair. Returns `None` until that end is up, which
+/// is Docker's last step.
 fn read_peer(port: &RawLink, sandbox: &Namespace, subnets: &[IpNet]) -> Option<(Mac, Vec<IpAddr>)> {
     let mut socket = inside(&sandbox.file, Socket::route).ok()?.ok()?;
     let index = port.number(IFLA_LINK)?;

@@ -20,7 +20,8 @@ use super::{
     socket::Socket, write::family_of,
 };
 
-/// The priority of the rules for replies. VPN clients that choose fixed priorities use 98 and above.
+/// The priority of the routing rules for replies. It precedes the rules of VPN clients, whose fixed priorities are 98
+/// and above.
 const REPLY_PRIORITY: u32 = 77;
 /// A priority after that of the main table, which is 32766.
 const LAST_RESORT_PRIORITY: u32 = 32_777;
@@ -38,8 +39,8 @@ pub(super) fn reply_rule(from: Option<IpAddr>) -> RuleMessage {
         RuleAttribute::Priority(if from.is_some() { REPLY_PRIORITY } else { LAST_RESORT_PRIORITY }),
         RuleAttribute::Table(REPLY_TABLE),
     ];
-    // Without any IPv6 route, the kernel gives a new connection the link's address and tries again. That connection
-    // has no source port yet, and must fail at once.
+    // For IPv6, match only packets that have a source port, which excludes new outbound connections. Without any IPv6
+    // route, the kernel gives such a connection the link's address and repeats the lookup, which must fail at once.
     let bound = RuleAttribute::SourcePortRange(RulePortRange { start: 1, end: u16::MAX - 1 });
     message.attributes.extend(from.filter(IpAddr::is_ipv6).map(|_| bound));
     message
@@ -78,7 +79,8 @@ pub fn limit_default_routes(sandbox: &Namespace, mtu: u32) -> io::Result<bool> {
         let (is_ours, table) =
             (found.header.protocol == RouteProtocol::Other(PROTOCOL), read::table_of(&found));
         let is_default = read::is_in_main_table(&found) && route.to.prefix_len() == 0;
-        // A replacement affects the first route with the same metric.
+        // Handle only the first route with each table, destination and metric, because a replacement always affects
+        // that route.
         let key = (table, route.to, route.metric);
         if route.via.is_none() || !(is_default || table == REPLY_TABLE) || seen.contains(&key) {
             continue;
@@ -118,7 +120,7 @@ pub fn limit_default_routes(sandbox: &Namespace, mtu: u32) -> io::Result<bool> {
 /// # Errors
 /// The namespace can't be entered, or has no route to the address.
 pub fn is_routed_to_host(sandbox: &Namespace, to: SocketAddr) -> io::Result<bool> {
-    // The test datagram would count as a denied connection if the host itself received it.
+    // Send no test datagram to one of the host's own addresses, where it would be counted as a denied connection.
     if !to.ip().is_loopback() && UdpSocket::bind((to.ip(), 0)).is_ok() {
         return Ok(true);
     }
@@ -135,7 +137,7 @@ pub fn is_routed_to_host(sandbox: &Namespace, to: SocketAddr) -> io::Result<bool
     let found = socket.request(RouteNetlinkMessage::GetRoute(message), NLM_F_REQUEST)?;
     let Some(RouteNetlinkMessage::NewRoute(found)) = found else { return Ok(false) };
     let Some((index, Route { via: Some(_), .. })) = read::route(&found) else { return Ok(false) };
-    // The empty datagram expires at the host, before its policy rules.
+    // With a TTL of 1, the empty test datagram expires at the host before it reaches the host's policy rules.
     if to.is_ipv4() {
         test.set_ttl_v4(1)?;
     } else {

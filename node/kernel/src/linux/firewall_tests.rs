@@ -141,7 +141,8 @@ pub fn outside_peers() -> Vec<Peer> {
             peers.extend(router.and_then(|router| route(&mut socket, router)).map(|(it, _)| it));
             continue;
         }
-        // Docker's bridges are the only other links with addresses on many hosts.
+        // Without a default route, use a LAN neighbour. Skip Docker's bridges, which also have addresses but are not
+        // LANs.
         let mut lans = nets::addresses(&mut socket).unwrap_or_default();
         lans.retain(|(link, net)| {
             let is_dockers = ["docker", "br-"].iter().any(|it| link.as_str().starts_with(it));

@@ -38,7 +38,8 @@ pub(super) fn forward(families: &BTreeSet<Family>) -> io::Result<BTreeSet<LinkNa
     Ok(changed)
 }
 
-/// Enables IPv6 forwarding between netnode's own links. Since Linux 6.17, those links have a setting of their own.
+/// Enables IPv6 forwarding between netnode's own links, by enabling it for all links. Does nothing since Linux 6.17,
+/// where each link has its own setting.
 pub(super) fn forward_v6_internally() -> io::Result<()> {
     let all = format!("{IPV6_CONF_DIR}/all/forwarding");
     if read_number(&all) == Some(0)

@@ -1,4 +1,4 @@
-//! Asks the kernel where a packet goes next, and what has become of a connection, for diagnostics.
+//! Looks up routes, neighbours and conntrack entries in the kernel, for diagnostics.
 
 use std::{io, net::IpAddr};
 
@@ -34,7 +34,7 @@ pub struct Hop {
     pub mtu: u32,
 }
 
-/// An interface on a packet's way.
+/// An interface on a packet's path.
 #[derive(Clone, Debug)]
 pub struct HopLink {
     /// The interface's name.
@@ -57,9 +57,9 @@ pub struct HopLink {
 /// What the kernel knows about the MAC address of a machine on a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Neighbour {
-    /// The kernel has asked for the address, without an answer.
+    /// The kernel has sent ARP or neighbour discovery requests, but got no answer.
     Silent,
-    /// Somebody has configured this address, so the kernel doesn't ask.
+    /// The entry is static, so the kernel sends no ARP or neighbour discovery requests.
     Static(Mac),
     /// The machine has answered at some time, or the link needs no addresses.
     Resolved,
@@ -127,8 +127,8 @@ pub fn host_link(index: u32) -> Option<HopLink> {
     link(&mut Socket::route().ok()?, index)
 }
 
-/// The connections between two addresses that have passed the firewall of a namespace or of the host, selected by their
-/// source ports.
+/// Lists the conntrack entries between two addresses, in a namespace or on the host, whose source port passes
+/// `has_port`. Only connections that have passed the firewall have an entry.
 ///
 /// # Errors
 /// Connection tracking can't be read.

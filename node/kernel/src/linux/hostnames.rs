@@ -32,7 +32,7 @@ impl Sandboxes {
                     return None;
                 }
                 setns(&uts, CloneFlags::CLONE_NEWUTS).ok()?;
-                // A new namespace begins with the name of the host.
+                // A new UTS namespace inherits the host's name, so ignore a name that is equal to it.
                 Some((sandbox, hostname())).filter(|(_, name)| *name != own)
             };
             sandboxes.into_iter().filter_map(read).collect()

@@ -106,7 +106,7 @@ impl Drop for Injector {
         } else {
             filter_request(libc::RTM_DELTFILTER, Attributes::default())
         };
-        // Filters that remain match no other traffic, and the next test removes them.
+        // Ignore errors: leftover filters match only test packets, and the next test removes them.
         let _ = self.netlink.request_raw(removal);
     }
 }

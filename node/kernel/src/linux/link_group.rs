@@ -33,7 +33,8 @@ pub(super) fn remove(
     let random = getrandom::u32().map_err(|error| io::Error::other(error.to_string()))?;
     let group = unused_group(random, &all.iter().map(RawLink::group).collect());
     let group = group.ok_or(io::ErrorKind::AddrNotAvailable)?;
-    // A link without the alias must stay in its group, which is all that identifies it as ours.
+    // Skip links that have no alias yet. Their original group is the only sign that they are ours, so it must not
+    // change.
     let members: Vec<(u32, LinkName)> = all
         .iter()
         .filter_map(|link| {

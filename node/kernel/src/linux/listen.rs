@@ -68,8 +68,8 @@ pub fn guard_engine(
     filter::guard_engine(&mut socket, only_port)
 }
 
-/// Redirects a sandbox's queries for Podman's `resolvers` to our server, which answers for an address and listens on
-/// a port. `redirect` is a duplicate of [`DnsSockets::redirect`].
+/// Redirects a sandbox's queries for Podman's `resolvers` to our server. `server` holds the address for which it
+/// answers and the port on which it listens. `redirect` is a duplicate of [`DnsSockets::redirect`].
 ///
 /// # Errors
 /// The kernel rejected the rules.

@@ -48,7 +48,7 @@ pub fn listeners_in(namespace: &Namespace, protocol: Protocol) -> io::Result<BTr
 pub fn unaccepted_connections(namespace: &Namespace, port: u16) -> BTreeSet<SocketAddr> {
     let client = |line: String| {
         let columns: Vec<_> = line.split_ascii_whitespace().take(10).collect();
-        // Such a socket has no inode, which is the tenth column.
+        // A connection that has not been accepted has inode 0, in the tenth column.
         let [_, local, remote, CONNECTED | CLOSE_WAIT, .., "0"] = columns[..] else { return None };
         parse_socket_address(local).filter(|it| it.port() == port).and(parse_socket_address(remote))
     };
@@ -85,7 +85,8 @@ fn sockets(folder: &str, protocol: Protocol) -> impl Iterator<Item = (SocketAddr
             let line = line.ok()?;
             let mut columns = line.split_ascii_whitespace();
             let (local, state) = (columns.nth(1)?, columns.nth(1)?);
-            // Listeners come first, and there may be very many connections.
+            // Stop at the first TCP socket that isn't listening. The kernel lists listeners first, and there may be
+            // very many connections.
             let is_server = protocol != Protocol::Tcp || state == LISTEN;
             Some((parse_socket_address(local).filter(|_| is_server)?, state == CONNECTED))
         })

@@ -258,7 +258,8 @@ fn underlay(socket: &mut Socket, links: &[RawLink], to: IpAddr) -> io::Result<Un
         }
     }
     let link = links.iter().find(|link| Some(link.index()) == index);
-    // The lower MTU of one WireGuard path must not become the MTU of whole networks.
+    // For WireGuard, use the link's MTU instead of the route's. Otherwise one path with a low MTU would lower the MTU
+    // of whole networks.
     let is_wireguard =
         link.and_then(RawLink::name).is_some_and(|it| it.as_str() == netnode_plan::wireguard::LINK);
     let (Some(from), Some(mtu)) = (from, mtu.filter(|_| !is_wireguard).or(link.map(RawLink::mtu)))
@@ -329,7 +330,7 @@ impl Kernel for Linux {
             .map_err(|error| KernelError::new(format!("read the nftables rules in {at}"), error))?;
         match at {
             Netns::Host => self.filter = Some(found.clone()),
-            // Other programs' changes are reported from now on.
+            // Subscribe to the namespace's ruleset, so that later changes by other programs are reported.
             Netns::Sandbox(_) | Netns::Network(_) => self.watches.add(at, &self.namespaces),
         }
         Ok(found)
@@ -381,7 +382,7 @@ impl Kernel for Linux {
 
     fn act(&mut self, actions: &[Action]) -> Vec<Failure> {
         let watched_edits = || actions.iter().filter_map(watched_edits);
-        // Large edits would only flood us with notifications about themselves.
+        // Mute notifications during large edits, which would only flood us with reports of our own changes.
         for (at, _) in watched_edits().filter(|(_, elements)| *elements > MAX_NOTIFIED_EDIT) {
             self.watches.mute(at);
         }
@@ -390,8 +391,8 @@ impl Kernel for Linux {
         let of_host =
             |failed: &Failure| matches!(failed.action, Action::Filter { at: Netns::Host, .. });
         if failures.iter().any(of_host) {
-            // The last dump may have missed elements, and would stay cached while the generation is
-            // unchanged.
+            // Drop the cached ruleset after a failed edit. The last dump may have missed set elements, and would
+            // otherwise be reused while the generation is unchanged.
             self.filter = None;
         }
         // Notifications about our own edits are discarded.

@@ -43,7 +43,8 @@ impl Mounts {
         if !is_only_process_in_namespace().unwrap_or(false) {
             return Self::default();
         }
-        // PID 1 comes first: a process that entered a container from outside can't see its parent there.
+        // Try PID 1 before our ancestors, because a process that entered a container from outside can't see its parent
+        // there.
         let mut all = iter::once(INIT_PID).chain(ancestors().into_iter().rev());
         let host = all.find_map(|process| HostMounts::for_process(process, folder));
         Self { is_transient: host.is_none() && !is_shared(folder), host }

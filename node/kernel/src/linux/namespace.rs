@@ -28,13 +28,13 @@ const THREAD_NETNS: &str = "/proc/thread-self/ns/net";
 pub(super) struct Namespaces {
     host: File,
     folder: PathBuf,
-    /// The text after the network ID in file names.
+    /// The suffix that follows the network ID in the names of the namespace files.
     suffix: &'static str,
     /// The mount namespace that holds the bind mounts.
     mounts: Mounts,
     /// The open sandbox handles. If `None`, sandboxes are opened by path on each use.
     sandboxes: Option<Sandboxes>,
-    /// Its waiters are notified of each step of the work in these namespaces.
+    /// Notified at each step of a read or change in these namespaces, to show that long work is advancing.
     pub(super) progress: Arc<Notify>,
 }
 

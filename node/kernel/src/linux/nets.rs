@@ -27,7 +27,7 @@ use super::{
 
 /// Where Docker's engine mounts network namespaces.
 const DOCKER_NETNS_DIR: &str = "/run/docker/netns";
-/// A shorter prefix is part of a default route.
+/// The shortest prefix that counts as a LAN. A route with a shorter prefix is treated as part of a default route.
 const MIN_LAN_PREFIX_LEN: u8 = 8;
 
 /// Reads the host's addresses, routes and gateways that netnode does not manage.
@@ -61,7 +61,7 @@ pub(super) fn addresses(socket: &mut Socket) -> io::Result<Vec<(LinkName, IpNet)
     let message = RouteNetlinkMessage::GetAddress(AddressMessage::default());
     let nets = socket.dump(&message)?.into_iter().filter_map(|message| {
         let RouteNetlinkMessage::NewAddress(found) = message else { return None };
-        // No network of ours contains 127.0.0.1 or link-local addresses.
+        // Skip loopback and link-local addresses, which none of our networks contains.
         if !matches!(found.header.scope, AddressScope::Universe | AddressScope::Site) {
             return None;
         }

@@ -239,7 +239,8 @@ impl Watches {
                     self.subscription(event.data()).is_some_and(Subscription::drain_relevant);
             }
             if let Some(links) = &self.links {
-                // Dropped notifications are left to the periodic comparison: a router has floods of them.
+                // If the kernel dropped notifications, leave any missed change to the periodic comparison, because a
+                // router produces floods of them.
                 links.drain_with(|received| self.removals.handle(received.unwrap_or_default()));
                 is_ours |= self.removals.take_damaged();
             }

@@ -41,7 +41,7 @@ pub(super) fn is_on(namespace: &File, link: &str) -> io::Result<bool> {
 
 /// Disables transmit checksum offload on a link.
 pub(super) fn switch_off(namespace: &File, link: &str) -> io::Result<()> {
-    // A bit that is named without a value is cleared.
+    // In an ethtool bit set, naming a bit without giving it a value clears the bit.
     let bit = Attributes::default().text(number::BIT_NAME, CHECKSUM_FEATURE);
     let bits = Attributes::default().nest(number::BIT, bit);
     let wanted = Attributes::default().nest(number::BITS, bits);

@@ -61,8 +61,8 @@ pub struct PathSockets(Namespaces);
 pub struct PathSocket {
     fd: AsyncFd<OwnedFd>,
     tunnel: LinkAddr,
-    /// Detects deletion of the tunnel through a socket error. It receives no frames, because they all go to
-    /// the bridge.
+    /// A socket on the tunnel, which reports an error when the tunnel is deleted. It receives no frames, because they
+    /// all go to the bridge.
     sentinel: AsyncFd<OwnedFd>,
 }
 
@@ -141,7 +141,8 @@ impl PathSocket {
             let frame = bytes.get(..length).and_then(|bytes| bytes.split_at_checked(HEADER_LEN));
             let Some(([flags, ..], frame)) = frame else { continue };
             if let Some((packet, is_right)) = Packet::decode(frame) {
-                // Checksums are never computed for packets between namespaces on one machine.
+                // Treat a checksum that is not computed yet as valid. The kernel never computes it for packets between
+                // namespaces on one machine.
                 return Ok((packet, is_right || flags & NEEDS_CSUM != 0));
             }
         }

@@ -48,7 +48,7 @@ pub(super) fn read_policy(
         routes.header.address_family = family_of(family);
         let asked = [RouteNetlinkMessage::GetRule(rules), RouteNetlinkMessage::GetRoute(routes)];
         for message in asked {
-            // A kernel without IPv6 or without policy routing has none.
+            // Treat a failed dump as empty, because the kernel may lack IPv6 or policy routing.
             for found in socket.dump(&message).unwrap_or_default() {
                 match found {
                     RouteNetlinkMessage::NewRule(found) => record_rule(&mut seen, family, &found),
@@ -114,7 +114,7 @@ fn rule(family: Family, found: &RuleMessage) -> Option<Rule> {
 /// Encodes a policy routing change. `index` is the output link, which only routes use.
 pub(super) fn request(change: &PolicyChange, index: u32) -> Request {
     match change {
-        // Without `NLM_F_EXCL`, ours is added beside an equal rule of another program.
+        // Omit `NLM_F_EXCL`, so that our rule is added even if another program has an equal rule.
         PolicyChange::AddRule(rule) => (RouteNetlinkMessage::NewRule(message(rule)), NLM_F_CREATE),
         PolicyChange::RemoveRule(rule) => (RouteNetlinkMessage::DelRule(message(rule)), 0),
         PolicyChange::PutRoute(entry) => (

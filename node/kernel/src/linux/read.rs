@@ -145,7 +145,7 @@ fn decode_link(raw: &RawLink, names: &Parents, parent_name: ParentLookup<'_>) ->
         let has_carrier = found.attributes.contains(&LinkAttribute::OperState(State::Up));
         let is = |setting, value| link.settings.get(&setting) == Some(&value);
         if has_carrier && is(Setting::DisableV6, 0) && !is(Setting::AddrGenMode, 1) {
-            // The link-local address counts as lost until it appears in the address dump.
+            // Assume that the link-local address is missing until the address dump shows it.
             link.lost.extend(link.mac.map(Implied::LinkLocal));
         }
     }
@@ -263,7 +263,8 @@ fn read_addresses(socket: &mut Socket, names: &Parents, links: &mut Links) -> io
             continue;
         };
         if link.up && !flags.intersects(AddressFlags::Tentative | AddressFlags::Noprefixroute) {
-            // The implied routes count as lost until they appear in the route dump.
+            // Assume that the routes which the kernel adds for this address are missing until the route dump shows
+            // them.
             link.lost.extend(Implied::by(net));
         }
         // The kernel adds link-local addresses automatically.
@@ -410,7 +411,7 @@ pub(super) fn neighbour_addresses(found: &NeighbourMessage) -> (Option<IpAddr>, 
             NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => {
                 ip_address = Some(IpAddr::V6(*address));
             }
-            // The crate doesn't decode addresses in forwarding entries.
+            // The netlink crate doesn't decode the addresses in forwarding entries, so parse the raw bytes.
             NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
                 ip_address = address(bytes);
             }

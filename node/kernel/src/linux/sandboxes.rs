@@ -72,7 +72,8 @@ pub struct Hold {
     sandbox: String,
 }
 
-/// The path is registered for another sandbox, which has outlived the PID in that path.
+/// The path is already registered for another sandbox, which still exists although the process with the PID in that
+/// path has exited.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the path is already registered for a different network namespace")]
 pub struct Taken;
@@ -91,8 +92,8 @@ impl Sandboxes {
         Ok(Self(Arc::new(Inner { held: Mutex::default(), exits })))
     }
 
-    /// Registers a namespace under a path and holds it. The host's namespace and already registered
-    /// namespaces keep their names, so that their endpoints are not split between two sandboxes.
+    /// Registers a namespace under a path and holds it open. The host's namespace and already registered namespaces
+    /// stay under their existing paths, so that their endpoints are not split between two sandboxes.
     ///
     /// # Errors
     /// The path is registered for another sandbox.
@@ -151,9 +152,11 @@ impl Sandboxes {
                 Some(process) => processes.find_in(namespace, process.is_contained),
                 None if !is_dockers_mount(path) => return true,
                 None => match processes.find_in(namespace, true) {
-                    // During startup, Docker's helper processes enter and leave the namespace.
+                    // Keep a new sandbox that has no process. During startup, Docker's helper processes enter and leave
+                    // the namespace.
                     None if opened_at.elapsed() < STARTUP_GRACE => return true,
-                    // A container that shares the host's PID namespace may have removed `/.dockerenv`.
+                    // Fall back to any process in the namespace. A container that shares the host's PID namespace is
+                    // recognised only by `/.dockerenv`, which it may have removed.
                     found => found.or_else(|| processes.find_in(namespace, false)),
                 },
             };

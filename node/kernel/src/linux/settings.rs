@@ -54,7 +54,7 @@ type SysctlValues = BTreeMap<Setting, u32>;
 /// Extracts the sysctls from a link message. This is much faster than `/proc/sys`, where lookups slow down
 /// with the number of namespaces. With `ipv6.disable=1`, the IPv6 values are missing.
 pub(super) fn link_sysctls(attributes: &[LinkAttribute]) -> SysctlValues {
-    // On an older kernel the value is missing, and reads as 0.
+    // Older kernels lack `force_forwarding`, but the missing value would read as 0, so check whether the sysctl exists.
     static HAS_FORCE_FORWARDING: LazyLock<bool> =
         LazyLock::new(|| Path::new("/proc/sys/net/ipv6/conf/all/force_forwarding").exists());
     let mut values = SysctlValues::new();

@@ -69,7 +69,7 @@ fn filters_bridges() -> bool {
 fn read_foreign_rules(socket: &mut Socket, family: Family) -> Vec<ForeignRule> {
     let mut asked = RuleMessage::default();
     asked.header.family = family_of(family);
-    // A kernel without IPv6 or without policy routing has none.
+    // Treat a failed dump as empty, because the kernel may lack IPv6 or policy routing.
     let all = socket.dump(&RouteNetlinkMessage::GetRule(asked)).unwrap_or_default();
     let rules = all.iter().filter_map(|message| match message {
         RouteNetlinkMessage::NewRule(found) => decode_foreign_rule(family, found),

@@ -278,7 +278,8 @@ impl Socket {
     /// Sends an nfnetlink transaction. The first and last messages must be the batch delimiters.
     pub(super) fn transact(&mut self, mut messages: Vec<RawMessage>) -> io::Result<()> {
         let first = self.sequence.wrapping_add(1);
-        // The last change is acknowledged: older kernels don't acknowledge the message that ends the transaction.
+        // Request the acknowledgement for the last change, because older kernels don't acknowledge the message that
+        // ends the transaction.
         let last = messages.len().saturating_sub(2);
         if let Some(message) = messages.get_mut(last) {
             message.flags |= NLM_F_ACK;

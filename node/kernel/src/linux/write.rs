@@ -282,8 +282,8 @@ pub(super) fn table_route(index: u32, table: u32, spec: &Route) -> RouteMessage 
     message
 }
 
-/// Restores a route or address that the kernel had added automatically. A foreign route with a higher metric
-/// remains, unused.
+/// Restores a route or address that the kernel had added automatically. If another program has added a route with a
+/// higher metric, that route stays but is not used.
 fn restore_implied(index: u32, lost: Implied) -> Request {
     const LOCAL: u8 = nix::libc::RT_TABLE_LOCAL;
     let to = lost.net();

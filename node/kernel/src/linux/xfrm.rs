@@ -124,7 +124,7 @@ pub(super) fn can_encrypt(namespace: File, underlay: Family) -> bool {
 
 fn request(change: &IpsecChange) -> RawMessage {
     let (message, flags) = match change {
-        // An update also works if another program removed only one of the two policies.
+        // Use an update instead of an add, which also works if another program removed only one of the two policies.
         IpsecChange::AddPolicy(policy) => (XfrmMessage::UpdatePolicy(policy_message(*policy)), 0),
         IpsecChange::RemovePolicy(policy) => {
             let user_policy_id = UserPolicyId {
@@ -164,7 +164,7 @@ fn policy_message(policy: Policy) -> policy::ModifyMessage {
         ..UserPolicyInfo::default()
     };
     if policy.senders == Senders::Others {
-        // The policies with priority 0 are evaluated first.
+        // Use priority 1, so that the policies that require ESP, which have priority 0, are evaluated first.
         let user_policy_info =
             UserPolicyInfo { priority: 1, action: XFRM_POLICY_BLOCK, ..user_policy_info };
         return policy::ModifyMessage { user_policy_info, nlas: Vec::new() };

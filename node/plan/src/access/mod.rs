@@ -41,7 +41,7 @@ pub enum Group {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Identity(pub BTreeSet<Group>);
 
-/// The rules of a restricted direction.
+/// The ingress or egress rules of an endpoint that is restricted in that direction.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rules<P> {
     /// The permissions.
@@ -237,7 +237,8 @@ impl<P: Ord + FromStr<Err = &'static str>> Rules<P> {
 }
 
 impl Rules<Source> {
-    /// A published port is public unless a rule names addresses for it, as an invalid rule might.
+    /// Whether a published port is open to all clients. It is, unless a rule limits it to address blocks, or there is
+    /// an invalid rule, which may have been meant to.
     pub(crate) fn is_public(&self, port: Option<(Protocol, u16)>) -> bool {
         self.invalid.is_empty() && !self.peers(port).any(|it| matches!(it, Source::Block(_)))
     }

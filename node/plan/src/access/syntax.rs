@@ -107,7 +107,7 @@ impl<P> Rule<P> {
 }
 
 impl Ports {
-    /// Whether the range has a port.
+    /// Whether the range contains this protocol and port.
     pub fn contains(self, port: Option<(Protocol, u16)>) -> bool {
         port.is_some_and(|(of, port)| {
             of == self.protocol && (self.first..=self.last).contains(&port)
@@ -160,7 +160,8 @@ impl FromStr for Source {
         match text {
             "any" => Ok(Self::Any),
             "project" => Ok(Self::Project),
-            // These words would look like a restriction on a published port, but match nothing.
+            // Reject the egress keywords in ingress rules. They would look like a restriction on a published port, but
+            // match nothing.
             "internet" | "lan" | "host" => {
                 Err("an address block; internet, lan and host are only for egress")
             }

@@ -57,7 +57,7 @@ fn ingress_rules_match_services_projects_and_addresses() {
 }
 
 #[test]
-fn egress_zones_exclude_each_other() {
+fn host_lan_and_internet_egress_rules_match_disjoint_addresses() {
     let host = ["192.0.2.1/24".parse().unwrap()];
     let all = ["192.0.2.1", "192.0.2.9", "fd00::1", "203.0.113.1", "169.254.1.1"];
     for (rules, expected) in [
@@ -78,7 +78,7 @@ fn egress_zones_exclude_each_other() {
 }
 
 #[test]
-fn stored_rules_add_to_labels_and_limit_dns() {
+fn stored_egress_rules_combine_with_label_rules_to_limit_dns_lookups() {
     let mut catalog = Catalog::default();
     for (subject, rule) in [("job", "*.example.org:443"), ("job2", "internet")] {
         let rule = StoredRule {

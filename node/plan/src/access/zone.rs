@@ -26,7 +26,7 @@ pub const RESERVED: [IpNet; 11] = [
     v6(0, 64),
     v6(0xfe80, 10),
     v6(0xff00, 8),
-    // Alibaba, Azure, Amazon and Google.
+    // The metadata services of Alibaba, Azure, Amazon and Google.
     IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)), 32),
     IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)), 32),
     IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)), 128),

@@ -1,4 +1,5 @@
-//! Tests of the gaps. `tests/tests/engines/policy_exposure.rs` compares `reach` with real connections.
+//! Tests of the detection of paths that bypass policy rules. `tests/tests/engines/policy_exposure.rs` compares `reach`
+//! with real connections.
 
 use alloc::vec;
 
@@ -10,7 +11,7 @@ use crate::records::{Driver, NetworkOptions, NetworkRecord, StoredRule};
 const SHOP: NetworkId = NetworkId([1; 16]);
 const BACK: NetworkId = NetworkId([2; 16]);
 
-/// The networks `shop` and `back`, with these ingress rules from commands on `shop`.
+/// A catalog with the networks `shop` and `back`, and with these stored ingress rules on `shop`.
 fn catalog(rules: &[(&str, &str)]) -> Catalog {
     let record = |name| NetworkRecord {
         name: Name::new(name).unwrap(),
@@ -48,7 +49,7 @@ fn kinds(containers: &[Container]) -> Vec<&'static str> {
 }
 
 #[test]
-fn a_published_port_is_a_gap_only_if_a_rule_reserves_it() {
+fn a_published_port_is_reported_as_exposed_only_if_a_rule_restricts_that_port() {
     for (allow, ports, expected) in [
         ("web:5432", "5432:5432", Some("published-port")),
         ("web", "15432:5432/udp", Some("published-port")),
@@ -72,16 +73,16 @@ fn a_published_port_is_a_gap_only_if_a_rule_reserves_it() {
 }
 
 #[test]
-fn a_public_proxy_on_an_isolated_network_is_not_a_gap() {
+fn a_public_proxy_on_an_isolated_network_is_not_reported_as_a_policy_bypass() {
     let overlays = vec![overlay((SHOP, &catalog(&[("any", "none")])), None, None)];
     assert_eq!(kinds(&[Container { overlays, ..db(None, "80:80") }]), [""; 0]);
 }
 
 #[test]
-fn a_rule_from_a_command_leaves_the_servers_other_overlay_open() {
+fn a_server_restricted_on_one_overlay_is_reported_as_exposed_on_its_other_overlay() {
     let catalog = catalog(&[("db", "web:5432")]);
     let [mut shop, back] = [SHOP, BACK].map(|id| overlay((id, &catalog), None, None));
-    // A Compose service has a longer name on each further network.
+    // On each additional network, a Compose service's name has the network's name as a suffix.
     shop.subject = "db.shop".into();
     let overlays = vec![shop, back];
     let [Gap { text, .. }] = &gaps(&[Container { overlays, ..Container::default() }])[..] else {
@@ -91,7 +92,7 @@ fn a_rule_from_a_command_leaves_the_servers_other_overlay_open() {
 }
 
 #[test]
-fn a_docker_network_is_a_gap_in_each_direction_that_it_opens() {
+fn a_docker_network_is_reported_for_each_direction_in_which_it_bypasses_rules() {
     let (host, anywhere) = (Some(Exit::Host), Some(Exit::Anywhere));
     for (allow, egress, exit, expected) in [
         (Some("web"), Some("none"), anywhere, &[Direction::Ingress, Direction::Egress][..]),
@@ -125,7 +126,7 @@ fn an_address_block_does_not_limit_a_port_that_docker_publishes_through_its_own_
 }
 
 #[test]
-fn replicas_differ_in_their_rules_and_not_in_their_spelling() {
+fn replicas_are_reported_if_their_rules_differ_in_meaning_rather_than_spelling() {
     let on = |host: &str, allow| Container { host: host.into(), ..db(allow, "") };
     assert_eq!(kinds(&[on("a", Some("web:80,api")), on("b", Some("API web:80/tcp"))]), [""; 0]);
     let found = gaps(&[on("a", Some("web:80")), on("b", None)]);
@@ -150,7 +151,7 @@ fn a_rule_for_one_replica_leaves_the_others_open() {
 }
 
 #[test]
-fn a_port_without_its_colon_is_recognised() {
+fn a_rule_with_a_space_instead_of_a_colon_before_its_port_is_reported() {
     let check = |list| {
         detached_port(Direction::Ingress, &entries(list).map(Into::into).collect::<Vec<_>>())
     };

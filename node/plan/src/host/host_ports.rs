@@ -42,7 +42,7 @@ pub enum NoRoute {
     /// The endpoint's network is internal.
     #[error("the endpoint's network is internal")]
     Internal,
-    /// Replies would leave through another endpoint of the same sandbox.
+    /// Replies would leave the container through another of its endpoints.
     #[error("the container's default route uses a different endpoint")]
     Elsewhere,
 }

@@ -120,7 +120,7 @@ pub(super) fn has_chain(socket: &mut Socket, family: u8, table: &str, name: &str
 /// Removes a table if it exists.
 pub(super) fn remove_table(socket: &mut Socket, family: u8, name: &'static str) -> io::Result<()> {
     let named = || Attributes::default().text(table::NAME, name);
-    // A failed transaction takes much longer than this request.
+    // Check that the table exists first, because a failed transaction takes much longer than this request.
     match socket.request_raw(message(GETTABLE, 0, family, &named().end())) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         found => found?,

@@ -365,7 +365,8 @@ fn set_tcp_mss(read: AttributeReader<'_>) -> Option<Register> {
 
 fn nat(read: AttributeReader<'_>) -> Option<Expr> {
     let at = |kind| read.number(kind).and_then(register);
-    // The kernel reports both ends of a range; ours consist of one register.
+    // The kernel reports a register for each end of the address and port ranges. In our rules, both ends use the same
+    // register.
     let (address, port) = (at(expr::NAT_REG_ADDR_MIN)?, at(expr::NAT_REG_PROTO_MIN));
     let ends =
         (at(expr::NAT_REG_ADDR_MAX).unwrap_or(address), at(expr::NAT_REG_PROTO_MAX).or(port));

@@ -91,7 +91,8 @@ impl DenialLog {
                 Ok(all) => {
                     return Ok(all.iter().filter_map(|it| decode_packet(body(it)?)).collect());
                 }
-                // Packets were lost, as they are beyond the rate limit.
+                // The socket buffer overflowed. Ignore the lost packets, because the rate limit omits packets from the
+                // log anyway.
                 Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => {}
                 Err(error) => return Err(error),
             }

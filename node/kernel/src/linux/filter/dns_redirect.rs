@@ -39,8 +39,8 @@ use super::{
 use crate::linux::{attributes::Attributes, conntrack, socket::Socket};
 
 const TABLE: &str = "netnode-names";
-/// The name of the ordinary table on the host. After a rollback, it doesn't keep an earlier release from creating
-/// [`TABLE`].
+/// The name of the unowned table on the host. It differs from [`TABLE`], so that an earlier release can still create
+/// that table after a rollback.
 const HOST_TABLE: &str = "netnode-host-names";
 /// The input chain, which runs after all other chains.
 pub(super) const INPUT_CHAIN: &str = "in";
@@ -73,11 +73,11 @@ pub(in super::super) const ENGINE: SocketAddr =
 pub(super) const ENGINE_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// The packet mark of our own queries to Docker's resolver.
 pub(in super::super) const ENGINE_MARK: u32 = 0x6e6e_0035;
-/// The conntrack zone of those queries. Without it, a query would follow the translation of an earlier query that
-/// had the same source port, and reach the wrong resolver.
+/// The conntrack zone of our own queries to Docker's resolver. Without it, a query would follow the translation of an
+/// earlier query that had the same source port, and reach the wrong resolver.
 const ENGINE_ZONE: u16 = 53;
 
-/// A table, and the kernel features that it uses.
+/// One way to redirect port 53: a table, and the kernel features that it uses.
 #[derive(Clone, Copy)]
 struct Method {
     table: &'static str,
@@ -112,7 +112,7 @@ pub(in super::super) fn redirect(
     result
 }
 
-/// Whether port 53 is redirected as [`redirect`] does it, and not as an earlier release did.
+/// Whether port 53 is redirected by the current rules of [`redirect`]. An earlier release's rules don't count.
 pub(in super::super) fn is_redirected(socket: &mut Socket, at: SocketAddr) -> bool {
     let name = if at == ENGINE { AFTER_NAT } else { INPUT_CHAIN };
     let table = table_name(socket, at);
@@ -191,7 +191,8 @@ fn install(socket: &mut Socket, at: SocketAddr, port: u16, method: Method) -> io
         if has_other_owner { ErrorKind::ResourceBusy.into() } else { error }
     })?;
     if method.uses_nat {
-        // A client that keeps its source port would stay with Docker's resolver or with our previous port.
+        // Delete stale conntrack entries. Otherwise a client that reuses its source port would keep reaching Docker's
+        // resolver or our previous port.
         conntrack::delete_matching(socket, |flow| {
             flow.protocol == Protocol::Udp.number() && flow.front == at && flow.to.port() != port
         })?;
@@ -222,7 +223,7 @@ fn add_closing(transaction: &mut Transaction, at: SocketAddrV4, port: u16, metho
         let add = add.number(dynset::OPERATION, dynset::ADD).number(dynset::KEY, register(SCRATCH));
         rule.load(Header::Network, SOURCE_OFFSET, 4, SCRATCH).raw(("dynset", add))
     };
-    // ICMP "port unreachable".
+    // Match the ICMP "port unreachable" error that the kernel sends when our UDP port is closed.
     let mut udp =
         close(from_server(1).match_transport(0, &[3]).match_transport(1, &[3]).match_port(
             QUOTED_PORTS + DESTINATION_PORT,
@@ -230,7 +231,8 @@ fn add_closing(transaction: &mut Transaction, at: SocketAddrV4, port: u16, metho
             port,
         ));
     if !method.uses_nat {
-        // The client recognises the error only by port 53, and would otherwise wait for its timeout.
+        // Restore port 53 in the packet that the ICMP error quotes. Otherwise the client would not recognise the error,
+        // and would wait for its timeout.
         udp = udp.set_quoted_port(QUOTED_PORTS + DESTINATION_PORT, at.port());
     }
     // Only the reset for a closed port has the sequence number 0 and the flags RST and ACK.
@@ -291,8 +293,8 @@ fn add_rewrites(transaction: &mut Transaction, at: SocketAddr, port: u16) {
     rewrite(OUTPUT_CHAIN, query, outer, inner, &match_own_query(false));
     rewrite(AFTER_NAT, query, inner, outer, &always);
     rewrite(INPUT_CHAIN, query, outer, inner, &always);
-    // Conntrack sees the inner port in both directions, except for queries that were translated from a gateway
-    // address. Their responses have a non-loopback destination, and need the outer port before NAT.
+    // Conntrack sees our server's real port (`inner`) in both directions, except for queries that were translated from
+    // a gateway address. Their responses have a non-loopback destination, and need port 53 (`outer`) before NAT.
     let to_loopback =
         |equal| RuleBuilder::default().match_address(destination, equal, &[LOOPBACK_PREFIX]);
     rewrite(OUTPUT_CHAIN, response, inner, outer, &to_loopback(false));

@@ -39,7 +39,7 @@ pub(super) fn edit(layer: Layer, edit: &Edit) -> Vec<RawMessage> {
             // Without a handle the message deletes all rules of the chain.
             let mut messages = one(DELRULE, 0, in_table(rule::TABLE).text(rule::CHAIN, name));
             if rules.iter().flatten().any(|expr| *expr == Expr::KeepHalfClosed) {
-                // An existing policy stays as it is.
+                // Create the conntrack timeout policy that these rules use. An existing policy is left unchanged.
                 messages.extend(one(NEWOBJ, NLM_F_CREATE, add_timeout_policy()));
             }
             for rule in rules {
@@ -318,7 +318,7 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
         }
         Expr::ToNetwork(at) => ("byteorder", to_network_order(*at)),
         Expr::WriteSegment(from) => ("exthdr", set_tcp_mss(*from)),
-        // Of these, our tables contain only counters, which need no attributes.
+        // The only expression of these kinds in our tables is `counter`, which needs no attributes.
         Expr::Aside(name) | Expr::Other(name) => (name, new()),
     }
 }
@@ -506,7 +506,7 @@ fn reject(how: Refusal) -> Attributes {
         Refusal::Prohibited => new()
             .number(expr::REJECT_TYPE, expr::ICMPX_UNREACH)
             .bytes(expr::REJECT_CODE, &[expr::ICMPX_ADMIN_PROHIBITED]),
-        // Our tables never contain it; the kernel refuses it.
+        // Our tables never use another reject type. The kernel would refuse this empty expression.
         Refusal::Other => new(),
     }
 }

@@ -79,9 +79,9 @@ const MAX_READ_ATTEMPTS: usize = 5;
 /// Size of `struct nfgenmsg`.
 const HEADER_LEN: usize = 4;
 
-/// Reads the ruleset of a namespace, reusing `before` if the generation is unchanged. The `netdev` table is
-/// always reread: before Linux 6.16, its chains disappear with their link without a new generation.
-/// Generations exclude the number of `admissions`; see `resolved`.
+/// Reads the ruleset of a namespace, reusing `before` if the generation is unchanged. The `netdev` table is always
+/// reread: before Linux 6.16, its chains disappear with their link without a new generation. `admissions` counts the
+/// transactions that only added DNS results to sets, and is subtracted from the generation; see `resolved`.
 pub(super) fn read_ruleset(
     namespace: &File,
     before: Option<&SeenFirewall>,
@@ -149,7 +149,8 @@ pub fn remove_temporary_tables() -> io::Result<()> {
 pub(super) fn is_relevant(kind: u16, message: &[u8]) -> bool {
     let read = message.get(super::socket::HEADER_LEN..).and_then(body);
     let named = read.and_then(|read| read.text(table::NAME));
-    // Other programs create and flush these chains. A change of policy is reported as a new chain.
+    // Extract the chain's name, because other programs create and flush `DOCKER-USER` and `FORWARD`. A change of a
+    // chain's policy is reported as a new chain.
     let chain = read.and_then(|read| match kind & 0xff {
         NEWCHAIN => read.text(chain::NAME),
         NEWRULE | DELRULE => read.text(rule::CHAIN),

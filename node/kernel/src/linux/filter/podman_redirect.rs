@@ -36,7 +36,8 @@ pub(in super::super) fn redirect_podman(
     if resolvers.is_empty() {
         return remove_table(socket, INET, TABLE);
     }
-    // A packet is translated only once, so the NAT rules of `dns_redirect` wouldn't apply.
+    // If `dns_redirect` uses NAT, translate straight to our server's real port, because a packet is translated only
+    // once.
     let redirect_table = table_name(socket, at);
     let port = if has_chain(socket, at, redirect_table, NAT_CHAIN) { port } else { at.port() };
     let mut transaction = Transaction::new(INET, TABLE);

@@ -62,7 +62,8 @@ impl DomainSets {
         }
         let timeout_ms = timeout.as_secs().saturating_mul(1_000);
         let timeout = Attributes::default().bytes(set::ELEM_TIMEOUT, &timeout_ms.to_be_bytes());
-        // With `NLM_F_EXCL`, a successful transaction is never empty, and so always starts a generation.
+        // With `NLM_F_EXCL`, a successful transaction always changes the set, and so always increments the ruleset's
+        // generation.
         transaction.push(NEWSETELEM, NLM_F_CREATE | NLM_F_EXCL, encode(name, &add, &timeout));
         let mut count = lock_admissions();
         transaction.commit(socket)?;
@@ -71,7 +72,8 @@ impl DomainSets {
     }
 }
 
-/// Calls `work` with the number of generations that admissions account for in a namespace, and pauses them meanwhile.
+/// Calls `work` with the number of transactions that have added resolved addresses in a namespace, and blocks further
+/// such transactions until it returns.
 pub(in super::super) fn between_admissions<T>(at: &Netns, work: impl FnOnce(u32) -> T) -> T {
     let count = (*at == Netns::Host).then(lock_admissions);
     work(count.as_deref().copied().unwrap_or(0))

@@ -64,7 +64,7 @@ impl SentCounter {
 
 impl Drop for SentCounter {
     fn drop(&mut self) {
-        // A table that remains only counts packets, and the next start removes it.
+        // Ignore errors: a leftover table only counts packets, and the next start removes it.
         let _ = remove_table(&mut self.0, IP, TABLE);
     }
 }

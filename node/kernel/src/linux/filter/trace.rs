@@ -60,7 +60,7 @@ pub(in super::super) fn trace(packets: &[TestPacket]) -> io::Result<Vec<Outcome>
             if packet.kind.is_outgoing() || injector.inject(&packet.link, &bytes)? {
                 sent.push((number, packet, outcome));
             }
-            // One packet can cause hundreds of events.
+            // Read the trace after each packet, because one packet can cause hundreds of events.
             reader.read()?;
         }
         if sent.iter().any(|(number, ..)| !reader.was_dropped(*number)) {
@@ -137,7 +137,7 @@ impl TestTable {
 
 impl Drop for TestTable {
     fn drop(&mut self) {
-        // A table that remains matches no other traffic, and the next test replaces it.
+        // Ignore errors: a leftover table matches only test packets, and the next test replaces it.
         let _ = remove_table(&mut self.0, INET, TEST_TABLE);
     }
 }
@@ -148,7 +148,7 @@ struct TraceReader {
     /// The packet that each trace id belongs to. Only the first event at a base chain has the packet's header.
     numbers: BTreeMap<u32, u16>,
     events: BTreeMap<u16, Vec<TraceEvent>>,
-    /// The destination that each packet had last.
+    /// The most recent destination address that the trace has shown for each test packet.
     destinations: BTreeMap<u16, IpAddr>,
 }
 
@@ -196,7 +196,7 @@ fn decode_event(bytes: &[u8]) -> Option<(u32, TraceEvent)> {
         table: read.text(trace::TABLE)?.to_owned(),
         chain: read.text(trace::CHAIN)?.to_owned(),
         target: decision.and_then(|it| it.text(data::CHAIN)).map(str::to_owned),
-        // The upper bits may hold a reason.
+        // Mask the verdict, because its upper bits may hold a drop reason.
         drops: code.is_some_and(|code| code & 0xff == verdict::DROP),
     };
     Some((read.number(trace::ID)?, event))

@@ -70,7 +70,7 @@ impl ConnectionTracker {
 
 impl Drop for ConnectionTracker {
     fn drop(&mut self) {
-        // A table that stays costs a little throughput until the container stops.
+        // Ignore errors: a leftover table only costs a little throughput until the container stops.
         let _ = remove_table(&mut self.socket, INET, TABLE);
     }
 }

@@ -1,10 +1,10 @@
-//! Gives a container's UDP replies the address at which their request arrived.
+//! Sets the source of a container's UDP replies to the address at which the request arrived.
 //!
 //! A server that listens on all addresses lets the kernel choose the source of a reply. If the default route uses
 //! another link than the request did, the host can't match the reply to the request, and the client ignores it.
 //!
-//! The rules remember each client instead of matching the server's port, because an application may also use that
-//! port for its own traffic, which has to follow the default route.
+//! The rules remember each client instead of matching the server's port, because an application may also use that port
+//! for its own traffic, which has to follow the default route.
 
 use std::{io, net::IpAddr};
 
@@ -61,7 +61,8 @@ pub(in super::super) fn install(socket: &mut Socket, address: IpAddr) -> io::Res
     transaction.add_base_chain(&input_chain, LOCAL_IN, PRIORITY, NLM_F_CREATE);
     // This type of chain routes a packet again after its source has changed.
     transaction.add_chain("route", OUTPUT_CHAIN, LOCAL_OUT, PRIORITY, NLM_F_CREATE);
-    // A client is forgotten when it switches to another address, such as that of a port that Docker publishes.
+    // Remember the clients that send to `address`. Forget a client when it sends to another of the container's
+    // addresses, for example through a port that Docker publishes.
     for (is_ours, operation) in [(true, dynset::UPDATE), (false, dynset::DELETE)] {
         let change = Attributes::default().text(dynset::SET, CLIENTS);
         let change = change.number(dynset::OPERATION, operation).number(dynset::KEY, register(KEY));

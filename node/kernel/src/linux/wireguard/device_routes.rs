@@ -45,7 +45,7 @@ impl Router {
         Socket::route().map(Self)
     }
 
-    /// Deletes the rules that lead a device to any other gateway than its own.
+    /// Deletes the routing rules that send a device's packets to any gateway other than its own.
     pub(super) fn remove_other_rules(
         &mut self,
         devices: &BTreeMap<Ipv4Addr, NetworkId>,
@@ -67,7 +67,7 @@ impl Router {
     /// Sends the gateways' packets for devices to the WireGuard link with this index.
     pub(super) fn route_to_devices(&mut self, index: u32, resolver: Ipv4Addr) -> io::Result<()> {
         for address in in_both_families(resolver) {
-            // Only a tunnel that release 0.2.0 has created has this address and route.
+            // Remove the address and the default route that release 0.2.0 gave to a tunnel. Newer tunnels have neither.
             let _ =
                 self.request(Message::DelRoute(write::route(index, &default_route(address))), 0);
             let _ = self.request(Message::DelAddress(own_address(index, address)), 0);

@@ -69,7 +69,7 @@ impl DeviceGateways {
         if seen.is_none() {
             on_host.create(Some(LinkAttribute::NetNsFd(namespace.as_raw_fd())))?;
         }
-        // Access is taken away first, so that no other failure keeps a device connected.
+        // Update the peers first, so that a removed device loses access even if a later step fails.
         set_peers(&mut link, &seen.unwrap_or_default(), &setup.peers)?;
         let devices: BTreeMap<Ipv4Addr, NetworkId> = setup.peers.values().copied().collect();
         router.remove_other_rules(&devices)?;
@@ -91,7 +91,7 @@ impl DeviceGateways {
     /// Removes the tunnels and gateways that are not wanted.
     pub fn retain(&self, is_wanted: impl Fn(NetworkId) -> bool) -> io::Result<()> {
         for id in self.0.list()?.into_iter().filter(|id| !is_wanted(*id)) {
-            // Open sockets would keep the namespace and its link alive.
+            // Delete the WireGuard link explicitly, because open sockets would keep the namespace and the link alive.
             inside(&self.0.open(&Netns::Network(id))?, || {
                 Router::open()?.remove_link(TUNNEL_LINK)
             })??;

@@ -89,7 +89,8 @@ pub fn desired(network: &Network<'_>, endpoints: &[&Endpoint]) -> Desired {
     let publishes = endpoints.iter().any(|endpoint| endpoint.has_published_ports());
     let mut link = bridge_link(network, publishes);
     if network.isolates_endpoints() {
-        // Otherwise a container could claim the address of another network's container by ARP or neighbour discovery.
+        // Use static neighbour entries. Otherwise a container could claim the address of another network's container by
+        // ARP or neighbour discovery.
         link.neighbours = endpoints.iter().flat_map(|endpoint| endpoint.neighbours()).collect();
     }
     desired.add_link(Netns::Host, name.clone(), link);
@@ -142,7 +143,7 @@ fn bridge_link(network: &Network<'_>, publishes: bool) -> Link {
         .with(Setting::DisableV6, u32::from(!record.has_v6()))
         .with(Setting::AcceptRa, 0)
         .with(Setting::Forwarding, egress)
-        // For replies to the host's own requests from 127.0.0.1 to a published port.
+        // `route_localnet` lets replies reach the host when it connects to a published port from 127.0.0.1.
         .with(Setting::RouteLocalnet, u32::from(publishes));
     if record.has_v6() {
         link = link.with(Setting::ForwardingV6, egress);

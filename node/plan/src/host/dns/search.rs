@@ -13,7 +13,8 @@ const SEARCH_TIMEOUT_MS: u64 = 2_000;
 /// Maximum number of searches tracked per sandbox and address family. The oldest is evicted first.
 const MAX_SEARCHES: usize = 256;
 
-/// The internal names for which a sandbox recently got no address, each with the time and the verdict.
+/// The internal names whose recent lookups in a sandbox returned no address, each with the time and the result of the
+/// lookup.
 #[derive(Debug, Default)]
 pub struct Searches {
     v4: BTreeMap<String, (u64, Verdict)>,

@@ -119,7 +119,7 @@ fn name_without_an_address_of_the_family_returns_nodata() {
     assert_eq!(site.ask("api", Family::V6), (Verdict::NoData, vec![]));
 }
 
-/// Packets reach only the older endpoint.
+/// In an address conflict, packets reach only the older endpoint, so the newer endpoint's name must not resolve.
 #[test]
 fn only_the_older_endpoint_resolves_in_an_address_conflict() {
     let mut site = Site::new();
@@ -149,7 +149,7 @@ fn service_name_resolves_to_its_vip_or_its_backends() {
     assert_eq!(site.v4("tasks.web"), both);
     assert_eq!(site.v4("web.1.web"), ["10.0.0.2"]);
     assert_eq!(site.v4("web.2.web.front"), ["10.0.0.3"]);
-    // A younger service doesn't get the name.
+    // A newer service with the same name doesn't take the name over.
     let other = ServiceId([0; 16]);
     site.zone.put_service(other, Some(&service(ServiceMode::Vip, &["10.0.0.8"], 6)));
     assert_eq!(site.v4("web"), ["10.0.0.9"]);
@@ -263,7 +263,7 @@ fn answer_order_is_shuffled_uniformly() {
 }
 
 #[test]
-fn unknown_names_are_not_denied_before_the_zone_is_synced() {
+fn unknown_names_get_no_nxdomain_before_the_zone_is_synced() {
     let mut site = Site::new();
     put(&mut site.zone, A, 1, &backend("web.1", "10.0.0.2/24"), OwnerStatus::Up);
     site.synced = false;
@@ -294,7 +294,7 @@ fn reverse_lookup_is_authoritative_only_for_cluster_subnets() {
 }
 
 #[test]
-fn a_service_is_in_the_zone_of_its_network_alone() {
+fn a_service_name_exists_only_in_the_dns_zone_of_its_own_network() {
     let (mut zones, id) = (Zones::default(), ServiceId([1; 16]));
     let (here, there) = (NetworkId([7; 16]), NetworkId([8; 16]));
     let record = service(ServiceMode::Vip, &["10.0.0.9"], 5);
@@ -369,7 +369,7 @@ fn take(zone: &mut Zone, step: &Step) {
 }
 
 proptest! {
-    /// Whatever came before, the zone equals one that is built from the present rows in the opposite order.
+    /// After any sequence of updates, the zone equals a zone that is built from the final rows in reverse order.
     #[test]
     fn zone_is_independent_of_the_update_order(steps in steps()) {
         let mut zone = Zone::default();
@@ -402,7 +402,7 @@ fn service_resolves_by_its_aliases() {
     let labels = [(ALIASES.into(), "www, Front".into())].into();
     site.zone.put_service(ServiceId([1; 16]), Some(&ServiceRecord { labels, ..of_web }));
     put(&mut site.zone, A, 1, &backend("one", "10.0.0.1/24"), OwnerStatus::Up);
-    // Compose gives the containers that name as well.
+    // Compose also gives the service's alias to each of its containers.
     let alias = EndpointRecord { aliases: vec![name("front")], ..backend("two", "10.0.0.2/24") };
     put(&mut site.zone, A, 2, &alias, OwnerStatus::Up);
     for (name, has) in [
@@ -466,7 +466,8 @@ fn shared_service_alias_prefers_the_service_with_backends() {
     assert_eq!(site.v4("www"), ["10.0.0.8"]);
     put(&mut site.zone, A, 1, &backend("one", "10.0.0.1/24"), OwnerStatus::Up);
     assert_eq!(site.v4("www"), ["10.0.0.9"]);
-    // An unhealthy backend keeps the name, so that its clients don't reach another application.
+    // A service keeps a shared alias even if its backend is unhealthy, so that its clients don't reach another
+    // application.
     let sick = Backend { health: Health::Unhealthy, ..Backend::new(name("old"), name("two")) };
     let sick = EndpointRecord { backend: Some(sick), ..endpoint("two", &["10.0.0.2/24"]) };
     put(&mut site.zone, A, 2, &sick, OwnerStatus::Up);

@@ -152,8 +152,8 @@ impl View<'_> {
         if name == self.domain { Some("") } else { strip_domain(name, self.domain) }
     }
 
-    /// Whether `seat` is still synchronising and may yet receive a name that another network has. The other
-    /// network must not answer in its place.
+    /// Whether the network `seat` is still synchronising, and may yet receive a name that another network already has.
+    /// In that case, the other network must not answer for the name.
     fn may_still_receive_name(&self, seat: &Seat<'_>, name: &str) -> bool {
         !seat.synced && self.seats.iter().any(|other| other.zone.has_name(name))
     }

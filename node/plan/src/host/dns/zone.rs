@@ -466,7 +466,8 @@ impl EndpointNames {
 
     /// All names of the endpoint, including the additional `aliases`.
     fn names<'a>(&self, aliases: impl Iterator<Item = &'a Alias>) -> BTreeSet<(String, MatchKind)> {
-        // The service name must resolve to this endpoint only while it accepts new connections.
+        // Omit own names that equal the service's name, which must resolve to this endpoint only while it accepts new
+        // connections.
         let is_services = |name: &String| {
             self.serves.as_ref().is_some_and(|(service, ..)| *name == to_lowercase(service))
         };

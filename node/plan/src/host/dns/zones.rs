@@ -27,7 +27,7 @@ impl Zones {
         id: EndpointId,
         row: Option<(&EndpointRecord, OwnerStatus)>,
     ) {
-        // A row may be deleted after its zone was dropped.
+        // Don't create a zone for a deletion, which may arrive after the network's zone was dropped.
         if row.is_some() || self.zones.contains_key(&network) {
             self.zones.entry(network).or_default().put_endpoint(node, id, row);
         }

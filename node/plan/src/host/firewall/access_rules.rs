@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{access::Ports, records::EndpointId};
 
-/// Identifies the rule that has logged a packet, next to the ID of the restricted endpoint.
+/// The kind of connection that was denied. The log prefix holds it together with the ID of the restricted endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeniedPath {
     /// A connection to the endpoint over its network.

@@ -107,8 +107,8 @@ pub(super) fn render(firewall: &SandboxFirewall, is_host: bool, table: &mut Tabl
         ("balance-in", chain(Kind::Nat, Hook::Prerouting, DSTNAT, balance)),
         ("refuse-through", chain(Kind::Filter, Hook::Forward, FILTER, reject_rules)),
     ];
-    // The clients behind a host aren't on the network, and the host would accept their translated packets as
-    // connections to published ports.
+    // On the host, don't balance forwarded connections. Their clients aren't on the network, and the host would accept
+    // their translated packets as connections to published ports.
     let chains = own.into_iter().chain(forwarded.into_iter().filter(|_| !is_host));
     table.chains.extend(chains.map(|(name, chain)| (name.into(), chain)));
     table.chains.extend([invalid::resets_chain()]);
@@ -171,7 +171,7 @@ pub(super) fn rebalance(before: &SandboxFirewall, now: &SandboxFirewall) -> Opti
         edits.push(Edit::RemoveElements(kind.name(family), gone));
         edits.push(Edit::AddElements(kind.name(family), added));
     }
-    // The kernel refuses an empty list.
+    // Drop the edits that have no elements, because the kernel refuses an empty list.
     edits.retain(|edit| edit.elements() > 0 || matches!(edit, Edit::AddSet(..)));
     let changed_families: BTreeSet<Family> =
         old.symmetric_difference(&new).map(|(of, _)| *of).collect_small();
@@ -187,7 +187,7 @@ pub(super) fn rebalance(before: &SandboxFirewall, now: &SandboxFirewall) -> Opti
 pub fn slots(there: &SeenFirewall) -> Vec<(IpAddr, IpAddr)> {
     let Some(table) = there.ours.get(&Layer::Packets) else { return Vec::new() };
     let of = |family: Family| {
-        // Up to 0.2.0, the map had another name.
+        // Also read the map under the name that releases up to 0.2.0 gave it.
         let names = [SetKind::Backends.name(family), set_name("backends", family)];
         let maps = names.into_iter().filter_map(|name| table.sets.get(&name));
         maps.flat_map(|map| &map.elements).filter_map(move |(key, to)| {

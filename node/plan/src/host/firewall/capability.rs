@@ -1,7 +1,7 @@
-//! The optional abilities of a kernel's packet filter, each with the rules that prove it.
+//! The optional features of a kernel's packet filter, each with the rules that test for it.
 //!
-//! A kernel may know every expression of a feature, and still reject one of them at a certain hook. The rules are
-//! therefore rendered by the code that renders a host's rules.
+//! A kernel may know every expression of a feature, and still reject one of them at a certain hook. The test rules are
+//! therefore rendered by the same code as a host's real rules.
 
 use alloc::{string::String, vec};
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4};
@@ -22,7 +22,7 @@ const MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);
 const ADDRESS_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 const ADDRESS_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 2);
 
-/// An ability that the planner or a command must know about in advance.
+/// A feature of the packet filter whose support the planner or a command must know in advance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Capability {
     /// Isolated networks with outbound access and published ports.
@@ -46,7 +46,7 @@ pub enum Capability {
 impl Capability {
     /// The transaction that installs the rules in an empty namespace.
     pub fn trial(self) -> Edits {
-        // The only interface of a new namespace stands in for all interfaces.
+        // Use `lo`, the only interface of a new namespace, wherever the rules need an interface.
         let Ok(link) = LinkName::new(LOOPBACK) else { return Edits::new() };
         let ours = SeenLink { mark: Some(Mark::UNFINISHED), ..SeenLink::default() };
         edits(&self.firewall(&link), &SeenFirewall::default(), &[(link, ours)].into())

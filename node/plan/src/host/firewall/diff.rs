@@ -200,7 +200,8 @@ pub(super) fn in_place_edits(wanted: Table, there: &Table) -> Vec<Edit> {
         stale.filter(|name| *name != USER && is_removable(name, Object::Chain)).collect();
     edits.extend(stale.iter().map(|name| Edit::SetRules((*name).clone(), Vec::new())));
     for (name, set) in stale_sets {
-        // Older kernels release the chains of a removed verdict map only after the transaction.
+        // Empty a verdict map before removing it, because older kernels release a removed map's chains only after the
+        // transaction.
         if set.value == [Field::Chain] && !set.elements.is_empty() {
             edits.push(Edit::RemoveElements(name.clone(), set.elements.clone()));
         }

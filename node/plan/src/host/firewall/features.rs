@@ -142,7 +142,7 @@ fn freeze_table(wanted: &mut Table, there: &Table, is_frozen: &impl Fn(&str) -> 
     };
     for object in own(wanted) {
         match &object {
-            // A live chain jumps to this chain, so it must exist.
+            // A chain of a feature that isn't frozen jumps to this chain, so keep it as an empty chain.
             Object::Chain(name) if live.contains(&object) => {
                 drop(wanted.chains.insert(name.clone(), Chain::default()));
             }
@@ -162,8 +162,9 @@ fn freeze_table(wanted: &mut Table, there: &Table, is_frozen: &impl Fn(&str) -> 
     }
 }
 
-/// The objects that the rules of the chain [`USER`] may depend on. Not every reference can be decoded, so this includes
-/// the chains that our own rules don't use and, if a rule updates a set, such sets too.
+/// The chains and sets that the administrator's rules in [`USER`] may depend on. Not every reference can be decoded, so
+/// this includes all chains that our own rules don't use. If one of the administrator's rules updates a set, it also
+/// includes all sets that our own rules don't use.
 pub(super) fn user_objects(table: &Table) -> BTreeSet<Object> {
     if table.chains.get(USER).is_none_or(|chain| chain.rules.is_empty()) {
         return BTreeSet::new();

@@ -37,7 +37,8 @@ impl Flow {
         let (front, to) = (self.front.ip(), self.to.ip());
         let is_tcp = self.protocol == Protocol::Tcp.number();
         if front == to {
-            // The flow is untranslated, so it may predate the virtual address.
+            // The flow is untranslated. If its destination is a virtual address, it predates that address, and is kept
+            // only if it is an established connection.
             let is_balanced = balances.iter().any(|balance| balance.get(front).is_some());
             return self.is_established() || !is_balanced;
         }

@@ -73,8 +73,8 @@ impl ConntrackFlush {
         }
     }
 
-    /// Returns the flush to run after our rules were missing. It removes only connections that should be
-    /// translated but are not.
+    /// Returns the conntrack flush to run after our nftables rules have been missing. It removes only the connections
+    /// that should have been translated but were not.
     pub fn untranslated(&self) -> Option<Self> {
         let is_needed = !self.leads.is_empty() || !self.masqueraded.is_empty();
         is_needed.then(|| Self { subnets: BTreeSet::new(), ..self.clone() })
@@ -234,7 +234,7 @@ mod tests {
         let ends = gone.ends_of(&before).unwrap();
         assert!(!keeps(&ends, &udp(ONE)) && !keeps(&ends, &tcp(ONE)));
         assert!(keeps(&ends, &udp(TWO)) && keeps(&ends, &udp("10.2.0.2:5353")));
-        // The endpoint's bridge may have been removed too.
+        // The flush also works if the endpoint's bridge was removed along with the endpoint.
         let ends = ConntrackFlush::default().ends_of(&before).unwrap();
         assert!(!keeps(&ends, &udp(ONE)) && keeps(&ends, &udp("10.2.0.2:5353")));
         // An unresponsive endpoint keeps its TCP connections, and its UDP flows while the port forwards to
@@ -270,7 +270,7 @@ mod tests {
         let is_kept = |front, to| keeps(&ends, &flow(Protocol::Udp, front, to));
         assert!(is_kept("192.0.2.1:50", ONE) && is_kept("192.0.2.1:59", "10.1.0.2:5362"));
         assert!(!is_kept("192.0.2.1:59", ONE) && !is_kept("192.0.2.1:60", "10.1.0.2:5363"));
-        // Flows from before the range was published.
+        // An untranslated flow from before the range was published is flushed, unless its port is outside the range.
         assert!(!is_kept(FRONT, FRONT) && is_kept("192.0.2.1:60", "192.0.2.1:60"));
     }
 
@@ -319,7 +319,8 @@ mod tests {
             assert!(keeps(&ends, &flow(Protocol::Tcp, FRONT, FRONT)));
             assert!(flow(Protocol::Sctp, FRONT, FRONT).is_established());
         }
-        // The endpoint may not be known yet.
+        // The flush of untranslated flows keeps a flow to an unknown endpoint, because that endpoint's state may not
+        // have arrived yet.
         assert!(keeps(&now.untranslated().unwrap(), &flow(Protocol::Udp, FRONT, "10.1.0.7:53")));
         assert_eq!(ConntrackFlush::default().untranslated(), None);
     }

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn our_rules_move_only_behind_rules_that_may_drop() {
+    fn our_forward_rules_move_to_the_end_only_if_a_later_rule_may_drop_packets() {
         for (later, moves) in [
             (Expr::Verdict(Verdict::Accept), false),
             (Expr::Other("MARK".into()), false),

@@ -42,7 +42,8 @@ const INBOUND_CHAIN: &str = "frames-in";
 const ENGINE_PREFIXES: [&str; 4] = ["br-", "docker", "podman", "cni"];
 /// Offset of the VNI in a datagram: after the headers of UDP and the flags of VXLAN (RFC 7348, section 5).
 const VNI_OFFSET: u32 = 12;
-/// The parameters of the hash of VNIs. Without a seed, the kernel would choose a random seed.
+/// The modulus and seed of the `jhash` expression that hashes VNIs. Without a seed, the kernel would choose a random
+/// seed.
 const HASH_MODULUS: u32 = u32::MAX;
 const HASH_SEED: u32 = 1;
 
@@ -143,8 +144,9 @@ fn encode_vni(vni: u32) -> Vec<u8> {
     u32::try_from(hash >> u32::BITS).unwrap_or_default().to_ne_bytes().into()
 }
 
-/// Loads a 32-bit hash of the VNI and the reserved byte. The bytes themselves would keep a saved ruleset from loading:
-/// newer versions of `nft` don't assign them to the priority, and older versions don't allow them in a key.
+/// Loads a 32-bit hash of the VNI and the reserved byte after it. Using the raw bytes would keep a saved ruleset from
+/// loading: newer versions of `nft` can't assign them to `meta priority` (see `as_number_field`), and older versions
+/// don't allow them in a key.
 fn load_vni(into: Register) -> Vec<Expr> {
     let mut rule = vec![
         Expr::Payload { base: Header::Transport, offset: VNI_OFFSET, length: 4, into },

@@ -21,13 +21,13 @@ use super::{
 pub const HALF_CLOSED: &str = "half-closed";
 /// The time for which a half-closed connection may be idle. The kernel's default for open connections is five days.
 pub const HALF_CLOSED_TIMEOUT_S: u32 = 24 * 60 * 60;
-/// Just before the priority at which other programs masquerade.
+/// The chain's priority, just before `srcnat`, at which other programs masquerade.
 const BEFORE_SRCNAT: i32 = 95;
 
 /// Adds the chain if the table translates destinations.
 pub(super) fn render(sandbox: &SandboxFirewall, host: Option<&HostFirewall>, table: &mut Table) {
     let ours = if host.is_some_and(HostFirewall::needs_guards) {
-        // Other programs publish ports on the host too.
+        // Match only connections to our own bridges, because other programs publish ports on the host too.
         meta_in_set(Meta::OutLink, BRIDGES_SET)
     } else if sandbox.has_virtual_addresses() {
         vec![]

@@ -177,7 +177,8 @@ impl Mesh {
         rule
     }
 
-    /// Rejects new connections to this host itself: their port has no backend at the moment.
+    /// Rejects new connections from the mesh link that are addressed to this host itself. They weren't translated, so
+    /// their port currently has no backend.
     fn reject_local(&self) -> [Rule; 2] {
         let refuse = |kind: Protocol, refusal| {
             let is_new = ct_has(Ct::State, state::NEW);

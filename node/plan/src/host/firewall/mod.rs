@@ -130,8 +130,8 @@ pub enum Firewall {
 /// The desired packet filter of the host's namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostFirewall {
-    /// The rules that the host needs as the sandbox of its own endpoints. Its `lacks_timeouts` and `frozen` apply
-    /// to all rules of the host.
+    /// The sandbox rules for the host's own endpoints, for which the host namespace is the sandbox. The fields
+    /// `lacks_timeouts` and `frozen` in it apply to all rules of the host.
     pub sandbox: SandboxFirewall,
     /// The network policies in the host's namespace.
     pub host_access: Option<Arc<HostAccess>>,
@@ -146,7 +146,7 @@ pub struct HostFirewall {
     pub isolated_ports: BTreeSet<LinkName>,
     /// The addresses of all endpoints behind the bridges.
     pub attached: BTreeSet<IpAddr>,
-    /// The addresses among them from which no connection may start.
+    /// The addresses in `attached` that may only send replies, and can't open connections.
     pub replies_only: BTreeSet<IpAddr>,
     /// Marks for replies from addresses that the host routes by source.
     pub uplinks: Uplinks,
@@ -169,7 +169,8 @@ pub struct HostFirewall {
     pub tunnels: BTreeSet<u16>,
     /// The overlays of this host, by VNI, and the tunnel addresses of the other hosts on them.
     pub frames: BTreeMap<u32, BTreeSet<IpAddr>>,
-    /// Whether `frames` may be incomplete, as after a start. Hosts that the kernel already accepts then stay.
+    /// Whether `frames` may be incomplete, as after a start. If so, the hosts whose VXLAN packets the kernel already
+    /// accepts are not removed.
     pub lacks_hosts: bool,
     /// The cluster's UDP port for VXLAN. Containers can't send to it from a forged address.
     pub vxlan_port: Option<u16>,
@@ -198,7 +199,7 @@ pub struct SandboxFirewall {
     pub is_device_gateway: bool,
     /// Whether the kernel lacks timeout policies for conntrack.
     pub lacks_timeouts: bool,
-    /// The features whose rules the kernel rejects, and which keep the rules that the kernel has. Only the reconciler
+    /// The features whose new rules the kernel rejects. Their currently installed rules are kept. Only the reconciler
     /// sets this field.
     pub frozen: BTreeSet<FilterFeature>,
 }
@@ -298,7 +299,7 @@ impl Backs {
         v4.chain(self.v6.iter().copied().map(SocketAddr::V6))
     }
 
-    /// Takes the backends of `other` for each IP version that has none.
+    /// For each IP version in which `self` has no backends, takes the backends of `other`.
     pub fn absorb(&mut self, other: Self) {
         if self.v4.is_empty() {
             self.v4 = other.v4;

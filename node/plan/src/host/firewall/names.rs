@@ -94,7 +94,8 @@ fn render_nested_queries(firewall: &SandboxFirewall, table: &mut Table) {
     let constant = |ip: IpAddr| Expr::Immediate(address(ip), FIRST);
     let write = |offset, ip| vec![constant(ip), Expr::WriteV4 { offset, from: FIRST }];
     let (mark, routed) = (ROUTED_MARK.to_ne_bytes(), IpAddr::V4(ROUTED_QUERIES));
-    // A neighbour must not see the names of the sandbox's other networks.
+    // Don't redirect queries from the sandbox's own subnets, because a neighbour must not see the names of the
+    // sandbox's other networks.
     let pass = |net| [family(of), match_source(net), vec![Expr::Verdict(Verdict::Accept)]].concat();
     let [look_up, translate] = dnat_by_map(set_name(NAMES_MAP, of), of);
     let (mut lead, _) = load_key(of, &key_fields(of));

@@ -80,7 +80,8 @@ pub(super) fn expand_shifted(published: &BTreeMap<Front, Backs>) -> BTreeMap<Fro
             singles.entry(single).or_default().absorb(backs);
         }
     }
-    // A port of the same number may be open in the other IP version.
+    // If a port is also published individually, keep the range's backends only for the IP versions that the individual
+    // port lacks.
     for (front, backs) in &mut singles {
         if let Some(own) = published.get(front) {
             backs.v4.retain(|_| own.v4.is_empty());

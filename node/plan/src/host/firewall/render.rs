@@ -50,7 +50,8 @@ const INTERNAL_SET: &str = "closed";
 const SAME_BRIDGE_SET: &str = "within";
 const PUBLISH_CHAIN: &str = "publish";
 
-/// Just after the priorities that `nft` has names for (`NF_IP_PRI_*`): -300, -100, 0 and 100.
+/// Our chain priorities. Each is just after a priority that `nft` has a name for (`NF_IP_PRI_*`): -300, -100, 0 and
+/// 100.
 pub(super) const RAW: i32 = -295;
 pub(super) const DSTNAT: i32 = -95;
 pub(super) const FILTER: i32 = 5;
@@ -176,8 +177,8 @@ impl HostFirewall {
         sets.map(|(name, set)| (name.into(), set))
     }
 
-    /// A pod may have `hostPort: 53` next to systemd-resolved. The node keeps its resolver, which it needs to pull that
-    /// pod's image.
+    /// Builds the rules for the host's own connections to published ports. If a pod has `hostPort: 53`, queries to
+    /// systemd-resolved are exempt, because the node needs its resolver to pull that pod's image.
     fn output_rules(&self) -> Vec<Rule> {
         let is_dns = |front: &Front| front.bind == Bind::Any && front.port == 53;
         let keeps_stub = !self.routed.is_empty() && self.published.keys().any(is_dns);

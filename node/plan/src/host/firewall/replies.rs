@@ -15,7 +15,7 @@ use super::{
 };
 
 const NAME: &str = "replies-only";
-/// Before other firewalls, which would drop the packet and leave the client waiting.
+/// This priority runs before other firewalls, which would drop the packet and leave the client waiting.
 const PRIORITY: i32 = -10;
 
 pub(super) fn render(firewall: &HostFirewall, table: &mut Table) {

@@ -70,7 +70,8 @@ pub(super) fn postrouting_rules(firewall: &HostFirewall) -> Vec<Rule> {
             );
             rules.push(rule(&[from(), to_overlay()], Verdict::Accept));
         }
-        // Other hosts accept only the network's own addresses from the overlay.
+        // Masquerade all other traffic to the overlay, because other hosts accept only the network's own addresses from
+        // it.
         rules.push([to_overlay(), vec![Expr::Masquerade]].concat());
     }
     rules

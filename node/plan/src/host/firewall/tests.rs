@@ -256,7 +256,7 @@ fn a_change_planned_for_an_older_ruleset_is_refused() {
 }
 
 #[test]
-fn the_first_definition_of_a_port_or_bridge_counts() {
+fn the_first_definition_of_a_port_or_bridge_wins_when_firewalls_are_merged() {
     let mut all = firewall();
     let mut other = HostFirewall::default();
     other.published.insert(front(Bind::Any, 80), back("10.7.0.2:1"));
@@ -269,7 +269,7 @@ fn the_first_definition_of_a_port_or_bridge_counts() {
 }
 
 #[test]
-fn an_attached_host_balances_only_its_own_connections() {
+fn a_host_on_a_network_load_balances_its_own_connections_but_not_forwarded_ones() {
     let mut balance = Balance::default();
     balance.put("10.1.0.9".parse().unwrap(), Some(Spread::default()));
     let balances = [(NetworkId([1; 16]), balance)].into();
@@ -367,7 +367,7 @@ fn accept_rule_in_dockers_chain_is_added_last_and_removed_when_unused() {
     let drops = || vec![Expr::Verdict(Verdict::Drop)];
     let plan = |wanted: &HostFirewall, user: &[(u64, bool, Rule)]| {
         let (wanted, others) = (&Firewall::from(wanted.clone()), vec![engine(user)]);
-        // Our table is there already.
+        // Install our own table first, so that the planned edits concern only `DOCKER-USER`.
         let mut there = SeenFirewall { others, ..SeenFirewall::default() };
         let first = edits(wanted, &there, &[].into());
         if !first.is_empty() && !wanted.is_empty() {
@@ -398,7 +398,7 @@ fn only_our_own_traffic_is_marked_for_dockers_chain() {
         table.sets[set].elements.keys().map(name).collect()
     };
     assert_eq!(names("engine-links")[0].trim_end_matches('\0'), "docker0");
-    // The other bridge is that of an internal network.
+    // Only `br1` is marked, because the second bridge belongs to an internal network.
     assert_eq!((names("engine-ours").len(), names("engine-ours")[0].starts_with("br1")), (1, true));
     let without = edits(&firewall().into(), &SeenFirewall::default(), &[].into());
     let has_mark = |edit: &Edit| matches!(edit, Edit::AddChain(name, _) if name == "engine-mark");

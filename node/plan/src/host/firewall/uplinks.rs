@@ -91,7 +91,7 @@ fn mark_published(ct_direction: u8, matches: Vec<Expr>) -> Rule {
     rule
 }
 
-/// Leaves requests and replies of clients in a subnet without a mark.
+/// Exempts the requests and replies of clients in a subnet from marking.
 fn exemption_rules(clients: &IpNet) -> [Rule; 2] {
     let from = [family(Family::of(clients.addr())), match_source(clients)].concat();
     [(0, from), (1, match_destination(clients))].map(|(direction, matches)| {

@@ -26,7 +26,8 @@ pub struct History {
 #[derive(Clone, Copy, Debug)]
 struct Owner {
     node: NodeId,
-    /// Whether the address had a previous owner, which this node may have falsely reported as down or moved.
+    /// Whether the current owner took the address over from another node, which it may have falsely reported as down or
+    /// moved.
     took_over: bool,
     /// The last time at which gossip listed the node at this address.
     confirmed_s: u64,

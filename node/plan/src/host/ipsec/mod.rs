@@ -201,7 +201,8 @@ pub fn plan(
     for ((at, node), _) in peers.iter().filter(|(claim, live)| **live && is_there(claim)) {
         let local = tunnels.from(*at);
         if wanted.is_disputed(*node, *at, members) && history.first_owner(*at).is_none() {
-            // Remove the keys once per address, because they may be shared with the wrong claimant.
+            // Two live nodes claim this address, so its keys may be shared with the wrong node. Remove them, once per
+            // address.
             if plan.apart.insert(*at) {
                 let both = seen.keys_between(local, *at).chain(seen.keys_between(*at, local));
                 plan.changes.extend(both.map(|(association, _)| IpsecChange::Remove(*association)));
@@ -255,8 +256,8 @@ impl Wanted {
     fn policies(&self) -> BTreeSet<Policy> {
         let (family, port) = (Family::of(self.tunnels.local), self.port);
         let policy = |senders, out| Policy { senders, out, family, port };
-        // Without the last policy, frames forged by a user would leave in cleartext after a flush of the
-        // packet filter.
+        // The last policy blocks packets that no tunnel sent. Without it, frames forged by a local user would leave in
+        // cleartext after a flush of the packet filter.
         [(Senders::All, false), (Senders::Tunnels, true), (Senders::Others, true)]
             .map(|(senders, out)| policy(senders, out))
             .into()
@@ -298,7 +299,7 @@ impl Seen {
     /// Returns the change that installs a security association with the next sequence number.
     pub fn add(&self, new: Association, key: Key) -> IpsecChange {
         let last = self.associations.values().map(|made| made.nth).max();
-        // The kernel treats 0 as unset.
+        // Sequence numbers start at 1, because the kernel treats 0 as unset.
         IpsecChange::Add(new, key, last.unwrap_or(0).saturating_add(1))
     }
 

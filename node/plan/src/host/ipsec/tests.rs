@@ -20,7 +20,7 @@ fn members() -> Members {
     [(ON_A, A), (ON_B, B)].into()
 }
 
-/// The plan of a netnode that has just started.
+/// Plans with an empty history, as netnode does just after it has started.
 fn plan(wanted: Option<&Wanted>, members: &Members, seen: &Seen, now_s: u64) -> Plan {
     super::plan(wanted, members, &History::default(), seen, now_s)
 }
@@ -51,7 +51,7 @@ fn ipsec_policies_are_installed_before_keys_are_exchanged() {
     assert_eq!((first.ask, first.apart), ([(B, ON_B)].into(), [B].into()));
     seen.apply(&first.changes, 1_000);
     assert_eq!(plan(Some(&wanted(false)), &members(), &seen, 1_000), Plan::default());
-    // Policies for another port stay as long as there may be tunnels with it.
+    // After a change of port, the policies for the old port stay for as long as tunnels may still use it.
     let moved = |settled| Wanted { port: 5_000, settled, ..wanted(false) };
     let changes = |settled| plan(Some(&moved(settled)), &members(), &seen, 1_000).changes.len();
     assert_eq!((changes(false), changes(true)), (3, 6));
@@ -86,7 +86,7 @@ fn keys_are_renewed_and_removed_with_their_peer() {
 }
 
 #[test]
-fn old_keys_go_once_the_sender_uses_newer_ones() {
+fn old_keys_are_removed_once_the_sender_uses_newer_keys() {
     let mut seen = keyed(1_000);
     let new = Association { from: B, to: A, spi: 300 };
     seen.apply(&[seen.add(new, Key([0; 20]))], 1_000);
@@ -185,7 +185,7 @@ enum Fate {
     Done,
     QuestionLost,
     AnswerLost,
-    /// The asking host was restarted before, and has no keys.
+    /// The requesting host restarts and loses its keys just before it sends the request.
     Forgot,
 }
 
@@ -242,12 +242,13 @@ proptest! {
         for (me, fate) in steps {
             let fate = [Fate::Done, Fate::QuestionLost, Fate::AnswerLost, Fate::Forgot][fate];
             pair.ask(me, fate);
-            // Only a host that lost its keys breaks a direction, until its first request.
+            // The sender always has a key that the receiver accepts, or none. The only exception is a host that has
+            // just lost its keys.
             if !matches!(fate, Fate::Forgot) {
                 prop_assert!(pair.is_taken(me) != Some(false));
             }
         }
-        // Missing keys are asked for until they are there, and then both directions work.
+        // Each host repeats its request until it has keys, after which both directions work.
         pair.now_s += GRACE_S;
         for me in [0, 1, 0, 1] {
             pair.ask(me, Fate::Done);

@@ -51,7 +51,7 @@ impl Remembered {
         keeps: &mut BTreeMap<IpAddr, Kept>,
     ) {
         let Some(slots) = self.slots.get(&vip) else { return };
-        // The weight of one slot, taken from a backend whose weight is known.
+        // Convert slots back to weights: derive the weight of one slot from any backend whose weight is known.
         let known = slots.iter().find_map(|(to, count)| {
             Some(usize::from(*weights.get(to)?).checked_div(*count)?.max(1))
         });

@@ -240,7 +240,7 @@ proptest! {
 }
 
 #[test]
-fn remembered_backends_keep_their_slots_unless_local_is_preferred() {
+fn backends_recovered_after_a_restart_keep_their_slots_unless_prefer_local_is_set() {
     let [vip, _] = service(1, false).1.vips[..] else { panic!("two addresses") };
     let slots = [1, 2, 2].map(|last| (vip, IpAddr::from([10, 0, 0, last])));
     let heavy = endpoint(1, Some(backend(1, 5)), 0);
@@ -254,7 +254,7 @@ fn remembered_backends_keep_their_slots_unless_local_is_preferred() {
 }
 
 #[test]
-fn flows_are_flushed_when_fewer_backends_keep_their_connections() {
+fn conntrack_is_flushed_when_a_backend_stops_keeping_its_existing_flows() {
     let (a, b) = (at(1), at(2));
     let spread = |keeps: &[(IpAddr, Kept)]| {
         Spread::new(None, &BTreeMap::new(), keeps.iter().copied().collect())

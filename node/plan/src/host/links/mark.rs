@@ -23,7 +23,7 @@ pub struct Mark {
 pub struct NotAMark;
 
 impl Mark {
-    /// The mark of a link between its creation and its first real mark. If netnode was killed in between, the link
+    /// The mark that a link has from its creation until its alias is set. If netnode was killed in between, the link
     /// belongs to no network and is removed.
     pub const UNFINISHED: Self = Self { network: NetworkId([0; 16]), endpoint: None };
 

@@ -42,7 +42,7 @@ pub struct Plug<'a> {
 
 /// The name of an endpoint's port on a bridge.
 pub fn port_name(endpoint: EndpointId) -> Option<LinkName> {
-    // A name has room for 56 bits of the ID: enough for one host.
+    // An interface name has room for only 56 bits of the ID, which is enough to be unique on one host.
     LinkName::new(format!("p{endpoint}").get(..LinkName::MAX_LEN)?).ok()
 }
 

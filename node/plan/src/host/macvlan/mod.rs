@@ -50,7 +50,7 @@ pub fn desired(network: &Network<'_>) -> Result<Desired, Fault> {
     let mut desired = Desired::default();
     if let (Parent { name, vlan: Some((below, id)) }, false) = (parent, network.parent_is_there) {
         let kind = Kind::Vlan { parent: below.clone(), id: *id };
-        // The host itself takes no part in the VLAN.
+        // Disable IPv6 and router advertisements, because the host itself must not take part in the VLAN.
         let link = Link::new(Mark::network(network.id), kind, network.parent_mtu)
             .with(Setting::DisableV6, 1)
             .with(Setting::AcceptRa, 0);
@@ -67,7 +67,8 @@ pub fn plug(
 ) -> Desired {
     let mut desired = Desired::default();
     let (Interface { id, attached, mac, addresses }, options) = (interface, &record.options);
-    // No interface waits on the host for the runtime. The link is created in the sandbox once that exists.
+    // Unlike a veth, a macvlan link isn't created on the host for the runtime to move. It is created directly in the
+    // sandbox, once that exists.
     let Some(parent) = options.parent.as_ref().filter(|_| !attached.is_waiting()) else {
         return desired;
     };

@@ -81,9 +81,11 @@ pub struct Peer<'a> {
     pub endpoint: &'a EndpointRecord,
     /// The addresses of the node's host. Empty if the node runs an earlier release.
     pub host: &'a [IpAddr],
-    /// The node's backend weights by service, for backends reached through the published port.
+    /// The node's backend weights by service, for connections that are forwarded to the service's published port, as
+    /// earlier releases do.
     pub shares: BTreeMap<ServiceId, MeshRecord>,
-    /// The node's backend weights and ingress ports by service, if it supports [`ANNOUNCES`].
+    /// The node's backend weights and ingress ports by service. Earlier releases don't announce these; see
+    /// [`ANNOUNCES`].
     pub announced: BTreeMap<ServiceId, &'a IngressRecord>,
 }
 
@@ -114,8 +116,8 @@ impl Peer<'_> {
             if let Some(entrance) = announced.ports.iter().find(leads) {
                 return Some((announced.share, entrance.port));
             }
-            // The peer may not have seen a change of the service's ports yet. The published port works both
-            // before and after.
+            // If the peer announces a port that the service doesn't have, it hasn't seen the latest change of the
+            // service's ports. Fall back to the published port, which works both before and after that change.
             let is_past = |of: &IngressPort| {
                 let mut now = record.ports.iter();
                 !now.any(|now| (now.protocol, now.target) == (of.protocol, of.target))
@@ -144,7 +146,8 @@ pub struct Mesh {
     pub hosts: BTreeSet<(IpAddr, IpAddr)>,
     /// Backends on other nodes whose connections are kept.
     pub leads: BTreeSet<PortBackend>,
-    /// The connections to keep for other destinations on each peer. The peer decides itself when to end them.
+    /// For each peer, the connections to keep whose destination is not in `leads`. The peer itself decides when to end
+    /// them.
     pub kept: BTreeMap<IpAddr, Kept>,
 }
 
@@ -179,8 +182,8 @@ pub fn is_for(record: &ServiceRecord, labels: &BTreeMap<String, String>) -> bool
 /// The rows in which this node advertises its backends and addresses to the routing mesh.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rows {
-    /// Weights for nodes of earlier releases. A service is omitted if one of its ports would send those nodes
-    /// to another service.
+    /// The backend weights for nodes that run earlier releases. A service is omitted if their connections to one of its
+    /// published ports would reach a different service.
     pub shares: BTreeMap<ServiceId, MeshRecord>,
     /// Weights and ingress ports, for nodes that support announcements.
     pub announced: BTreeMap<ServiceId, IngressRecord>,
@@ -227,7 +230,7 @@ pub fn shares(services: &Services, own: &[Own<'_>]) -> BTreeMap<ServiceId, MeshR
     shares
 }
 
-/// This node's backends of a service that its host reaches and that are not disabled.
+/// A service's backends on this node that are reachable from the host and are not disabled.
 fn enabled_backends<'a>(
     record: &'a ServiceRecord,
     own: &'a [Own<'_>],
@@ -294,8 +297,8 @@ pub fn settle(
         mesh.leads.extend(kept_remote_backends(node, (id, record), port, peers, &numbers));
         let all = to_own.into_iter().chain(others).filter(|(to, _)| fits(to));
         let backs = weights_to_slots(all, by_client.then_some(ENTRY_SEED));
-        // A port without a backend is refused like any closed port. Two services can share one, each with the addresses
-        // of one IP version.
+        // Omit a port without backends, so that it is refused like any closed port. Merge the others, because two
+        // services can share a port if each uses a different IP version.
         if backs != Backs::default() {
             let there = mesh.published.entry(front(bind, &port, port.published));
             there.or_default().absorb(backs);
@@ -326,7 +329,7 @@ fn kept_remote_backends<'a>(
         let serves = shares.contains_key(&service) || announced.contains_key(&service);
         **id != node && peer.state != OwnerState::Failed && serves
     });
-    // Connections that predate the node's announcement used the published port.
+    // Also keep connections to the peer's published port, which were opened before the peer announced an ingress port.
     let led = numbers.maps_to(service, &port) || numbers.maps_to_on_peer(service, &port, false);
     let before = led.then_some(port.published);
     let bound = port.bind.filter(|bind| !bind.is_unspecified());

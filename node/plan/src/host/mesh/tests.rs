@@ -137,7 +137,8 @@ fn mesh_balances_across_nodes_and_never_forwards_twice() {
         [0xff_0002, 0xff_0003].into()
     );
     assert_eq!(shares(&services, &backends.own()), [(WEB, MeshRecord { v4: 1, v6: 0 })].into());
-    // Another program has the port here. Connections from other nodes still reach the backends.
+    // Another program uses the published port on this node. Connections from other nodes still reach the local
+    // backends.
     let closed = settled(&services, &backends.own(), &peers, &[port(None)]);
     assert_eq!(shown(&closed), expected[..2]);
 }
@@ -178,7 +179,7 @@ fn local_external_traffic_policy_uses_only_local_backends() {
 }
 
 #[test]
-fn connections_to_other_nodes_are_kept_while_those_have_backends() {
+fn connections_forwarded_to_another_node_are_kept_while_that_node_has_backends() {
     let endpoints = [endpoint(2), endpoint(3), endpoint(4)];
     let mut peers: BTreeMap<NodeId, Peer<'_>> = BTreeMap::new();
     // One node is draining, one has failed, and one has no backends.

@@ -158,7 +158,8 @@ pub fn desired(network: &Network<'_>) -> Outcome {
     // its traffic then comes from a host socket too.
     let low_ports = encrypted || network.attached.values().any(|attached| attached.netns == HOST);
     let kind = Kind::Vxlan { vni, port, local: network.tunnels.source(), low_ports };
-    // Without IPv6 on the device, the kernel keeps no IPv6 neighbours for it and answers no solicitations.
+    // Keep IPv6 enabled on the tunnel if the network has IPv6. Otherwise the kernel keeps no IPv6 neighbours for the
+    // device and answers no solicitations.
     let mut tunnel = without_ipv6(Link::new(mark, kind, outcome.mtu))
         .with(Setting::AddrGenMode, 1)
         .with(Setting::DisableV6, u32::from(!network.record.has_v6()));
@@ -212,7 +213,8 @@ pub fn plug(
     let plug = Plug { network, interface, bridge: &bridge, mtu, v6, port: Port::STATIC };
     let (mut made, end) = plug.ends();
     if lost.contains(&(interface.id, Claim::Mac(interface.mac))) {
-        // A bridge has one forwarding entry for a MAC address: that of the endpoint which won it.
+        // This endpoint lost a MAC address conflict. The bridge has only one forwarding entry per MAC address, which
+        // must point to the winner.
         made.fdb_local.clear();
     }
     let end = end
@@ -274,7 +276,7 @@ fn without_ipv6(link: Link) -> Link {
 /// Builds the bridge with netfilter calls disabled. Only network policies need the calls, which
 /// slow down every frame.
 fn inner_bridge(mark: Mark, mtu: u32, node: NodeId) -> Link {
-    // Test packets of other hosts are for the bridge itself.
+    // Give the bridge this node's MAC address, to which other hosts send their path test packets.
     let link = Link { mac: Some(mac_of(node)), ..Link::new(mark, Kind::Bridge, mtu) };
     without_ipv6(link)
         .with(Setting::BridgeFilter, 0)
@@ -327,7 +329,7 @@ fn add_remote_entries(
             }
         }
         link.neighbours.insert(address, row.record.mac);
-        // Another endpoint may have won the same MAC address.
+        // Add forwarding entries only if this endpoint owns its MAC address, which it may have lost in a conflict.
         if settled.macs.get(&row.record.mac) == Some(&(owner, id)) {
             link.fdb_remote.insert(row.record.mac, tunnel);
             link.fdb_local.insert(row.record.mac);

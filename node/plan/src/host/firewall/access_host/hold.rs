@@ -1,8 +1,9 @@
-//! Blocks new ports of Docker's gateway bridge while one of them may belong to a guarded container. Docker
+//! Blocks new ports of Docker's gateway bridge while one of them may belong to a container with policy rules. Docker
 //! creates the port after `Join`, and starts the process without another call to the plugin.
 //!
-//! A `bridge` table can't match the name of a bridge without an optional kernel module, and an `inet` table
-//! can't match a port. A bit of the packet's mark carries the missing half between them.
+//! The rules must match both the bridge and the port. A `bridge` table can't match the name of a bridge without an
+//! optional kernel module, and an `inet` table can't match a port. Each table therefore passes its result to the other
+//! in a bit of the packet's mark.
 
 use alloc::{collections::BTreeSet, vec};
 
@@ -23,16 +24,18 @@ use crate::{
 /// The bridge through which Docker connects the containers of network plugins to external networks.
 pub const DOCKER_GATEWAY_BRIDGE: &str = "docker_gwbridge";
 const RELEASED_SET: &str = "released-ports";
-/// This bit has its other meaning only within the forward hook.
+/// The mark bit that the `bridge` and `inet` tables exchange. It can reuse `ENGINE_PASS`, which has a meaning only
+/// within the forward hook.
 const MARK_BIT: u32 = ENGINE_PASS;
 
 /// The ports of Docker's gateway bridge that carry traffic while all others are blocked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortHold {
-    /// The ports whose containers are known, or are known not to be guarded.
+    /// The ports that may carry traffic, because their containers have been identified or are known to have no policy
+    /// rules.
     pub released: BTreeSet<LinkName>,
-    /// The remaining ports. They pass only if the kernel already lets them pass without rules, so the
-    /// distinction between old and new ports survives a restart.
+    /// The ports whose containers have not been identified. They carry traffic only if the kernel already lets them do
+    /// so without policy rules, so the distinction between old and new ports survives a restart.
     pub undecided: BTreeSet<LinkName>,
 }
 
@@ -67,7 +70,7 @@ impl PortHold {
         packets.add_chain("hold-to", filter(Hook::Postrouting, SRCNAT, to));
     }
 
-    /// Releases the undecided ports that the kernel neither holds nor guards.
+    /// Keeps an unidentified port open if the kernel currently neither blocks it nor applies policy rules to it.
     pub(in super::super) fn keep_open_ports(&self, there: &SeenFirewall, wanted: &mut Tables) {
         for port in &self.undecided {
             if is_listed(&there.ours, RELEASED_SET, port) != Some(false) && !there.guards_port(port)

@@ -36,7 +36,7 @@ const EGRESS_MAP: &str = "egress";
 const INBOUND_MAP: &str = "inbound";
 const PROXIED_MAP: &str = "proxied";
 const UNTRACKED_CHAIN: &str = "access-untracked";
-/// Before other firewalls, so that a denied connection is rejected even if they would drop it.
+/// This priority runs before other firewalls, so that a denied connection is rejected even if they would drop it.
 const PRIORITY: i32 = -10;
 
 pub(super) fn render(access: &HostAccess, firewall: &HostFirewall, table: &mut Table) {
@@ -89,7 +89,8 @@ fn render_chains(firewall: &HostFirewall, table: &mut Table) {
     input.push(check_untracked());
     input.extend(egress.clone());
 
-    // Docker's userland proxy hides the address of its client, so its connections don't count as local.
+    // Also check the host's own connections to containers on Docker's bridge. They may come from Docker's userland
+    // proxy, which hides its client's address, so they don't count as local.
     let mut output = egress;
     output.extend(
         dispatch(PROXIED_MAP, Ct::ReplySource).map(|jump| [match_untranslated(), jump].concat()),
@@ -108,7 +109,7 @@ fn render_chains(firewall: &HostFirewall, table: &mut Table) {
     table.add_regular_chain(UNTRACKED_CHAIN, Family::BOTH.map(drop_guarded).concat());
 }
 
-/// Decides the forwarded packets for which a container's address is not the criterion.
+/// Builds the rules that accept or drop forwarded packets by their interfaces, regardless of a container's address.
 fn bypass_rules(firewall: &HostFirewall) -> Vec<Rule> {
     let from = |name| vec![Expr::Meta(Meta::InLink, FIRST), equals(name)];
     let mut rules = Vec::new();
@@ -118,7 +119,8 @@ fn bypass_rules(firewall: &HostFirewall) -> Vec<Rule> {
             rules.push(rule(&[match_same_bridge(), direct], Verdict::Accept));
         }
     }
-    // A container could use the host's own endpoint on an overlay as its router.
+    // Drop new untranslated connections from the host's own overlay endpoints, which a container could otherwise use as
+    // its router.
     for name in firewall.own_links.keys() {
         let is_first = ct_has(Ct::State, state::NEW);
         rules.push(rule(&[is_first, from(link(name)), match_untranslated()], Verdict::Drop));

@@ -40,7 +40,8 @@ pub struct HostAccess {
     pub host_addresses: BTreeSet<IpNet>,
     /// Further directly connected networks, which belong to the zone `lan`.
     pub lans: Vec<IpNet>,
-    /// Set while a guarded container may get a port on Docker's gateway bridge.
+    /// The blocking of new ports on Docker's gateway bridge. It is set while a container with policy rules may get such
+    /// a port.
     pub hold: Option<PortHold>,
     /// Whether denied packets are only counted, because the kernel can't log them.
     pub lacks_log: bool,

@@ -1,5 +1,5 @@
-//! The stateless rules of the host's `bridge` table, which make a source address proof of identity. They
-//! extend the chains that overlays use, and ignore the ports of other software.
+//! The stateless rules of the host's `bridge` table, which prevent address spoofing so that a source address identifies
+//! a container. They extend the chains that overlays use, and ignore the ports of other software.
 
 use alloc::{vec, vec::Vec};
 use core::net::IpAddr;
@@ -23,7 +23,7 @@ use crate::{
     records::{Family, LinkName},
 };
 
-/// The prefix of the sets with the addresses of guarded containers.
+/// The name prefix of the sets that hold the addresses of containers with policy rules.
 pub(super) const ADDRESSES_SET: &str = "guarded";
 const MACS_SET: &str = "guarded-macs";
 const GATEWAY_SET: &str = "guarded-gateway-ports";
@@ -36,7 +36,8 @@ pub(super) fn render(access: &HostAccess, table: &mut Table) {
         container.ports.iter().map(|port| OverlayPort {
             name: port.name.clone(),
             mac: port.mac,
-            // Replies follow the default route, whichever port the request came through.
+            // Allow all of the container's addresses on each of its ports, because replies follow the default route,
+            // whichever port the request came through.
             addresses: container.addresses().collect(),
             mode: if container.is_pending {
                 PortMode::Blocked

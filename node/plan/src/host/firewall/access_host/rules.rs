@@ -120,7 +120,8 @@ fn reject_attempts(id: EndpointId, lacks_log: bool) -> Vec<firewall::Rule> {
         reject.push([translated, log_attempts(id, DeniedPath::Translated)].concat());
     }
     reject.extend([
-        // A reset to the server would close the conntrack entry before the container gets its own reset.
+        // Drop the server's packets instead of rejecting them. A reset to the server would close the conntrack entry
+        // before the container gets its own reset.
         rule(&[match_direction(1).into()], Verdict::Drop),
         vec![protocol(FIRST), equals(vec![Protocol::Tcp.number()]), Expr::Reject(Refusal::Reset)],
         vec![Expr::Reject(Refusal::Prohibited)],

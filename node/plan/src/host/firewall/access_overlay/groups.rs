@@ -1,4 +1,4 @@
-//! The keys by which the set of members refers to groups, and to lists of groups.
+//! Encodes policy groups, and lists of groups, as keys for the nftables `members` sets.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -14,8 +14,8 @@ use crate::{
     host::firewall::{LINK_NAME, render::encode_link_name},
 };
 
-/// The groups that an endpoint's rules allow on the same ports. The set of members pairs the list's key with every
-/// address in these groups, so one lookup decides a connection however long the list is.
+/// The groups of clients that an endpoint's rules allow on the same ports. The nftables `members` set pairs the list's
+/// key with every address in these groups, so one lookup decides a connection however long the list is.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GroupList {
     /// Depends only on the groups. A list of one group has the key of that group.
@@ -43,7 +43,7 @@ impl GroupList {
         self.groups.contains(group)
     }
 
-    /// Whether the list has a key of its own.
+    /// Whether the list has several groups, and therefore needs a key of its own.
     pub(super) fn is_union(&self) -> bool {
         self.groups.len() > 1
     }

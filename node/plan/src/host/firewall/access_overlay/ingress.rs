@@ -42,7 +42,8 @@ const SERVERS_MAP: &str = "servers";
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 const TCP_SYN: u8 = 2;
 
-/// `lists` are those of all restricted endpoints, of which `access` may have only some.
+/// Renders the sets and chains of the endpoints in `access`. `lists` holds the group lists of all restricted endpoints,
+/// even if `access` contains only some of those endpoints.
 pub(super) fn render_endpoints(access: &OverlayAccess, lists: &Lists<'_>, table: &mut Table) {
     for of in Family::BOTH {
         let at = address_field(of);
@@ -105,7 +106,8 @@ pub(super) fn render_chains(layer: Layer, table: &mut Table) {
     table.add_regular_chain(UNTRACKED_CHAIN, untracked);
 }
 
-/// Copies the kernel's members into `wanted`, except for addresses whose identity is known.
+/// Copies the elements of the kernel's `members` sets into `wanted`, except for addresses whose identity is already
+/// known.
 pub(super) fn keep_unlisted_members(access: &OverlayAccess, there: &Table, wanted: &mut Table) {
     let known: BTreeSet<Vec<u8>> = access.members.keys().copied().map(address).collect();
     let lists = access.lists();
@@ -142,8 +144,8 @@ fn allow_rule(allowed: &access::Rule<Clients>, of: Family) -> Option<Rule> {
     Some(rule(&[match_ports(allowed.ports, Ct::ReplySourcePort), client], Verdict::Return))
 }
 
-/// Matches a server's segment on a TCP connection that is older than the first rule. Conntrack would take
-/// its sender for the client, and the connection would escape the server's rules.
+/// Matches a server's segment on a TCP connection that was opened before the first policy rule enabled tracking.
+/// Conntrack would mistake the server for the client, and the connection would escape the server's rules.
 fn match_untracked_reply() -> Vec<Expr> {
     let field =
         |offset, length| Expr::Payload { base: Header::Transport, offset, length, into: FIRST };

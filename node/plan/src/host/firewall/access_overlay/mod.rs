@@ -52,8 +52,8 @@ pub struct OverlayAccess {
     pub ports: CowMap<EndpointId, OverlayPort>,
     /// The identity of each address on the network. Empty without `tracking`.
     pub members: CowMap<IpAddr, Identity>,
-    /// Whether rows of other hosts may be missing, as after a start. The kernel then keeps its address
-    /// bindings, and the identities of unlisted addresses.
+    /// Whether rows of other hosts may be missing, as after a start. The kernel's rules against address spoofing are
+    /// then kept, and so are its group memberships for addresses that are not in `members`.
     pub is_partial: bool,
     /// Whether denied packets are only counted, because the kernel can't log them.
     pub lacks_log: bool,
@@ -129,7 +129,8 @@ impl OverlayAccess {
             new.members.extend(is.map(|identity| (*address, identity.clone())));
         }
         let (old_lists, lists) = (before.lists(), self.lists());
-        // The members of a new or removed list gain or lose an element, even if their groups are the same.
+        // When a group list is added or removed, each of its members gains or loses a set element, even if that
+        // member's own groups are unchanged.
         let is_changed = |key: &[u8]| lists.contains_key(key) != old_lists.contains_key(key);
         for (_, list) in lists.iter().chain(&old_lists).filter(|(key, _)| is_changed(key)) {
             for (part, all) in [(&mut old, before), (&mut new, self)] {
@@ -141,7 +142,7 @@ impl OverlayAccess {
         let tables = new.endpoint_tables(&lists).into_iter().zip(old);
         let edits = tables.map(|((layer, new), old)| (layer, in_place_edits(new, &old)));
         let mut edits: Edits = edits.filter(|(_, edits)| !edits.is_empty()).collect_small();
-        // Additional elements of plain sets revoke no connection.
+        // Invalidate the cached verdicts unless the edits only add set elements, which can't revoke a permission.
         if edits.values().flatten().any(|edit| !matches!(edit, Edit::AddElements(..))) {
             self.invalidate_verdicts(generation, &mut edits);
         }
@@ -195,7 +196,7 @@ impl OverlayAccess {
         tables
     }
 
-    /// The lists of several groups that any endpoint's rules have.
+    /// The group lists in all endpoints' rules that contain more than one group.
     fn lists(&self) -> Lists<'_> {
         let rules = self.ports.values().filter_map(|port| match &port.mode {
             PortMode::Restricted(rules) => Some(rules),

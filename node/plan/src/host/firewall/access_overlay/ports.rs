@@ -94,8 +94,8 @@ pub(in super::super) fn load_target(into: Register) -> Expr {
     Expr::Payload { base: Header::Transport, offset: 8, length: 16, into }
 }
 
-/// Adds the chains. If `own_targets` is set, ports are bound to their addresses, and can advertise only the IPv6
-/// addresses that one of these alternatives matches.
+/// Adds the chains. If `own_targets` is set, each port may send only from its own addresses, and its neighbour
+/// advertisements must match one of the expressions in `own_targets`.
 pub(in super::super) fn render_chains(own_targets: Option<Vec<Vec<Expr>>>, table: &mut Table) {
     let discovery_only = || Verdict::Jump(DISCOVERY_CHAIN.into());
     let mut from = vec![
@@ -105,7 +105,7 @@ pub(in super::super) fn render_chains(own_targets: Option<Vec<Vec<Expr>>>, table
     if let Some(mut targets) = own_targets {
         from.push(rule(&[], Verdict::Goto(SOURCE_CHAIN.into())));
         table.add_regular_chain(SOURCE_CHAIN, source_rules());
-        // Link-local addresses serve only neighbour discovery, so they need no owner.
+        // Let any port advertise link-local addresses, which serve only neighbour discovery and so need no owner.
         targets.push(is_link_local(Header::Transport));
         let rules = targets.into_iter().map(|it| rule(&[it], Verdict::Accept)).collect();
         table.add_regular_chain(TARGET_CHAIN, rules);
@@ -175,8 +175,8 @@ pub(in super::super) fn match_ip(of: Family) -> Vec<Expr> {
     match_ether_type(if of == Family::V4 { 0x0800 } else { 0x86dd })
 }
 
-/// Unlike `meta protocol`, this doesn't match behind a VLAN tag. Tagged frames bypass connection tracking,
-/// and receivers accept those of VLAN 0.
+/// Matches the Ethernet type in the frame's header. Unlike `meta protocol`, this doesn't match VLAN-tagged frames. They
+/// bypass connection tracking, and receivers accept those tagged with VLAN 0.
 pub(in super::super) fn match_ether_type(kind: u16) -> Vec<Expr> {
     let loaded = Expr::Payload { base: Header::Link, offset: 12, length: 2, into: FIRST };
     vec![loaded, equals(kind.to_be_bytes().into())]

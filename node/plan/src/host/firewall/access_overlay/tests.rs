@@ -35,7 +35,7 @@ fn client_element(allowed: &[Group]) -> Vec<u8> {
 }
 
 #[test]
-fn only_members_of_a_listed_group_are_paired_with_the_list() {
+fn a_policy_group_list_matches_only_the_members_of_its_groups() {
     let allowed = groups(50);
     for (group, is_member) in [("service0", true), ("service49", true), ("service50", false)] {
         let members = &access(&allowed, group).tables()[&Layer::Packets].sets["members-v4"];
@@ -44,7 +44,7 @@ fn only_members_of_a_listed_group_are_paired_with_the_list() {
 }
 
 #[test]
-fn a_new_list_applies_to_members_whose_rows_have_not_arrived() {
+fn a_new_policy_group_list_covers_clients_known_only_from_the_kernels_sets() {
     let (before, allowed) = (access(&groups(1), "service1"), groups(3));
     let kernel = SeenFirewall { ours: before.tables(), ..SeenFirewall::default() };
     let restarted =

@@ -22,7 +22,8 @@ use crate::host::firewall::{
 const VALID_SET: &str = "valid-mark";
 /// The map from [`UNDECIDED`] to the epoch.
 const EPOCH_MAP: &str = "epoch";
-/// The packet mark that requests a decision even if the epoch is missing.
+/// The packet mark that requests a policy decision. The epoch normally replaces it, but it still works if the epoch map
+/// is empty.
 const UNDECIDED: [u8; 4] = [u8::MAX; 4];
 
 pub(super) fn render(table: &mut Table) {
@@ -36,14 +37,16 @@ pub(super) fn render(table: &mut Table) {
         vec![Expr::Immediate(UNDECIDED.into(), FIRST), store_mark()],
         vec![load_mark(), lookup(EPOCH_MAP, Some(FIRST)), store_mark()],
     ];
-    // An ICMP error passes without a decision, and must not validate the connection that it refers to.
+    // Cache the verdict only for new and established packets. An ICMP error passes without a decision, and must not
+    // mark the connection that it refers to as allowed.
     let is_decided = ct_has(Ct::State, state::NEW | state::ESTABLISHED);
     let uncached = vec![
-        // The kernel clears the mark of a packet that enters the namespace.
+        // A mark of 0 means that the cached verdict is valid. It can't be forged, because the kernel clears the mark of
+        // a packet that enters the namespace.
         rule(&[vec![load_mark(), equals(vec![0; 4])]], Verdict::Accept),
         rule(&[], Verdict::Jump(DECIDE_CHAIN.into())),
         [is_decided, vec![load_mark(), Expr::Put(Target::ConnectionMark, FIRST)]].concat(),
-        // The tunnel would route by the mark.
+        // Clear the packet mark, because the VXLAN tunnel would otherwise route by it.
         vec![Expr::Immediate(vec![0; 4], FIRST), store_mark()],
     ];
     table.add_chain("cached", chain(Kind::Filter, Hook::Forward, FILTER, cached));

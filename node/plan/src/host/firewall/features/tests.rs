@@ -1,4 +1,5 @@
-//! Tests that a frozen feature keeps the kernel's rules, and that all other rules are updated.
+//! Tests that a frozen feature (one whose new rules the kernel has rejected) keeps its installed rules, and that all
+//! other rules are updated.
 
 use alloc::{collections::BTreeMap, sync::Arc, vec};
 
@@ -142,7 +143,7 @@ fn frozen_policies_keep_their_sets_even_if_no_policy_is_wanted() {
 }
 
 #[test]
-fn a_feature_that_was_never_accepted_has_no_rules() {
+fn a_feature_whose_rules_the_kernel_never_accepted_installs_no_rules() {
     let wanted = with_frozen(firewall(1), &FilterFeature::ALL);
     let there = apply(&wanted, &SeenFirewall::default());
     assert!(there.ours.keys().eq([&Layer::Packets]));

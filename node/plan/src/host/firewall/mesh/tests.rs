@@ -62,7 +62,7 @@ fn mesh_table_is_created_once_and_removed_when_unused() {
 }
 
 #[test]
-fn another_node_adds_one_chain_and_one_element_to_each_map() {
+fn adding_a_mesh_node_adds_one_chain_and_one_element_per_map() {
     let mut model = model();
     settle(&mut model, &firewall(&[1]));
     let mac = vec![2, 0, 0, 0, 0, 7];
@@ -121,7 +121,7 @@ fn mesh_rules_preserve_bridge_rules() {
         assert!(chain.rules.iter().all(|rule| table.chains[name].rules.contains(rule)), "{name}");
     }
     assert_eq!(Firewall::from(both.clone()).edits_since(&firewall(&[1]).into(), 0), None);
-    // If two drivers want a mesh, the first one counts.
+    // If two drivers both define a mesh, the first definition wins.
     both.absorb(firewall(&[1, 2]));
     assert_eq!(both.mesh, firewall(&[1]).mesh);
 }

@@ -121,12 +121,13 @@ impl Dropper {
         self.fix(Allow::Port { opening, is_outgoing, interface })
     }
 
-    /// Allows forwarding on all our current and future links. Our own table still restricts that traffic. Any of the
-    /// current `links` that an earlier release named gets separate rules.
+    /// Allows forwarding on all our current and future links. Our own table still restricts that traffic. Each of the
+    /// current `links` that an earlier release created without our name prefix gets separate rules.
     pub fn open_forwarding(&self, links: &BTreeSet<LinkName>) -> Option<Fix> {
         let earlier = links.iter().map(LinkName::as_str);
         let earlier = earlier.filter(|name| !name.starts_with(LINK_PREFIX) && is_plain_word(name));
-        // An interface is in one zone only, and those that lead to other hosts must keep theirs.
+        // With firewalld, match only our bridges and routed links. An interface can be in only one zone, and our links
+        // to other hosts must stay in their current zone.
         let prefixes: &[_] = match self.tool {
             Tool::Firewalld { .. } => &[BRIDGE_PREFIX, ROUTED_PREFIX],
             _ => &[LINK_PREFIX],
@@ -149,7 +150,7 @@ impl Dropper {
         self.fix(relay).or_else(|| self.open_forwarding(&BTreeSet::new()))
     }
 
-    /// Inserts rules before the one that dropped the packet, if this firewall can have them.
+    /// Builds a fix that inserts accept rules before the rule that dropped the packet, if this firewall supports that.
     fn fix(&self, allow: Allow) -> Option<Fix> {
         let chain = match (&self.hook, &allow) {
             (Hook::Forward, _) => "FORWARD",

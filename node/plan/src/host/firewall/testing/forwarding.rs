@@ -139,7 +139,8 @@ impl ForwardingTests {
             }
             let dropper = results.iter().find_map(|(packet, outcome)| {
                 let dropper = outcome.foreign_dropper()?;
-                // A real reply has the host's address until routing, so earlier rules treat it differently.
+                // Count a dropped test reply only at the forward hook. A real reply is addressed to the host until
+                // routing, so earlier rules treat it differently.
                 let counts = packet.kind != PacketKind::Reply || dropper.hook == Hook::Forward;
                 (counts && !matches!(dropper.tool, Tool::User { .. })).then_some(dropper)
             })?;
@@ -171,7 +172,8 @@ impl ForwardingTests {
                 if firewall.routed.contains_key(name) {
                     remote_addresses(firewall, it).next()
                 } else {
-                    // A network policy would reject the packets, and count them as denied.
+                    // Use a client address without policy rules, because a network policy would reject the test
+                    // packets and count them as denied.
                     let attached = firewall.attached.range(it.network()..=it.broadcast());
                     let mut exits =
                         attached.filter(|at| !firewall.replies_only.contains(at)).peekable();

@@ -48,7 +48,8 @@ pub(super) const FORWARDED: &str = "forwarded";
 
 /// The source port of the first packet. It is above the ports that Linux allocates, so no real connection matches.
 const FIRST_PORT: u16 = 61_440;
-/// The port of a [`PacketKind::Decrypted`] packet until the chain `decrypt` (discard, RFC 863).
+/// The destination port of a [`PacketKind::Decrypted`] packet until the chain `decrypt` gives it its real port. This is
+/// the discard port (RFC 863).
 const DISCARD_PORT: u16 = 9;
 /// The offset of the nonce in the transport header, and the length of that header.
 const NONCE_OFFSET: u32 = 24;
@@ -177,8 +178,8 @@ impl TestPacket {
     }
 }
 
-/// The sequence number of TCP packets. The reset for a SYN acknowledges the next one, and the reset for an ACK
-/// repeats it.
+/// The TCP sequence number of test packets, which also identifies their resets. A reset that answers a SYN acknowledges
+/// this number plus one, and a reset that answers an ACK has this number itself.
 fn sequence_number([a, b, c, d, ..]: [u8; 8]) -> u32 {
     u32::from_be_bytes([a, b, c, d])
 }
@@ -208,7 +209,8 @@ pub fn test_chains(packets: &[TestPacket], nonce: [u8; 8]) -> Vec<(&'static str,
     // An ICMP error has 8 bytes of header, and then the packet with its IPv4 or IPv6 header.
     let errors = [20, 40].map(|header| drop(has(8 + header + NONCE_OFFSET, &nonce)));
     let reset = drop(has(8, &sequence_number(nonce).wrapping_add(1).to_be_bytes()));
-    // A reset has no more than 20 bytes of header, which tells it from the test packets.
+    // Also match the header length: a reset has a 20-byte TCP header, which distinguishes it from the test packets
+    // themselves.
     let reset_of_reply =
         drop([has(4, &sequence_number(nonce).to_be_bytes()), has(12, &[0x50])].concat());
     let filter = |hook, priority, rules| chain(Kind::Filter, hook, priority, rules);
@@ -230,7 +232,7 @@ pub fn test_chains(packets: &[TestPacket], nonce: [u8; 8]) -> Vec<(&'static str,
             ),
         ),
     ];
-    // A NAT chain switches connection tracking on.
+    // Add the NAT chain only if it is needed, because it switches connection tracking on.
     if !publish.is_empty() {
         chains.push(("publish", chain(Kind::Nat, Hook::Prerouting, DSTNAT - 15, publish)));
     }
@@ -243,7 +245,8 @@ fn set_port(port: u16) -> Rule {
     vec![Expr::Immediate(port.to_be_bytes().into(), FIRST), write, Expr::Untracked]
 }
 
-/// `nft` loads a translation of the port only after a match of the protocol, and the table may be in a saved ruleset.
+/// Builds a DNAT rule. It matches the protocol first, because `nft` requires that before a port translation, and the
+/// table may end up in a saved ruleset.
 fn dnat_rule(transport: Transport, to: SocketAddr) -> Rule {
     let of = Family::of(to.ip());
     let port = register_after(FIRST, address_field(of));

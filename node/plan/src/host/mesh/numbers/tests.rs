@@ -253,7 +253,8 @@ proptest! {
         let meshes: Vec<Mesh> = new.iter().map(|host| host.settle(&now, &new)).collect();
         for (service, _, port) in open(&before) {
             for to in late.iter().flat_map(|mesh| first(mesh, &port, true)) {
-                // A node sees changes to its own backends immediately.
+                // Check only connections to ingress ports, which lead to another node. A node always has current state
+                // for its own backends.
                 if to.ip().is_ipv4() && to.port() >= FIRST_DYNAMIC_PORT && port.bind.is_none_or(|b| b.is_ipv4()) {
                     let own = (service.0[0], port.target);
                     prop_assert!(reached(&meshes, to).iter().all(|end| *end == own));
