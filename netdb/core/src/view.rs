@@ -97,7 +97,8 @@ pub enum EventKind {
 }
 
 impl EventKind {
-    /// The current write; `None` if the row is gone, and for the end of the snapshot.
+    /// The write that holds the row's current value. `None` if the row is gone, or if the event marks the end of the
+    /// snapshot.
     pub fn standing(&self) -> Option<&Arc<Entry>> {
         match self {
             Self::Created { new } | Self::Updated { new, .. } => Some(new),
@@ -167,8 +168,8 @@ impl Filter {
         Some(RowKey { table, lifetime, key, owner: NodeId::default() })
     }
 
-    /// Whether this row, and every later one, comes after all selected rows. Valid from
-    /// [`first`](Self::first) on.
+    /// Whether `row` sorts after all rows that the filter selects, so that a scan can stop. The result is valid only
+    /// for rows from [`first`](Self::first) onwards.
     pub(crate) fn is_past(&self, row: &RowKey) -> bool {
         self.table.as_ref().is_some_and(|table| {
             table.as_str() != &*row.table

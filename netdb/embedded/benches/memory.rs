@@ -20,7 +20,8 @@ const KEY: usize = 16;
 const VALUE: usize = 100;
 /// Writers over which the rows are spread, like the nodes of a cluster.
 const WRITERS: u64 = 100;
-/// Time between two writes, since those of the last seconds are tracked separately.
+/// The virtual time between two writes. The writes are spread out, because the replica uses extra memory to track the
+/// writes of the last few seconds.
 const BETWEEN_US: u64 = 10_000;
 
 fn main() {
@@ -28,7 +29,7 @@ fn main() {
     let rows = std::env::args().find_map(|word| word.parse().ok()).unwrap_or(100_000);
     let mut replica = Replica::new(Duration::from_secs(10 * 60), 1_000_000);
     let table = Name::new("endpoints").unwrap();
-    // As when unpacking a message.
+    // Intern the table name so that all rows share it, as rows unpacked from a message do.
     replica.intern(table.as_str());
     let before = resident();
     for number in 0..rows {

@@ -12,7 +12,7 @@ use tokio::{task::JoinSet, time::sleep};
 
 const WRITERS: usize = 3;
 const ROWS: usize = 20_000;
-/// Writes that one writer has under way, as `netdbctl table load` has.
+/// The number of writes that each writer keeps in flight, which is the same as in `netdbctl table load`.
 const IN_FLIGHT: usize = 256;
 const ROUNDS: usize = 5;
 const BETWEEN: Duration = Duration::from_millis(5);
@@ -123,7 +123,8 @@ async fn hold(nodes: &[NetDb], name: &str, rows: usize) -> bool {
     true
 }
 
-/// Frames that were given up, or found no room in a queue.
+/// Counts the frames that the nodes stopped retransmitting, plus the messages that they could not send, for example
+/// because a queue was full.
 async fn frames_lost(nodes: &[NetDb]) -> u64 {
     let mut lost = 0;
     for node in nodes {

@@ -25,7 +25,7 @@ use netdb_gossip_core::{
 };
 use rand_chacha::{ChaCha20Rng, rand_core::SeedableRng};
 
-/// Microseconds.
+/// One minute, in microseconds.
 const MINUTE: u64 = 60_000_000;
 const EPOCH: u64 = 1_800_000_000_000_000;
 

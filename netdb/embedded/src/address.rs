@@ -88,8 +88,8 @@ fn most_frequent(found: &[IpAddr]) -> Option<IpAddr> {
 trait Host {
     /// Whether this host has the address.
     fn has_address(&self, ip: IpAddr) -> bool;
-    /// The source address of packets to these peers; without a route, the host's only address if `only`
-    /// is set.
+    /// Returns the source address of packets to `peers`. If there is no route and `only` is set, falls back to the
+    /// host's address if it has exactly one.
     fn find(&self, peers: &[SocketAddr], only: bool) -> Option<IpAddr>;
     /// If `ip` is a link-local IPv4 address, a routable address on the same interface.
     fn routable_beside(&self, ip: IpAddr) -> Option<IpAddr>;
@@ -187,7 +187,8 @@ impl AddressMonitor {
         // Treat loopback as unassigned, so that it is replaced as soon as a route has another source address.
         let is_assigned = !current.is_loopback() && host.has_address(current);
         self.returns = if is_isolated { self.returns } else { 0 };
-        // DHCP may answer late. If the peers didn't respond at its address, that address is the previous one.
+        // Replace a link-local address once the interface has a routable one, because DHCP may answer late. The
+        // exception is `previous_ip`: the node already gave up that address because no peer responded.
         if let Some(routable) =
             host.routable_beside(current).filter(|it| self.previous_ip != Some(*it))
         {
@@ -289,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn configured_addresses_come_first() {
+    fn a_configured_address_takes_precedence_over_address_detection() {
         let config = Config::local("x", Name::new("a").unwrap());
         let local: SocketAddr = "127.0.0.1:77".parse().unwrap();
         assert_eq!(address_to_advertise(&config, local, &[]), Ok(local));
@@ -330,7 +331,7 @@ mod tests {
         }
     }
 
-    /// The address that [`FakeHost`] takes for link-local.
+    /// The address number that [`FakeHost`] treats as link-local.
     const LINK_LOCAL: u8 = 169;
 
     fn ip(last: u8) -> IpAddr {
@@ -406,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_local_address_gives_way_unless_only_it_reaches_the_peers() {
+    fn a_link_local_address_is_kept_only_if_the_routable_address_reaches_no_peer() {
         let mut monitor = AddressMonitor::with_previous_ip(([0, 0, 0, 0], 1).into(), None);
         let mut look = |current, is_isolated| {
             after_checks(&mut monitor, &[LINK_LOCAL, 1], current, is_isolated, 30)

@@ -197,8 +197,8 @@ impl NetDb {
         }
         let authority = self.authority_key().await?.ok_or(AuthorityError::NotHere)?;
         let passphrase = Zeroizing::new(passphrase.to_owned());
-        // Encryption can't fail with these parameters. A failure would mean that the export can't be
-        // decrypted.
+        // Encryption can't fail with these parameters, so a failure has no error variant of its own and is reported as
+        // `NotOpened`.
         run_blocking(move || encrypt_key(&authority, &passphrase).ok_or(AuthorityError::NotOpened))
             .await
     }

@@ -344,8 +344,8 @@ impl NetDb {
         self.call(|driver| driver.node.roster(driver.now())).await
     }
 
-    /// Declares these nodes lost: while they are down, they count as nodes that left. Call this on every
-    /// node.
+    /// Declares these nodes permanently lost. While they are down, they are treated as if they had left the cluster.
+    /// Call this on every node.
     pub async fn set_lost(&self, nodes: BTreeSet<NodeId>) -> Result<(), Stopped> {
         self.call(move |driver| driver.set_lost(nodes)).await
     }
@@ -355,7 +355,7 @@ impl NetDb {
     /// left out until they are upgraded. This can't be undone. Returns that version.
     pub async fn finish_upgrade(&self) -> Result<u8, ChangeError<UpgradeError>> {
         match self.change(netdb_core::node::Node::finish_upgrade).await {
-            // New clusters start at the latest version, so this is not an error.
+            // New clusters start at the latest protocol version, so having nothing to upgrade is not an error.
             Err(ChangeError::Refused(UpgradeError::Finished(LAST_VERSION))) => Ok(LAST_VERSION),
             other => other,
         }
@@ -412,7 +412,8 @@ impl NetDb {
         let pending: Vec<_> = self.call(pending).await?;
         let mut all = Vec::new();
         for (watch, (sent, mut rest)) in watches.iter_mut().zip(pending) {
-            // Later events may be in the channel by now.
+            // Take only the first `sent` events from the channel. Any further events in it are newer than those in
+            // `rest`.
             all.extend(watch.take_until(sent));
             all.append(&mut rest);
         }

@@ -141,7 +141,7 @@ impl NetDb {
             }
         };
         if let DiffError::Unreachable(node) | DiffError::Silent(node) = error {
-            // The member may have failed in the meantime, which is the better explanation.
+            // If the member has failed in the meantime, report that instead, because it explains the error better.
             self.ensure_running(&[node]).await?;
         }
         Err(error)

@@ -100,8 +100,8 @@ pub(crate) struct Driver {
     deferred_writes: Vec<WriteRequest>,
     expiries: Expiries,
     synced: SyncWaiters,
-    /// Peers whose stream refused a message. The node is notified with the next inputs, not while its outputs
-    /// are being drained.
+    /// Peers for which a stream rejected a message. The core is told about these failures with its next inputs, because
+    /// it must not be called while its outputs are being drained.
     failed_streams: BTreeSet<NodeId>,
     /// `None` if the node has no state directory.
     lock: Option<StateLock>,
@@ -211,7 +211,7 @@ impl Driver {
         match input {
             Input::Command(Some(Command::Call(call))) => call(self),
             Input::Command(Some(Command::Stop(stop))) => return Some(stop),
-            // The last handle was dropped; or the transport ended, which happens only with this task.
+            // Either the last handle was dropped, or the transport ended, which it does only when this task ends.
             Input::Command(None) | Input::Incoming(None) => return Some(Stop::unannounced()),
             Input::Incoming(Some(incoming)) => self.handle_incoming(incoming),
             Input::TransactionOutcome(outcome) => self.handle_transaction_outcome(outcome),

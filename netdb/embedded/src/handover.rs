@@ -63,7 +63,8 @@ impl NetDb {
     }
 
     async fn has_received(&self, peer: NodeId, last: &LastWrite) -> bool {
-        // Start the page at this writer. Attachments are numbered from 1.
+        // Make the response start at this writer. Attachments are numbered from 1, so attachment 0 sorts just before
+        // it.
         let after = Some(Writer { attachment: 0, ..last.writer });
         let question = Question::Writers { network: last.network.clone(), cutoff: u64::MAX, after };
         let answer = self.call_with_reply(move |driver, reply| driver.ask(peer, question, reply));

@@ -43,7 +43,7 @@ pub(crate) fn save(dir: &StateDir, identity: &Identity) -> Result<(), StateDirEr
     let part = path.with_extension("new");
     let text = render(identity);
     let write = |part: &Path| {
-        // Left by a process that was killed at this point; it never became an identity.
+        // Remove any partial file left by a process that was killed while saving an identity.
         match fs::remove_file(part) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -54,7 +54,8 @@ pub(crate) fn save(dir: &StateDir, identity: &Identity) -> Result<(), StateDirEr
         if path.try_exists()? {
             return Err(std::io::ErrorKind::AlreadyExists.into());
         }
-        // No other process can create one meanwhile, because the caller holds the directory's lock.
+        // No other process can create the identity file between the check and the rename, because the caller holds the
+        // directory's lock.
         fs::rename(part, &path)
     };
     write(&part).map_err(|error| StateDirError::io("write", &path, &error))?;
@@ -151,7 +152,7 @@ mod tests {
         let whole = fs::read(&path).unwrap();
         let mut damaged: Vec<Vec<u8>> =
             vec![Vec::new(), whole[..whole.len() / 2].to_vec(), [&whole[..], b"x\n"].concat()];
-        // Without the final newline nothing is missing.
+        // Flip a bit in each byte except the final newline, which carries no data.
         damaged.extend((0..whole.len() - 1).map(|at| {
             let mut bytes = whole.clone();
             bytes[at] ^= 0x01;
@@ -165,7 +166,7 @@ mod tests {
                     let text = error.to_string();
                     assert!(text.contains(path.to_str().unwrap()), "{text}");
                 }
-                // Some bits of an X25519 secret are ignored.
+                // X25519 ignores some bits of the secret, so flipping one of those still yields the same identity.
                 Ok(Some(found)) => assert_eq!(found.public(), identity.public()),
                 other => panic!("{other:?}"),
             }

@@ -243,8 +243,8 @@ impl Joiner {
 /// Decodes a welcome, and checks that it comes from the cluster of `token`.
 pub(crate) fn adopt(token: &Token, welcome: &[u8]) -> Result<Adopted, JoinRejected> {
     let adopted = Node::adopt(welcome, wall())?;
-    // The cluster ID determines the authority key. Without this check, any token holder could substitute
-    // their own authority.
+    // The authority key is verified against the cluster ID. Without this check, anyone who has the token could pose as
+    // the cluster and substitute their own authority key.
     if adopted.cluster == token.cluster() { Ok(adopted) } else { Err(JoinRejected) }
 }
 

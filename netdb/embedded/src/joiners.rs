@@ -12,9 +12,9 @@ use crate::{
     requests::MAX_UNTAKEN,
 };
 
-/// Distinguishes an application request from a join request: two empty strings and one more byte. Join
-/// requests and predecessor lookups never start this way, so older releases reject the request as malformed
-/// and admit no node.
+/// The prefix that distinguishes an application request from a join request. It encodes two empty strings and one more
+/// byte. Join requests and lookups of a replaced node never start this way, so older releases reject the request as
+/// malformed and admit no node.
 const PREFIX: [u8; 3] = [0, 0, 1];
 
 type Answer = Reply<Result<Vec<u8>, JoinRefusal>>;

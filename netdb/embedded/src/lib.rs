@@ -1,6 +1,6 @@
 //! Replicated tables inside your program, without a server.
 //!
-// The README's example needs typed rows.
+// The README's example needs the `json` feature, so without that feature the README is left out of doctests.
 #![cfg_attr(any(feature = "json", not(doctest)), doc = include_str!("../README.md"))]
 //!
 //! # Starting a node

@@ -171,9 +171,11 @@ impl NetDb {
     }
 }
 
-/// Fails if the sockets can't be opened. Otherwise each failed start would leave an unused admission.
+/// Checks that the sockets can be opened before the node joins. Without this check, each failed start would leave the
+/// cluster with an admitted member that never runs.
 ///
-/// The sockets are closed again, because nodes that join each other would wait for each other's responses.
+/// The sockets are closed again. If they stayed open without being served, two nodes that join through each other would
+/// both wait for a response.
 pub(crate) async fn check_listen_address(
     listen: SocketAddr,
     identity: Identity,
@@ -262,7 +264,7 @@ async fn look_for_duplicate(
     clock: Clock,
 ) {
     while node.is_looking() {
-        // Outputs after the end of the search are left to the driver.
+        // Stop draining as soon as the search for a duplicate ends. The driver task handles all later outputs.
         while node.is_looking()
             && let Some(output) = node.poll_output(clock.now())
         {
@@ -277,7 +279,7 @@ async fn look_for_duplicate(
             Ok(Some(Incoming::Packet { from, mut bytes })) => {
                 node.handle_packet(clock.now(), from, &mut bytes);
             }
-            // Other peers will try again.
+            // Ignore everything except packets during the search. The peers that sent it will retry.
             Ok(Some(_)) => {}
             Ok(None) => return,
             Err(_) => node.handle_timeout(clock.now()),

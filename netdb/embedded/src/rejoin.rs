@@ -54,8 +54,8 @@ impl NetDb {
         Ok(Rejoiner { db: self.clone(), token })
     }
 
-    /// The address of a node that seems to belong to this cluster, although this node knows neither the
-    /// sender nor its key. If no other member answers, this node's state is probably out of date, and
+    /// Returns the source address of packets that seem to come from this cluster, although this node knows neither
+    /// their sender nor their key. If no other member responds, this node's state is probably out of date, and
     /// [`NetDb::rejoiner`] repairs that.
     pub async fn unknown_sender(&self) -> Result<Option<SocketAddr>, Stopped> {
         self.call(|driver| driver.node.unknown_sender(driver.now())).await

@@ -216,7 +216,7 @@ async fn join_or_found(
                 Err(full @ JoinAttemptError::ClusterFull) => {
                     return Err(JoinError::NotAdmitted(Attempts(vec![(addr, full)])));
                 }
-                // Discovery tries again, and reports the error.
+                // Ignore other failures here. The discovery task retries the peer after startup, and reports the error.
                 _ => {}
             },
             () = sleep_until(deadline) => break,

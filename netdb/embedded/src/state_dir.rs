@@ -219,7 +219,7 @@ impl StateDir {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 let mut text = String::new();
-                // Only for the error message.
+                // Read errors are ignored, because the lock holder's process ID is needed only for the error message.
                 let _ = file.read_to_string(&mut text);
                 let pid = text.trim().parse().ok();
                 return Err(StateDirError::Locked { path: self.path.clone(), pid });
@@ -329,7 +329,7 @@ mod tests {
         let refused = dir.lock().unwrap_err();
         let pid = Some(std::process::id());
         assert_eq!(refused, StateDirError::Locked { path: dir.path().to_owned(), pid });
-        // As in a child process that is just being started.
+        // Keep a duplicate of the descriptor open, as a forked child process does before it calls `exec`.
         let _inherited = lock.file.try_clone().unwrap();
         drop(lock);
         dir.lock().unwrap();

@@ -127,7 +127,7 @@ impl Storage {
         ops: Vec<DiskOp>,
     ) -> Result<(), StorageError> {
         let fail = |error: &io::Error| map_io_error(path, error);
-        // Left by a process that was killed at this point; it never became a store.
+        // Remove any partial file left by a process that was killed while creating the store.
         match fs::remove_file(part) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(fail(&error)),
             _ => {}
@@ -277,7 +277,7 @@ fn map_io_error(path: &Path, error: &io::Error) -> StorageError {
         }
         ErrorKind::ReadOnlyFilesystem => StorageError::ReadOnly(path),
         ErrorKind::PermissionDenied => StorageError::NotPermitted(path),
-        // Not a database, or a truncated one.
+        // The file is not a database, or it is truncated.
         ErrorKind::InvalidData | ErrorKind::UnexpectedEof => {
             StorageError::Damaged { path, detail: error.to_string() }
         }

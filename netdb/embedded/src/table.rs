@@ -221,7 +221,7 @@ impl Table {
         loop {
             let after = found.last().map(|row| (&self.network, &row.entry.row));
             let page = self.db.rows_page(&filter, after, GET_PAGE_SIZE).await?;
-            // The key itself sorts before all longer keys with this prefix.
+            // The filter matches by prefix, but exact matches sort first, so stop at the first longer key.
             let before = found.len();
             found.extend(
                 page.into_iter().map(|(_, row)| row).take_while(|row| *row.entry.row.key == *key),

@@ -130,7 +130,8 @@ pub struct Bandwidth {
 }
 
 impl Bandwidth {
-    /// The limits that can be set. The kernel's token bucket overflows not far above them.
+    /// The range of valid bandwidth limits, in bits per second. The kernel's token bucket overflows at rates not far
+    /// above the maximum.
     pub const RATES_BPS: RangeInclusive<u64> = 1_000..=100_000_000_000;
 }
 

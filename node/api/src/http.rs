@@ -22,7 +22,8 @@ pub async fn send(
     body: impl Body<Data = Bytes, Error: Into<Error>> + Send + 'static,
 ) -> Result<Response<Incoming>, Error> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    // The task ends with the response body, which also reports any connection error.
+    // The connection task needs no handle: it ends when the response body does, and reading the body reports any
+    // connection error.
     tokio::spawn(connection);
     let request = Request::builder()
         .method(method)

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use crate::{endpoints::Endpoint, hosts::HostEndpoint};
 
-/// A shorter ID prefix is too easily confused with a name such as `db`.
+/// The minimum length of an ID prefix. A shorter prefix is too easily confused with a name such as `db`.
 pub const MIN_ID_PREFIX: usize = 4;
 
 /// The way in which a name refers to an endpoint, starting with the most specific.

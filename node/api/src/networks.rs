@@ -11,7 +11,8 @@ use crate::{endpoints::Endpoint, ipam::SpaceUsage, node::Who};
 
 /// The label of networks and services that were created through Docker, and are removed when no host uses them.
 pub const DOCKER_LABEL: &str = "netnode.docker";
-/// The cluster-wide table that lists which of those networks Podman has, under the key `NETWORK_ID/NODE_ID`.
+/// The cluster-wide table in which Podman hosts register their use of networks that were created through Docker. The
+/// key is `NETWORK_ID/NODE_ID`.
 pub const PODMAN_CLAIMS_TABLE: &str = "podman-networks";
 
 /// A request to create a network. The fields correspond to the options of `docker network create`.

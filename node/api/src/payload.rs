@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pair_of_encoding_and_data_is_accepted() {
+    fn a_payload_is_accepted_as_an_array_of_encoding_and_data() {
         let read = |json| serde_json::from_str::<Payload>(json);
         assert_eq!(read(r#"["text","a"]"#).unwrap(), "a".into());
         assert_eq!(read(r#"["base64","/wA="]"#).unwrap().0, [255, 0]);

@@ -111,13 +111,13 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// The status of rules without a gap.
+    /// The status of rules that are enforced and have no known way around them.
     pub const ENFORCED: &str = "enforced";
-    /// The status of rules whose containers are not all known.
+    /// The status of rules whose enforcement can't be confirmed, because a host has not reported its containers.
     pub const UNVERIFIED: &str = "unverified";
     /// The status of rules that apply to no running container.
     pub const UNUSED: &str = "unused";
-    /// The status of rules that wait for the next network with their network's name.
+    /// The status of rules whose network was removed. They are kept for the next network with the same name.
     pub const KEPT: &str = "kept";
 }
 

@@ -47,7 +47,8 @@ impl<R: BufRead> LineReader<R> {
     /// Reads a line of text from concatenated files, whose encodings may differ, as in `cat FILE; echo TEXT`.
     pub fn read_concatenated_line(&mut self, limit: u64) -> io::Result<String> {
         let mut start = self.read_raw(limit)?;
-        // Line terminators and ASCII characters contain a zero byte in UTF-16.
+        // In UTF-16, line terminators and ASCII characters contain a zero byte. Input without any zero byte therefore
+        // means that the UTF-16 file has ended.
         if self.utf16.is_some() && !start.contains(&0) && !self.input.fill_buf()?.contains(&0) {
             self.utf16 = None;
         }
@@ -172,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn binary_rows_are_unchanged() {
+    fn binary_input_without_a_bom_is_read_unchanged() {
         for row in [&b"\xff\xfe\tv\n"[..], b"\x01\0\t\0\x02\0\n"] {
             assert_eq!(LineReader::new(row).read_line(99).unwrap(), row);
         }

@@ -25,7 +25,8 @@ pub struct WireGuard {
 }
 
 impl WireGuard {
-    /// A warning if the node with this id is the only public host, and the others are behind different routers.
+    /// Returns a warning if hosts would lose contact when `node` leaves: it is the only host with a public address, and
+    /// the other hosts are behind different NAT routers.
     pub fn leave_warning(&self, node: &str) -> Option<String> {
         let (own, others): (Vec<_>, Vec<_>) =
             self.hosts.iter().partition(|host| host.node.id == node);

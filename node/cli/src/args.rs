@@ -457,7 +457,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn the_clap_definitions_pass_claps_debug_assertions() {
         Args::command().debug_assert();
     }
 

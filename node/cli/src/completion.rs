@@ -20,7 +20,8 @@ use crate::args::Args;
 pub(crate) const VARIABLE: &str = "NETDBCTL_COMPLETE";
 /// The routing mesh's network, whose endpoints are not containers.
 const INGRESS: &str = "ingress";
-/// Bash splits a word at `=`, `:` and `@`. The parts would be taken for separate arguments.
+/// A Bash wrapper that disables completion next to `=`, `:` and `@`. Bash splits words at these characters, and the
+/// parts would be mistaken for separate arguments.
 pub(crate) const BASH_GUARD: &str = r#"_netdbctl() {
     case ${COMP_WORDS[COMP_CWORD - 1]}${COMP_WORDS[COMP_CWORD]} in
         [=:@]* | *[=:@]) COMPREPLY=() ;;
@@ -47,7 +48,8 @@ pub fn complete_if_asked() {
     CompleteEnv::with_factory(|| with_names(Args::command(), "")).var(VARIABLE).complete();
 }
 
-/// `group` is the top-level command that `command` belongs to.
+/// Adds name completion to the arguments of `command` and its subcommands. `group` is the top-level command that
+/// `command` belongs to.
 fn with_names(command: Command, group: &str) -> Command {
     let is_new = command.get_name() == "attach";
     let add = |arg: Arg| {
@@ -78,7 +80,8 @@ fn with_names(command: Command, group: &str) -> Command {
     })
 }
 
-/// Returns nothing if the daemon doesn't answer in time. A name that a shell could interpret is left out.
+/// Fetches the names to complete from the daemon, or none if it doesn't respond in time. Names with characters that a
+/// shell could interpret are left out.
 fn candidates(names: Names) -> Vec<String> {
     let typed =
         env::args_os().skip_while(|it| it != "--socket").find(|it| it != "--socket" && it != "=");

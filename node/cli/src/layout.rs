@@ -1,6 +1,6 @@
-//! Lays out rows of cells: aligned and fitted to the width of a terminal, separated by tabs elsewhere.
+//! Lays out tables. On a terminal, the columns are aligned and fitted to its width. Other output is separated by tabs.
 //!
-//! Scripts parse piped output, so a pipe always gets every column, under its released heading.
+//! Scripts parse piped output, so a pipe always gets every column, with the same headings as in earlier releases.
 //! Memory stays bounded: widths are chosen from the first [`LOOK_AHEAD_ROWS`] rows and then kept.
 
 mod columns;

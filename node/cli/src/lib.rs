@@ -73,7 +73,7 @@ pub async fn run_with_version(
     }
 }
 
-/// Replaces the error for a command that belongs to `netnode`.
+/// Replaces clap's usage error with a pointer to `netnode`, if the user tried `init` or `join TOKEN` with `netdbctl`.
 fn refer_to_daemon(error: clap::Error) -> clap::Error {
     use clap::error::ContextKind::{InvalidArg, InvalidSubcommand};
     let typed = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();

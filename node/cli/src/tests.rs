@@ -38,7 +38,7 @@ async fn invalid_arguments_exit_with_a_usage_error() {
 }
 
 #[tokio::test]
-async fn commands_of_the_daemon_name_that_program() {
+async fn init_and_join_with_a_token_refer_the_user_to_netnode() {
     for (line, advice) in [
         ("netdbctl init", "`netnode init`"),
         ("netdbctl join ndb1-abc 192.0.2.1", "`netnode join TOKEN"),

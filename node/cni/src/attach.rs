@@ -66,7 +66,7 @@ impl Attachment {
             let siblings: Vec<&Endpoint> =
                 all.iter().filter(|other| self.is_sibling(other)).collect();
             if let Some(why) = ports::reason_not_published(&network, &siblings) {
-                // For the runtime's log, if it keeps one.
+                // Write the reason to standard error, which the container runtime may log.
                 let _ = writeln!(
                     io::stderr(),
                     "the container's ports are not published on this network: {why}"
@@ -142,7 +142,8 @@ impl Attachment {
                 Some(free) => self.request.name.clone_from(free),
                 None => return Err(error.into()),
             }
-            // Policy rules for the container's name must still apply.
+            // The endpoint gets a fallback name, but policy rules for the container's preferred name must still apply
+            // to it.
             self.request.policy.services = self.names.iter().take(1).cloned().collect();
         }
     }
@@ -223,7 +224,8 @@ pub(crate) fn is_same_namespace(one: &str, other: &str) -> bool {
 async fn resolver(client: &Client) -> Result<Option<Resolver>, Failure> {
     let settings = client.settings().await?;
     let value = |name| settings.iter().find(|setting| setting.name == name)?.value.clone();
-    // DNS may be disabled, and `resolv.conf` supports only port 53.
+    // There is no resolver to report if DNS is disabled, or if it listens on a port other than 53, which `resolv.conf`
+    // can't express.
     let address = value("dns_listen").and_then(|at| Some(at.strip_suffix(":53")?.to_owned()));
     Ok(address.zip(value("dns_domain")).map(|(address, domain)| Resolver {
         address: address.trim_matches(['[', ']']).to_owned(),

@@ -48,7 +48,7 @@ impl Failure {
         Self { hint: Some(hint.into()), ..self }
     }
 
-    /// Converts an error for STATUS. A stale socket means that netnode was running, so existing containers
+    /// Converts an error for the STATUS command. A stale socket means that netnode was running, so existing containers
     /// may be affected.
     pub(crate) fn for_status(error: ClientError) -> Self {
         let was_there = match &error {

@@ -97,7 +97,8 @@ fn create(input: &[u8]) -> Result<Value, Failure> {
         let remedy = "create the network without it, then run `podman network update --dns-add`";
         unsupported.push(format!("netnode does not support --dns here; {remedy}"));
     }
-    // `dns_enabled` can't tell: Podman's Docker API clears it for every plugin's networks.
+    // Check Podman's command line, because the `dns_enabled` field is unreliable: Podman's Docker API clears it for all
+    // networks of plugins.
     if caller::has_argument("--disable-dns") {
         let remedy = "to bypass netnode's resolver, mount your own /etc/resolv.conf";
         unsupported.push(format!("netnode does not support --disable-dns; {remedy}"));
@@ -136,7 +137,8 @@ fn setup(input: &[u8], netns: &str) -> Result<Value, Failure> {
     wait_for_daemon(client.socket());
     let attached = block_on(async {
         asked.network.check(&client.networks().await?)?;
-        // An earlier release accepted these settings, and the network's containers must keep starting.
+        // Only warn about unsupported settings. An earlier release created networks with them, and the containers on
+        // those networks must still start.
         let remedy =
             |why| format!("{why}. The setting is ignored, so recreate the network without it");
         let ignored = asked.network.unsupported().into_iter().map(remedy).collect();
@@ -145,7 +147,8 @@ fn setup(input: &[u8], netns: &str) -> Result<Value, Failure> {
         let mut attachment = asked.attachment(netns)?;
         caller::apply_container_settings(&client, (&id, &name), &mut attachment.request).await;
         let attached = attachment.attach(&client).await?;
-        // An earlier release didn't claim the network when Podman created it. The next start retries a failure.
+        // Claim the network here too, because an earlier release didn't do so when Podman created it. If this fails,
+        // the next container start tries again.
         let _ = claims::claim(&client, &attached.network).await;
         ensure_service(&client, &attached).await?;
         Ok(attached)
@@ -159,7 +162,8 @@ async fn ensure_service(client: &Client, attached: &Attached) -> Result<(), Fail
     let (name, network) = (backend.service.clone(), attached.network.id.clone());
     match client.create_service(&CreateService { name, network, ..CreateService::default() }).await
     {
-        // netnode doesn't attach a backend of a service on another network.
+        // An existing service must be on this network, because netnode would otherwise have refused to attach the
+        // backend.
         Err(ClientError::Refused(problem)) if problem.code == Code::Exists => Ok(()),
         created => Ok(created.map(drop)?),
     }
@@ -170,7 +174,7 @@ async fn warn(client: &Client, source: String, messages: Vec<String>) {
     for message in &messages {
         let _ = writeln!(io::stderr(), "netnode-cni: {source}: {message}");
     }
-    // A netnode of an earlier release doesn't have this route.
+    // Ignore errors, because an older daemon lacks the API route for warnings.
     let _ = client.set_warnings(&PluginWarnings { source, messages }).await;
 }
 

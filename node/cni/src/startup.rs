@@ -12,7 +12,8 @@ use std::{
 
 use netnode_api::start_failure::StartFailure;
 
-/// How long to wait before each check whether netnode is starting. It covers the `RestartSec=` of its unit.
+/// The interval between checks of whether systemd is starting netnode. It is long enough for the `RestartSec=` delay of
+/// netnode's unit.
 const GRACE: Duration = Duration::from_secs(2);
 /// The longest wait. By default, systemd abandons the start of a container's unit after 90 s.
 const STARTUP_TIMEOUT: Duration = Duration::from_mins(1);

@@ -20,7 +20,8 @@ use netnode_dns::{
 use services::Services;
 
 const NAMES: u32 = 10_000;
-/// Distinct queries asked in turn, so that more than one name has to be in the processor's cache.
+/// The number of distinct queries that the benchmark cycles through, so that it doesn't measure a single name that
+/// stays in the CPU cache.
 const QUERIES: u32 = 1_000;
 
 fn services() -> Services {

@@ -69,7 +69,8 @@ counters! {
     refused_connections,
     /// TCP connections ended because the client was silent, slow or sent too long a query.
     cut_connections,
-    /// Attempts at upstream resolvers, including those that only wait longer for an answer.
+    /// Attempts to query an upstream resolver. This includes attempts that don't resend the query, but only wait longer
+    /// for the response.
     upstream_tries,
     /// Attempts without an answer in time.
     upstream_silent,

@@ -42,7 +42,8 @@ impl Client {
             answer = self.answer(&question, Via::Tcp).await.unwrap_or_default();
         }
         let answered = Answered::parse(&answer);
-        // The engine's resolver passes on the flags of its upstream.
+        // The AA flag alone doesn't show that netnode answered, because the container engine's resolver passes on the
+        // flags of its upstream.
         let authoritative = answered.authoritative && !self.is_external(&question);
         Ok(Answered { authoritative, ..answered })
     }

@@ -23,8 +23,7 @@ pub enum Verdict {
     NoData,
     /// The name belongs to our domain and does not exist in either family.
     NoName,
-    /// The name may exist: one of the client's networks is not in sync yet. The client has to ask
-    /// again.
+    /// The name may exist, but the tables of one of the client's networks are not in sync yet. The client has to retry.
     Unsure,
     /// The name is not in our domain: forward the query.
     NotOurs,
@@ -41,8 +40,8 @@ pub enum Certainty {
     Unknown,
 }
 
-/// The resolvers for the names that neither the tables nor the engine's resolver answer. A failure of these
-/// resolvers is final.
+/// The resolvers for names that neither the tables nor the container engine's resolver answer. If these resolvers fail,
+/// no other resolver is tried.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Upstreams {
     /// The host's resolvers, through the shared forwarder and its cache.
@@ -95,7 +94,8 @@ pub trait Names: Send + Sync + 'static {
         Certainty::Final
     }
 
-    /// Whether the addresses that the engine's resolver has for a name replace an answer that is not final.
+    /// Whether the container engine's answer for a name, with these addresses, overrides a provisional answer from the
+    /// tables.
     fn prefers_engine(&self, _name: &str, _addresses: &[IpAddr]) -> bool {
         false
     }

@@ -77,7 +77,8 @@ impl Policies {
             self.remember_rules(env, id, labels, &policy).await?;
             if tables::has_rows(env, RULES_TABLE).await? {
                 add_name(env, &mut policy, (container.name(), labels), endpoint).await?;
-                // Docker connects the gateway bridge after the first `Join`, but the rules may be on a later network.
+                // Block the traffic of a starting container that has several networks. Docker connects the gateway
+                // bridge after the first `Join`, but the container's rules may be on a network that it joins later.
                 policy.pending = !container.is_running()
                     && container.network_settings.networks.len() > 1
                     && env.state.is_overlay(&join.network_id);
@@ -135,7 +136,8 @@ impl Policies {
         self.deploy_labels.forget(id);
     }
 
-    /// Durably records that a container has rules, for the next start of the engine.
+    /// Records on disk that a container has rules. When Docker next starts, it restarts containers before its API can
+    /// report their labels.
     async fn remember_rules(
         &self,
         env: &Env,
@@ -150,7 +152,8 @@ impl Policies {
         Ok(())
     }
 
-    /// Prefers the stored keys, so that moving a Compose file never opens a container.
+    /// Returns the keys of the container's labels that are only under `deploy.labels`. Keys that were stored earlier
+    /// take precedence over the Compose file, so that moving the file never lifts a container's restrictions.
     async fn misplaced_labels(&self, env: &Env, id: &str, labels: &Labels) -> BTreeSet<String> {
         match env.state.misplaced_labels(id) {
             Some(stored) => stored,
@@ -166,8 +169,8 @@ async fn joining_container(env: &Env, join: &Join) -> Option<ContainerSummary> {
     env.engine.container_named(&endpoint.name).await.ok()?
 }
 
-/// Refuses a new container that would leave through one of Docker's networks, where its egress rules don't apply. A
-/// container that has run before must survive a restart, so `doctor` reports it instead.
+/// Refuses a new container whose external traffic would use one of Docker's own networks, where its egress rules don't
+/// apply. A container that has run before must survive a restart, so `doctor` reports it instead.
 async fn check_other_networks(
     env: &Env,
     container: &ContainerSummary,

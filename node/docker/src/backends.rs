@@ -68,8 +68,8 @@ pub(crate) async fn join_services(
             Err(error) => outcome = Err(error),
         }
     }
-    // Only one service can publish the ports. Publish them first, so that the backend's initial setup
-    // includes them.
+    // Only one service can publish the ports, so sort the preferred service first. Publish the ports before registering
+    // the backend, so that its initial setup includes them.
     found.sort_by_key(|(service, _, it)| (it.is_internal, service.name != spec.service));
     // The service that publishes the ports may be on a network that the container has left.
     let lacks_label =

@@ -30,7 +30,7 @@ impl ContainerEndpoint {
         [&spec.service, &self.qualified_service(spec)].contains(&service).then_some(service)
     }
 
-    /// The name that the service has if this is not its first network.
+    /// The service's name qualified with this endpoint's network, as used on all networks except the service's first.
     pub(crate) fn qualified_service(&self, spec: &ServiceSpec) -> String {
         spec.qualified_name(self.endpoint.network_name.as_ref().unwrap_or(&self.endpoint.network))
     }

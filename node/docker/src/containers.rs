@@ -56,7 +56,8 @@ impl Plugin {
             synced = joined.await.and(synced);
             notes.extend(duplicate_port_warning(&spec.publish, &docker_ports(&container)));
         } else {
-            // A review reports the mistakes of a service.
+            // Report label mistakes here only if the container has no service. Otherwise, the `review` module reports
+            // them for the service.
             notes.extend(mistakes.into_iter().map(Note::fault));
         }
         for attached in &mut endpoints {
@@ -75,8 +76,8 @@ impl Plugin {
         synced
     }
 
-    /// Updates a container's entries in the inventory and the listing. If the container has endpoints, returns it with
-    /// those endpoints and any stop that is in progress.
+    /// Inspects a container, and updates its entries in `env.inventory` and `env.listing`. If the container has
+    /// endpoints, returns the container, its endpoints and the stop period that is in progress, if any.
     async fn inspect_container(
         &self,
         id: &str,
@@ -107,7 +108,8 @@ impl Plugin {
     ) -> Result<()> {
         let ContainerEndpoint { key, endpoint, aliases, notes, .. } = attached;
         if endpoint.netns == HOST_NETNS && !self.hand_overs.is_running(key) {
-            // A restart of netnode interrupted the hand-over.
+            // The endpoint is still recorded in the host's namespace, so a restart of netnode interrupted its hand-over
+            // to the container. Resume the hand-over.
             let sandbox = container.network_settings.sandbox_key.clone();
             self.hand_overs.start(&self.env, key.clone(), sandbox.clone());
             let listed = self.env.engine.container_summary(&container.id).await?;
@@ -136,7 +138,7 @@ pub(crate) async fn container_info(env: &Env, container: &Container) -> Result<C
     let is_internal = |id: &str| networks.iter().any(|it| it.id == id && it.spec.internal);
     let mut info = ContainerInfo::from_container(container, is_ours, is_internal);
     info.bypasses = bypasses(container);
-    // The settings only add detail, so a failure must not keep the container from being registered.
+    // Docker's DNS settings are optional, so a failure to read them must not keep the container from being registered.
     let dns = env.engine.dns_settings().await;
     env.notes.record_attempt("read Docker's version", dns.as_ref().err());
     info.dns = Some(dns.unwrap_or_default().with_servers(&container.host_config.dns));

@@ -30,7 +30,8 @@ const MAX_BYTES: u64 = 1 << 20;
 /// Reading needs a timeout because the files may be on a network file system.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The misplaced labels of each container. The files are read once for a container; `None` if that timed out.
+/// Caches the labels that each container has only under `deploy.labels`. A container's Compose files are read once, and
+/// its entry is `None` if reading timed out.
 #[derive(Debug, Default)]
 pub(crate) struct DeployLabels(Mutex<BTreeMap<String, Option<BTreeSet<&'static str>>>>);
 

@@ -16,13 +16,16 @@ use crate::{
     wire::{BatchBuilder, Chunk, Pull, PullWhat, Reached, Resume, Want},
 };
 
-/// Bytes of rows in one chunk. The last inventory may add twice as many.
+/// The size limit for the rows in one chunk, in bytes. A writer's inventory (all of its live rows under one signature)
+/// is never split, so the last one in a chunk may exceed this limit by up to twice as many bytes.
 pub const CHUNK_BUDGET: usize = 128 * 1024;
 
-/// Maximum number of writers completed by one chunk; the next comparison covers the others.
+/// Maximum number of writers whose progress one chunk reports. The receiver catches up on the remaining writers at its
+/// next comparison with a peer.
 const MAX_COMPLETED_WRITERS: usize = 8192;
 
-/// Maximum number of writers in [`all_ranges`]: the request for the rest has to fit a message.
+/// Maximum number of writers in [`all_ranges`]. A chunk lists the remaining ranges as a follow-up request, and that
+/// list has to fit in one message.
 const MAX_WRITERS: usize = 16_384;
 
 /// Builds a pull of all rows, ordered by writer so that the rows of a manifest stay together. Returns `None`
@@ -56,8 +59,8 @@ pub fn serve(replica: &Replica, copy: u64, synced: bool, now: Time, pull: Pull) 
     chunk
 }
 
-/// Serves all rows in key order. The first chunk carries the current digest, which the receiver reaches after
-/// the last chunk. Later writes are pushed to attached peers.
+/// Serves all rows in key order. The first chunk carries this node's current progress for each writer, which the
+/// receiver has reached once it has the last chunk. Later writes reach it as ordinary pushes.
 fn serve_all(
     replica: &Replica,
     resume: Option<Resume>,
@@ -71,8 +74,8 @@ fn serve_all(
         owner: resume.owner,
     });
     if start.is_none() {
-        // Quarantined writes are not in the rows, so their writers are not complete; the next comparison
-        // covers them.
+        // Quarantined writes are not among the served rows, so don't report progress for their writers. The receiver
+        // catches up on those writers at its next comparison with a peer.
         let aside: BTreeSet<Writer> = replica.aside().map(|entry| entry.dot.writer).collect();
         let digest = replica.digest().writers();
         chunk.complete = digest
@@ -107,8 +110,8 @@ fn serve_ranges(
     let mut wants = wants.into_iter();
     for want in wants.by_ref() {
         let (digest, writer) = (replica.digest(), want.writer);
-        // If a writer's rows were dropped here, a missing one may still exist: nothing can be claimed
-        // complete.
+        // Skip a writer whose rows this node dropped without a deletion. Those rows may still exist elsewhere, so the
+        // receiver must not record the range as complete.
         let known = digest.progress(&writer).filter(|_| !digest.is_abandoned(&writer));
         let Some(progress) = known else { continue };
         chunk.purged |= want.after < progress.purged();
@@ -131,7 +134,8 @@ fn serve_ranges(
     }
 }
 
-/// Adds the writes of a range while they fit. Returns the sequence that the receiver has reached with them.
+/// Adds the writes in the requested range while they fit in the chunk. Returns the sequence number up to which the
+/// receiver will then have all of this writer's writes.
 fn add_range(replica: &Replica, now: Time, want: Want, rows: &mut BatchBuilder) -> u64 {
     let (mut reached, mut signed) = (want.after, 0);
     if rows.room() == 0 {

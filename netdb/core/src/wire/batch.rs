@@ -33,7 +33,8 @@ pub struct Batch {
 struct Run {
     writer: u32,
     table: u32,
-    /// Difference between the first sequence and the previous one of this writer in the batch.
+    /// The run's first sequence number, encoded as the difference from this writer's previous sequence number in the
+    /// batch.
     step: i64,
     writes: u32,
 }
@@ -56,7 +57,7 @@ impl Run {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Packed {
-    /// Difference to the stamp of the previous write, which is mostly small.
+    /// The write's timestamp, encoded as the difference from the previous write's timestamp, which is usually small.
     later: i64,
     /// Length of the prefix that the key shares with the previous one.
     shared: u32,
@@ -68,7 +69,7 @@ struct Packed {
     value: Arc<[u8]>,
 }
 
-/// Marks a write as a tombstone; in the order of the writes.
+/// Marks one write of the batch as a tombstone. These markers are listed in the order of their writes.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Tombstone {
     write: u32,
@@ -85,7 +86,8 @@ pub struct Unpacked {
 }
 
 impl Batch {
-    /// A batch without writes that takes about this many bytes, because it repeats a writer that no write refers to.
+    /// Builds a padding batch of about `bytes` bytes. It has no writes, and only repeats `writer` in its list of
+    /// writers.
     pub(crate) fn padding(writer: Writer, bytes: usize) -> Self {
         Self {
             writers: alloc::vec![writer; bytes / encoded_writer_len(&writer)],
@@ -151,7 +153,7 @@ impl Batch {
     }
 }
 
-/// The previous write, to which the next one is relative.
+/// The fields of the previous write, against which the next write is delta-encoded.
 #[derive(Debug, Default)]
 struct DeltaState {
     sequences: BTreeMap<u32, u64>,
@@ -206,8 +208,8 @@ pub struct BatchBuilder {
     budget: usize,
 }
 
-/// Upper bound for the length prefixes in a batch: writers, tables, runs, writes, tombstones, manifests.
-/// Slack in the first five covers a longer prefix for the manifests.
+/// Upper bound for the length prefixes of the six lists in a batch: writers, tables, runs, writes, tombstones and
+/// manifests. The manifests get only one byte, because the other five estimates have bytes to spare.
 const BATCH_COST: usize = 3 + 3 + 5 + 5 + 5 + 1;
 
 /// Upper bound for a tombstone in place of a value: the empty value, the write's index, its age.
@@ -317,7 +319,7 @@ impl BatchBuilder {
         self.add_signed(entry, age, entry.manifest())
     }
 
-    /// Adds writes whatever the budget, with a manifest that lists them all.
+    /// Adds writes even if they exceed the budget. If `manifest` is given, it must list all of these writes.
     pub(crate) fn add_ignoring_budget<'a>(
         &mut self,
         writes: impl Iterator<Item = (&'a Entry, Duration)>,
@@ -477,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_checked_on_arrival() {
+    fn unpacking_rejects_writes_with_out_of_range_fields() {
         let pack = |entry: &Entry| {
             let mut builder = BatchBuilder::new(100);
             assert!(builder.add(entry, Duration::ZERO), "the first one always fits");

@@ -44,17 +44,17 @@ pub(super) struct Packed {
     rest: Option<Box<OptionalFields>>,
 }
 
-/// Fields that a packet of new writes leaves out.
+/// The manifest fields that are omitted in the common case, a packet that carries new writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct OptionalFields {
     /// Number of unsigned writes that precede this manifest's writes.
     skipped: u32,
-    /// The writer's last sequence number, if it differs from that of the last leaf.
+    /// The writer's last sequence number, if it differs from that of the last write that the manifest lists.
     through: Option<u64>,
     /// The hash of the new writes, if it can't be computed from the leaves. The writer is included only if
     /// there are no leaves.
     news: Option<(Option<Writer>, Hash)>,
-    /// The leaves whose writes are not in the batch.
+    /// The manifest's leaves (one for each write that it lists) whose writes are not in this batch.
     others: Vec<Leaf>,
     keys: Option<PublicIdentity>,
 }
@@ -182,8 +182,8 @@ impl Packer {
             && !self.with_keys.contains(&manifest.statement.writer.node)
     }
 
-    /// Upper bound for the bytes that the write with this index adds. The result is negative if the write
-    /// continues a run, because its leaf is then omitted.
+    /// Upper bound for the manifest bytes that `entry` adds to the batch at index `at`. The result is negative if the
+    /// write continues the current manifest's run, because the manifest can then omit its leaf for that write.
     pub(super) fn cost(&self, at: u32, entry: &Entry, manifest: &Manifest) -> isize {
         if self.continues_run(at, entry, manifest) {
             return -LEAF_COST.cast_signed();

@@ -39,7 +39,8 @@ pub enum Message {
     Same(Vec<(Name, bool)>),
     /// The answering node is not attached to the network.
     NotAttached(Name),
-    /// Narrows down a difference in received writes. Ranges are over writer hashes.
+    /// One step of the search for writers whose received writes differ between two nodes. Each part covers a range of
+    /// writer hashes.
     Received {
         /// The network being compared.
         network: Name,
@@ -48,7 +49,7 @@ pub enum Message {
         /// Ranges that differ, or may differ.
         parts: Vec<Part<Reached>>,
     },
-    /// Narrows down a difference in stored rows. Ranges are over row key hashes.
+    /// One step of the search for rows that differ between two nodes. Each part covers a range of row key hashes.
     Held {
         /// The network being compared.
         network: Name,
@@ -249,7 +250,8 @@ pub struct Chunk {
     pub network: Name,
     /// The pull's ID.
     pub id: u64,
-    /// Identifies the sender's copy of the network: if it changes, the chunks don't fit together.
+    /// Identifies the sender's replica of the network. If it changes during a pull, the chunks come from different
+    /// replicas and can't be combined.
     pub copy: u64,
     /// The rows in this chunk.
     pub batch: Batch,
@@ -258,7 +260,8 @@ pub struct Chunk {
     pub complete: Vec<Reached>,
     /// Whether the sender's copy is in sync.
     pub synced: bool,
-    /// Tombstones of the requested ranges may be purged: compare the stored rows as well.
+    /// Whether the sender may have purged tombstones in the requested ranges. If so, the receiver must also compare its
+    /// stored rows with the sender's to find the deletions.
     pub purged: bool,
     /// The request for the rest; `None` at the end.
     pub more: Option<PullWhat>,
@@ -305,7 +308,8 @@ impl Message {
             | Self::Held { network, .. }
             | Self::Contents { network, .. }
             | Self::Gone { network, .. } => Some(network),
-            // A comparison of a network that this node is not attached to gets a response of its own.
+            // `Compare` covers several networks, and its handler responds separately to each network that this node is
+            // not attached to.
             Self::Compare(_)
             | Self::Same(_)
             | Self::KeysWanted

@@ -1,7 +1,7 @@
 //! Counts replication messages and their bytes by kind, for statistics.
 
-/// The kinds of messages that are counted, in the order of the wire format; the index is the
-/// second byte of each message. Evictions are too rare to count, and contents count as `Held`.
+/// The kinds of messages that are counted, in the order of the wire format: a kind's index is the second byte of its
+/// messages. `Evictions` messages are too rare to count, and `Contents` messages count as `Held`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "they are those of `Message`")]
 pub enum MessageKind {

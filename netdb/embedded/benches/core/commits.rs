@@ -1,4 +1,4 @@
-//! Acknowledged `Cluster` writes of an open node, with its disk.
+//! Benchmarks `Cluster` writes on a running node, including the wait for the commit to disk.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Sealing and opening beside the bare cipher; encoding and decoding.
+//! Benchmarks packet encryption and decryption against the bare cipher, and message encoding and decoding.
 
 use chacha20poly1305::{
     XChaCha20Poly1305, XNonce,
@@ -18,7 +18,7 @@ use rand_chacha::{
 
 use crate::tables::message;
 
-/// The MTU of the simulator's figures.
+/// The MTU, which is the same as in the simulator's measurements.
 const MTU: usize = 1_400;
 
 pub(crate) fn measure(criterion: &mut Criterion) {
@@ -26,8 +26,8 @@ pub(crate) fn measure(criterion: &mut Criterion) {
     coded(criterion);
 }
 
-/// One packet sealed and opened again, with the cluster key and with that of two nodes, and the same bytes
-/// through the bare cipher.
+/// Measures encrypting and decrypting one packet: with the cluster key, with a key that only two nodes share, and with
+/// the bare cipher as a baseline.
 fn sealed(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("packet");
     group.throughput(Throughput::Bytes(MTU as u64));
@@ -84,7 +84,7 @@ fn sealed(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// A push of ten rows.
+/// Measures encoding and decoding a `Push` message with ten rows.
 fn coded(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("message");
     let bytes = message(&mut 0);

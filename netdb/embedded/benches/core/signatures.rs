@@ -1,5 +1,5 @@
-//! The cost of signatures: the same writes from one node to another, at the last version of the protocol without them and at the
-//! first with them. Bytes are counted, not timed, and go to standard error.
+//! Benchmarks the cost of signatures by sending the same writes between two nodes, once with the last unsigned protocol
+//! version and once with the first signed version. The number of bytes sent is printed to standard error.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ use crate::tables::{at, name, network, write};
 
 /// Number of rows in one bulk write.
 const BULK: u32 = 100;
-/// The keys that are written in turn.
+/// The number of distinct keys that the benchmark cycles through.
 const KEYS: u32 = 10_000;
 /// Interval between rounds, which exceeds the write batching delay.
 const STEP_US: u64 = 2_000;

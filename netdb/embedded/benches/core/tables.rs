@@ -1,4 +1,4 @@
-//! The core alone: writes, reads, received entries and watches, without socket and disk.
+//! Benchmarks writes, reads, received entries and watches in the sans-IO core, without sockets or a disk.
 
 use std::{
     cell::RefCell,
@@ -22,14 +22,15 @@ use netdb_gossip_core::{
 };
 use rand_chacha::{ChaCha20Rng, rand_core::SeedableRng};
 
-/// Rows in the network before measuring; benchmarks that add rows start over at twice as many.
+/// The number of rows in the network before measuring. Benchmarks that add rows reset the node when the number has
+/// doubled.
 const ROWS: u32 = 10_000;
 /// Entries in one received message: about what fits into a packet.
 const RECEIVED: u32 = 10;
 static ENDPOINTS: LazyLock<Arc<str>> = LazyLock::new(|| "endpoints".into());
 const EPOCH_US: u64 = 1_800_000_000_000_000;
-/// Time between two inputs. The core tracks the writes of the last seconds, and a tight loop would make
-/// far more of them than a real node sees.
+/// The virtual time between two inputs. The core tracks the writes of the last few seconds, and without a pause it
+/// would track far more of them than a real node does.
 const STEP_US: u64 = 50;
 
 pub(crate) fn measure(criterion: &mut Criterion) {

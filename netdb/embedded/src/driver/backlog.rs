@@ -224,7 +224,8 @@ impl Driver {
         let is_probing = matches!(backlog.mode, Mode::Probing { .. });
         let streams_are_ready = || {
             if is_probing {
-                // A failed stream has no pending messages either, and its failure may not be reported yet.
+                // Check the delivery counter too. An empty backlog alone is no proof, because a stream that has failed
+                // also has no pending messages, and its failure may not be reported yet.
                 self.transport.stats().messages_delivered >= backlog.delivered_with_probes
                     && self.stream_backlogs_below(name, 1)
             } else {
@@ -290,7 +291,7 @@ impl Driver {
 
     fn links_allow_bulk(&self, network: &Name) -> bool {
         let gossip = self.node.gossip();
-        // The load itself makes peers busy, which raises the smoothed round trips.
+        // Use the minimum RTT, because the write load itself keeps peers busy and inflates the smoothed RTT.
         let link = |peer| Some(LinkInfo { rtt: gossip.min_rtt(peer), ..gossip.link(peer)? });
         bulk::is_suitable_for(
             &self.node.peers(network).into_iter().filter_map(link).collect::<Vec<_>>(),

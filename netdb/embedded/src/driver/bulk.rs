@@ -36,8 +36,9 @@ const MAX_RTT: Duration = Duration::from_millis(10);
 /// Maximum packet loss of a link that qualifies for bulk mode, in thousandths.
 const MAX_LOSS: u16 = 50;
 
-/// Whether the links to the peers of a network are good enough for bulk mode: most of them respond, are fast and lose little.
-/// A pause of one peer spoils the estimates for its link for a long time, so a minority doesn't count.
+/// Whether the links to a network's peers are good enough for bulk mode: most of them must be responsive, with low
+/// latency and low loss. A minority of bad links is tolerated, because a single pause of a peer distorts the estimates
+/// for its link for a long time.
 pub(super) fn is_suitable_for(links: &[LinkInfo]) -> bool {
     let is_bad = |link: &&LinkInfo| {
         !link.responsive || link.loss > MAX_LOSS || link.rtt.is_some_and(|rtt| rtt > MAX_RTT)
@@ -181,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_writes_linger_and_single_writes_return_to_packets() {
+    fn a_partial_batch_is_sent_after_a_delay_and_bulk_mode_ends_when_idle() {
         let now = Instant::now();
         let mut mode = bulk(now);
         let mut one_write = |after| mode.decide(now + after, 1, || true, || true);

@@ -16,8 +16,8 @@ use netdb_gossip_core::{identity::Name, time::Time};
 
 use super::{Driver, INPUT_BATCH, WriterId, backlog::Queued};
 
-/// Maximum number of deletions queued per network between two batches of inputs. It exceeds a batch, so that
-/// expiry keeps up with the writers.
+/// Maximum number of deletions queued per network between two batches of inputs. It is larger than one input batch, so
+/// that rows can expire faster than they are written.
 const EXPIRY_BATCH: usize = 2 * INPUT_BATCH;
 /// Delay before a deletion is retried while the node commits a new generation.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);

@@ -20,8 +20,9 @@ impl Driver {
     pub(super) async fn finish(mut self, stop: Stop) {
         self.commands.close();
         self.release_all_writes();
-        // Without a state directory, this ID never returns. Only replicas leave for that reason, because a
-        // leave replaces the join token, which other nodes need for their next start.
+        // An in-memory replica gets a new ID at its next start, so it leaves the cluster instead of just stopping.
+        // Other in-memory nodes don't leave, because leaving rotates the join token that they need for their next
+        // start.
         let leaves = self.replica.take().is_some() && self.lock.is_none();
         if let Some(how) = stop.how {
             let how = if leaves { Farewell::Leaving } else { how };

@@ -72,7 +72,8 @@ impl Driver {
                     }
                 })
             },
-            // The joiner can't fix this node's disk, only try another member.
+            // Report a storage error as `Busy`. The joining node can't fix this node's disk, but it can try another
+            // member.
             |_: StorageError| Refusal::Busy.into(),
         );
     }

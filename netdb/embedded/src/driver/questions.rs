@@ -104,7 +104,7 @@ mod tests {
     const B: NodeId = NodeId([2; 16]);
 
     #[test]
-    fn only_the_queried_peer_completes_a_query_and_its_failure_fails_it() {
+    fn only_the_queried_peers_response_or_failure_ends_a_query() {
         let mut questions = PendingQueries::default();
         let (reply, mut answer) = oneshot::channel();
         let id = questions.add(A, reply).unwrap();

@@ -37,8 +37,9 @@ impl Driver {
         self.node.set_lost(nodes);
     }
 
-    /// Declares the earlier IDs of replicas lost. After a crash loop, they would otherwise outnumber the live
-    /// members, and no majority could ever remove them.
+    /// Declares a failed member lost if a live member has its name, which means that the replica restarted with a new
+    /// ID. After a crash loop, the old IDs would otherwise outnumber the live members, and no majority could ever
+    /// remove them.
     pub(crate) fn retire_replaced_members(&mut self) {
         let Some(replica) = &mut self.replica else { return };
         let members = self.node.members();

@@ -124,7 +124,7 @@ mod tests {
         assert!(topics.dispatch(&topic(5), asked()));
         assert!(!topics.dispatch(&topic(5), asked()), "its queue is full");
         assert!(!topics.dispatch(&topic(99), asked()));
-        // A dropped handler makes room.
+        // Dropping a handler frees a slot for another topic.
         queues.pop();
         topics.serve(topic(99), sender).unwrap();
     }

@@ -85,7 +85,8 @@ impl Discovery {
     pub(super) async fn run(self, peers: Vec<Peer>, stopped: oneshot::Receiver<()>) {
         let contacts = join_all(peers.iter().map(|peer| self.follow(peer)));
         tokio::select! {
-            // A join request after the farewell would admit this node again.
+            // Check for the stop first, because a join request sent after this node announced its departure would admit
+            // it again.
             biased;
             _ = stopped => {}
             _ = join(contacts, self.retire_replaced_members()) => {}
@@ -123,7 +124,7 @@ impl Discovery {
         if addresses.iter().any(is_own_family) {
             addresses.retain(is_own_family);
         }
-        // A member without a name is only assumed to be alive.
+        // Skip members whose name is not known yet, because they are only assumed to be alive.
         let live =
             members.iter().filter(|info| info.state == MemberState::Alive && info.name.is_some());
         let (ids, known): (BTreeSet<_>, BTreeSet<_>) =

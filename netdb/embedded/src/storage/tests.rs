@@ -101,7 +101,8 @@ fn a_truncated_store_is_reported_as_damaged() {
     }
 }
 
-/// Damage is either refused, or it hit an unused page and all pairs are intact.
+/// Opening a corrupted store must either fail, or return all key-value pairs intact because the damage hit an unused
+/// page.
 #[test]
 fn corrupted_pages_never_yield_wrong_data() {
     let place = store(500);

@@ -24,7 +24,8 @@ async fn a_long_backlog_is_sent_on_streams() {
     let cluster = Cluster::start(2).await;
     let mut attempts = 0;
     for lifetime in BOTH {
-        // If a busy machine stalls a stream, its network rightly uses packets for a minute. So each attempt has its own network.
+        // If a busy machine stalls a stream, the network correctly falls back to packets for a minute. Each attempt
+        // therefore uses a new network.
         until("a load is pushed on a stream", async || {
             attempts += 1;
             let networks = attach_all(&cluster.nodes, &format!("web-{attempts}")).await;

@@ -11,7 +11,7 @@ use std::{
 
 use netdb::{Config, Event, EventKind, Farewell, Lifetime, MemberState, Name, NetDb, Watch};
 
-/// Longer than any working operation takes.
+/// A timeout that only a broken operation reaches.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn name(text: &str) -> Name {

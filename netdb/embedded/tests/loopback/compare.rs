@@ -8,7 +8,7 @@ use crate::cluster::{BOTH, Cluster, attach_all, name, soon, until_value, value};
 const CONFLICT: Result<Receipt, RowError> = Err(RowError::Conflict);
 
 #[tokio::test]
-async fn only_the_current_version_matches() {
+async fn a_conditional_write_succeeds_only_with_the_rows_current_version() {
     let cluster = Cluster::start(1).await;
     for lifetime in BOTH {
         let network = cluster.nodes[0].attach("web").await.unwrap();
@@ -32,12 +32,12 @@ async fn only_the_current_version_matches() {
 }
 
 #[tokio::test]
-async fn exactly_one_of_many_queued_writes_succeeds() {
+async fn exactly_one_of_many_queued_conditional_writes_to_a_row_succeeds() {
     let cluster = Cluster::start(2).await;
     let networks = attach_all(&cluster.nodes, "web").await;
     for lifetime in BOTH {
         let table = |index: usize| networks[index].table("t", lifetime).unwrap();
-        // The large value uses up the backlog's credit, so the following writes are queued.
+        // The large value uses up the write backlog's token bucket, so the following writes are queued.
         let version = Some(table(0).create("k", vec![0; 10_000]).await.unwrap().dot);
         let write =
             async |index: usize| table(0).compare_and_set("k", version, index.to_string()).await;
@@ -50,7 +50,7 @@ async fn exactly_one_of_many_queued_writes_succeeds() {
 }
 
 #[tokio::test]
-async fn a_write_of_a_peer_conflicts_only_in_a_cluster_table() {
+async fn compare_and_set_conflicts_with_a_peers_write_only_in_a_cluster_table() {
     let cluster = Cluster::start(2).await;
     let networks = attach_all(&cluster.nodes, "web").await;
     for lifetime in BOTH {

@@ -8,7 +8,7 @@ use tokio::task::unconstrained;
 
 use crate::cluster::{Cluster, attach_all, next, short, soon, text, until, until_value};
 
-/// Longer than a test runs in real time.
+/// A TTL that is longer than any test runs in real time, so rows expire only when a test advances the clock.
 const TTL: Duration = Duration::from_secs(1_000);
 const SHORTEST_TTL: Duration = Duration::from_nanos(1);
 
@@ -25,7 +25,8 @@ async fn advance(duration: Duration) {
     tokio::time::resume();
 }
 
-/// The keys that are left after all due deletions, which precede the deletion of a new marker row.
+/// Returns the keys that remain after all due rows have expired. It writes a marker row with the shortest TTL and waits
+/// for that row to expire, which happens after all earlier deletions.
 async fn remaining(table: &Table) -> Vec<String> {
     table.with_ttl(SHORTEST_TTL).unwrap().create("~marker", "").await.unwrap();
     until_value(table, "~marker", None).await;
@@ -60,10 +61,11 @@ async fn the_latest_successful_write_decides_when_a_row_expires() {
 }
 
 #[tokio::test]
-async fn a_deletion_does_not_overtake_a_queued_renewal() {
+async fn a_row_does_not_expire_while_its_renewal_is_queued() {
     let (cluster, _, table) = start().await;
     let (brief, long) = (table.with_ttl(SHORTEST_TTL).unwrap(), table.with_ttl(TTL).unwrap());
-    // On this single thread, all writes are submitted before the node runs. Each load fills one burst.
+    // The runtime has one thread, so all writes are submitted before the node runs. Each large value uses up one burst
+    // of the write backlog, which keeps the renewals queued.
     let load = vec![0; 5_000];
     let mut writes = vec![(&brief, "plain", &[][..]), (&brief, "renewed", &[])];
     writes.extend([(&table, "load", load.as_slice()); 20]);
@@ -78,7 +80,7 @@ async fn a_deletion_does_not_overtake_a_queued_renewal() {
 }
 
 #[tokio::test]
-async fn a_deadline_does_not_outlive_the_attachment() {
+async fn detaching_from_a_network_cancels_the_ttls_of_its_rows() {
     let (cluster, network, table) = start().await;
     let expiring = table.with_ttl(TTL).unwrap();
     expiring.create("old", "1").await.unwrap();
@@ -101,7 +103,7 @@ async fn a_ttl_must_be_positive_and_needs_an_owner_table() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_rows_expire_on_a_peer_whose_own_row_stays() {
+async fn expiry_of_many_rows_reaches_a_peer_and_keeps_the_peers_own_row() {
     const ROWS: usize = 2_000;
     let cluster = Cluster::start(2).await;
     let networks = attach_all(&cluster.nodes, "web").await;

@@ -17,7 +17,7 @@ use netdb::{
     WriteError,
 };
 
-/// Passes the mounted disk to the child process.
+/// The environment variable that passes the path of the mounted disk to the child process.
 const CHILD: &str = "NETDB_TEST_DISK";
 
 /// Runs one of this file's tests in a mount namespace with its own disk.
@@ -68,7 +68,7 @@ async fn node(disk: &Path) -> (NetDb, Table, Table) {
 
 fn fill(path: &Path) {
     let mut file = fs::File::create(path).unwrap();
-    // Down to the last byte: large blocks fail long before small ones do.
+    // Fill the disk to the last byte with ever smaller blocks, because large writes fail long before small ones do.
     for size in [64 * 1024, 4096, 1] {
         let block = vec![0; size];
         while file.write_all(&block).is_ok() {}
@@ -94,7 +94,7 @@ async fn check_after_restart(disk: &Path, db: NetDb, keys: &[String]) {
 }
 
 #[test]
-fn a_full_disk() {
+fn a_node_reports_a_full_disk_and_recovers_when_space_is_freed() {
     on_small_disk("full_disk::child_on_a_full_disk");
 }
 
@@ -120,7 +120,7 @@ async fn child_on_a_full_disk() {
             acknowledged.push(format!("k{}", acknowledged.len()));
             cause
         }
-        // One of the node's own writes has found the disk full first.
+        // An internal write of the node hit the full disk first, so this write was rejected without being applied.
         WriteError::Storage(cause) => cause,
         _ => panic!("{error}"),
     };
@@ -140,7 +140,7 @@ async fn child_on_a_full_disk() {
 }
 
 #[test]
-fn a_read_only_disk() {
+fn a_node_on_a_read_only_disk_reports_the_error() {
     on_small_disk("full_disk::child_on_a_read_only_disk");
 }
 

@@ -1,4 +1,4 @@
-//! An impostor with a join token poses as its cluster.
+//! Tests that a node refuses to join an impostor that has a join token and poses as the token's cluster.
 
 use netdb::{JoinError, NetDb, Settings};
 use netdb_core::node::{Node, Output, Setup};

@@ -9,7 +9,7 @@ use std::{
 use crate::cluster::{config, value};
 use netdb::{Farewell, Lifetime, NetDb, StorageState};
 
-/// Passes the parent of the state directory to the child process.
+/// The environment variable that passes the parent of the state directory to the child process.
 const CHILD: &str = "NETDB_TEST_KILL_CHILD";
 
 /// The child: writes rows from several tasks forever, and prints each key once it is acknowledged. Does

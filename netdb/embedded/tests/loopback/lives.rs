@@ -42,7 +42,7 @@ async fn a_restart_keeps_cluster_rows_and_attachments_without_peer_events() {
     let mut seen = Vec::new();
     while seen.last().is_none_or(|event| event != "+last=v") {
         let event = next(&mut watch).await;
-        // The owner's state changes, the value does not.
+        // Ignore updates in which only the owner's state changed and the value stayed the same.
         if !matches!(&event.kind, netdb::EventKind::Updated { old, new } if old.value == new.value)
         {
             seen.push(short(&event));
@@ -98,7 +98,7 @@ async fn stop_affects_every_handle_and_releases_the_port_and_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dropping_the_last_handle_stops_quietly_and_loses_nothing() {
+async fn dropping_the_last_handle_stops_the_node_and_keeps_its_cluster_rows() {
     let mut cluster = Cluster::start(1).await;
     let db = cluster.nodes.pop().unwrap();
     let network = db.attach("web").await.unwrap();
@@ -141,7 +141,7 @@ async fn a_port_in_use_is_reported_and_the_directory_lock_released() {
     assert!(matches!(error, OpenError::Bind(netdb::BindError::InUse { .. })), "{error}");
     let right = Config { listen: address("127.0.0.1:0"), ..wrong };
     let mut opened = None;
-    // A process that another test is just starting briefly holds this one's open files.
+    // Retry, because a child process that another test is starting inherits the lock file and holds it until `exec`.
     let open = async || {
         opened = NetDb::open(right.clone()).await.ok();
         opened.is_some()
@@ -198,7 +198,7 @@ async fn a_join_with_a_wrong_token_writes_no_state() {
     let nobody = NetDb::join(&joiner, &new.text, &[]).await.unwrap_err();
     assert!(matches!(nobody, JoinError::NoPeers), "{nobody}");
     assert!(!joiner.state_dir.exists(), "nothing is written");
-    // The second member that is asked admits it.
+    // Nothing listens at the first address, so the join must succeed through the second address.
     let free = address("127.0.0.1:1");
     let member = NetDb::join(&joiner, &new.text, &[free, here[0]]).await.unwrap();
     assert_eq!((member.clock_off, member.name_taken), (None, false));
@@ -306,7 +306,7 @@ async fn open_or_init_and_open_or_join_work_for_new_and_existing_members() {
     first.stop(Farewell::ShuttingDown).await.unwrap();
 }
 
-/// A join that was killed between its two files leaves keys, but no tables.
+/// A join that is killed after writing the identity file but before writing the store leaves keys without tables.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_join_reuses_the_identity_left_by_an_interrupted_join() {
     let cluster = Cluster::start(1).await;
@@ -333,7 +333,7 @@ async fn opening_an_uninitialised_directory_fails_and_suggests_init() {
     assert!(!config(dir.path(), 0).state_dir.exists());
 }
 
-/// Rule 5: a node that sees its own unknown writes takes a new generation.
+/// A node that receives its own writes without remembering them switches to a new generation.
 #[tokio::test(flavor = "multi_thread")]
 async fn restoring_an_old_store_neither_loses_nor_resurrects_rows() {
     let mut cluster = Cluster::start(2).await;

@@ -37,7 +37,7 @@ async fn table(db: &NetDb) -> Table {
     db.ensure_attached("shop").await.unwrap().table("t", Lifetime::Cluster).unwrap()
 }
 
-/// Waits until exactly these nodes are alive in every view, and each has a new row from each.
+/// Waits until every node sees exactly these nodes alive, and has received a newly written row from each of them.
 async fn assert_one_cluster(nodes: &[&NetDb]) {
     let ids: BTreeSet<_> = nodes.iter().map(|db| db.id()).collect();
     let value = nodes[0].cluster_time().await.unwrap().0.to_string();
@@ -78,7 +78,8 @@ async fn replicas_that_start_together_form_one_cluster() {
     let config = |i| if i < 2 { config(dir.path(), i) } else { in_memory(i) };
     let nodes = join_all((0..5).map(|i| open(config(i), peers[i], &peers))).await;
     assert_one_cluster(&nodes.iter().collect::<Vec<_>>()).await;
-    // Computed independently. If the derivation changed, an upgrade would split clusters.
+    // The expected cluster ID was computed independently of this code. If its derivation from the secret changed, an
+    // upgrade would split existing clusters.
     assert_eq!(nodes[0].cluster().to_string(), "6e6461315236a91f46c9f487596ec604");
 }
 
@@ -132,7 +133,7 @@ async fn replicas_reconnect_after_all_addresses_and_the_key_have_changed() {
 }
 
 #[tokio::test]
-async fn a_seed_that_lost_its_state_is_found_again() {
+async fn the_only_listed_peer_rejoins_and_gets_its_rows_back_after_losing_its_state() {
     let (dir, [seed, other]) = (tempfile::tempdir().unwrap(), addresses());
     let a = open(config(dir.path(), 0), seed, &[seed]).await;
     let b = open(config(dir.path(), 1), other, &[seed]).await;
@@ -146,7 +147,7 @@ async fn a_seed_that_lost_its_state_is_found_again() {
 }
 
 #[tokio::test]
-async fn the_secret_outlives_the_token_through_a_rolling_restart_in_memory() {
+async fn in_memory_replicas_rejoin_with_the_shared_secret_after_the_token_is_rotated() {
     let peers = addresses::<2>();
     let start = |i| open(in_memory(i), peers[i], &peers);
     let mut nodes = [start(0).await, start(1).await];
@@ -166,7 +167,7 @@ async fn the_secret_outlives_the_token_through_a_rolling_restart_in_memory() {
 }
 
 #[tokio::test]
-async fn a_write_just_before_the_stop_outlives_a_replica_in_memory() {
+async fn an_in_memory_replica_delivers_its_last_write_to_a_peer_before_stopping() {
     let peers = addresses::<2>();
     let stable = open(in_memory(0), peers[0], &peers).await;
     let rows = table(&stable).await;
@@ -177,7 +178,7 @@ async fn a_write_just_before_the_stop_outlives_a_replica_in_memory() {
 }
 
 #[tokio::test]
-async fn a_start_in_memory_on_a_used_port_adds_no_member() {
+async fn an_in_memory_replica_whose_port_is_in_use_fails_without_joining() {
     let [listen] = addresses();
     let running = open(in_memory(0), listen, &[]).await;
     let config = Config { listen, ..in_memory(1) };
@@ -220,7 +221,7 @@ async fn a_host_name_is_resolved_and_bad_peers_do_not_prevent_the_start() {
 }
 
 #[tokio::test]
-async fn wrong_arguments_are_reported() {
+async fn open_replica_reports_invalid_arguments() {
     let dir = tempfile::tempdir().unwrap();
     let open = async |secret, peers: &[&str]| {
         NetDb::open_replica(config(dir.path(), 0), secret, peers).await

@@ -20,7 +20,7 @@ async fn requests_are_answered_for_served_topics_and_refused_otherwise() {
     });
     assert_eq!(one.ask(two.id(), "double", "ab").await.unwrap(), b"abab");
     assert_eq!(one.ask_privately(two.id(), "double", "secret").await.unwrap(), b"secretsecret");
-    // Too long for a frame.
+    // This request is too long for a packet, so it is sent on a stream.
     let long = vec![7; 20_000];
     assert_eq!(one.ask(two.id(), "double", long).await.unwrap().len(), 40_000);
     let refused = AskError::Unanswered(RequestFailure::Refused);

@@ -222,7 +222,7 @@ async fn rows_of_a_detached_or_failed_node_are_removed_from_the_view() {
     while short(&next(&mut watch).await) != "." {}
     networks[1].clone().detach().await.unwrap();
     assert_eq!(short(&next(&mut watch).await), "-b=v Detached");
-    // All handles of the third node are dropped, which ends it without a farewell.
+    // Dropping all handles of the third node stops it without notifying its peers.
     drop(cluster.nodes.pop());
     drop(networks);
     loop {
@@ -267,13 +267,13 @@ async fn watchers_get_owner_left_when_an_owner_leaves_the_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watches_that_catch_up_have_every_write_once_and_in_order() {
+async fn catch_up_returns_every_acknowledged_write_once_and_in_order() {
     let cluster = Cluster::start(1).await;
     let networks = attach_all(&cluster.nodes, "web").await;
     let table = networks[0].table("t", Lifetime::Owner).unwrap();
     let mut watches = [table.watch().await.unwrap()];
     assert_eq!(short(&next(&mut watches[0]).await), ".");
-    // Fewer events than a watch buffers, more, and none.
+    // The rounds produce fewer events than a watch buffers, more events than it buffers, and no events.
     for (round, count) in [3, 500, 0, 70].into_iter().enumerate() {
         let keys: Vec<String> = (0..count).map(|n| format!("{round}-{n:03}")).collect();
         for key in &keys {

@@ -15,7 +15,7 @@ impl Client {
         self.get(paths::DOCTOR).await
     }
 
-    /// The findings of [`Self::doctor`] that need no test of other hosts.
+    /// Returns only those findings of [`Self::doctor`] that can be made without probing other hosts.
     pub async fn findings(&self) -> Result<Vec<Finding>, ClientError> {
         self.get(paths::DOCTOR_FINDINGS).await
     }
@@ -25,7 +25,8 @@ impl Client {
         self.call(Method::POST, paths::WHY, json(request)?).await
     }
 
-    /// Replaces the warnings of one source. Returns them as they are stored, which may be shortened.
+    /// Replaces the warnings that `doctor` shows for one plugin configuration (`all.source`). Returns the warnings as
+    /// stored, which may be truncated.
     pub async fn set_warnings(&self, all: &PluginWarnings) -> Result<PluginWarnings, ClientError> {
         self.call(Method::POST, paths::DOCTOR_WARNINGS, json(all)?).await
     }

@@ -7,7 +7,8 @@ use hyper::body::Incoming;
 
 use super::ClientError;
 
-/// Fits an update event whose old and new values both have the maximum size and worst-case escaping.
+/// The maximum line length in bytes. It fits an update event whose old and new values both have the maximum size and
+/// worst-case escaping.
 pub(super) const MAX_LINE: usize = 2 << 20;
 
 /// Received bytes that have not been returned as a line yet.

@@ -52,7 +52,8 @@ use crate::{
 /// The maximum size of a non-streaming response, in bytes.
 pub const MAX_ANSWER: usize = 16 << 20;
 
-/// Default timeout of requests. Leaving and durable writes take the longest.
+/// The default timeout of requests. It allows for the slowest requests, which are leaving the cluster and writes that
+/// wait for the disk.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 type RequestBody = Either<Full<Bytes>, Channel<Bytes, io::Error>>;
@@ -172,7 +173,8 @@ impl Client {
         self.get(paths::LINKS).await
     }
 
-    /// Traffic between services. The first request starts the counters, so ask again after some seconds.
+    /// Returns the traffic between services. The first request only starts the counters, so repeat it after a few
+    /// seconds.
     pub async fn flows(&self) -> Result<AllFlows, ClientError> {
         self.get(paths::FLOWS).await
     }

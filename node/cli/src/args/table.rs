@@ -197,7 +197,7 @@ mod tests {
     use crate::args::Args;
 
     #[test]
-    fn a_load_needs_one_source() {
+    fn table_load_requires_exactly_one_input_file() {
         let parse = |words: &[&str]| {
             let line = ["netdbctl", "table", "load", "blue", "t"].iter().chain(words);
             Args::try_parse_from(line).is_ok()

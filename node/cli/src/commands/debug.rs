@@ -86,7 +86,8 @@ fn print_queues(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failur
     })
 }
 
-/// The daemon's queue names can't change, because scripts use them as keys.
+/// Translates a queue's name into a clearer title. The daemon's own names can't change, because scripts use them as
+/// keys.
 fn queue_title(name: &str) -> &str {
     match name {
         "calls for the node's task" => "database calls",

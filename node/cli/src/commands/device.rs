@@ -79,7 +79,7 @@ async fn add(args: &Add, client: &Client, io: &mut Io<'_>) -> Result<(), Failure
     if let Err(failure) =
         print_config(io, &config, private_key, (&args.file, args.json.json, args.qr))
     {
-        // The device would be unusable without its configuration.
+        // Roll back the addition, because the device is unusable if its configuration could not be printed.
         for network in &args.network {
             client.remove_device(&args.name, Some(network)).await?;
         }

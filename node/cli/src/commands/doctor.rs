@@ -63,8 +63,8 @@ async fn repair(
     done: &mut Vec<Fix>,
 ) -> Result<Diagnosis, Failure> {
     fix::check_owner(client.socket())?;
-    // The passive checks find most missing rules, without waiting for blocked packets. Repeat them, because a second
-    // firewall can be detected only after the first has been opened.
+    // First apply the fixes from the checks that send no probes, which find most missing rules quickly. Repeat these
+    // checks, because a second firewall can be detected only after the first has been opened.
     while fix::apply(io, &client.findings().await.unwrap_or_default(), done)? {}
     let mut end = Instant::now();
     if !done.is_empty() {
@@ -129,7 +129,7 @@ fn healthy_summary(&Diagnosis { members, down, paths, .. }: &Diagnosis) -> Strin
     }
 }
 
-/// Says which real packets the absence of faults rests on.
+/// Describes which probes were sent, so that the user knows what a result without faults is based on.
 fn describe_tests(Tested { containers, names, exits, peers, ports }: Tested) -> String {
     if containers == 0 {
         return "no running container to test".to_owned();
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn text_from_the_socket_is_never_run() {
+    async fn doctor_fix_never_executes_command_text_from_the_daemon() {
         let folder = tempfile::tempdir().unwrap();
         let command = format!("touch {}/ran", folder.path().display());
         let mut finding = json!({ "cause": "firewall", "is_fault": true, "what": "", "is_safe": true, "command": command });
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_line_counts_members_that_are_down() {
+    fn the_doctor_summary_counts_hosts_that_are_down() {
         let line = |members, down, paths| {
             healthy_summary(&Diagnosis { members, down, paths, ..Diagnosis::default() })
         };

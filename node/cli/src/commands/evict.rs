@@ -199,12 +199,13 @@ async fn import(client: &Client, io: &mut Io<'_>) -> Result<Authority, Failure> 
         let hint = "no passphrase was read; put the key and the passphrase on separate lines";
         return Err(ClientError::Refused(problem.with_hint(hint)).into());
     }
-    // Release 0.1 exported keys with the byte order mark of a passphrase file as part of the passphrase.
+    // Retry with a byte order mark before the passphrase. Release 0.1 did not strip that mark from a passphrase file,
+    // so it became part of the passphrase of exported keys.
     request.passphrase.insert_str(0, BOM);
     Ok(client.import_authority(&request).await.map_err(|_| ClientError::Refused(problem))?)
 }
 
-/// Reads the next line that is not blank. A line of spaces counts only if no text follows it.
+/// Reads the next line that is not blank. A line of only spaces is returned only if the input has no further text.
 fn read_secret(lines: &mut LineReader<impl BufRead>) -> Result<String, Failure> {
     let failed = |error| Failure::Failed(format!("failed to read standard input: {error}"));
     let mut secret = String::new();

@@ -21,7 +21,7 @@ pub(super) fn check_owner(socket: &Path) -> Result<(), Failure> {
                 netnode_api::SOCKET_VARIABLE
             )))
         }
-        // The first request reports a missing socket.
+        // A missing socket is not an error here, because the first request to the daemon reports it.
         _ => Ok(()),
     }
 }

@@ -114,7 +114,7 @@ async fn confirm_leave(client: &Client, io: &mut Io<'_>) -> Result<(), Failure> 
         return Err(Failure::Usage(refused.to_owned()));
     }
     let status = client.status().await?;
-    // A netnode of an earlier release may lack this route.
+    // Ignore errors, because an older daemon may lack the WireGuard API route.
     if let Some(warning) =
         client.wireguard().await.ok().and_then(|it| it.leave_warning(&status.node))
     {

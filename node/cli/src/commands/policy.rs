@@ -87,7 +87,7 @@ pub(super) async fn run(command: Policy, client: &Client, io: &mut Io<'_>) -> Re
 
 /// Translates `CLIENT SERVER:PORTS` into the server's rule `CLIENT:PORTS`.
 fn ingress_rule(client: &str, server: &str) -> Result<ChangeRules, Failure> {
-    // In a list, the port would apply only to the last client.
+    // Reject lists of names, because the port would apply only to the last client in the list.
     let is_list = [client, server].concat().contains(|it: char| it == ',' || it.is_whitespace());
     if is_list || client.matches(':').count() == 1 {
         let usage = "specify one client, and at most one port or range after the server, as in `web db:5432`";

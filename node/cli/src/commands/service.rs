@@ -110,7 +110,8 @@ pub(super) async fn resolve(client: &Client, text: String) -> Result<String, Cli
             select_on_hosts(&all, &text).into_iter().filter_map(|it| it.backend.as_ref());
         names.extend(backends.map(|it| it.service.clone()));
     }
-    // On each further network, a Compose service is named `SERVICE.NETWORK`.
+    // A Compose service is named `SERVICE` on its first network and `SERVICE.NETWORK` on the others, so such matches
+    // are not ambiguous.
     let first = names.first().cloned().unwrap_or(text.clone());
     if names.iter().skip(1).all(|it| it.starts_with(&format!("{first}."))) {
         return Ok(first);

@@ -79,7 +79,7 @@ fn format_event(event: &WatchEvent, raw: bool, terminal: Terminal) -> String {
             Tone::Bad.paint(&text, color)
         }
         WatchEvent::Snapshot => {
-            // Scripts wait for this line.
+            // Scripts wait for this exact line in piped output, so it must not change.
             let released = "= everything that was there has been told";
             Tone::Dimmed.paint(
                 terminal.wording(released, "= end of existing rows; watching for changes"),

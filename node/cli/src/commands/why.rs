@@ -10,7 +10,8 @@ use netnode_api::{
 use super::print_json;
 use crate::{Io, failure::Failure, terminal::Tone, text};
 
-/// Lookups, path tests and connections may all time out, one after the other.
+/// The timeout of a `why` request. It is long because DNS lookups, path tests and connections may all time out, one
+/// after the other.
 const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Prints a line for each check; the exit code says whether one failed.

@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn the_help_keeps_released_names_and_fits_80_columns() {
+    fn the_help_lists_old_command_names_as_aliases_and_fits_80_columns() {
         let help = command().term_width(80).render_help().to_string();
         for part in ["Common commands:\n  status ", "hosts, members", "host, node", "--socket"] {
             assert!(help.contains(part), "{part}: {help}");

@@ -14,9 +14,10 @@ use crate::{
 const GAP: usize = 2;
 /// Free text is truncated to this width before a column of normal priority is hidden.
 const READABLE_WIDTH: usize = 24;
-/// Free text is truncated to this width before a name or an address is. Every one-word state fits.
+/// Free text is truncated to this width before any name or address is truncated. Every one-word state fits.
 const WORD_WIDTH: usize = 10;
-/// A list of addresses is truncated to this width before a name is. An IPv4 address with its prefix length fits.
+/// A list of addresses is truncated to this width before any name is truncated. One IPv4 address with its prefix length
+/// fits.
 const FIRST_ADDRESS_WIDTH: usize = 19;
 
 /// Columns are hidden in this order, and from right to left within one priority.

@@ -31,7 +31,7 @@ fn colour_does_not_count_as_width() {
 }
 
 #[test]
-fn rows_beyond_the_look_ahead_keep_the_widths_chosen() {
+fn later_rows_keep_the_column_widths_chosen_from_the_first_rows() {
     let terminal = Terminal { width: Some(12), ..Terminal::default() };
     let mut rows = vec![["key", "1"]; LOOK_AHEAD_ROWS];
     rows.push(["a-much-longer-key", "2"]);
@@ -83,7 +83,7 @@ fn names_and_addresses_are_truncated_last() {
 }
 
 #[test]
-fn wide_output_has_every_column_and_a_pipe_has_the_released_headings() {
+fn wide_output_has_every_column_and_piped_output_keeps_its_stable_headings() {
     assert_eq!(endpoints(Some(20), true, "ready"), endpoints(Some(200), false, "ready"));
     assert!(
         endpoints(None, false, "ready").starts_with("NAME\tPORTS\tNETNS\tNODE\tADDRESSES\tSTATE\n")
@@ -91,7 +91,7 @@ fn wide_output_has_every_column_and_a_pipe_has_the_released_headings() {
 }
 
 #[test]
-fn a_command_without_wide_recommends_json() {
+fn a_truncated_table_recommends_json_if_the_command_has_no_wide_flag() {
     let (mut out, terminal) = (Vec::new(), Terminal { width: Some(70), ..Terminal::default() });
     print_fitted(&mut out, &ENDPOINT_COLUMNS, terminal, endpoint("ready")).unwrap();
     assert!(out.ends_with(b"Use --json to show everything.\n"));

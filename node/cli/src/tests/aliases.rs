@@ -26,7 +26,7 @@ fn refusal(status: u16, code: &str) -> (u16, Value) {
 }
 
 #[tokio::test]
-async fn an_alias_sends_the_same_request_as_the_released_command() {
+async fn a_command_alias_sends_the_same_request_as_the_original_command() {
     for (alias, released) in [
         ("hosts", "members"),
         ("node ls", "members"),
@@ -103,7 +103,7 @@ async fn an_endpoint_on_another_network_is_not_detached() {
 }
 
 #[tokio::test]
-async fn one_container_on_two_networks_is_not_ambiguous_as_a_client() {
+async fn the_as_option_accepts_a_name_that_one_container_has_on_two_networks() {
     let local = (200, json!([web_on("back"), web_on("shop")]));
     let responses = [refusal(409, "conflict"), local.clone(), local, (200, json!([]))];
     let (code, output, _) = run_with("lb show --as web", &responses).await;

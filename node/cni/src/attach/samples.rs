@@ -7,7 +7,7 @@ use netnode_api::{
     networks::{Network, Subnet},
 };
 
-/// An overlay whose id is its name twice.
+/// Builds an overlay network whose ID is its name repeated twice.
 pub(crate) fn network(name: &str) -> Network {
     let subnet = Subnet {
         subnet: "10.0.0.0/20".into(),

@@ -164,8 +164,9 @@ impl Call {
             interface: Some(self.interface.clone()),
             published: published(ports.collect()),
             key: Some(self.key()),
-            // This alias format identifies Podman, which keeps the host ports bound while the container runs. In
-            // Kubernetes, the scheduler assigns them, and a listener on one address of the node doesn't block them.
+            // Tell netnode not to bind the host ports under Podman or Kubernetes. Podman, the only runtime that sends
+            // aliases per network, keeps them bound itself while the container runs. In Kubernetes, the scheduler
+            // assigns them, and a listener on one address of the node doesn't block them.
             ports_held: matches!(runtime.aliases, Aliases::ByNetwork(_))
                 || self.arg("K8S_POD_UID").is_some(),
             bandwidth: self.config.bandwidth(&mut warnings),

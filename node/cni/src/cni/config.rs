@@ -57,7 +57,7 @@ pub(super) struct Config {
     /// Bandwidth limits of containers that have none of their own, in bits per second.
     ingress_rate: u64,
     egress_rate: u64,
-    /// Meant for other plugins, because netnode allocates addresses itself.
+    /// The standard CNI `ipam` section. It is meant for other plugins, because netnode allocates addresses itself.
     pub(super) ipam: Map<String, Value>,
     pub(super) dns: Dns,
     pub(super) args: Args,
@@ -68,8 +68,8 @@ pub(super) struct Config {
     valid_attachments: Option<Vec<ValidAttachment>>,
     #[serde(skip)]
     pub(super) review: FieldReport,
-    /// The parse error of a dropped field. It fails ADD, but must not prevent the runtime from removing
-    /// containers.
+    /// The parse error of a field that was invalid and therefore ignored. It makes ADD fail, but must not prevent the
+    /// runtime from removing containers.
     #[serde(skip)]
     pub(super) invalid: Option<String>,
 }
@@ -86,7 +86,7 @@ pub(super) struct Dns {
     pub(super) options: Vec<String>,
 }
 
-/// Arguments by convention: <https://www.cni.dev/docs/conventions>.
+/// The `args` field, as defined by the CNI conventions: <https://www.cni.dev/docs/conventions>.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Args {
@@ -163,7 +163,8 @@ impl Config {
             )
         };
         let mut json: Value = serde_json::from_slice(input).map_err(undecodable)?;
-        // In this field, null differs from a missing list: it means that the runtime has no containers.
+        // Turn a null list of valid attachments into an empty list before nulls are dropped. Null means that the
+        // runtime has no containers, whereas a missing list is an error.
         if let Some(fields) = json.as_object_mut()
             && let Some(valid) =
                 fields.remove(VALID_ATTACHMENTS).or_else(|| fields.remove(LEGACY_VALID_ATTACHMENTS))
@@ -235,8 +236,8 @@ impl Config {
         let mut limit =
             |own: u64, of_network: u64| {
                 let bps = [own, of_network].into_iter().find(|bps| *bps > 0)?;
-                // Kubernetes allows up to a petabit. Rates below the supported range are mistakes, which the
-                // daemon rejects.
+                // Kubernetes allows limits of up to a petabit per second, so a limit that is too high causes only a
+                // warning. A limit that is too low is a mistake, which the daemon rejects.
                 let is_too_high = bps > *Bandwidth::RATES_BPS.end();
                 warnings.extend(is_too_high.then(|| {
                     format!("a bandwidth limit of {bps} bit/s is too high to be enforced")

@@ -102,7 +102,7 @@ async fn report_ignored_fields(
     // An empty list withdraws earlier warnings.
     let warnings = PluginWarnings { source, messages };
     if client.set_warnings(&warnings).await.is_err() {
-        // A netnode of an earlier release doesn't have this route, so use the runtime's log.
+        // An older daemon lacks the API route for warnings, so write them to the runtime's log instead.
         wanted.warnings.extend(warnings.messages);
     }
     Ok(())
@@ -186,7 +186,8 @@ async fn collect_garbage(call: &Call, client: &Client) -> Result<(), Failure> {
 
 /// Fails if a container could not be attached now, or would have no working network.
 async fn status(config: &Config, client: &Client) -> Result<(), Failure> {
-    // A failure makes the node unready, which an update of netnode must not do.
+    // Wait for a restarting daemon. A failed STATUS marks the Kubernetes node as not ready, which must not happen
+    // during an update of netnode.
     wait_for_daemon(client.socket());
     if let Ok(fault) = fs::read_to_string(network_fault_file(client.socket())) {
         return Err(Failure::new(Kind::Limited, fault));

@@ -33,10 +33,12 @@ pub(super) fn add_result(call: Call, attached: &Attached) -> Value {
     let mtu = endpoint.mtu.filter(|_| version >= "1.1.0");
     let index = push(&mut result, "interfaces", with_field(interface, "mtu", mtu));
     if let Some(name) = &endpoint.host_interface {
-        // The `bandwidth` plugin shapes traffic on the interface that has no sandbox.
+        // List the host side too, because the chained `bandwidth` plugin shapes traffic on the interface that has no
+        // `sandbox` field.
         push(&mut result, "interfaces", json!({ "name": name }));
     }
-    // Unless an overlay is routed, egress uses a separate interface.
+    // Report no gateway for an overlay that is not routed, because its external traffic leaves through a separate
+    // interface.
     let has_gateway = endpoint.host_interface.is_some()
         || (endpoint.default_route && network.driver != "overlay");
     for address in &endpoint.addresses {

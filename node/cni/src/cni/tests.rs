@@ -1,4 +1,4 @@
-//! Calls that real runtimes made, and what comes of them.
+//! Tests that replay CNI calls recorded from real container runtimes.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +39,7 @@ fn kind_of(change: impl Fn(&mut Recorded)) -> Option<Kind> {
 }
 
 #[test]
-fn podmans_container_keeps_its_names_ports_and_addresses() {
+fn a_podman_add_call_yields_the_containers_names_ports_and_addresses() {
     let attachment = read(&recorded("podman")).unwrap().attachment().unwrap();
     assert_eq!(attachment.names[..2], ["p1", "p1-137851a576af"]);
     assert_eq!((attachment.network.as_str(), attachment.create), ("nn1", None));
@@ -84,7 +84,8 @@ fn ignored_config_fields_produce_warnings() {
     }
     for of in ["podman", "containerd"] {
         let mut call = recorded(of);
-        // The administrator of the recording wrote this field. What runtimes add causes no warning.
+        // Remove `vni`, which the administrator wrote in the recorded configuration. The fields that runtimes add must
+        // cause no warning.
         call.stdin["vni"].take();
         assert_eq!(read(&call).unwrap().config.review.ignored, [""; 0]);
     }
@@ -239,7 +240,7 @@ fn error_responses_use_the_requested_cni_version() {
     assert_eq!(told, json!({ "cniVersion": "1.0.0", "supportedVersions": VERSIONS }));
 }
 
-/// The result of ADD in a version.
+/// Builds the result of ADD for this CNI version, after applying `change` to the test data.
 fn result(version: &str, change: impl Fn(&mut Value, &mut Attached)) -> Value {
     let mut call = recorded("podman");
     let resolver = Resolver { address: "127.0.0.11".into(), domain: "netnode.internal".into() };

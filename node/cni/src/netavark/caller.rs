@@ -1,4 +1,4 @@
-//! Finds out what Podman doesn't tell a plugin, from the Podman process that the plugin works for.
+//! Gets the settings that Podman doesn't pass to plugins, by inspecting the Podman process that invoked this plugin.
 //!
 //! That process holds the locks of the container and of all networks. Never run a Podman command that needs them, such
 //! as `inspect` or `ps`.
@@ -17,7 +17,8 @@ use super::warn;
 const DNS_REMEDY: &str = "use `podman network update --dns-add` instead";
 /// The longest wait for Podman's description of a container.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The length of a container's ID. The containers of a build have other IDs, and Podman can't describe them.
+/// The length of a regular container ID. The temporary containers of an image build have different IDs, and Podman
+/// can't describe them.
 const ID_LEN: usize = 64;
 /// The Podman commands that can attach a container. Global options, which select the storage, come before them.
 const COMMANDS: [&str; 12] = [
@@ -41,7 +42,8 @@ const COMMANDS: [&str; 12] = [
 struct Spec {
     /// The command line that created the container. Podman 5.8 omits the DNS servers from the other fields.
     container_create_command: Vec<String>,
-    /// The container's own command, with which that line may end.
+    /// The command that runs in the container. It may appear at the end of `container_create_command`, and must not be
+    /// parsed as Podman's options.
     command: Vec<String>,
     labels: BTreeMap<String, String>,
 }
@@ -62,7 +64,8 @@ impl Spec {
     }
 }
 
-/// Whether the parent's command line has this argument. For `create`, Podman 5 is the parent.
+/// Whether the parent process has this command-line argument. For the plugin's `create` call, the parent is Podman 5
+/// itself.
 pub(super) fn has_argument(argument: &str) -> bool {
     arguments(parent_id()).iter().any(|word| word == argument)
 }
@@ -93,14 +96,16 @@ pub(super) async fn apply_container_settings(
                 "if you chose DNS servers for a pod, or for a container that was created through the API, they are \
                  ignored, because Podman doesn't pass them to plugins; {DNS_REMEDY}"
             );
-            // Most such containers have no servers of their own, so only `doctor` shows this.
+            // Most of these containers have no DNS servers of their own, so report the warning only in `doctor` and not
+            // to Podman's user.
             let _ = client
                 .set_warnings(&PluginWarnings { source: "Podman".into(), messages: vec![message] })
                 .await;
         }
         _ => {}
     }
-    // Labels aren't applied, because rules must not depend on a lookup that may fail.
+    // Only warn about netnode's labels instead of applying them, because policy rules must not depend on `podman
+    // generate spec`, which may fail.
     let ours = spec.labels.into_keys().filter(|key| key.starts_with("netnode."));
     let warning = |key| {
         format!(
@@ -111,7 +116,8 @@ pub(super) async fn apply_container_settings(
     warn(client, source, ours.map(warning).collect()).await;
 }
 
-/// Reads a container's configuration with the program and the global options of netavark's parent.
+/// Reads a container's configuration by running `podman generate spec`, with the same executable and global options as
+/// the Podman process that started netavark.
 async fn describe(id: &str) -> Result<Spec, Box<dyn Error>> {
     let status = fs::read_to_string(format!("/proc/{}/status", parent_id()))?;
     let podman = status
@@ -131,7 +137,8 @@ async fn describe(id: &str) -> Result<Spec, Box<dyn Error>> {
     let global = words.iter().position(|word| COMMANDS.contains(&word.as_str())).unwrap_or(0);
     let mut command = Command::new(program);
     command.arg0("podman").args(words.iter().take(global));
-    // The last value of an option counts, and the output must not go to the caller's file.
+    // Override the caller's output options, so that the output doesn't go to the caller's file. Podman uses the last
+    // value of a repeated option.
     command.args([
         "--out=",
         "--noout=false",
@@ -158,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dns_servers_come_from_podmans_options_only() {
+    fn dns_options_are_read_from_podmans_arguments_but_not_the_containers_command() {
         let words = |line: &str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         let servers = |line, command| {
             let (container_create_command, command) = (words(line), words(command));

@@ -25,7 +25,8 @@ pub(super) fn apply(
 }
 
 fn unsupported(key: &str) -> Failure {
-    // Podman doesn't report the removal of a container, so nothing could withdraw a service's settings.
+    // Service settings can't be container options, because Podman doesn't report the removal of a container, so they
+    // would never be withdrawn.
     let hint = match key {
         "netnode.publish" => {
             "set netnode.service=NAME, and run `netdbctl service update NAME --publish-add`"

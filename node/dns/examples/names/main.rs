@@ -21,8 +21,8 @@ use services::Services;
 /// The address of the first name; each further name has the next one.
 const FIRST: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 0);
 
-// A single thread: with several, one would wait for the socket while another answers, and wake up for
-// each query.
+// Use a single thread. With several threads, one would wait on the socket while another answers, and would wake up for
+// every query.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
     let mut words = env::args().skip(1);

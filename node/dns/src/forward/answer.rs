@@ -84,8 +84,8 @@ pub fn parse(query: &Query, id: u16, message: &[u8]) -> Parsed {
     let (flags, asked) = (header_word(message, 2), header_word(message, 4));
     let code = flags & flags::RCODE;
     if asked == 0 {
-        // Servers that can't read a query can't repeat the question; the C library accepts that as
-        // well.
+        // A server that can't parse a query can't echo its question section, so accept an error without one, as the C
+        // library does.
         let refused = Parsed::Refused { form: matches!(code, rcode::FORM_ERR | rcode::NOT_IMP) };
         let is_error = !matches!(code, rcode::NO_ERROR | rcode::NX_DOMAIN);
         return if is_error { refused } else { Parsed::Stray };

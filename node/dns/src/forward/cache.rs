@@ -182,7 +182,7 @@ mod tests {
     #[test]
     fn a_client_that_floods_the_cache_evicts_its_own_entries() {
         let (mut cache, now) = (Cache::default(), Instant::now());
-        // The entries of the others expire before those of the flood.
+        // The entries of the well-behaved clients expire first, so eviction by expiry time alone would remove them.
         for n in 0..100 {
             cache.put(key(n), found(0, 5, now), ClientId(2 + n as u64 % 10), now);
         }
@@ -191,7 +191,8 @@ mod tests {
         }
         assert!((0..100).all(|n| cache.get(&key(n), now).is_some()));
         assert_eq!(cache.entries.len(), MAX_CACHED);
-        // The others keep their entries as long as the flood has the larger share.
+        // A second flooding client evicts the first one's entries until both have equal shares. The well-behaved
+        // clients still keep their entries.
         for n in 0..MAX_CACHED {
             cache.put(key(3 * MAX_CACHED + n), found(0, 5, now), ClientId(99), now);
         }

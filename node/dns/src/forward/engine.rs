@@ -68,7 +68,7 @@ async fn send(resolver: Resolver<'_>, query: &[u8], via: Via) -> io::Result<Vec<
     }
     let socket = resolver.connect_udp().await?;
     socket.send(query).await?;
-    // Waiting first keeps a pending query from holding a buffer for the largest possible datagram.
+    // Wait for the response before allocating its buffer, so that a pending query doesn't hold 64 KiB.
     socket.peek(&mut [0]).await?;
     let mut response = Vec::with_capacity(u16::MAX.into());
     socket.recv_buf(&mut response).await?;

@@ -137,7 +137,7 @@ pub(super) async fn exchange(
             counters.upstream_refused.add(1);
             Attempt::Refused { form }
         }
-        // Over TCP a wrong answer can only come from the upstream itself.
+        // A mismatched response over TCP can't be spoofed. It comes from the upstream itself, so treat it as a refusal.
         Ok(Ok(Parsed::Truncated | Parsed::Stray)) => {
             counters.upstream_strays.add(1);
             Attempt::Refused { form: false }
@@ -210,7 +210,7 @@ async fn connected_udp_socket(upstream: SocketAddr) -> io::Result<UdpSocket> {
 /// Whether an upstream sends any response before `until`, even a refusal. The probe asks for the root name
 /// servers, which needs no recursion.
 pub(super) async fn responds(upstream: SocketAddr, until: Instant) -> bool {
-    // A socket error counts as a response: it is immediate, so it delays no queries.
+    // A socket error counts as a response. It arrives immediately, so trying this upstream doesn't delay queries.
     timeout_at(until, ping(upstream)).await.is_ok()
 }
 

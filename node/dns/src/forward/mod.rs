@@ -152,8 +152,8 @@ impl Forwarder {
         dead
     }
 
-    /// Makes [`Self::dead_upstreams`] test all upstreams, after a query has failed that another resolver may have
-    /// forwarded to them.
+    /// Marks all upstreams as having failed, so that [`Self::dead_upstreams`] probes them. Call this when another
+    /// resolver, which may forward to the same upstreams, has failed a query.
     pub(crate) fn suspect_upstreams(&self) {
         lock(&self.0.upstreams).iter().for_each(|upstream| upstream.set_failed(true));
     }
@@ -196,7 +196,7 @@ impl Forwarder {
         let found = match self.join_or_start_query(asked, permit).await {
             Some(ResultSource::Known(found)) => Some(found),
             Some(ResultSource::InFlight(mut flight)) => {
-                // An error means that the runtime ended the task.
+                // The wait fails only if the runtime has cancelled the task that sends the upstream query.
                 flight.wait_for(Option::is_some).await.ok().and_then(|found| found.clone())
             }
             None => None,
@@ -254,7 +254,8 @@ impl Forwarder {
             self.0.counters.joined.add(1);
             return Some(ResultSource::InFlight(flight.clone()));
         }
-        // A finished question is cached before it leaves the map.
+        // A finished query is cached before it is removed from `in_flight`, so this lookup can't miss a query that has
+        // just finished.
         lock(&self.0.cache).get(key, Instant::now().into_std()).map(ResultSource::Known)
     }
 }
@@ -303,7 +304,8 @@ impl Inner {
             if now >= deadline {
                 break;
             }
-            // Each round waits longer: repeated questions add to the load of an upstream that is behind.
+            // Increase the timeout with each round, because retries add to the load of an upstream that is already
+            // overloaded.
             let query_timeout = self.query_timeout * round;
             let unanswered = if index == 0 { &mut first_pending } else { &mut None };
             if let Some(earlier) = unanswered {
@@ -335,8 +337,8 @@ impl Inner {
             }
         }
         self.counters.failed.add(1);
-        // Some resolvers refuse single-label names instead of denying them (systemd-resolved,
-        // systemd#34101), and musl waits for its full timeout after an error. So deny the name here.
+        // Return NXDOMAIN if all upstreams refused a single-label name. Some resolvers refuse such names instead of
+        // returning NXDOMAIN (systemd-resolved, systemd#34101), and musl waits for its full timeout after an error.
         let is_unknown = question.query.name.num_labels() == 1 && refused >= upstreams.len().max(1);
         let code = if is_unknown { rcode::NX_DOMAIN } else { rcode::SERV_FAIL };
         QuestionResult::failure(code, error, Instant::now().into_std())
@@ -387,7 +389,7 @@ impl Inner {
     }
 }
 
-/// Locks, even after a panic elsewhere: the data is valid between any two statements.
+/// Locks a mutex and ignores poisoning, because the protected data is consistent after every statement.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

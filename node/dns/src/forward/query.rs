@@ -89,7 +89,7 @@ mod tests {
 
     #[test]
     fn cache_key_does_not_lowercase_the_record_type() {
-        // Type HTTPS is 65, the code of "A".
+        // The record type HTTPS is 65, which is also the ASCII code of "A" and must not be lower-cased.
         let one = asked(b"\x03web\0", 1, 0, &[]);
         let of = |kind: u8| {
             let mut other = one.clone();

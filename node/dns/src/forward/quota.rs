@@ -25,7 +25,7 @@ pub(crate) struct Quota {
     reserved: Arc<Semaphore>,
 }
 
-/// Allows one query to wait, until it is dropped.
+/// One query's place in its sandbox's queue, which is released when the permit is dropped.
 #[derive(Debug)]
 pub(crate) struct Permit {
     quota: Arc<Quota>,

@@ -33,7 +33,7 @@ fn forwarder(upstreams: &[&Upstream]) -> Forwarder {
     with_timeout(upstreams, Duration::from_secs(5))
 }
 
-/// With a short timeout, for upstreams that are silent on purpose.
+/// Builds a forwarder with the given timeout, for tests whose upstreams deliberately don't respond.
 fn with_timeout(upstreams: &[&Upstream], query_timeout: Duration) -> Forwarder {
     let upstreams = upstreams.iter().map(|upstream| upstream.address).collect();
     Forwarder::with_limits(
@@ -392,7 +392,8 @@ async fn formerr_without_a_question_section_retries_the_same_upstream() {
         vec![bytes]
     })
     .await;
-    // The next upstream must not be asked: it might deny the name.
+    // The second upstream must not be queried, because it would return NXDOMAIN for a name that only the first upstream
+    // knows.
     let public = Upstream::denying().await;
     let client = client(&forwarder(&[&old, &public]));
     assert_eq!(addresses(&ask(&client, "wiki.corp.").await), ["192.0.2.1"]);
@@ -469,7 +470,7 @@ async fn each_client_keeps_reserved_slots_when_the_host_limit_is_reached() {
     let flood = join_all(asking.iter().map(|(n, name)| ask(&clients[n / each], name)));
     let late = client(&forwarder);
     let others = async {
-        // Beyond the slots of the host, only reserved queries get through.
+        // Once the host-wide slots are used up, only the slots reserved for each client let queries through.
         while super::lock(&forwarder.0.in_flight).len() < in_flight + RESERVED {
             tokio::task::yield_now().await;
         }
@@ -532,7 +533,8 @@ async fn forwarding_loop_ends_with_servfail() {
     let reply = ask(&client, "a.example.").await;
     assert_eq!(code(&reply), ResponseCode::ServFail);
     let stats = forwarder.stats();
-    // Each attempt came back, joined the question in flight, and sent nothing.
+    // Each attempt looped back to this server and was coalesced with the query in flight, so it caused no further
+    // upstream query.
     assert!(stats.upstream_tries <= MAX_TRIES as u64, "{stats:?}");
     assert_eq!(stats.failed, 1);
     task.abort();

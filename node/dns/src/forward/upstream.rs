@@ -1,9 +1,9 @@
-//! The upstream resolvers, and the order in which a question tries them.
+//! The upstream resolvers, and the order in which a query tries them.
 //!
-//! They are not interchangeable: the first may know names that the others deny. So each question starts
-//! with the first, as resolv.conf(5) says, whatever happened to earlier ones. Only an upstream that
-//! does not respond at all is remembered for a few seconds, since its timeout would otherwise delay
-//! every lookup.
+//! Upstreams are not interchangeable: the first may know names for which the others return NXDOMAIN. So each query
+//! starts with the first upstream, as resolv.conf(5) specifies, regardless of how earlier queries ended. The exception
+//! is an upstream that does not respond at all, which is tried last for a few seconds, since its timeout would
+//! otherwise delay every lookup.
 
 use std::{
     net::SocketAddr,
@@ -72,7 +72,7 @@ impl Upstream {
         is_eligible
     }
 
-    /// Whether the upstream responds to any query between the two times. Sends a probe if necessary.
+    /// Whether the upstream sends any response between `since` and `until`. Sends a probe if it has not responded yet.
     pub(super) async fn responds(&self, since: Instant, until: Instant) -> bool {
         let has_responded = || lock(&self.last_response_at).is_some_and(|at| at >= since);
         if let Ok(_turn) = timeout_at(until, self.probe_permit.acquire()).await
@@ -94,7 +94,7 @@ impl Upstream {
         *smoothed_latency = (*smoothed_latency * 7 + took) / 8;
     }
 
-    /// Whether a question is likely lost by now, and not just in the upstream's queue.
+    /// Whether a query that has waited this long is probably lost, as opposed to still queued at the upstream.
     pub(super) fn is_overdue(&self, waited: Duration) -> bool {
         waited >= *lock(&self.smoothed_latency) * 2
     }

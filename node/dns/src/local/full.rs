@@ -119,7 +119,7 @@ fn answer_query(
             response.answers = targets.map(of).collect();
             write_response(response, head, via, out)
         }
-        // RFC 8482, section 4.2: a single record explains why there are no others.
+        // Answer an ANY query with a single HINFO record instead of all records (RFC 8482, section 4.2).
         RecordType::ANY if found || verdict == Verdict::NoData => {
             let mut response = response(head, query);
             let data = RData::HINFO(HINFO::new("RFC8482".to_owned(), String::new()));

@@ -137,7 +137,7 @@ fn unknown_edns_version_returns_badvers() {
     edns.set_version(1);
     asked.set_edns(edns);
     let read = answered(&asked);
-    // The same number also means BADSIG.
+    // Compare the number, because response code 16 means both BADVERS and BADSIG.
     assert_eq!(u16::from(read.metadata.response_code), 16);
     assert!(read.answers.is_empty() && read.edns.unwrap().version() == 0);
 }
@@ -154,7 +154,7 @@ fn unknown_edns_options_are_ignored() {
 }
 
 #[test]
-fn malformed_queries_get_an_error_and_other_messages_nothing() {
+fn malformed_queries_get_an_error_and_non_queries_are_dropped() {
     let good = message("web", RecordType::A).to_vec().unwrap();
     let with = |place: usize, byte: u8| {
         let mut bytes = good.clone();

@@ -1,4 +1,4 @@
-//! Names for tests, a few of each kind. Names with two labels, and `printer`, are not ours.
+//! A fixed set of names for tests, a few of each kind. Names with a dot, and `printer`, are treated as external.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -38,7 +38,7 @@ impl Names for Fake {
             ("many", Family::V4) => out.extend((0..100).map(four)),
             ("four" | "many", Family::V6) => return Verdict::NoData,
             ("unsure", _) => return Verdict::Unsure,
-            // The root, on an internal network.
+            // On an internal network, treat the root name as external.
             ("", _) if !self.may_forward => return Verdict::NotOurs,
             _ if name.contains('.') || name == "printer" => return Verdict::NotOurs,
             _ => return Verdict::NoName,

@@ -35,7 +35,7 @@ struct Buffers {
     answers: Vec<Vec<u8>>,
     to: Vec<SocketAddr>,
     scratch: Scratch,
-    // One for each family, because they depend on the size of an address.
+    // Each address family has its own message headers, because their layout depends on the size of an address.
     headers_v4: MultiHeaders<SockaddrIn>,
     headers_v6: MultiHeaders<SockaddrIn6>,
 }

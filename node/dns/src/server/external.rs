@@ -1,7 +1,7 @@
 //! Resolves a name that is not in the tables.
 //!
-//! Each sandbox has one upstream at a time, and its failure is final. Asking another resolver would bypass a VPN's
-//! kill switch or a filtering resolver.
+//! Each sandbox uses one kind of upstream at a time, and there is no fallback if that fails. Querying another resolver
+//! would bypass a VPN's kill switch or a filtering resolver.
 
 use std::time::Duration;
 
@@ -28,8 +28,9 @@ impl Client {
         )
     }
 
-    /// Relays a query to the engine's resolver. Returns `None` if the sandbox has no such resolver at the moment,
-    /// or if the resolver fails and `can_deny` is set.
+    /// Relays a query to the container engine's resolver. Returns `None` if the sandbox has no such resolver at the
+    /// moment. Also returns `None` if the resolver fails and `can_deny` is set, which means that the caller has a
+    /// negative response to send instead.
     pub(super) async fn ask_engine(
         &self,
         query: (&[u8], Via),
@@ -51,7 +52,7 @@ impl Client {
         Some(response)
     }
 
-    /// Asks the sandbox's upstream resolvers without the engine.
+    /// Queries the sandbox's upstream resolvers directly, bypassing the container engine's resolver.
     pub(super) async fn ask_upstreams(
         &self,
         asked: &ForwardedQuery,

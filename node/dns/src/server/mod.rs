@@ -56,7 +56,7 @@ enum QueryAction {
     Wait(DeferredQuery),
 }
 
-/// A query that another resolver may have to be asked about.
+/// A query whose response has to wait, because it may need another resolver.
 struct DeferredQuery {
     asked: ForwardedQuery,
     /// The query as the client sent it.
@@ -130,7 +130,7 @@ impl Client {
     /// # Errors
     /// If the sockets can't be used with this runtime; that shows at once. Later errors are counted.
     pub async fn serve(&self, udp: net::UdpSocket, tcp: net::TcpListener) -> io::Result<()> {
-        // Exceeding the system limit requires privileges.
+        // `SO_RCVBUFFORCE` can exceed the system's size limit but requires privileges, so fall back to `SO_RCVBUF`.
         setsockopt(&udp, sockopt::RcvBufForce, &RECEIVE_BUFFER)
             .or_else(|_| setsockopt(&udp, sockopt::RcvBuf, &RECEIVE_BUFFER))?;
         rustix::net::listen(&tcp, BACKLOG)?;
@@ -161,7 +161,8 @@ impl Client {
     ) -> QueryAction {
         let counters = self.forwarder.counters();
         let has_engine = self.engine.as_ref().is_some_and(|engine| engine.may_answer());
-        // Check before the lookup, because the engine may describe the container just after it.
+        // Read the certainty before the lookup. If the engine reported the container's networks in between, an outdated
+        // answer would be taken as final.
         let is_final = !has_engine || self.names.certainty() == Certainty::Final;
         let (asked, mut tables) = match local::answer(self.names.as_ref(), query, via, scratch, out)
         {
@@ -183,7 +184,8 @@ impl Client {
         };
         let is_external = matches!(tables, TableResult::External);
         if !self.is_open() {
-            // The name may turn out to be local, once the engine has described the container.
+            // The name may turn out to be in the tables once the container engine has reported the container's
+            // networks.
             tables = TableResult::Provisional;
         } else if !has_engine
             && self.names.upstreams(false) == Upstreams::Host
@@ -194,7 +196,8 @@ impl Client {
             return QueryAction::Answered;
         }
         let Some(permit) = self.quota.try_enqueue(self.forwarder.deadline()) else {
-            // A slow upstream may have filled the queue, which must not affect the names in the tables.
+            // The queue is full, perhaps because of a slow upstream. Refuse only external names, and send the answer
+            // from the tables for all others.
             if is_external {
                 self.refuse(&asked, out);
             } else {

@@ -1,7 +1,9 @@
-//! Answers from the tables that are not final, because the container engine has not described the container yet.
+//! Handles answers from the tables that are provisional, because the container engine's API has not reported the
+//! container's networks yet.
 //!
-//! The container may be on a network of the engine that has the same name and takes precedence. The description normally
-//! arrives within milliseconds of the container's start. After a reboot, Docker starts containers before its API answers.
+//! The container may also be on one of the engine's own networks, where the same name exists and takes precedence. The
+//! engine's description normally arrives within milliseconds of the container's start. After a reboot, Docker starts
+//! containers before its API answers.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -19,7 +21,8 @@ use crate::{
     wire::{Via, text},
 };
 
-/// The longest wait for a pending description, and the interval between two checks.
+/// The longest wait for the container engine's API to report a container's networks, and the polling interval during
+/// that wait.
 const DESCRIPTION_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// The longest wait for the engine's resolver. It answers for its own names at once, but forwards other names to an
@@ -49,7 +52,7 @@ impl Names for NoNames {
     }
 }
 
-/// The query in the form for another resolver; `None` if it is invalid or a reverse lookup.
+/// Converts a raw query for forwarding to another resolver. Returns `None` if it is invalid or a reverse lookup.
 pub(super) fn to_forwarded_query(query: &[u8], via: Via) -> Option<ForwardedQuery> {
     match local::answer(&NoNames, query, via, &mut Scratch::default(), &mut Vec::new()) {
         Outcome::Forward(asked) => Some(asked),
@@ -58,7 +61,8 @@ pub(super) fn to_forwarded_query(query: &[u8], via: Via) -> Option<ForwardedQuer
 }
 
 impl Client {
-    /// Waits briefly for the description. Without it, returns the engine's answer if that takes precedence.
+    /// Waits briefly for the container engine's API to report the container's networks. If it doesn't, queries the
+    /// engine's resolver, and returns that answer if it takes precedence over the tables.
     pub(super) async fn engine_override(
         &self,
         query: (&[u8], Via),
@@ -92,7 +96,8 @@ fn engine_records(answer: &Message) -> Option<(String, Vec<IpAddr>)> {
         _ => None,
     };
     let addresses: Vec<IpAddr> = answer.answers.iter().map(address).collect::<Option<_>>()?;
-    // For a container without IPv6, Docker returns no record at all. An upstream resolver would add an SOA record.
+    // An empty AAAA answer without an SOA record is Docker's own answer for a container without IPv6. An upstream
+    // resolver would have added an SOA record.
     let lacks_v6 = query.query_type == RecordType::AAAA
         && answer.metadata.response_code == ResponseCode::NoError
         && answer.authorities.is_empty();

@@ -28,7 +28,8 @@ impl Client {
         let _ = timeout_at(permit.deadline(), known).await;
     }
 
-    /// Denies a query, or resolves it and admits its addresses.
+    /// Resolves a query if the egress policy allows its name, and lets the sandbox connect to the resulting addresses.
+    /// Otherwise, returns a negative response.
     pub(super) async fn resolve_restricted(
         &self,
         policy: &dyn Policy,

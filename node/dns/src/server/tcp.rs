@@ -73,7 +73,7 @@ struct AbortConnection;
 
 impl<'a> Connection<'a> {
     fn new(client: &'a Client, stream: TcpStream) -> Self {
-        // Answers are small, and the client waits for each.
+        // Disable Nagle's algorithm, because responses are small and the client waits for each one.
         let _ = stream.set_nodelay(true);
         let (reader, writer) = stream.into_split();
         let (unread, out) = (Vec::new(), Vec::new());

@@ -38,7 +38,7 @@ impl Drop for Served {
     }
 }
 
-/// Serves with silent upstreams and this deadline.
+/// Starts a server on `address`, with this query deadline and an upstream that never responds.
 fn serve_on(address: &str, deadline: Duration) -> Served {
     let (udp, tcp) =
         (net::UdpSocket::bind(address).unwrap(), net::TcpListener::bind(address).unwrap());
@@ -200,7 +200,7 @@ async fn pipelined_tcp_queries_are_answered_in_completion_order() {
     for id in 2..50 {
         bytes.extend(framed(&query(id, "web.", RecordType::A)));
     }
-    // In chunks that don't match the messages.
+    // Send the bytes in chunks that don't line up with the message boundaries.
     for piece in bytes.chunks(7) {
         stream.write_all(piece).await.unwrap();
     }
@@ -279,7 +279,7 @@ async fn tcp_connection_is_closed_if_the_client_stops_reading() {
     let (_unread, mut writer) = TcpStream::connect(served.tcp).await.unwrap().into_split();
     let queries = framed(&query(5, "many.", RecordType::A)).repeat(1_000);
     let asking = async {
-        // Until all buffers between both sides are full.
+        // Keep sending queries without reading, until the socket buffers in both directions are full.
         while writer.write_all(&queries).await.is_ok() {}
     };
     tokio::join!(asking, served.wait(|stats| stats.cut_connections == 1));

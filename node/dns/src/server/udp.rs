@@ -33,8 +33,8 @@ pub(super) async fn run(client: &Client, socket: UdpSocket) -> io::Result<()> {
     }
 }
 
-/// Handles a few batches. Returns "would block" once the socket is empty, which saves another system
-/// call.
+/// Handles a few batches of queries. Returns `WouldBlock` as soon as a batch shows that the socket is drained, which
+/// saves another system call.
 fn serve_batches(
     client: &Client,
     socket: &Arc<UdpSocket>,

@@ -60,7 +60,7 @@ pub fn read<'a>(message: &'a [u8], name: &mut Text) -> Option<Plain<'a>> {
 
 /// Parses an OPT record of version 0 without options, with nothing after it (RFC 6891, section 6.1.2).
 fn read_edns(record: &[u8]) -> Option<Edns> {
-    // Root, type, size, extended response code, version, flags, length.
+    // The record consists of the root name, type, UDP size, extended response code, version, flags and data length.
     const OPT_LOW: u8 = kind::OPT.to_be_bytes()[1];
     let &[0, 0, OPT_LOW, size_high, size_low, 0, 0, flags, _, 0, 0] = record else { return None };
     let size = u16::from_be_bytes([size_high, size_low]).max(PLAIN_SIZE);

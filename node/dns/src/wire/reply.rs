@@ -65,7 +65,8 @@ pub fn negative(head: &Head<'_>, code: u16, ttl: u32, error: Option<u16>, out: &
     out.extend_from_slice(&kind::SOA.to_be_bytes());
     out.extend_from_slice(&CLASS_IN.to_be_bytes());
     out.extend_from_slice(&ttl.to_be_bytes());
-    // Two names, both the root, and five numbers; the last is the negative TTL.
+    // The SOA data has a length of 22 bytes: two names, both the root, and five numbers, of which the last is the
+    // negative TTL.
     out.extend_from_slice(&[0, 22, 0, 0]);
     out.extend_from_slice(&1_u32.to_be_bytes());
     for _ in 0..4 {

@@ -29,7 +29,7 @@ fn query(name: &Name, kind: RecordType, edns: Option<(u16, bool)>) -> Vec<u8> {
     message.to_vec().unwrap()
 }
 
-/// Whether the message was parsed by hand; hickory must then have read the same.
+/// Whether the hand-written parser accepts the message. If it does, asserts that hickory parses the same fields.
 fn is_plain_and_agreed(message: &[u8]) -> bool {
     let mut text = Text::default();
     let Some(Plain { head, family }) = plain::read(message, &mut text) else { return false };

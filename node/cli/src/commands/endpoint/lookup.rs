@@ -78,13 +78,13 @@ async fn filter_by_network(
     Ok(endpoints)
 }
 
-/// Whether `text` is specific enough to remove the endpoint that it has found. A service, an alias or an address may
-/// have passed to another container since a script recorded it.
+/// Whether `text` identifies `endpoint` specifically enough to remove it. A service name, an alias or an address is not
+/// enough, because it may have moved to another container since a script recorded it.
 pub(super) fn is_meant_for_removal(endpoint: &Endpoint, text: &str, is_name_only: bool) -> bool {
     match endpoint.matches(text) {
         Some(Match::Name | Match::Container) => true,
         Some(Match::Service | Match::Alias | Match::Address) => false,
-        // The daemon also finds an endpoint by its key.
+        // `None` means that the daemon found the endpoint by its caller-defined key, which `matches` doesn't check.
         Some(Match::Id) | None => !is_name_only,
     }
 }

@@ -65,7 +65,7 @@ pub(super) struct Lines<'a> {
     source: String,
     /// The number of the last line read.
     number: u64,
-    /// Lines of the last record that were not returned yet.
+    /// The number of continuation lines of the last multi-line record that `next` has yet to return as blank lines.
     continuations: u64,
     /// The columns of a CSV file.
     columns: Option<sheet::Columns>,
@@ -165,7 +165,8 @@ impl<'a> Lines<'a> {
             if record.len() as u64 > limit {
                 return Err(format!("the line is longer than {limit} bytes"));
             }
-            // Quotes within a quoted cell are doubled.
+            // An odd number of quotes means that a cell is still open. Quotes within a quoted cell are doubled, so they
+            // don't affect the result.
             let appended = record.iter().skip(before);
             is_open = appended.fold(is_open, |open, byte| open ^ (*byte == b'"'));
             if self.from != RowFormat::Csv || !is_open {

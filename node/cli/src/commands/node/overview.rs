@@ -14,9 +14,10 @@ use tokio::time::timeout;
 /// The timeout for cluster-wide queries. The daemon itself would wait several seconds for a host that has
 /// just failed.
 const REMOTE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Long enough for a busy daemon, and for its own checks to time out on an unresponsive Docker.
+/// The timeout for queries about this host. It allows for a busy daemon, and for the daemon's own checks to time out if
+/// Docker is unresponsive.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(4);
-/// In a larger cluster, querying every host is too expensive for a routine command.
+/// The largest cluster in which every host is queried. Beyond this size, that is too expensive for a routine command.
 pub(super) const MAX_QUERIED_HOSTS: usize = 64;
 
 /// The response, unless the request is slow, fails, or is unknown to an older daemon.

@@ -31,7 +31,7 @@ pub(in crate::commands) async fn status(
 ) -> Result<(), Failure> {
     let mut status = client.status().await?;
     if json {
-        // A netnode of an earlier release lacks this route.
+        // Ignore errors, because an older daemon lacks the API route for findings.
         let findings = client.findings().await.unwrap_or_default();
         let faults = findings.iter().filter(|finding| finding.is_fault);
         let faults =
@@ -235,7 +235,7 @@ fn services(services: &[Service]) -> String {
     }
 }
 
-/// Scripts depend on these keys, their order and the format of their values.
+/// The fields of piped `status` output. Scripts depend on these keys, their order and the format of their values.
 fn stable_fields(status: &Status, faults: Option<usize>) -> Fields {
     let members: Vec<_> =
         status.members.iter().map(|(state, count)| format!("{count} {}", state.as_str())).collect();

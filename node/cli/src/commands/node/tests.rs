@@ -16,7 +16,8 @@ use crate::{Io, terminal::Terminal};
 /// Responses by path. A request for a path with `null` never gets a response.
 type Routes = BTreeMap<&'static str, Value>;
 
-/// Three hosts, of which c is switched off. One container on a has two endpoints.
+/// The responses for a cluster of hosts `a`, `b` and `c`, where `c` is switched off. One container on `a` has two
+/// endpoints.
 fn cluster() -> Routes {
     let host = |name: &str| json!({ "id": name.repeat(32), "name": name });
     let member = |name: &str, state: &str| {
@@ -89,7 +90,7 @@ async fn output(routes: Routes, command: &str, width: Option<usize>) -> String {
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let terminal = Terminal { width, ..Terminal::default() };
     let mut io = Io { out: &mut out, err: &mut err, input: &mut io::empty(), terminal };
-    // A command that waits for the client's own timeout hangs the test.
+    // Set a very long client timeout, so that the test hangs if a command relies on it instead of on a shorter timeout.
     let args = ["netdbctl", "--timeout=600", "--socket", socket.to_str().unwrap(), command];
     let code = Box::pin(crate::run(args.map(Into::into), &mut io)).await;
     assert_eq!(code, 0, "{}", String::from_utf8_lossy(&err));
@@ -139,7 +140,7 @@ async fn members_shows_containers_and_loss_of_the_hosts_that_respond() {
 }
 
 #[tokio::test]
-async fn a_daemon_without_checks_is_not_reported_as_healthy() {
+async fn status_reports_health_as_not_checked_if_the_daemon_lacks_the_api() {
     let mut routes = cluster();
     routes.retain(|path, _| [paths::STATUS, paths::MEMBERS].contains(path));
     for width in [None, Some(80)] {

@@ -1,4 +1,4 @@
-//! Honest and forged answers of upstream resolvers, without sockets.
+//! Tests that parse valid and forged responses from upstream resolvers, without sockets.
 
 use hickory_proto::{
     op::{Edns, OpCode},
@@ -160,7 +160,7 @@ fn answers_of_a_fallback_upstream_are_cached_briefly() {
     assert_eq!(Message::from_vec(&out).unwrap().answers[0].ttl, 1);
 }
 
-/// A client's query, with AD and EDNS or without.
+/// Builds a client's query. If `cares` is set, the query has the AD flag and an EDNS record.
 fn asked(cares: bool) -> ForwardedQuery {
     let mut message = Message::new(5, MessageType::Query, OpCode::Query);
     message.metadata.authentic_data = cares;

@@ -9,7 +9,7 @@ use std::{
 use super::*;
 use crate::{Certainty, Family, Names, Server, Upstreams, Verdict};
 
-/// The names of [`Fake`] in a container that the engine has not described.
+/// The names of [`Fake`], for a container whose networks the container engine's API has not reported.
 struct Container(Upstreams);
 
 impl Names for Container {
@@ -84,7 +84,7 @@ async fn container_engine_resolver_is_used_only_for_its_own_sandbox() {
 }
 
 #[tokio::test]
-async fn failure_of_the_engines_resolver_is_final() {
+async fn engine_resolver_errors_are_returned_without_falling_back_to_upstreams() {
     let world = Upstream::honest().await;
     let forwarder = forwarder(&[&world]);
     for failure in [ResponseCode::ServFail, ResponseCode::Refused] {
@@ -145,7 +145,7 @@ async fn cluster_names_resolve_while_the_engine_waits_for_its_upstream() {
     let engine = Upstream::silent().await;
     let client = Client::new(Arc::new(Container(Upstreams::EngineOnly)), forwarder(&[]));
     let client = with_engine(client, engine.address);
-    // No query is pending, all active slots are taken, and the queue is full.
+    // Test with no pending queries, with all active slots taken, and with a full queue.
     for pending in [0, Limits::SMALL.asking, Limits::SMALL.waiting] {
         let names: Vec<_> = (0..pending).map(|n| format!("n{n}.example.")).collect();
         let external = join_all(names.iter().map(|name| ask(&client, name)));

@@ -92,7 +92,7 @@ impl Upstream {
         Self::start(|received| vec![received.addresses(1).to_vec().unwrap()]).await
     }
 
-    /// An upstream that denies every name.
+    /// An upstream that returns NXDOMAIN for every name.
     pub(super) async fn denying() -> Self {
         Self::saying(ResponseCode::NXDomain, |_| true).await
     }
@@ -115,7 +115,7 @@ impl Upstream {
         Self::start(|_| Vec::new()).await
     }
 
-    /// The number of queries, without those that only check whether it responds.
+    /// The number of queries received, excluding liveness probes.
     pub(super) fn count(&self) -> usize {
         self.seen.lock().unwrap().count
     }

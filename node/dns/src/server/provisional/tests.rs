@@ -1,4 +1,5 @@
-//! Tests for containers that the engine has not described yet, with a mock of Docker's resolver.
+//! Tests for containers whose networks the container engine's API has not reported yet, with a mock of Docker's
+//! resolver.
 
 use std::{
     net::UdpSocket,
