@@ -1,5 +1,5 @@
-//! A few nodes in virtual time, on a network that loses, delays, repeats and cuts, with disks that
-//! survive a restart. Deterministic: the same input gives the same run.
+//! Runs a few nodes in virtual time, on a network that loses, delays and duplicates packets and can be partitioned. The
+//! nodes' disks survive a restart. The same input always gives the same run.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -47,7 +47,7 @@ pub fn at(mono: Time) -> Now {
     Now { mono, wall: Wall(EPOCH + mono.0) }
 }
 
-/// The durable part of a node.
+/// The state of a node that survives a restart.
 #[derive(Clone)]
 pub struct Host {
     /// The keys.
@@ -67,7 +67,7 @@ impl Host {
         Self { identity, name: name(&format!("n{index}")), addr, disk: BTreeMap::new() }
     }
 
-    /// The setup that it starts with.
+    /// Builds the `Setup` from which this host's node starts.
     pub fn setup(&self, config: &Config, seed: u64) -> Setup {
         Setup {
             config: config.clone(),
@@ -113,7 +113,7 @@ pub struct Cluster {
     pub impairments: Impairments,
     dice: ChaCha20Rng,
     past: VecDeque<(SocketAddr, Vec<u8>)>,
-    /// How often a node took a new generation because another node seemed to have used its own.
+    /// How often a node switched to a new generation because peers had writes under its ID that it never made.
     pub reborn: usize,
 }
 
@@ -137,7 +137,7 @@ impl Cluster {
         cluster
     }
 
-    /// Hosts with these disks, all stopped.
+    /// Creates a cluster from these hosts and their disks. No node is started yet.
     pub fn of(hosts: Vec<Host>, config: &Config, now: Time) -> Self {
         Self {
             now,
@@ -182,7 +182,7 @@ impl Cluster {
         self.drain(index);
     }
 
-    /// Stops a node without a farewell.
+    /// Kills a node, without a graceful shutdown.
     pub fn stop(&mut self, index: usize) {
         self.nodes[index] = None;
     }
@@ -257,7 +257,7 @@ impl Cluster {
         }
     }
 
-    /// Delivers a message in order and at most once; its sender learns of a loss.
+    /// Delivers a stream message in order and at most once. If the message is lost, the sender gets a stream failure.
     fn stream(&mut self, index: usize, target: usize, message: Vec<u8>) {
         if self.cut.contains(&(index, target)) || self.chance(self.impairments.loss / 4) {
             let to = self.id(target);
@@ -281,7 +281,7 @@ impl Cluster {
         self.deliver(target, DELAY, Arrival::Packet { from, bytes });
     }
 
-    /// The `nth` of the past packets, if there are so many.
+    /// The `nth` packet that was recorded for replay, if it exists.
     pub fn past(&self, nth: usize) -> Option<(SocketAddr, Vec<u8>)> {
         self.past.get(nth).cloned()
     }
@@ -338,7 +338,8 @@ impl Cluster {
         }
     }
 
-    /// Whether all running nodes see each other in both networks.
+    /// Whether all running nodes see each other in both the cluster network and the test network, and have synced the
+    /// test network.
     pub fn is_whole(&self) -> bool {
         let all = self.nodes.iter().flatten().count();
         let sees_all = |node: &Node| {

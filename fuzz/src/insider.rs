@@ -168,7 +168,8 @@ pub async fn hang_up(mut stream: TcpStream) {
     while matches!(stream.read(&mut scrap).await, Ok(1..)) {}
 }
 
-/// A real transport on the loopback. Its owner admits every proven identity and the cluster's token.
+/// A real transport on the loopback interface. Its application admits every authenticated peer and accepts the
+/// cluster's join token.
 pub struct TestTransport {
     runtime: Runtime,
     transport: Transport,
@@ -204,8 +205,8 @@ impl TestTransport {
         Self { runtime, transport: bound.0, inbox: bound.1 }
     }
 
-    /// Runs a client that connects to the transport. Returns its result, and the messages that the
-    /// transport's owner received.
+    /// Runs the client `guest` against the transport. Returns the client's result, and the messages that the transport
+    /// delivered to its application.
     pub fn meet<T>(&mut self, guest: impl AsyncFnOnce(TcpStream) -> T) -> (T, Vec<Vec<u8>>) {
         let Self { runtime, transport, inbox } = self;
         let addr = transport.local_addr();
@@ -226,8 +227,8 @@ impl TestTransport {
     }
 }
 
-/// Answers as the owner of the transport, and returns a received message. A join gets its own request
-/// as the answer.
+/// Handles a transport event as the application would, and returns the received message, if any. The response to a join
+/// request echoes that request.
 fn answer(incoming: Incoming) -> Option<Vec<u8>> {
     match incoming {
         Incoming::Stream { message, .. } => return Some(message),

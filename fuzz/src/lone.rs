@@ -1,7 +1,7 @@
-//! One node of a cluster of two. The fuzzer plays the other one: an admitted member that may send
-//! anything.
+//! Runs one node of a two-node cluster. The fuzzer plays the second node, an admitted member that may send anything.
 //!
-//! Whatever the node receives, it keeps its limits, answers queries, and starts again from its disk.
+//! Whatever the real node receives, it must stay within its limits, answer queries, and be able to restart from its
+//! disk.
 
 use std::{sync::OnceLock, time::Duration};
 
@@ -18,18 +18,18 @@ use netdb_gossip_core::{
 
 use crate::cluster::{CLUSTER, Cluster, Host, NETWORK, at, entropy, name};
 
-/// How long a node runs on after its last input.
+/// How long the node keeps running after the last fuzz input.
 const DRAIN_TIME: Duration = Duration::from_secs(5);
 /// The kind of a frame that its receiver acknowledges.
 const ACKED: u8 = 5;
 
-/// The disks of a cluster of two, and when it stopped.
+/// The saved state of a stopped two-node cluster, from which every fuzz run starts.
 pub struct Past {
-    /// The node.
+    /// The host of the node under test.
     pub host: Host,
     /// The peer, played by the fuzzer.
     pub peer: Host,
-    /// When both stopped.
+    /// The virtual time at which both nodes stopped.
     pub end: Time,
     /// The peer's last generation.
     pub generation: Generation,
@@ -137,7 +137,7 @@ impl Lone {
         self.host.identity.node_id()
     }
 
-    /// Reads everything that the node shows, and starts it again from its disk, as a new generation.
+    /// Reads all of the node's public views, and then restarts the node from its disk under a new generation.
     ///
     /// # Panics
     /// If it can't start from its own disk.

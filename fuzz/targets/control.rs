@@ -69,7 +69,7 @@ fn begin() {
     daemon();
 }
 
-/// Decoded values must survive another round of encoding and decoding.
+/// Decodes the input as each type of the control API. Every decoded value must survive a round trip through JSON.
 fn read(query: &[u8], body: &[u8]) {
     stable::<Write>(body);
     stable::<LoadRow>(body);
@@ -95,7 +95,8 @@ fn directory() -> &'static PathBuf {
     DIRECTORY.get_or_init(|| env::temp_dir().join(format!("netdb-fuzz-{}", std::process::id())))
 }
 
-/// The parsed settings can be printed and parsed again; otherwise the error has a message.
+/// Parses `content` as a configuration file. Each resulting setting must survive being printed and parsed again, and a
+/// parse error must have a message.
 fn configure(content: &[u8]) {
     let path = directory().join("file.toml");
     fs::write(&path, content).expect("a file");
@@ -143,7 +144,7 @@ fn daemon() -> &'static PathBuf {
 
 /// Sends one request; the response must be a success or a refusal with an explanation.
 fn request(method: &str, path: &str, query: &[u8], body: &[u8]) {
-    // The network's name is in the path; without one, the parameters follow the path.
+    // Use the fuzzed bytes as the network name if the path has one, and otherwise as the query string.
     let path = if path.contains("{network}") {
         paths::of_network(path, &String::from_utf8_lossy(query))
     } else {

@@ -1,5 +1,5 @@
-//! Messages between nodes about tables, from an admitted member: decoded ones are stable and within
-//! their limits, and the receiving node keeps working.
+//! Fuzzes the replication messages that an admitted member can send. Decoded messages must round-trip and stay within
+//! their limits, and the receiving node must keep working.
 #![no_main]
 #![allow(clippy::expect_used)]
 
@@ -99,7 +99,7 @@ fn signed() -> Message {
     Message::Push(Push { network, span: None, batch: builder.finish() })
 }
 
-/// The messages for a manual comparison of two nodes, and a request with its response.
+/// Sample diagnostic queries and their answer, as used to diff two nodes, plus a request and its response.
 fn questions() -> [Message; 5] {
     let (network, places) = (name(NETWORK), vec![7]);
     let writer = Writer::first_of(past().peer.identity.node_id(), Lifetime::Owner);

@@ -1,5 +1,5 @@
-//! Handshakes before anything is proven: hello, Noise messages and proofs, changed on either side, join
-//! requests and welcomes. No changed handshake may succeed.
+//! Fuzzes the unauthenticated start of a connection: the hello, Noise messages and identity proofs of either side, as
+//! well as join requests and their responses (welcomes). No tampered handshake may succeed.
 #![no_main]
 #![allow(clippy::expect_used)]
 
@@ -57,7 +57,7 @@ fuzz_target!(init: seeds::plant(seeds), |input: &[u8]| {
     }
 });
 
-/// The changes to one side of a handshake.
+/// How the fuzzer tampers with its side of a handshake.
 #[derive(Default)]
 struct Changes<'a> {
     /// Bytes to XOR into the hello or the reply.
@@ -206,8 +206,8 @@ fn request(request: &[u8]) {
     lone.end();
 }
 
-/// A joiner gets a welcome: it can start from every welcome that it accepts, unless that is for another
-/// node.
+/// Passes `welcome` to a joining node as the response to its join request. If the joiner accepts the response, it must
+/// be able to start from it, unless the response was meant for another node.
 fn welcome(welcome: &[u8]) {
     let (host, now) = (&past().peer, at(past().end));
     let Ok(adopted) = Node::adopt(welcome, now.wall) else { return };
@@ -225,7 +225,7 @@ fn welcome(welcome: &[u8]) {
                 node.handle_committed(now, id);
             }
         }
-        // The node may refuse.
+        // The attach may fail. It only must not panic.
         let _ = node.attach(now, &name(NETWORK));
     }
 }

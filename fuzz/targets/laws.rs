@@ -1,6 +1,6 @@
-//! The laws of merging: three nodes write, restart, are cut off and get hostile packets on a bad
-//! network, which then heals. In the end all agree, no deleted row is back, and no acknowledged write
-//! is lost.
+//! Fuzzes replication: three nodes write, restart, are partitioned and receive hostile packets on a lossy network,
+//! which then heals. In the end, all nodes must agree, no deleted row may reappear, and no acknowledged write may be
+//! lost.
 #![no_main]
 #![allow(clippy::expect_used, clippy::indexing_slicing)]
 
@@ -31,7 +31,7 @@ const TOMBSTONE_LIFE: Duration = Duration::from_secs(4);
 /// How long the cluster may take to agree after the heal.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_mins(2);
 
-/// The operations of steps; their data selects nodes, keys and times.
+/// The operation codes of script steps. A step's data bytes select the node, key or duration.
 const PUT: u8 = 0;
 const DELETE: u8 = 1;
 const OWN: u8 = 2;
@@ -72,9 +72,9 @@ fn past() -> &'static (Vec<Host>, Time) {
 /// The nodes, and the writes that they accepted.
 struct Run {
     cluster: Cluster,
-    /// All writes of `Cluster` rows, each with whether it has a value.
+    /// All writes of `Cluster` rows, by key. The flag is `false` for a delete.
     writes: BTreeMap<u8, BTreeMap<Dot, bool>>,
-    /// Writes that a later one replaced knowingly.
+    /// Writes that were overwritten by a node that had already received them, and so must not win.
     replaced: BTreeSet<Dot>,
     /// The `Owner` rows of each node.
     owned: BTreeMap<(usize, u8), Vec<u8>>,
@@ -148,7 +148,7 @@ impl Run {
 
     fn restart(&mut self, node: usize) {
         self.cluster.stop(node);
-        // After a second the clock alone gives the node a new generation.
+        // Generations are based on Unix seconds, so wait a second for the clock to yield a higher generation.
         self.cluster.run(Duration::from_millis(1100));
         self.cluster.start(node);
         self.owned.retain(|(owner, _), _| *owner != node);
@@ -243,7 +243,7 @@ impl Run {
     }
 }
 
-/// The dot of each `Cluster` row's present write.
+/// The ID (dot) of the winning write of each `Cluster` row on this node, by key.
 fn standing(node: &Node) -> BTreeMap<u8, Dot> {
     let row = |row: &Row| Some((*row.entry.row.key.first()?, row.entry.dot));
     rows(node, Lifetime::Cluster).iter().filter_map(row).collect()
@@ -279,9 +279,9 @@ fn seeds() -> Vec<Vec<u8>> {
             (WAIT, &[250, 5]),
             (MEND, &[0]),
         ],
-        // Deleted during a cut that outlasts the tombstone.
+        // A row is deleted during a partition that lasts longer than the row's tombstone.
         &[(PUT, &[0, 1]), (WAIT, &[200, 2]), (CUT, &[2]), (DELETE, &[0, 1]), (WAIT, &[250, 7])],
-        // Restarted with rows of its own, and cut off meanwhile.
+        // A node restarts, rewrites one of its two `Owner` rows, and is then partitioned.
         &[
             (OWN, &[0, 1]),
             (OWN, &[0, 2]),

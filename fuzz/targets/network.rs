@@ -35,7 +35,7 @@ fuzz_target!(init: seeds::plant(seeds), |input: &[u8]| {
     stable::<Pool>(input);
     numbers(input);
     if let Ok((_, all)) = backends::answered(input) {
-        // Nodes send each other their lists of backends, as much of them as fits.
+        // A list of backends is truncated to fit its message, so the decoded list must be a prefix of the original.
         let (whole, told) = backends::answered(&backends::answer(&all)).expect("an answer");
         assert!(all.starts_with(&told) && whole == (told.len() == all.len()));
     }
@@ -56,7 +56,7 @@ fuzz_target!(init: seeds::plant(seeds), |input: &[u8]| {
     }
 });
 
-/// Ranges of numbers, the requests that nodes send about them, and reports of their usage.
+/// Round-trips the formats of the number allocator: its range rows, requests, replies and usage reports.
 fn numbers(input: &[u8]) {
     if let Ok(row) = Row::decode(input) {
         assert_eq!(Row::decode(&row.encode()), Ok(row));

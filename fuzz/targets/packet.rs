@@ -26,7 +26,7 @@ const RAW: u8 = 0;
 const SEALED: u8 = 1;
 /// Like `SEALED`, with a chosen sender, generation and number.
 const FORGED: u8 = 2;
-/// Like `FORGED`, without a receiver.
+/// Like `SEALED`, but not addressed to a receiver, as an announcement would be.
 const ANNOUNCED: u8 = 3;
 /// Waits for a multiple of 16 ms.
 const WAIT: u8 = 4;
@@ -110,7 +110,7 @@ impl Trial {
         let (mut from, mut number) = (member(1), self.number);
         if how == FORGED {
             from = member(script::byte(&mut about) % 16);
-            // Usually near the true generation, sometimes far from it.
+            // Offset the sender's generation, usually by a small amount and sometimes to the maximum.
             let apart = i64::from(script::byte(&mut about).cast_signed());
             let apart = if apart == i64::from(i8::MAX) { i64::MAX } else { apart };
             from.generation = Generation(from.generation.0.saturating_add_signed(apart));

@@ -1,5 +1,5 @@
-//! DNS queries from containers to their sandbox's resolver. The hand-written parser agrees with hickory
-//! or leaves the query to it, and every query gets a valid response.
+//! Fuzzes the DNS queries that containers send to their resolver. The hand-written parser must agree with hickory or
+//! leave the query to hickory, and every query must get a valid response.
 #![no_main]
 #![allow(clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
 
@@ -64,7 +64,7 @@ fn agrees(query: &[u8], plain: &Plain<'_>, name: &str) {
     assert!(read.answers.is_empty() && read.authorities.is_empty() && read.additionals.is_empty());
 }
 
-/// Every query must get a response if it should have one, and every response must be valid.
+/// Checks that the resolver drops exactly the messages that aren't DNS queries, and that its responses are valid.
 fn judge(query: &[u8], outcome: &Outcome, out: &[u8], via: Via) {
     let is_query = query.len() >= 12 && query[2] & 0x80 == 0;
     assert_eq!(*outcome != Outcome::Dropped, is_query);

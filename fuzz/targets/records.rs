@@ -29,7 +29,7 @@ const TABLES: [&str; 6] = [NODES, ATTACHMENTS, ADMITTED, KEYS, SEALED_KEYS, TOKE
 const DELETE: u8 = 0x80;
 /// A flag: time passes after the write.
 const WAIT: u8 = 0x40;
-/// A flag: the write claims to be from the receiving node itself.
+/// A flag of the operation: the write is forged to appear to come from the receiving node itself.
 const MINE: u8 = 0x20;
 
 fuzz_target!(init: seeds::plant(seeds), |input: &[u8]| {
@@ -67,7 +67,7 @@ fn stable<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) {
     assert_eq!(records::decode::<T>(&records::encode(&record)).as_ref(), Ok(&record));
 }
 
-/// A push of this row from the peer.
+/// Builds the push message in which the peer sends this row.
 fn row(
     lone: &Lone,
     table: &str,

@@ -55,7 +55,7 @@ fn flip(value: Option<&mut Vec<u8>>, mut about: &[u8]) {
     }
 }
 
-/// Does a bit of everything that increments a stored number.
+/// Runs the operations that increment a stored counter, such as attaching and writing, to expose overflows.
 fn live(lone: &mut Lone) {
     lone.wait(Duration::from_secs(3));
     for network in [NETWORK, "other"] {

@@ -1,5 +1,5 @@
-//! Records on a stream from an admitted member: the transport's owner gets exactly the messages that
-//! the protocol's description allows, and none after the first fault.
+//! Fuzzes the records that an admitted member sends on a stream. The transport must deliver exactly the messages that
+//! the protocol specification allows, and none after the first protocol violation.
 #![no_main]
 #![allow(clippy::expect_used)]
 

@@ -60,7 +60,7 @@ fuzz_target!(init: seeds::plant(seeds), |input: &[u8]| {
         assert!(record.ttl <= MAX_TTL);
         assert_ne!(record.record_type(), RecordType::OPT);
     }
-    // Another forwarder must accept the response, unless it was truncated.
+    // Unless it was truncated, the response passed to the client must itself be acceptable to a forwarder.
     if !told.metadata.truncation {
         let again = answer::parse(&question(how), 7, &out);
         assert!(matches!(again, Parsed::Answer(_) | Parsed::Refused { .. }), "{again:?}");
@@ -72,7 +72,7 @@ fn question(how: u8) -> Query {
     Query::query(Name::from_ascii("a.example.").expect("a name"), kind)
 }
 
-/// The client's query, parsed by the resolver as it parses those of clients.
+/// Builds a client query with the options that `how` selects, and parses it with the resolver's own parser.
 fn asked(how: u8, via: Via) -> ForwardedQuery {
     let mut message = Message::new(7, MessageType::Query, OpCode::Query);
     message.add_query(question(how));

@@ -15,7 +15,7 @@ use netnode_plan::wireguard::{
 };
 
 const CLUSTER: ClusterId = ClusterId([1; 16]);
-/// The first byte of a step selects a tick, or else a message from one of the hosts.
+/// A step whose first byte has this value is a timer tick. Any other value selects a message from one of the hosts.
 const TICKS: u8 = 0xff;
 
 static HOSTS: LazyLock<[Announcement; 4]> = LazyLock::new(|| {

@@ -173,7 +173,7 @@ async fn handshake(
 async fn read_hello(stream: &mut TcpStream) -> Result<Hello, RejectReason> {
     let mut bytes = [0; HELLO_LEN];
     let (prefix, rest) = bytes.split_at_mut(PREFIX_LEN);
-    // A hello of another version may be shorter: its prefix decides.
+    // Read and check only the prefix first, because a hello of another protocol version may be shorter.
     stream.read_exact(prefix).await?;
     let prefix = prefix.first_chunk().copied().unwrap_or_default();
     let rejected = |bad| match bad {
@@ -230,7 +230,8 @@ async fn run_member_stream(
         return;
     };
     shell.counters.streams_accepted.add(1);
-    // Ack 0 signals admission. If the write fails, the stream task detects the error.
+    // An initial ack of zero messages tells the peer that it is admitted. If the write fails, the stream task detects
+    // the error.
     let _ = writer.ack(0, Instant::now() + shell.limits.message).await;
     StreamTask { shell, peer, id, control }.run(reader, writer, owner).await;
 }

@@ -77,7 +77,7 @@ fn packets_arrive_as_sent(net: &mut impl Net) -> Verdict {
         let mut tries = 0..PACKET_TRIES;
         let heard = tries.find_map(|_| {
             net.send_packet(0, 1, &bytes);
-            // A packet may arrive twice, and late.
+            // Skip late duplicates of the previous packet.
             let repeated = Some((1, Heard::Packet(before.clone())));
             net.hear(&[1]).filter(|heard| Some(heard) != repeated.as_ref())
         });
@@ -167,7 +167,7 @@ fn a_dead_peer_is_reported_once(net: &mut impl Net) -> Verdict {
     if failed != Some((0, Heard::Failed(1))) {
         return violation(GUARANTEE, failed);
     }
-    // A second report would arrive before the peer's message.
+    // Check that the failure isn't reported twice. A second report would arrive before this message from the peer.
     net.start(1);
     net.send_stream(1, 0, vec![2]);
     match net.hear(&[0, 1]) {
@@ -180,7 +180,7 @@ fn a_restarted_peer_is_reached_again(net: &mut impl Net) -> Verdict {
     const GUARANTEE: &str = "a peer that was restarted is reached again";
     for round in 0..3 {
         let message = numbered_message(round, 1000);
-        // A message may be sent just before the old stream is found to be dead.
+        // Retry, because a message is lost if it is sent before the stream to the old process is found to be dead.
         let arrived = (0..5).any(|_| {
             net.send_stream(0, 1, message.clone())
                 && net.hear(&[0, 1]) == Some((1, Heard::Stream(0, message.clone())))

@@ -243,7 +243,8 @@ async fn read_proof<S: AsyncRead + Unpin>(
     role: u8,
     keys: &Keys,
 ) -> Result<PublicIdentity, HandshakeError> {
-    // The signature covers the hash before its own message, but the static key is known only after it.
+    // The peer signed the handshake hash as it was before this message, so save the hash first. The peer's static key
+    // is known only after the message is read.
     let hash_before = noise.get_handshake_hash().to_vec();
     let payload = read_message(stream, noise).await?;
     let proof: [u8; PROOF_LEN] = payload.try_into().map_err(|_| HandshakeError::Identity)?;

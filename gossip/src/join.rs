@@ -155,7 +155,7 @@ async fn try_join(
             return Err(match source.kind() {
                 ErrorKind::ConnectionRefused => JoinError::NothingListens(addr),
                 ErrorKind::TimedOut => JoinError::NotReached(addr),
-                // The node was about to stop.
+                // A reset during the connect means that the remote node is shutting down.
                 ErrorKind::ConnectionReset => JoinError::Closed(addr),
                 _ => JoinError::Connect { addr, source },
             });

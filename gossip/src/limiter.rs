@@ -179,7 +179,7 @@ mod tests {
         let limits = Limits { joins: 3, joins_per_source: 2, ..Limits::default() };
         let (limiter, now) = (HandshakeLimiter::new(limits), Instant::now());
         let connect = |n| limiter.try_acquire(address(n), now).unwrap();
-        // The handshakes are over, the joins are not.
+        // Each join keeps its slot after its handshake slot has been released.
         let mut joins = Vec::from([1, 1].map(|n| connect(n).try_join()));
         assert!(joins.iter().all(Option::is_some));
         assert!(connect(1).try_join().is_none(), "two per source");
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_refills_up_to_the_burst() {
+    fn the_handshake_allowance_refills_over_time_up_to_the_burst_limit() {
         let (limiter, now) = (limiter(64, 64, 2), Instant::now());
         assert!(limiter.try_acquire(address(1), now).is_some());
         assert!(limiter.try_acquire(address(1), now).is_some());

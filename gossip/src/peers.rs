@@ -244,8 +244,8 @@ impl Peers {
         Some(id)
     }
 
-    /// Ends a failed attempt to open a stream. Returns whether messages are lost; otherwise another
-    /// stream takes them over.
+    /// Handles a failed attempt to open a stream. Returns `true` if queued messages were dropped. If another stream to
+    /// the peer is open, that stream sends the messages instead.
     pub(crate) fn dial_failed(&self, to: NodeId) -> bool {
         let mut table = lock(&self.table);
         table.outbound = table.outbound.saturating_sub(1);

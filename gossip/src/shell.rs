@@ -125,7 +125,7 @@ impl Shell {
         let hello = Hello::member(self.tag);
         let secured = initiate(&mut stream, &self.keys, hello, None, Some(to)).await?;
         let (mut reader, writer) = split_encrypted(stream, &secured);
-        // Ack 0 says "admitted"; no message is sent before.
+        // Send nothing until the peer's initial ack of zero messages confirms that it has admitted this node.
         let quiet = Instant::now() + self.limits.handshake;
         match reader.next(Some(quiet), self.limits.handshake).await {
             Ok(Record::Ack(0)) => Ok((reader, writer)),

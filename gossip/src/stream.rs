@@ -165,14 +165,14 @@ impl StreamTask {
             }
         };
         let ended = tokio::select! {
-            // First, so that nothing more is read from a peer that is no longer admitted.
+            // Check the abort signal first, so that nothing more is read from a peer whose admission has ended.
             biased;
             () = self.control.abort_signal.notified() => Err(RecordError::Ended),
             ended = talk => ended,
         };
         let limits = &self.shell.limits;
         if ended.is_ok() {
-            // The system delivers the last writes before the end of the stream.
+            // Shut down the write side gracefully, so that the kernel delivers the last writes before the FIN.
             writer.finish(Instant::now() + limits.message).await;
         }
         if let Err(error) = &ended {
@@ -243,7 +243,7 @@ impl StreamTask {
         self.shell.counters.messages_received.add(1);
         self.shell.counters.message_bytes_received.add(message.len() as u64);
         let incoming = Incoming::Stream { from: self.peer, message };
-        // Waits while the owner is behind, which slows the peer down through TCP's flow control.
+        // This blocks while the application's channel is full, which slows the peer down through TCP flow control.
         owner.send(incoming).await.map_err(|_| RecordError::Ended)?;
         lock(&self.control.flow).received += 1;
         self.control.wake();
@@ -316,7 +316,7 @@ impl StreamTask {
         if flow.close_sent.is_none() && !flow.has_unacked() && idle <= now {
             return WriteAction::Close;
         }
-        // Without another limit, check again when the stream becomes idle.
+        // If no ack or close is outstanding, wake up when the idle timeout expires.
         let idle_check =
             if flow.close_sent.is_none() && !flow.has_unacked() { Some(idle) } else { None };
         WriteAction::Wait(give_up.into_iter().chain(idle_check).min().unwrap_or(now + limits.idle))

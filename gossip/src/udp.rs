@@ -45,7 +45,8 @@ pub(crate) async fn receive(
         }
         match drain(&socket, &mut buffer, &channel, &counters) {
             Ok(()) => tokio::task::yield_now().await,
-            // The task is about to wait anyway. Yielding first would poll the reactor and wake another thread.
+            // Don't yield here, because the task is about to wait for the socket anyway. Yielding first would poll the
+            // reactor and wake another thread.
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
             Err(_) => {
                 counters.packet_errors.add(1);

@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claimed_length_does_not_allocate() {
+    fn a_huge_length_prefix_is_rejected_without_allocating() {
         let huge = encode(&u64::MAX);
         assert_eq!(decode::<Vec<u64>>(&huge), Err(Malformed));
     }

@@ -86,8 +86,8 @@ impl Evictions {
         hash(&self.known)
     }
 
-    /// A value that increases as nodes are evicted. An evicted node may hold any cluster key that was
-    /// generated at a lower depth.
+    /// The *eviction depth*, a counter that increases as nodes are evicted. Each cluster key records the depth at its
+    /// creation, and an evicted node may hold any key with a lower depth than the current one.
     pub fn depth(&self) -> u64 {
         let concurrent = self.known.len().saturating_sub(1) as u64;
         self.known.last().map_or(0, |latest| latest.number.saturating_add(concurrent))
@@ -232,7 +232,8 @@ impl Evictions {
         self.derive(b"netdb admission v1", &keys)
     }
 
-    /// Derives the join token's secret from `kept`, the value stored in the token's row.
+    /// Derives the join token's secret from the admission secret and `kept`, the value stored in the token's row.
+    /// Without an admission secret, returns `kept` unchanged.
     pub fn token_secret(&self, kept: [u8; 16]) -> [u8; 16] {
         self.derive(b"netdb token v1", &kept).unwrap_or(kept)
     }
@@ -247,7 +248,7 @@ impl Evictions {
 
 /// Hash of a set of evictions, as [`Evictions::hash`].
 pub fn hash(known: &[Eviction]) -> u64 {
-    // The secrets are random, so their hashes identify the evictions.
+    // Each eviction holds the hash of a random secret, which identifies it, so XOR the first bytes of those hashes.
     let first =
         |one: &Eviction| one.secret.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
     known.iter().fold(0, |sum, one| sum ^ first(one))
@@ -286,7 +287,7 @@ mod tests {
         seeds.iter().map(|seed| identity(*seed).node_id()).collect()
     }
 
-    /// `by` evicts these nodes; 1 to 5 are members.
+    /// Makes `by` sign an eviction of the nodes in `out`, in a cluster whose members are nodes 1 to 5.
     fn evict(by: &mut Evictions, cluster: ClusterId, out: &[u8], secret: u8) -> Eviction {
         let (stay, secret) = (nodes(&[1, 2, 3, 4, 5]), [secret; 32]);
         let eviction = by.sign(cluster, &authority(1), &nodes(out), &stay, &secret);
@@ -362,7 +363,8 @@ mod tests {
         let (mut here, mut there) = (Evictions::default(), Evictions::default());
         evict(&mut here, cluster, &[5], 1);
         evict(&mut there, cluster, &[5], 2);
-        // Node 1 receives a key of this depth.
+        // Node 1 gets a cluster key at the merged depth. Its eviction must exceed that depth, so that the key is
+        // replaced.
         let there = merged(&there, &here, cluster);
         evict(&mut here, cluster, &[1], 3);
         assert!(merged(&there, &here, cluster).depth() > there.depth());

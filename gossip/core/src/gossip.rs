@@ -1,7 +1,7 @@
 //! The top-level gossip state machine, which consumes packets and produces packets and events.
 //!
-//! [`Gossip`] connects the parts of this crate: keyring and packets, membership, links. Upper layers
-//! see peers, events and small frames; shells see datagrams.
+//! [`Gossip`] connects the parts of this crate: keyring and packets, membership, links. Upper layers see peers, events
+//! and small frames, while the I/O layer sees only datagrams.
 
 use alloc::{boxed::Box, collections::VecDeque, sync::Arc, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
@@ -81,9 +81,8 @@ pub enum Output {
         /// The frame.
         frame: Vec<u8>,
     },
-    /// A reliable frame was retransmitted and is still not confirmed, or goes to a peer that already left
-    /// other frames unconfirmed. Retransmission continues; a caller that depends on the frame may try another
-    /// path meanwhile. Reported once per frame.
+    /// A reliable frame is still unacknowledged after several retransmissions, or its destination was already
+    /// unresponsive. Retransmission continues, but the caller may try another path meanwhile. Reported once per frame.
     Late {
         /// Destination.
         to: NodeId,
@@ -194,14 +193,15 @@ pub struct Gossip {
     /// The generation that this node started with.
     began: Generation,
     identity: Option<Identity>,
-    /// The challenge that a duplicate must echo, or 0 if none has been generated yet.
+    /// The random challenge that another node running with this node's keys must echo, or 0 if none has been generated
+    /// yet.
     duplicate_challenge: u64,
     silent: bool,
     /// The protocol version of outgoing packets.
     version: u8,
     /// Until when packets of older versions are accepted.
     version_grace_end: Time,
-    /// The keys that are accepted for introduction payloads. `None` accepts all keys.
+    /// The cluster keys under which an unknown node may introduce itself. `None` accepts all keys.
     newcomer_keys: Option<Vec<KeyId>>,
     /// Overrides the key agreement. By default, this node's X25519 key is used.
     agreement: Option<Agreement>,

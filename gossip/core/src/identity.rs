@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_checked() {
+    fn invalid_names_are_rejected() {
         assert!(Name::new("web-1.prod_x").is_ok());
         assert!(Name::new("_sys").is_ok());
         assert_eq!(Name::new(""), Err(NameError::Empty));

@@ -162,14 +162,16 @@ pub(crate) struct Links {
     routes: Routes,
     /// Peers whose destination address changed, and whether the previous address stopped responding.
     rerouted: VecDeque<(NodeId, bool)>,
-    /// First packet number of a new link: above every number that a forgotten link has used.
+    /// The first packet number of a new link. It exceeds every number used on a dropped link, so that a peer doesn't
+    /// mistake new packets for replays.
     first_number: u64,
     unconfirmed: VecDeque<Unconfirmed>,
     /// The RTT estimate across all peers, used for peers that have no samples yet.
     rtt: Rtt,
     offsets: Offsets,
     offset: i64,
-    /// The local clock skew that `offset` was computed with; `None` if the measurements have changed since.
+    /// The difference between the local wall clock and the monotonic clock when `offset` was computed. `None` if the
+    /// peers' measurements have changed since.
     offset_skew: Option<i64>,
     stats: LinkStats,
 }
@@ -280,8 +282,8 @@ impl Links {
         Ok(())
     }
 
-    /// Records that the frames of a packet were handled. Only then may its number be acknowledged: frames of
-    /// a down peer are dropped, and it has to send them again when it is back.
+    /// Records that the frames of a packet were handled, which allows the packet to be acknowledged. Frames from a peer
+    /// that is marked as down are dropped unacknowledged, so that the peer retransmits them when it is back.
     pub(crate) fn mark_handled(&mut self, id: NodeId, number: u64) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.mark_handled(number);

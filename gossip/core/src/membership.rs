@@ -254,7 +254,7 @@ impl Membership {
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Time) {
-        // A timer this late means that the whole node was paused: what it knows is out of date.
+        // A timer that fires later than this means that the whole node was paused, so its member list is out of date.
         let slept_limit = self.config.probe_timeout * 2;
         let mut slept = false;
         while let Some((due, timer)) = self.timers.pop_due(now) {
@@ -440,8 +440,8 @@ impl Membership {
             0 => None,
             count => {
                 let chosen = self.rng.random_range(0..count);
-                // `taken` is sorted. Each excluded index at or before the chosen index shifts the choice by
-                // one.
+                // Map the random index to a position in the full list, by skipping the excluded positions in `taken`
+                // (sorted).
                 let place =
                     taken.iter().fold(chosen, |place, taken| place + usize::from(*taken <= place));
                 self.view.nth_active(place).map(|known| known.member)

@@ -40,14 +40,14 @@ impl Hasher for IdHasher {
     }
 
     fn write_u64(&mut self, word: u64) {
-        // An odd number without a pattern: the digits of the golden ratio.
+        // The fractional part of the golden ratio, a common odd multiplier for hashing.
         const HASH_MULTIPLIER: u128 = 0x9e37_79b9_7f4a_7c15;
         let wide = u128::from(self.0 ^ word) * HASH_MULTIPLIER;
         self.0 = xor_halves(wide);
     }
 
     fn write_usize(&mut self, _length: usize) {
-        // All IDs are of one length.
+        // Ignore the length prefix, because all node IDs have the same length.
     }
 
     fn finish(&self) -> u64 {

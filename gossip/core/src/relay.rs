@@ -72,7 +72,8 @@ pub fn split(
         high.iter().chain(low).copied().filter(|id| *id != me && span.contains(*id)).collect();
     let mut hops = Vec::new();
     if span.contains(me) {
-        // Few members come before this node: the sender did not know or did not trust them.
+        // The span has members before this node only if the sender did not know them or did not trust them as relays.
+        // Split the two sides separately.
         let before = Span { after: span.after, through: me };
         let (first, second) = ring.split_at(ring.partition_point(|id| before.contains(*id)));
         push_hops(&mut hops, span.after, first, fanout, &trusted);
@@ -146,7 +147,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_node_gets_one_copy(
+        fn a_tree_broadcast_delivers_exactly_one_copy_to_each_node(
             nodes in prop::collection::btree_set(any::<u8>(), 1..80),
             distrusted in prop::collection::btree_set(any::<u8>(), 0..20),
             fanout in 2usize..8,
@@ -186,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn depth_is_logarithmic() {
+    fn the_broadcast_tree_depth_is_logarithmic_in_the_cluster_size() {
         let members: Vec<NodeId> = (0..=255).map(id).collect();
         let views = members.iter().map(|m| (*m, members.clone())).collect();
         assert_eq!(spread(&views, id(7), 5, |_| true).1, 4);

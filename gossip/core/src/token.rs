@@ -248,7 +248,7 @@ mod tests {
                 missed += usize::from(typed != *text && typed.parse::<Token>().is_ok());
             }
         }
-        // A 16-bit checksum misses one in 65,536; of these 1,705 it misses none.
+        // A 16-bit checksum misses one error in 65,536. For this token, it detects all 1,705 single-character typos.
         assert_eq!(missed, 0);
     }
 

@@ -113,9 +113,9 @@ async fn lie(noise_keys: &Keys, proof_keys: &Keys) -> Result<SecureSession, Hand
 #[tokio::test]
 async fn a_static_key_that_does_not_match_the_identity_is_refused() {
     assert!(lie(&keys(1), &keys(1)).await.is_ok());
-    // Node 3's proof over node 1's connection: node 3 signed for its own exchange key.
+    // Node 1 presents node 3's proof. It is rejected, because node 3's signature covers node 3's own exchange key.
     assert!(matches!(lie(&keys(1), &keys(3)).await, Err(HandshakeError::Identity)));
-    // A stolen exchange key with another signing key makes another node.
+    // A thief who combines a stolen exchange key with another signing key gets a different node ID.
     let thief = mixed(3, 1);
     let peer = lie(&thief, &thief).await.unwrap().peer;
     assert_ne!(peer.node_id(), keys(1).identity.node_id());
@@ -151,7 +151,7 @@ async fn an_identity_proof_replayed_from_another_connection_is_refused() {
 #[tokio::test]
 async fn any_changed_byte_of_the_first_message_fails_the_handshake() {
     let (one, two) = (keys(1), keys(2));
-    // The first message has 34 bytes with its length; after that, bytes come from both sides.
+    // Corrupt each of the 34 bytes of the first handshake message in turn, including its length prefix.
     for changed in 0..34 {
         let (mut left, mut middle) = tokio::io::duplex(4096);
         let (mut relay, mut right) = tokio::io::duplex(4096);

@@ -82,7 +82,8 @@ async fn garbage_within_the_handshake_is_refused() {
     let one = Node::new(1);
     let addr = one.addr;
     let hello = Hello::member(ClusterTag::of(CLUSTER)).to_bytes();
-    // A message over the limit, one that is too short, and one that fails to open after the second.
+    // Three invalid handshakes: an oversized message, a truncated message, and a valid first message followed by one
+    // that fails to decrypt.
     let tails: [Vec<u8>; 3] = [
         vec![0xff; 2],
         vec![0, 1, 7],
@@ -166,11 +167,11 @@ async fn an_oversized_message_is_refused_at_its_first_record() {
 async fn records_that_violate_the_protocol_order_close_the_stream() {
     let one = Node::new(1);
     let soon = || Instant::now() + DEADLINE;
-    // A part without a start.
+    // Send a `Continue` record without a preceding `Start`.
     let (mut reader, mut writer) = member(2, one.addr).await;
     let _ = writer.continue_message(&[1], soon()).await.unwrap();
     until_cut(&mut reader).await;
-    // A start within a message.
+    // Send a second `Start` record in the middle of a message.
     let (mut reader, mut writer) = member(3, one.addr).await;
     let long = vec![1; 100_000];
     let _ = writer.start(&long, soon()).await.unwrap();
@@ -206,7 +207,7 @@ async fn a_stream_to_a_peer_that_never_reads_is_closed_and_reported() {
     let (reader, _writer) = member(2, one.addr).await;
     one.until(|stats| stats.streams_accepted == 1).await;
     let peer = identity(2).node_id();
-    // Fills the buffers of the system and the queue.
+    // Send until the kernel's socket buffers and the send queue are full.
     until(|| one.transport.send_stream(peer, one.addr, vec![0; MAX_STREAM_MESSAGE]).err()).await;
     one.failure(peer).await;
     assert_eq!(one.transport.stats().streams_cut, 1);
@@ -238,7 +239,7 @@ async fn a_third_stream_from_a_peer_replaces_its_oldest_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_of_our_own_identity_is_refused() {
+async fn a_peer_that_presents_the_local_nodes_identity_is_refused() {
     let one = Node::new(1);
     let keys = Keys { identity: identity(1), cluster: CLUSTER };
     let mut stream = tokio::net::TcpStream::connect(one.addr).await.unwrap();
@@ -277,10 +278,10 @@ async fn a_flood_of_packets_does_not_stop_streams() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiting_stream_does_not_stop_packets() {
+async fn a_stream_blocked_by_backpressure_does_not_block_udp_packets() {
     let mut one = Node::with(1, loopback(), Limits { messages: 1, ..limits() });
     let two = Node::new(2);
-    // Nobody reads these: the owner's channel, then the stream, then the queue fill up.
+    // The receiver never reads these messages, so its channel, the TCP stream and the send queue fill up in turn.
     until(|| two.transport.send_stream(one.id, one.addr, vec![0; 500_000]).err()).await;
     two.transport.send_packet(one.addr, b"through");
     one.until(|stats| stats.packets_received == 1).await;

@@ -57,7 +57,7 @@ async fn join_requests_and_responses_are_accepted_up_to_the_size_limit() {
     let over = vec![0; MAX_JOIN_REQUEST + 1];
     let error = join(server.addr, &token(), &identity(2), over, DEADLINE).await.unwrap_err();
     assert!(matches!(error, JoinError::RequestTooLarge(_)));
-    // An answer over the limit is the owner's fault; the joiner may try another node.
+    // An oversized response is the server's fault, so the joiner is told that the node is busy and may try another.
     lock(&server.policy).joins = |_, _| Some(Ok(vec![1; MAX_JOIN_ANSWER + 1]));
     let error = try_join(server.addr, &token()).await.unwrap_err();
     assert!(matches!(error, JoinError::Busy(_)), "{error}");
@@ -141,7 +141,7 @@ fn saying(words: &[u8]) -> SocketAddr {
         let (mut stream, _) = listener.accept().unwrap();
         stream.write_all(&words).unwrap();
         stream.shutdown(std::net::Shutdown::Write).unwrap();
-        // Reads until the joiner closes: unread bytes would turn the end into a reset.
+        // Read until the joiner closes, because closing a socket with unread bytes sends a TCP reset.
         let _ = stream.read_to_end(&mut Vec::new());
     });
     addr
@@ -160,13 +160,13 @@ async fn join_errors_identify_other_protocols_and_versions() {
     assert!(matches!(error, JoinError::NotProven(_)), "{error}");
 }
 
-/// A transport whose owner is the test.
+/// Binds a transport whose requests the test answers itself.
 fn bound(limits: Limits) -> (Transport, Inbox) {
     let config = Config { listen: loopback(), identity: identity(1), cluster: CLUSTER, limits };
     Transport::bind(config).unwrap()
 }
 
-/// The head of the reply to this hello.
+/// Sends `hello` to `addr`, and returns the plaintext header of the reply.
 fn replied(addr: SocketAddr, hello: Vec<u8>) -> tokio::task::JoinHandle<[u8; 6]> {
     tokio::task::spawn_blocking(move || {
         let mut stream = std::net::TcpStream::connect(addr).unwrap();
@@ -181,12 +181,13 @@ fn replied(addr: SocketAddr, hello: Vec<u8>) -> tokio::task::JoinHandle<[u8; 6]>
 async fn a_joiner_with_a_newer_version_gets_a_version_refusal() {
     let server = server();
     let addr = server.addr;
-    // Shorter than a hello of this version.
+    // Send only a hello's prefix, because a newer version's hello may be shorter than the current format.
     let reply = replied(addr, [b"NDBs".as_slice(), &[LAST_VERSION + 1, 1]].concat());
     assert_eq!(reply.await.unwrap(), [b'N', b'D', b'B', b'r', LAST_VERSION, 4]);
 }
 
-/// A release with a single protocol version reads this reply, and says which side to upgrade.
+/// The refusal carries the required version, so that even a release that supports only one protocol version can tell
+/// the user which side to upgrade.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_outdated_joiner_is_refused_with_the_required_version() {
     let (transport, mut inbox) = bound(limits());

@@ -18,7 +18,7 @@ async fn port_in_use_error_includes_the_address() {
     let error = try_bind(address).unwrap_err();
     assert!(matches!(error, BindError::InUse { protocol: "UDP", .. }), "{error}");
     drop(udp);
-    // Nothing stayed open.
+    // The failed bind must not have left its TCP socket open.
     assert!(try_bind(address).is_ok());
 }
 
@@ -68,7 +68,7 @@ async fn an_idle_stream_closes_without_a_failure_and_opens_again() {
     let mut two = Node::with(2, loopback(), quick);
     for round in 1..=3 {
         one.send(&two, b"hello");
-        // If the idle end had been reported as a failure, it would come first here.
+        // If closing the idle stream had been reported as a failure, that event would arrive before this message.
         two.message().await;
         until(|| one.transport.is_quiet().then_some(())).await;
         until(|| two.transport.is_quiet().then_some(())).await;

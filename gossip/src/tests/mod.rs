@@ -49,7 +49,7 @@ pub(crate) fn limits() -> Limits {
 
 pub(crate) type JoinAnswer = Result<Vec<u8>, JoinRefusal>;
 
-/// The answers of a node under test; `None` drops the question.
+/// How a test node answers its transport's admission, token and join requests. `None` leaves a request unanswered.
 pub(crate) struct Policy {
     pub(crate) admits: fn(PublicIdentity) -> bool,
     pub(crate) tokens: fn(TokenId) -> Option<TokenAnswer>,
@@ -145,7 +145,7 @@ async fn own(mut inbox: Inbox, policy: Arc<Mutex<Policy>>, heard: mpsc::Sender<I
                 let _ = reply.send((lock(&policy).admits)(identity));
             }
             Incoming::Token { token_id, reply } => {
-                // An overloaded owner drops the question.
+                // Dropping the request without a reply simulates an overloaded application.
                 if let Some(answer) = (lock(&policy).tokens)(token_id) {
                     let _ = reply.send(answer);
                 }

@@ -49,7 +49,7 @@ async fn messages_arrive_in_order_and_intact() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_largest_message_passes_both_ways_at_once() {
+async fn maximum_size_messages_are_delivered_in_both_directions_simultaneously() {
     let (mut one, mut two) = (Node::new(1), Node::new(2));
     one.send(&two, vec![1; MAX_STREAM_MESSAGE]);
     two.send(&one, vec![2; MAX_STREAM_MESSAGE]);
@@ -71,7 +71,7 @@ async fn a_peer_that_is_not_admitted_delivers_nothing() {
     two.until(|stats| stats.handshakes_refused == 1).await;
     assert_eq!(two.transport.stats().messages_received, 0);
     assert_eq!(one.transport.refused_by(), [two.id].into());
-    // The other direction is the other node's decision.
+    // Each node decides admission for itself, so node one still accepts a stream from node two.
     two.send(&one, b"hello");
     assert_eq!(one.message().await.0, two.id);
     assert_eq!(one.transport.refused_by(), [].into());
@@ -126,7 +126,7 @@ async fn sending_to_a_closed_port_fails() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_send_queue_is_limited_by_message_count_and_bytes() {
     let mut two = Node::new(2);
-    // The admission question stays unanswered while this is locked.
+    // While the policy is locked, the receiver can't admit the stream, so messages stay in the send queue.
     let policy = Arc::clone(&two.policy);
     let held = lock(&policy);
     let few = Node::with(1, loopback(), Limits { queue_messages: 2, ..limits() });
@@ -144,7 +144,7 @@ async fn the_send_queue_is_limited_by_message_count_and_bytes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streams_to_others_are_bounded() {
+async fn the_number_of_outbound_streams_is_limited() {
     let (two, mut three) = (Node::new(2), Node::new(3));
     let idle_crowded = limits().idle;
     let few = Limits { outbound_streams: 1, idle_crowded, ..limits() };
@@ -152,7 +152,7 @@ async fn streams_to_others_are_bounded() {
     one.send(&two, b"first");
     let refused = one.transport.send_stream(three.id, three.addr, vec![1]);
     assert_eq!(refused, Err(SendError::TooManyStreams));
-    // A stream opened by the other side works as well.
+    // At the outbound limit, the node can still send on a stream that the peer has opened.
     let mut one = one;
     three.send(&one, b"hello");
     assert_eq!(one.message().await.0, three.id);
@@ -172,8 +172,7 @@ async fn idle_streams_close_early_when_the_outbound_limit_is_reached() {
                 tokio::task::yield_now().await;
             }
         };
-        // The earlier streams are idle by now, but would stay longer than this without the limit for
-        // crowded tables.
+        // The earlier streams are idle. Only the shorter `idle_crowded` timeout can free their slots within this time.
         tokio::time::timeout(limits().idle / 2, sent).await.unwrap();
         assert_eq!(other.message().await.1, [number]);
     }

@@ -1,9 +1,9 @@
 //! The hybrid logical clock that stamps writes (Kulkarni et al., 2014), in whole microseconds.
 //!
-//! Readings never repeat and never go back, except when a clock that was far ahead is corrected. Remote
-//! readings pull the clock forward, but never further than [`MAX_AHEAD`] beyond cluster time, so that a wrong
-//! clock affects only the rows that it wrote. Stamps of a row never go down: a copy that still held the
-//! higher one would discard the lower one, and report it as deleted.
+//! Readings never repeat and never go back, except when a clock that was far ahead is corrected. Remote readings pull
+//! the clock forward, but never further than [`MAX_AHEAD`] beyond cluster time, so that a wrong clock affects only the
+//! rows that it wrote. The timestamp of a row never decreases, because a replica that still held the higher timestamp
+//! would discard the new write and report it as deleted.
 
 use core::time::Duration;
 

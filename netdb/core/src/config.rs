@@ -24,7 +24,7 @@ pub struct Config {
     pub compare_interval_max: Duration,
     /// How long tombstones are kept. A node that was away for longer is compared in full. 1 s to 24 h.
     pub tombstone_life: Duration,
-    /// How long the rows of a restarting node stay in view. 0 to 1 h.
+    /// How long the rows of a restarting node stay visible to readers. 0 to 1 h.
     pub restart_hold: Duration,
     /// How long a restarted node has to republish its rows before those from its previous run are dropped. 0
     /// to 5 min.

@@ -34,7 +34,7 @@ pub struct Progress {
     ahead: BTreeMap<u64, u64>,
     /// Tombstones up to this sequence may have been purged on this node.
     purged: u64,
-    /// The writer's rows were dropped here, not deleted: peers may still hold them.
+    /// Whether this node discarded the writer's rows locally. They were not deleted, so peers may still hold them.
     dropped: bool,
     /// The writer's latest manifest, which proves its last sequence number.
     manifest: Option<Arc<Manifest>>,
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_ahead_are_bounded() {
+    fn the_number_of_sequence_ranges_tracked_beyond_a_gap_is_limited() {
         let mut digest = Digest::default();
         let dot = |sequence| Dot { writer: writer(1), sequence };
         for n in 0..MAX_AHEAD_RANGES as u64 {
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn retired_writers_are_remembered_but_not_exchanged() {
+    fn retired_writers_keep_their_progress_but_are_left_out_of_the_digest_hash() {
         let mut digest = Digest::default();
         digest.advance(&writer(1), 5);
         digest.retire(&writer(1));

@@ -26,7 +26,7 @@ pub const MAX_GENERATION: Generation = Generation(1 << 40);
 /// The two kinds of table: who may write the rows, and how long they live.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Lifetime {
-    /// A row belongs to the node that wrote it, and leaves the view with it. In memory only.
+    /// A row belongs to the node that wrote it, and is hidden when that node fails or leaves. Kept only in memory.
     Owner,
     /// Any attached node may write any row; rows live until they are deleted. Kept on disk.
     Cluster,
@@ -57,12 +57,13 @@ pub struct Writer {
     pub attachment: u32,
 }
 
-/// The bit of an attachment number that marks a `Cluster` writer as signing. Attachments are counted below it.
+/// The bit of an attachment number that marks a `Cluster` writer whose rows are signed. The lower bits hold the
+/// attachment counter.
 const SIGNING_BIT: u32 = 1 << 31;
 
 impl Writer {
-    /// Returns the signing successor of this writer, for a cluster that also has unsigned rows. The successor
-    /// is a distinct writer, so an unsigned row can't claim one of its dots.
+    /// Returns the writer that replaces this one when a cluster with unsigned rows starts signing. It is a distinct
+    /// writer, so an unsigned row can't claim the ID (dot) of a signed write.
     pub(crate) fn signing(self) -> Self {
         Self { attachment: self.attachment | SIGNING_BIT, ..self }
     }
@@ -363,7 +364,7 @@ mod tests {
             row("b", owner, "a", 1),
         ];
         assert!(rows.is_sorted_by(|one, next| one < next));
-        // With a shared copy of the name or two copies, it is the same row.
+        // Row keys compare equal whether or not their table names share an allocation.
         assert_eq!(rows[0].cmp(&row("a", owner, "a", 2)), Ordering::Equal);
         assert_eq!(rows[0].cmp(&rows[0].clone()), Ordering::Equal);
     }

@@ -74,7 +74,7 @@ impl Tree {
         let mut stale = core::mem::take(&mut self.stale);
         for level in 0..height(through) {
             if level >= self.height {
-                // The former root is a child of this new branch.
+                // The tree has grown by a level. Compute the new level's first branch, which contains the former root.
                 stale.insert(0);
             }
             for index in &stale {

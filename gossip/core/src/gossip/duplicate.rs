@@ -128,7 +128,8 @@ impl Gossip {
     pub(super) fn handle_own_id(&mut self, from: SocketAddr, opened: &Opened) {
         let mut frames = opened.frames.clone().filter(|frame| frame.kind == Kind::Duplicate as u8);
         let Some(frame) = frames.next() else {
-            // In versions with sender authentication, any member could have forged this packet.
+            // Act on the packet only in old protocol versions. In versions with sender authentication, any member could
+            // have forged it, so only a signed duplicate check counts.
             if opened.version < PROVEN_SINCE {
                 self.membership.handle_own_id(opened.generation);
             }
@@ -138,7 +139,7 @@ impl Gossip {
         let Some(frame) = identity.and_then(|own| Frame::decode(frame.body, own)) else { return };
         let own = self.duplicate_challenge();
         if frame.challenge == own || !opened.addressed {
-            // The check was sent to one of this node's own addresses.
+            // This node received its own duplicate check, because the check went to one of its own addresses.
             return;
         }
         let is_confirmed = frame.echo == own;

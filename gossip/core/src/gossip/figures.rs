@@ -18,7 +18,7 @@ fn median(times: &mut [Duration]) -> Duration {
     times[times.len() / 2]
 }
 
-/// Kills a node; returns when each of the others suspected it and when it was down there.
+/// Kills one node. Returns how long each other node took to suspect it, and to mark it as down.
 fn kill(seed: u64, loss_percent: u32) -> (Vec<Duration>, Vec<Duration>) {
     let mut net = Net::joined(Config::lan(), NODES, seed);
     net.run(10 * SECOND + Duration::from_millis(137 * seed));

@@ -129,7 +129,7 @@ fn updates_about_the_local_id_never_add_it_to_the_member_list() {
     assert_eq!(seen.iter().filter(told).count(), 1, "once");
     assert_eq!(victim.members().count(), 1);
     assert_eq!(victim.me().revision, 8, "above whatever is claimed");
-    // No revision left: only a new generation helps.
+    // A peer claims the maximum revision for this node, so the node can't outbid it and must request a new generation.
     let last = Member { revision: u16::MAX, ..member(0) };
     let frame = message(member(1), *victim.me(), 8, &[update_of(last, 0, 0)]);
     give(&mut victim, at(1_000_001), seal(&member(1), 50, Some(id(0)), &[membership(frame)]));
@@ -148,7 +148,7 @@ fn repeated_identity_renewals_are_rate_limited() {
         let frame = message(member(1), *victim.me(), 9, &[]);
         give(&mut victim, now, seal(&member(1), step + 1, Some(id(0)), &[membership(frame)]));
     }
-    // In ten minutes: one every 30 s, plus the faster first ones.
+    // Expect one renewal every 30 s for ten minutes, plus a few while the backoff was still short.
     assert!((20..40).contains(&victim.stats().membership.renewals));
 }
 
@@ -237,8 +237,8 @@ fn any_frame() -> impl Strategy<Value = (u8, Vec<u8>)> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    /// Authenticated peers may send anything in any order: no panic, all bounds kept, never itself
-    /// among its members, every deadline in the future.
+    /// Whatever authenticated peers send, the node must not panic, exceed a limit, list itself as a member, or set a
+    /// deadline in the past.
     #[test]
     fn arbitrary_authenticated_frames_cause_no_panic_and_respect_limits(
         packets in prop::collection::vec(

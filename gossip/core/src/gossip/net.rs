@@ -27,7 +27,7 @@ pub(crate) const EPOCH: u64 = 1_800_000_000_000_000;
 
 pub(crate) struct Node {
     pub(crate) gossip: Gossip,
-    /// Running; if false, dead. A paused node keeps its incoming packets.
+    /// Whether the node is running. A paused node counts as running, and its incoming packets are buffered.
     pub(crate) up: bool,
     paused: Option<Vec<(SocketAddr, Vec<u8>)>>,
     pub(crate) group: u8,
@@ -60,7 +60,7 @@ pub(crate) struct Net {
 }
 
 pub(crate) fn id(index: usize) -> NodeId {
-    // Spread over the ring as real IDs are.
+    // Scramble the index, so that test IDs are spread over the ID ring like real IDs.
     let [low, high, ..] = (index * 0x9e37 + 0x79b9).to_le_bytes();
     let mut bytes = [0; 16];
     bytes[0] = low ^ high;
@@ -268,7 +268,8 @@ impl Net {
         self.nodes[index].paused = Some(Vec::new());
     }
 
-    /// Wakes a paused node: its timers first, as a busy loop might, then what waited in its socket.
+    /// Resumes a paused node. Its timers fire first, as they might in a busy event loop, and then it handles the
+    /// packets that were buffered during the pause.
     pub(crate) fn wake(&mut self, index: usize) {
         let kept = self.nodes[index].paused.take().unwrap();
         self.with(index, Gossip::handle_timeout);

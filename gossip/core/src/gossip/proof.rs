@@ -174,8 +174,8 @@ impl Gossip {
         if self.version >= SIGNED_SINCE
             && !packet::has_cluster_key_proof(bytes, self.cluster, me, key)
         {
-            // Older protocol versions don't send the pass (the proof of the cluster key). Request the
-            // sender's public keys, so that its next packet can be decrypted.
+            // The packet has no valid proof that its sender knows the cluster key, which older protocol versions don't
+            // send. Request the sender's public keys, so that its next packet can be decrypted.
             self.outputs.push_back(Output::KeysWanted { of: sender, addr: None });
             return Some(Err(DropReason::NotOpened));
         }

@@ -215,13 +215,13 @@ fn an_address_change_causes_no_suspect_or_down_event() {
 }
 
 #[test]
-fn a_restored_snapshot_learns_of_its_later_generation() {
+fn a_node_restored_from_a_snapshot_learns_from_peers_that_its_generation_is_stale() {
     let mut net = lan(5, 10);
     net.with(1, |gossip, now| gossip.renew(now, Generation(1_900_000_000)));
     net.run(5 * SECOND);
     let known: Vec<_> =
         net.nodes[0].gossip.members().map(|(member, state)| (*member, state)).collect();
-    // The same node from an older copy of its disk.
+    // Restore node 1 from an older copy of its disk, so that it has its original, lower generation.
     net.nodes.remove(1);
     net.add(member(1));
     let last = net.nodes.len() - 1;
@@ -239,7 +239,7 @@ fn a_restored_snapshot_learns_of_its_later_generation() {
 }
 
 #[test]
-fn a_copy_at_another_address_is_noticed_by_the_original() {
+fn a_node_detects_a_clone_of_itself_running_at_another_address() {
     let mut net = lan(5, 10);
     let known: Vec<_> =
         net.nodes[0].gossip.members().map(|(member, state)| (*member, state)).collect();
@@ -314,7 +314,7 @@ fn no_node_is_declared_down_at_20_percent_packet_loss() {
 }
 
 #[test]
-fn clocks_settle_on_the_median() {
+fn cluster_time_converges_on_the_median_of_the_node_clocks() {
     let mut net = lan(5, 13);
     for (index, ahead) in [0, 2_000_000, -3_000_000, 500_000, 40_000_000].into_iter().enumerate() {
         net.nodes[index].ahead = ahead;
@@ -364,8 +364,8 @@ fn the_same_seed_produces_the_same_events() {
 #[test]
 fn a_missed_membership_update_is_repaired_by_digest_comparison() {
     let mut net = lan(10, 17);
-    // Node 4 is cut off while another joins, for longer than gossip repeats it, and returns before it
-    // is down.
+    // Node 4 is partitioned while another node joins. It returns after the gossip about the join has ended, but before
+    // it is declared down.
     net.nodes[4].group = 1;
     net.add(member(10));
     net.join(10, 0);
@@ -397,7 +397,8 @@ fn the_core_is_send_and_sync() {
     is_send_and_sync::<super::Gossip>();
 }
 
-/// A cluster a minute after node 0 lost its paths from all but node 1, and perhaps those to them.
+/// Builds a cluster in which node 0 has received packets only from node 1 for a minute. With `both_ways`, node 0 can
+/// also send only to node 1.
 fn with_one_neighbour(count: usize, seed: u64, both_ways: bool) -> Net {
     let mut net = lan(count, seed);
     net.cuts.extend((2..count).map(|other| (other, 0)));
@@ -416,7 +417,8 @@ fn a_node_that_reaches_only_one_peer_is_not_declared_down() {
             let failed = net.count(at, |event| matches!(event, MemberEvent::Down(_)));
             assert_eq!(failed, 0, "seed {seed}, at {at}");
             assert_ne!(net.state(at, 0), Some(MemberState::Down), "seed {seed}, at {at}");
-            // In a larger cluster, a prober may miss the neighbour in its search.
+            // In a larger cluster, the random relays of a probe may not include node 0's only neighbour, so suspicions
+            // are allowed.
             let suspected = net.count(at, |event| matches!(event, MemberEvent::Suspected(_)));
             assert!(count > 16 || suspected <= 1, "seed {seed}, at {at}: {suspected}");
         }
@@ -424,7 +426,7 @@ fn a_node_that_reaches_only_one_peer_is_not_declared_down() {
 }
 
 #[test]
-fn a_node_with_one_peer_tolerates_loss_and_fails_with_that_peer() {
+fn a_node_reachable_via_one_peer_survives_packet_loss_but_not_that_peers_failure() {
     let mut net = with_one_neighbour(8, 1, true);
     net.loss_percent = 5;
     net.run(300 * SECOND);

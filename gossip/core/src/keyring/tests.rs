@@ -9,8 +9,8 @@ use rand_chacha::ChaCha20Rng;
 use super::*;
 use crate::codec;
 
-/// Key number `n` of a fixed supply in order of rank: two of each epoch, as when two partitions rotate
-/// independently.
+/// Returns key number `n` of a fixed series that is sorted by rank. The series has two keys per epoch, as when two
+/// partitions rotate their keys independently.
 fn key(n: u8) -> Key {
     let of = |n| Key::generate(1 + u64::from(n / 2), &mut ChaCha20Rng::from_seed([n; 32]));
     let (one, other) = (of(n), of(n ^ 1));

@@ -139,7 +139,8 @@ mod tests {
     fn an_offset_is_measured_and_survives_a_jump_of_our_clock() {
         let (mut here, mut there) = (Clock::default(), Clock::default());
         let question = here.probe(at(1_000, 5_000_000));
-        // 2 ms there, 1 ms held, 2 ms back; the peer's clock is 3 s behind.
+        // The probe takes 2 ms to arrive, the peer holds it for 1 ms, and the reply takes 2 ms. The peer's clock is 3 s
+        // behind.
         there.handle_probe(at(9, 2_002_000), &question).unwrap();
         let reply = there.take_reply(at(9, 2_003_000)).unwrap();
         assert!(!there.has_pending_reply());

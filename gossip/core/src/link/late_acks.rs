@@ -24,7 +24,8 @@ impl LateAcks {
         self.0.insert(number, sent);
     }
 
-    /// Counts the timed-out packets that `ack` covers, excluding its largest packet number.
+    /// Counts the packets that had timed out but that `ack` acknowledges after all, excluding its largest packet
+    /// number.
     pub(super) fn count_acked_below_largest(&self, ack: &Ack) -> u32 {
         self.0.range(..ack.largest).map(|(number, _)| u32::from(ack.covers(*number))).sum()
     }

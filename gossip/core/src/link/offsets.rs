@@ -33,7 +33,7 @@ impl Offsets {
         let to = self.by_value.partition_point(|known| *known < sort_key(new));
         match from {
             None => self.by_value.insert(to, sort_key(new)),
-            // Only the elements between the two places move.
+            // Shift only the elements between the old offset's position and the new offset's position.
             Some(from) if from < to => {
                 if let Some(part) = self.by_value.get_mut(from..to) {
                     part.rotate_left(1);

@@ -404,7 +404,8 @@ impl Peer {
                 self.sample(now.since(flight.sent), stats);
             }
         }
-        // A busy peer confirms a packet together with its retransmissions. None of them was lost.
+        // A busy peer acknowledges a packet late, together with its retransmissions. None of these packets was lost, so
+        // take them out of the loss rate again.
         let mut not_lost = self.late_acks.count_acked_below_largest(ack);
         if let Some(sent) = self.late_acks.take_send_time(ack.largest) {
             // A slow peer needs a longer timeout, not more retransmissions. But one late ack may come

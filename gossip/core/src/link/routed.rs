@@ -30,8 +30,8 @@ impl Links {
         }
     }
 
-    /// Schedules the address probes that are due. This can't depend on gossip traffic, because other users of
-    /// the address may be busy while gossip is idle.
+    /// Schedules the address probes that are due. Probes can't wait for gossip traffic, because other protocols may be
+    /// using the peer's address while gossip is idle.
     pub(crate) fn review_routes(&mut self, now: Time) {
         for id in self.routes.peers_to_probe(now) {
             self.schedule_route_probe(id, true);
@@ -83,8 +83,8 @@ impl Links {
     ) -> Option<(SocketAddr, Draft)> {
         self.select_route(now.mono, id);
         let peer = self.peers.get_mut(&id)?;
-        // The path may have failed in the outbound direction only. Without reliable frames, only the
-        // membership detects that.
+        // The path may have failed in the outbound direction only. If no reliable frames are in flight, only the
+        // failure detector notices that, so check the member's state too.
         let is_silent = state != MemberState::Alive || peer.is_silent(now.mono);
         let known = routes::Peer { id, advertised, source: peer.source, is_silent };
         let (to, time) = self.routes.probe(now, known)?;

@@ -171,7 +171,7 @@ fn the_timeout_soon_adapts_to_a_peer_that_became_slow() {
         net.nodes[0].gossip.stats().link.frames_repeated - before
     };
     assert_eq!(talk(&mut net, 2), 0);
-    // Every frame was then retransmitted for the last time before any ack could arrive.
+    // With this delay, each frame uses up its retransmissions before the first ack can arrive.
     net.delay = 350 * MS;
     assert!(talk(&mut net, 10) > 0);
     assert_eq!(talk(&mut net, 10), 0, "repeating only adds to what is slow");
@@ -317,7 +317,7 @@ fn packets_use_a_private_address_while_it_is_reachable() {
     net.run(10 * MS);
     assert_eq!(routes(&net), [near[1][0], near[0][0]]);
     net.run(2_000 * MS);
-    // The private network fails, and is back.
+    // The private network fails, and later recovers.
     net.nodes.iter_mut().for_each(|node| node.further.clear());
     send(&mut net, 1).unwrap();
     net.run(3_000 * MS);
@@ -334,7 +334,8 @@ fn packets_use_a_private_address_while_it_is_reachable() {
     assert_eq!(routes(&net), [near[1][0], near[0][0]]);
 }
 
-/// One node has noticed that the private network is gone, and the other keeps hearing from it.
+/// The private address disappears during a partition that heals in one direction first. The node that receives packets
+/// must fall back to the peer's advertised address.
 #[test]
 fn partitioned_nodes_reconnect_after_the_private_address_is_gone() {
     let mut net = Net::joined(Config::lan(), 2, 1);

@@ -40,8 +40,8 @@ impl Addresses {
         same.map(|((addr, one), (_, other))| (*addr, *one, *other)).collect()
     }
 
-    /// Returns how many of the two adjacent entries share the address of `entry`, and 1 if they share an
-    /// address with each other.
+    /// Looks at the entries before and after `entry` in sort order. Returns how many of the two have the same address
+    /// as `entry`, and 1 if the two have the same address as each other (otherwise 0).
     fn matching_neighbours(&self, entry: AddrAndId) -> (usize, usize) {
         let addr = |entry: &AddrAndId| entry.0;
         let before = self.all.range(..entry).next_back().map(addr);

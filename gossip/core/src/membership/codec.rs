@@ -151,7 +151,7 @@ fn receiver_tag(member: &Member) -> u32 {
     fnv(&bytes)
 }
 
-/// A member's contribution to the digest, which is the exclusive or over all members.
+/// The hash of one member. The digest of the member list is the XOR of these hashes.
 pub(crate) fn digest(member: &Member) -> u32 {
     let mut bytes = Vec::with_capacity(48);
     put_member(member, &mut bytes);
@@ -392,7 +392,10 @@ mod tests {
         }
 
         #[test]
-        fn a_message_for_another_instance_of_the_node_is_not_for_me(header in any_header(), me in any_member()) {
+        fn is_for_me_is_false_if_the_receivers_generation_revision_or_address_differs(
+            header in any_header(),
+            me in any_member(),
+        ) {
             let frame = encode(&header, 0, &[]);
             let me = Member { id: header.dst.id, ..me };
             let read = decode(&frame, header.src.id, header.src.generation, &me).unwrap();

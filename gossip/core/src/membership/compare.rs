@@ -60,7 +60,7 @@ mod tests {
     };
 
     #[test]
-    fn a_digest_that_lacks_one_member_is_answered_with_that_member() {
+    fn a_peer_whose_member_list_lacks_exactly_one_member_is_sent_that_member() {
         let [me, peer, other] = [1, 2, 3].map(|n| {
             let addr = SocketAddr::from(([10, 0, 0, n], 1));
             Member { id: NodeId([n; 16]), generation: Generation(1), revision: 0, addr }

@@ -219,8 +219,7 @@ mod tests {
         node
     }
 
-    /// Delivers what `node` sends of its own accord, and counts the copies that each node gets down a
-    /// tree.
+    /// Delivers the messages that the nodes have queued. Returns how many copies each node received by tree broadcast.
     fn deliver(nodes: &mut [Membership]) -> Vec<usize> {
         let mut copies = alloc::vec![0; nodes.len()];
         while let Some(from) = nodes.iter().position(|node| !node.outgoing.is_empty()) {
@@ -239,7 +238,7 @@ mod tests {
         let mut nodes: Vec<Membership> = (0..NODES).map(settled).collect();
         nodes[7].mark_suspect(NOW, member(50).id);
         let copies = deliver(&mut nodes);
-        // The suspect refuted that immediately, down a tree of its own.
+        // The suspect refutes the suspicion immediately with its own tree broadcast, so bystanders receive two updates.
         let of = |n: usize| copies[n];
         assert!((0..NODES).filter(|n| ![7, 50].contains(n)).all(|n| of(n) == 2));
         assert_eq!((of(7), of(50)), (1, 0), "nothing is repeated to a suspect");

@@ -77,9 +77,8 @@ impl Membership {
             changed = self.apply_updates(now, Vec::from([update]));
         }
         if !self.view.get(src.id).is_some_and(|known| known.is_active() && known.member == src) {
-            // The sender is outdated or down here, so its updates don't count, except those about this
-            // node. Without that exception, two nodes that each believe the other outdated would never
-            // agree.
+            // The sender is stale or marked as down, so ignore its updates, except those about this node. Without that
+            // exception, two nodes that each consider the other stale would never converge.
             let me = *self.me();
             for update in updates.iter().filter(|one| one.id().id == me.id && *one.id() != me) {
                 self.handle_own_update(now, update);
@@ -221,7 +220,7 @@ impl Membership {
         let updates = self.filter_updates(now, updates);
         let changed = self.apply_updates(now, updates);
         if joining {
-            // The others know all these members already, but not this node.
+            // This node is joining. The cluster already knows these members, so publish only this node's own identity.
             self.publish(now, self.me().id);
         } else {
             self.gossip_to_all(now, changed);
@@ -422,7 +421,7 @@ mod tests {
         Member { id: NodeId([n; 16]), generation: Generation(1), revision: 0, addr }
     }
 
-    /// This node's answers to a message of a peer.
+    /// Delivers a message of this `kind` from `peer` to `node`, and returns the node's responses.
     fn tell(node: &mut Membership, at: u64, peer: Member, kind: u8) -> Vec<Outgoing> {
         let frame = testing::message(peer, *node.me(), kind, &[]);
         node.handle_frame(Time(at), peer.id, peer.generation, &frame);
@@ -452,7 +451,7 @@ mod tests {
         assert_eq!(told(&mut node, 3, announce), [member(4).id].into());
         let gone: Vec<_> = (4..=200).map(|n| (member(n), MemberState::Down)).collect();
         node.contact(Time(4), &gone);
-        // First use up the gossip copies that ride on other messages.
+        // First drain the pending gossip, which would otherwise be piggybacked on the responses checked below.
         (0..500).for_each(|_| drop(tell(&mut node, 5, peer, ping)));
         let first = told(&mut node, 6, announce);
         assert!(first.len() > 20 && first.len() < gone.len());
@@ -471,7 +470,8 @@ mod tests {
             let said = tell(node, second * 1_000_000, peer, 0);
             said.iter().filter(|message| message.frame[0] == turn_undead).count()
         };
-        // The receiver may be too slow to handle it, and more answers would keep it so.
+        // The down peer may be too overloaded to process the notification, and more notifications would add to its
+        // load.
         let seconds: Vec<u64> = (0..40).filter(|second| told(&mut node, *second) > 0).collect();
         assert_eq!(seconds, [0, 1, 3, 7, 15, 31]);
         assert_eq!(told(&mut node, 80), 1);
@@ -479,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ping_without_updates_is_answered_unless_defunct() {
+    fn a_ping_without_updates_is_acked_unless_the_local_identity_is_down() {
         let (me, peer) = (member(1), member(2));
         let (ping, ack, gossip, turn_undead) = (0, 1, 8, 9);
         let mut node = Membership::new(&Config::lan(), me, 1, Time(0));

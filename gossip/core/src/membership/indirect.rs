@@ -1,8 +1,8 @@
-//! Indirect probes: the choice of relays, so that a member stays alive as long as one other reaches it.
+//! Chooses the relays for indirect probes, so that a member counts as alive while any other member can reach it.
 //!
-//! Random relays, as in SWIM, rarely include the only neighbour of a member behind a firewall. So a relay
-//! that worked is asked again, and suspicions and refutations travel along with indirect pings. This module
-//! must never delay the detection of a member that is unreachable from all nodes.
+//! Random relays, as in SWIM, rarely include the only neighbour of a member behind a firewall. So a relay that worked
+//! is asked again, and suspicions and refutations travel along with indirect pings. This module must never delay the
+//! detection of a member that is unreachable from all nodes.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -74,7 +74,7 @@ impl Membership {
         first: bool,
     ) {
         let usual = self.config.indirect_probes;
-        // A member that has refuted a suspicion before may be alive behind a few relays only.
+        // A member that has refuted a suspicion before may be reachable through only a few relays, so ask more of them.
         let has_refuted = self.view.get(target.id).is_some_and(|known| known.incarnation > 0);
         let random = match (first, has_refuted) {
             (true, _) => usual,

@@ -84,7 +84,7 @@ impl Member {
 impl foca::Identity for Member {
     type Addr = NodeId;
 
-    // A node declared down renews in `Membership::schedule_renewal` instead, which limits how often.
+    // Disable foca's automatic renewal. `Membership::schedule_renewal` renews the identity instead, with a rate limit.
     fn renew(&self) -> Option<Self> {
         None
     }

@@ -140,7 +140,7 @@ impl Membership {
         }
         self.probes.failed_once.remove(&target.id);
         self.mark_suspect(now, target.id);
-        // Neighbours often fail together: probe the next one now.
+        // Several members often fail together, so probe the next member on the ring immediately.
         self.timers.set_if_earlier(now, Timer::ProbeTick);
     }
 
@@ -162,7 +162,7 @@ impl Membership {
         number: ProbeNumber,
     ) -> Option<Duration> {
         let probe = self.probes.running.get(&id).filter(|probe| probe.number == number)?;
-        // After a second ping the ack could belong to either.
+        // Take an RTT sample only if a single ping was sent. Otherwise, the ack could belong to any of the pings.
         let rtt = (probe.timeouts == 0).then(|| now.since(probe.started));
         self.complete_probe(id);
         rtt

@@ -101,8 +101,8 @@ impl Membership {
         let me = *self.me();
         let base = Member { revision: me.revision.max(self.renewal.highest_claimed), ..me };
         let Some(next) = base.next_revision() else {
-            // No revision is left. A new generation has to be on disk first, so the owner is asked for
-            // it.
+            // The revision counter is exhausted. Ask the caller for a new generation, because the caller must store it
+            // on disk before it is used.
             let generation = me.generation;
             self.renewal.reported_generation =
                 self.renewal.reported_generation.min(Generation(generation.0.saturating_sub(1)));
@@ -126,7 +126,7 @@ impl Membership {
         self.view.set_identity(&next);
         self.with_foca(now, BTreeSet::new(), |foca, out| {
             foca.change_identity(next, &mut *out)?;
-            // Makes foca notice that it has members.
+            // Apply an empty list of updates, so that foca notices after the identity change that it still has members.
             foca.apply_many(core::iter::empty(), false, out)
         });
         self.publish(now, next.id);
@@ -145,7 +145,7 @@ impl Membership {
         if left {
             self.start_timers(now);
         }
-        // Members that seem down may have refused the previous identity.
+        // Members may appear down only because they rejected this node's previous identity, so retry them immediately.
         self.reconnects.retry_now(now);
         self.after_input(now, None);
     }
@@ -161,7 +161,7 @@ impl Membership {
             Some(next) => self.set_identity(now, next),
             None => self.renew_now(now, None),
         }
-        // Members that seem down may have answered to the old address.
+        // Members may appear down only because they replied to this node's old address, so retry them immediately.
         self.reconnects.retry_now(now);
         self.after_input(now, None);
     }

@@ -50,7 +50,8 @@ impl Membership {
         let Some(known) = self.view.get(id).copied() else { return };
         match known.state {
             MemberState::Down => {}
-            // Others suspected it before: from now on this node is an accuser as well.
+            // Another node already suspects the member. This node's probe failed too, so use the accuser's shorter
+            // timeout.
             MemberState::Suspect => self.arm_suspicion_timer(now, id, known.incarnation, true),
             MemberState::Alive => {
                 let update = Update::new(known.member, known.incarnation, State::Suspect);
@@ -93,7 +94,8 @@ impl Membership {
             self.stats.accusations += 1;
             self.remind_suspect(now, id);
         } else if self.is_neighbour(now, id) {
-            // This node may be the only one that can tell the suspect.
+            // This node had direct contact with the suspect, and may be the only node that can notify it of the
+            // suspicion.
             self.timers.set(now + self.config.probe_timeout, Timer::RemindSuspect(id));
         } else {
             // By then, the accuser's failure report or the refutation should have arrived. Either may have

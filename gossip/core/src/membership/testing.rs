@@ -25,7 +25,7 @@ pub(crate) fn message(src: Member, dst: Member, kind: u8, updates: &[Update]) ->
         8 => Message::Gossip,
         9 => Message::TurnUndead,
         10 => Message::Relay(None),
-        // From the sender through the third of the numbered test nodes.
+        // The span runs from the sender to the node ID whose bytes are all 2.
         _ => Message::Relay(Some(Span { after: src.id, through: NodeId([2; 16]) })),
     };
     encode(&Header { src, src_incarnation: 0, dst, message }, 0, updates)

@@ -80,7 +80,7 @@ impl<T: Framed> FrameQueue<T> {
         let frame = self.frames.pop_front()?;
         self.bytes -= encoded_len(&frame);
         if self.frames.is_empty() {
-            // Frees the buffer: most queues are seldom used, and there are a thousand of them.
+            // Free the buffer, because a node may have a thousand queues and most of them are seldom used.
             self.frames = VecDeque::new();
         }
         Some(frame)

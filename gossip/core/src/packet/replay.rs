@@ -18,8 +18,8 @@ pub struct ReplayWindow {
     highest: Option<u64>,
     /// The lowest number seen that may still be in the window.
     lowest: u64,
-    /// Bit `n % WINDOW` is set if `n` was seen, for the `WINDOW` numbers up to `highest`. `None` while
-    /// no number from `lowest` on is missing, as for most of a thousand peers.
+    /// Bit `n % WINDOW` is set if `n` was seen, for the `WINDOW` numbers up to `highest`. The bitmap is `None` while
+    /// there is no gap from `lowest` on, which saves memory for most peers.
     seen: Option<Box<[u64; BITMAP_WORDS]>>,
 }
 
@@ -101,7 +101,7 @@ fn mark(seen: &mut [u64; BITMAP_WORDS], number: u64, received: bool) {
 
 fn bit_position(number: u64) -> (usize, u64) {
     let index = number % WINDOW;
-    // Below `BITMAP_WORDS`, so the cast is exact on every target.
+    // The word index is less than `BITMAP_WORDS`, so the cast can't truncate on any platform.
     #[allow(clippy::cast_possible_truncation)]
     let word = (index / 64) as usize;
     (word, 1 << (index % 64))
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_without_gaps_takes_no_memory() {
+    fn a_replay_window_without_gaps_allocates_no_bitmap() {
         let mut window = ReplayWindow::new();
         for number in [7, 8, 9, 11] {
             assert!(window.accept(number));

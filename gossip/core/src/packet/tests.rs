@@ -306,7 +306,7 @@ fn varints_have_one_canonical_encoding() {
     }
 }
 
-/// A frame that knows its queue and its number there.
+/// A test frame, labelled with the index of its queue and its position in that queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Numbered {
     queue: usize,

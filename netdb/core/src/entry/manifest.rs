@@ -26,7 +26,7 @@ pub(crate) const MAX_LEAVES: usize = 1024;
 /// An Ed25519 signature, in halves since serde has no larger arrays.
 pub(crate) type Signature = [[u8; 32]; 2];
 
-/// Which of the signed hashes the `leaves` of a [`Manifest`] belong to.
+/// Which of the two signed hashes (the new writes or the inventory) the `leaves` of a [`Manifest`] belong to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Lists {
     News,

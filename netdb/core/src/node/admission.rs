@@ -183,7 +183,8 @@ impl Node {
         let network = Name::new(CLUSTER_NETWORK).map_err(|_| JoinRejected)?;
         let unpacked = welcome.admitted.unpack_signed(|table| table.into());
         let (rows, manifests) = unpacked.map_err(|_| JoinRejected)?;
-        // A joiner trusts the member that admits it, and keeps the signatures to pass them on.
+        // A joiner trusts the member that admits it, so it doesn't verify these manifests. It keeps them to prove the
+        // rows to other nodes.
         for manifest in manifests {
             let keys = manifest.keys.ok_or(JoinRejected)?;
             manifest.accept(keys, &rows);
@@ -241,7 +242,7 @@ impl Node {
                 continue;
             }
             if self.env.gossip.member(peer.id).is_none() {
-                // Count the peer immediately, or this node could conclude that it is the last member.
+                // Add the peer as a live member immediately, or this node could conclude that it is the last member.
                 self.env.gossip.contact(now, &[(peer, Seen::Alive)]);
             }
             self.env.gossip.announce_at(peer.id, peer.addr);
@@ -264,7 +265,7 @@ impl Node {
         }
         let Some(from) = self.rejoin(now, welcome)? else { return Ok(None) };
         if self.members.admits(from) && self.env.gossip.may_contact(sender.addr) {
-            // The sender may be known under an earlier address.
+            // Update the sender's address, because this node may still know the sender under an earlier one.
             self.env.gossip.contact(now, &[(sender, Seen::Alive)]);
             self.drain_gossip(now);
         }

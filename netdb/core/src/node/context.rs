@@ -67,7 +67,8 @@ impl Context<'_> {
         let addr =
             self.members.trial_address_of(self.env, to).or_else(|| self.env.gossip.route(to));
         let addr = addr.or_else(|| Some(self.members.last_known(to)?.addr));
-        // A member that never ran before is answered on the stream that it has opened.
+        // A member that has never run has no known address. Use a placeholder, so that the message goes out on the
+        // stream that the member has opened.
         let is_member = self.members.admits(to) || self.members.absent().contains_key(&to);
         let addr = addr.or(is_member.then_some(NO_ADDRESS));
         let addr = addr.filter(|addr| *addr == NO_ADDRESS || self.env.gossip.may_contact(*addr));

@@ -38,7 +38,8 @@ pub(crate) struct Env {
     /// The cluster's protocol version, which may be higher than this node supports.
     pub(super) version: u8,
     pub(super) gossip: Gossip,
-    /// An address at which streams to failed members are opened instead of their last known one, and until when.
+    /// A candidate address at which to try failed members instead of their last known address, and when the attempt
+    /// ends.
     pub(super) trial_address: Option<(SocketAddr, Time)>,
     pub(super) rng: ChaCha8Rng,
     pub(super) timers: Timers,

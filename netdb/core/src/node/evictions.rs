@@ -159,7 +159,7 @@ impl Node {
         let eviction =
             self.members.evictions().sign(self.env.cluster, authority, nodes, stay, &secret);
         self.learn_evictions(now, [eviction].into(), Some(secret));
-        // Rotate immediately, because the other members would first wait for this node to do so.
+        // Rotate the cluster key immediately, because the other members wait for the evicting node to do so first.
         let _ = self.make_key(now);
     }
 

@@ -73,7 +73,8 @@ impl Incarnation {
         name: &Name,
         theirs: &[Reached],
     ) {
-        // With signatures, a digest proves nothing: this node pulls the writes and checks their manifest.
+        // Skip this check if rows are signed, because a digest can be forged. In that case, this node pulls the writes
+        // and checks their signed manifest instead.
         let me = Some(env.id).filter(|_| !store.is_signing());
         for reached in theirs.iter().filter(|reached| Some(reached.writer.node) == me) {
             self.check_own_dot(
@@ -229,7 +230,7 @@ impl Incarnation {
         if let Some(last) =
             self.renewed_at.filter(|last| now.mono < *last + MIN_GENERATION_INTERVAL)
         {
-            // Peers report each generation only once.
+            // Retry after the rate limit, because the conflicting generation is reported only once.
             env.timers.set(last + MIN_GENERATION_INTERVAL, Timer::Generation);
             return;
         }
@@ -237,7 +238,7 @@ impl Incarnation {
             return;
         }
         self.renewed_at = Some(now.mono);
-        // The tables may be as outdated as the generation was.
+        // A stale generation suggests a restored disk, so the tables may be stale too. Mark them as out of sync.
         let names = store.names();
         for name in &names {
             store.mark_behind(name);

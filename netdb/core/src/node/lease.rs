@@ -1,8 +1,8 @@
-//! The lease component: a node's claim to its resources, which expires before a majority elsewhere can give
-//! the node up.
+//! The lease component. The lease is a node's claim to its resources, and expires before a majority in another
+//! partition can declare the node dead.
 //!
-//! The lease is renewed while no other partition can be the majority. It is stored on disk and uses the wall
-//! clock, so neither a restart nor a suspended host prolongs it.
+//! The lease is renewed while no other partition can be the majority. It is stored on disk and uses the wall clock, so
+//! neither a restart nor a suspended host prolongs it.
 
 use alloc::sync::Arc;
 use core::cmp::Ordering;
@@ -48,7 +48,8 @@ impl Lease {
     }
 
     pub(crate) fn lease_ends(&self, env: &Env) -> Option<Wall> {
-        // The local protocol version is irrelevant, because the majority may have upgraded.
+        // The lease applies whatever the local protocol version is, because the majority may have upgraded to a version
+        // that declares absent nodes dead.
         let after = env.config.give_up_after?;
         Some(self.renewed_at + after.saturating_sub(after / MARGIN_DIVISOR))
     }
@@ -71,7 +72,8 @@ impl Lease {
         now: Now,
         outcome: Ordering,
     ) -> bool {
-        // A host that resumes from suspend still sees all peers as alive.
+        // A host that resumes from suspend still sees all peers as alive, so check the expiry even if it seems to be in
+        // the majority.
         let has_slept = self.is_running && !members.saved_peers().is_empty();
         (outcome.is_lt() || has_slept)
             && self.lease_ends(env).is_some_and(|end| end <= env.cluster_time(now))
@@ -96,7 +98,7 @@ impl Lease {
         let is_counted = outcome.is_ge()
             && cx.store.is_synced(cx.members, &cluster)
             && !cx.members.absent().contains_key(&cx.env.id);
-        // A renewal in the future is from before the clock was set back.
+        // A renewal time in the future means that the clock was set back, so restart the lease from the current time.
         if is_counted || cx.env.config.give_up_after.is_none() || time < self.renewed_at {
             (self.renewed_at, self.is_running) = (time, true);
         }

@@ -169,7 +169,7 @@ impl Node {
             Farewell::Leaving => self.end_own_admission(now),
         }
         self.publish_self(now, status);
-        // The list of peers may have changed a moment ago.
+        // Save the peer list immediately, because a recent change may still be waiting for its delayed save.
         self.members.save_peers(&mut self.env);
         if how == Farewell::Leaving {
             self.env.disk.remove_cluster();
@@ -185,7 +185,8 @@ impl Node {
     /// Whether the shutdown announcement is complete: every frame to a running peer was acknowledged or has
     /// timed out.
     pub fn is_drained(&self) -> bool {
-        // Unless this node is restarting, it has already waited for silent peers before it departed.
+        // Wait for unresponsive peers only on a restart. On any other stop, the node already waited for them before it
+        // left the gossip membership.
         let is_restarting = self.members.presences().state(self.env.id) == MemberState::Restarting;
         self.env.phase == Phase::Leaving { departs: None }
             && !self
@@ -226,7 +227,8 @@ impl Node {
         self.env.timers.set(now.mono, Timer::Versions);
         self.members.observe_self(&self.env, &mut self.store, now);
         if self.store.is_signing() {
-            // A member may have lowered the version in the protocol row.
+            // This node signs its rows, so enforce that protocol version even if a member has lowered the stored
+            // version row.
             self.follow_version(now, SIGNED_SINCE);
             self.store.sign_stored(&mut self.env, &self.members, now);
             self.publish_signing(now);
@@ -238,7 +240,7 @@ impl Node {
         self.env.gossip.end_grace();
         self.expel(now);
         self.env.timers.set(now.mono, Timer::Evictions);
-        // Peers may have left just before this node stopped.
+        // Remove stored peers that have left. This node may have stopped before it saved the updated peer list.
         self.members.drop_peers_that_left(&mut self.env, &self.store);
         self.publish_everything(now);
         if self.env.gossip.is_silent() {
@@ -433,7 +435,8 @@ fn next_generation(last: Generation, now: Now, seed: u64) -> Generation {
     // A clock beyond all plausible generations would make peers reject the node.
     let clock = Some(now.wall.unix_secs()).filter(|secs| *secs < Generation::MAX_AHEAD);
     let clock = clock.unwrap_or_default();
-    // After a generation that was forged near the bound, a step could lead beyond it.
+    // Take no random step if the last generation is implausibly high (forged), because the step could exceed the limit
+    // that peers accept.
     let is_behind =
         last.0.saturating_sub(clock) > MAX_CLOCK_LEAD_SECS && last.0 < Generation::MAX_AHEAD / 2;
     let step = if is_behind { decision_rng(seed).random_range(1..=MAX_STEP) } else { 1 };

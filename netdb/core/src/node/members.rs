@@ -28,7 +28,7 @@ use crate::{
 /// A record younger than this proves that its node is alive, even if the gossip layer does not know the node
 /// yet.
 const FRESH_RECORD_AGE_US: u64 = 10_000_000;
-/// A node that was failed for this long and returns under the same generation was in another partition.
+/// If a node was marked as failed for at least this long and returns without having restarted, it was partitioned.
 const MIN_PARTITION_TIME: Duration = Duration::from_millis(500);
 
 impl Node {
@@ -89,7 +89,8 @@ impl Node {
         }
     }
 
-    /// Drops the unsigned state of a node that has returned. The node writes its rows again.
+    /// Drops the unsigned rows that were accepted while a node was absent, once it returns. The node then rewrites its
+    /// rows.
     fn purge_unsigned_rows(&mut self, now: Now, node: NodeId) {
         if self.store.clear_unsigned_owner(node) {
             self.purge_presence(now, node);
@@ -180,8 +181,8 @@ impl Node {
             self.purge_unsigned_rows(now, member.id);
         }
         let known = self.members.presences().get(member.id);
-        // After a partition, updates from the other side can make nodes of this one look failed for a
-        // moment.
+        // Require a minimum downtime. When a partition heals, gossip from the other side can make nodes on this side
+        // look failed for a moment.
         let was_partitioned = known.is_some_and(|known| {
             known.failed_for(now.mono) >= MIN_PARTITION_TIME
                 && known.member.generation == member.generation
@@ -373,7 +374,7 @@ impl Node {
             None => self.drop_detached(now, &name, &entry.dot.writer),
             Some(_) => self.expect_replacement(now, &name, node),
         }
-        // The node may have written before it knew about this one.
+        // Compare replicas soon, because the node may have written rows before it knew that this node is attached.
         self.repair.compare_soon(&mut self.env, now, &name);
     }
 
@@ -420,11 +421,11 @@ impl Node {
         self.drain_gossip(now);
     }
 
-    /// Contacts one member that the gossip layer no longer probes, so that a partition of any length heals.
-    /// The majority makes one attempt per round in total; other nodes make one each.
+    /// Contacts one member that the gossip layer no longer probes, so that a partition of any length heals. In the
+    /// majority partition, about one node per round makes an attempt. In any other partition, every node does.
     fn contact_long_absent(&mut self, now: Now) {
         if let Some(peer) = self.members.pick_long_absent(&mut self.env) {
-            // Both partitions have rotated their keys in the meantime.
+            // Exchange keyrings first, because both partitions may have rotated their keys in the meantime.
             self.keys.exchange_keyrings(cx!(self), now, peer.id);
             self.env.gossip.announce_at(peer.id, peer.addr);
             self.drain_gossip(now);

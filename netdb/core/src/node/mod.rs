@@ -366,8 +366,8 @@ impl Node {
     fn handle_message(&mut self, now: Now, from: NodeId, message: Message, channel: Channel) {
         let absent = message.network().is_some_and(|name| !self.store.contains(name));
         match message {
-            // A peer that does not know yet that this node left the network relies on it to forward the
-            // push.
+            // Handle pushes even for a detached network, because a peer that doesn't know of the detach yet relies on
+            // this node to forward them.
             Message::Push(push) => self.handle_push(now, from, push, channel),
             Message::Pull(pull) if absent => {
                 cx!(self).send(now, from, &Message::NotAttached(pull.network));

@@ -83,7 +83,7 @@ fn candidates(members: &Membership, store: &Store) -> Vec<Candidate> {
     }
     for (node, presence) in members.presences().iter() {
         let (is_up, generation) = (presence.is_up(), presence.member.generation);
-        // The current name counts, not the one at the time of joining.
+        // Match on the node's current name if it is known, instead of the name under which the node joined.
         let name = presence.record.as_ref().map(|(_, record)| record.name.clone());
         let known = all.remove(node).map(|known: Candidate| known.names);
         let names = name.map(|name| Vec::from([name])).or(known).unwrap_or_default();
@@ -121,7 +121,8 @@ fn find(all: &[Candidate], old: &str) -> Result<NodeId, NoPredecessor> {
     let down = || all.iter().filter(|candidate| !candidate.is_up);
     let id: Option<NodeId> = old.parse().ok();
     let named = |candidate: &&Candidate| candidate.names.iter().any(|name| name.as_str() == old);
-    // A live node of this name may have failed undetected, so an older namesake must not match either.
+    // If a node with this name seems to be up, it may be the predecessor and have failed undetected. Don't fall back to
+    // an older node with the same name.
     let is_up = all.iter().any(|candidate| candidate.is_up && named(&candidate));
     let last = down().filter(named).filter(|_| !is_up).max_by_key(|candidate| candidate.generation);
     if let Some(found) = down().find(|candidate| Some(candidate.node) == id).or(last) {

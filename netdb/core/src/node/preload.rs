@@ -84,8 +84,8 @@ impl Node {
                 self.store.mark_unsaved(&name, *writer);
             }
         }
-        // Now rather than at the next housekeeping: every node that adopts this state would have to
-        // repeat it.
+        // Retire finished writers here instead of at the next housekeeping. Otherwise, every node that adopts this
+        // state would have to repeat the work.
         self.store.retire_writers(&self.members, &name);
     }
 
@@ -127,7 +127,8 @@ impl Node {
     /// state behind it. False says nothing: equal states may be separate copies.
     pub fn shares_view(&self, other: &Self, network: &Name) -> bool {
         let replicas = self.store.get(network).zip(other.store.get(network));
-        // A node always shows its own rows; another one shows them by the owner's state.
+        // Both nodes must be alive, because a node always shows its own rows, while peers show them according to that
+        // node's liveness.
         let alive = |node| self.members.presences().state(node) == MemberState::Alive;
         replicas.is_some_and(|(here, there)| here.replica.is(&there.replica))
             && self.members.is_shared_with(&other.members)

@@ -170,12 +170,13 @@ impl Node {
             }
             let Some(network) = self.store.get(&name) else { return };
             if by.is_some_and(|by| !network.replica.digest().covers(&by)) {
-                // The replacement has not arrived yet, and neither may older writes of the row.
+                // Keep the row until its replacement arrives. Without either, an older write could bring back a stale
+                // value.
                 continue;
             }
             let Some(entry) = network.replica.dot(dot).cloned() else { continue };
             if let Some(by) = by.filter(|by| is_later_write(by, &entry)) {
-                // The later write would have replaced the row here too, so it was withheld.
+                // The newer write is marked as received but hasn't replaced the row, so a peer withheld it.
                 held_back.push(by);
                 continue;
             }
@@ -291,17 +292,17 @@ impl Node {
         }
     }
 
-    /// Drops a node's rows in a network after its attachment ended, up to the generation that ended.
-    /// Rows of a later generation stay, hidden, until its own attachment is known: a tombstone among
-    /// them may be all that keeps a late row from returning.
+    /// Drops a node's rows in a network after its attachment ended, up to the generation of that attachment. Rows of a
+    /// later generation are kept, but hidden until that generation's attachment is known. One of them may be a
+    /// tombstone that stops a delayed write from restoring a deleted row.
     pub(super) fn drop_detached(&mut self, now: Now, name: &Arc<Name>, ended: &Writer) {
         self.store.end_replacement(name, ended.node, None);
         let over = |writer: &Writer| writer.generation <= ended.generation;
         self.drop_writers(now, name, ended.node, over, DeleteReason::Detached);
     }
 
-    /// Drops rows from before a node left a network, which may have arrived late. Only rows of the same
-    /// attachment wait for their replacement.
+    /// Drops the rows that a node wrote before it detached from a network and reattached, including rows that arrived
+    /// late. Unlike rows from before a restart, these don't wait to be republished.
     pub(super) fn drop_old_attachment_rows(&mut self, now: Now, name: &Name, current: Writer) {
         let Some(network) = self.store.get(name) else { return };
         let name = Arc::clone(&network.name);
@@ -343,8 +344,8 @@ impl Node {
             if node != self.env.id
                 && !self.members.presences().get(node).is_some_and(Presence::is_up)
             {
-                // Keep the rows of a failed node. After its return, its new set gets the full time
-                // again.
+                // Keep the rows of a failed node. When it returns, it gets the full timeout again to republish its
+                // rows.
                 self.store.end_replacement(name, node, None);
                 continue;
             }
@@ -353,7 +354,8 @@ impl Node {
                 Some((keep, None)) => {
                     self.drop_rows(now, name, node, Some(keep), DeleteReason::Deleted);
                 }
-                // The owner has completed its new set, and the next comparison fetches the missing rows.
+                // The owner has finished republishing its rows, but some haven't arrived. Keep waiting, because the
+                // next comparison fetches them.
                 Some((_, Some(_))) => {
                     self.store.end_replacement(name, node, None);
                     self.expect_replacement(now, name, node);
@@ -426,9 +428,8 @@ impl Node {
         }
     }
 
-    /// Handles a push, and forwards all of its writes to its span. Even writes that this node knew
-    /// already (by comparing, or from another peer) may be new there. A repeated push is not forwarded
-    /// again.
+    /// Applies a push, and forwards all of its writes to the range of nodes (span) that it names. This includes writes
+    /// that this node already has, because they may be new to those nodes. A repeated push is not forwarded again.
     pub(super) fn handle_push(&mut self, now: Now, from: NodeId, push: Push, channel: Channel) {
         let checked = self.unpack(now, Some(from), &push.network, push.batch);
         let Some(VerifiedBatch { network: name, rows, .. }) = checked else { return };
@@ -441,8 +442,8 @@ impl Node {
         self.handle_rows(now, from, &name, rows);
     }
 
-    /// Handles a frame that a peer did not confirm in time: another node tries to reach that peer, and
-    /// others take over the span that it should have forwarded to.
+    /// Routes around a peer that did not acknowledge a push in time. Another node is asked to deliver the push to that
+    /// peer, and other nodes take over the range of recipients that the peer should have forwarded it to.
     pub(super) fn route_around(&mut self, now: Now, to: NodeId, frame: &[u8]) {
         let Ok(Message::Push(push)) = wire::decode(frame) else { return };
         // The failed frame was already a relay attempt for this peer, so don't retry.

@@ -30,7 +30,7 @@ use crate::{
     wire::Batch,
 };
 
-/// The table of tombstones that are written only for their signature.
+/// An internal table that holds only tombstones. A node writes one when it needs a signed write but has no row to sign.
 const SIGNING_TABLE: &str = "_signing";
 
 impl Node {
@@ -124,13 +124,14 @@ impl Node {
             self.keys.refund_exchange();
         }
         if *self.env.gossip.keyring() != before {
-            // Writes sealed with a key that this node lacked were lost to it, as in a partition.
+            // This node could not decrypt writes that were sent under the missing key, so compare replicas as after a
+            // partition.
             self.repair.compare_after_partition(cx!(self), now, from);
         }
         if let Some(addr) = self.members.trial_address_of(&self.env, from) {
             self.env.gossip.announce_at(from, addr);
         } else if !self.members.has_live_peers() {
-            // A missing key no longer isolates this node, so contact all stored peers immediately.
+            // This node may have been isolated only because it lacked the key, so contact all stored peers immediately.
             self.contact_saved_peers(now);
         } else if self.env.gossip.member(from).is_none()
             && let Some(peer) = self.members.last_known(from)
@@ -141,7 +142,7 @@ impl Node {
 
     /// Generates the next key, seals it to every member and announces it.
     pub(super) fn make_key(&mut self, now: Now) -> Result<(), RotateError> {
-        // Nodes rotate only to the key with the highest epoch.
+        // The new key must exceed every known epoch, because nodes rotate only to the key with the highest epoch.
         let epoch = keys::highest_epoch(&self.env, &self.store)
             .checked_add(1)
             .ok_or(RotateError::NoEpochLeft)?;
@@ -266,8 +267,8 @@ impl Node {
         }
     }
 
-    /// Writes the last stage again if a late or hostile write has replaced it: nodes that missed it keep the
-    /// old key.
+    /// Rewrites a key's final rotation stage if a delayed or malicious write has replaced it. Otherwise, nodes that
+    /// missed that stage would keep the old key.
     fn restore_stage(&mut self, now: Now, step: Step) {
         let mut rows = self.store.key_records().into_iter();
         if !rows.any(|(id, record)| id == step.id && record.stage == step.stage)
@@ -298,7 +299,8 @@ impl Node {
             let held = network.replica.dots(&owner, 0, u64::MAX);
             let (tombstones, live): (Vec<_>, Vec<_>) =
                 held.cloned().partition(|e| e.is_tombstone());
-            // Peers accept a writer's progress only up to a manifest.
+            // Peers accept a writer's progress only up to its last signed write. A writer without live rows therefore
+            // needs a signed tombstone.
             let needs_one = network.written(Lifetime::Owner) > 0 && live.is_empty();
             self.write_again(now, &name, tombstones);
             self.write_again(now, &name, self.store.own_rows(&name, generation));

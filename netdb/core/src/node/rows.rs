@@ -106,7 +106,8 @@ impl Node {
     /// # Errors
     /// See [`WriteError`]; nothing changed then.
     pub fn write(&mut self, now: Now, write: &Write) -> Result<Receipt, WriteError> {
-        // No writes under a generation that an earlier run of this node may have used.
+        // Refuse writes until the new generation is on disk, because an earlier run of this node may have used the old
+        // one.
         if matches!(self.env.phase, Phase::Starting { .. } | Phase::Reborn { .. }) {
             return Err(WriteError::Starting);
         }

@@ -203,7 +203,7 @@ fn rows_republished_unchanged_after_a_restart_emit_no_events() {
 }
 
 #[test]
-fn a_node_that_crashes_after_its_first_peer_joins_waits_to_sync() {
+fn a_node_that_crashes_right_after_its_first_peer_joins_waits_for_that_peer_to_sync() {
     let mut net = Net::with(1, |_| {});
     net.add(1);
     net.until(Duration::from_secs(1), |net| net.node(0).peers(&name(CLUSTER_NETWORK)).len() == 2);
@@ -321,7 +321,7 @@ fn a_key_record_with_an_inflated_epoch_causes_exactly_one_rotation() {
 fn a_node_that_is_not_admitted_begins_no_rotation() {
     let mut net = Net::new(2);
     let id = net.node(0).gossip().keyring().primary().id();
-    // The highest epoch that is accepted: a key above it counts only where it is held.
+    // This is the highest epoch accepted in a key record. A node accepts a higher epoch only if it holds that key.
     let epoch = 1 + (1 << 20);
     let record = KeyRecord { epoch, stage: KeyStage::RemoveOlder, made_at: 1 };
     let nodes = [net.id(0), net.id(1)];
@@ -432,13 +432,14 @@ fn a_delete_in_flight_during_a_comparison_still_leaves_a_tombstone() {
     let peer = net.id(1);
     net.call(0, |node, now| node.handle_held(now, peer, &network, [part].into()));
     net.until(Duration::from_secs(1), |net| net.values(1).is_empty());
-    // Dropping a write as deleted leaves no tombstone to win over older writes.
+    // The delete must arrive as a tombstone. Dropping the row on a peer's report would leave nothing to win over older
+    // writes.
     assert_eq!(net.node(1).stats().rows_gone, 0);
     assert_eq!(net.node(1).networks()[1].tombstones, 1);
 }
 
-/// The answer to a comparison may arrive seconds late, and say that a write is gone whose replacement
-/// has not arrived.
+/// The response to a comparison may arrive seconds late, and report a write as replaced before its replacement has
+/// arrived.
 #[test]
 fn a_superseded_row_is_kept_until_its_replacement_arrives() {
     let mut net = Net::new(2);
@@ -465,7 +466,7 @@ fn a_delete_after_a_permanent_sequence_gap_still_replicates() {
         let network = node.store.get(&name("net")).unwrap();
         let (network, replica) = (Arc::clone(&network.name), &network.replica);
         let standing = replica.rows_from(core::ops::Bound::Unbounded).next().unwrap();
-        // The earlier writes were lost with their writer.
+        // Inject a delete with sequence number 5, whose four earlier writes were lost permanently.
         let writer = Writer { generation: Generation(1), ..standing.dot.writer };
         let dot = Dot { writer, sequence: 5 };
         let entry = Arc::new(Entry::new(standing.row.clone(), dot, standing.at + 1, None));
@@ -586,7 +587,8 @@ fn rows_of_an_old_generation_do_not_reappear_on_a_restarted_peer() {
     net.start(1);
     net.run(Duration::from_secs(1));
     assert_eq!(net.values(0).len(), 1, "its set is not whole yet");
-    // No node marks the set as complete, and then one restarts without memory.
+    // Node 1 never marks its republished rows as complete. After the timeout, node 0 restarts and loses its in-memory
+    // state.
     net.run(net.config.replace_after);
     assert!(net.values(0).is_empty());
     net.start(0);
@@ -594,13 +596,13 @@ fn rows_of_an_old_generation_do_not_reappear_on_a_restarted_peer() {
     let filter = Filter { network: Some(name("net")), ..Filter::default() };
     let watch = net.call(0, |node, now| node.watch(now, filter));
     net.poll(0, watch);
-    // A third node that has heard nothing of this sends the row.
+    // Simulate a third node that missed the restart and still sends the old row.
     net.tell(0, &old);
     assert!(net.poll(0, watch).is_empty());
 }
 
 #[test]
-fn rows_of_a_node_that_fails_amid_its_restart_are_remembered() {
+fn old_rows_of_a_node_that_fails_during_its_restart_are_kept_until_it_returns() {
     let mut net = Net::new(3);
     net.attach_all();
     net.write(1, Lifetime::Owner, "old", Operation::Create, b"1").unwrap();
@@ -641,7 +643,7 @@ fn rows_from_before_a_shutdown_do_not_reappear_after_the_restart() {
 }
 
 #[test]
-fn a_node_that_retired_a_writer_earlier_is_in_sync() {
+fn a_node_still_syncs_if_it_retired_a_finished_writer_before_its_peer_did() {
     let mut net = Net::new(2);
     net.attach_all();
     net.write(1, Lifetime::Cluster, "k", Operation::Create, b"v").unwrap();

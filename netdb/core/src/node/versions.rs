@@ -172,7 +172,7 @@ impl Versions {
             self.outdated_since.entry(node).or_insert(now.mono);
         }
         let within = |at: Option<Time>, time| at.is_some_and(|at| now.mono < at + time);
-        // Every packet of such a node ends up here.
+        // Rate-limit the check, because every packet from an outdated node reaches this point.
         if within(self.checked_at, OUTDATED_CHECK_INTERVAL) {
             return false;
         }
@@ -198,8 +198,8 @@ impl Versions {
         }
         let agreed = cx.env.version;
         if agreed > FIRST_VERSION && cx.store.stored_version() < agreed {
-            // The row was lowered, deleted or never arrived: a restarted node would begin with the old
-            // version.
+            // The protocol version row was lowered, deleted or never arrived. Rewrite it, or a restarted node would
+            // begin with the old version.
             return cx.members.turn_delay(RANKING_KEY).is_zero().then_some(agreed);
         }
         if self.speaks == agreed {

@@ -249,7 +249,7 @@ impl Replica {
         if self.digest.covers(&entry.dot) {
             return Applied::default();
         }
-        // An overwrite may be as far ahead as the accepted write that it replaces.
+        // Don't quarantine a write whose timestamp is close to that of the stored row, which was already accepted.
         let standing = || self.rows.get(&entry.row).map_or(0, |standing| standing.0.at);
         let ahead = check_stamp
             && entry.row.lifetime == Lifetime::Cluster
@@ -358,8 +358,8 @@ impl Replica {
         let done = finished.iter().copied().filter(|w| self.owns_nothing(w));
         let done: Vec<Writer> = done.collect();
         for writer in &done {
-            // The remaining tombstones protect nothing: no other node writes these rows, and the digest
-            // remembers the writes.
+            // Drop the writer's remaining tombstones. No other node writes these rows, and the digest still recognises
+            // late duplicates of the deleted writes.
             let left: Vec<Dot> = self.dots(writer, 0, u64::MAX).map(|e| e.dot).collect();
             for dot in left {
                 self.remove(&dot);

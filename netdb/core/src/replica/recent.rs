@@ -69,7 +69,7 @@ impl Recent {
     /// hash.
     pub fn as_of(&self, cutoff: u64, digest: &Digest, held: u64) -> AsOf {
         let mut result = AsOf { held, received: digest.hash(), before: BTreeMap::new() };
-        // A stamp further ahead comes from a clock that was corrected since.
+        // Ignore timestamps beyond this bound. They were recorded while the clock was wrong, and aren't recent writes.
         let end = cutoff.saturating_add(2 * RECENT_WINDOW_US);
         for ((_, dot), delta) in self.writes.range((cutoff, LAST_DOT)..=(end, LAST_DOT)) {
             result.held = result.held.wrapping_sub(*delta);

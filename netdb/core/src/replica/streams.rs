@@ -139,7 +139,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn streams_match_a_set_model(
+        fn the_index_of_writes_by_writer_matches_a_set_model(
             steps in prop::collection::vec((any::<bool>(), 0..3u8, 1..5u64), 0..60),
             after in 0..6u64,
             through in 0..6u64,

@@ -102,7 +102,7 @@ proptest! {
     /// Leaving out the writes after a cutoff gives the hashes of a replica that never received them.
     #[test]
     fn hashes_as_of_a_cutoff_exclude_later_writes(mut writes in writes(), cutoff in 0u64..20) {
-        // A writer's stamps grow, as its clock guarantees; so rows are overwritten in stamp order.
+        // Assign sequence numbers in timestamp order, as a real writer's clock guarantees.
         writes.sort_by_key(|w| w.4);
         let mut next = BTreeMap::new();
         for write in &mut writes {
@@ -121,9 +121,12 @@ proptest! {
         }
     }
 
-    /// Removing and dropping keep the indexes, counts and hash in step.
+    /// Removing single writes and dropping an owner's rows both keep the indexes, counts and hash consistent.
     #[test]
-    fn removal_is_consistent(writes in writes(), picks in prop::collection::vec(0usize..60, 0..20)) {
+    fn removing_rows_keeps_the_indexes_counts_and_hash_consistent(
+        writes in writes(),
+        picks in prop::collection::vec(0usize..60, 0..20),
+    ) {
         let mut replica = apply_all(&writes);
         for pick in picks {
             if let Some(write) = writes.get(pick) {
@@ -138,7 +141,7 @@ proptest! {
 }
 
 #[test]
-fn a_tombstone_expires_according_to_its_received_age() {
+fn a_received_tombstones_age_is_subtracted_from_its_lifetime() {
     let mut replica = replica();
     replica.apply(Time(0), NOON, entry(&(true, 1, 1, 1, 1, None)), LIFE / 2);
     replica.apply(Time(0), NOON, entry(&(true, 1, 2, 2, 2, Some(1))), Duration::ZERO);
@@ -164,7 +167,7 @@ fn tombstones_are_bounded() {
 }
 
 #[test]
-fn a_deferred_future_delete_hashes_like_an_applied_delete() {
+fn a_quarantined_future_delete_gives_the_same_replica_hash_as_an_applied_delete() {
     let (mut replica, mut other) = (replica(), replica());
     let late = entry(&(true, 1, 1, 1, 3_600_000_000, None));
     replica.apply(Time(0), NOON, late.clone(), Duration::ZERO);

@@ -295,7 +295,7 @@ fn writer_verdict(left: Option<&WriterSum>, right: Option<&WriterSum>) -> Verdic
         (Some(left), Some(right)) if left.contiguous == right.contiguous => Verdict::Equal,
         (Some(left), Some(right)) if left.settled == right.settled => Verdict::OnItsWay,
         (Some(_), Some(_)) => Verdict::Different,
-        // A writer without rows may be forgotten earlier on one side.
+        // A writer that has no rows left is not a difference, because one node may forget it before the other.
         _ => Verdict::Equal,
     }
 }
@@ -442,7 +442,7 @@ fn row(
     let at = left.into_iter().chain(right).map(|row| row.at).max()?;
     let received = |dot: &crate::entry::Dot, by: fn(&WriterDiff) -> Option<WriterSum>| {
         let of = writers.iter().find(|diff| diff.writer() == Some(dot.writer));
-        // For a writer that is not listed, both sides received the same.
+        // Only differing writers are listed, so both nodes received all writes of an unlisted writer.
         of.is_none_or(|diff| by(diff).is_some_and(|sum| dot.sequence <= sum.contiguous))
     };
     let nothing = |other: Option<&HeldRow>, by: fn(&WriterDiff) -> Option<WriterSum>| match other {

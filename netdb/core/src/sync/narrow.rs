@@ -61,8 +61,8 @@ pub fn answer<T: Item>(items: &[T], parts: Vec<Part<T>>) -> Findings<T> {
                 parts_used += SPLIT_FACTOR;
                 split_range(&mut findings.answer, mine, part.from, part.through);
             }
-            // A short list from the other side, but many items here: listing all the missing ones might
-            // send the whole table.
+            // The peer has few items in this range and this node has many. Split the range, because listing all missing
+            // items could send the whole table.
             PartContent::Items(_) if mine.items().len() > MAX_LISTED_ITEMS * 4 => {
                 parts_used += SPLIT_FACTOR;
                 split_range(&mut findings.answer, mine, part.from, part.through);
@@ -218,7 +218,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn finds_every_difference_and_nothing_else(
+        fn set_reconciliation_finds_exactly_the_differing_items(
             both in prop::collection::btree_set(0u64..5000, 0..400),
             left in prop::collection::btree_set(5000u64..9000, 0..40),
             right in prop::collection::btree_set(9000u64..12000, 0..40),
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn one_difference_in_a_large_set_is_found_with_few_parts() {
+    fn one_difference_in_a_large_set_is_found_by_exchanging_few_hashes() {
         let all: Vec<Number> = (0..100_000).map(Number).collect();
         let mut fewer = all.clone();
         fewer.remove(61_803);

@@ -240,7 +240,7 @@ fn forged_packets_from_unknown_senders_are_not_answered_or_queued() {
             matches!(told, Output::KeysWanted { addr: Some(_), .. } | Output::Packet { .. })
         })
     };
-    // The attacker knows the plaintext header, and changes the sender or the pass, in any version.
+    // The attacker can read the plaintext header, and alters the sender ID or the proof of the cluster key.
     for (at_byte, version) in [(38, LAST_VERSION), (37, LAST_VERSION), (38, PROVEN_SINCE)] {
         let mut forged = real.clone();
         (forged[0], forged[at_byte]) = (version, forged[at_byte] ^ 1);

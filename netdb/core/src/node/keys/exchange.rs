@@ -20,7 +20,8 @@ use crate::{
 const MIN_REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum interval between requests for an announced key.
 const MAX_REQUEST_INTERVAL: Duration = Duration::from_secs(30);
-/// How often all live nodes together contact a failed node that lacks the current key.
+/// The cluster-wide interval between attempts to contact a failed node that lacks the current key. Each node multiplies
+/// it by the number of live nodes.
 const CONTACT_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum interval between one node's attempts to contact failed nodes.
 const MAX_CONTACT_INTERVAL: Duration = Duration::from_secs(5 * 60);
@@ -151,9 +152,9 @@ impl Keys {
         }
     }
 
-    /// Sends the keyring to failed nodes that lack the current key: they can't read this node's
-    /// announcements, and may be back without a live node to ask. All live nodes together do this about
-    /// every two seconds.
+    /// Exchanges keyrings with failed nodes that lack the current key. Such a node may be running again, but can't
+    /// decrypt this node's announcements and may know no live node to ask. Across the cluster, one attempt is made
+    /// about every two seconds.
     pub(crate) fn contact_outdated(&mut self, cx: &mut Context<'_>, now: Now) {
         let primary = cx.env.gossip.keyring().primary().id();
         let lacks = |node: &NodeId| {
@@ -191,7 +192,8 @@ impl Keys {
     /// Stores a keyring that has changed from `before`.
     pub(crate) fn save_keyring(&mut self, env: &mut Env, before: &Keyring) {
         if env.gossip.keyring().iter().any(|key| before.get(key.id()).is_none()) {
-            // This node did lack a key, which explains the packets that it could not read.
+            // This node did lack a key, so the undecryptable packets were genuine. Reset the count of useless
+            // exchanges.
             self.exchanges.useless_in_window.0 = 0;
         }
         env.disk.put_keyring(env.gossip.keyring());
@@ -210,7 +212,8 @@ pub(crate) fn send_keys(cx: &mut Context<'_>, to: NodeId) {
     }
     let keyring = cx.env.gossip.keyring().clone();
     if cx.store.is_upgraded() && !cx.store.is_supported_by(to, SIGNED_SINCE) {
-        // An older release can't read a message with manifests, and has to learn that it is too old.
+        // An older release can't decode a message with manifests. Send it the protocol version without them first, so
+        // that it learns that it is too old.
         let version = cx.store.batch_with_version(BatchBuilder::new(0).including(Include::None));
         let keys = Message::Keys { keyring: keyring.clone(), admitted: version.finish() };
         cx.send_on_stream(to, wire::encode(&keys));

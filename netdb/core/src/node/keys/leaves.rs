@@ -26,7 +26,8 @@ use crate::{
     replica::Change,
 };
 
-/// A leave older than this arrived through a repair, which may also deliver its acknowledgement.
+/// A member's leave that is older than this arrived through anti-entropy repair. The same repair may still deliver the
+/// record that the join token was already replaced.
 const RECENT_LEAVE_AGE: Duration = Duration::from_secs(10);
 /// How long to wait for a repair to deliver the acknowledgement of an old leave.
 const REPAIR_WAIT: Duration = Duration::from_secs(30);
@@ -86,7 +87,8 @@ impl Keys {
         answers.values().map(|answer| answer.epoch).filter(|e| *e <= highest).max().unwrap_or(0)
     }
 
-    /// The unacknowledged leaves with their timestamps, if it is time for this node to acknowledge them.
+    /// Returns the departed members whose leave still requires a new join token, each with the time of its leave.
+    /// Returns `None` unless it is this node's turn to replace the token.
     pub(crate) fn leaves_to_acknowledge(
         &mut self,
         cx: &mut Context<'_>,
@@ -104,7 +106,8 @@ impl Keys {
         let due = now.mono + if is_recent { FAREWELL_TIMEOUT } else { REPAIR_WAIT };
         let due = self.leaves.due.map_or(due, |known| known.min(due));
         self.leaves.due = Some(due);
-        // Older releases don't acknowledge leaves.
+        // Rank only nodes whose release is at least as new as this one, because older releases don't acknowledge
+        // leaves.
         let spoken = versions.supported_versions(cx.env, cx.members, cx.store, now);
         let answers = |node: &NodeId| spoken.get(node) >= spoken.get(&cx.env.id);
         let delay = cx.members.turn_delay_among(RANKING_KEY, cx.members.live().filter(answers));

@@ -129,7 +129,8 @@ impl Keys {
         next.depth = eviction_depth(cx.env, cx.members, cx.store, next.id);
         if let Some(step) = &mut self.rotation.step {
             if next.id == step.id {
-                // The sealed copy may come later than the key.
+                // Update the eviction depth, because the encrypted copy of the key that carries it may arrive after the
+                // key itself.
                 step.depth = next.depth;
                 // Rewriting the row with a later date must not postpone the next rotation.
                 step.made_at = step.made_at.min(next.made_at);
@@ -157,8 +158,8 @@ impl Keys {
         })
     }
 
-    /// Whether a key is announced that this node lacks, or it uses one that is not announced. Among honest
-    /// nodes the missing key or row is on its way.
+    /// Whether this node lacks an announced key, or uses a key that is not announced. If all nodes are honest, that is
+    /// temporary, because the missing key or row is still in transit.
     fn keys_disagree(&self, env: &Env, store: &Store) -> bool {
         let keyring = env.gossip.keyring();
         let is_held =

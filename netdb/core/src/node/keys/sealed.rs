@@ -21,8 +21,8 @@ pub(crate) const SEAL_CONTEXT: &[u8] = b"netdb rotation";
 /// A rotation lasts at least `key_retire_after`, a minute by default, so this is two years of continuous
 /// rotation. Exhausting the epochs in such steps takes 2^43 consecutive forged keys.
 const MAX_EPOCHS_MISSED: u64 = 1 << 20;
-/// How far a key's epoch may exceed all known epochs. This is more than for a record, because a new key
-/// follows the highest record that its creator accepted.
+/// How far the epoch of a key in a peer's keyring may exceed all known epochs. This is higher than the limit for key
+/// records, because a new key's epoch is one above the highest record that its creator accepted.
 const MAX_EPOCHS_AHEAD: u64 = 2 * MAX_EPOCHS_MISSED;
 
 /// Removes implausible keys from a peer's keyring and merges the rest. Returns `false` if the keyring is
@@ -34,7 +34,7 @@ pub(crate) fn merge_keyring(cx: &mut Context<'_>, keyring: &mut Keyring) -> bool
         return false;
     }
     keyring.forget_above(max_epoch);
-    // An honest node neither removes a key above its primary nor holds an unannounced one.
+    // Ignore removals and unannounced keys above the peer's primary key, because an honest node never has either.
     let announced = cx.store.key_records();
     keyring.forget_newer_unless(|key| announced.iter().any(|(id, _)| *id == key.id()));
     let held = cx.env.gossip.keyring();
@@ -43,7 +43,8 @@ pub(crate) fn merge_keyring(cx: &mut Context<'_>, keyring: &mut Keyring) -> bool
         unseal(cx.env, cx.store, id)
             .is_some_and(|(_, depth)| depth > cx.members.evictions().depth())
     }) {
-        // The evictions that caused this key were lost in transit. Both will be sent again.
+        // The key was created after an eviction that this node hasn't received. Reject the keyring, which will be sent
+        // again together with the eviction.
         return false;
     }
     cx.env.gossip.keyring_mut().merge(keyring);

@@ -1,7 +1,7 @@
-//! Absent members: recording absences, giving members up, and forgetting the oldest former members.
+//! Handles absent members: records absences, declares members dead, and forgets the oldest former members.
 //!
-//! No change is based on one node's view. The node whose turn it is first holds a roll call: it compares the
-//! cluster network with all live peers, and writes only after a majority has confirmed an identical replica.
+//! No change is based on one node's view. The node whose turn it is first holds a roll call: it compares the cluster
+//! network with all live peers, and writes only after a majority has confirmed an identical replica.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -201,7 +201,8 @@ impl Membership {
         if let Some(presence) = self.presences.get(node) {
             return presence.failed_for(now.mono) >= ABSENCE_RECORD_DELAY;
         }
-        // The node may have joined a moment ago, and be about to start.
+        // The node has never been seen running. It may have just joined and be about to start, so wait until its
+        // admission is old enough.
         let time = env.cluster_time(now).0;
         store
             .row_timestamp(records::ADMITTED, node)
@@ -228,7 +229,7 @@ impl Membership {
             return Vec::new();
         }
         let given_up = records.iter().filter(|(n, _)| self.is_given_up(**n) && self.admits(**n));
-        // Oldest first, so that their resources have long been taken over.
+        // Forget the oldest former members first, because other nodes have long since taken over their resources.
         let given_up =
             given_up.filter_map(|(n, _)| Some((store.row_timestamp(records::ABSENT, *n)?, *n)));
         let mut former: Vec<_> = given_up.chain(left.iter().map(|(n, at)| (*at, *n))).collect();
@@ -240,14 +241,14 @@ impl Membership {
         oldest.filter(|node| self.may_forget(env, *node)).collect()
     }
 
-    /// Whether a node's admission may be deleted. Any member can claim that another was given up, so this
-    /// node also requires that it holds no record published by that node.
+    /// Whether a node's admission may be deleted. Any member can claim that a node was declared dead, so the admission
+    /// is kept while this node still holds a record that the node published.
     pub(super) fn may_forget(&self, env: &Env, node: NodeId) -> bool {
         env.version >= GIVE_UP_MIN_VERSION && node != self.id && !self.has_record(node)
     }
 
-    /// Whether this node joined while `peer` was absent, and an older member is alive to sync with `peer`
-    /// instead. This node could not distinguish the peer's deleted rows from new ones.
+    /// Whether this node joined while `peer` was absent, and an older member is alive to sync with `peer` instead. Such
+    /// a newcomer can't tell which of the peer's rows are new and which were deleted during the absence.
     pub(crate) fn joined_during_absence_of(&self, store: &Store, peer: NodeId) -> bool {
         let Some(absence) = self.absences.records.get(&peer) else { return false };
         let is_older = |node| {

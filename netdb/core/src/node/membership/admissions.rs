@@ -178,7 +178,8 @@ impl Membership {
             None => self.absences.left.remove(&node),
         };
         if status == AdmissionStatus::Left {
-            // Stop introductions immediately, because more packets may arrive before the keys timer fires.
+            // Reject introductions from unknown nodes immediately, because the former member still holds the cluster
+            // key and more packets may arrive before the keys timer fires.
             env.gossip.hear_newcomers_under(Vec::new());
         }
         match (status, value) {

@@ -40,8 +40,9 @@ pub(crate) struct EvictionState {
     /// When this node learnt of the latest eviction.
     since: Time,
     backoff: Pauses,
-    /// Members that sent evictions from an untrusted authority. Their keys are rejected, because this node
-    /// would pass them to the nodes they evicted; and they get no keys that those nodes hold.
+    /// Members that sent evictions signed by an untrusted authority. Their cluster keys are rejected, because this node
+    /// would pass the keys on to the nodes that they evicted. They are also sent no keys, because those evicted nodes
+    /// hold this node's keys.
     other_authority: BTreeSet<NodeId>,
     /// The authority's key, if this node holds it.
     key: Option<Authority>,
@@ -109,7 +110,8 @@ impl Membership {
         Ok(stay)
     }
 
-    /// The members, except those that a node evicted in another partition may have admitted.
+    /// The members whose admission is certain. While two partitions' evictions are unmerged, this excludes any member
+    /// that an evicted node could have admitted.
     pub(crate) fn undisputed_members(&self) -> BTreeSet<NodeId> {
         if self.evictions.are_split() {
             self.evictions.staying_in_all().chain([self.id]).collect()
@@ -258,7 +260,7 @@ impl Membership {
         picked
     }
 
-    /// Members in a matching state that don't advertise this node's set of evictions.
+    /// The members whose liveness satisfies `state` and that don't advertise the same set of evictions as this node.
     fn unconfirmed(&self, store: &Store, state: impl Fn(MemberState) -> bool) -> Vec<NodeId> {
         let hash = self.evictions.hash();
         let members = self.not_advertising(store, |known| known.hash == hash);

@@ -118,8 +118,8 @@ impl Membership {
         self.presences.record(node).is_some()
     }
 
-    /// A node's current `Owner` writer in a network, according to the cluster network, and the sequence
-    /// from which its set of rows is complete.
+    /// Returns a node's current `Owner` writer in a network, as recorded in the cluster network. Also returns the
+    /// sequence number at which that writer finished publishing its rows, if it has finished.
     pub(crate) fn current_writer(
         &self,
         name: &Name,

@@ -63,9 +63,9 @@ impl Membership {
             && !others.any(|(_, presence)| presence.is_up())
     }
 
-    /// The peers that a joiner stores: this node, the live members, and then all other voters. The rows of a
-    /// voter that is down can be lost before the joiner starts, and the joiner would then mistake a minority
-    /// for the majority.
+    /// The peers that a joiner stores: this node, the live members, and then all other voting members. Voters that are
+    /// down are included because their rows can be lost before the joiner starts. The joiner would then undercount the
+    /// cluster and mistake a minority for the majority.
     pub(crate) fn welcome_peers(&self, env: &Env, joiner: NodeId) -> Vec<Member> {
         let alive = env.gossip.members().filter(|(_, state)| *state == Seen::Alive);
         let voters = self.states().filter(|(node, state)| {
@@ -80,7 +80,7 @@ impl Membership {
             .collect()
     }
 
-    /// The members that are down and have run before, including those that were given up.
+    /// The members that are down and have run before, including those that were declared dead.
     pub(crate) fn failed_members(&self) -> Vec<NodeId> {
         let saved = self.saved_peers.iter().map(|peer| peer.id);
         let all = saved.chain(self.absences.records.keys().copied());
@@ -89,7 +89,8 @@ impl Membership {
 
     /// Schedules saving the peers after the state of `node` has changed.
     pub(crate) fn save_peers_soon(&self, env: &mut Env, now: Now, node: NodeId) {
-        // After a crash, a peer that is not on disk isn't counted. In a small cluster that changes the majority.
+        // After a crash, only peers that are saved on disk count towards the cluster size. In a small cluster, one
+        // missing peer changes the majority, so save immediately.
         let is_urgent =
             self.saved_peers.len() < SMALL_CLUSTER_PEERS && self.saved_peer(node).is_none();
         let settle = if is_urgent { Duration::ZERO } else { SAVE_PEERS_DELAY };
@@ -155,7 +156,7 @@ impl Membership {
         if self.presences.up().len() > self.saved_peers.len() && records.is_empty() {
             return None;
         }
-        // Include nodes that were given up, because their partition may have given up this one too.
+        // Include nodes that were declared dead, because their partition may have declared this node dead too.
         let known = self.saved_peers.iter().map(|peer| peer.id).chain(records.keys().copied());
         let is_forgotten = |node: &NodeId| *node != self.id && env.gossip.member(*node).is_none();
         let absent: Vec<NodeId> = known.filter(is_forgotten).collect();

@@ -47,8 +47,8 @@ impl Membership {
         tally.voters.is_gt() || tally.members.is_gt()
     }
 
-    /// Whether a stored time is in the future, by a clock that the peers confirm. A host that boots in 1970
-    /// must not expire the cluster's token and keys.
+    /// Whether the stored time `at` is in the future. This is `true` only if the peers confirm the local clock, so that
+    /// a host that boots with its clock at 1970 doesn't expire the cluster's token and keys.
     pub(crate) fn is_in_future(&self, env: &Env, now: Now, at: u64) -> bool {
         let is_checked = env.gossip.has_clock_offsets() || self.admitted.len() <= 1;
         let agrees = env.gossip.cluster_offset().unsigned_abs() <= micros(MAX_AHEAD);
@@ -98,7 +98,8 @@ impl Membership {
         entries.collect()
     }
 
-    /// When this node saw another one fail. Rounded, since the offset of cluster time changes all the time.
+    /// The cluster time at which this node saw `node` fail. It is rounded to whole seconds, because the clock offset
+    /// keeps changing slightly.
     pub(super) fn down_since(&self, env: &Env, now: Now, node: NodeId) -> Option<Wall> {
         let failed = self.presences.get(node).filter(|p| p.state() == MemberState::Failed)?;
         let since = env.cluster_time(now).0.saturating_sub(micros(failed.failed_for(now.mono)));

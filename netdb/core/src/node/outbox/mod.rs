@@ -69,7 +69,7 @@ pub(crate) struct Outbox {
     /// Writes held back until the cluster network is in sync, because their recipients are unknown until
     /// then.
     early: Vec<QueuedWrite>,
-    /// Approximate size of the waiting writes, and of the last one.
+    /// The approximate total size of the queued writes, in bytes. `last` is the size of the most recent write.
     bytes: usize,
     last: usize,
     /// The earliest time at which a partly filled packet may be sent.

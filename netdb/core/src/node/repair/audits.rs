@@ -120,7 +120,7 @@ impl Repair {
 fn audit(replica: &Replica, writer: &Writer) -> Outcome {
     let digest = replica.digest();
     let mut writers = digest.writers_of(writer.node).map(|(other, _)| other);
-    // The rows of a later writer gradually replace those of this writer.
+    // Skip the audit if the node has a later writer, because its rows gradually replace this writer's rows.
     let is_replaced = writers.any(|other| other.lifetime == Lifetime::Owner && other > writer);
     let latest = digest.manifest(writer).filter(|_| !is_replaced && !digest.is_abandoned(writer));
     let Some(statement) = latest.map(|latest| latest.statement) else { return Outcome::Obsolete };
@@ -131,7 +131,7 @@ fn audit(replica: &Replica, writer: &Writer) -> Outcome {
     }
 }
 
-/// Whether this copy of a writer's rows is the latest that the writer is known to have signed.
+/// Whether the local rows of `writer` match the latest inventory hash that the writer is known to have signed.
 pub(crate) fn passes_audit(replica: &Replica, writer: &Writer) -> bool {
     matches!(audit(replica, writer), Outcome::Passed)
 }

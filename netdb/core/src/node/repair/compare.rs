@@ -227,7 +227,7 @@ impl Repair {
             }
         }
         if !same.is_empty() {
-            // Sent once: if it is lost, the peer compares again.
+            // Send the reply without retransmission. If it is lost, the peer starts another comparison.
             cx.send_bytes(now, from, wire::encode(&Message::Same(same)), false);
         }
     }
@@ -316,7 +316,8 @@ fn compare_item(
 ) -> Option<Compare> {
     let network = store.get(name)?;
     let replica = &network.replica;
-    // A copy that is not in sync yet may lack recent writes too, so they are not left out.
+    // Comparisons normally ignore recent writes. Include them if the replica isn't in sync yet, because it may lack
+    // those too.
     let settled = env.cluster_time(now).0.saturating_sub(micros(PROPAGATION_TIME));
     let cutoff = if store.is_in_sync(members, network) { settled } else { u64::MAX };
     let as_of = replica.recent().as_of(cutoff, replica.digest(), replica.hash());
@@ -339,8 +340,8 @@ fn missing_ranges(cx: &mut Context<'_>, now: Now, name: &Name, theirs: &[Reached
     theirs.iter().filter_map(want).collect()
 }
 
-/// Whether pulls will resolve a difference between the digests: the peer fetches the ranges that it
-/// lacks, or this node does once it has room.
+/// Whether pulls will resolve a difference between the digests. That is the case if the peer is behind and will fetch
+/// the missing ranges, or if this node refused writes for lack of room and will fetch them later.
 fn expects_repair(store: &Store, now: Now, name: &Name, theirs: &[Reached]) -> bool {
     let Some(network) = store.get(name) else { return false };
     let digest = network.replica.digest();
@@ -351,9 +352,10 @@ fn expects_repair(store: &Store, now: Now, name: &Name, theirs: &[Reached]) -> b
     theirs.iter().any(|r| behind(r) || network.refuses(now.mono, &r.writer))
 }
 
-/// The first subranges for a peer whose hash over everything is `theirs`.
+/// Builds the first ranges to send when narrowing down a difference. `theirs` is the peer's hash over all items.
 fn initial_ranges<T: narrow::Item>(items: &[T], theirs: u64) -> Vec<Part<T>> {
-    // The hashes as of the cutoff differ, even if the current ones happen to be equal.
+    // The comparison found a difference as of its cutoff time, so always send a range, even if the current hashes
+    // happen to be equal.
     let whole = Part { from: 0, through: u64::MAX, content: PartContent::Hash(theirs) };
     let parts = narrow::answer(items, alloc::vec![whole]).answer;
     if parts.is_empty() { alloc::vec![narrow::whole(items)] } else { parts }

@@ -23,8 +23,9 @@ use crate::{
 
 /// After this time one peer's report is enough, because peers that were also away may never confirm it.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long reports about the signed rows of a failed owner are ignored, capped at half of
-/// `purge_failed_after`. Later, peers may have purged the rows, or a tombstone that this node never received.
+/// How long after an owner's failure to ignore peers' reports that its signed rows are deleted. The period is capped at
+/// half of `purge_failed_after`. After that, peers may have purged the rows, or purged a tombstone that this node never
+/// received.
 const FAILED_OWNER_GRACE: Duration = Duration::from_secs(10 * 60);
 /// The maximum number of unconfirmed reports per network; further rows wait for the next comparison.
 const MAX_GONE_REPORTS: usize = 4096;
@@ -68,7 +69,8 @@ impl Repair {
             return if owner == cx.env.id { GoneVerdict::Keep } else { GoneVerdict::Ask(owner) };
         }
         if is_present {
-            // An owner no longer knows the rows of its former generations and attachments.
+            // Ask the owner to confirm only rows of its current writer. It has no record of rows from its earlier
+            // generations and attachments.
             let is_current = stream == Some(dot.writer);
             return if is_current { GoneVerdict::Ask(owner) } else { GoneVerdict::Remove };
         }
@@ -139,7 +141,7 @@ pub(crate) fn confirm_deletions(
     cx.send(now, node, &Message::Held { network: name.clone(), parts });
 }
 
-/// Whether a dot may name a later write of a signed `Owner` row.
+/// Whether `dot` could identify a newer write to the row of `entry`, which must be a signed `Owner` row.
 pub(crate) fn is_later_write(dot: &Dot, entry: &Entry) -> bool {
     entry.is_signed() && entry.owner() == Some(dot.writer.node) && *dot > entry.dot
 }

@@ -65,8 +65,8 @@ impl Repair {
         let in_full = parts.iter().all(|part| matches!(part.content, PartContent::Hash(_)));
         let found = narrow::answer(&sync::contents(replica, by_content), parts);
         if in_full && found.answer.is_empty() {
-            // The digests differ, but neither side lacks a row: one of them has retired a finished
-            // writer earlier.
+            // The digests differ, but the rows are the same, because one side retired a finished writer before the
+            // other. Report the replicas as equal.
             let same = alloc::vec![(name.clone(), network.is_fully_synced())];
             cx.send(now, from, &Message::Same(same));
             return;
@@ -136,7 +136,8 @@ fn plan_repairs(
             && !standing.is_tombstone()
             && standing.dot < dot
         {
-            // A peer has withheld the later write.
+            // The digest marks this newer write as received, but the stored row is older. A peer withheld the write, so
+            // fetch it.
             wanted.push(dot);
             continue;
         }
@@ -144,7 +145,8 @@ fn plan_repairs(
             // The newer write is probably still in flight to the peer.
             continue;
         }
-        // Digests cover contiguous sequences only, so a deletion beyond a gap has to be sent.
+        // A digest doesn't cover writes beyond a sequence gap, so the peer would never fetch such a tombstone. Send it
+        // directly.
         let counted = standing.dot.sequence <= replica.digest().contiguous(&standing.dot.writer);
         if counted || !standing.is_tombstone() {
             gone.push(Gone { dot, by: Some(standing.dot) });

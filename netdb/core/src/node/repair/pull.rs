@@ -191,8 +191,8 @@ impl Repair {
             summary;
         let state = self.networks.get_mut(name)?;
         let pull = state.pull.as_mut()?;
-        // In a full pull in row order, the first chunk states the progress of the whole pull. A repeated
-        // first chunk may claim more, but that includes rows which the pull has already passed.
+        // In a full pull of unsigned rows, use only the writer progress in the first chunk. A repeated first chunk may
+        // claim later writes, but those may belong to rows that the pull has already passed.
         if !pull.all || store.is_signing() || pull.complete.is_empty() {
             for Reached { writer, contiguous } in complete {
                 let reached = pull.complete.entry(writer).or_default();
@@ -361,7 +361,7 @@ impl Repair {
         name: &Arc<Name>,
         fresh: &[Arc<Entry>],
     ) {
-        // Bounded, because a slow peer's round trip says nothing about the others.
+        // Cap the RTT, so that one slow peer doesn't delay the repair of gaps in other peers' writes.
         let longest = env.config.gossip.probe_timeout;
         let rtt = env.gossip.rtt(from).unwrap_or_default().min(longest);
         let Some((network, state)) = store.get(name).zip(self.networks.get_mut(name)) else {

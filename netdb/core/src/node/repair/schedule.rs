@@ -22,7 +22,8 @@ pub(super) struct Schedule {
 }
 
 impl RecentPeers {
-    /// The maximum number of peers remembered. With more than twice as many, random choice is fair enough.
+    /// The maximum number of recently compared peers to remember. A network with more than twice as many peers picks
+    /// one purely at random.
     const MAX: usize = 8;
 
     /// Notes a comparison with `peer`.
@@ -60,8 +61,8 @@ impl Schedule {
         self.at = self.at.min(settled);
     }
 
-    /// After a node returned from a partition: compares soon, since others may return as well, and
-    /// again later, because the latest writes on either side don't count yet.
+    /// Schedules two comparisons after a node returned from a partition. The first runs soon, because other nodes may
+    /// return too. The second runs later, because comparisons ignore the most recent writes.
     pub(super) fn record_peer_return(&mut self, now: Time, config: &Config) {
         self.busy_until = self.busy_until.max(now + PROPAGATION_TIME + config.compare_interval / 8);
         self.interval = config.compare_interval;

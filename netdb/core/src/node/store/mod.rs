@@ -131,15 +131,15 @@ impl Store {
     ) {
         let LoadedState { mut rows, mut writers, attachments, manifests, latest, .. } = loaded;
         if !members.saved_peers().is_empty() {
-            // Only the clock at boot says that these tombstones have expired. If it is wrong, peers still
-            // have them and would discard a new row with a lower timestamp, so their lifetime restarts.
+            // These tombstones have expired only according to the clock at boot, which may be wrong. Peers may still
+            // hold them and would discard a new row with a lower timestamp, so restart their lifetime.
             let life = env.config.tombstone_life;
             for row in rows.values_mut().flatten().filter(|row| row.age >= life) {
                 row.age = Duration::ZERO;
             }
         }
         let cluster = Arc::clone(&self.cluster_name);
-        // Earlier releases keep a record of every network that was ever attached.
+        // Remove the records of detached networks, which earlier releases kept on disk.
         for (name, _) in attachments.iter().filter(|(_, a)| !a.attached) {
             self.forget_attachment(env, name);
         }
@@ -151,7 +151,8 @@ impl Store {
             let writers = writers.remove(&*name).unwrap_or_default();
             let mut surplus: Vec<_> = writers.iter().map(|stored| stored.writer).collect();
             let expired = load_network(network, now, rows, writers);
-            // The digest keeps a limited number of retired writers, and so does the disk.
+            // The digest keeps only a limited number of retired writers. Remove the writers that it dropped from the
+            // disk too.
             surplus.retain(|writer| network.replica.digest().progress(writer).is_none());
             for writer in &surplus {
                 env.disk.remove_writer(&name, writer);
@@ -162,7 +163,8 @@ impl Store {
             }
             self.schedule_purge(env, &name);
         }
-        // Earlier releases leave expired tombstones behind when they detach.
+        // Remove rows of networks that aren't attached. Earlier releases left expired tombstones on disk after a
+        // detach.
         for (name, rows) in rows {
             for row in rows {
                 env.disk.remove_row(&name, &row.entry.row);
@@ -304,7 +306,7 @@ fn load_network(
     let mut expired = Vec::new();
     for LoadedRow { entry, age } in rows {
         let age = Clock::tombstone_age(now.wall, &entry, age);
-        // Writes accepted once are accepted again, whatever the clock says at boot.
+        // Pass the maximum time, so that a wrong clock at boot can't quarantine writes that were already accepted.
         network.replica.apply(now.mono, Wall(u64::MAX), Arc::clone(&entry), age);
         if entry.is_tombstone() && network.replica.get(&entry.row).is_none() {
             expired.push(entry);

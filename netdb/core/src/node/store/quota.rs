@@ -81,7 +81,8 @@ impl Store {
             return true;
         }
         let standing = replica.get(&entry.row).filter(|standing| !standing.is_tombstone());
-        // No node has more `Owner` rows than the limit. It may have more shared ones, by overwriting them.
+        // One node's `Owner` rows can never exceed the network's row limit. Its `Cluster` rows can, because it may
+        // overwrite rows of other nodes.
         let owned = replica.usage(writer.node).filter(|(of, _)| of.lifetime == Lifetime::Owner);
         let is_within_owner_limit = writer.lifetime == Lifetime::Cluster
             || owned.map(|(_, used)| used.rows).sum::<usize>() < max_rows;

@@ -39,7 +39,7 @@ impl Store {
         };
         let least = env.config.purge_failed_after * MARK_RETENTION_FACTOR;
         if time + least < at {
-            // The clock was set back.
+            // The mark is far in the future, so the clock was set back. Mark the writers again at the current time.
             return self.mark_retired(env, time);
         }
         if time >= at + least

@@ -48,8 +48,7 @@ impl Store {
             return Err(WriteError::ValueTooLarge(write.value.len()));
         }
         let standing = replica.get(row).filter(|entry| !entry.is_tombstone());
-        // A row written in an earlier generation is still in view for a while, but does not exist in
-        // this one.
+        // An `Owner` row from before this node's restart stays visible for a while, but must not make a `Create` fail.
         let generation = env.gossip.me().generation;
         let written = standing.filter(|entry| {
             row.lifetime == Lifetime::Cluster || entry.dot.writer.generation == generation
@@ -152,7 +151,8 @@ impl Store {
             self.clock.observe(cluster_time, entry.at);
         }
         let age = Clock::tombstone_age(cluster_time, entry, age);
-        // The write is already in effect on its node; deferring it for a wrong clock would hide it here.
+        // Quarantine only timestamps that are impossibly far ahead. A write from a merely wrong clock is already in
+        // effect on its own node, and deferring it would hide it here.
         let applied = if Clock::is_ahead(cluster_time + STAMP_HORIZON, entry.at) {
             network.replica.apply(now.mono, cluster_time, Arc::clone(entry), age)
         } else {
@@ -190,7 +190,8 @@ impl Store {
         }
     }
 
-    /// Removes the manifest of a `Cluster` row from the disk, if that was the last one to need it.
+    /// Removes the manifest of the removed `Cluster` row `gone` from the disk, unless another stored row still needs
+    /// it.
     fn release_manifest(&self, env: &mut Env, name: &Name, gone: &Entry) {
         if let Some((manifest, network)) = gone.manifest().zip(self.networks.get(name))
             && !network.replica.uses_manifest(manifest)

@@ -209,7 +209,8 @@ impl Store {
                 let held = replica.dots(writer, 0, u64::MAX);
                 let unsigned: Vec<_> = held.filter(|entry| !entry.is_signed()).cloned().collect();
                 let last = unsigned.last().map_or(0, |last| last.dot.sequence);
-                // The writer's last writes may have been overwritten already.
+                // The writer's last writes may have been overwritten. If so, an extra empty manifest must sign its
+                // final sequence number.
                 let is_proven = last.max(progress.signed_through()) >= progress.contiguous();
                 (unsigned, (!is_proven).then_some((*writer, progress.contiguous())))
             });

@@ -142,9 +142,9 @@ impl Store {
         lately.map(|(node, _)| *node).filter(|node| members.admits(*node)).collect()
     }
 
-    /// Whether a writer's rows and progress are accepted without a signature. `Cluster` rows from before an
-    /// upgrade always are. `Owner` rows are accepted only while their owner is absent, which hides them, and
-    /// until all such rows are purged.
+    /// Whether a writer's rows and progress are accepted without a signature. `Cluster` rows from before the upgrade to
+    /// signed rows always are. `Owner` rows are accepted only while their owner is absent, so that they stay hidden,
+    /// and only until all rows from before the upgrade have been purged.
     pub(crate) fn accepts_unsigned(
         &self,
         env: &Env,

@@ -31,8 +31,8 @@ impl Store {
         }
     }
 
-    /// The sequence number at which this node has published all of its internal records. The first call fixes
-    /// it at the next write.
+    /// The sequence number that marks this node's internal records as completely published. The first call sets it to
+    /// the sequence number of the node's next write.
     pub(crate) fn completion_sequence(&mut self) -> Option<u64> {
         let cluster = self.networks.get_mut(&*self.cluster_name)?;
         let next = cluster.written(Lifetime::Owner) + 1;
@@ -44,7 +44,7 @@ impl Store {
         self.networks.values().any(|network| network.replica.owned_by(node).next().is_some())
     }
 
-    /// Stops waiting for a node's new rows. Its writers before `keep` are outdated from now on.
+    /// Stops waiting for a restarted node to republish its rows, and marks its writers before `keep` as outdated.
     pub(crate) fn end_replacement(&mut self, name: &Name, node: NodeId, keep: Option<Writer>) {
         let Some(network) = self.networks.get_mut(name) else { return };
         if let Some(keep) = keep {
@@ -95,9 +95,8 @@ impl Store {
         }
     }
 
-    /// Sets the deadline for the application to mark its rows as complete after a restart. At the deadline
-    /// the node does so itself; otherwise a peer that has not seen this generation could bring back dropped
-    /// rows.
+    /// Sets the deadline for the application to mark its republished rows as complete after a restart. At the deadline,
+    /// the node marks them itself. Without that mark, a peer that missed the restart could bring back dropped rows.
     pub(crate) fn expect_own_replacement(&mut self, env: &mut Env, now: Now, name: &Arc<Name>) {
         let until = now.mono + env.config.replace_after;
         if let Some(network) = self.networks.get_mut(name) {

@@ -1,4 +1,5 @@
-//! Members that are down for long: they count until a majority gives them up, and only the oldest are forgotten.
+//! Tests of members that stay down. They count as members until a majority declares them dead, and only the oldest
+//! former members are forgotten.
 
 use alloc::format;
 use core::time::Duration;
@@ -74,7 +75,7 @@ fn two_hosts_keep_the_majority_while_the_others_fail_one_by_one() {
 }
 
 #[test]
-fn a_minority_gains_no_majority_by_joins_and_is_fenced_before_expiry() {
+fn a_minority_partition_stays_a_minority_after_joins_and_is_fenced_before_it_expires() {
     let mut net = cluster(7);
     cut(&mut net, &[5, 6, 7], &[0, 1, 2, 3, 4]);
     net.run(MINUTE * 3);
@@ -203,7 +204,7 @@ fn a_host_does_not_expire_before_its_own_configured_timeout() {
 }
 
 #[test]
-fn partitions_that_expired_each_other_merge_again() {
+fn partitions_that_declared_each_other_dead_merge_again() {
     let mut net = cluster(3);
     cut(&mut net, &[2], &[0, 1]);
     net.run(MINUTE * 3);

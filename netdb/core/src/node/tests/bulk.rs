@@ -48,7 +48,7 @@ fn bulk_pushes_that_dead_forwarders_miss_are_repaired() {
 }
 
 #[test]
-fn a_joiner_accepts_the_last_surviving_row_of_a_batch_after_a_restart() {
+fn a_joiner_accepts_a_signed_row_from_a_restarted_peer_after_its_batch_is_overwritten() {
     let mut net = cluster(2);
     net.write_in_bulk(0, Lifetime::Cluster, 0..128);
     net.run(SECOND);

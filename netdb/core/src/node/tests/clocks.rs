@@ -40,7 +40,7 @@ fn a_token_created_with_a_future_clock_expires_after_its_lifetime() {
 }
 
 #[test]
-fn a_key_from_the_future_is_rotated_once() {
+fn a_key_created_with_a_future_clock_is_rotated_once_after_the_clock_is_corrected() {
     let mut net = Net::new(3);
     set_clocks(&mut net, MONTHS_US);
     net.run(MINUTE * 2);

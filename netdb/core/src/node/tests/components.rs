@@ -102,7 +102,7 @@ fn an_upgrade_is_proposed_only_after_the_settling_time() {
 }
 
 #[test]
-fn a_node_at_a_new_address_is_silent_until_its_probes_are_used_up() {
+fn a_moved_node_stays_silent_until_it_has_probed_its_old_address_for_a_duplicate() {
     let (mut env, ..) = founder();
     assert!(!Incarnation::new(Some(env.gossip.me().addr)).start_probing(&mut env, START));
 

@@ -99,8 +99,8 @@ fn diff_finds_three_rows_among_thousands_with_few_requests() {
     assert!(held(5001)(rows["k17"].0) && held(18)(rows["k17"].1));
     assert!(held(100)(rows["k99"].0) && matches!(rows["k99"].1, Standing::Deleted(_)));
     assert!(*rows["own"].0 == Standing::NotReceived && held(1)(rows["own"].1));
-    // The writer of the thousands and the one of the `Owner` row. A writer of deletes only holds
-    // nothing.
+    // Two writers differ: node 0's `Cluster` writer and node 1's `Owner` writer. Node 1's `Cluster` writer made only a
+    // delete, so it has no live rows and isn't listed.
     assert_eq!(found.writers.len(), 2);
     net.cut.clear();
     net.until(Duration::from_secs(10), |net| {
@@ -119,8 +119,7 @@ fn diff_ignores_an_overwritten_write_that_a_late_joiner_never_received() {
     net.run(Duration::from_millis(100));
     net.call(1, |node, now| node.attach(now, &name("net"))).unwrap();
     net.until(Duration::from_secs(5), |net| net.node(1).is_synced(&name("net")));
-    // The latecomer did not receive the first write as it came, so it can't know when it was still
-    // missing.
+    // The late joiner never received the overwritten first write, and that must not count as a difference.
     assert_eq!(compared(&net).0.networks[0].verdict, Verdict::Equal);
 }
 
@@ -241,7 +240,7 @@ fn diff_requests_are_rate_limited_and_accepted_only_on_streams() {
     assert!(answers(node, later).is_empty());
 }
 
-/// Claims a difference in every range.
+/// A malicious pair of nodes that reports a difference in every range.
 struct Liar<'n>(Two<'n>, AtomicU64);
 
 impl Ask for Liar<'_> {

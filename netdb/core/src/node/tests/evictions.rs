@@ -1,4 +1,4 @@
-//! Nodes that were thrown out, and members that try to throw out others.
+//! Tests of evicted nodes, and of members that try to remove other members without the authority key.
 
 use alloc::vec;
 
@@ -45,7 +45,7 @@ pub(super) fn epochs(net: &Net, index: usize) -> Vec<u64> {
     net.node(index).gossip().keyring().iter().map(Key::epoch).collect()
 }
 
-/// Whether a node sees another one as a member that answers.
+/// Whether node `at` sees node `of` as a responsive member.
 pub(super) fn sees(net: &Net, at: usize, of: usize) -> bool {
     net.node(at).members.presences().state(net.id(of)) == MemberState::Alive
         && net.node(at).admits(net.id(of))
@@ -70,7 +70,7 @@ fn an_evicted_node_is_excluded_immediately_and_permanently() {
     let tokens: Vec<_> = (0..4).map(|index| net.node(index).token().unwrap().id).collect();
     assert!(tokens[0] != token && tokens.iter().all(|id| *id == tokens[0]));
 
-    // Neither its own packets nor a restart bring it back, here or where others restart.
+    // The evicted node stays out although it keeps sending packets, and although both it and a member restart.
     net.run(MINUTE);
     net.hosts[4].node = None;
     net.start(4);
@@ -82,7 +82,7 @@ fn an_evicted_node_is_excluded_immediately_and_permanently() {
     let request = Node::join_request(&name("again"), net.hosts[4].addr, net.now().wall);
     let refused = net.call(0, |node, now| node.admit(now, &keys, &request));
     assert_eq!(refused, Err(Refusal::Evicted));
-    // Who joins with the new token is a member for all.
+    // A node that joins with the new token is accepted by all remaining members.
     net.add(5);
     net.until(SECOND * 20, |net| (0..4).all(|index| sees(net, index, 5) && sees(net, 5, index)));
     evict(&mut net, 5, &[1]).unwrap();
@@ -109,7 +109,7 @@ fn invalid_or_unsafe_evictions_are_refused() {
     assert_eq!(refused, Err(EvictError::OtherAuthority(authority().id())), "the first counts");
 }
 
-/// The evicted node is cut off with one that has not heard of it, and lets others in there.
+/// The evicted node shares a partition with a member that hasn't learnt of the eviction, and admits a new node there.
 #[test]
 fn a_node_admitted_by_an_evicted_node_in_a_partition_is_not_a_member() {
     let mut net = members(5);
@@ -122,7 +122,7 @@ fn a_node_admitted_by_an_evicted_node_in_a_partition_is_not_a_member() {
     let friend = Identity::generate(&mut net::entropy(77)).public();
     let request = Node::join_request(&name("friend"), net.hosts[4].addr, net.now().wall);
     net.call(4, |node, now| node.admit(now, &friend, &request)).unwrap();
-    // Their half rotates on its own, to a later key than this one.
+    // The evicted node's partition rotates the key twice, so that it has a higher epoch than the majority.
     for _ in 0..2 {
         net.run(SECOND * 10);
         net.call(3, Node::rotate).unwrap();
@@ -144,7 +144,7 @@ fn a_node_admitted_by_an_evicted_node_in_a_partition_is_not_a_member() {
     }
 }
 
-/// The evicted node writes the new key's row as if it had been made before the eviction.
+/// The evicted node forges the new key's row, so that the key appears to predate the eviction.
 #[test]
 fn a_post_eviction_key_is_not_installed_before_the_eviction_arrives() {
     let mut net = members(4);
@@ -180,7 +180,7 @@ fn a_member_cannot_revoke_the_admission_of_another_member() {
         net.call(1, |node, now| node.write_record(now, records::ADMITTED, &victim.0, value));
         net.run(SECOND * 10);
         assert!((0..3).all(|index| sees(&net, index, 3) && sees(&net, 3, index)));
-        // The row is whole again for whoever starts now.
+        // The admission row has been restored, so a node that restarts still accepts the victim.
         net.hosts[2].node = None;
         net.start(2);
         net.run(SECOND * 5);
@@ -202,13 +202,13 @@ fn a_member_cannot_delete_the_rows_of_a_live_owner() {
     }
     net.run(SECOND);
     assert!([0, 2].iter().all(|index| net.owned(*index, 3).len() == 1));
-    // What its owner has deleted goes on its word.
+    // The owner itself can still delete the row.
     net.write(3, Lifetime::Owner, "3", Operation::Delete, b"").unwrap();
     net.until(SECOND, |net| net.values(0).len() == 3);
     net.tell(0, &rows);
     assert_eq!(net.node(0).stats().rows_gone, 0);
 
-    // Of an absent owner's row two peers have to say so, and not in the first ten minutes.
+    // Deleting a failed owner's row requires reports from two peers, and reports in the first ten minutes are ignored.
     let rows = net.owned(0, 2);
     let gone: Vec<Gone> = rows.iter().map(|entry| Gone { dot: entry.dot, by: None }).collect();
     net.hosts[2].node = None;
@@ -246,7 +246,8 @@ fn a_full_network_refuses_further_rows_from_a_peer() {
     net.until(MINUTE * 2, |net| net.values(0).len() == 10 && net.agree());
 }
 
-/// The node that let a newcomer in can't tell the others, so it has to tell them itself.
+/// The member that admitted a newcomer can't reach the other members, so the newcomer must present its admission to
+/// them itself.
 #[test]
 fn a_newcomer_presents_its_own_admission() {
     let mut net = members(3);
@@ -254,7 +255,7 @@ fn a_newcomer_presents_its_own_admission() {
     net.add_through(3, 1);
     net.until(SECOND * 2, |net| [0, 2].iter().all(|i| sees(net, *i, 3) && sees(net, 3, *i)));
 
-    // Who shows none is no member, though it holds the cluster's key.
+    // A node that presents no admission is not accepted as a member, even if it holds the cluster key.
     let stranger = Identity::generate(&mut net::entropy(5)).node_id();
     let (empty, addr) = (codec::encode(&Batch::default()), net.hosts[2].addr);
     net.call(0, |node, now| node.handle_introduction(now, (stranger, addr), true, &empty));
@@ -262,7 +263,7 @@ fn a_newcomer_presents_its_own_admission() {
 }
 
 #[test]
-fn no_member_makes_itself_the_authority() {
+fn a_member_cannot_make_peers_trust_its_own_key_as_the_eviction_authority() {
     let mut net = Net::new(4);
     net.call(0, Node::finish_upgrade).unwrap();
     net.run(SECOND);
@@ -273,7 +274,7 @@ fn no_member_makes_itself_the_authority() {
         assert_eq!(net.node(index).evictions().authority, None);
         assert!(net.node(index).admits(victim));
     }
-    // The administrator names the real one, host by host.
+    // The administrator configures the genuine authority on each honest host.
     for index in 0..3 {
         assert_eq!(
             net.call(index, |node, now| node.obey(now, authority().id())),
@@ -292,7 +293,8 @@ fn after_evictions_in_both_partitions_evicted_nodes_hold_no_valid_secret() {
     for (a, b) in one.iter().flat_map(|a| other.map(|b| (*a, b))) {
         net.cut.extend([(a, b), (b, a)]);
     }
-    // Each side evicts a node of the other, where that stays and lets a friend in.
+    // Each partition evicts a node in the other partition. That node is still a member on its own side, and admits a
+    // new node.
     evict(&mut net, 0, &[4]).unwrap();
     evict(&mut net, 2, &[5]).unwrap();
     net.run(SECOND * 20);
@@ -339,7 +341,8 @@ fn a_node_without_an_authority_leaks_no_key_to_an_evicted_node() {
         assert!(!shares(&net, 3) && epochs(&net, 0) == [2]);
         net.run(SECOND * 5);
     }
-    // The node returns once the mistake is corrected.
+    // Node 2 never trusted the authority. It rejoins once it is configured with the right one, even after a wrong
+    // attempt.
     let slip = Authority::from_bytes(&[2; 32]).id();
     for id in [slip, authority().id()] {
         assert_eq!(net.call(2, |node, now| node.obey_instead(now, id)), Ok(id));
@@ -351,7 +354,7 @@ fn a_node_without_an_authority_leaks_no_key_to_an_evicted_node() {
 /// A node that missed an eviction can't be heard until it has the new key. It then retransmits its earlier
 /// record together with the current record, possibly before its peers know of the restart.
 #[test]
-fn the_last_record_in_the_first_packet_of_a_restarted_node_wins() {
+fn the_newest_node_record_wins_if_a_restarted_node_sends_two_in_its_first_packet() {
     let mut net = members(2);
     net.cut.insert((1, 0));
     net.start(1);

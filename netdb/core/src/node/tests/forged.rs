@@ -1,4 +1,4 @@
-//! Messages of a node that holds the cluster's key and says what can't be.
+//! Tests with forged messages from a node that holds the cluster key, such as impossible generations and epochs.
 
 use alloc::boxed::Box;
 
@@ -13,8 +13,7 @@ use crate::{
     wire::Batch,
 };
 
-/// Hands `to` an announcement in the name of another host's node, at this generation and sealed with
-/// this keyring.
+/// Delivers to node `to` a forged announcement from node `about`, with this generation and sealed with this keyring.
 fn announce(net: &mut Net, to: usize, about: usize, generation: Generation, keyring: Keyring) {
     let (now, from) = (net.now(), net.hosts[about].addr);
     let setup = GossipSetup {
@@ -47,7 +46,8 @@ fn a_forged_generation_cannot_make_a_nodes_packets_stale_permanently() {
     let highest = |net: &Net| Generation::highest_at(net.now().wall);
     claim(&mut net, 0, 1, Generation(u64::MAX));
     assert_eq!(net.node(0).gossip().stats().drops.get(DropReason::FutureGeneration), 1);
-    // Twice, the second time while the node still has to wait for its next generation.
+    // Each round forges the generation twice. The second forgery arrives while the victim's generation change is
+    // rate-limited.
     for written in 1..3 {
         let forged = highest(&net);
         claim(&mut net, 0, 1, forged);
@@ -61,7 +61,7 @@ fn a_forged_generation_cannot_make_a_nodes_packets_stale_permanently() {
         net.write(1, Lifetime::Owner, &written.to_string(), Operation::Create, b"1").unwrap();
         net.until(Duration::from_secs(3), |net| net.values(0).len() == written);
     }
-    // Its number is far ahead of the clock now, and stays valid after a restart.
+    // The victim's generation is far ahead of the clock, and must still be accepted after a restart.
     net.start(1);
     net.run(Duration::from_secs(1));
     net.write(1, Lifetime::Owner, "restarted", Operation::Create, b"1").unwrap();
@@ -90,7 +90,8 @@ fn a_node_record_with_an_impossible_generation_is_ignored() {
         })
     };
     assert_eq!(tell(MAX_GENERATION, MAX_GENERATION), (MemberState::Alive, 1));
-    // The row may be its own, and what it says not.
+    // The record is also rejected if its writer's generation is valid but the generation inside the record is
+    // impossible.
     let own = record.member.generation;
     assert_eq!(tell(own, MAX_GENERATION), (MemberState::Alive, 2));
     assert_eq!(tell(own, own), (MemberState::Left, 2));
@@ -108,7 +109,7 @@ fn a_keyring_with_the_maximum_epoch_does_not_block_rotation() {
         let keys = wire::encode(&Message::Keys { keyring, admitted: Batch::default() });
         net.call(0, |node, now| node.handle_stream(now, from, &keys));
     }
-    // An earlier release believed it, and stored it.
+    // Simulate an earlier release that accepted the forged keyring and stored it on disk.
     let mut disk = Disk::default();
     disk.put_keyring(&removed);
     for DiskOp { key, value } in disk.take().unwrap().1 {
@@ -158,7 +159,7 @@ fn only_admitted_nodes_receive_a_rotated_key() {
     let epochs =
         |net: &Net, i| net.node(i).gossip().keyring().iter().map(Key::epoch).collect::<Vec<_>>();
     net.until(Duration::from_secs(20), |net| (0..3).all(|i| epochs(net, i) == [2]));
-    // It is alive and asks all others, and then they count it as failed.
+    // The removed node keeps running and requests the key from all members, but must not receive it.
     net.run(Duration::from_secs(60));
     assert_eq!(epochs(&net, 3), [1]);
 }

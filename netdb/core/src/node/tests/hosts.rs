@@ -111,7 +111,7 @@ fn a_clone_of_a_running_node_isolates_itself_without_affecting_peers() {
     net.until(5 * SECOND, |net| seen(net, 0, id) == Some(at(2)));
     net.hosts[1].node = None;
     net.run(30 * SECOND);
-    // It does after a restart: the disk was moved to another machine.
+    // Once restarted, the copy does take over, as when a disk is moved to another machine.
     net.hosts[copied].node = None;
     net.start(copied);
     net.until(5 * SECOND, |net| seen(net, 0, id) == Some(at(200)));
@@ -188,15 +188,15 @@ fn a_reinstalled_host_finds_its_predecessor_by_name() {
     );
     let up = ask(&mut net, "n1").unwrap_err().to_string();
     assert!(up.starts_with("no host named n1 is down;"), "{up}");
-    // Members of older releases admit it first. It has the old node's name, but must not be taken for
-    // it.
+    // Older releases admit the joiner before the lookup. The joiner has the old node's name, but must not be mistaken
+    // for its own predecessor.
     let request = Node::join_request(&name("n2"), at(77), now.wall);
     let welcome = net.call(0, |node, now| node.admit(now, &public, &request)).unwrap();
     assert_eq!(Node::adopt(&welcome, now.wall).unwrap().predecessor("n2"), Ok(old));
     assert_eq!(ask(&mut net, "n2"), Ok(old));
 }
 
-/// Either life may draw the higher generation.
+/// Each restore picks its generation with a random step, so test both orders of the two generations.
 #[test]
 fn two_restores_of_one_backup_keep_their_rows_with_a_clock_that_is_behind() {
     let cases = [FIRST_VERSION, LAST_VERSION].map(|version| [(version, [1, 2]), (version, [2, 1])]);

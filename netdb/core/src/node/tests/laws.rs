@@ -1,5 +1,5 @@
-//! Whatever is written anywhere, and however the nodes are cut off: in the end all agree, no replaced
-//! or deleted row returns, and no live row is lost.
+//! Property tests of replication. After any sequence of writes and partitions, all nodes must agree, no replaced or
+//! deleted row may reappear, and no live row may be lost.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -85,19 +85,19 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Every write of a `Cluster` row, with the write it replaced locally and whether it is a value; and
-/// the rows that each node owns.
+/// The test's reference model: every write of a `Cluster` row (`false` for a delete), the writes that were overwritten
+/// by a node that held them, and each node's `Owner` rows.
 #[derive(Default)]
 struct History {
     writes: BTreeMap<String, BTreeMap<Dot, bool>>,
     replaced: BTreeSet<Dot>,
     owned: BTreeMap<(usize, String), Vec<u8>>,
-    /// `Cluster` rows whose last write existed only on one node when that left the network.
+    /// Keys of `Cluster` rows that may be lost, because a node detached while no other node held one of their writes.
     dropped: BTreeSet<String>,
 }
 
 impl History {
-    /// The writes of a row that no later write replaced knowingly.
+    /// The writes of a row that may still win, because no node overwrote them after receiving them.
     fn heads(&self, key: &str) -> Vec<(Dot, bool)> {
         let writes = self.writes.get(key).into_iter().flatten();
         writes
@@ -209,7 +209,7 @@ proptest! {
         let mut history = History::default();
         for (index, step) in steps.into_iter().enumerate() {
             if index == upgrade {
-                // It may be too early, or done.
+                // Ignore errors, because the upgrade may not be possible yet or may already have happened.
                 let _ = net.call(0, Node::finish_upgrade);
             }
             run(&mut net, &mut history, step);

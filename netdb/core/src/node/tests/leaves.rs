@@ -1,4 +1,4 @@
-//! Former members, and copies of their disks, that try to let others in.
+//! Tests in which former members, or copies of their disks, try to admit new nodes.
 
 use netdb_gossip_core::{
     codec,
@@ -187,7 +187,7 @@ fn hosts_of_older_releases_do_not_delay_the_new_token() {
         net.start(index);
     }
     net.run(SECOND * 30);
-    // They don't answer leaves.
+    // Nodes 1 to 6 run an older release, which never replaces the token after a leave. Block their packets to node 0.
     net.cut = (1..7).map(|index| (index, 0)).collect();
     leave(&mut net, 7);
     net.until(SECOND, |net| !net.node(0).is_token_exposed());

@@ -48,7 +48,7 @@ pub(super) struct Host {
     pub(super) disk: BTreeMap<Vec<u8>, Vec<u8>>,
     pub(super) node: Option<Node>,
     pub(super) events: Vec<NodeEvent>,
-    /// Requests and their results.
+    /// The incoming requests and the responses that the node has output.
     pub(super) told: Vec<Output>,
     /// Peers whose streams it ended.
     pub(super) disconnected: BTreeSet<NodeId>,
@@ -92,7 +92,7 @@ pub(super) struct Net {
     /// Every address that anything was sent to.
     pub(super) contacted: BTreeSet<SocketAddr>,
     pub(super) config: Config,
-    /// Decides what the nodes draw that start next.
+    /// The random seed for the nodes that are started next.
     pub(super) seed: u64,
     /// The version of the protocol at the founding.
     version: u8,
@@ -102,7 +102,7 @@ pub(super) fn entropy(seed: u64) -> ChaCha8Rng {
     ChaCha8Rng::seed_from_u64(seed)
 }
 
-/// Each case runs a whole cluster, so a fifth of the usual number has to do.
+/// The proptest settings for whole-cluster tests. Each case is slow, so only a fifth of the usual number is run.
 pub(super) fn lives() -> ProptestConfig {
     let usual = ProptestConfig::default();
     ProptestConfig { cases: usual.cases / 5, ..usual }
@@ -118,12 +118,12 @@ impl Net {
         Self::with(count, |_| {})
     }
 
-    /// The same with changed settings.
+    /// Like `new`, with changed settings.
     pub(super) fn with(count: usize, settings: impl FnOnce(&mut Config)) -> Self {
         Self::founded_at(FIRST_VERSION, count, settings)
     }
 
-    /// The same in a cluster that has signed its rows from the beginning.
+    /// Like `with`, but the cluster has signed its rows since it was founded.
     pub(super) fn signed(count: usize, settings: impl FnOnce(&mut Config)) -> Self {
         Self::founded_at(LAST_VERSION, count, settings)
     }
@@ -175,7 +175,7 @@ impl Net {
         self.add_through(index, 0);
     }
 
-    /// Adds a host that an existing one lets in.
+    /// Adds host `index`, which joins through the existing host `member`.
     pub(super) fn add_through(&mut self, index: usize, member: usize) {
         let identity = Identity::generate(&mut entropy(1000 + index as u64));
         let addr = SocketAddr::from(([10, 0, 0, u8::try_from(index).unwrap() + 1], 7946));

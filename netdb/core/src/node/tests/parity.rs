@@ -32,7 +32,7 @@ fn visible() -> Filter {
     Filter { network: Some(name("net")), ..Filter::default() }
 }
 
-/// The same, including rows of failed nodes.
+/// Selects the rows of the test's network, including rows of failed nodes.
 fn remembered() -> Filter {
     Filter { include_failed: true, ..visible() }
 }

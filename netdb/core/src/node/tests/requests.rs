@@ -72,7 +72,7 @@ fn private_requests_travel_on_streams_only() {
     let took = net.until(DELAY * 9, |net| !net.hosts[1].told.is_empty());
     assert_eq!(took, DELAY * 3);
     assert!(matches!(net.hosts[1].told[..], [Output::Request { private: true, .. }]));
-    // Any holder of the common key could have forged this.
+    // A response in a packet must be ignored, because any holder of the cluster key could have forged it.
     let forged = wire::encode(&Message::Response(id.unwrap(), Some(vec![0])));
     net.call(0, |node, now| node.receive_message(now, other, &forged, Channel::Frame));
     assert_eq!(net.ended(0), []);
@@ -126,7 +126,7 @@ fn pending_requests_are_limited_on_sender_and_receiver() {
     assert_eq!(net.ask(0, 1, vec![1]), Err(RequestError::Busy));
     net.run(DELAY * 5);
     assert_eq!(net.asked(1).len(), MAX_REQUESTS_TO);
-    // A peer that ignores its own limit, and lies, costs no more.
+    // A peer that ignores the sender-side limit and forges messages still can't exceed the receiver's limit.
     let from = net.id(0);
     let mut say = |message: &Message| {
         let bytes = wire::encode(message);

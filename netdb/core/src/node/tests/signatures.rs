@@ -1,4 +1,4 @@
-//! Members that forge rows, hold them back, or claim what their owners never signed.
+//! Tests with malicious members that forge rows, withhold rows, or claim progress that the owner never signed.
 
 use alloc::{format, vec};
 
@@ -82,7 +82,7 @@ fn a_member_cannot_forge_the_leave_of_another_member() {
                 push(&mut net, (LIAR, to), CLUSTER_NETWORK, batch(&entry));
             }
             assert_eq!(net.node(0).members.presences().state(id), MemberState::Alive);
-            // A host that was taken back to an older release sends unsigned rows, too.
+            // Only a wrong signature is reported as a forgery, because a downgraded host also sends unsigned rows.
             assert_eq!(forgers(&net, 0).len(), usize::from(is_signed));
         }
         net.run(SECOND * 10);
@@ -116,7 +116,7 @@ fn a_signed_row_cannot_be_modified_in_transit() {
 }
 
 #[test]
-fn progress_counts_only_as_far_as_its_writer_has_signed() {
+fn a_peers_claim_about_a_writers_progress_is_capped_at_the_last_signed_sequence() {
     for mut net in clusters(|_| {}) {
         net.write(OWNER, Lifetime::Cluster, "shared", Operation::Create, b"1").unwrap();
         net.run(SECOND);
@@ -146,7 +146,8 @@ fn withheld_or_resurrected_rows_are_repaired_by_their_owner() {
         let deletion =
             net.write(OWNER, Lifetime::Owner, "deleted", Operation::Delete, b"").unwrap();
         net.run(SECOND * 20);
-        // The liar talks to nobody but its victim, which would not compare with the owner for long.
+        // Partition the malicious node from the owner. Only the audit makes the victim, node 0, compare with the owner
+        // promptly.
         net.cut.extend([(LIAR, OWNER), (OWNER, LIAR)]);
         net.call(LIAR, |node, now| {
             node.falsify(now, &name("net"), &[hidden.dot, deletion.dot], &[deleted]);
@@ -188,7 +189,8 @@ fn conflicting_values_with_the_same_dot_are_detected_and_resolved() {
         let first = net.owned(0, OWNER).remove(0);
         let other =
             Arc::new(Entry::new(first.row.clone(), first.dot, first.at, Some(b"other"[..].into())));
-        // As a virtual machine does that is resumed twice.
+        // The owner signs a second value under the same write ID, as a VM that is resumed twice from one snapshot
+        // would.
         net.node(OWNER).sign_for(&name("net"), &other);
         net.call(0, |node, now| node.falsify(now, &name("net"), &[], &[other]));
         assert!(!net.agree());
@@ -250,7 +252,8 @@ fn a_full_sync_needs_one_signature_per_owner() {
             net.owned(0, OWNER).iter().map(|e| e.manifest().unwrap().signature).collect();
         assert_eq!((net.values(0).len(), signatures.len()), (200, 1));
         assert!(!net.node(0).repair.has_audits(&name("net")));
-        // It can prove each of them to others, also when the inventory is outdated.
+        // Node 0 can prove any single row to another node, even after a later write has made the signed inventory
+        // outdated.
         put(&mut net, OWNER, "k7", "changed");
         net.run(SECOND);
         let one = net.owned(0, OWNER).remove(5);
@@ -260,7 +263,7 @@ fn a_full_sync_needs_one_signature_per_owner() {
 }
 
 #[test]
-fn signatures_of_shared_rows_outlive_restarts_and_their_writer() {
+fn cluster_rows_stay_verifiable_after_restarts_and_after_their_writer_leaves() {
     for mut net in clusters(|_| {}) {
         let manifests = |net: &Net| net.hosts[0].disk.keys().filter(|key| key[0] == b'n').count();
         let before = manifests(&net);
@@ -269,7 +272,7 @@ fn signatures_of_shared_rows_outlive_restarts_and_their_writer() {
             net.run(DELAY * 2);
         }
         assert_eq!(manifests(&net), before + 1);
-        // Killed when this one is on disk, and neither signed nor sent.
+        // Restart the owner when its last write is on disk, but is neither signed nor sent.
         net.write(OWNER, Lifetime::Cluster, "shared", Operation::Upsert, b"sent").unwrap();
         net.write(OWNER, Lifetime::Cluster, "last", Operation::Create, b"stored").unwrap();
         net.start(OWNER);
@@ -307,7 +310,8 @@ fn an_upgrade_signs_rows_without_events_and_keeps_rows_of_absent_owners() {
     net.run(SECOND * 5);
     assert!(net.poll(0, watch).is_empty());
     assert!((0..4).all(|owner| net.owned(0, owner)[0].is_signed() == (owner < 3)));
-    // A joiner gets them too, and believes what a liar says of the absent one.
+    // A joiner also receives the absent owner's unsigned rows, and so accepts forged rows for that owner until it
+    // returns.
     net.add(4);
     net.cut.extend([(4, 3), (3, 4)]);
     net.run(SECOND * 30);
@@ -387,7 +391,7 @@ fn overwritten_shared_rows_do_not_free_quota_in_a_full_network() {
 }
 
 #[test]
-fn a_former_members_keys_verify_all_its_manifests_in_a_batch() {
+fn a_batch_with_several_manifests_of_an_unknown_writer_is_verified_with_its_keys() {
     let mut net = Net::signed(3, |_| {});
     net.attach_all();
     for key in ["a", "b", "c"] {

@@ -1,4 +1,4 @@
-//! Members that hold up a rotation of the key, stuck or on purpose.
+//! Tests with members that delay a key rotation, because they are stuck or malicious.
 
 use netdb_gossip_core::keyring::KeyId;
 
@@ -25,7 +25,8 @@ fn rotate_without_one(net: &mut Net) -> Key {
     net.node(0).gossip().keyring().iter().nth(1).unwrap().clone()
 }
 
-/// Node 3 does this every two seconds, until no other node holds the first key.
+/// Runs the attack `lie` every two seconds until nodes 0 to 2 have all removed the first cluster key. Panics after
+/// `limit`.
 fn despite(net: &mut Net, limit: Duration, mut lie: impl FnMut(&mut Net, u8)) {
     let end = net.now + limit;
     for round in (0..=u8::MAX).cycle() {
@@ -105,7 +106,7 @@ fn reverted_or_deleted_key_records_do_not_block_rotation() {
     let mut net = members(4);
     let new = rotate_without_one(&mut net);
     despite(&mut net, MINUTE * 3, |net, round| {
-        // Through a node that is still heard.
+        // Write the forged record through node 2, because peers can still decrypt that node's packets.
         let record = KeyRecord { epoch: 2, stage: KeyStage::Install, made_at: 0 };
         let value = (round % 2 == 0).then(|| records::encode(&record));
         net.call(2, |node, now| node.write_record(now, records::KEYS, &new.id().0, value));

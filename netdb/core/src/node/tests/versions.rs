@@ -55,7 +55,7 @@ fn the_cluster_adopts_a_version_after_all_nodes_support_it_for_a_while() {
     net.write(0, Lifetime::Cluster, "k", Operation::Create, b"v").unwrap();
     net.until(MINUTE, |net| net.values(2).len() == 1);
 
-    // The version is on disk, and joiners are told.
+    // The agreed version must survive a restart of all nodes, and a joiner must learn it.
     for index in 0..3 {
         net.hosts[index].node = None;
     }
@@ -144,7 +144,7 @@ fn a_node_absent_during_an_upgrade_adopts_the_new_version() {
         }
         net.run(MINUTE);
         net.call(0, Node::finish_upgrade).unwrap();
-        // Longer than packets of the old version are accepted.
+        // Wait until the grace period for packets of the old protocol version has ended.
         net.run(MINUTE);
         net.cut.clear();
         if restarts {

@@ -101,8 +101,8 @@ proptest! {
     }
 }
 
-/// The owner left, returned and wrote in one instant; other nodes join later, and the row changes
-/// again.
+/// The owner detaches, reattaches and writes a row within one instant. Other nodes attach later, and the row is then
+/// updated.
 #[test]
 fn a_row_written_after_reattaching_reaches_later_joiners() {
     let put = |node, key| Step::Put { node, network: 0, key };

@@ -4,7 +4,7 @@
 use super::*;
 use crate::{node::Farewell, records};
 
-/// Three nodes that see a row of the second, and a watch on the first that has reported it.
+/// Builds three nodes that all see a row owned by node 1, and a watch on node 0 that has already reported the row.
 fn three() -> (Net, WatchId) {
     let mut net = Net::new(3);
     net.attach_all();
@@ -67,7 +67,7 @@ fn a_delete_by_a_failed_owner_applies_on_return_despite_a_purged_tombstone() {
 }
 
 #[test]
-fn a_failed_node_that_left_is_forgotten_without_another_event() {
+fn rows_of_a_failed_node_that_then_leaves_are_dropped_without_a_second_watch_event() {
     let (mut net, watch) = three();
     fail(&mut net, 1);
     assert_eq!(drain_events(&mut net, 0, watch), ["-k=v OwnerFailed"]);
@@ -209,14 +209,14 @@ fn a_node_that_takes_a_dead_nodes_address_displaces_no_live_node() {
     net.run(secs(2));
     let watch = watch(&mut net, 0, visible());
     drain_events(&mut net, 0, watch);
-    // The second dies, and the third restarts at its address before any node has noticed.
+    // Node 1 dies, and node 2 restarts at node 1's address before any node has noticed.
     net.hosts[1].node = None;
     net.hosts[2].node = None;
     net.hosts[2].addr = net.hosts[1].addr;
     net.hosts[1].addr = core::net::SocketAddr::from(([10, 9, 9, 9], 7946));
     net.run(Duration::from_millis(1100));
     net.start(2);
-    // It first asks whether a copy runs at its previous address.
+    // Wait while node 2 probes its previous address for a duplicate of itself.
     net.run(secs(1));
     put(&mut net, 2, "2", "v");
     net.call(2, |node, now| node.mark_complete(now, &name("net"))).unwrap();
@@ -246,7 +246,8 @@ fn both_sides_sync_as_soon_as_a_partition_heals() {
     net.run(secs(10));
     put(&mut net, 1, "left", "1");
     put(&mut net, 4, "right", "2");
-    // By now nodes compare only every sixteen seconds.
+    // Wait until the comparison interval has backed off to sixteen seconds, so that a periodic comparison can't explain
+    // a quick sync.
     net.run(secs(60));
     heal(&mut net);
     net.until(Duration::from_millis(600), |net| {

@@ -31,10 +31,11 @@ fn a_row_that_arrives_before_its_owners_reattachment_is_shown() {
     assert_eq!(shown(&net, 0), ["new=v"]);
 }
 
-/// When a generation ends, all its rows go, the attachment included, while the next generation's
-/// attachment may still be in transit. Found by the simulator's scenario `moves`.
+/// When a node's generation ends, all of its rows are dropped, including its attachment. The next generation's
+/// tombstones must survive that, although its attachment may still be in transit. Found by the simulator's scenario
+/// `moves`.
 #[test]
-fn deletes_of_a_new_generation_outlast_the_old_attachment() {
+fn tombstones_written_after_a_restart_survive_removal_of_the_old_attachment() {
     let mut net = Net::new(3);
     net.attach_all();
     put(&mut net, 1, "k", "v");
@@ -172,7 +173,7 @@ fn peers_are_chosen_without_bias() {
     });
     assert!(!drawn.contains_key(&net.id(0)), "never itself");
     assert_eq!(drawn.len(), 9);
-    // Four standard deviations of a fair choice are 119.
+    // With an unbiased choice, each count is within four standard deviations (119) of the mean.
     assert!(drawn.values().all(|count| count.abs_diff(DRAWS / 9) < 119), "{drawn:?}");
 }
 

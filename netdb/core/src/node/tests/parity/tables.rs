@@ -92,7 +92,7 @@ fn exactly_one_of_many_concurrent_creates_or_deletes_succeeds() {
     for lifetime in BOTH {
         for operation in [Operation::Create, Operation::Delete] {
             let write = Write { operation, ..write_of("net", "t", lifetime, "k", "v") };
-            // All are written before any is on disk or sent.
+            // Make all 20 writes in one call, before any of them is committed or sent.
             let done = net
                 .call(0, |node, now| (0..20).filter(|_| node.write(now, &write).is_ok()).count());
             assert_eq!(done, 1, "{lifetime} {operation:?}");
@@ -190,7 +190,7 @@ fn out_of_order_writes_emit_events_only_for_newer_versions() {
     tell(&mut net, 0, "net", &before);
     let watch = watch(&mut net, 0, visible());
     assert_eq!(drain_events(&mut net, 0, watch), ["+key1=a", "."]);
-    // Each write arrives before a predecessor, or after a successor.
+    // Some writes arrive out of sequence order. Each step lists the watch events that it must produce.
     let steps: [(u64, &str, Option<&str>, &[&str]); 12] = [
         (4, "key2", Some("a"), &["+key2=a"]),
         (6, "key2", None, &["-key2=a Deleted"]),
@@ -211,7 +211,7 @@ fn out_of_order_writes_emit_events_only_for_newer_versions() {
     }
 }
 
-/// The networks and tables of the next test's rows.
+/// The (network, table) pairs in which the watch filter test writes its rows.
 const PLACES: [(&str, &str); 4] = [("net", "t1"), ("net", "t2"), ("other", "t1"), ("other", "t2")];
 
 /// Writes or deletes a row in each of these places on the first node.
@@ -250,7 +250,7 @@ fn watches_see_what_their_filters_select() {
     ];
     for (filter, mine) in cases {
         let watch = watch(&mut net, 1, filter);
-        // Keys in the nodes' own tables contain no dots.
+        // The test's keys contain dots and internal keys don't, so this filters out events from internal tables.
         let news = |net: &mut Net| -> Vec<String> {
             drain_events(net, 1, watch).into_iter().filter(|row| row.contains('.')).collect()
         };
