@@ -1,5 +1,5 @@
-//! The command line: which scenarios to run, and how results are printed. Decides nothing inside a
-//! world.
+//! The command line, which selects the scenarios to run and the output format. It makes no decisions inside a
+//! simulation.
 
 mod anchors;
 mod numbers;

@@ -147,7 +147,8 @@ impl Ledger {
         for ((name, row), history) in &mut self.rows {
             if name == network && row.lifetime == Lifetime::Cluster {
                 let last = history.last_acknowledged();
-                // A delete leaves no row, so nothing shows whether other nodes have it.
+                // Always exempt deleted rows: a delete leaves no row, so there is no way to tell whether other nodes
+                // received it.
                 let safe = last.is_some_and(|last| last.value.is_some() && held(row, &last.dot));
                 history.excused |= !safe;
             }

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_encoded_records_are_decoded() {
+    fn decoding_rejects_text_that_is_not_a_hex_encoded_record() {
         let record = ServiceRecord {
             created_us: 1,
             ..ServiceRecord::new(Name::new("web").unwrap(), NetworkId([7; 16]), ServiceMode::DnsRr)

@@ -78,7 +78,7 @@ impl Draws {
         }
     }
 
-    /// The generator itself, for functions that take one.
+    /// Returns the underlying generator, for functions that take an RNG.
     pub fn into_rng(self) -> ChaCha8Rng {
         self.0
     }

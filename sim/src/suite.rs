@@ -1,7 +1,7 @@
-//! Suites: fixed sets of runs with targets, and the judgement of their measurements.
+//! Defines suites, which are fixed sets of runs, and compares their measurements with targets.
 //!
-//! [`anchors`] is the table of target figures, beside those of other implementations; [`standard`] is
-//! the mix of faults that every change has to survive. Nothing here runs a world.
+//! [`anchors`] is the table of performance targets, with the results of other implementations for comparison.
+//! [`standard`] is the mix of faults that every code change must pass. This module runs no simulations itself.
 
 pub mod anchors;
 pub mod standard;
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_and_broken_rows_fail_and_skipped_ones_do_not() {
+    fn missing_or_broken_benchmarks_fail_the_suite_but_skipped_ones_do_not() {
         let median = row(Statistic::P50, Aim::AtMost(20));
         assert_eq!(verdict(&median, &numbers(&[("x", 1)])), Verdict::Absent);
         let mut evidence = times(&[1, 1, 1]);

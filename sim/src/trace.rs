@@ -1,7 +1,6 @@
-//! The trace of a run: its events in order, hashed into one number that two runs of one seed must
-//! share.
+//! The trace of a run: its events in order, hashed into one number that must be equal for two runs with the same seed.
 //!
-//! A reader never changes the hash: it covers the events, not their printed form.
+//! The hash covers the events rather than their printed form, so printing a trace never changes the hash.
 
 use std::{fmt, hash::Hasher};
 

@@ -354,7 +354,7 @@ impl World {
 
     fn send_stream(&mut self, host: usize, to: NodeId, addr: SocketAddr, message: Vec<u8>) {
         self.wiretap.inspect_message(&message);
-        // Another host at that address could not prove the expected identity.
+        // Deliver only if the intended node is at that address. Any other host there would fail authentication.
         let meant =
             self.by_id.get(&to).copied().filter(|meant| self.fabric.host_at(addr) == Some(*meant));
         self.fabric.send_stream(host, meant.unwrap_or(usize::MAX), message);

@@ -1,9 +1,9 @@
-//! Cores with one rule broken on purpose: the simulator must notice that within a few seeds, and must
-//! not complain about the unchanged cores with the same seeds.
+//! Mutation tests: the simulator must detect a deliberate bug in the protocol cores within a few seeds, and must report
+//! nothing for the unchanged cores with the same seeds.
 //!
-//! The cores have no code for this. The test copies the tree, replaces one expression in it, and builds
-//! the simulator from the copy.
-// Helpers of tests may stop a test; clippy only knows functions marked as tests.
+//! The cores have no hooks for this. The test copies the source tree, replaces one expression, and builds the simulator
+//! from the copy.
+// Test helpers may panic, but clippy allows `expect` only in functions that are marked as tests.
 #![allow(clippy::expect_used)]
 
 use std::{
@@ -12,18 +12,17 @@ use std::{
     process::{Command, Output},
 };
 
-/// A rule of the cores, and its replacement.
+/// A mutation: an expression in the protocol cores, and its faulty replacement.
 struct Break {
     what: &'static str,
     file: &'static str,
     rule: &'static str,
     broken: &'static str,
-    /// A scenario of the standard suite, at its default size, in which the break shows within
-    /// [`SEEDS`].
+    /// A scenario of the standard suite that, at its default size, detects the mutation within [`SEEDS`] seeds.
     shows: &'static str,
 }
 
-/// Built and noticed quickly: tried in every run.
+/// This mutation is quick to build and to detect, so every test run includes it.
 const LOSER_WINS: Break = Break {
     what: "merge: the older write wins",
     file: "netdb/core/src/replica/mod.rs",
@@ -32,7 +31,7 @@ const LOSER_WINS: Break = Break {
     shows: "update",
 };
 
-/// Each needs a build of its own, so they are only tried in long runs.
+/// Each of these mutations needs a separate build, so only long runs include them.
 const OTHERS: [Break; 10] = [
     Break {
         what: "merge: the write that arrives last wins",
@@ -106,7 +105,7 @@ const OTHERS: [Break; 10] = [
     },
 ];
 
-/// The number of seeds within which a break must show.
+/// The number of seeds within which a mutation must be detected.
 const SEEDS: u64 = 12;
 
 fn root() -> PathBuf {
@@ -161,8 +160,8 @@ fn build(Break { what, file, rule, broken, .. }: &Break) -> PathBuf {
     assert_eq!(text_before.matches(rule).count(), 1, "{what}");
     fs::write(&path, text_before.replace(rule, broken)).expect("the copy is ours");
 
-    // The usual target directory already has all dependencies built. Nothing gets mixed up in it: the
-    // copied program has another name, and its packages have other paths.
+    // Reuse the normal target directory, which has all dependencies built. The builds don't collide, because the copied
+    // program has another name and its packages have other paths.
     let sound = Path::new(env!("CARGO_BIN_EXE_netdb-sim"));
     let profile = sound.parent().expect("programs are in a directory");
     let release = profile.file_name().is_some_and(|name| name == "release");
@@ -170,7 +169,8 @@ fn build(Break { what, file, rule, broken, .. }: &Break) -> PathBuf {
         .args(["build", "--offline", "--quiet", "--package", COPY])
         .args(release.then_some("--release"))
         .env("CARGO_TARGET_DIR", profile.parent().expect("profiles are in a directory"))
-        // It runs for seconds, and optimised cores would take minutes to build. Dependencies keep their settings.
+        // Don't optimise the mutated cores: that would take minutes, and the simulator only runs for seconds.
+        // Dependencies keep their settings.
         .args(
             ["netdb-core", "netdb-gossip-core"]
                 .map(|core| format!("--config=profile.dev.package.{core}.opt-level=0")),
@@ -194,7 +194,7 @@ fn copy() -> PathBuf {
     let (from, to) = (root(), Path::new(env!("CARGO_TARGET_TMPDIR")).join("broken-cores"));
     for room in ROOMS {
         let (here, there) = (from.join(room), to.join(PLACE).join(room));
-        // The manifest names the benches.
+        // Copy `benches` too, because the manifest refers to them.
         for part in ["src", "benches"].map(Path::new).into_iter().filter(|p| here.join(p).is_dir())
         {
             copy_directory(&here.join(part), &there.join(part));
@@ -216,7 +216,8 @@ fn copy() -> PathBuf {
     if !to.join("Cargo.lock").exists() {
         copy_file(&from.join("Cargo.lock"), &to.join("Cargo.lock"), |text| text);
     }
-    // Inside the tree, the settings of the tree apply already and would apply twice.
+    // Copy the Cargo configuration only if the copy is outside the source tree. Inside it, the configuration would
+    // apply twice.
     if !to.starts_with(&from) {
         let config = ".cargo/config.toml";
         copy_file(&from.join(config), &to.join(config), |text| text);
@@ -225,7 +226,7 @@ fn copy() -> PathBuf {
 }
 
 fn copy_directory(from: &Path, to: &Path) {
-    // Files of an earlier tree would make its modules ambiguous.
+    // Remove files left from an earlier copy, which could make module paths ambiguous.
     for stale in fs::read_dir(to).into_iter().flatten().flatten() {
         if !from.join(stale.file_name()).exists() {
             let removed =

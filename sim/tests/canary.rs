@@ -1,5 +1,6 @@
-//! Worlds with something broken on purpose: the checks must notice, and name the right invariant.
-// Helpers of tests may stop a test; clippy only knows functions marked as tests.
+//! Tests the invariant checks by sabotaging simulated nodes: each fault must be detected and attributed to the right
+//! invariant.
+// Test helpers may panic, but clippy allows `expect` only in functions that are marked as tests.
 #![allow(clippy::expect_used)]
 
 use std::time::Duration;
@@ -167,7 +168,7 @@ fn a_deleted_row_that_returns_is_noticed() {
 }
 
 #[test]
-fn disks_that_write_nothing_are_noticed() {
+fn disks_that_silently_drop_commits_are_detected() {
     let invariant = broken(|world| {
         for host in world.running() {
             world.sabotage(host, Sabotage::ForgetsCommits);
@@ -195,7 +196,7 @@ fn a_number_allocated_twice_is_detected() {
         world.sabotage(1, Sabotage::ForgetsGiven);
         world.stop(1, Stop::Kill)?;
         world.restart(1, Disk::Kept)?;
-        // By now others see the number as free, and it may be used again.
+        // Wait until the other nodes consider the forgotten number free, so that it can be allocated a second time.
         world.run_for(Duration::from_mins(3))?;
         world.take_number(1, Requested::Exact(5))?;
         world.run_for(Duration::from_secs(6))

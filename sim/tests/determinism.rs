@@ -1,6 +1,6 @@
 //! One seed gives the same trace in two processes: nothing depends on memory addresses, hash order,
 //! threads or clocks.
-// Helpers of tests may stop a test; clippy only knows functions marked as tests.
+// Test helpers may panic, but clippy allows `expect` only in functions that are marked as tests.
 #![allow(clippy::expect_used)]
 
 use std::{
@@ -31,7 +31,7 @@ fn run(arguments: &[&str]) -> (bool, serde_json::Value) {
 }
 
 #[test]
-fn two_processes_with_one_seed_have_one_trace() {
+fn the_same_seed_gives_the_same_trace_in_two_processes() {
     for scenario in ["create", "kill", "rotation-asleep", "churn"] {
         let arguments = ["--scenario", scenario, "--nodes", "5", "--seed", "11", "--loss", "2"];
         let (one, other) = (run(&arguments).1, run(&arguments).1);
@@ -42,7 +42,7 @@ fn two_processes_with_one_seed_have_one_trace() {
 }
 
 #[test]
-fn many_seeds_have_one_trace_each() {
+fn each_seed_gives_a_distinct_and_repeatable_trace() {
     let mut traces = BTreeSet::new();
     let seeds = if env::var_os("NETDB_LONG").is_some() { 25 } else { 4 };
     for seed in 1..=seeds {
@@ -125,7 +125,7 @@ impl Reader for Lines {
 }
 
 #[test]
-fn real_and_stand_in_secrets_produce_the_same_trace() {
+fn real_and_fake_cryptography_produce_the_same_trace() {
     let run = |name: &str, protocol| {
         let scenario = scenario::named(name).expect("it is there");
         let lines = Arc::default();

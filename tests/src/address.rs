@@ -47,7 +47,8 @@ impl Addresses {
 
 /// A loopback address that only this process uses, so that other tests cannot take a port that it has released.
 pub fn own_loopback() -> Ipv4Addr {
-    // A process ID has at most 22 bits. The second octet is even, unlike that of `Addresses::apart`.
+    // Derive the address from the process ID, which has at most 22 bits. The second octet is even, so it never collides
+    // with `Addresses::apart`.
     let [_, high, middle, low] = std::process::id().to_be_bytes();
     Ipv4Addr::new(127, 2 * (high + 1), middle, low)
 }

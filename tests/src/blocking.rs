@@ -44,7 +44,7 @@ pub fn use_fast_detection() {
 pub struct BlockingNode {
     node: Node,
     runtime: Runtime,
-    // Last, because the files are removed after the process has ended.
+    // Declared last, so that the directory is removed only after the process has ended.
     directory: NodeDirectory,
 }
 

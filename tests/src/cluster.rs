@@ -31,7 +31,7 @@ pub struct Cluster {
     places: Placement,
     flags: Vec<String>,
     token: String,
-    // Last, because the files are removed after the processes that use them have ended.
+    // Declared last, so that the directory is removed only after the processes that use it have ended.
     directory: NodeDirectory,
 }
 

@@ -97,7 +97,7 @@ impl Asker {
     /// Sends one query; returns `None` if no response arrives.
     fn ask(&mut self, name: &str) -> Option<Vec<Ipv4Addr>> {
         self.id = self.id.wrapping_add(1);
-        // The resolver may not listen yet, or no longer.
+        // Sending fails if the resolver has not started yet or has stopped.
         self.socket.send(&question(self.id, name)).ok()?;
         let mut buffer = [0; MAX_MESSAGE];
         loop {

@@ -205,7 +205,8 @@ impl Node {
             if self.sets_listen { &listen[..] } else { &[] },
             TOLERANT_DETECTION,
         ];
-        // A flag would override the variable.
+        // Omit a default flag if the test has set the matching environment variable, because the flag would override
+        // it.
         let is_set = |flag: &str| {
             let variable = flag.replacen("--", ENV_PREFIX, 1).replace('-', "_").to_uppercase();
             self.variables.iter().any(|(name, _)| *name == variable)
@@ -405,8 +406,8 @@ fn children(process: u32) -> Vec<Pid> {
     list.split_whitespace().filter_map(|id| id.parse().ok()).map(Pid::from_raw).collect()
 }
 
-/// Whether a process has closed its files: it is gone, or a zombie without other threads. The first thread becomes a
-/// zombie while others still run.
+/// Whether a process has closed its files, that is, it is gone or is a zombie with no other threads. Being a zombie is
+/// not enough, because the main thread can exit before the others.
 fn has_ended(process: Pid) -> bool {
     let state = fs::read_to_string(format!("/proc/{process}/stat"));
     let threads = fs::read_dir(format!("/proc/{process}/task")).map_or(0, Iterator::count);

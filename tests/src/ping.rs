@@ -112,7 +112,7 @@ pub fn lost_during_paced<T>(
     let paced = || {
         requests.wait_for(1)?;
         let done = work(&requests);
-        // The first of these two requests may have been sent already.
+        // Wait for two more requests, because the first may have been sent before `work` ended.
         requests.wait_for(2).map(|()| done)
     };
     let (loss, done) = beside(|over| count_losses(&pinger, &requests, over), paced);
@@ -239,7 +239,8 @@ impl Pinger {
     /// The sequence number of the next reply, or `None` when the socket's read timeout expires.
     fn next_reply(&self) -> io::Result<Option<u16>> {
         let mut buffer = vec![0; HEADERS_V6 + self.payload];
-        // Replies to other sockets would otherwise restart the timeout again and again.
+        // Use a fixed deadline. A raw socket also receives replies meant for other sockets, and each would restart the
+        // read timeout.
         let deadline = Instant::now() + self.socket.read_timeout()?.unwrap_or(RETRY_TIMEOUT);
         loop {
             match (&self.socket).read(&mut buffer) {

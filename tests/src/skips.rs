@@ -1,4 +1,4 @@
-//! Reports tests that this machine can't run: the lane lists them, and never as passed.
+//! Reports tests that this machine can't run, so that `cargo xtask test` lists them as skipped rather than passed.
 
 use std::{env, fs::OpenOptions, io::Write};
 
@@ -8,10 +8,10 @@ const SKIPS_FILE_ENV: &str = "NETDB_SKIPS";
 /// The environment variable that makes every skipped test a failure.
 const FORBID_SKIPS_ENV: &str = "NETDB_SKIPS_NOTHING";
 
-/// The prefix of lines about tests that the lane `vm` runs in any case.
+/// The prefix of skip reports for tests that the `vm` test lane always runs instead.
 pub const LEFT_TO_VM: &str = "left to the lane vm: ";
 
-/// Reports that `what` needs another kernel than this one; the lane `vm` runs it there.
+/// Reports that `what` is skipped because it needs a different kernel. The `vm` test lane runs it on that kernel.
 pub fn left_to_vm(what: &str, why: &str) {
     left_out(&format!("{LEFT_TO_VM}{what}"), why);
 }

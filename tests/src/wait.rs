@@ -14,8 +14,8 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between two checks of a condition.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The timeout of waits and of requests to a daemon. On an emulated machine, a container engine takes minutes to start,
-/// and so do the 150 calls of `modprobe` with which the kernel responds to netnode's first start.
+/// The timeout for waits and for requests to a daemon. It is longer on an emulated machine, where a container engine
+/// takes minutes to start, as does netnode's first start, which makes the kernel run `modprobe` 150 times.
 pub(crate) fn default_timeout() -> Duration {
     if env::var_os(EMULATED_ENV).is_some() { WAIT_TIMEOUT * 10 } else { WAIT_TIMEOUT }
 }

@@ -14,7 +14,7 @@ use crate::shell::{Shell, cargo, root};
 
 /// `db-path` of deny.toml, with the name that cargo-deny 0.20 derives from the upstream address.
 const DATABASE: &str = "target/advisory-dbs/advisory-db-3157b0e258782691";
-/// The recorded origin of a local copy: cargo-deny compares it.
+/// The Git origin to set on a local copy of the database, because cargo-deny checks it.
 const UPSTREAM: &str = "https://github.com/RustSec/advisory-db";
 /// The environment variable with a directory of `RustSec`'s data (`crates/`, `rust/`), for machines
 /// without a network.
@@ -35,8 +35,7 @@ pub(crate) fn check(shell: &Shell) -> Result<()> {
     };
     println!("not fetched: using the copy of the advisory database at {}", copy.display());
     install(shell, &copy).context("making a database of the local copy")?;
-    // The check needs every package from cargo, also those for platforms that nothing was built for
-    // yet.
+    // cargo-deny needs every package downloaded, including those for platforms that have not been built.
     shell.run(&mut cargo(["fetch", "--locked"]))?;
     shell.run(&mut cargo(["deny", "--offline", "check"]))
 }

@@ -92,7 +92,8 @@ fn check(shell: &Shell) -> Result<()> {
     Ok(())
 }
 
-/// Compares with the list in the latest release's commit, which regenerating the file can't change.
+/// Checks that no item of the latest release is missing. Reads the list from that release's commit, so regenerating the
+/// file can't hide a removal.
 fn check_released_items(items: &str) -> Result<()> {
     let mut show = Command::new("git");
     show.args(["show", &format!("{LATEST_RELEASE}:{LIST}")]).current_dir(root());

@@ -40,7 +40,8 @@ use stage::Stage;
 
 /// The time limit of the build: longer than any first build.
 const BUILD_LIMIT: Duration = Duration::from_mins(30);
-/// By default a retired key is kept for a minute for packets in flight, which is too long for a demo.
+/// Retires old keys after a second. The default of one minute, which protects packets in flight, is too long for a
+/// demo.
 const FLAGS: &[&str] = &["--key-retire-after", "1s"];
 /// The closing message of a successful demo.
 const NEXT: &str = "\
@@ -126,7 +127,7 @@ async fn stages(stage: &mut Stage) -> Result<()> {
     converged_at_the_end(stage).await
 }
 
-/// In the end all members of a network hold the same rows.
+/// Checks that all members of each network hold the same rows at the end of the demo.
 async fn converged_at_the_end(stage: &mut Stage) -> Result<()> {
     stage.report.begin("At the end");
     let _pause = stage.live.pause().await;
@@ -138,7 +139,7 @@ async fn converged_at_the_end(stage: &mut Stage) -> Result<()> {
     Ok(())
 }
 
-/// Drops the cluster after everything that uses it.
+/// `close` stops the background writers before it drops the cluster that they use.
 impl Stage {
     fn close(self) -> Report {
         let Self { cluster, live, report, .. } = self;

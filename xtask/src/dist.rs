@@ -152,12 +152,13 @@ fn build_for(shell: &Shell, arch: Arch, dev: bool) -> Result<Binaries> {
         let remaps = [remap(&cargo_home()?, "/cargo"), remap(root(), "/netdb")].join(", ");
         let script = root().join("xtask/src/dist/sections.ld");
         let flags = format!("{remaps}, '-Clink-arg=-Wl,-T,{}'", script.display());
-        // In addition to the flags in the tree's configuration, which $RUSTFLAGS would replace.
+        // Pass the flags with `--config`, which adds to those in `.cargo/config.toml`. `$RUSTFLAGS` would replace them.
         build.args(["--config", &format!("build.rustflags = [{flags}]")]);
     }
     let mut output = target_dir();
     if arch != Arch::NATIVE {
-        // Another compiler's macros and build scripts stay apart from the native build.
+        // Use a separate target directory, so that the cross compiler's procedural macros and build scripts don't
+        // overwrite those of the native build.
         output.push("cross");
         build.arg("--target-dir").arg(&output);
         build.envs(tools::cross_compiler(shell, arch)?.map(|rustc| ("RUSTC", rustc)));

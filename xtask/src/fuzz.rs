@@ -31,8 +31,8 @@ pub(crate) const LANE: Lane = Lane {
     about: "hostile bytes: every fuzz target is built and run",
     limit: Duration::from_mins(30),
     run: |shell| {
-        // A short run uses a fixed seed, so that an unrelated change never fails by chance, and the
-        // quick build, because ten minutes of building would be too much for it.
+        // A short run uses a fixed seed, so that an unrelated change never fails by chance. It also uses the quick
+        // build, because the thorough build takes ten minutes.
         let search = if shell.long() {
             Search { time: LONG, seed: None, thorough: true }
         } else {
@@ -67,7 +67,7 @@ const TIMEOUT_S: u32 = 20;
 const MEMORY_MIB: u32 = 2048;
 const PIECE_MIB: u32 = 32;
 
-/// The flags of `.cargo/config.toml`, which those of cargo-fuzz would replace.
+/// Repeats the flags of `.cargo/config.toml`, because cargo-fuzz's own flags would replace them.
 const RUSTFLAGS: &str = "--cfg poly1305_backend=\"soft\"";
 
 const EXAMPLES: &str = "\
@@ -107,7 +107,7 @@ struct Search {
     time: Duration,
     /// The seed of libFuzzer; `None` for a random one.
     seed: Option<u32>,
-    /// With optimisation and the address sanitizer, and with coverage of dependencies as well.
+    /// Whether to build with optimisation, the address sanitizer and coverage of dependencies.
     thorough: bool,
 }
 

@@ -90,8 +90,8 @@ impl Shell {
         self.build(&["--bins", "--examples", "--tests"])
     }
 
-    /// Cargo unifies the features of the selected packages. With fewer than all, some dependencies would get other
-    /// features, and everything on top of them would be built a second time.
+    /// Always builds the whole workspace. Cargo unifies the features of the selected packages, so building a subset
+    /// would change some dependencies' features and rebuild everything that depends on them.
     fn build(&self, what: &[&str]) -> Result<Binaries> {
         self.run(cargo(["build", "--workspace"]).args(what))?;
         Binaries::within(&target_dir().join("debug"))
@@ -106,7 +106,7 @@ pub(crate) fn xtask_path() -> Result<PathBuf> {
     Ok(former.unwrap_or(path))
 }
 
-/// The cargo that runs us, so that a toolchain chosen with `+name` is kept.
+/// A command for the same Cargo that runs xtask, so that a toolchain chosen with `+name` is kept.
 pub(crate) fn cargo<const N: usize>(args: [&str; N]) -> Command {
     let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.args(args);

@@ -42,13 +42,14 @@ Examples:
 
 /// The network of all rows.
 const NETWORK: &str = "soak";
-/// By default a retired key is kept for a minute, and rotations would have to wait for each other.
+/// Retires old keys after a second. With the default of one minute, each rotation would have to wait for the previous
+/// one.
 const FLAGS: &[&str] = &["--key-retire-after", "1s"];
 /// The time limit of the build: longer than any first build.
 const BUILD_LIMIT: Duration = Duration::from_mins(30);
 /// How often progress is printed.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
-/// The fraction of the time before the first measurement: by then every queue and cache has been used.
+/// The first measurement is taken after `1 / WARM_UP` of the run, by which time every queue and cache has been used.
 const WARM_UP: u32 = 5;
 /// The duration as a lane: minutes in a long run, seconds in a short one.
 const LONG_MINUTES: u64 = 10;

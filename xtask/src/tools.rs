@@ -134,7 +134,7 @@ pub(crate) fn cargo_nextest(shell: &Shell) -> Result<()> {
     println!(
         "Building cargo-nextest, once. https://nexte.st has ready-made binaries, which save these minutes."
     );
-    // Its updater would build a TLS library.
+    // Disable nextest's self-updater, which would require building a TLS library.
     subcommand(
         shell,
         "nextest",
@@ -150,7 +150,7 @@ pub(crate) fn cargo_fuzz(shell: &Shell) -> Result<()> {
 
 /// Installs `cargo deb`.
 pub(crate) fn cargo_deb(shell: &Shell) -> Result<()> {
-    // Its default features build a C library for compression, instead of running `xz`.
+    // Disable cargo-deb's default features, so that it runs `xz` instead of building a C compression library.
     subcommand(shell, "deb", CARGO_DEB, &["--no-default-features"])
 }
 
@@ -211,7 +211,7 @@ fn subcommand(shell: &Shell, name: &str, version: &str, options: &[&str]) -> Res
     if installed.and_then(|text| Some(text.trim().rsplit(' ').next()? == version)) == Some(true) {
         return Ok(());
     }
-    // Without optimisation: that halves the build time, and it only runs for seconds.
+    // Build the tool without optimisation, which halves its build time. The tool only runs for seconds.
     let mut install = cargo(["install", "--locked", "--debug", &format!("cargo-{name}@{version}")]);
     shell.run(install.args(options))
 }
@@ -379,7 +379,7 @@ fn try_install(shell: &Shell, tools: &[Tool]) {
         let words = ["install", "--yes", "--no-install-recommends"];
         shell.run(apt(&words).args(&packages))
     };
-    // Images often have no package lists, or old ones.
+    // Retry after `apt update`, because container images often have missing or outdated package lists.
     let installed =
         install().or_else(|_| shell.run(&mut apt(&["update"])).and_then(|()| install()));
     if let Err(error) = installed {
@@ -391,7 +391,7 @@ fn try_install(shell: &Shell, tools: &[Tool]) {
 fn lacking(tools: &[Tool], path: &OsStr) -> Vec<Tool> {
     let system = SYSTEM_TOOLS.iter().map(PathBuf::from);
     let folders: Vec<PathBuf> = env::split_paths(path).chain(system).collect();
-    // Joined to a folder, an absolute path stays as it is.
+    // This also works for absolute paths, which `join` returns unchanged.
     let has = |name: &str| folders.iter().any(|folder| folder.join(name).is_file());
     tools.iter().filter(|(name, _)| !has(name)).copied().collect()
 }

@@ -1,4 +1,4 @@
-//! The kernel rejects the rules of network policies, and everything else keeps working.
+//! Tests that everything else keeps working when the kernel rejects the nftables rules of network policies.
 
 use std::{
     io::Write,
@@ -29,7 +29,8 @@ fn a_command_whose_rules_are_rejected_fails_and_stores_nothing() {
     serve(outside, OUTSIDE);
     let (daemon, job) = (cluster(&lab, 1).remove(0), lab.namespace("job"));
     daemon.attach("web", "job", &job);
-    // Policies need this table, which only its owner can change. The trial in a temporary namespace still succeeds.
+    // Policies need the table `bridge netnode`, so another process takes ownership of it to make the kernel reject
+    // them. netnode's trial of the rules in a temporary namespace still succeeds.
     let spawn =
         || Command::new("nft").arg("-i").stdin(Stdio::piped()).stdout(Stdio::null()).spawn();
     let mut owner = inside(host, spawn).unwrap();
@@ -88,7 +89,8 @@ fn rejected_policies_are_refused_or_reported_and_affect_no_other_container() {
     };
     daemon.ask(daemon.client.attach_endpoint(&new)).unwrap_err();
 
-    // The rules of a running container are always stored, like the rules that other hosts add.
+    // netnode stores a running container's policy even if the kernel rejects it, as it does with rules that other hosts
+    // add. The endpoint is then reported as degraded.
     let relabel = |policy| ChangeEndpoint { policy: Some(policy), ..Default::default() };
     daemon.ask(daemon.client.change_endpoint(&job.id, &relabel(policy))).unwrap();
     let degraded = |daemon: &Daemon| {

@@ -26,7 +26,7 @@ fn network_used_by_a_partitioned_host_can_be_removed_only_with_force() {
     };
     assert!(refused().message.contains("has endpoints on"));
     by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 down");
-    // By then, none of the other host's rows are visible.
+    // Once the second host counts as down, its endpoint rows are hidden, but the removal must still be refused.
     until("the other host is down", || refused().message.contains("cannot be reached"));
     let problem = refused();
     assert_eq!(problem.code, Code::Conflict);
@@ -46,8 +46,8 @@ fn network_used_by_a_partitioned_host_can_be_removed_only_with_force() {
         told.contains("network web, which was removed") && told.contains("one and other"),
         "{told}"
     );
-    // The endpoints can be addressed by the network's former name, even if it is reused, or by their own
-    // names alone.
+    // The removed network's endpoints can still be detached, either by its former name (even after a new network takes
+    // that name) or by their own names alone.
     here.create("overlay", "web", false);
     until("the other host has the new one", || there.ask(there.client.network("web")).is_ok());
     there.ask(there.client.detach_endpoint("web", "one")).unwrap();

@@ -24,7 +24,7 @@ fn path_tests_resume_on_recreated_links() {
     daemons[0].attach_slowly("web", "a", &here);
     let to = addresses(&daemons[1].attach_slowly("web", "b", &lab.namespace("b")))[0];
     assert_eq!(faults(&daemons[0]), []);
-    // A change of the host's address does the first.
+    // Delete links behind netnode's back. netnode itself also recreates `vxlan0` when the host's address changes.
     for (host, link) in [(0, "vxlan0"), (1, "br0")] {
         by_hand(&daemons[host].namespaces()[0], &format!("ip link delete {link}"));
         alarm(&lab.hosts[host].namespace);
@@ -59,7 +59,7 @@ fn externally_removed_addresses_and_routes_are_restored() {
         });
         let whole = routes(at, link);
         for harm in ["-4 route flush table all", "-6 route flush table all", "address flush"] {
-            // `ip` fails if they are back before it has looked again.
+            // Ignore errors: `ip` fails if netnode restores the entries before `ip` has verified the flush.
             let _ = netdb_tests::namespaces::by_hand(at, &format!("ip {harm} dev {link}"));
             if at != host {
                 alarm(host);

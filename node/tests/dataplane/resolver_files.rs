@@ -57,7 +57,8 @@ fn a_resolv_conf_is_restored_after_detach_even_across_a_kill() {
     let file = folder.path().join("resolv.conf");
     fs::write(&file, BEFORE).unwrap();
     let inode = fs::metadata(&file).unwrap().ino();
-    // Both endpoints of a sandbox name its file: it is restored after the last one is detached.
+    // Both endpoints of the sandbox use the same `resolv.conf`, so it is restored only after the last endpoint is
+    // detached.
     for network in ["web", "back"] {
         let endpoint = attach_with(&daemons[0], network, "box", &sandbox, &file).unwrap();
         assert_eq!(endpoint.state, EndpointState::Ready, "{endpoint:?}");

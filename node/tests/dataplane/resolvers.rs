@@ -1,4 +1,5 @@
-//! Names through the resolver libraries of containers, which find netnode by the file that an attach writes.
+//! Tests name resolution through real resolver libraries, which find netnode through the `resolv.conf` that an attach
+//! writes.
 
 use std::{
     collections::BTreeSet,
@@ -96,7 +97,7 @@ impl Container {
     pub(crate) fn glibc(&self, name: &str) -> BTreeSet<String> {
         let [mut all, v6] =
             ["ahostsv4", "ahostsv6"].map(|which| self.first_words("getent", &[which, name]));
-        // glibc shows a name without IPv6 addresses as an IPv4-mapped one.
+        // For a name without IPv6 addresses, glibc returns IPv4-mapped addresses. Skip those.
         all.extend(v6.into_iter().filter(|address| !address.starts_with("::ffff:")));
         all
     }
@@ -156,13 +157,13 @@ fn glibc_resolves_names_with_the_generated_resolv_conf() {
         let told = String::from_utf8(told.stdout).unwrap();
         assert!(told.contains("other.web.netnode.internal"), "{address}: {told}");
     }
-    // Names found by the host's search list, and one that doesn't exist.
+    // Resolve external names, with and without the host's search list, and a name that doesn't exist.
     until("the upstream is asked", || !client.glibc("plain.example").is_empty());
     assert_eq!(client.glibc("plain.example"), set(&["198.51.100.7"]));
     assert_eq!(client.glibc("box"), set(&["198.51.100.9"]));
     assert_eq!(client.glibc("nobody"), set(&[]));
     drop(upstream);
-    // Names of ours need no upstream resolver.
+    // Container names still resolve without an upstream resolver.
     assert_eq!(client.glibc("other"), other.own());
 }
 
@@ -178,8 +179,8 @@ fn musl_resolves_single_stack_and_dual_stack_names() {
     if !has("dnsmasq", "dnsmasq-base", test) {
         return;
     }
-    // dnsmasq denies the other family if it knows a name in one only, and musl then takes the whole name for missing:
-    // so both.
+    // Give the name both an IPv4 and an IPv6 address. Otherwise dnsmasq answers NXDOMAIN for the missing family, and
+    // musl treats the whole name as nonexistent.
     let known = ["198.51.100.9", "2001:db8::9"];
     let upstream = known.map(|address| format!("--address=/box.corp.example/{address}"));
     let _upstream = Dnsmasq::on(&lab.hosts[0].namespace, &upstream.each_ref().map(|it| &**it));
@@ -197,11 +198,11 @@ fn musl_resolves_single_stack_and_dual_stack_names() {
     for name in ["both", "Both", "both.web", "both.web.netnode.internal"] {
         assert_eq!(both.first_words(lookup, &[name]), both.own(), "{name}");
     }
-    // A missing IPv6 address is no error, and causes no second query with another name.
+    // For an IPv4-only container, the empty AAAA answer is not an error, and doesn't make musl try another name.
     for name in ["one", "one.narrow"] {
         assert_eq!(one.first_words(lookup, &[name]), one.own(), "{name}");
     }
-    // Names from the host's search list; a name that is both there and here is the container's.
+    // External names resolve through the host's search list. If a container has the same name, the container wins.
     until("the upstream is asked", || both.first_words(lookup, &["box"]) == set(&known));
     let told = both.run(lookup, &["both"]).stdout;
     assert_eq!(String::from_utf8(told).unwrap().matches(" both.web.netnode.internal").count(), 2);
@@ -242,8 +243,8 @@ fn curl_reaches_a_container_by_its_name() {
 }
 
 #[test]
-fn hosts_use_vc_option_makes_containers_query_over_tcp() {
-    let test = "hosts_use_vc_option_makes_containers_query_over_tcp";
+fn containers_query_over_tcp_if_the_hosts_resolv_conf_sets_use_vc() {
+    let test = "containers_query_over_tcp_if_the_hosts_resolv_conf_sets_use_vc";
     let Some((lab, daemons)) = site(test, 1) else { return };
     let folder = tempfile::tempdir().unwrap();
     let daemon = &daemons[0];

@@ -13,7 +13,8 @@ use crate::{
 /// The DNS server of a sandbox.
 const SERVER: &str = "127.0.0.11:53";
 
-/// Restarts a netnode while queries from a sandbox of its host wait for it; returns how many get no address.
+/// Stops netnode, sends DNS queries from a sandbox, and starts netnode again. Returns the number of queries whose
+/// response has no address.
 pub(crate) fn unanswered(daemon: &mut Daemon, sandbox: &Path, names: &[String]) -> usize {
     daemon.stop();
     let socket = inside(sandbox, || UdpSocket::bind("127.0.0.1:0").unwrap());
@@ -38,7 +39,7 @@ fn rows_of(owner: &str, network: &str, by: &Daemon) -> Vec<Row> {
         network: Some(network.to_owned()),
         table: Some("endpoints".to_owned()),
         owner: Some(owner.to_owned()),
-        // On a slow machine the other nodes may have declared it failed for a moment.
+        // Include the rows of failed nodes, because on a slow machine the owner may briefly be declared failed.
         failed: true,
         ..RowQuery::default()
     };
@@ -59,7 +60,7 @@ fn endpoints_are_republished_after_a_crash_that_follows_a_network_removal() {
     daemons[0].ask(daemons[0].client.detach_endpoint("job", "job")).unwrap();
     daemons[0].ask(daemons[0].client.remove_network("job")).unwrap();
     daemons[0].kill();
-    // Rows that the node has not written again by then are withdrawn.
+    // Rows that the node has not republished within this time after its restart are withdrawn.
     daemons[0].set("NETNODE_REPLACE_AFTER", "4s");
     daemons[0].start();
     let own = daemons[0].ask(daemons[0].client.status()).unwrap();

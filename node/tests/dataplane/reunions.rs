@@ -38,7 +38,7 @@ fn join(lab: &Lab, number: usize, member: &Daemon) -> Daemon {
     joiner
 }
 
-/// The live hosts that a member knows, without the joiner.
+/// The number of hosts that `member` sees as alive, not counting `joiner`.
 fn alive_others(member: &Daemon, joiner: &Daemon) -> usize {
     let all = member.ask(member.client.members()).unwrap();
     let is_joiner = |name: Option<&str>| name.is_none_or(|name| name == joiner.name);
@@ -133,8 +133,8 @@ fn founder_restored_from_an_old_backup_suggests_the_join_command() {
 }
 
 #[test]
-fn the_bridge_of_containers_is_never_advertised() {
-    let Some(lab) = Lab::new("the_bridge_of_containers_is_never_advertised", 1) else { return };
+fn docker0s_address_is_never_advertised_as_the_hosts_address() {
+    let Some(lab) = Lab::new("docker0s_address_is_never_advertised_as_the_hosts_address", 1) else { return };
     let namespace = &lab.hosts[0].namespace;
     by_hand(namespace, "ip link add docker0 up type bridge");
     by_hand(namespace, "ip address add 172.17.0.1/16 dev docker0");

@@ -1,4 +1,5 @@
-//! Addresses are reused after short jobs and after their host expires, but never after a move.
+//! Tests that addresses are reused after short-lived containers exit or their host expires, but never while a moved
+//! endpoint still has them.
 
 use std::collections::BTreeSet;
 
@@ -61,7 +62,7 @@ fn a_moved_address_stays_taken_while_its_host_is_cut_off_and_all_others_restart(
     until("addresses are given", || attach(&any).is_ok());
     let exact = AttachEndpoint { addresses: vec![address.to_string()], ..exact };
     let refused = attach(&exact).unwrap_err().to_string();
-    // The latter if the address was transferred already.
+    // The error is "is not responding" if the address has already been transferred to the unreachable host.
     assert!(refused.contains("is in use by") || refused.contains("is not responding"), "{refused}");
 }
 

@@ -116,8 +116,8 @@ fn a_pod_has_one_address_and_its_host_sees_all_traffic() {
 }
 
 #[test]
-fn routed_networks_stay_apart_and_are_removed_completely() {
-    let Some(site) = Site::new("routed_networks_stay_apart_and_are_removed_completely", 2) else {
+fn routed_networks_are_isolated_and_are_removed_completely() {
+    let Some(site) = Site::new("routed_networks_are_isolated_and_are_removed_completely", 2) else {
         return;
     };
     let networks = [("red", false), ("blue", false), ("inner", true)];
@@ -138,7 +138,8 @@ fn routed_networks_stay_apart_and_are_removed_completely() {
         &format!("ip route add default via {}", gateway.split(' ').next().unwrap()),
     );
     assert!(is_blocked(&inner[0].netns, "192.0.2.3:80"));
-    // Neither a pod nor a neighbour of the host gets in with one of the network's addresses.
+    // Packets that forge a source address of the blue network are dropped, whether they come from another network's pod
+    // or from a machine on the host's LAN.
     let (forged, target) = (blue[1].addresses[0], blue[0].addresses[0]);
     let routes = by_hand(&red[0].netns, "ip route show default");
     for (from, via) in
@@ -194,8 +195,8 @@ fn a_host_with_an_overlapping_bridge_attaches_once_the_bridge_is_removed() {
 }
 
 #[test]
-fn the_remedy_for_another_pod_networks_route_works() {
-    let Some(site) = Site::new("the_remedy_for_another_pod_networks_route_works", 2) else {
+fn doctors_suggested_command_fixes_a_conflicting_pod_route() {
+    let Some(site) = Site::new("doctors_suggested_command_fixes_a_conflicting_pod_route", 2) else {
         return;
     };
     create(&site, "pods", false);

@@ -1,4 +1,5 @@
-//! The sandbox that a path leads to: the host's own namespace can be one, and a namespace with two paths is only one.
+//! Tests how namespace paths map to sandboxes: the host's own namespace can be a sandbox, and two paths to the same
+//! namespace identify the same sandbox.
 
 use std::{
     path::Path,
@@ -50,7 +51,7 @@ fn host_can_be_attached_to_an_overlay() {
     daemons[0].start();
     daemons[0].until_ready(&own);
     all_answer();
-    // The host is on its own bridge networks anyway.
+    // Attaching the host to a bridge network is refused, because the host is already connected to its bridges.
     daemons[0].create("bridge", "own", false);
     assert!(
         refused(&daemons[0], "own", "host", &[])
@@ -92,7 +93,8 @@ fn two_paths_to_one_namespace_are_the_same_sandbox() {
     there.sort();
     assert_eq!(there, ["eth0", "eth1", "gw0", "lo"]);
     daemon.until_ready(&first);
-    // The same goes for the host's namespace: as a separate sandbox, it would lose netnode's own links.
+    // A `/proc` path to the host's namespace must be recognised as `host`. If netnode treated it as a separate sandbox,
+    // it would remove its own links from that namespace.
     let own = attached(daemon, "web", "own", &format!("/proc/{}/ns/net", daemon.pid()));
     assert_eq!(own.netns, "host");
     assert!(addresses(&own).into_iter().all(|to| answers(&sandbox, to, 56)));
@@ -106,8 +108,8 @@ fn two_paths_to_one_namespace_are_the_same_sandbox() {
 }
 
 #[test]
-fn a_sandboxs_own_links_and_routes_are_restored() {
-    let test = "a_sandboxs_own_links_and_routes_are_restored";
+fn attach_and_detach_preserve_a_sandboxs_existing_links_and_routes() {
+    let test = "attach_and_detach_preserve_a_sandboxs_existing_links_and_routes";
     let Some(lab) = Lab::new(test, 1) else { return };
     let daemons = cluster(&lab, 1);
     let sandbox = lab.namespace("box");
@@ -176,7 +178,7 @@ fn attached_host_does_not_forward_other_traffic_into_its_networks() {
             assert!(is_silent(site.outside(), to), "{to} from a neighbour");
         }
     }
-    // Nor does it lead out of an internal network.
+    // A container on an internal network can't use the attached host as a router to the outside either.
     let [_, (_, closed)] = &boxes;
     let [_, inner] = &members;
     by_hand(closed, &format!("ip route add 192.0.2.3 via {}", addresses(inner)[0]));

@@ -124,7 +124,8 @@ fn netnode_replaces_a_stale_copy_of_its_tables_and_keeps_the_administrators_rule
     let rules = by_hand(host, "nft list ruleset");
     assert!(rules.contains("tcp dport 2222 drop") && !rules.contains("netnode-sent"), "{rules}");
 
-    // After a rollback, the inherited sockets own the earlier release's table, so they must be replaced.
+    // A table from an earlier release simulates a rollback. The inherited DNS sockets own that release's table, so
+    // netnode must replace the sockets.
     let header = || {
         by_hand(host, "nft -a list table ip netnode-host-names").lines().next().map(str::to_owned)
     };

@@ -17,7 +17,7 @@ const INIT_ACK: u8 = 2;
 /// The tag that both sides choose.
 const TAG: u32 = 7;
 
-/// A raw socket, with the methods of one for datagrams.
+/// Opens a raw SCTP socket, wrapped in a `UdpSocket` for its `send_to` and `recv_from` methods.
 fn raw(namespace: &Path, to: SocketAddr) -> UdpSocket {
     let open = || Socket::new(Domain::for_address(to), Type::RAW, Some(Protocol::SCTP)).unwrap();
     let socket = inside(namespace, open);
@@ -37,7 +37,8 @@ fn checksum(packet: &[u8]) -> [u8; 4] {
 fn send(socket: &UdpSocket, from: u16, to: SocketAddr, chunk: u8) {
     let tag = if chunk == INIT { 0 } else { TAG };
     let mut packet = [from.to_be_bytes(), to.port().to_be_bytes()].concat();
-    // Tag and checksum; then the chunk: its header, the sender's tag, window, streams and first sequence number.
+    // The verification tag and checksum, followed by the chunk: its header, the sender's tag, the receive window, the
+    // stream counts and the first sequence number.
     let words = [tag, 0, u32::from_be_bytes([chunk, 0, 0, 20]), TAG, 1500, 0x0001_0001, 1];
     packet.extend(words.into_iter().flat_map(u32::to_be_bytes));
     let sum = checksum(&packet);
@@ -50,7 +51,7 @@ fn receive(socket: &UdpSocket, chunk: u8) -> (SocketAddr, u16) {
     loop {
         let mut buffer = [0; 256];
         let (length, from) = socket.recv_from(&mut buffer).unwrap();
-        // With IPv4 the IP header comes along.
+        // IPv4 raw sockets also return the IP header, so skip it.
         let packet = &buffer[if from.is_ipv4() { 20 } else { 0 }..length];
         let port = |at: usize| u16::from_be_bytes([packet[at], packet[at + 1]]);
         if packet[12] == chunk {

@@ -125,7 +125,7 @@ fn vip_is_never_allocated_to_an_endpoint() {
         daemon.kill();
         daemon.start();
     }
-    // Five addresses, one of which the service has.
+    // The subnet has five allocatable addresses. The service's virtual IP takes one, which leaves four for endpoints.
     let mut given = Vec::new();
     for nth in 0..4 {
         let name = format!("e{nth}");

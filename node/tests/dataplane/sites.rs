@@ -20,7 +20,8 @@ fn route(from: &Daemon, name: &str) -> Option<String> {
     members.into_iter().find(|member| member.name.as_deref() == Some(name)).unwrap().route
 }
 
-/// Two hosts with a private network, and perhaps one far away that has the first one's private address as well.
+/// Starts two hosts that share a private network. If the lab has a third host, it is at another site and has the same
+/// private address as the first host.
 fn sites(lab: &Lab) -> Vec<Daemon> {
     let variables = [
         ("192.0.2.1:7117", "10.7.0.1"),

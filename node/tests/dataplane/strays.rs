@@ -1,5 +1,5 @@
-//! TCP segments that connection tracking finds invalid: they don't end connections that are translated, and don't
-//! reveal an address.
+//! Tests that TCP segments which conntrack considers invalid neither reset translated connections nor leak an
+//! untranslated address.
 
 use std::{
     net::{Ipv4Addr, SocketAddr, SocketAddrV4},
@@ -115,7 +115,7 @@ fn invalid_tcp_segment_neither_resets_connections_nor_leaks_addresses() {
         netnode_api::endpoints::AttachEndpoint { published: vec!["8080:80".into()], ..wanted };
     daemon.ask(daemon.client.attach_endpoint(&wanted)).unwrap();
     let endpoint = daemon.attach("web", "client", &client);
-    // By a virtual address, from its backend.
+    // The backend injects an invalid segment into a connection that was made through a virtual IP.
     let to = SocketAddr::new(vip.parse().unwrap(), 80);
     until("it is served", || Call::to(&client, to).is_ok());
     let mut call = Call::to(&client, to).unwrap();
@@ -123,7 +123,7 @@ fn invalid_tcp_segment_neither_resets_connections_nor_leaks_addresses() {
     for _ in 0..3 {
         call.goes_on().unwrap();
     }
-    // By a published port, from its client.
+    // The client injects an invalid segment into a connection that was made through a published port.
     let mut call = Call::to(site.outside(), "192.0.2.1:8080".parse().unwrap()).unwrap();
     Wire::of(site.outside()).interfere(&mut call);
     for _ in 0..3 {

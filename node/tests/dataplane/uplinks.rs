@@ -29,7 +29,8 @@ fn ip(at: &Path, commands: &[&str]) {
     }
 }
 
-/// Two hosts: port 8080 leads to the second, and port 8081 of the first to the container that is returned.
+/// Sets up two hosts. Port 8080 is published for a service with a backend on the second host, and port 8081 of the
+/// first host for a local container. Also returns that container's namespace.
 fn site(test: &str) -> Option<(Site, PathBuf)> {
     let site = Site::new(test, 2)?;
     create(&site, &["tcp", "udp"], CreateService::default());
@@ -76,12 +77,13 @@ fn full_tunnel_vpn_does_not_break_published_ports_or_egress() {
         for from in [site.outside(), site.host(0), &direct] {
             until_answered(from, &["192.0.2.1", "[2001:db8::1]"]);
         }
-        // Containers get out as their host does: by the VPN.
+        // Outbound traffic from containers follows the host's routing, so it goes through the VPN.
         until("it gets out", || {
             ask(&direct, "203.0.113.9:80").as_deref() == Some("::ffff:100.64.0.1")
         });
     };
-    // As Tailscale does, then as wg-quick does: without a priority, so before all others.
+    // Add routing rules like Tailscale's, then like wg-quick's. wg-quick sets no priority, so its rules precede all
+    // others.
     on_all(&["route add default dev vpn table 52", "rule add pref 5270 lookup 52"]);
     works();
     on_all(&[

@@ -24,14 +24,15 @@ const REAL_ADDRESS: [u8; 4] = [198, 51, 100, 1];
 const FORGED_ADDRESS: [u8; 4] = [203, 0, 113, 66];
 /// The delay of a slow answer. The tests also pass if load stretches it until the daemon asks again.
 const SLOW_DELAY: Duration = Duration::from_millis(600);
-/// The length of a header, after which the question's name begins; a pointer to that name (RFC 1035, 4.1.4).
+/// The length of a DNS header, which is also the offset of the question's name. `NAME_POINTER` is a compression pointer
+/// to that name (RFC 1035, 4.1.4).
 const HEADER: usize = 12;
 const NAME_POINTER: [u8; 2] = [0xc0, 12];
 /// Flags of a response without and with the truncation bit (RFC 1035, 4.1.1).
 const ANSWER: [u8; 2] = [0x81, 0x80];
 const TRUNCATED: [u8; 2] = [0x83, 0x80];
 
-/// The responses of an upstream resolver, and their delay, by the first label of the name.
+/// Returns the fake upstream resolver's delay and responses. The first label of the queried name selects the behaviour.
 fn replies(query: &[u8], over_tcp: bool) -> (Duration, Vec<Vec<u8>>) {
     let label = label(query);
     let truth = answer(query, ANSWER, &[REAL_ADDRESS]);
@@ -93,12 +94,12 @@ fn wrong_question(query: &[u8]) -> Vec<u8> {
     message
 }
 
-/// The right id in front of garbage.
+/// A response with the query's ID and a malformed body.
 fn garbage(query: &[u8]) -> Vec<u8> {
     [&query[..2], &ANSWER, &[0xff; 60]].concat()
 }
 
-/// An answer whose owner is a pointer to itself.
+/// A response in which the record's name is a compression pointer to itself.
 fn looping(query: &[u8]) -> Vec<u8> {
     let mut message = answer(query, ANSWER, &[FORGED_ADDRESS]);
     let at = u8::try_from(HEADER + question(query).len()).unwrap();
@@ -106,7 +107,7 @@ fn looping(query: &[u8]) -> Vec<u8> {
     message
 }
 
-/// Starts such a resolver on a host at this address; it ends with the test.
+/// Starts the fake upstream resolver on a host at this address. It runs until the test ends.
 pub(crate) fn serve(host: &Path, at: &str) {
     serve_at(host, &format!("{at}:53"));
 }
@@ -115,7 +116,7 @@ pub(crate) fn serve(host: &Path, at: &str) {
 pub(crate) fn serve_at(host: &Path, at: &str) {
     let (udp, tcp) =
         inside(host, || (UdpSocket::bind(at).unwrap(), TcpListener::bind(at).unwrap()));
-    // Room for the bursts of a busy container.
+    // Enlarge the receive buffer, so that it holds a busy container's bursts of queries.
     setsockopt(&udp, sockopt::RcvBufForce, &(8 << 20)).unwrap();
     thread::spawn(move || {
         let mut query = [0; 2_048];
@@ -168,7 +169,7 @@ pub(crate) fn asking(daemon: &mut Daemon, resolvers: &'static str, sandbox: &Pat
     until("it answers again", || !short(sandbox, &format!("{own} A")).is_empty());
 }
 
-/// Checks that everything still works: the process, names of ours, and others.
+/// Checks that the daemon has not restarted, and that both the container name `own` and an external name still resolve.
 pub(crate) fn is_sound(daemon: &Daemon, pid: u32, sandbox: &Path, own: &str) {
     assert_eq!(daemon.pid(), pid);
     assert_eq!(short(sandbox, &format!("{own} A")).len(), 1);
@@ -209,7 +210,7 @@ fn forged_upstream_answers_never_reach_a_container() {
     let test = "forged_upstream_answers_never_reach_a_container";
     let Some((_lab, daemons, sandbox)) = started(test) else { return };
     let pid = daemons[0].pid();
-    // Each query is repeated until the time is over, and then fails.
+    // These labels never get a valid response, so the daemon retries until its timeout and then returns SERVFAIL.
     let liars = ["silent", "wrongid", "wrongquestion", "garbage", "looping"];
     for (label, end) in liars.iter().zip(ends(&sandbox, &liars)) {
         assert_eq!(end, ("SERVFAIL".to_owned(), BTreeSet::new()), "{label}");
@@ -253,7 +254,8 @@ fn query_fails_over_from_an_unresponsive_or_invalid_upstream() {
         assert_eq!(found, ["198.51.100.8"], "{label}");
         // The first resolver was asked as well.
         assert_eq!(daemons[0].events("upstream_silent"), 1, "{label}");
-        // The resolver that answered last is asked first: a restart gives the bad one its turn again.
+        // The daemon prefers the resolver that answered last, so restart it to make it try the faulty resolver first
+        // again.
         asking(&mut daemons[0], "192.0.2.1,192.0.2.2", &sandbox, "client");
     }
 }

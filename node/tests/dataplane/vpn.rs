@@ -1,5 +1,5 @@
-//! A cluster over a VPN that people have, as in `docs/guides/vpn.md`: plain `wg-quick`, and the same with the routing rules, packet
-//! filter and MTU of Tailscale.
+//! Tests a cluster over an existing VPN, as in `docs/guides/vpn.md`: first plain `wg-quick`, then `wg-quick` with the
+//! routing rules, packet filter and MTU of Tailscale.
 
 use std::{fs, path::Path, process::Command};
 
@@ -15,7 +15,7 @@ use crate::{
 
 /// The addresses of the hosts in the VPN.
 const VPN_ADDRESSES: [&str; 2] = ["100.64.0.1", "100.64.0.2"];
-/// Private and public keys that protect nothing else.
+/// WireGuard key pairs (private, public) that are used only in this test.
 const KEYS: [(&str, &str); 2] = [
     (
         "CAgICAgICAgICAgICAgICAgICAgICAgICAgICAgICEA=",
@@ -26,14 +26,15 @@ const KEYS: [(&str, &str); 2] = [
         "OztUG1EXfGsWeiS4XRnWc7W7Z6OaslD0qIswGyLe8nA=",
     ),
 ];
-/// Outside, only the VPN's own port is open.
+/// Firewall rules that block all inbound IPv4 traffic on the underlay except for the VPN's UDP port.
 const UNDERLAY_RULES: [&str; 4] = [
     "nft add table ip outside",
     "nft add chain ip outside input { type filter hook input priority 0 ; }",
     "nft add rule ip outside input iifname eth0 udp dport 51820 accept",
     "nft add rule ip outside input iifname eth0 drop",
 ];
-/// Tailscale keeps its routes in a table that comes before `main`, and drops its range on other links.
+/// Imitates Tailscale, which keeps its routes in a table that precedes `main`, and drops packets from its address range
+/// on other interfaces.
 const LIKE_TAILSCALE: &str = "MTU = 1280
 Table = 52
 FwMark = 0x80000
@@ -92,7 +93,8 @@ fn containers_connect_over_wg_quick_and_tailscale_routing_rules() {
     daemons[1].kill();
     daemons[1].start();
     wg_quick("up", LIKE_TAILSCALE);
-    // The network has IPv6, which needs that much: its tunnel's packets are fragmented.
+    // The network has IPv6, which needs an MTU of at least 1280, so the overlay's packets are fragmented inside the
+    // VPN.
     works(&daemons, "mtu 1280 ");
 }
 

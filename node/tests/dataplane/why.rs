@@ -24,7 +24,7 @@ use crate::{
 const INPUT: &str =
     "nft add table inet f && nft add chain inet f i '{ type filter hook input priority 0; }'";
 
-/// The first check that fails.
+/// Runs `why` for a connection, and returns the first diagnostic step that fails.
 fn failure(daemon: &Daemon, from: &str, to: &str) -> Option<Step> {
     let explanation = daemon.ask(daemon.client.why(&WhyRequest::new(from, to))).unwrap();
     let failure = explanation.steps.into_iter().find(Step::is_failure);
@@ -32,7 +32,7 @@ fn failure(daemon: &Daemon, from: &str, to: &str) -> Option<Step> {
     failure
 }
 
-/// Asserts its cause, and a part of its text.
+/// Asserts that the first failing step of `why` has this cause, and that its detail or advice contains `text`.
 fn expect(daemon: &Daemon, (from, to): (&str, &str), cause: &str, text: &str) {
     let step = failure(daemon, from, to).unwrap_or_else(|| panic!("{from} reaches {to}"));
     let words = format!("{} {}", step.detail, step.advice.as_deref().unwrap_or_default());
@@ -202,8 +202,8 @@ fn loss_and_a_small_mtu_are_explained() {
 }
 
 #[test]
-fn the_path_to_a_host_that_just_went_down_does_not_pass() {
-    let test = "the_path_to_a_host_that_just_went_down_does_not_pass";
+fn why_reports_a_failure_as_soon_as_the_target_host_goes_down() {
+    let test = "why_reports_a_failure_as_soon_as_the_target_host_goes_down";
     let Some(Shop { site, .. }) = Shop::new(test, 2) else { return };
     let why = || netdbctl(&site.lab, 0, &site.daemons[0], &["why", "client", "api-1:80"]);
     until("the path works", || why().1.contains("no loss"));

@@ -46,7 +46,7 @@ fn kernel_without_ipv6_runs_ipv4_networks_and_rejects_ipv6() {
         assert!(answers(&here, addresses(&far)[0], 1000), "{network}");
         boxes.push(here);
     }
-    // Out of the overlay, by the gateway.
+    // A container can reach addresses outside the overlay through the gateway.
     assert!(answers(&boxes[0], "192.0.2.2".parse().unwrap(), 1000));
     let sandbox = lab.namespace("six");
     let wanted = AttachEndpoint {

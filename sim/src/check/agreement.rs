@@ -17,7 +17,8 @@ impl Check for Agreement {
     }
 
     fn pending(&self, world: &World) -> Option<String> {
-        // If the rows and owner states agree here, they also agree without the rows of failed nodes.
+        // Compare listings that include the rows of failed nodes. If these agree, the listings without such rows agree
+        // too.
         networks(world).iter().find_map(|name| find_difference(world, name, true))
     }
 }

@@ -93,7 +93,8 @@ fn check_host(world: &World, index: usize) -> Verdict {
                 network.aside, network.name
             ));
         }
-        // The limits are for local writes: a node may hold as much as all nodes together may write.
+        // The configured limits apply to each node's own writes, so a node may store up to that limit times the number
+        // of nodes.
         let rows = config.max_entries.saturating_mul(world.hosts().len());
         let bytes = config.max_bytes.saturating_mul(world.hosts().len());
         if network.entries > rows || network.bytes > bytes {

@@ -1,4 +1,4 @@
-//! A dot identifies one write for ever: no two writes anywhere have the same dot.
+//! Checks that write IDs ("dots") are unique: no two writes anywhere ever have the same dot.
 
 use std::{collections::BTreeMap, hash::Hasher};
 

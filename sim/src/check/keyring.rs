@@ -1,5 +1,5 @@
-//! No live admitted node is locked out: in the end all nodes seal with the same key and hold the same
-//! keys. Without faults no node ever gets a packet whose key it lacks.
+//! Checks that no live admitted node is locked out: eventually all nodes hold the same keys and encrypt with the same
+//! key. In a run without faults, no node ever receives a packet that it has no key for.
 
 use netdb_gossip_core::{
     keyring::{Key, KeyId},

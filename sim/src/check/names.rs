@@ -147,8 +147,8 @@ impl Names {
             }
             let unknown = names.iter().find(|name| !node_zones.answer(network, true, name).known);
             let Some(name) = unknown else {
-                // A row of an earlier generation does not count: it is deleted some time after the
-                // node's restart.
+                // Ignore rows that the owner wrote before its last restart, because they are deleted some time after
+                // the restart.
                 let rows = listed.get(&network).into_iter().flat_map(|rows| &rows.endpoints);
                 if rows.into_iter().any(|row| row.id == id && row.writer == *writer) {
                     self.resolved.insert((observer, *owned));

@@ -145,7 +145,8 @@ impl View {
         self.changes.get(network).copied().unwrap_or(0)
     }
 
-    /// The entry of a row as last reported: a write that repeats the value is not reported.
+    /// The row's entry from the last watch event. A later write of the same value causes no event, so it is not
+    /// reflected here.
     pub fn standing(&self, network: &Arc<Name>, row: &RowKey) -> Option<&Arc<Entry>> {
         self.rows.get(network)?.get(row).map(|ReportedRow(entry, _)| entry)
     }

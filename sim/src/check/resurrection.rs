@@ -26,7 +26,7 @@ impl Check for Resurrection {
     }
 
     fn started(&mut self, host: usize) {
-        // A restarted node knows what its disk holds, which may be an older copy.
+        // Forget this host's history: it may restart from an older copy of its disk, which can contain replaced writes.
         self.gone.retain(|(of, ..), _| *of != host);
     }
 

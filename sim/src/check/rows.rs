@@ -40,7 +40,7 @@ pub(super) fn change(event: &Event) -> Option<RowChange> {
     decode(&event.network, event.kind.entry()?, event.owner_state, stands)
 }
 
-/// The daemon's decoder, for values that scripts wrote as text.
+/// Decodes a row with the daemon's decoder, after converting its value from the hexadecimal text that scenarios write.
 fn decode(scope: &Name, entry: &Entry, state: OwnerState, exists: bool) -> Option<RowChange> {
     let value = entry.value.as_deref().filter(|_| exists).and_then(bytes_of);
     RowChange::of_value(scope, &entry.row, value.as_deref(), state).map(|(change, _)| change)

@@ -1,8 +1,7 @@
-//! Huge pages for large worlds: a large run mostly waits for memory, half of that time for address
+//! Enables huge pages for large simulations, which mostly wait for memory and spend half of that time on address
 //! translation.
 //!
-//! glibc only reads this setting when a program starts, so the program replaces itself with a new run
-//! of itself, with the same arguments.
+//! glibc only reads this setting at start-up, so the program re-executes itself with the same arguments.
 
 use std::{env, os::unix::process::CommandExt, process::Command};
 

@@ -93,7 +93,8 @@ impl Filter {
     fn accepts(&self, event: &Event<'_>) -> bool {
         self.from.is_none_or(|from| event.at >= from)
             && self.until.is_none_or(|until| event.at <= until)
-            // An "action" line only says that the script acts next; the following lines name the hosts.
+            // An "action" line only announces that the scenario is about to act, so skip it. The lines after it name
+            // the hosts.
             && self.only.is_none_or(|host| event.concerns(host) && event.what != "action")
     }
 }
@@ -106,7 +107,7 @@ struct Printer {
 
 impl Reader for Printer {
     fn event(&mut self, event: &Event<'_>) -> bool {
-        // A closed pipe ends the printing, not the run: its report is still wanted.
+        // A closed pipe only stops the printing. The run continues, because its report is still needed.
         !self.filter.accepts(event) || out::check_write(writeln!(self.to, "{event}"))
     }
 }

@@ -248,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rare_state_is_unreached_unless_some_run_counts_it() {
+    fn a_sweep_lists_the_rare_states_that_no_run_reached() {
         let [missed, reached @ ..] = RARE_STATES;
         let totals = reached.map(|state| {
             let mut total = Total::default();

@@ -18,7 +18,7 @@ use netnode_plan::{
 const MAX_JUMPS: usize = 16;
 /// The total size of the registers, in bytes.
 const REGISTER_BYTES: usize = 64;
-/// TCP's protocol number, followed by the address types `RTN_UNICAST` and `RTN_LOCAL`.
+/// TCP's protocol number. `REMOTE` and `LOCAL` below are the address types `RTN_UNICAST` and `RTN_LOCAL`.
 const TCP: u8 = 6;
 const REMOTE: u32 = 1;
 const LOCAL: u32 = 2;
@@ -42,7 +42,7 @@ pub(super) struct Packet {
     pub(super) sender: Mac,
     /// The firewall mark.
     pub(super) mark: u32,
-    /// The priority, in which rules keep a number.
+    /// The packet's `meta priority` field, which rules use as scratch space for a number.
     priority: u32,
     /// Whether DNAT was applied.
     pub(super) translated: bool,
@@ -122,7 +122,7 @@ pub(super) fn run_hook(tables: &Tables, at: HookContext<'_>, packet: &mut Packet
     }
     chains.sort_by_key(|(base, _)| base.priority);
     for (base, name) in chains {
-        // The connection was translated here before.
+        // Skip NAT chains if the connection has already been translated in this direction.
         let is_over = match at.hook {
             Hook::Postrouting => packet.masqueraded,
             _ => packet.translated,
@@ -204,7 +204,7 @@ impl Evaluation<'_> {
                 Expr::Put(Target::Priority, from) => {
                     packet.priority = u32::from_ne_bytes(registers.bytes(*from));
                 }
-                // Clients may have any address.
+                // Treat a hash like a random number, because a real client could have any source address.
                 Expr::Random { modulus, into } | Expr::Hash { modulus, at: into, .. } => {
                     registers.put(*into, &packet.choices.choose(*modulus).to_ne_bytes());
                 }

@@ -82,7 +82,7 @@ pub(super) fn receiving_port(machines: &[Machine<'_>], from: &Port, next: IpAddr
         let bridge = (&from.spot.place, &from.link);
         return find_behind_bridge(machines, from.spot.host, bridge, None, next);
     }
-    // The other end of the pair is a port of a bridge.
+    // Otherwise the link is a veth whose peer is a bridge port.
     let (place, port, bridge) = veth_peer(machine, &from.spot.place, &from.link)?;
     find_behind_bridge(machines, from.spot.host, (place, bridge), Some(port), next)
 }

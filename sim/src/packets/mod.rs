@@ -80,7 +80,7 @@ impl Site<'_> {
     fn send(&self, from: &Spot, packet: &mut Packet) -> Option<Fate> {
         let kernel = self.0.get(from.host)?.kernel;
         let links = kernel.seen.get(&from.place)?;
-        // The source is chosen by the route to the first destination.
+        // The route to the original destination, before any DNAT, determines the source address.
         let first = links::route(links, packet.to)?;
         packet.from = links::source(links, &first.link, packet.to)?;
         let at = HookContext {

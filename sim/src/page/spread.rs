@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn propagation_has_one_time_per_node_and_the_writer_comes_first() {
+    fn each_node_has_one_propagation_delay_and_the_writers_is_shortest() {
         let told = measure(Options::lan(3, 6)).unwrap();
         assert_eq!(told.len(), 6);
         assert_eq!(told[0], 0, "the writer sees its write at once");

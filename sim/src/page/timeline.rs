@@ -277,7 +277,7 @@ mod tests {
     use crate::trace::Trace;
 
     #[test]
-    fn a_trace_becomes_bars_marks_and_traffic() {
+    fn a_trace_is_rendered_as_a_timeline_and_a_traffic_plot() {
         let recorder = Recorder::default();
         let mut trace = Trace::default();
         trace.show_to(Box::new(recorder.clone()));

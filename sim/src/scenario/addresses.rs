@@ -52,7 +52,7 @@ fn tune(options: &mut Options) {
     options.link.loss = options.link.loss.max(lossy);
 }
 
-/// A space with this many addresses per node, plus those of the network, a gateway and the broadcast.
+/// Creates an address space with `each` addresses per node, plus the network, gateway and broadcast addresses.
 fn subnet(world: &World, each: u128) -> Outcome<Space> {
     let nodes = u128::try_from(world.hosts().len()).unwrap_or(1);
     let size = nodes * each + 3;
@@ -157,7 +157,7 @@ fn run_full(world: &mut World) -> Outcome {
     }
     world.settle(SETTLE_TIMEOUT)?;
     count_ranges(world);
-    // Allocates and releases addresses, and sometimes asks for one more than there are.
+    // Allocates and releases addresses at random. Some allocations hit an exhausted subnet.
     for _ in 0..300 {
         let host = world.draws.index(hosts);
         if world.draws.chance(MILLION / 2) {
@@ -205,8 +205,8 @@ fn run_crowded(world: &mut World) -> Outcome {
     Ok(())
 }
 
-/// Nodes allocate addresses until 99 % are in use, at most `pace_us` apart; half of the nodes allocate
-/// most of them.
+/// Allocates addresses until 99 % are in use, with at most `pace_us` between allocations. Half of the nodes make most
+/// of the allocations.
 fn fill(world: &mut World, called: &'static str, pace_us: u64) -> Outcome {
     let hosts = world.hosts().len();
     let used = |world: &World| world.numbers.as_ref().map_or(0, Numbers::used);
@@ -221,8 +221,8 @@ fn fill(world: &mut World, called: &'static str, pace_us: u64) -> Outcome {
         let among = if world.draws.chance(MILLION / 2) { hosts / 2 + 1 } else { hosts };
         let host = world.draws.index(among);
         world.take_number(host, Requested::Any)?;
-        // The last free addresses are scattered over many nodes, and released ones are not free at
-        // once.
+        // Slow down when few addresses remain: they are scattered over many nodes, and released addresses are not
+        // reusable immediately.
         let scarce = used(world) >= wanted * 9 / 10;
         world.run_for_between(0, if scarce { 200_000 } else { pace_us })?;
     }

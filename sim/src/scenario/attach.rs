@@ -100,7 +100,7 @@ fn leave(world: &mut World) -> Outcome {
             world.time_gone_everywhere(&table, &row)?;
             world.await_timed("rows gone from all views", WAIT_TIMEOUT)?;
         } else {
-            // The writer still counts the detaching node among those that forward pushes.
+            // Write just before the detach, so that the writer still relies on the detaching node to forward the write.
             world.put(joined, &table, "endpoint-0000001", &value(n))?;
             world.detach(host, "net")?;
             let row = world.row_of(joined, &table, "endpoint-0000001")?;

@@ -64,7 +64,8 @@ fn run_roomy(world: &mut World) -> Outcome {
         return Err(world.broken("takeover", format!("n{admin} can't take over from n{away}")));
     }
     world.run_for(Duration::from_mins(3))?;
-    // The successors have merged the ranges with their own, and must still use them last after a restart.
+    // The hosts that took over the ranges have merged them with their own. Even after a restart, they must allocate the
+    // taken-over addresses last.
     world.stop(admin, Stop::Kill)?;
     world.restart(admin, Disk::Kept)?;
     world.partition(&[vec![away]]);

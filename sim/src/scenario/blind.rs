@@ -1,4 +1,5 @@
-//! Writes during an undetected fault: killed nodes on the path of a push, or a one-way cut.
+//! Tests writes during a fault that is not yet detected: the nodes that should forward a write are killed, or a link is
+//! cut in one direction.
 
 use std::time::Duration;
 

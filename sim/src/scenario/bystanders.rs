@@ -1,4 +1,4 @@
-//! Half of the hosts have faults of every kind; no node may declare one of the healthy others failed.
+//! Injects faults of every kind into half of the hosts, and checks that the healthy hosts are not declared failed.
 
 use std::time::Duration;
 

@@ -310,9 +310,9 @@ fn revive(world: &mut World, host: usize) -> Outcome {
         return Ok(());
     }
     let copied = entry.copy.is_some();
-    // A node reuses a generation if its disk has lost the last start and its clock is behind that start.
-    // Peers correct the generation, but by then one dot may identify two writes. Also, a wiped host may only
-    // join through a node that can have received the host's earlier writes.
+    // Only restore or wipe the disk if the wall clock is past the node's last generation. Otherwise the node would
+    // reuse a generation, and two writes could get the same dot (write ID) before peers correct it. Also don't wipe
+    // during a network fault: the host must rejoin through a node that can have received its earlier writes.
     let above = world.fabric.clocks(host).wall.unix_secs() > entry.generation.0;
     let disk = match world.draws.below(10) {
         0 if copied && above => Disk::Older,

@@ -16,7 +16,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     run,
 };
 
-/// How long all nodes are down: too short for a key rotation to become due, which would take longer.
+/// How long all nodes are down. This is too short for a key rotation to become due, which would slow down the start.
 const DOWNTIME: Duration = Duration::from_hours(1);
 const ROWS: usize = 4;
 

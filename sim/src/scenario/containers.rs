@@ -272,7 +272,7 @@ fn vips(network: u8, service: u8) -> Vec<std::net::IpAddr> {
 
 /// Picks a network and attachment options for a workload.
 fn random_attachment(world: &mut World, place: &Workload) -> (u8, How) {
-    // A host is on its own bridges anyway.
+    // Never attach a host to the bridge network, because a host is already connected to its bridges.
     let network =
         u8::try_from(world.draws.below(if place.sandbox == HOST { 3 } else { 4 })).unwrap_or(0);
     let on_it: Vec<&'static str> =

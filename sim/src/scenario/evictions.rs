@@ -34,7 +34,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
 const FOUNDER: usize = 0;
 const STEPS: u32 = 60;
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(3);
-/// Longer than any run, so that an evicted node's view of the membership is never checked.
+/// How long malicious hosts are marked as disturbed. This outlasts any run, so that the checks never examine their view
+/// of the membership.
 pub(super) const WHOLE_RUN: Duration = Duration::from_hours(24);
 
 pub(super) fn tune(options: &mut Options) {
@@ -231,7 +232,8 @@ fn impersonate(world: &mut World, liar: usize, victim: usize, target: usize) {
     let mut draws: Draws = world.options().seed.stream("lies", world.now().0);
     let version = if draws.chance(MILLION / 2) { FIRST_VERSION } else { LAST_VERSION };
     let mut draft = Draft::new(1400, id, later, 1 << 40).of_version(version);
-    // An acknowledged frame of the upper layer, which would move the link to that generation.
+    // Frame kind 5 is an upper-layer frame that requires an acknowledgement. If accepted, it would switch the
+    // receiver's link to the forged generation.
     if draft.push(5, b"lie") {
         let bytes = draft.seal(keyring.primary(), tag, Some(to), &mut draws.into_rng());
         world.fabric.send(liar, addr, bytes);

@@ -59,7 +59,7 @@ fn run(world: &mut World, keys: usize) -> Outcome {
     world.figures.number("later updates seen, of 100", seen);
     first_unseen?;
 
-    // The write must still be replaceable after its timestamp has passed.
+    // The future-dated write must still be replaceable once real time has passed its timestamp.
     world.run_for(CLOCK_ERROR + Duration::from_secs(10))?;
     world.settle(Duration::from_mins(1))?;
     for n in 0..keys {

@@ -30,7 +30,7 @@ fn run(world: &mut World) -> Outcome {
     let hosts = world.hosts().len();
     let network = |host: usize| Table::owner(&format!("net-{}", host % NETWORKS), "endpoints");
     world.start_settled(|host| network(host).network)?;
-    // The same number of rows in each network, however many nodes there are.
+    // Write a fixed number of rows to each network, regardless of the cluster size.
     for n in 0..NETWORKS * ENTRIES {
         let host = n % hosts;
         world.put(host, &network(host), &format!("endpoint-{n:07}"), &value(n))?;

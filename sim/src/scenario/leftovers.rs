@@ -1,4 +1,5 @@
-//! Rows and networks come and go, and a host is off while tombstones expire: no disk keeps any of them.
+//! Creates and deletes rows and networks, and keeps one host off while the tombstones expire. Afterwards no disk may
+//! hold any trace of the deleted data.
 
 use std::time::Duration;
 

@@ -135,7 +135,7 @@ fn revive(world: &mut World, hosts: &mut Hosts, host: usize) -> Outcome {
     if world.is_running(host) {
         return Ok(());
     }
-    // Owner rows end with the process that wrote them.
+    // `Owner` rows don't survive a restart of their writer, so they must be published again.
     for local in hosts.0.get_mut(host).into_iter().flat_map(BTreeMap::values_mut) {
         local.published = false;
     }
@@ -176,7 +176,7 @@ fn record(world: &World, n: u8, host: usize, moves: u32) -> Outcome<EndpointReco
     })
 }
 
-/// The endpoint rows in a host's view, by owner and endpoint, and whether the owner is live.
+/// The endpoint rows that a host sees, keyed by owner and endpoint, each with whether its owner is alive.
 fn view(world: &World, host: usize) -> Outcome<BTreeMap<Holder, (bool, EndpointRecord)>> {
     let network = Some(world.name(NETWORK)?);
     let filter = Filter { network, include_failed: true, ..Filter::default() };
@@ -281,7 +281,8 @@ impl Hosts {
         for n in 0..ENDPOINTS {
             let here =
                 (0..world.hosts().len()).filter(|host| self.endpoints_on(*host).contains_key(&n));
-            // Two partitioned hosts may have taken it over at once: the higher node ID wins.
+            // Two partitioned hosts may have taken over the endpoint concurrently. If their move counts are equal, the
+            // higher node ID wins.
             let place = here.max_by_key(|host| {
                 let moves = self.endpoints_on(*host).get(&n).map(|local| local.moves);
                 (moves, node_of(world, *host))

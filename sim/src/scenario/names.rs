@@ -132,7 +132,7 @@ fn revive(world: &mut World, hosts: &mut Hosts, host: usize) -> Outcome {
     if world.node(host).is_some() {
         return Ok(());
     }
-    // Owner rows end with the process that wrote them.
+    // `Owner` rows don't survive a restart of their writer, so they must be published again.
     for local in hosts.endpoints.get_mut(host).into_iter().flat_map(BTreeMap::values_mut) {
         local.published = false;
     }

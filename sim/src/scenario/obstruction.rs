@@ -143,7 +143,7 @@ fn attack(world: &mut World, liar: usize, former: &FormerMember) -> Outcome {
     let unknown = Key::generate(newest.epoch() + 1, &mut entropy);
     match world.draws.below(7) {
         0 => announce_key(world, liar, unknown.id(), unknown.epoch()),
-        // Turns the rotation back to its first step.
+        // Announcing the newest key again restarts the rotation from its first step.
         1 => announce_key(world, liar, newest.id(), newest.epoch()),
         2 => {
             let _ = (keyring.remove(newest.id()), keyring.install(unknown));

@@ -45,7 +45,7 @@ fn restart_once(world: &mut World, table: &Table, how: Stop) -> Outcome {
     let took = world.await_agreement("net", Duration::from_mins(1))?;
     world.figures.time("restarted, all agree", took);
     world.settle(Duration::from_mins(1))?;
-    // Also after the grace period of a restarting node its rows must be visible.
+    // Wait past the grace period for restarting nodes, because the node's rows must stay visible after it too.
     world.run_for(Duration::from_secs(15))?;
     let seen = count_remote_events(world) - before;
     let earlier = world.figures.numbers().get("events elsewhere").copied().unwrap_or(0);

@@ -116,7 +116,7 @@ fn rotate_during_partition(world: &mut World) -> Outcome {
 fn rotate(world: &mut World, host: usize) -> Outcome {
     let done = world.on(host, netdb_core::node::Node::rotate)?;
     done.map_err(|what| world.broken("keyring", format!("n{host}: {what}")))?;
-    // Other nodes show the step once its record has reached them.
+    // Allow time for the node's keyring record to reach the other nodes, so that they see that the rotation has begun.
     world.run_for(Duration::from_millis(200))
 }
 

@@ -38,14 +38,14 @@ pub(super) const IDLE: Scenario = Scenario {
 
 const CHANGES: usize = 6;
 const NAT_EDGES: [Edge; 4] = [Edge::Strict, Edge::Rejecting, Edge::Random, Edge::Open];
-/// How long a pair may be unreachable if one end is public and the other has roamed. The next limit covers
-/// other changes.
+/// How long a pair of hosts may be unreachable if one is public and the other has roamed. `CHANGE_LIMIT` applies to
+/// other address changes.
 const ROAMING_LIMIT: Duration = Duration::from_secs(5);
 const CHANGE_LIMIT: Duration = Duration::from_secs(15);
 /// How long a pair may be unreachable when paths must be rediscovered.
 const REDISCOVERY_LIMIT: Duration = Duration::from_mins(1);
-/// The time allowed to find a direct path that was possible from the start. The next limit applies after a
-/// long series of failed attempts.
+/// The time allowed to find a direct path that was possible from the start. `RETRY_LIMIT` applies instead after a long
+/// series of failed attempts.
 const PUNCH_LIMIT: Duration = Duration::from_mins(6);
 const RETRY_LIMIT: Duration = Duration::from_mins(25);
 /// The maximum number of pairs that are watched.

@@ -1,5 +1,5 @@
-//! Some hosts take long for each datagram while others come and go. They must not get more datagrams
-//! because they are slow, or they would never catch up.
+//! Some hosts process datagrams slowly while other hosts restart. Being slow must not cause a host to receive more
+//! datagrams, or it would never catch up.
 
 use std::time::Duration;
 

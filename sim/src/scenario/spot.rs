@@ -50,7 +50,8 @@ fn tune(options: &mut Options, lives_per_day: u32) {
     config.give_up_after = Some(day * 3);
     config.key_rotation = Some((day / 2).max(LIFETIME * 2));
     (config.key_retire_after, config.tombstone_life) = (LIFETIME / 4, LIFETIME / 2);
-    // A dead host is contacted at least as often per scaled day as per real day.
+    // Scale the reconnect interval too, so that a dead host is contacted at least as often per simulated day as per
+    // real day.
     config.gossip.announce_down_max = day / 2;
     options.watched = 1;
 }
@@ -77,7 +78,7 @@ fn run(world: &mut World, lives_per_day: u32, days: usize) -> Outcome {
         sizes.push(measure(world)?);
     }
     check_bounded(world, &sizes)?;
-    // The last machines expire, and successors take over their ranges.
+    // Wait until the last spot instances expire and other hosts take over their address ranges.
     world.run_for(LIFETIME * (3 * lives_per_day + 3))?;
     let holders = world.host(0).and_then(|host| host.ring()).map(|ring| ring.usage().holders);
     match holders.unwrap_or_default().into_keys().find(|node| world.index_of(*node).is_none()) {

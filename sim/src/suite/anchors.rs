@@ -1,7 +1,7 @@
-//! The target figures, beside those of other implementations.
+//! Performance targets, with the results of other implementations for comparison.
 //!
-//! All in virtual time, with a one-way latency of 1 ms ± 0.2 ms. The values of the others were measured
-//! in the same way; where a source gives "median / longest", each row has the one for its statistic.
+//! All times are virtual, with a one-way latency of 1 ms ± 0.2 ms. The other implementations were measured in the same
+//! way. Where a source gives "median / longest", each row uses the value that matches its statistic.
 
 use super::{
     Aim, Bench, Peer, Row, SAMPLES,
@@ -286,7 +286,7 @@ pub const ROWS: &[Row] = &[
         NONE,
         NONE,
     ),
-    // One long pause an hour: a day has only 24 of them.
+    // The scenario makes one long pause per hour, so a simulated day yields only 24 samples.
     Row {
         least: 24,
         ..row(
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_of_a_section_are_contiguous() {
+    fn benchmark_targets_are_grouped_by_report_section() {
         let mut sections: Vec<_> = ROWS.iter().map(|row| row.section).collect();
         sections.dedup();
         let different: BTreeSet<_> = sections.iter().collect();
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quick_run_is_bounded() {
+    fn the_quick_benchmarks_are_estimated_to_take_30_to_90_seconds() {
         let cost: u64 = benches(ROWS).iter().map(|bench| u64::from(bench.cost) * bench.quick).sum();
         assert!((30..=90).contains(&cost), "{cost} s");
     }

@@ -76,7 +76,7 @@ pub fn summary(findings: &[(&Row, Finding)]) -> String {
     format!("{} rows: {}", findings.len(), counted.collect::<Vec<_>>().join(", "))
 }
 
-/// The page with a new table; rows that were not run keep their line.
+/// Returns the Markdown page with its table updated. Rows that were not run keep their previous values.
 pub fn update(page: &str, findings: &[(&Row, Finding)]) -> Result<String, String> {
     let (before, old, after) = split_at_markers(page)?;
     let mut table = HEAD.to_owned();
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_keeps_rows_that_were_not_run() {
+    fn updating_the_markdown_table_keeps_the_values_of_skipped_benchmarks() {
         let page = format!("before\n{BEGIN}\n{END}\nafter\n");
         let (first, second) = (&ROWS[0], &ROWS[1]);
         let both = [(first, found(first, 2_000)), (second, found(second, 2_500))];

@@ -24,7 +24,7 @@ pub struct Clock {
     pub offset: i64,
     /// The drift of both clocks, in microseconds per second.
     drift_ppm: i64,
-    /// True time and monotonic reading when the drift was last changed.
+    /// The true time and the monotonic clock's reading at the last change of the drift.
     since: (u64, u64),
 }
 
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deadline_is_met_exactly_whatever_the_drift() {
+    fn deadlines_convert_to_true_time_exactly_at_any_clock_drift() {
         for ppm in [-50_000, -200, 0, 1, 200, 50_000] {
             let mut clock = Clock::default();
             clock.drift(Time(1_234_567), ppm);

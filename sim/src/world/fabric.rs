@@ -1,7 +1,7 @@
-//! Everything around the processes: the queue of events, the network, streams, disks, clocks, pauses.
+//! The environment of the simulated processes: the event queue, the network, streams, disks, clocks and pauses.
 //!
-//! It does not know nodes: [`Fabric::next`] returns what reaches which process, and the world calls the
-//! node. So tests can use it with processes of a few lines.
+//! It knows nothing about nodes: [`Fabric::next`] returns the next input for a process, and the world passes that input
+//! to the node. Tests can therefore use it with trivial processes.
 
 use std::{
     collections::BTreeMap, collections::VecDeque, net::SocketAddr, sync::Arc, time::Duration,
@@ -470,7 +470,7 @@ impl Fabric {
         from: usize,
         bytes: Vec<u8>,
     ) -> Option<(usize, Delivery)> {
-        // Checked again: a cut also drops packets in flight.
+        // Check again on arrival, because a cut also drops packets that are already in flight.
         if !self.cuts.passes(from, to) || !self.impairments.admits(self.now, from, to) {
             self.record_loss(from, Some(to));
             return None;
@@ -478,7 +478,8 @@ impl Fabric {
         let receiver = self.machines.get_mut(to)?;
         let takes = self.rate.takes(bytes.len());
         match receiver.into.datagram(&self.rate, self.now, bytes.len()) {
-            // The port was free, and the time on the wire is already counted at the sender's port.
+            // The receiver's port was idle, so deliver immediately. The transmission time was already counted at the
+            // sender's port.
             Passage::At(passed) if passed <= self.now + takes + Duration::from_micros(1) => {
                 self.deliver_datagram(to, from, bytes)
             }

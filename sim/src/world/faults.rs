@@ -82,7 +82,8 @@ impl World {
         entry.watch = None;
         self.ledger.gone(host, entry.id);
         if behind {
-            // If another disk was lost earlier, these commits may have held the last copy of some writes.
+            // The commits that were just lost may have held the last copy of some writes, if another disk was lost
+            // earlier.
             self.exempt_lost_writes();
         }
         if how == Stop::Leave
@@ -389,7 +390,7 @@ mod tests {
         world.put(0, &Table::owner("net", "endpoints"), "web", "here").unwrap();
         world.pause(0, Duration::from_secs(1));
         world.restart(0, Disk::Kept).unwrap();
-        // Checks run meanwhile, and the row is not published again.
+        // Keep running without republishing the row, so that the periodic checks get a chance to fail.
         world.run_for(Duration::from_secs(5)).unwrap();
     }
 }

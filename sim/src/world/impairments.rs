@@ -104,11 +104,11 @@ impl Impairments {
         let seed = self.seed;
         let burst = self.burst_states.entry((from, to)).or_insert_with(|| {
             let mut draws = seed.stream("bursts", ((from as u64) << 32) | to as u64);
-            // Begins within a good state.
+            // A link starts at a random point of a good period.
             let until = now + Duration::from_micros(draws.below(micros(bursts.well)));
             Burst { draws, bad: false, until }
         });
-        // After a long time without traffic the state is drawn again.
+        // After a long time without traffic, start a new good period instead of simulating every missed transition.
         if now.since(burst.until) > (bursts.well + bursts.bad) * 16 {
             burst.bad = false;
             burst.until = now + Duration::from_micros(burst.draws.below(micros(bursts.well)));

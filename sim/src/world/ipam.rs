@@ -200,7 +200,7 @@ impl World {
             entry.given.remove(&n);
         }
         self.with_ipam(host, |ipam, node, now| {
-            // Publishing the number later would leak it.
+            // Cancel any pending publication, which would mark the released number as in use for ever.
             ipam.unpublished.remove(&n);
             publish_used(node, now, n, false);
             ipam.allocator.release(now.mono, SPACE, n);
@@ -226,7 +226,8 @@ impl World {
         Ok(done.flatten().is_some())
     }
 
-    /// Tells the checks that these hosts were taken over or restored, so that their disks may be wrong about their ranges.
+    /// Tells the checks that these hosts' ranges were taken over or their disks were restored, so the ranges on their
+    /// disks may be stale.
     pub fn mark_outdated(&mut self, hosts: &[usize]) {
         if let Some(numbers) = &mut self.numbers {
             numbers.outdated_hosts.extend(hosts);
@@ -280,7 +281,7 @@ impl World {
                         self.figures.count(rare::TAKEOVER);
                     }
                     let row = write(table, Lifetime::Cluster, &key, value.as_deref());
-                    // After a failure the allocator asks again.
+                    // Ignore errors, because the allocator repeats the write request after a failure.
                     let _ = row.map(|row| node.write(now, &row));
                 }
                 Output::Ask { ask, to, question } => {
@@ -303,7 +304,7 @@ impl World {
                 Output::Refused { taker: since, why } => ends.push((since, Err(why))),
                 Output::Founded(_) | Output::Warn { .. } => {}
                 Output::ReadRanges => {
-                    // Events that wait in the watch are older than the table.
+                    // Process the queued watch events first, because they are older than the rows that are read next.
                     ipam.poll_watch(node, now);
                     let rows = node.rows(&filter(Some(RANGES))).into_iter();
                     ipam.allocator.handle_ranges(now.mono, rows.map(|(_, row)| row.entry));
@@ -445,7 +446,8 @@ impl Ipam {
         } else if lost != self.me {
             self.lost.insert(lost);
         } else if let Some(row) = write(LOST, Lifetime::Cluster, &lost.0, None) {
-            // This node is back, and deletes its row. The row may be gone by now.
+            // This node was declared lost but is running, so it deletes the row that says so. Ignore errors, because
+            // the row may already be deleted.
             let _ = node.write(now, &row);
         }
         node.set_lost(self.lost.clone());

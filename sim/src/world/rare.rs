@@ -21,7 +21,8 @@ pub(super) type StoreSize = [usize; 3];
 const OBSERVED_HOST: usize = 0;
 
 impl World {
-    /// Called once per virtual second. Tombstones also disappear with their network, and when a key is written again.
+    /// Counts tombstone expiries; called once per virtual second. A drop in tombstones counts only if the numbers of
+    /// networks and rows are unchanged, because removing a network or rewriting a key also removes tombstones.
     pub(super) fn count_tombstone_expiry(&mut self) {
         let size = self.node(OBSERVED_HOST).map(|node| {
             node.networks().iter().fold([0; 3], |[networks, rows, tombstones], it| {

@@ -29,9 +29,9 @@ pub enum Sabotage {
     ForgetsCommits,
     /// Records other nodes' packets for replay.
     Lies,
-    /// Claims to hold no key, and so confirms no step of a rotation.
+    /// Claims to hold no cluster key, and therefore never confirms any step of a key rotation.
     DeniesKeys,
-    /// Holds forged tables, so its view is not watched.
+    /// Stores forged rows, so the checks don't watch this host's view.
     Forges,
 }
 

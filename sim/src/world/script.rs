@@ -162,8 +162,8 @@ impl World {
         }
         self.mark_disturbed(host, self.now());
         self.note(format_args!("boot      n{host}"));
-        // The disk decides which networks the node is attached to: an older copy may differ from the
-        // script.
+        // Take the attached networks from the node, because a restored older disk may list other networks than the
+        // scenario attached.
         let names = self.node(host).map(Node::networks).unwrap_or_default().into_iter();
         let names = names.map(|info| info.name).filter(|name| name.as_str() != CLUSTER_NETWORK);
         let names = names.collect();
@@ -278,7 +278,8 @@ impl World {
         };
         let row = self.row_of(host, table, key)?;
         let over = self.dot_of(host, &write.network, &row);
-        // Outputs are carried out after the ledger has the write, because checks compare with it.
+        // Call the node directly and process its outputs only after recording the write in the ledger, because checks
+        // compare those outputs with the ledger.
         let now = self.fabric.clocks(host);
         let node = self.hosts.get_mut(host).and_then(|host| host.node.as_mut());
         let Some(node) = node else { return Ok(Err("the node does not run".into())) };

@@ -68,7 +68,7 @@ impl World {
         let name = self.name(CLUSTER_NETWORK)?;
         self.on(FIRST_HOST, |node, now| {
             node.learn(now, &known.members, &name, &known.rows, &known.received);
-            // The node writes its list of peers in its next call.
+            // Call the node once more, because it persists its list of peers only on the next call.
             node.handle_timeout(now);
         })?;
         let common = self.fabric.common_of_disk(FIRST_HOST);
@@ -162,7 +162,7 @@ mod tests {
         let node = world.node(host).unwrap();
         let networks = node.networks().into_iter().map(|info| {
             let received = node.received(&info.name);
-            // A hash covers stamps, which differ from one world to the other.
+            // Compare hashes only within one world, because they cover timestamps, which differ between the two worlds.
             let mut of_first = world.node(host % 2).unwrap().networks().into_iter();
             let agrees = of_first.any(|its| (&its.name, its.hash) == (&info.name, info.hash));
             assert!(agrees, "n{host} differs in {}", info.name);
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_settled_cluster_equals_one_that_joined_node_by_node() {
+    fn a_cluster_started_as_converged_equals_one_that_joined_node_by_node() {
         let (mut cold, mut settled) = (cold(), settled());
         assert!(settled.settled && !cold.settled);
         for host in 0..HOSTS {
@@ -194,8 +194,8 @@ mod tests {
         let (one, other) = (sent(&mut settled), sent(&mut cold));
         assert!(one.abs_diff(other) < other / 10, "at rest {one} bytes are sent, and {other}");
         for world in [&mut cold, &mut settled] {
-            // At the same virtual time in both worlds, because a starting node derives its generation
-            // from the clock.
+            // Continue from the same virtual time in both worlds, because a starting node derives its generation from
+            // the clock.
             world.run_until(Time(0) + SPAN * 4).unwrap();
             world.stop(3, Stop::Kill).unwrap();
             world.run_for(SPAN).unwrap();

@@ -35,11 +35,11 @@ impl Machine {
                 "netavark_plugin_dirs = [\"{folder}/netavark\"]\nnetwork_config_dir = \"{folder}/podman.d\""
             )
         };
-        // Shared-memory locks would be shared between all hosts.
+        // Use file locks, because all simulated hosts would share Podman's default shared-memory locks.
         let config = format!("[network]\n{network}\n[engine]\nlock_type = \"file\"\n");
         fs::write(self.folder().join("containers.conf"), config)?;
         let packed = self.folder().with_file_name("image.tar").display().to_string();
-        // containerd's sandboxes have no PATH.
+        // Use an absolute path in the command, because containerd's pod sandboxes have no `PATH`.
         let import = ["import", "--change", r#"CMD ["/bin/sleep", "3600"]"#, &packed, IMAGE];
         self.podman(&import).await?;
         if !has_cni {

@@ -95,7 +95,7 @@ fn lay_out(binaries: &Path, root: &Path) -> Result<()> {
         run(Command::new("strip").arg("-o").arg(to.join(name)).arg(&from))?;
         ldd.arg(from);
     }
-    // Cargo adds its own directories to the search path.
+    // Clear the library path that Cargo sets, so that `ldd` lists only system libraries.
     let listed = run(ldd.args(TOOLS).env_remove("LD_LIBRARY_PATH"))?;
     let lines = listed.lines().filter(|line| line.starts_with('\t'));
     let libraries = lines.flat_map(str::split_whitespace).filter(|word| word.starts_with('/'));

@@ -25,11 +25,12 @@ pub(super) fn add(files: &BTreeSet<&str>, root: &Path) -> Result<()> {
         let name = package.split_once(':').map_or(&*package, |(name, _architecture)| name);
         notices.insert(PathBuf::from(format!("/usr/share/doc/{name}/copyright")));
     }
-    // Copyright files refer to these licences in free text, so a selection could miss some.
+    // Copy all common licences. Copyright files refer to them in free text, so picking only the referenced ones could
+    // miss some.
     for licence in fs::read_dir(COMMON_LICENCES).context(COMMON_LICENCES)? {
         notices.insert(licence?.path());
     }
-    // Identifies the distribution that has the sources.
+    // `os-release` tells users which distribution provides the source packages.
     notices.insert("/etc/os-release".into());
     copy(notices, root)?;
     let docs = root.join(OWN_DOCS);
@@ -89,7 +90,7 @@ fn owner(file: &Path) -> Result<String> {
     let output = output.context("running dpkg-query; build the image on Debian or Ubuntu")?;
     let found = String::from_utf8(output.stdout)?;
     let mut owners = found.lines().filter_map(|line| Some(line.split_once(": ")?.0));
-    // Lines about diversions start with several words.
+    // Skip dpkg's lines about diversions, which have several words before the colon.
     let owner = owners.find(|owner| !owner.contains(' ')).map(str::to_owned);
     owner.with_context(|| format!("no package owns {}, so its licence is unknown", real.display()))
 }

@@ -11,7 +11,7 @@ use nix::sys::signal::Signal;
 use crate::SHORT_KEY_LIFE;
 
 const ROWS: usize = 50;
-/// How often a long run restarts them.
+/// The number of times that a long run restarts all nodes.
 const LONG_ROUNDS: usize = 30;
 
 #[tokio::test(flavor = "multi_thread")]

@@ -26,7 +26,7 @@ async fn every_node_warns_about_a_copied_state_directory() {
     );
 }
 
-/// Waits until a node warns in these words, and says where the other one is.
+/// Waits until `node` has a warning that contains `words` and the address of `other`.
 async fn wait_warned(node: &Node, words: &str, other: &Node) {
     let address = other.address().to_string();
     until("it is said", async || {

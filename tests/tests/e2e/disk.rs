@@ -15,17 +15,17 @@ use netnode_api::{client::ClientError, error::Code};
 
 use crate::SHORT_KEY_LIFE;
 
-/// Names the disk to the child process.
+/// The environment variable that passes the small disk's path to the child process.
 const DISK: &str = "NETDB_TEST_DISK";
 const SCRIPT: &str = r#"mount -t tmpfs -o size=6m,mode=0700 none "$1" && shift && exec "$@""#;
 
 #[test]
-fn a_full_disk() {
+fn a_node_keeps_running_on_a_full_disk_and_recovers() {
     on_small_disk("disk::child_on_a_full_disk");
 }
 
 #[test]
-fn a_read_only_disk() {
+fn a_read_only_disk_fails_startup_with_a_clear_error_and_loses_no_data() {
     on_small_disk("disk::child_on_a_read_only_disk");
 }
 
@@ -38,7 +38,7 @@ async fn child_on_a_full_disk() {
     fill(&filler);
     let (mine, ours) = (Table::owner("web", "mine"), Table::cluster("web", "ours"));
     let large = "x".repeat(32 * 1024);
-    // Free pages in the file may still hold a few writes.
+    // Write until a write fails, because free pages in the database file may still hold a few writes.
     let mut acknowledged = vec!["before".to_owned()];
     let error = loop {
         let key = format!("k{}", acknowledged.len());
@@ -101,7 +101,7 @@ async fn child_on_a_read_only_disk() {
     restarted_holds(second, &["before".to_owned()]).await;
 }
 
-/// Runs one of these tests where a small disk of its own is mounted.
+/// Runs the named test in a child process that has a small tmpfs mounted as its disk.
 fn on_small_disk(test: &str) {
     let disk = tempfile::tempdir().unwrap();
     let in_namespace = |words: &[&std::ffi::OsStr]| {
@@ -139,7 +139,7 @@ async fn two_nodes(disk: &Path) -> (Cluster, Node) {
 
 /// Checks that acknowledged writes survive `kill -9`.
 async fn restarted_holds(mut node: Node, keys: &[String]) {
-    // It stopped in good order before, or was never told to.
+    // Kill the node regardless of whether it has already stopped gracefully or is still running.
     node.kill().unwrap();
     node.start().await.unwrap();
     let found = Table::cluster("web", "ours").read(node.client()).await.unwrap();
@@ -148,7 +148,8 @@ async fn restarted_holds(mut node: Node, keys: &[String]) {
     }
 }
 
-/// Down to the last byte: a large block fails long before a small one does.
+/// Fills the disk to the last byte. Uses decreasing block sizes, because small writes still succeed after large ones
+/// fail.
 fn fill(path: &Path) {
     let mut file = fs::File::create(path).unwrap();
     for size in [64 * 1024, 4096, 1] {

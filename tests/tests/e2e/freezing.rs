@@ -1,5 +1,5 @@
-//! A node that is frozen (its host sleeps, or its disk hangs): connections to it are accepted by the
-//! system and nothing answers. The others go on; it catches up when it wakes.
+//! Tests a frozen node, as when its host sleeps or its disk hangs: the kernel accepts connections, but nothing answers.
+//! The other nodes keep working, and the frozen node catches up when it resumes.
 
 use netdb_tests::{
     agreement::wait_agreed_on,

@@ -13,13 +13,14 @@ use netdb_tests::{
 
 use crate::{SHORT_KEY_LIFE, recorder::Recorder};
 
-/// Packets of the flood: about a second, or a minute, of one sender without a pause.
+/// The number of flood packets in a short and in a long run: about a second or a minute of continuous sending.
 const FLOOD: [usize; 2] = [40_000, 4_000_000];
-/// Packets that are recorded before it, so that there is something to change and replay.
+/// The number of real packets to record before the flood, as material for tampering and replay.
 const RECORDED: usize = 20;
-/// Rows written while it goes on.
+/// The number of rows that are written during the flood.
 const ROWS: usize = 40;
-/// Lines that a node may log meanwhile: a line a second and reason, and a good deal of time.
+/// The maximum number of lines that a node may log during the flood, in a short and in a long run. Allows one line per
+/// second for each drop reason, with a generous margin for time.
 const MAX_LOG_LINES: [usize; 2] = [600, 3_000];
 
 /// Oversized packets are dropped earlier than the other forgeries.
@@ -107,14 +108,14 @@ fn flood(target: SocketAddr, packets: &[Vec<u8>]) {
     }
 }
 
-/// The packet with another byte at `place`.
+/// Returns a copy of the packet with the byte at `place` changed.
 fn with(packet: &[u8], place: usize, noise: &mut Noise) -> Vec<u8> {
     let mut packet = packet.to_vec();
     packet[place] ^= 1 + noise.byte() % 255;
     packet
 }
 
-/// Bytes that are the same in every run (xorshift).
+/// A xorshift generator of pseudo-random bytes that are the same in every run.
 struct Noise(u64);
 
 impl Noise {

@@ -1,4 +1,4 @@
-//! Looking into a cluster from outside: in what two nodes differ, what goes on inside one, and the live view.
+//! Tests the inspection commands of `netdbctl`: `diff` between two nodes, `debug` for one node's internals, and `top`.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use serde_json::Value;
 
 const ROWS: usize = 300;
 
-/// Compares two nodes as seen by the first of the cluster; also the exit code.
+/// Runs `netdbctl diff` for two nodes on the cluster's first node. Returns the result and the exit code.
 async fn compared(cluster: &Cluster, left: &Node, right: &Node) -> (Diff, Option<i32>) {
     let words = ["diff", left.name(), right.name(), "--network", "web", "--json"];
     let ended = cluster.nodes[0].netdbctl(&words).await.unwrap();
@@ -27,7 +27,7 @@ async fn compared(cluster: &Cluster, left: &Node, right: &Node) -> (Diff, Option
 #[tokio::test(flavor = "multi_thread")]
 async fn diff_compares_two_nodes_from_a_third_node() {
     let cluster = Cluster::start(3, &[]).await.unwrap();
-    // The node that asks holds no copy itself.
+    // The first node, which runs `diff`, is not attached and so has no rows of its own to compare.
     cluster.attach("web", &[1, 2]).await.unwrap();
     let [_, second, third] = &cluster.nodes[..] else { panic!("three nodes were started") };
     let table = Table::cluster("web", "t");
@@ -62,7 +62,7 @@ async fn diff_names_an_unknown_detached_or_unreachable_host() {
     let not_attached = format!("{} is not attached to scope web", both[1]);
     refused(&[both[0], both[1], "--network", "web"], &not_attached).await;
     third.signal(Signal::SIGSTOP).unwrap();
-    // Alive for a moment longer, then suspected, then failed: in no state does it answer.
+    // `diff` must report the frozen node as unreachable in every member state: still alive, suspected, and failed.
     refused(&both, both[1]).await;
     until("it has failed", async || {
         let ended = first.netdbctl(&["diff", both[0], both[1]]).await?;

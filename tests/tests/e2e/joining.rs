@@ -26,7 +26,7 @@ async fn five_nodes_replicate_the_rows_of_every_node() {
         nodes.iter().map(|node| (node.name().to_owned(), "here".to_owned())).collect();
     for node in &nodes {
         assert_eq!(ours.read(node.client()).await.unwrap(), names);
-        // One key, five owners: five rows.
+        // All five nodes wrote this key, and each owner has a separate row for it.
         let query = RowQuery { key: Some("k7".to_owned()), ..mine.query() };
         let rows = node.client().rows(&query).await.unwrap().collect().await.unwrap();
         let owners: Vec<_> = rows.iter().filter_map(|row| row.owner_name.as_deref()).collect();
@@ -48,7 +48,7 @@ async fn join_refuses_to_replace_a_live_or_unknown_host() {
         let told = format!("no host named {old} is down; the cluster's hosts are n1 (up), n2 (up)");
         assert!(refused.stderr.contains(&told), "{}", refused.describe());
     }
-    // The token is a secret: a resolver would learn it.
+    // Swapped arguments must be rejected, because resolving the token as a host name would leak it to a DNS server.
     let swapped = node.netnode(&["join", &peer, token]).await.unwrap().failed_with(2).unwrap();
     assert!(
         swapped.stderr.contains("the order is `netnode join TOKEN ADDRESS`"),

@@ -51,7 +51,7 @@ async fn owner_rows_are_hidden_while_their_owner_is_down() {
     for node in &cluster.nodes[1..] {
         assert_eq!(rows::read(node.client(), &mine.query()).await.unwrap(), expected);
     }
-    // Rows that are written again as they were change nothing.
+    // Republishing the rows with unchanged values has no visible effect.
     mine.load(cluster.nodes[0].client(), expected.clone()).await.unwrap();
     cluster.nodes[0].client().mark_complete("web").await.unwrap();
     let nodes: Vec<&Node> = cluster.nodes.iter().collect();

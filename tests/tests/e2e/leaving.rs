@@ -21,7 +21,7 @@ async fn a_node_leaves_and_may_join_again() {
     wait_agreed_on(&nodes, "web", 2).await.unwrap();
     let log = mine.follow(cluster.nodes[0].client()).await.unwrap();
 
-    // There is no terminal to confirm on.
+    // Without a terminal, `leave` can't ask for confirmation, so it requires `--yes`.
     let unasked = cluster.nodes[2].netdbctl(&["leave"]).await.unwrap().failed_with(2).unwrap();
     assert!(unasked.stderr.contains("--yes"), "{}", unasked.describe());
     cluster.nodes[2].netdbctl(&["leave", "--yes"]).await.unwrap().succeeded().unwrap();

@@ -67,7 +67,7 @@ async fn top_draws_frames_and_restores_the_terminal_on_quit() {
     let written = Written::of(File::from(ends.master));
     until("two frames were shown", async || {
         let text = written.text();
-        // The first says that figures are being gathered.
+        // Wait for three frames, because the first frame only says that data is being gathered.
         ensure!(text.matches(HOME).count() >= 3, "{text:?}");
         Ok(())
     })

@@ -40,5 +40,5 @@ mod updating;
 mod version;
 mod watching;
 
-/// By default a retired key is kept for a minute, which tests would have to wait for.
+/// Retires old keys after a second, so that tests don't have to wait for the default of one minute.
 const SHORT_KEY_LIFE: &[&str] = &["--key-retire-after", "1s"];

@@ -24,7 +24,7 @@ use nix::sys::signal::Signal;
 /// A netnode test checks this page against the code.
 const PAGE: &str = include_str!("../../../docs/reference/metrics.md");
 
-/// Enough that writes are passed on.
+/// Enough nodes that some writes are relayed instead of being sent directly.
 const NODES: usize = 5;
 const FLAGS: &[&str] = &["--fanout", "2"];
 
@@ -81,7 +81,7 @@ struct Watched {
     expected: BTreeMap<String, String>,
     /// The metrics that were ever non-zero on any node.
     set: BTreeSet<String>,
-    /// The last figures of counters, by node, name and labels.
+    /// The last value of each counter, by node, name and labels.
     counted: BTreeMap<String, f64>,
 }
 
@@ -230,7 +230,7 @@ async fn queue_for_frozen_node(cluster: &Cluster, watched: &mut Watched) -> Resu
     Ok(())
 }
 
-/// Small writes, which go by packets.
+/// Makes writes that are small enough to be sent in UDP packets.
 async fn write_some(nodes: &[Node]) -> Result<()> {
     for node in nodes {
         for n in 0..ROWS {

@@ -1,4 +1,5 @@
-//! Allocation without a central authority, as the daemon does it. Subnets stand for all kinds: they need no container.
+//! Tests decentralised allocation in real daemons. Subnets represent all kinds of allocated resources, because
+//! allocating them needs no container.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +18,7 @@ use netnode_api::{
 use nix::sys::signal::Signal;
 use tokio::task::JoinSet;
 
-/// Subnets that the small pool has.
+/// The number of subnets in the test's small pool.
 const SUBNETS: usize = 8;
 const SMALL: &[&str] =
     &["--subnet-pool", "10.213.77.0/25/28", "--takeover-after", "1s", "--address-rest", "1s"];
@@ -82,7 +83,7 @@ async fn a_node_that_starts_isolated_does_not_allocate_reclaimed_subnets() {
     .await
     .unwrap();
     let [first, others @ ..] = &mut cluster.nodes[..] else { panic!("three nodes were started") };
-    // Connections to them are accepted, and nothing answers.
+    // Freeze the other nodes: connections to them are accepted, but never answered.
     for other in others.iter() {
         other.signal(Signal::SIGSTOP).unwrap();
     }
@@ -90,7 +91,7 @@ async fn a_node_that_starts_isolated_does_not_allocate_reclaimed_subnets() {
     until("it is cut off", async || {
         for other in others.iter() {
             let state = first.state_of(other.name()).await?;
-            // It may have ended before it noted whom it had just met.
+            // The node may not know this peer at all, if it was stopped before it had saved its list of members.
             let gone = state.is_none_or(|state| state == MemberState::Failed);
             ensure!(gone, "{} is {state:?}", other.name());
         }
@@ -98,7 +99,7 @@ async fn a_node_that_starts_isolated_does_not_allocate_reclaimed_subnets() {
     })
     .await
     .unwrap();
-    // Some wait at the moment when the others are back, and some ask a moment later.
+    // Send many requests, so that some are pending when the other nodes return and some arrive just afterwards.
     let mut asking = JoinSet::new();
     for n in 0..20 {
         let client = first.client().clone();

@@ -43,7 +43,7 @@ async fn startup_reports_a_port_socket_or_state_directory_in_use() {
     let state_dir = node.state_dir().display().to_string();
     assert!(third.stderr.contains(&state_dir), "{}", third.describe());
     assert!(third.stderr.contains("is in use by process"), "{}", third.describe());
-    // And the node never noticed.
+    // The running node is unaffected by the failed starts.
     node.wait_alive(2).await.unwrap();
     node.terminate().await.unwrap();
 }

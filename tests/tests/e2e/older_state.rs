@@ -1,4 +1,5 @@
-//! An older copy of a state directory is put back, as from a backup or a snapshot: no harm is done.
+//! Tests that restoring an older copy of a state directory, as from a backup or a snapshot, neither loses nor
+//! resurrects rows.
 
 use std::{collections::BTreeMap, fs, path::Path};
 

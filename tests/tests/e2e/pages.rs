@@ -26,14 +26,14 @@ use self::{
 
 /// The host names in the manual.
 const HOSTS: [&str; 4] = ["a", "b", "c", "d"];
-/// Commands that are retried until the cluster converges: they are read-only, or refused until a lost host is
-/// declared failed.
+/// Commands that are safe to retry until the cluster converges, because they are read-only or are refused until a lost
+/// host is declared failed.
 const RETRIED_COMMANDS: [&str; 9] =
     ["curl ", " --replace", " hosts", " status", " ls", " list", " inspect", " usage", " query"];
 /// How long such a command is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The endings of commands whose output differs between a pipe and a terminal. Pages show the terminal's.
+/// Suffixes of the commands whose output differs between a pipe and a terminal. The manual shows their terminal output.
 const ON_TERMINAL: [&str; 4] = [" hosts", " status", " ls", " list"];
 const TERMINAL_COLUMNS: usize = 120;
 /// The guides that create the cluster and the service for the other guides.

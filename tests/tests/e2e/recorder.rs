@@ -16,7 +16,7 @@ const MAX_RECORDED: usize = 4096;
 /// No packet is larger.
 const MAX_PACKET_BYTES: usize = 65_536;
 
-/// Ends when it is dropped.
+/// The recording proxy, which stops when it is dropped.
 pub(crate) struct Recorder {
     packets: Arc<Mutex<Vec<Vec<u8>>>>,
     _tasks: JoinSet<()>,
@@ -54,7 +54,7 @@ async fn hand_on(socket: UdpSocket, node: SocketAddr, packets: Arc<Mutex<Vec<Vec
     let mut buffer = vec![0; MAX_PACKET_BYTES];
     while let Ok((length, _)) = socket.recv_from(&mut buffer).await {
         let packet = &buffer[..length];
-        // A packet that is lost here is lost like any other.
+        // Ignore send errors, which the nodes treat as ordinary packet loss.
         let _ = socket.send_to(packet, node).await;
         let mut packets = packets.lock().unwrap_or_else(PoisonError::into_inner);
         if packets.len() < MAX_RECORDED {

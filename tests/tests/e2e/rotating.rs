@@ -64,7 +64,7 @@ async fn key_rotation_under_load_loses_no_writes() {
 /// A node that missed rotations rejoins by proving its identity.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_missed_key_rotations_rejoins() {
-    // The others must not wait for it: so it has to fail soon.
+    // Use fast failure detection, because key rotation waits for the killed node until it is declared failed.
     let mut cluster = Cluster::start(3, &[SHORT_KEY_LIFE, FAST_DETECTION].concat()).await.unwrap();
     cluster.attach("web", &[0, 1, 2]).await.unwrap();
     cluster.nodes[2].kill().unwrap();

@@ -5,7 +5,7 @@ use netnode_api::{client::ClientError, error::Code, rows::Operation};
 
 use crate::SHORT_KEY_LIFE;
 
-/// netdbctl's exit code for what is not there.
+/// netdbctl's exit code when the requested object does not exist.
 const NOT_FOUND: i32 = 3;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -39,7 +39,7 @@ async fn a_scope_is_replicated_only_to_attached_nodes() {
     let dump = dump.failed_with(NOT_FOUND).unwrap();
     assert!(dump.stderr.contains("not attached to scope green"), "{}", dump.describe());
 
-    // Detached, a node's rows go from the others, and the others' from it.
+    // After a node detaches, the other nodes drop its rows, and it drops theirs.
     let detach = right.netdbctl(&["scope", "detach", "green"]).await.unwrap();
     detach.succeeded().unwrap();
     wait_agreed_on(&[both], "green", 0).await.unwrap();

@@ -1,4 +1,4 @@
-//! Peers that accept or open a TCP connection and say nothing.
+//! Tests peers that accept or open a TCP connection but never send any data.
 
 use std::net::SocketAddr;
 
@@ -37,7 +37,7 @@ async fn silent_connections_are_closed_and_do_not_block_joins() {
     cluster.wait_whole().await.unwrap();
     for mut stream in streams {
         let mut answer = [0; 1];
-        // Closed or reset, but never answered.
+        // The node must close or reset the connection without sending anything.
         let read = in_time("the node has cut a silent connection", stream.read(&mut answer)).await;
         assert!(!matches!(read.unwrap(), Ok(1..)));
     }
@@ -46,7 +46,7 @@ async fn silent_connections_are_closed_and_do_not_block_joins() {
     assert!(refused + away >= SILENT_CONNECTIONS as u64, "{refused} refused, {away} turned away");
 }
 
-/// A connection from an address that nobody else connects from: one source has a limit of its own.
+/// Connects from a dedicated source address, so that these connections don't use up another client's per-source limit.
 async fn connect(to: SocketAddr) -> std::io::Result<TcpStream> {
     let from = SocketAddr::from(([127, 1, 1, 1], 0));
     let socket = TcpSocket::new_v4()?;

@@ -69,7 +69,7 @@ fn follow_guide(interpreter: &str, client: &[&str], checks: &str) {
         user.run(blocks("Load rows", "bash")[0]);
         user.run("netdbctl table upsert app flags size small");
         expect_table(json!({"retries": "3", "size": "small"}));
-        // A suspended client can't reconnect before the row is deleted.
+        // Suspend the client, so that it can't reconnect until after the row is deleted.
         watcher.signal(Signal::SIGSTOP).unwrap();
         daemon.signal(signal).unwrap();
         daemon.0.wait().unwrap();

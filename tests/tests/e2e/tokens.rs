@@ -42,13 +42,13 @@ async fn an_invalid_token_is_explained_and_leaves_no_state() {
     refused(&short.text, "has expired").await;
     assert!(cluster.nodes[0].counter("transport_joins_refused").await.unwrap() >= 3);
 
-    // Nobody listens there.
+    // Use an address at which no node listens.
     let nowhere = cluster.prepare_as("nowhere").unwrap().address();
     let ended = stranger.try_join(&short.text, &[nowhere]).await.unwrap().failed_with(1).unwrap();
     assert!(ended.stderr.contains("nothing is listening at"), "{}", ended.describe());
     left_nothing(&stranger);
 
-    // After all of that the right one still admits.
+    // A valid token still works after all those failures.
     let good = cluster.nodes[0].client().rotate_token(&RotateToken::default()).await.unwrap();
     stranger.join(&good.text, &[address]).await.unwrap();
     let again = stranger.try_join(&good.text, &[address]).await.unwrap().failed_with(1).unwrap();

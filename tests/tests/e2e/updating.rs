@@ -1,4 +1,4 @@
-//! An update is seen by all, and so is a delete.
+//! Tests that watchers on all nodes see every update of a row, and its deletion.
 
 use netdb_tests::{
     cluster::Cluster,
@@ -20,7 +20,7 @@ async fn every_watcher_sees_every_update_and_the_delete() {
         for node in &cluster.nodes {
             logs.push(table.follow(node.client()).await.unwrap());
         }
-        // A watcher may pass over a change that came too soon before another: so each is waited for.
+        // Wait for each change to arrive, because a watcher may skip a change that is quickly followed by another.
         table.write(writer, Operation::Create, "k", Some("0")).await.unwrap();
         wait_for_all(&logs, "the create", |event| matches!(event, WatchEvent::Created { .. }))
             .await;

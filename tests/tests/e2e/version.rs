@@ -15,7 +15,7 @@ fn both_programs_print_a_commit_of_this_repository() {
             line.strip_prefix(&format!("{name} {}", env!("CARGO_PKG_VERSION"))).expect(&line);
         let commit = rest.trim().trim_matches(['(', ')']);
         if repository.exists() {
-            // HEAD may have moved since the build.
+            // Only check that the commit exists, because HEAD may have moved since the build.
             let kind = Command::new("git").args(["cat-file", "-t", commit]).output().unwrap();
             assert_eq!(kind.stdout, b"commit\n", "{line}");
         } else {

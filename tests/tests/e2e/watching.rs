@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use crate::SHORT_KEY_LIFE;
 
-/// Ends netdbctl when the test does, however that is.
+/// Kills netdbctl when the test ends, even if the test panics.
 struct Follower(Child);
 
 impl Drop for Follower {
@@ -43,7 +43,7 @@ async fn table_watch_streams_events_in_order_and_exits_when_the_node_stops() {
     assert_eq!(next().await, "created before=1");
     assert_eq!(next().await, "snapshot");
     let writer = cluster.nodes[0].client();
-    // Each is waited for: a watcher may pass over what is undone before it looks.
+    // Wait for each event, because a watcher may skip a change that is undone before the watcher reads it.
     for round in 0..5 {
         let write = async |operation, value: Option<&str>| {
             table.write(writer, operation, "k", value).await.unwrap();

@@ -1,4 +1,4 @@
-//! Containers of an engine that know nothing of netnode, plugged in by hand.
+//! Tests containers whose engine has no netnode integration, and which are attached with `netdbctl endpoint attach`.
 
 use anyhow::{Result, ensure};
 use netdb_tests::{
@@ -253,7 +253,7 @@ async fn containers_use_swarm_and_netnode_networks_together() {
     for to in [&theirs, "c2.ours"] {
         a.docker(&["exec", "c1", "ping", "-c1", "-W5", to]).await.unwrap();
     }
-    // Swarm gives subnets from 10.0.0.0 on.
+    // Swarm allocates subnets from 10.0.0.0 upwards, so netnode must have chosen a subnet that avoids them.
     let ours = engines.cluster.nodes[0].client().network("ours").await.unwrap().network;
     assert_eq!(ours.subnets[0].subnet, "10.0.16.0/20");
 }

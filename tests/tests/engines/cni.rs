@@ -1,4 +1,4 @@
-//! Containers of Podman and pods of containerd, plugged in by `netnode-cni` as these run it.
+//! Tests Podman containers and containerd pods that their runtimes attach through `netnode-cni`.
 
 use std::fs;
 
@@ -29,7 +29,8 @@ async fn wait_gone(node: &Node) {
     until("no endpoint is left", gone).await.unwrap();
 }
 
-/// Three hosts, one with each engine. Their containers find each other by name, and nothing of them is left.
+/// Runs Docker, Podman and containerd on one host each. Their containers must reach each other by name, and leave
+/// nothing behind when removed.
 async fn have_one_network(mut engines: Engines) {
     let [first, second, third] = &mut engines.cluster.nodes[..] else { panic!("three nodes") };
     let [docker, podman, containerd] = &mut engines.machines[..] else { panic!("three hosts") };
@@ -74,11 +75,11 @@ async fn have_one_network(mut engines: Engines) {
     podman.podman(&["start", "web"]).await.unwrap();
     assert_eq!(endpoints(second).await.unwrap(), ["web"]);
     second.kill().unwrap();
-    // Podman 5 says that netnode is away, and removes it all the same.
+    // Ignore the exit status: Podman 5 reports that netnode is down, but still removes the container.
     let _ = podman.podman(&["rm", "--force", "--time", "0", "web"]).await;
     assert_eq!(podman.podman(&["ps", "--all", "--quiet"]).await.unwrap(), "");
     second.start().await.unwrap();
-    // The container that went without netnode is forgotten.
+    // netnode removes the endpoint of the container that was deleted while netnode was down.
     wait_gone(second).await;
     containerd.remove_pod(&pod).await.unwrap();
     docker.docker(&["rm", "--force", "box"]).await.unwrap();
@@ -101,7 +102,7 @@ async fn engines_of_debian_13_share_a_network() {
     have_one_network(engines).await;
 }
 
-/// Calls the plugin for container `c`, with these fields in the configuration besides.
+/// Calls the CNI plugin for container `c`, adding the fields in `more` to the configuration.
 async fn call(machine: &Machine, command: &str, netns: &str, more: &Value) -> (Ended, Value) {
     let list = fs::read_to_string(machine.folder().join("net.d/shop.conflist")).unwrap();
     let mut config = serde_json::from_str::<Value>(&list).unwrap()["plugins"][0].take();
@@ -119,8 +120,8 @@ async fn call(machine: &Machine, command: &str, netns: &str, more: &Value) -> (E
 }
 
 #[tokio::test]
-async fn a_misplaced_field_creates_no_network_and_stops_no_container() {
-    let test = "a_misplaced_field_creates_no_network_and_stops_no_container";
+async fn a_misplaced_cni_field_blocks_network_creation_but_only_warns_on_attach() {
+    let test = "a_misplaced_cni_field_blocks_network_creation_but_only_warns_on_attach";
     let Some(engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
     let (node, machine) = (&engines.cluster.nodes[0], &engines.machines[0]);
     machine.install_cni(node).unwrap();
@@ -179,7 +180,7 @@ async fn cni_calls_tolerate_repetition_and_stale_state() {
     call(machine, "GC", "", &known).await.0.succeeded().unwrap();
     assert_eq!(endpoints(node).await.unwrap(), ["c"]);
     assert_eq!(call(machine, "GC", "", &plain).await.1["code"], 7, "without a list nothing goes");
-    // As libcni writes an empty list, after a reboot.
+    // After a reboot, libcni encodes the empty list of valid attachments as `null`.
     call(machine, "GC", "", &valid(Value::Null)).await.0.succeeded().unwrap();
     assert!(endpoints(node).await.unwrap().is_empty());
     assert_eq!(call(machine, "CHECK", "/run/netns/d", &before).await.1["code"], 3);

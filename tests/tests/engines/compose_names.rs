@@ -1,4 +1,4 @@
-//! A container's own names, and the names on its own Docker network, from its first instruction on.
+//! Tests that a container resolves its own names, and the names on its Docker network, from the moment that it starts.
 
 use anyhow::ensure;
 use netdb_tests::{
@@ -12,7 +12,8 @@ use crate::{
     docker_edits::wait_served,
 };
 
-/// Port 80 of the first address of the name `web`. The server itself accepts only numeric addresses.
+/// A listen address: port 80 at the first address that `web` resolves to. The shell resolves the name, because the
+/// server accepts only numeric addresses.
 const OWN_NAME: &str = "$(nslookup -type=a web. | grep -m1 -o '10[.][0-9.]*$'):80";
 
 /// Starts a container of a Compose service on its networks, without the slow Compose 1.
@@ -53,8 +54,8 @@ async fn wait_output(machine: &Machine, container: &str, script: &str, expected:
     .unwrap();
 }
 
-on_old_and_new_docker!(own_names_come_first_also_after_restarts, 2);
-async fn own_names_come_first_also_after_restarts(mut engines: Engines) {
+on_old_and_new_docker!(local_compose_names_take_precedence_even_after_restarts, 2);
+async fn local_compose_names_take_precedence_even_after_restarts(mut engines: Engines) {
     let ([a, b], [node, _]) = (&mut engines.machines[..], &mut engines.cluster.nodes[..]) else {
         panic!()
     };
@@ -64,7 +65,8 @@ async fn own_names_come_first_also_after_restarts(mut engines: Engines) {
     start(b, ("other", "redis"), &["shared"], &[], &serving("foreign", "80")).await;
     start(b, ("app", "web"), &["shared"], &[], &serving("b", OWN_NAME)).await;
     b.container("client", &["--network=shared"], &[]).await.unwrap();
-    // This server can't start if its name resolves to the virtual address or to the other replica.
+    // This server binds to the address of its own name, so it can't start if that name resolves to the virtual IP or to
+    // the other replica.
     let always = ["--restart=always"];
     let web = start(a, ("app", "web"), &["shared"], &always, &serving("a", OWN_NAME)).await;
     wait_served(b, "web", &["a", "b"]).await;
@@ -86,13 +88,15 @@ async fn own_names_come_first_also_after_restarts(mut engines: Engines) {
     node.start().await.unwrap();
     let answer = a.docker(&["exec", &worker, "wget", "-qO-", "http://redis/"]).await;
     assert_eq!(answer.unwrap(), "own");
-    // The engine starts these containers before its API answers.
+    // After a restart, Docker starts `--restart=always` containers before its API answers. Their own names must resolve
+    // even then.
     a.end("dockerd", Signal::SIGTERM).await.unwrap();
     a.start_docker(&[]).await.unwrap();
     wait_served(b, "web", &["a", "b"]).await;
     assert_eq!(a.docker(&["inspect", "--format={{.RestartCount}}", &web]).await.unwrap(), "0");
     wait_output(a, &worker, "wget -qO- http://redis/", "own").await;
-    // As on Docker, the next network answers when the first one no longer has the name.
+    // As with Docker's own networks, once the name is gone from the container's first network, it resolves on the next
+    // network.
     a.docker(&["rm", "--force", "app-redis-1"]).await.unwrap();
     wait_output(a, &worker, "wget -qO- http://redis/", "foreign").await;
 }

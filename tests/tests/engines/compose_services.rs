@@ -36,7 +36,7 @@ async fn starting_containers_volumes_and_ports_behave_as_documented(engines: Eng
     let flags = [&health[..], &["--volume=data:/data", "--label=netnode.publish=8100:80"]].concat();
     let web = start(a, WEB, &["net"], &flags, &serving("a", "80")).await;
     wait_port(b, 8100, "a").await;
-    // The service has this port on the second host already.
+    // On the second host, this container publishes a port that its service already publishes, which must be reported.
     start(b, WEB, &["net"], &[&flags[..], &["--publish=8100:80"]].concat(), &serving("b", "80"))
         .await;
     wait_note(n2, "endpoint", "port 8100 is in both `ports:` and the label", true).await;
@@ -90,8 +90,8 @@ services:
 networks: { default: { driver: netnode, IPAM } }
 ";
 
-on_old_and_new_docker!(the_advice_for_a_file_works, 2);
-async fn the_advice_for_a_file_works(engines: Engines) {
+on_old_and_new_docker!(the_ipam_setting_suggested_by_a_compose_error_works, 2);
+async fn the_ipam_setting_suggested_by_a_compose_error_works(engines: Engines) {
     let ([a, b], [node, _]) = (&engines.machines[..], &engines.cluster.nodes[..]) else { panic!() };
     let up = ["up", "--detach"];
     let error = a.compose(&[&FILE.replace(", IPAM", "")], &[], &up).await.unwrap_err();

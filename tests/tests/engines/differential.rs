@@ -30,7 +30,7 @@ use serde_json::Value;
 
 use crate::docker::{CREATE, wait_network};
 
-/// The files of a run that is not long.
+/// The Compose files that an ordinary run tests. A long run tests all of them.
 const SAMPLE: [&str; 2] = ["paperless", "rabbitmq"];
 /// The command of all images. Containers that share a network namespace share their host name too.
 const SERVE: &str =
@@ -136,7 +136,7 @@ async fn compare(stack: &Stack, machines: &[Machine]) {
 }
 
 impl Stack {
-    /// The words of a comment.
+    /// The words after `# COMMENT:` in the stack's file.
     fn words(&self, comment: &str) -> Vec<&str> {
         let prefix = format!("# {comment}:");
         let lines = self.text.lines().filter_map(|line| line.strip_prefix(&prefix));
@@ -154,7 +154,7 @@ impl Stack {
         Ok(())
     }
 
-    /// A project after the edit that the manual asks for.
+    /// Returns a Compose file with its networks switched to the netnode driver, as the manual instructs.
     fn with_netnode(&self, file: &str) -> String {
         let (services, networks) =
             file.split_once("\nnetworks:\n").unwrap_or((file, "  default: {}\n"));
@@ -174,7 +174,7 @@ impl Stack {
         format!("{services}\nnetworks:\n{networks}")
     }
 
-    /// Starts all projects. Their names come after `proxy` and before `traefik`.
+    /// Starts all Compose projects. They are named `stackN`, which sorts after `proxy` and before `traefik`.
     async fn up(&self, machines: &[Machine], on_netnode: bool) -> Result<()> {
         for network in self.words("external") {
             let create =

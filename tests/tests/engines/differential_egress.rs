@@ -162,7 +162,7 @@ async fn network_options_apply_to_outbound_traffic_as_on_dockers_bridge(mut engi
     }
     assert_eq!(run_in(machine, pid, "ip -6 route show default").await.unwrap(), "");
 
-    // netnode compares every container with its plan when it starts.
+    // Restart netnode, because at start-up it reconciles every container's configuration.
     node.terminate().await.unwrap();
     node.start().await.unwrap();
     machine.container("later", &["--network", "ours"], &[]).await.unwrap();
@@ -173,8 +173,8 @@ async fn network_options_apply_to_outbound_traffic_as_on_dockers_bridge(mut engi
     assert_eq!(machine.docker(&["exec", "ours-v4", "sh", "-c", enabled]).await.unwrap(), "");
 }
 
-on_old_and_new_docker!(the_publish_label_opens_only_a_port_as_ports_does, 1);
-async fn the_publish_label_opens_only_a_port_as_ports_does(mut engines: Engines) {
+on_old_and_new_docker!(the_publish_label_behaves_like_dockers_publish_flag, 1);
+async fn the_publish_label_behaves_like_dockers_publish_flag(mut engines: Engines) {
     let observe = async |side: Side<'_>| {
         let (port, publish) = match side.network {
             "ours" => (8082, ["--label", "netnode.publish=8082:80"]),
@@ -198,7 +198,8 @@ async fn the_publish_label_opens_only_a_port_as_ports_does(mut engines: Engines)
     assert_eq!(seen["exits without a route"], "0; 0; failed; failed");
 }
 
-/// Docker 28 lets netnode finish before it starts the process. Older versions only give netnode a head start.
+/// Docker 28 waits for netnode to finish before it starts the container's process. Older versions don't, so the
+/// interfaces may appear late.
 #[tokio::test]
 async fn a_container_starts_with_all_its_interfaces_on_docker_28() {
     let systems = [Some(netdb_tests::engines::Debian::Forky)];

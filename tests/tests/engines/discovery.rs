@@ -82,8 +82,8 @@ async fn wait_status(node: &Node, text: &str) {
 }
 
 #[tokio::test]
-async fn a_reader_sees_labelled_containers_and_no_secrets() {
-    let engines = Engines::start("a_reader_sees_labelled_containers_and_no_secrets", 2).await;
+async fn the_read_only_socket_lists_labelled_containers_and_no_secrets() {
+    let engines = Engines::start("the_read_only_socket_lists_labelled_containers_and_no_secrets", 2).await;
     let Some(engines) = engines.unwrap() else { return };
     let ([a, b], nodes) = (&engines.machines[..], &engines.cluster.nodes) else { panic!() };
     create_networks([a, b], &["proxy", "metrics"]).await;
@@ -150,8 +150,8 @@ async fn a_reader_sees_labelled_containers_and_no_secrets() {
 }
 
 #[tokio::test]
-async fn a_reader_keeps_its_routes_through_restarts_and_updates() {
-    let engines = Engines::start("a_reader_keeps_its_routes_through_restarts_and_updates", 2).await;
+async fn a_proxy_on_the_read_only_socket_keeps_routes_through_restarts_and_updates() {
+    let engines = Engines::start("a_proxy_on_the_read_only_socket_keeps_routes_through_restarts_and_updates", 2).await;
     let Some(mut engines) = engines.unwrap() else { return };
     let ([a, b], nodes) = (&engines.machines[..], &mut engines.cluster.nodes) else { panic!() };
     create_networks([a, b], &["proxy"]).await;
@@ -183,7 +183,8 @@ async fn a_reader_keeps_its_routes_through_restarts_and_updates() {
         "a restart of the other host has hidden its container"
     );
 
-    // The old address leads to the replica, although its container still answers.
+    // Once the container gets its stop signal, its address is forwarded to the other replica, even though the container
+    // itself could still answer.
     let address = remote["NetworkSettings"]["Networks"]["proxy"]["IPAddress"].as_str().unwrap();
     let answers = async |expected: &str| {
         let text =

@@ -65,7 +65,7 @@ const TRAEFIK: &str = "traefik --providers.docker --providers.docker.constraints
 /// Traefik's `/api/rawdata`, with every container address replaced.
 async fn configuration(on: &Machine) -> Result<Value> {
     let request = "curl -sf -m 5 localhost:8080/api/rawdata";
-    // The status of each server has its address as the key.
+    // Also remove `serverStatus`, whose keys are container addresses.
     let mut data: Value = serde_json::from_str(&on.shell(request).await?)?;
     let services = data.as_object_mut().into_iter().flat_map(|it| it.values_mut());
     for service in services.filter_map(Value::as_object_mut).flat_map(|it| it.values_mut()) {
@@ -86,8 +86,8 @@ async fn configuration(on: &Machine) -> Result<Value> {
 }
 
 #[tokio::test]
-async fn traefik_sees_two_hosts_like_one_docker_28() {
-    let test = "traefik_sees_two_hosts_like_one_docker_28";
+async fn traefik_builds_the_same_config_for_two_hosts_as_for_one_docker_28() {
+    let test = "traefik_builds_the_same_config_for_two_hosts_as_for_one_docker_28";
     let Ok(programs) = env::var(PROXIES) else {
         return skips::left_out(test, &format!("${PROXIES} names no folder with traefik"));
     };

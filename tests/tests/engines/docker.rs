@@ -8,7 +8,7 @@ use netdb_tests::{
 };
 use netnode_api::doctor::Cause;
 
-/// The driver, by the name of its socket.
+/// The start of a `docker network create` command for netnode's driver, which Docker finds by the name of its socket.
 pub(crate) const CREATE: [&str; 5] = ["network", "create", "--driver", "netnode", "--ipam-driver"];
 /// Waits until an engine has a network, or has it no more.
 pub(crate) async fn wait_network(machine: &Machine, name: &str, is_there: bool) {
@@ -134,7 +134,7 @@ async fn docker_network_options_apply_to_the_cluster_network() {
     let all = engines.cluster.nodes[1].client().networks().await.unwrap();
     let sealed = all.iter().find(|network| network.name == "sealed").unwrap();
     assert!(sealed.options.contains_key("encrypted"), "{sealed:?}");
-    // A bridge is of one host.
+    // A bridge network is local to one host.
     create(&["--opt", "netnode.driver=bridge", "own"]).await.unwrap();
     for name in ["c2", "c3"] {
         a.container(name, &["--network", "own"], &[]).await.unwrap();
@@ -176,8 +176,8 @@ async fn a_docker_network_whose_options_differ_from_the_cluster_is_refused() {
     a.container("c1", &["--network", "web"], &[]).await.unwrap();
     wait_network(b, "web", true).await;
     b.docker(&["network", "rm", "web"]).await.unwrap();
-    // If the cluster's network is named, the error is immediate; otherwise it appears when a container
-    // starts.
+    // With `netnode.network`, a mismatch with the cluster's network fails immediately. Without that option, it fails
+    // when a container starts.
     let sealed = ["--internal", "--opt", "encrypted"];
     let named = ["--opt", "netnode.network=web", "sealed"];
     let told = create(b, &[&sealed[..], &named].concat()).await.unwrap_err();
@@ -190,7 +190,7 @@ async fn a_docker_network_whose_options_differ_from_the_cluster_is_refused() {
     let told = told_by_doctor(&engines.cluster.nodes[1]).await;
     assert!(told.len() == 1 && told[0].contains("that use it cannot start"), "{told:?}");
     assert_eq!(told_by_doctor(&engines.cluster.nodes[0]).await, [""; 0]);
-    // Other networks come to this engine all the same.
+    // The mismatched network doesn't stop other networks from being replicated to this engine.
     create(a, &["db"]).await.unwrap();
     wait_network(b, "db", true).await;
     b.docker(&["rm", "--force", "c2"]).await.unwrap();
@@ -211,12 +211,13 @@ async fn engines_that_create_the_same_network_concurrently_share_it() {
         let on_b = ["null", "--opt", "encrypted=false", "--opt", "mtu=1300", "--internal", name];
         let (on_a, on_b) = ([&CREATE[..], &on_a].concat(), [&CREATE[..], &on_b].concat());
         let (on_a, on_b) = tokio::join!(a.docker(&on_a), b.docker(&on_b));
-        // The engine that is late may have got it from the cluster by then.
+        // The slower engine may fail with "already exists" if netnode has already replicated the network to it.
         for done in [on_a, on_b] {
             let told = done.err().map_or_else(String::new, |told| format!("{told:#}"));
             assert!(told.is_empty() || told.contains("already exists"), "{told}");
         }
-        // An old engine may accept both its user's request and netnode's, and netnode then removes its own network.
+        // An old Docker may create the network twice, once for the user and once for netnode. netnode then removes its
+        // own copy.
         for engine in [a, b] {
             let inspect = async || engine.docker(&["network", "inspect", name]).await;
             until("the name is unambiguous", inspect).await.unwrap();

@@ -34,7 +34,7 @@ services:
 async fn compose(machine: &Machine, mark: &str, words: &[&str]) -> Result<()> {
     let (_, page) = README.split_once("```yaml\n").context("a file in the README")?;
     let (file, _) = page.split_once("```").context("its end")?;
-    // Compose 1 refuses this line; the machine gives the project the same name.
+    // Compose 1 rejects the `name:` line, so remove it. The test harness passes the same project name instead.
     let file = file.strip_prefix("name: shop\n").context("the project's name")?;
     let variables = [("HOST", &*machine.run(&["hostname"]).await?), ("MARK", mark)];
     machine.compose(&[file, COMPOSE_ADDITIONS], &variables, words).await
@@ -82,7 +82,7 @@ async fn compose_one_service(mut engines: Engines) {
     }
 }
 
-/// The id of the container that serves: Compose 1 and 2 name it otherwise.
+/// Finds the `web` container's ID by label, because Compose 1 and 2 name containers differently.
 async fn web(machine: &Machine) -> String {
     let of_web = "label=com.docker.compose.service=web";
     machine.docker(&["ps", "--quiet", "--filter", of_web]).await.unwrap()

@@ -1,4 +1,5 @@
-//! Small edits of a Compose file, host by host, and unrelated files in folders of one name.
+//! Tests small edits to a Compose file that are applied one host at a time, and unrelated Compose files in folders with
+//! the same name.
 
 use std::{collections::BTreeSet, fs};
 
@@ -34,7 +35,8 @@ async fn up(machine: &Machine, mark: &str, edits: &[(&str, &str)]) {
     machine.compose(&[FILE], &variables, &["up", "--detach"]).await.unwrap();
 }
 
-/// Waits until these answer the container `client` at a name, and no request fails.
+/// Waits until requests from the container `client` to `name` are answered by exactly the servers in `by`, and no
+/// request fails.
 pub(crate) async fn wait_served(from: &Machine, name: &str, by: &[&str]) {
     let ask =
         format!("for n in $(seq 12); do timeout 1 wget -qO- http://{name}/ || echo none; done");
@@ -49,13 +51,13 @@ pub(crate) async fn wait_served(from: &Machine, name: &str, by: &[&str]) {
     .unwrap();
 }
 
-on_old_and_new_docker!(every_edit_takes_effect_at_once_or_says_why_not, 2);
-async fn every_edit_takes_effect_at_once_or_says_why_not(engines: Engines) {
+on_old_and_new_docker!(compose_edits_take_effect_immediately_or_are_reported, 2);
+async fn compose_edits_take_effect_immediately_or_are_reported(engines: Engines) {
     let ([a, b], [n1, n2]) = (&engines.machines[..], &engines.cluster.nodes[..]) else { panic!() };
     let client = n1.client();
     up(a, "1", &[]).await;
     wait_port(b, 8080, "1").await;
-    // A port of another service, beside a new name.
+    // Rename the service, and also make it request a port that another service already publishes.
     let (name, network, ports) =
         ("mail".into(), "shop_back".into(), vec!["25:25".parse().unwrap()]);
     client
@@ -77,18 +79,18 @@ async fn every_edit_takes_effect_at_once_or_says_why_not(engines: Engines) {
     wait_port(b, 25, "2").await;
     wait_note(n2, "service", "is not published", false).await;
     wait_note(n2, "service", "is not open", false).await;
-    // Another network, on the only host.
+    // Move the service to another network while only one host runs it.
     edits.push(("NETWORK", "back"));
     up(a, "3", &edits).await;
     wait_port(b, 8080, "3").await;
     let moved = client.service("site").await.unwrap().service;
     assert_eq!(moved.network_name.as_deref(), Some("shop_back"));
-    // An unrelated stack.
+    // Start an unrelated stack with the same project name and a different image, which must be reported.
     b.docker(&["tag", "bb", "other"]).await.unwrap();
     up(b, "3", &[&edits[..], &[("IMAGE", "other")]].concat()).await;
     wait_note(n1, "service", "run different images: bb on n1, other on n2", true).await;
     assert!(findings(n2, Cause::Container).await.concat().contains("`name:`"));
-    // Back to the first network, host by host.
+    // Move the service back to the first network, one host at a time.
     edits.pop();
     up(a, "4", &edits).await;
     wait_served(b, "web.shop_front", &["4"]).await;
@@ -100,7 +102,8 @@ async fn every_edit_takes_effect_at_once_or_says_why_not(engines: Engines) {
 }
 
 on_old_and_new_docker!(a_device_follows_its_network_through_changed_options, 1);
-/// The device is written to the state file, because adding one requires a kernel with WireGuard.
+/// The test writes the device directly to the state file, because adding a device normally requires a kernel with
+/// WireGuard.
 async fn a_device_follows_its_network_through_changed_options(mut engines: Engines) {
     let ([a], [node]) = (&engines.machines[..], &mut engines.cluster.nodes[..]) else { panic!() };
     up(a, "1", &[]).await;

@@ -32,8 +32,8 @@ async fn wait_all_served(machine: &Machine, by: &[&str]) {
     }
 }
 
-on_old_and_new_docker!(sick_and_stopping_containers_get_no_requests_on_any_network, 1);
-async fn sick_and_stopping_containers_get_no_requests_on_any_network(mut engines: Engines) {
+on_old_and_new_docker!(unhealthy_and_stopping_containers_get_no_requests_on_any_network, 1);
+async fn unhealthy_and_stopping_containers_get_no_requests_on_any_network(mut engines: Engines) {
     let (machine, node) = (&mut engines.machines[0], &mut engines.cluster.nodes[0]);
     for network in ["front", "back"] {
         machine.docker(&[&CREATE[..], &["null", network]].concat()).await.unwrap();
@@ -47,7 +47,7 @@ async fn sick_and_stopping_containers_get_no_requests_on_any_network(mut engines
     machine.docker(&["exec", "one", "rm", "/well"]).await.unwrap();
     machine.docker(&["kill", "--signal=RTMIN+3", "two"]).await.unwrap();
     wait_all_served(machine, &["three"]).await;
-    // The engine forgets the signal over later events.
+    // Generate enough events to push the stop signal out of Docker's event history.
     let noise = r#"yes url=http://docker/containers/client/exec | head -n 300 | curl --silent --config - \
                    --unix-socket /run/docker.sock --header content-type:application/json --data '{"Cmd": ["true"]}'"#;
     machine.run(&["sh", "-c", noise]).await.unwrap();
@@ -58,7 +58,7 @@ async fn sick_and_stopping_containers_get_no_requests_on_any_network(mut engines
     wait_all_served(machine, &["one"]).await;
     machine.docker(&["restart", "-t", "0", "two"]).await.unwrap();
     wait_all_served(machine, &["one", "two"]).await;
-    // Ports follow a container that leaves the network of its service.
+    // A container's published ports keep working after it is disconnected from its service's network.
     let serve = ["sh", "-c", "echo solo > /www/index.html; exec httpd -f -h /www"];
     machine
         .container("solo", &["--network=front", "--label=netnode.publish=8081:80"], &serve)
@@ -87,7 +87,7 @@ async fn a_service_keeps_its_address_while_any_engine_has_its_containers(mut eng
         machine.docker(&["stop", "-t", "0", name]).await.unwrap();
     }
     machine.docker(&["rm", "gone"]).await.unwrap();
-    // The other host looks for unused services at its start, and removes them at its next cleanup.
+    // Restart the other host, because it looks for unused services at start-up and removes them at its next cleanup.
     node.terminate().await.unwrap();
     node.start().await.unwrap();
     until_in(Duration::from_mins(3), "the service without containers is removed", async || {

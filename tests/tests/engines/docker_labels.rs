@@ -33,8 +33,8 @@ pub(crate) async fn wait_note(node: &Node, what: &str, text: &str, is_there: boo
     .unwrap();
 }
 
-on_old_and_new_docker!(nothing_is_dropped_without_a_word, 2);
-async fn nothing_is_dropped_without_a_word(engines: Engines) {
+on_old_and_new_docker!(every_alias_and_label_takes_effect_or_is_reported, 2);
+async fn every_alias_and_label_takes_effect_or_is_reported(engines: Engines) {
     let ([a, b], [n1, n2]) = (&engines.machines[..], &engines.cluster.nodes[..]) else { panic!() };
     a.docker(&[&CREATE[..], &["null", "net"]].concat()).await.unwrap();
     wait_network(b, "net", true).await;
@@ -85,7 +85,8 @@ async fn nothing_is_dropped_without_a_word(engines: Engines) {
     .await
     .unwrap();
     a.docker(&["rm", "--force", "lone", "guest", "ftp", "proxy"]).await.unwrap();
-    // The empty service has a finding of its own until it expires, which takes up to two cleanup periods.
+    // Ignore the finding about the service without backends, which remains until the service expires, up to two cleanup
+    // periods later.
     until("doctor no longer reports the labels", async || {
         let told = findings(n1, Cause::Container).await;
         let is_stale = |it: &String| it.starts_with("container ") || it.contains("4o05");

@@ -86,7 +86,8 @@ async fn docker_works_in_its_own_mount_namespace() {
 
 #[tokio::test]
 async fn a_sandbox_that_cannot_be_found_is_an_endpoint_error() {
-    // The hand-over takes 20 s to fail. The data plane tests cover the effects of the error.
+    // Only long runs include this test, because handing the endpoint over to the container takes 20 s to fail. The data
+    // plane tests cover the effects of the error.
     if env::var_os("NETDB_LONG").is_none() {
         return;
     }

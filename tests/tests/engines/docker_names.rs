@@ -47,7 +47,7 @@ async fn names_resolve_with_and_without_a_user_namespace() {
     for (name, flags) in containers {
         machine.container(name, &[&["--network", "shop"], flags].concat(), &[]).await.unwrap();
     }
-    // Docker doesn't know this endpoint, like a container on another host.
+    // Attach an endpoint that this Docker doesn't know, to stand in for a container on another host.
     let netns = engines.hosts.namespaces.make("db").unwrap().display().to_string();
     let (network, name) = ("shop".to_owned(), "db".to_owned());
     let request = AttachEndpoint { network, name, netns, ..AttachEndpoint::default() };

@@ -14,8 +14,8 @@ fn overlay(name: &str, subnets: &[&str]) -> CreateNetwork {
     CreateNetwork { name: name.into(), driver: "overlay".into(), subnets, ..Default::default() }
 }
 
-on_old_and_new_docker!(subnets_that_docker_can_not_use_end_with_a_hint, 1);
-async fn subnets_that_docker_can_not_use_end_with_a_hint(engines: Engines) {
+on_old_and_new_docker!(network_create_fails_with_a_hint_if_docker_cannot_use_the_subnet, 1);
+async fn network_create_fails_with_a_hint_if_docker_cannot_use_the_subnet(engines: Engines) {
     let (machine, client) = (&engines.machines[0], engines.cluster.nodes[0].client());
     client.create_network(&overlay("shop", &[])).await.unwrap();
     let named = ["netnode", "--opt", "netnode.network=shop", "mine"];
@@ -42,8 +42,8 @@ async fn subnets_that_docker_can_not_use_end_with_a_hint(engines: Engines) {
     create(machine, &["netnode", "--subnet", "172.29.0.0/24", "other"]).await.unwrap();
 }
 
-on_old_and_new_docker!(a_removed_network_comes_back_with_a_container_that_wants_it, 1);
-async fn a_removed_network_comes_back_with_a_container_that_wants_it(engines: Engines) {
+on_old_and_new_docker!(starting_a_container_recreates_its_removed_network, 1);
+async fn starting_a_container_recreates_its_removed_network(engines: Engines) {
     let (machine, client) = (&engines.machines[0], engines.cluster.nodes[0].client());
     let names = ["null", "netnode", "followed", "unused"];
     for ipam in &names[..2] {
@@ -62,7 +62,7 @@ async fn a_removed_network_comes_back_with_a_container_that_wants_it(engines: En
     for name in names {
         client.remove_network(name).await.unwrap();
     }
-    // By then the plugin has seen that all of them are gone.
+    // Once the unused network is gone from Docker, the plugin has processed all of the removals.
     wait_network(machine, "unused", false).await;
     for name in &names[..3] {
         machine.docker(&["start", name]).await.unwrap();

@@ -92,11 +92,11 @@ async fn containers_resolve_after_docker_and_netnode_restart_in_any_order() {
     .await
     .unwrap();
     b.container("far", &["--network", "web"], &[]).await.unwrap();
-    // The engine alone.
+    // Restart only Docker.
     a.end("dockerd", Signal::SIGKILL).await.unwrap();
     a.start_docker(&[]).await.unwrap();
     wait_endpoints(node, &["c1", "c2"]).await;
-    // netnode alone: the containers go on meanwhile.
+    // Restart only netnode. The containers keep running meanwhile.
     node.kill().unwrap();
     node.start().await.unwrap();
     wait_endpoints(node, &["c1", "c2"]).await;
@@ -188,7 +188,7 @@ async fn a_damaged_plugin_state_is_reported_and_detaches_no_container() {
     machine.docker(&[&CREATE[..], &["null", "web"]].concat()).await.unwrap();
     machine.container("kept", &["--network=web"], &[]).await.unwrap();
     wait_endpoints(node, &["kept"]).await;
-    // The removal of a real orphan shows that netnode has searched for orphans.
+    // Add an endpoint that has no container. Its removal later proves that netnode has searched for orphaned endpoints.
     let orphan = AttachEndpoint {
         network: "web".into(),
         name: "orphan".into(),
@@ -223,7 +223,8 @@ async fn neighbours_learn_the_new_mac_address_of_a_restarted_container() {
     machine.docker(&["restart", "-t", "0", "server"]).await.unwrap();
     let format = "{{.NetworkSettings.Networks.web.MacAddress}}";
     let mac = machine.docker(&["inspect", "--format", format, "server"]).await.unwrap();
-    // The client sends nothing, so only an announcement can change its entry.
+    // The client sends nothing, so only an unsolicited announcement of the new MAC address can update its neighbour
+    // entry.
     until("the client has the new MAC address", async || {
         let neighbours = machine.docker(&["exec", "client", "ip", "neigh"]).await?;
         ensure!(neighbours.contains(mac.trim()), "{neighbours}");
@@ -240,7 +241,7 @@ async fn a_container_in_the_hosts_pid_namespace_outlives_its_sidecar() {
     let machine = &engines.machines[0];
     machine.docker(&[&CREATE[..], &["null", "web"]].concat()).await.unwrap();
     machine.container("agent", &["--network", "web", "--pid", "host"], &[]).await.unwrap();
-    // netnode looks for the container's process once a second.
+    // The sidecar runs for two seconds, because netnode looks for the container's process only once a second.
     let sidecar = ["run", "--rm", "--network", "container:agent", IMAGE, "sleep", "2"];
     machine.docker(&sidecar).await.unwrap();
     machine.container("client", &["--network", "web"], &[]).await.unwrap();

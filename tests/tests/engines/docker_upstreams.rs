@@ -1,4 +1,5 @@
-//! The resolvers that netnode asks in Docker's place: while dockerd is down, and for containers with egress rules.
+//! Tests which upstream resolvers netnode uses when it forwards DNS queries instead of Docker: while dockerd is down,
+//! and for containers with egress rules.
 
 use std::{collections::BTreeMap, fs};
 
@@ -53,7 +54,8 @@ async fn lookups_reach_the_same_resolvers_while_dockerd_is_down(mut engines: Eng
             let expected = observe(machine, &outside, pid, &format!("{name}-up")).await;
             (pid, name, expected)
         };
-        // The second round tests only the engine's own setting.
+        // The second round tests only dockerd's `--dns` setting, so it skips the containers that have their own
+        // `--dns`.
         let containers = join_all(cases.take(if round == "a" { 6 } else { 2 }).map(start)).await;
         assert_eq!(containers[0].2.1, [if round == "a" { HOSTS_RESOLVER } else { SLOW }]);
         let saved = node.state_dir().join("docker-containers.json");
@@ -80,8 +82,8 @@ async fn lookups_reach_the_same_resolvers_while_dockerd_is_down(mut engines: Eng
     }
 }
 
-on_old_and_new_docker!(allowed_names_go_to_the_containers_own_resolver, 1);
-async fn allowed_names_go_to_the_containers_own_resolver(mut engines: Engines) {
+on_old_and_new_docker!(names_allowed_by_egress_rules_use_the_containers_resolver, 1);
+async fn names_allowed_by_egress_rules_use_the_containers_resolver(mut engines: Engines) {
     let outside = Outside::start(&mut engines);
     let machine = &engines.machines[0];
     machine.docker(&[&CREATE[..], &["null", "web"]].concat()).await.unwrap();

@@ -1,4 +1,4 @@
-//! What a container that keeps restarting leaves in the events.
+//! Tests that a container which keeps restarting produces one folded entry in the event log.
 
 use anyhow::{Result, ensure};
 use netdb_tests::{engines::Engines, node::Node, wait::until};
@@ -12,7 +12,7 @@ async fn events(node: &Node) -> Result<Vec<HostEvent>> {
     Ok(all)
 }
 
-async fn restarts_are_folded(engines: Engines) {
+async fn repeated_container_restarts_are_logged_as_one_event(engines: Engines) {
     let (node, machine) = (&engines.cluster.nodes[0], &engines.machines[0]);
     for ipam in ["netnode", "null"] {
         let create = ["network", "create", "--driver", "netnode", "--ipam-driver", ipam, ipam];
@@ -42,4 +42,4 @@ async fn restarts_are_folded(engines: Engines) {
     assert!(all.iter().filter(|it| it.kind == Kind::Endpoint).count() <= 8, "{all:#?}");
 }
 
-on_old_and_new_docker!(restarts_are_folded, 1);
+on_old_and_new_docker!(repeated_container_restarts_are_logged_as_one_event, 1);

@@ -15,7 +15,7 @@ const COMPOSE: &str = include_str!("../../../docs/guides/compose.md");
 const PROMETHEUS: &str = include_str!("../../../docs/guides/prometheus.md");
 const MIGRATE: &str = include_str!("../../../docs/guides/migrate.md");
 const FLOATING_IP: &str = include_str!("../../../docs/guides/floating-ip.md");
-/// The stack before it is moved. Swarm needs the version.
+/// The Compose file before its migration to netnode. Swarm requires the `version` field.
 const OLD_STACK: &str = r#"version: "3.8"
 services:
   web: { image: "example/shop:1" }
@@ -25,7 +25,8 @@ volumes: { data: {} }
 /// Stand-ins for the commands that need a whole system. The test installs keepalived as `keepalived` in each host's folder.
 const SHIMS: &str = r#"apt() { :; }
 systemctl() { ./$2/run -f "$PWD/$2.conf" -p "$PWD/$2.pid" -r "$PWD/vrrp.pid" </dev/null >/dev/null 2>&1; }"#;
-/// The application needs its database and a second to start. It serves for another second after its stop signal.
+/// The stand-in application waits for its database, then takes a second to start. It keeps serving for a second after
+/// its stop signal.
 const SHOP: &str = "until nc db 5432 </dev/null; do sleep 1; done; sleep 1; echo shop $0 > /www/index.html; httpd -h /www; \
                     trap 'sleep 1; exit' TERM; sleep 3600 & wait";
 /// Sends requests until the file `stop` exists, and prints each status.
@@ -54,8 +55,8 @@ async fn start(test: &str) -> Option<(Engines, String)> {
 }
 
 #[tokio::test]
-async fn the_guide_works_with_compose_2() {
-    let Some((engines, programs)) = start("the_guide_works_with_compose_2").await else { return };
+async fn the_compose_guide_works_with_compose_2() {
+    let Some((engines, programs)) = start("the_compose_guide_works_with_compose_2").await else { return };
     let [a, b] = &engines.machines[..] else { panic!("two hosts") };
     let caddy = r#"CMD ["caddy", "run", "--config", "/etc/caddy/Caddyfile"]"#;
     a.import_with("caddy:2", &format!("{programs}/caddy"), caddy).await.unwrap();
@@ -144,8 +145,8 @@ async fn move_stack(test: &str, section: &str, deploy: &str) {
 }
 
 #[tokio::test]
-async fn a_floating_address_outlives_its_host_with_compose_2() {
-    let test = "a_floating_address_outlives_its_host_with_compose_2";
+async fn a_keepalived_address_fails_over_to_another_host_with_compose_2() {
+    let test = "a_keepalived_address_fails_over_to_another_host_with_compose_2";
     let Some((mut engines, _)) = start(test).await else { return };
     let client = engines.hosts.add().unwrap();
     let [a, b] = &engines.machines[..] else { panic!("two hosts") };
@@ -154,7 +155,7 @@ async fn a_floating_address_outlives_its_host_with_compose_2() {
             .import("nginx", &[r#"CMD ["sh", "-c", "echo >/www/index.html; httpd -f -h /www"]"#])
             .await
             .unwrap();
-        // The hosts have the libraries of another Debian.
+        // Copy keepalived together with its libraries, because the hosts run a different Debian release.
         let copy = r#"mkdir keepalived; cd keepalived; cp /usr/sbin/keepalived $(ldd /usr/sbin/keepalived | grep -o '/[^ ]*') .
             printf '#!/bin/sh\nexec %s/ld-* --library-path %s %s/keepalived "$@"' $PWD $PWD $PWD >run; chmod +x run"#;
         let copied = Command::new("sh").args(["-ec", copy]).current_dir(machine.folder()).status();

@@ -17,7 +17,7 @@ use crate::docker::{CREATE, wait_ping};
 const SERVER: usize = 0;
 const LAPTOP: usize = 1;
 const NEW_SERVER: usize = 2;
-/// Three days pass in a minute.
+/// Timer settings that compress three days into a minute.
 const TIMERS: [(&str, &str); 4] = [
     ("NETNODE_GIVE_UP_AFTER", "1m"),
     ("NETNODE_TAKEOVER_AFTER", "2s"),
@@ -74,7 +74,8 @@ async fn a_home_lab_recovers_from_power_cuts_and_host_replacements() {
     lab.retire(NEW_SERVER).await;
     lab.join(NEW_SERVER, SERVER).await;
     lab.retire(SERVER).await;
-    // With a key that is still valid, the laptop would reconnect without help.
+    // Wait until the laptop's cluster keys are all retired. With a valid key, it would reconnect without the command
+    // under test.
     lab.until_keys_replaced(NEW_SERVER).await;
     lab.start_containers().await;
 
@@ -137,7 +138,8 @@ impl Lab {
         }
     }
 
-    /// Docker tries only once to restart a container, so netnode must allocate at the first request.
+    /// Boots a host. Docker tries only once to restart a container, so netnode must allocate its address at the first
+    /// request.
     async fn switch_on(&mut self, host: usize) {
         let address = format!("192.0.2.{}/24", self.first_address + host);
         let machine = &mut self.engines.machines[host];

@@ -1,4 +1,4 @@
-//! The `host_access` setting lets a host reach containers, and gives nothing else access.
+//! Tests that the `host_access` setting lets a host reach containers, without giving access to anything else.
 
 use anyhow::{Result, ensure};
 use netdb_tests::{
@@ -17,8 +17,8 @@ async fn get(from: &Machine, address: &str) -> Result<String> {
 }
 
 #[tokio::test]
-async fn the_host_reaches_containers_and_keeps_no_network_alive() {
-    let engines = Engines::start("the_host_reaches_containers_and_keeps_no_network_alive", 2).await;
+async fn host_access_reaches_containers_and_does_not_block_network_removal() {
+    let engines = Engines::start("host_access_reaches_containers_and_does_not_block_network_removal", 2).await;
     let Some(mut engines) = engines.unwrap() else { return };
     let ([a, b], nodes) = (&engines.machines[..], &mut engines.cluster.nodes) else { panic!() };
     nodes[0].add_flags(&["--host-access", "*"]);
@@ -33,7 +33,7 @@ async fn the_host_reaches_containers_and_keeps_no_network_alive() {
     until("the host is attached", async || a.shell("ip route | grep ^10.99.0.0/24").await)
         .await
         .unwrap();
-    // The host has left the first addresses to the containers.
+    // The hosts' own endpoints must not have taken the subnet's first addresses, which containers often request.
     b.container("web", &["--network=shop", "--ip=10.99.0.2", "--ip6=fd99::2"], &SERVER)
         .await
         .unwrap();

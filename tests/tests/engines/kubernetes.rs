@@ -7,7 +7,7 @@ use netdb_tests::{
     wait::until,
 };
 
-/// The address of a service, which only the packet filter of each host knows.
+/// The `ClusterIP` of a service, which exists only in each host's packet filter.
 const SERVICE: &str = "10.96.0.10";
 
 /// The address of an endpoint of the pods' network, and its subnet.
@@ -45,7 +45,7 @@ async fn pods_are_reachable_from_hosts_and_through_services() {
     builder.podman(&["save", "--output", &image, IMAGE]).await.unwrap();
     let mut pods = Vec::new();
     for (machine, node, name) in [(&mut *a, first, "one"), (&mut *b, second, "two")] {
-        // As kubeadm asks for.
+        // kubeadm requires IP forwarding.
         machine.run(&["sysctl", "net.ipv4.ip_forward=1"]).await.unwrap();
         machine.start_containerd(node, &image).await.unwrap();
         let pod = machine.run_pod(name).await.unwrap();
@@ -54,7 +54,7 @@ async fn pods_are_reachable_from_hosts_and_through_services() {
     }
     let (far, subnet) = address(second, "two").await.unwrap();
     for machine in [&*a, b] {
-        // The kubelet's probes.
+        // The host must reach its pods, as the kubelet's probes do.
         let page = format!("http://{far}/passwd");
         let probe = ["busybox", "wget", "-qO-", &page];
         until("the host reaches the pod", async || machine.run(&probe).await).await.unwrap();

@@ -1,4 +1,5 @@
-//! Docker's networks when hosts meet after being apart, allocate while a host is off, and leave.
+//! Tests Docker networks when hosts reconnect after a partition, allocate addresses while a host is off, and leave the
+//! cluster.
 
 use anyhow::ensure;
 use netdb_tests::{
@@ -35,8 +36,8 @@ async fn cut_off(machine: &Machine, nodes: &[Node]) {
     }
 }
 
-on_old_and_new_docker!(networks_that_were_created_apart_merge_when_no_container_loses_a_peer, 2);
-async fn networks_that_were_created_apart_merge_when_no_container_loses_a_peer(
+on_old_and_new_docker!(networks_created_during_a_partition_merge_only_if_no_container_loses_a_peer, 2);
+async fn networks_created_during_a_partition_merge_only_if_no_container_loses_a_peer(
     mut engines: Engines,
 ) {
     use_fast_detection(&mut engines).await;
@@ -115,8 +116,8 @@ async fn a_virtual_ip_avoids_fixed_addresses_while_a_host_is_off() {
 }
 
 #[tokio::test]
-async fn leaving_removes_unused_networks_from_docker_and_names_the_containers_of_the_others() {
-    let test = "leaving_removes_unused_networks_from_docker_and_names_the_containers_of_the_others";
+async fn leave_removes_unused_docker_networks_and_lists_containers_on_used_networks() {
+    let test = "leave_removes_unused_docker_networks_and_lists_containers_on_used_networks";
     let Some(engines) = Engines::start(test, 1).await.unwrap() else { return };
     let (machine, node) = (&engines.machines[0], &engines.cluster.nodes[0]);
     node.netdbctl(&["network", "create", "unused"]).await.unwrap().succeeded().unwrap();

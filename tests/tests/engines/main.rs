@@ -1,7 +1,7 @@
-//! netnode beside container engines, as people run them: one topic a file.
+//! Tests netnode with real container engines, one topic per file.
 //!
-//! `cargo xtask test --lane engines` installs the engines where it can. Each test has hosts of its own with engines of
-//! their own; nothing of the machine is used or changed.
+//! `cargo xtask test --lane engines` installs the engines where it can. Each test has its own simulated hosts and
+//! engines, and neither uses nor changes those of the machine.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -1,11 +1,11 @@
-//! Host names of containers that are plugged in by their process.
+//! Tests the host names of containers that are attached by process ID.
 
 use anyhow::ensure;
 use netdb_tests::{endpoints::create_overlay, engines::Engines, wait::until};
 
 use crate::beside::plug;
 
-async fn own_hostname(engines: Engines) {
+async fn a_containers_hostname_resolves_only_in_that_container(engines: Engines) {
     let (node, machine) = (&engines.cluster.nodes[0], &engines.machines[0]);
     create_overlay(&engines.cluster.nodes, "web").await.unwrap();
     let mut addresses = Vec::new();
@@ -29,7 +29,8 @@ async fn own_hostname(engines: Engines) {
         addresses.iter().map(|address| answer.contains(address)).collect::<Vec<_>>()
     };
     assert_eq!(told("kafka", "kafka-1").await, [true, false, false]);
-    // Others don't see host names, and the twin still finds its namesake.
+    // A container's host name is invisible to other containers. `twin`, whose host name is `kafka`, can still resolve
+    // the container named `kafka`.
     assert_eq!(told("shares", "kafka").await, [true, false, false]);
     assert_eq!(told("shares", "kafka-1").await, [false; 3]);
     assert_eq!(told("twin", "kafka.web").await, [true, false, false]);
@@ -44,4 +45,4 @@ async fn own_hostname(engines: Engines) {
     until("it finds its new name", follows).await.unwrap();
 }
 
-on_old_and_new_docker!(own_hostname, 1);
+on_old_and_new_docker!(a_containers_hostname_resolves_only_in_that_container, 1);

@@ -48,8 +48,8 @@ pub(crate) async fn notes(node: &Node) -> String {
 }
 
 #[tokio::test]
-async fn an_unsupported_setting_creates_no_network_and_stops_no_container() {
-    let test = "an_unsupported_setting_creates_no_network_and_stops_no_container";
+async fn an_unsupported_setting_blocks_network_creation_but_only_warns_on_attach() {
+    let test = "an_unsupported_setting_blocks_network_creation_but_only_warns_on_attach";
     let Some(engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
     let node = &engines.cluster.nodes[0];
     let routes = json!([{ "destination": "10.5.0.0/16", "gateway": "10.0.0.9" }]);
@@ -82,7 +82,7 @@ async fn per_network_options_set_the_rules_and_the_service() {
     let client = engines.cluster.nodes[0].client();
     let network = call(&engines, 0, &["create"], &json!({ "name": "shop" })).await.unwrap();
     for (options, remedy) in [
-        // Podman has split `netnode.allow=web:5432,api:80`.
+        // Podman splits options at commas, so `netnode.allow=web:5432,api:80` arrives as two options.
         (json!({ "netnode.allow": "web:5432", "api:80": "" }), "separate rules with spaces"),
         (json!({ "netnode.alow": "web" }), "netnode.allow"),
         (json!({ "netnode.allow": "web:54e2" }), "web:54e2"),
@@ -107,8 +107,8 @@ async fn per_network_options_set_the_rules_and_the_service() {
 }
 
 #[tokio::test]
-async fn docker_leaves_a_network_that_podman_has() {
-    let test = "docker_leaves_a_network_that_podman_has";
+async fn docker_network_rm_keeps_a_cluster_network_that_podman_uses() {
+    let test = "docker_network_rm_keeps_a_cluster_network_that_podman_uses";
     let Some(mut engines) = Engines::without_engines(test, 2).await.unwrap() else { return };
     engines.machines[1].start_docker(&[]).await.unwrap();
     let [podman, docker] = [0, 1].map(|host| engines.cluster.nodes[host].client());
@@ -207,8 +207,8 @@ async fn both_resolvers_of_a_container_know_the_names_of_both_networks() {
 }
 
 #[tokio::test]
-async fn a_networks_dns_servers_apply_and_an_undescribed_container_is_reported() {
-    let test = "a_networks_dns_servers_apply_and_an_undescribed_container_is_reported";
+async fn network_dns_servers_apply_and_unknown_container_dns_options_are_reported() {
+    let test = "network_dns_servers_apply_and_unknown_container_dns_options_are_reported";
     let Some(mut engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
     start_resolver(&engines.machines[0].host.namespace, [127, 0, 0, 77]);
     let mut network = call(&engines, 0, &["create"], &json!({ "name": "shop" })).await.unwrap();

@@ -30,7 +30,7 @@ pub(crate) const STOPPED: &str = "192.0.2.57";
 /// The addresses of the web server, which the host reaches through its default routes. Every name resolves to the first.
 pub(crate) const WEB_V4: &str = "198.51.100.1";
 pub(crate) const WEB_V6: &str = "2001:db8:9::1";
-/// Longer than the second after which the host's forwarder moves on.
+/// Longer than the one second after which netnode's DNS forwarder tries the next resolver.
 const SLOW_DELAY: Duration = Duration::from_millis(1_500);
 
 /// A query's resolver, source address and first label.

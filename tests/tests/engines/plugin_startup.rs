@@ -1,4 +1,4 @@
-//! `netnode-cni` waits for a daemon that is starting, and explains why it can't reach any other daemon.
+//! Tests that `netnode-cni` waits for a daemon that is starting, and otherwise explains why the daemon is unreachable.
 
 use std::{
     fs,

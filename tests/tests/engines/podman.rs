@@ -1,4 +1,5 @@
-//! Podman 5 with netnode's networks and its own. `netavark` has the tests that don't need Podman 5.
+//! Tests Podman 5 with both netnode networks and Podman's own networks. The `netavark` module has the tests that don't
+//! need Podman 5.
 
 use anyhow::{Result, ensure};
 use netdb_tests::{
@@ -103,7 +104,7 @@ async fn podman_5_dns_options_select_the_upstream_resolver() {
     start_resolver(&machine.host.namespace, [127, 0, 0, 77]);
     start_resolver(&machine.host.namespace, [127, 0, 0, 78]);
     podman(machine, "network update --dns-add 127.0.0.78 shop").await.unwrap();
-    // The host has no route to a resolver on the overlay.
+    // Put a resolver on the overlay, where only containers can reach it, because the host has no route there.
     let sandbox = engines.hosts.namespaces.make("resolver").unwrap();
     let request = AttachEndpoint {
         network: "shop".into(),

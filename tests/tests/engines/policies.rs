@@ -53,7 +53,8 @@ async fn policies_apply_from_the_first_packet() {
     Box::pin(check_truth_table([a, b], n2)).await;
 }
 
-/// Covers a network without `isolate` or stored rules, where only the labels can close a container.
+/// Checks container starts on a network with neither `isolate` nor stored rules, where only a container's labels
+/// restrict it.
 async fn check_starts(machine: &Machine, node: &Node) {
     // Docker's resolver contacts a loopback upstream from the host's namespace, where no egress rule applies.
     let upstream =
@@ -125,7 +126,8 @@ async fn check_second_network(machine: &Machine, node: &Node) {
     machine.docker(&["network", "create", "--internal", "inner"]).await.unwrap();
     start("tight", "inner").await.unwrap();
     wait_gap(node, "network inner, through which it can reach its host").await;
-    // A container that has run keeps starting.
+    // A container that has already run may still restart after joining Docker's bridge. The policy gap is only
+    // reported.
     machine.shell("docker network connect bridge tight && docker restart -t0 tight").await.unwrap();
     wait_gap(node, "tight on host n1: it is also on network bridge, through which").await;
     machine.docker(&["rm", "--force", "leaky", "tight"]).await.unwrap();
@@ -143,7 +145,8 @@ async fn check_power_cut(machine: &mut Machine, node: &mut Node) {
     machine.end("dockerd", Signal::SIGKILL).await.unwrap();
     machine.shell(&format!("kill -9 {pids}; nft flush ruleset")).await.unwrap();
     fs::write(node.state_dir().join("docker-containers.json"), "").unwrap();
-    // With the tests' default timers, the host that is off would stay a suspect for longer than Docker waits.
+    // Use production timers. With the tests' default timers, Docker would give up before the stopped host is declared
+    // failed.
     node.add_flags(LAN_PROFILE);
     node.start().await.unwrap();
     machine.start_docker(&[]).await.unwrap();

@@ -45,10 +45,10 @@ const CONTAINERS: u16 = 6;
 const CLIENTS: [&str; 8] =
     ["any", "c0", "c1", "c2", "c3", "192.0.2.1", "192.0.2.2", "198.51.100.0/24"];
 const RULE_PORTS: [&str; 5] = ["", ":80", ":80", ":81", ":8000-8999"];
-/// How long a probe waits for its answers. A slow answer only repeats the comparison.
+/// How long a probe waits for its answers. A late answer doesn't fail the test, because the comparison is retried.
 const ANSWER_TIME: Duration = Duration::from_millis(100);
 
-on_old_and_new_docker!(reach_agrees_with_real_connections, 2);
+on_old_and_new_docker!(predicted_reachability_matches_real_connections, 2);
 
 /// The container `cN`.
 #[derive(Debug)]
@@ -58,7 +58,7 @@ struct Spec {
     networks: Vec<&'static str>,
     allow: Option<String>,
     published: Vec<String>,
-    /// A rule from a command, on the first overlay.
+    /// A rule that is added with `netdbctl` rather than a label, on the first overlay.
     stored: Option<String>,
 }
 
@@ -71,7 +71,7 @@ struct Peer {
     addresses: BTreeMap<String, IpAddr>,
 }
 
-async fn reach_agrees_with_real_connections(engines: Engines) {
+async fn predicted_reachability_matches_real_connections(engines: Engines) {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
     let default = if few_or_many(0, 1) == 0 { 1 } else { now };
     let seed = env::var("NETDB_SEED").map_or(default, |it| it.parse().unwrap());
@@ -176,7 +176,8 @@ fn cases(
                     Way::Published(to) => {
                         let is_open =
                             clients.includes(&Identity::default(), host_address(client.host));
-                        // The model leaves out the server's own host, for which Docker's proxy hides the client.
+                        // The model doesn't cover clients on the server's own host, because Docker's userland proxy
+                        // hides their address.
                         let is_own =
                             client.host == server.host && (is_open || client.addresses.is_empty());
                         (!is_own || clients == Clients::Everyone)

@@ -1,5 +1,5 @@
-//! The guide's way to a restricted Compose project: run it, learn, and paste the labels. Rules from commands outlast
-//! `docker compose down`.
+//! Follows the guide to restricting a Compose project: run it, let netnode learn its connections, and paste the
+//! suggested labels. Also tests that rules added by commands survive `docker compose down`.
 
 use std::{collections::BTreeSet, process::Command};
 
@@ -27,7 +27,7 @@ networks:
 "#;
 /// The services of each host. Only the first host has a default route.
 const PLACEMENT: [&[&str]; 2] = [&["proxy", "web", "worker"], &["web", "cache", "db"]];
-/// The connections of the application.
+/// The connections that the application needs, as (client, server).
 const USED: [(&str, &str); 6] = [
     ("proxy", "web:80"),
     ("web", "db:5432"),
@@ -76,7 +76,7 @@ async fn suggested_labels_allow_exactly_the_connections_of_a_stack(mut engines: 
         wait_reach(machine, client, &used.clone().collect(), &used.collect()).await.unwrap();
     }
     visit(&outside).await;
-    // None of netnode's own probes becomes a rule.
+    // `why` and `doctor` send probe packets, which must not be learned as rules.
     say(n1, "why shop_proxy db:80").await.unwrap();
     say(n1, "doctor").await.unwrap();
 
@@ -199,7 +199,7 @@ async fn say(node: &Node, line: &str) -> Result<String> {
     Ok(ended.stdout + &ended.stderr)
 }
 
-/// Waits until a service connects to exactly the `allowed` ones among the servers.
+/// Waits until `client` can connect to the `allowed` servers, and to none of the other `servers`.
 async fn wait_reach(
     machine: &Machine,
     client: &str,

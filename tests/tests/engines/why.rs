@@ -72,8 +72,8 @@ async fn dockers_ports_gateway_and_states_are_explained() {
     expect(node, "doctor", 1, "blocks outbound traffic from Docker containers").await;
 }
 
-on_old_and_new_docker!(a_broken_way_out_is_told_from_a_firewall, 1);
-async fn a_broken_way_out_is_told_from_a_firewall(mut engines: Engines) {
+on_old_and_new_docker!(a_broken_way_out_to_the_internet_is_distinguished_from_a_firewall, 1);
+async fn a_broken_way_out_to_the_internet_is_distinguished_from_a_firewall(mut engines: Engines) {
     let outside = Outside::start(&mut engines);
     let (machine, node) = (&engines.machines[0], &engines.cluster.nodes[0]);
     machine.docker(&[&CREATE[..], &["null", "shop"]].concat()).await.unwrap();
@@ -299,8 +299,8 @@ async fn a_blocked_docker_port_is_a_fault(machine: &Machine, node: &Node) {
 }
 
 #[tokio::test]
-async fn a_changed_resolver_and_a_bridge_without_an_address_are_named_on_docker_28() {
-    let test = "a_changed_resolver_and_a_bridge_without_an_address_are_named_on_docker_28";
+async fn a_changed_resolver_and_a_bridge_without_an_address_are_reported_on_docker_28() {
+    let test = "a_changed_resolver_and_a_bridge_without_an_address_are_reported_on_docker_28";
     let Some(mut engines) = Engines::start_on(test, &[Some(Debian::Forky)]).await.unwrap() else {
         return;
     };

@@ -117,7 +117,7 @@ impl Cluster {
 
     fn start_proxy(&mut self, host: HostNumber) {
         let (mode, pods) = (self.proxy_mode, self.pod_subnets());
-        // The size of the conntrack table is a setting of the whole machine.
+        // Stop kube-proxy from resizing the conntrack table, which would affect the whole machine.
         let proxy = format!(
             "kube-proxy --kubeconfig admin.conf --proxy-mode {mode} --cluster-cidr {pods} \
              --conntrack-max-per-core 0 --oom-score-adj 0"

@@ -137,7 +137,8 @@ impl Lab {
         let move_card = |from, to: &Path| {
             by_hand(from, &format!("ip link set eth0 netns {}", to.display())).unwrap()
         };
-        // The kernel destroys the old namespace later, but without the card it can't affect the LAN.
+        // Move the network card out of the old namespace first. The kernel destroys that namespace asynchronously, and
+        // without the card it can't affect the LAN meanwhile.
         let spare = namespaces.make("spare").unwrap();
         move_card(old, &spare);
         namespaces.remove(old).unwrap();
@@ -217,7 +218,7 @@ pub(crate) fn programs() -> PathBuf {
 #[track_caller]
 pub(crate) fn eventually<T>(mut attempt: impl FnMut() -> Result<T>) -> T {
     let mut last = Err(anyhow!("never attempted"));
-    // The last error explains a timeout.
+    // Ignore the timeout error, because unwrapping the last attempt's error is more informative.
     let _ = poll(TIMEOUT, POLL_INTERVAL, "it succeeds", || {
         last = attempt();
         last.is_ok()

@@ -1,4 +1,5 @@
-//! The life of an installation with the unchanged manifest, from replacing Flannel to uninstalling netnode.
+//! Tests the whole lifecycle of an installation from the unmodified manifest, from replacing Flannel to uninstalling
+//! netnode.
 
 use netdb_tests::image::manifest;
 
@@ -53,7 +54,7 @@ fn imitate_flannel(cluster: &Cluster) {
 fn replace_flannel(cluster: &Cluster) {
     cluster.kubectl("delete pod --all");
     cluster.lab.run(CLIENT, step(FLANNEL_GUIDE, "kubectl drain"));
-    // An administrator who skips the clean-up is told what to remove.
+    // If the administrator skips the guide's Flannel clean-up, netnode's log says what to remove.
     cluster.apply(&manifest());
     cluster.lab.wait(CLIENT, &format!("{LOGS} | grep 'ip link delete'"));
     for host in [1, 2] {
@@ -140,7 +141,8 @@ fn node_recovers_from_a_power_cut(cluster: &mut Cluster) {
 }
 
 fn uninstall(cluster: &Cluster) {
-    // The DaemonSet controller can miss the end of `minReadySeconds` if it replaces an unready pod out of turn.
+    // Wait for the rollout first: if the `DaemonSet` controller replaces an unready pod out of turn, it can miss the
+    // end of `minReadySeconds`.
     cluster.wait_for_rollout();
     cluster.kubectl("delete pod --all");
     cluster.lab.run(CLIENT, step(UNINSTALL_GUIDE, "set env"));

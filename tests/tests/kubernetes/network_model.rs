@@ -112,7 +112,8 @@ fn all_paths_work(cluster: &Cluster, family: usize) {
     ] {
         cluster.assert_reaches(origin, &address, server, source);
     }
-    // A UDP server on the pod's own node would respond from the node's address on the pod network.
+    // Test only TCP, because a UDP server on the pod's own node would respond from the node's address on the pod
+    // network.
     for address in [at(host2, 80), service("host2")] {
         let script = request(&format!("TCP:{address}"));
         eventually(|| check_response(&cluster.try_run(Pod("far"), &script)?, "host2", Some(far)));

@@ -58,12 +58,12 @@ fn module_of(path: &str) -> &str {
     path.split(['/', '.']).next().unwrap_or(path)
 }
 
-/// The paths that a text names behind `crate::`, with braces spelt out.
+/// The paths that follow `crate::` in a source text, with brace groups expanded.
 fn used(text: &str) -> BTreeSet<String> {
     text.split("crate::").skip(1).flat_map(paths).collect()
 }
 
-/// The paths of the `use` tree that a text begins with.
+/// Expands the `use` tree at the start of `text` into its paths.
 fn paths(text: &str) -> Vec<String> {
     if let Some(list) = text.strip_prefix('{') {
         return listed(list).iter().flat_map(|item| paths(item.trim_start())).collect();
@@ -75,7 +75,7 @@ fn paths(text: &str) -> Vec<String> {
     }
 }
 
-/// The items of a list, up to the brace that ends it.
+/// Splits a brace group into its items, up to the closing brace.
 fn listed(list: &str) -> Vec<String> {
     let (mut depth, mut items, mut item) = (0_usize, Vec::new(), String::new());
     for letter in list.chars() {

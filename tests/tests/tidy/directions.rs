@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::tree::{self, files, root};
 
-/// Which packages of ours a package may use (normal and build dependencies); others, none.
+/// The workspace packages that each package may have as normal or build dependencies. Unlisted packages may have none.
 const ALLOWED: &[(&str, &[&str])] = &[
     ("netdb-gossip-core", &[]),
     ("netdb-gossip", &["netdb-gossip-core"]),
@@ -20,7 +20,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("netnode-plan", &["netdb-core", "netdb-gossip-core", "netnode-fix"]),
     ("netdb-sim", &["netdb-core", "netdb-gossip-core", "netnode-plan"]),
     ("netnode-kernel", &["netnode-plan"]),
-    // The DNS server gets all names from its caller.
+    // The DNS server needs no workspace crate, because its caller supplies all names.
     ("netnode-dns", &[]),
     ("netnode-api", &["netnode-fix"]),
     ("netnode-version", &[]),
@@ -57,7 +57,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("xtask", &["netdb-tests", "netnode-api"]),
 ];
 
-/// Sans-IO: inputs in, outputs out, no socket, thread, clock or random source.
+/// The sans-IO crates, which use no sockets, threads, clocks or sources of randomness.
 const CORES: &[&str] = &["netdb-gossip-core", "netdb-core", "netnode-fix", "netnode-plan"];
 /// Crates that a core must not depend on, even transitively.
 const NOT_IN_A_CORE: &[&str] = &["tokio", "mio", "socket2", "getrandom", "nix", "rustix"];
@@ -186,7 +186,7 @@ fn the_library_has_few_dependencies() {
     assert!(packages.len() <= MAX_LIBRARY_PACKAGES, "{} packages: {packages:#?}", packages.len());
 }
 
-/// A nested file replaces the root's as a whole: its bans would be gone without a word.
+/// A nested `clippy.toml` would replace the root file entirely, which silently disables the root's bans.
 #[test]
 fn there_is_one_clippy_configuration() {
     let nested: Vec<String> = files(&["toml"])
@@ -197,7 +197,7 @@ fn there_is_one_clippy_configuration() {
     tree::none(&nested);
 }
 
-/// A member without the workspace's lints is checked by none of them.
+/// A package that doesn't inherit the workspace's lints would silently escape all of them.
 #[test]
 fn every_package_inherits_the_workspace_lints() {
     let mut offences = Vec::new();

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::{directions::cargo, tree::none};
 
 #[test]
-fn xtask_the_programs_and_the_tests_share_one_build() {
+fn dependencies_have_the_same_features_for_xtask_programs_and_tests() {
     let tests = features("--workspace", "normal,build,dev");
     let mut offences = Vec::new();
     for (build, packages) in [("xtask", "--package=xtask"), ("the programs", "--workspace")] {

@@ -1,4 +1,4 @@
-//! Every relative link in a page leads to a file, and to a heading where it names one.
+//! Checks that every relative Markdown link points to an existing file, and to an existing heading if it has an anchor.
 
 use crate::tree::{self, File, files, root};
 
@@ -30,7 +30,7 @@ fn fault(pages: &[File], page: &File, link: &str) -> Option<String> {
     (!known).then(|| format!("{target} has no heading #{heading}"))
 }
 
-/// A link's path from the root, seen from the page it stands on.
+/// Resolves a link in `page` to a path relative to the repository root.
 pub(crate) fn joined(page: &str, link: &str) -> String {
     let mut parts: Vec<&str> = page.split('/').collect();
     parts.pop();
@@ -44,7 +44,7 @@ pub(crate) fn joined(page: &str, link: &str) -> String {
     parts.join("/")
 }
 
-/// A page without its code, in which brackets mean something else.
+/// Strips code blocks and inline code from a page, because brackets in code are not links.
 fn prose(text: &str) -> String {
     let mut fenced = false;
     let mut prose = String::new();
@@ -69,7 +69,7 @@ fn links(prose: &str) -> Vec<String> {
         .collect()
 }
 
-/// The anchors of a page's headings, as forges make them.
+/// The anchors of a page's headings, as GitHub and similar sites generate them.
 fn headings(text: &str) -> Vec<String> {
     text.lines()
         .filter(|line| line.starts_with('#'))
@@ -86,7 +86,7 @@ fn headings(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn links_are_found_and_resolved() {
+fn markdown_links_are_parsed_and_resolved_relative_to_their_page() {
     let text = "a [x](../b.md#c-d) `[n](o)` [y](z)\n```\n[p](q)\n```\n";
     assert_eq!(links(&prose(text)), ["../b.md#c-d", "z"]);
     assert_eq!(joined("docs/a.md", "../b.md"), "b.md");

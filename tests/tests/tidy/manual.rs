@@ -43,7 +43,7 @@ fn messages_refer_to_pages_that_exist() {
     tree::none(&offences);
 }
 
-/// The generated pages extend this check to help texts, settings, metrics and the API.
+/// Some pages are generated from help texts, settings, metrics and the API, so this check covers those too.
 #[test]
 fn docs_contain_no_banned_phrases() {
     let mut offences = Vec::new();

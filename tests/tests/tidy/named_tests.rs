@@ -1,4 +1,5 @@
-//! The tests and scenarios that `netdb/core/src/node/tests/parity.md` names are there: a table of tests must not rot.
+//! Checks that the tests and scenarios cited in `netdb/core/src/node/tests/parity.md` exist, so that its table stays
+//! accurate.
 
 use crate::{
     links::joined,
@@ -42,14 +43,14 @@ fn tests(text: &str) -> Vec<(&str, &str)> {
     links.filter(|(_, link)| link.rsplit_once('.').is_some_and(|(_, kind)| kind == "rs")).collect()
 }
 
-/// The names behind `--scenario`.
+/// The scenario names that follow `--scenario` in a text.
 fn scenarios(text: &str) -> Vec<&str> {
     let named = |c: char| c.is_ascii_alphanumeric() || c == '-';
     let behind = text.split("--scenario ").skip(1);
     behind.filter_map(|rest| rest.split(|c| !named(c)).next()).collect()
 }
 
-/// Whether a function of this name stands right below an attribute that makes it a test.
+/// Whether `code` has a function with this name directly below a test attribute.
 fn is_test(code: &str, name: &str) -> bool {
     let mut test = false;
     code.lines().map(str::trim).any(|line| {

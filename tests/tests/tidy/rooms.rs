@@ -40,7 +40,8 @@ fn the_architecture_directory_table_matches_the_workspace() {
     tree::none(&offences);
 }
 
-/// Rows ``| `room/` | `package` | … |``: the package by the room; a room need not be a package.
+/// Parses rows of the form ``| `directory/` | `package` | … |`` into a map from directory to package. A directory need
+/// not be a package.
 fn table(page: &str) -> BTreeMap<String, Option<String>> {
     let quoted = |cell: &str| Some(cell.trim().strip_prefix('`')?.split_once('`')?.0.to_owned());
     page.lines()

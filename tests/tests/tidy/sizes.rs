@@ -11,7 +11,7 @@ const FILE_LINES: usize = 600;
 const TEST_FILE_LINES: usize = 1_000;
 /// The maximum number of lines in a function, from `fn` to its closing brace.
 const FUNCTION_LINES: usize = 70;
-/// The architecture page is read from top to bottom by whoever is new.
+/// The maximum length of the architecture page, which newcomers read from top to bottom.
 const ARCHITECTURE_LINES: usize = 300;
 
 #[test]

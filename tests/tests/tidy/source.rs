@@ -1,4 +1,4 @@
-//! Just enough of Rust's lexer to count: text becomes code without comments and literals.
+//! A minimal Rust lexer that blanks comments and literals, so that other checks can count and search code.
 
 /// A function with a body: its name, the line it starts on (from 1) and how many lines it has.
 #[derive(Debug, PartialEq, Eq)]
@@ -94,7 +94,7 @@ fn follows_word(chars: &[char], at: usize) -> bool {
     word(1) && !prefixed
 }
 
-/// Every function with a body in blanked code, nested ones too.
+/// Finds every function with a body, including nested functions, in code whose comments and literals are blanked.
 pub(crate) fn functions(code: &str) -> Vec<Function> {
     let mut found = Vec::new();
     for (at, _) in code.match_indices("fn ") {
@@ -142,7 +142,7 @@ fn block_end(code: &str, open: usize) -> usize {
     code.len()
 }
 
-/// Blanked code without its inline test modules.
+/// Removes inline test modules from code whose comments and literals are blanked.
 pub(crate) fn without_tests(code: &str) -> String {
     let mut rest = code;
     let mut kept = String::new();

@@ -50,13 +50,13 @@ pub(crate) fn files(extensions: &[&str]) -> Vec<File> {
         })
         .filter_map(|path| {
             let name = path.strip_prefix(root()).unwrap().to_str()?.to_owned();
-            // The file may just have been moved; the next run sees it.
+            // Skip a file that can't be read: it may just have been moved, and the next run will check it.
             Some(File { path: name, text: fs::read_to_string(&path).ok()? })
         })
         .collect()
 }
 
-/// The names of what lies directly in the root, build output and dot folders left out.
+/// The names of the top-level entries of the repository, excluding build output and dot folders.
 pub(crate) fn top_folders() -> Vec<String> {
     let mut names: Vec<String> = entries(root())
         .into_iter()
@@ -86,7 +86,7 @@ fn entries(folder: &Path) -> Vec<PathBuf> {
     entries.filter_map(|entry| Some(entry.ok()?.path())).filter(|path| !hidden(path)).collect()
 }
 
-/// Fails the test that found `offences`, naming all of them.
+/// Fails the test if there are any `offences`, and lists all of them.
 pub(crate) fn none(offences: &[String]) {
     assert!(offences.is_empty(), "\n{}\n", offences.join("\n"));
 }

@@ -6,7 +6,7 @@ use crate::{
 };
 
 struct Ban {
-    /// Written in two pieces, so that this file passes its own check.
+    /// The banned word. Each is written as two concatenated pieces, so that this file passes its own check.
     word: &'static str,
     whole: bool,
     instead: &'static str,
@@ -224,7 +224,7 @@ fn the_vague_name_check_matches_only_definitions() {
     assert_eq!(vague_name("struct HeldPorts(Held); let told = 1;"), None);
 }
 
-/// A clock in an assertion fails on a loaded machine and proves nothing on an idle one.
+/// Timing assertions fail on a loaded machine and prove nothing on an idle one.
 #[test]
 fn no_assertion_on_elapsed_time() {
     let mut offences = Vec::new();

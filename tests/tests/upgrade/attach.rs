@@ -1,4 +1,4 @@
-//! Attaches containers whose DNS must also work on a released daemon.
+//! Attaches containers in a way that keeps their DNS working with older releases of the daemon.
 
 use std::{os::fd::AsRawFd, path::Path};
 

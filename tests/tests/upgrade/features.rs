@@ -27,7 +27,7 @@ async fn upgrade(Releases { released, current }: Releases) -> Result<()> {
     replace(new, current.clone()).await?;
     until("the network is created", async || say(new, "network create shop").await).await?;
     if say(old, "policy ls").await.is_ok() {
-        // The release has every feature, so nothing may wait for its upgrade.
+        // The old release already supports policies, so no command may be refused pending its upgrade.
         for command in commands() {
             say(new, &command).await?;
         }
@@ -42,13 +42,13 @@ async fn upgrade(Releases { released, current }: Releases) -> Result<()> {
     until("the network is created", async || say(new, &format!("{CREATE} one")).await).await?;
     say(new, "policy egress shop db none").await?;
 
-    // An upgraded host that is switched off is no obstacle, even after a restart of the other host.
+    // A host that is upgraded but switched off doesn't block the features, even after the other host restarts.
     old.terminate().await?;
     replace(new, current).await?;
     until("the network is created", async || say(new, &format!("{CREATE} two")).await).await?;
     say(new, "policy egress shop db lan").await?;
 
-    // A downgraded host would ignore the existing rules.
+    // `doctor` must report a downgraded host, because that host ignores the existing policy rules.
     old.set_binaries(released);
     old.start().await?;
     until("doctor reports the old host", async || {
@@ -62,7 +62,7 @@ async fn upgrade(Releases { released, current }: Releases) -> Result<()> {
         "endpoint attach --network shop --name job --egress none --netns {}",
         netns.display()
     );
-    // The old host keeps neither a container nor an isolated Compose project from starting.
+    // The old host must not prevent attaching a container or creating an isolated network, as a Compose project does.
     say(new, "network create --isolate closed").await?;
     say(new, &attach).await?;
     say(new, "policy rm shop db --all").await?;

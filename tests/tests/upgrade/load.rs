@@ -32,12 +32,12 @@ pub(crate) const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a busy host may take to update its packet filter after receiving a row.
 const APPLY_TIME: Duration = Duration::from_secs(1);
-/// Keys that each writer changes in turn; of so many writes one is a delete.
+/// The number of keys that each writer cycles through. One write in `WRITES_PER_DELETE` is a delete.
 const KEYS: u64 = 20;
 const WRITES_PER_DELETE: u64 = 7;
 /// How long a resolver waits for an answer before it asks again (resolv.conf(5)); most programs ask twice.
 const DNS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Examples of failures that are kept.
+/// The maximum number of failure messages that are kept for the report.
 const EXAMPLES: usize = 3;
 
 /// The running load generators.
@@ -58,7 +58,7 @@ struct Written {
     shared: BTreeMap<String, Option<String>>,
 }
 
-/// How often something was tried, and what failed.
+/// The number of attempts of one operation, and its failures.
 #[derive(Debug, Default)]
 pub(crate) struct Count {
     tried: usize,
@@ -82,7 +82,7 @@ impl Load {
         let writers = site.cluster.nodes.iter().map(|node| {
             let (client, name) = (node.client().clone(), node.name().to_owned());
             let stop = Arc::clone(&stop);
-            // Where the test fails, its own runtime ends before this does.
+            // Each writer has its own runtime, because a failing test drops its runtime while the writers still run.
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
             thread::spawn(move || runtime.block_on(write(client, name, &stop)))
         });
@@ -222,7 +222,8 @@ async fn write(client: Client, name: String, stop: &AtomicBool) -> Written {
         let operation = if value.is_some() { Operation::Upsert } else { Operation::Delete };
         until(&format!("{name} takes a write"), async || {
             let done = ours.write(&client, operation, &key, value.as_deref()).await;
-            // It may have been deleted by a try whose answer was lost.
+            // A delete counts as done if the row is gone: an earlier attempt may have succeeded although its response
+            // was lost.
             if done.is_err() && value.is_none() && !ours.read(&client).await?.contains_key(&key) {
                 return Ok(());
             }

@@ -1,7 +1,8 @@
-//! Hosts of two releases side by side: a cluster of a released version is upgraded host by host while containers use it.
-//! A long run also takes it back, and upgrades it again.
+//! Tests mixed releases: a cluster of a released version is upgraded host by host while containers use it. A long run
+//! also rolls it back, and upgrades it again.
 //!
-//! `cargo xtask test --lane upgrade` finds or builds the released programs, and names them in `$NETDB_RELEASED`.
+//! `cargo xtask test --lane upgrade` finds or builds the released programs, and passes their directory in
+//! `$NETDB_RELEASED`.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -33,9 +34,10 @@ use crate::{
     site::{HOSTS, Releases, Site},
 };
 
-/// Names the directory with the released netnode and netdbctl.
+/// The environment variable with the directory of the released netnode and netdbctl.
 const RELEASED: &str = "NETDB_RELEASED";
-/// If it is set, the cluster moves to the last version of the protocol that the released programs speak.
+/// If this environment variable is set, the cluster first switches to the highest protocol version that the released
+/// programs support.
 const FINISHED: &str = "NETDB_RELEASED_FINISHED";
 /// Releases that support this protocol version also support the routing mesh's ingress ports. An older release
 /// closes these ports when it starts, possibly before the other hosts have stopped using them.
@@ -62,7 +64,8 @@ fn a_cluster_survives_a_rolling_upgrade_and_rollback() {
     });
 }
 
-/// The programs of both releases, with this thread in namespaces of its own; `None`, with a message, if either can't be had.
+/// Finds the programs of both releases, and moves this thread into new namespaces. Reports a skipped test and returns
+/// `None` if either step is impossible.
 fn releases(test: &str) -> Option<Releases> {
     let Some(released) = env::var_os(RELEASED) else {
         let how = "`cargo xtask test --lane upgrade` finds or builds them";
@@ -87,7 +90,8 @@ async fn replace_all(site: &mut Site, round: usize, what: &str, is_new: bool) ->
             load.allow_mesh_refusals(started);
         }
         versions::check(site).await;
-        // With the host that goes next, which is the last but one with the other programs.
+        // Exercise this host together with the next host to be switched, which still runs the other release except in
+        // the last step.
         uses::all(site, place, (place + 1) % HOSTS, round).await;
         let is_mixed = [true, false].iter().all(|release| site.is_new.contains(release));
         if is_mixed && place == HOSTS / 2 {

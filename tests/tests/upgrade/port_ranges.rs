@@ -1,4 +1,5 @@
-//! Ranges of ports, which releases before 220cd37 don't know: a host that goes back starts, and ranges of services stay.
+//! Tests port ranges, which releases before 220cd37 don't support: a downgraded host must still start, and services
+//! must keep their ranges.
 
 use anyhow::{Result, ensure};
 use netdb_tests::{
@@ -12,7 +13,7 @@ use crate::{
     site::{FLAGS, NETWORK, Releases},
 };
 
-/// The first version of the protocol whose hosts know ranges.
+/// The first protocol version that supports port ranges.
 const RANGES_SINCE: u8 = 4;
 const RANGE: &str = "30000-39999:30000-39999/udp";
 
@@ -24,7 +25,8 @@ fn port_ranges_survive_the_downgrade_of_a_host() {
 
 async fn go_back(Releases { released, current }: Releases) -> Result<()> {
     let hosts = Hosts::new(2)?;
-    // A host can go back only while the cluster follows a version that its release speaks.
+    // Stay at protocol 1, because a host can be downgraded only while the cluster uses a version that the old release
+    // supports.
     let init = ["--protocol", "1"];
     let mut cluster = Cluster::on_hosts_with(current.clone(), &hosts.hosts, FLAGS, &init).await?;
     create_overlay(&cluster.nodes, NETWORK).await?;

@@ -42,15 +42,16 @@ const PORTS: [(u16, u16); 2] = [(8080, 80), (8081, 81)];
 const OWN_PORT: u16 = 9090;
 /// Where netnode listens.
 const NODE_PORT: u16 = 7117;
-/// A gossip scope with tables of a user's own.
+/// A gossip scope for user-defined tables.
 pub(crate) const SCOPE: &str = "app";
-/// Tables that released programs don't know: their rows come and go with the release of a host.
+/// Tables that the released programs don't write. Their rows appear when a host is upgraded, and disappear when it is
+/// downgraded.
 const NEW_TABLES: [&str; 3] = ["features", "ingress-ports", "ingress-hosts"];
-/// Rows that never change.
+/// The table whose rows never change during the test.
 const STATIC_TABLE: &str = "still";
 const STATIC_ROWS: usize = 10;
-/// Version 2d38d57 delays republishing its endpoints by 5 s for each removed network that has a quarantined
-/// address.
+/// Disables the address quarantine, because version 2d38d57 delays republishing its endpoints by 5 s for each removed
+/// network that has a quarantined address.
 pub(crate) const FLAGS: &[&str] = &["--key-retire-after", "1s", "--address-rest", "0s"];
 
 /// The binaries of both releases.
@@ -67,11 +68,12 @@ pub(crate) struct Site {
     pub(crate) releases: Releases,
     /// Which of its hosts have the current release.
     pub(crate) is_new: [bool; HOSTS],
-    /// Bytes at the start of each host's log that were checked, or in which faults are expected.
+    /// For each host, the number of bytes at the start of its log that the fault check skips, because they were already
+    /// checked or are expected to contain faults.
     pub(crate) excused: [usize; HOSTS],
-    /// A part of a fault that any host may log.
+    /// Log lines that contain this text are expected on any host, and don't count as faults.
     pub(crate) expected_fault: Option<String>,
-    /// The version of the protocol that the cluster follows, and the last that the released programs speak.
+    /// The protocol version that the cluster uses, and the highest version that the released programs support.
     pub(crate) protocol: (u8, u8),
     /// One client container per host.
     pub(crate) clients: Vec<PathBuf>,
@@ -183,7 +185,7 @@ impl Site {
         ways.collect()
     }
 
-    /// A node of this release on one of the hosts that are no members, which is yet to join.
+    /// Creates a node of the chosen release on a spare host. The node has not joined the cluster yet.
     pub(crate) fn newcomer(&self, is_new: bool) -> Node {
         let host = &self.hosts.hosts[HOSTS + 1 + usize::from(is_new)];
         let (binaries, address) = (self.binaries(is_new), (host.address, NODE_PORT).into());
@@ -211,7 +213,8 @@ impl Site {
         let changes = self.is_new[place] != is_new;
         let node = &mut self.cluster.nodes[place];
         node.set_binaries(binaries);
-        // A package replaces both programs, and the daemon runs on for a while.
+        // A package upgrade replaces both programs before it restarts the daemon, so the replaced netdbctl must work
+        // with the daemon that is still running.
         for words in ["status", "members", "network ls", "service ls", "endpoint ls", "keys list"] {
             let words: Vec<&str> = words.split(' ').collect();
             node.netdbctl(&words).await.unwrap().succeeded().unwrap();
@@ -222,7 +225,7 @@ impl Site {
         (self.is_new[place], self.excused[place]) = (is_new, node.log().len());
         let status = node.start().await.unwrap();
         let node = &self.cluster.nodes[place];
-        // Rows of this lifetime are published again by whoever owns them.
+        // `Owner` rows must be republished by their owner after a restart.
         let [owned, _] = still();
         owned.load(node.client(), rows_of(node)).await.unwrap();
         node.client().mark_complete(SCOPE).await.unwrap();
@@ -249,7 +252,7 @@ impl Site {
         }
     }
 
-    /// All hosts agree, and all containers are plugged in.
+    /// Checks that all hosts hold the same rows, all endpoints are ready, and no host has logged a fault.
     pub(crate) async fn check(&self) {
         self.cluster.wait_whole().await.unwrap();
         let nodes: Vec<&Node> = self.cluster.nodes.iter().collect();
@@ -262,11 +265,13 @@ impl Site {
         }
     }
 
-    /// Between healthy hosts nothing gets lost, whoever restarts and whatever release the other one has.
+    /// Checks that a host has logged no unexpected fault. Neither restarts nor mixed releases may cause faults between
+    /// healthy hosts.
     fn check_log(&self, place: usize) {
         let node = &self.cluster.nodes[place];
         let log = node.log();
-        // Released programs examine their host 15 s after the start, and blame a firewall if a peer restarts just then.
+        // Known bug: released programs run a self-check 15 s after starting, and blame a firewall if a peer happens to
+        // be restarting.
         let wordings = ["can't be reached by TCP port", "cannot be reached on TCP port"];
         let is_known_bug =
             |line: &str| !self.is_new[place] && wordings.iter().any(|it| line.contains(it));
@@ -296,7 +301,7 @@ async fn create_network(cluster: &Cluster) {
     create_overlay_with(&cluster.nodes, NETWORK, options).await.unwrap();
 }
 
-/// Whether a row is one that released programs don't write.
+/// Whether an event concerns a table that the released programs don't write.
 fn is_of_new(event: &WatchEvent) -> bool {
     match event {
         WatchEvent::Created { row }

@@ -25,7 +25,8 @@ use tokio::runtime::Runtime;
 
 /// The addresses of the archived nodes.
 const ADDRESSES: [&str; 2] = ["10.77.9.1:7940", "10.77.9.2:7940"];
-/// The old key was still kept, and both are older than a key may get.
+/// The archived state still holds the previous key, and both keys exceed the maximum key age. These flags retire the
+/// previous key quickly and prevent a new rotation.
 const FLAGS: &[&str] = &["--key-retire-after", "1s", "--key-rotation", "never"];
 /// The number of key rotations in the archived state.
 const ROTATIONS: u64 = 1;
@@ -92,7 +93,8 @@ fn opens_whole(test: &str, state: &[u8]) {
             node.wait_alive(nodes.len()).await.unwrap();
             is_whole(node, folder.path()).await;
         }
-        // Only the first was asked for its networks: each host has some of its own.
+        // Each host also has local networks, and the archive lists only the first host's networks, so compare only that
+        // host.
         let networks = nodes[0].client().networks().await.unwrap();
         assert_eq!(networks, said::<Network>(folder.path(), "networks.json"));
     });
@@ -105,7 +107,7 @@ async fn is_whole(node: &Node, said_by_old: &Path) {
     let rows: Vec<_> = rows.collect().await.unwrap().iter().map(same).collect();
     let before: Vec<Row> = said(said_by_old, "conf.json");
     assert_eq!(rows, before.iter().map(same).collect::<Vec<_>>());
-    // The archived service's containers no longer exist.
+    // Compare only the persistent fields, because the archived service's containers don't exist here.
     let lasting = |service: Service| {
         let Service { id, name, network, mode, vips, ports, labels, created_us, .. } = service;
         (id, name, network, mode, vips, ports, labels, created_us)
@@ -115,7 +117,8 @@ async fn is_whole(node: &Node, said_by_old: &Path) {
     assert_eq!(services.collect::<Vec<_>>(), before.collect::<Vec<_>>());
     if said_by_old.join("policies.json").exists() {
         let mut policies = node.client().policies(None).await.unwrap().policies;
-        // The container `web` was running when the state was archived.
+        // The container `web` was running when the state was archived but doesn't exist here, so ignore the note about
+        // it.
         for policy in &mut policies {
             // Release 0.2.0 reports no status.
             assert_eq!(std::mem::take(&mut policy.status), Policy::UNUSED);

@@ -20,7 +20,8 @@ use crate::{
 /// Bytes of payload of a ping.
 const PAYLOAD: usize = 56;
 
-/// Containers, networks and services come and go on two hosts, and each sees those of the other. Keys are changed.
+/// Rotates the keys, then creates and removes containers, networks and services on two hosts, and checks that each host
+/// sees the other's.
 pub(crate) async fn all(site: &Site, one: usize, other: usize, round: usize) {
     let rotate = ["keys", "rotate", "--wait"];
     site.cluster.nodes[one].netdbctl(&rotate).await.unwrap().succeeded().unwrap();
@@ -29,12 +30,12 @@ pub(crate) async fn all(site: &Site, one: usize, other: usize, round: usize) {
     moves(site, [other, one], round).await;
     let [here, there] = [one, other].map(|place| &site.cluster.nodes[place]);
     for node in [here, there] {
-        // The node queries its peers for their use of the network.
+        // Inspecting a network queries all peers for their use of it, and every peer must answer.
         let detail = node.client().network(NETWORK).await.unwrap();
         assert_eq!(detail.silent, [], "{}", node.name());
         let backends = node.client().service(SERVICE).await.unwrap().backends;
         assert_eq!(backends.map(|all| all.len()), Some(HOSTS), "{}", node.name());
-        // Version 2d38d57 keeps a name reserved briefly after its network is removed.
+        // Use a unique name, because version 2d38d57 keeps a name reserved briefly after its network is removed.
         let name = format!("job-{round}-{one}-{}", node.name());
         create_overlay(std::slice::from_ref(node), &name).await.unwrap();
         known(site, &name).await;
@@ -48,7 +49,7 @@ pub(crate) async fn all(site: &Site, one: usize, other: usize, round: usize) {
     }
 }
 
-/// A host of each release joins by a member that has the other one, and leaves.
+/// For each release, a new host joins through a member that runs the other release, and then leaves.
 pub(crate) async fn joins(site: &Site) {
     for is_new in [true, false] {
         let place = site.is_new.iter().position(|other| *other != is_new).unwrap();
@@ -61,7 +62,8 @@ pub(crate) async fn joins(site: &Site) {
         until("it knows the networks", async || Ok(node.client().network(NETWORK).await?))
             .await
             .unwrap();
-        // Version 2d38d57 can miss the end of its initial sync, and then allocates no address.
+        // Skip this for the old release: version 2d38d57 can miss the end of its initial sync, and then allocates no
+        // address.
         if is_new {
             on_nodes(site, NETWORK, [&node, by]).await;
         }
@@ -169,7 +171,7 @@ async fn on_nodes(site: &Site, network: &str, nodes: [&Node; 2]) {
     }
 }
 
-/// A service that all hosts hear of.
+/// Creates a service, and waits until every host knows it.
 async fn service(site: &Site, on: &Node, network: &str) {
     let name = format!("{network}-service");
     let wanted = CreateService {

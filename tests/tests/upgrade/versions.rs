@@ -17,12 +17,12 @@ use crate::{
 const LATEST_PROTOCOL: u8 = 6;
 /// The exit code of netdbctl when the cluster is not ready for the next version.
 const EXIT_CONFLICT: i32 = 5;
-/// The host that comes back with the released programs.
+/// The index of the host that returns with the old release after the upgrade is finished.
 const LATE_HOST: usize = 2;
 /// The rows of a host that announced a restart stay visible for a minute.
 const ROW_EXPIRY_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Hosts that have the current release say which ones have not.
+/// Checks that every upgraded host lists the hosts that still need an upgrade.
 pub(crate) async fn check(site: &Site) {
     let hosts = || site.cluster.nodes.iter().zip(site.is_new);
     let is_behind = |is_new: bool| !is_new && site.protocol.1 < LATEST_PROTOCOL;
@@ -66,7 +66,7 @@ pub(crate) async fn check(site: &Site) {
     }
 }
 
-/// All hosts have the released programs, and follow their last version.
+/// Switches a cluster that runs only the released programs to their highest protocol version.
 pub(crate) async fn finish_released(site: &mut Site) {
     site.cluster.nodes[0].client().finish_upgrade().await.unwrap();
     site.protocol.0 = site.protocol.1;
@@ -110,7 +110,8 @@ pub(crate) async fn finish(site: &mut Site) {
     assert!(report.contains("Upgrade netnode on") && !report.contains("not on UDP"), "{report}");
     let late = &mut site.cluster.nodes[LATE_HOST];
     late.terminate().await.unwrap();
-    // A released netnode that is left out for long reports that others don't answer.
+    // Skip the log so far: an old netnode that stays excluded from the cluster reports that the other hosts don't
+    // answer.
     site.excused[LATE_HOST] = late.log().len();
     late.set_binaries(new);
     late.start().await.unwrap();

@@ -42,7 +42,7 @@ pub(super) fn list(library: &str, json: &Value) -> BTreeSet<String> {
     lines
 }
 
-/// A description of each released line that is no longer true.
+/// Describes each line of the released list that is missing from the current list.
 pub(super) fn breaks(released: &str, current: &BTreeSet<String>) -> Vec<String> {
     let lines = released.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let describe = |line: &str| {
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn only_changes_that_stop_programs_from_compiling_are_breaks() {
+    fn only_changes_that_break_downstream_compilation_are_reported() {
         let released = Vec::from_iter(list_of(RELEASED)).join("\n");
         let changes = [
             ("pub fanout: u8", "pub fanout: u8, pub limit: u8", true),

@@ -22,7 +22,8 @@ const fn anchor(figure: Figure, nodes: usize, loss: u8, median: u64, tail: Optio
     Anchor { peer: NETWORKDB, figure, nodes, loss, median, tail }
 }
 
-/// Three agents of serf 0.9 on the loopback (LAN profile, encrypted), from the same source.
+/// A reference value from three serf 0.9 agents on the loopback (LAN profile, encrypted). It has the same source as the
+/// `NetworkDB` values.
 const fn serf(figure: Figure, median: u64) -> Anchor {
     Anchor { peer: "serf", figure, nodes: 3, loss: 0, median, tail: None }
 }
@@ -69,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_reference_has_the_nearest_cluster_size_and_the_same_loss() {
+    fn a_reference_value_is_chosen_by_equal_loss_and_nearest_cluster_size() {
         let found = nearest(Figure::Create, 24, 5).unwrap();
         assert_eq!((found.nodes, found.median), (25, 468_000));
         assert_eq!(nearest(Figure::IdleBytes, 25, 0).unwrap().nodes, 50);

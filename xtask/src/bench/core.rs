@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn benchmarks_for_comparison_exist() {
+    fn every_relative_target_refers_to_an_existing_benchmark() {
         for timed in TIMED {
             if let Target::Times(_, other) = timed.aim {
                 assert!(TIMED.iter().any(|timed| timed.id == other), "{other}");

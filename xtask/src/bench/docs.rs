@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_pages_show_the_saved_figures() {
+    fn documented_benchmark_tables_match_figures_json() {
         for page in PAGES {
             let text = read(page).unwrap();
             let is_current = tables::regenerate(&text, &load().unwrap()).unwrap() == text;

@@ -41,8 +41,8 @@ add rule inet bench entering iif lo ip saddr @right ip daddr @left drop
 /// A command that runs a program in a namespace of its own.
 pub(crate) fn enter() -> Command {
     let mut command = tool("unshare");
-    // Stays root where possible: root in a user namespace has the smaller socket buffers of other
-    // users.
+    // Avoid a user namespace if already root, because it would limit socket buffers to the size that unprivileged users
+    // get.
     if !geteuid().is_root() {
         command.arg("--map-root-user");
     }
@@ -81,7 +81,7 @@ fn refused(root: bool, value: impl Fn(&str) -> Option<String>) -> String {
     if root {
         return format!("{told}: a container has to be started with `docker run --privileged`");
     }
-    // The last setting is a limit: only 0 forbids namespaces.
+    // The last setting is a count rather than a switch, so only the value 0 forbids namespaces.
     let refuses = |setting: &str, allowing: &str| {
         value(setting).is_some_and(|value| value != allowing && value.len() == 1)
     };
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn counters_are_read_by_name() {
+    fn nftables_counters_are_parsed_by_name() {
         let text = "table inet bench {\n\tcounter passing {\n\t\tpackets 40 bytes 9\n\t}\n\
                     \tcounter lost {\n\t\tpackets 7 bytes 1\n\t}\n}\n";
         assert_eq!(packets(text, "passing"), Some(40));

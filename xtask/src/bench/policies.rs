@@ -48,7 +48,8 @@ const CONTAINERS: usize = 200;
 const SERVERS: usize = 20;
 /// The time that a host gets to receive and apply one change.
 const UPDATE_TIME: Duration = Duration::from_millis(50);
-/// How long the CPU time of the records is measured. The daemon's periodic comparison runs twice in that time.
+/// How long to measure the CPU cost of recording denied connections. The daemon's periodic reconciliation runs twice in
+/// that time.
 const RECORDS_TIME: Duration = Duration::from_secs(20);
 /// The service of all clients. It sorts after the other services, so its rule is evaluated last.
 const CLIENTS: &str = "web";
@@ -106,7 +107,7 @@ async fn measure(testbed: &Testbed, rounds: u16) -> Result<Vec<Line>> {
             samples.push(time_connection(client, server)?);
         }
     }
-    // Release 0.2.0 has no records.
+    // Release 0.2.0 doesn't record denied or learned connections, so skip those measurements for it.
     let (has_records, mut learning) =
         (testbed.node(0)?.client().denials(None).await.is_ok(), Vec::new());
     for _ in (0..rounds).filter(|_| has_records) {
@@ -160,7 +161,8 @@ async fn measure(testbed: &Testbed, rounds: u16) -> Result<Vec<Line>> {
     Ok(rules.into_iter().chain(records).collect())
 }
 
-/// Measures netnode's CPU time per second: during a flood of denied packets, and on the clients' host while it learns.
+/// Measures netnode's CPU time per second while it records a flood of denied packets, and on the clients' host while it
+/// learns connections.
 async fn measure_records(
     [plain, restricted]: &[Network<'_>; 2],
     (client, server): &(PathBuf, TcpListener),

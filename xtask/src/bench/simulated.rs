@@ -85,7 +85,7 @@ fn sweep(
     let lines = text.lines().filter(|line| line.starts_with('{'));
     let reports: Vec<Report> =
         lines.map(serde_json::from_str).collect::<Result<_, _>>().context("reading its report")?;
-    // The reports name broken invariants.
+    // Ignore a failed exit status if there are reports, because they describe any violated invariant.
     ended.or_else(|error| if reports.is_empty() { Err(error) } else { Ok(()) })?;
     ensure!(!reports.is_empty(), "it reported nothing");
     Ok(reports)

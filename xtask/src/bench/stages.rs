@@ -94,7 +94,7 @@ pub(crate) async fn run(
             Err(_) => Some(format!("{name}: not done in {limit:.0?}")),
         };
         progress(&format!("{name}: {:.1?}", began.elapsed()));
-        // A restarted node counts from zero again.
+        // Saturate at zero, because a restarted node resets its counters.
         let grown = testbed.counters().await?.into_iter().filter_map(|(name, count)| {
             let by = count.saturating_sub(before.get(&name).copied().unwrap_or(0));
             (by > 0).then_some((name, by))
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_idle_stage_runs_once_unless_requested() {
+    fn the_idle_stage_is_skipped_under_packet_loss_unless_requested() {
         assert!(chosen(&[], 0).contains(&Stage::Idle));
         assert_eq!(chosen(&[], 5), [Stage::Create, Stage::Kill, Stage::Heal, Stage::Burst]);
         assert_eq!(chosen(&[Stage::Burst, Stage::Idle], 5), [Stage::Idle, Stage::Burst]);

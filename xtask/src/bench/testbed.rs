@@ -168,7 +168,7 @@ impl Testbed {
         }
     }
 
-    /// An error names the first node that differs.
+    /// Checks once that all nodes agree. The error names the first node that differs.
     async fn agreed(&self) -> Result<()> {
         let mut first: Option<String> = None;
         for node in &self.cluster.nodes {

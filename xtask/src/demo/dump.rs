@@ -15,7 +15,7 @@ pub(crate) async fn from_a_reader(stage: &mut Stage) -> Result<()> {
     let reader = stage.node(READER)?;
     let id = reader.client().status().await?.node;
     let rows = reader.client().rows(&RowQuery::default()).await?.collect().await?;
-    // Every node writes rows about itself into the cluster's own network.
+    // Exclude the internal networks, in which every node writes rows about itself.
     let tables = rows.iter().filter(|row| !row.network.starts_with('_'));
     let own = tables.clone().filter(|row| row.dot.node == id).count();
     let (name, count) = (reader.name().to_owned(), tables.count());

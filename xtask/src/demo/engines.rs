@@ -1,4 +1,5 @@
-//! The last stage, where Docker is installed: one compose file on two hosts, each with an engine of its own.
+//! The final demo stage, which runs only if Docker is installed: one Compose file on two hosts, each with its own
+//! engine.
 
 use std::{
     collections::BTreeSet,

@@ -31,8 +31,7 @@ impl Live {
             for tick in 0_usize.. {
                 let may_write = turn.lock().await;
                 let key = format!("sensor-{}", tick % ROWS);
-                // Errors don't matter: these writes only keep the cluster busy, and stages check their
-                // own.
+                // Ignore errors: these writes only keep the cluster busy, and each stage verifies its own writes.
                 let _ = table.put(&client, &key, &format!("reading {tick}")).await;
                 drop(may_write);
                 sleep(WRITE_INTERVAL).await;

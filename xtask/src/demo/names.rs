@@ -1,5 +1,5 @@
-//! A service with backends on three hosts, and the answers to a container's DNS queries while backends
-//! come, drain and go, and a host dies.
+//! A demo stage that shows a container's DNS answers for a service with backends on three hosts, while backends are
+//! added, drained and removed, and a host dies.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -231,7 +231,7 @@ impl Names<'_> {
         let node = self.cluster.nodes.get_mut(place).context("there is this node")?;
         let name = node.name().to_owned();
         let began = Instant::now();
-        // A container that still answers would stay in DNS.
+        // Take the link down too, because a container that still answered would stay in DNS.
         by_hand(&host.namespace, "ip link set eth0 down")?;
         node.kill()?;
         let gone = self.asker.wait(BACKENDS, move |found| found == left)?;

@@ -1,4 +1,5 @@
-//! Second stage: two networks with different members, a real table, and rows that change all the time.
+//! Second demo stage: creates two networks with different members, loads `/etc/services` into a table, and starts
+//! continuous writes.
 
 use std::time::Instant;
 

@@ -116,7 +116,7 @@ async fn try_out(
     // The rules must also cover networks that are created later.
     debian.run(ATTACH)?;
     web::serve(&debian.path("/run/netns/shop"), 80, "shop")?;
-    // Like a reboot, the last step leaves only what the manager has stored.
+    // The last step simulates a reboot: it keeps only the rules that the firewall manager has saved.
     let restart = format!(
         "systemctl stop netnode {name} && nft flush ruleset && systemctl start {name} netnode"
     );

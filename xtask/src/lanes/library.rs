@@ -29,7 +29,7 @@ pub(super) const LANE: Lane = Lane {
     limit: Duration::from_mins(40),
     run: |shell| {
         use_packages(shell)?;
-        // Cargo clones the last commit, without uncommitted changes.
+        // Cargo clones this URL, so it tests the last commit without any uncommitted changes.
         let url = format!("file://{}", root().display());
         let from_git = program(Some(&format!("git = '{url}'")), "")?;
         shell.run(within(&from_git, &mut cargo(["run"])))?;
@@ -67,7 +67,8 @@ fn package_into(shell: &Shell, folder: &Path) -> Result<()> {
         let archive = format!("package/{name}-{}.crate", env!("CARGO_PKG_VERSION"));
         let unpacked = folder.join(name);
         fs::create_dir(&unpacked)?;
-        // The files in an archive have a fixed date, with which cargo would reuse the build of an older archive.
+        // Use `--touch`: archived files have a fixed date, so Cargo would otherwise reuse the build of an older
+        // archive.
         let mut tar = Command::new("tar");
         tar.args(["--touch", "--strip-components=1", "-xf"]).arg(target_dir().join(archive));
         shell.run(tar.arg("-C").arg(&unpacked))?;
@@ -111,7 +112,8 @@ fn first_block<'a>(readme: &'a str, language: &str) -> Result<&'a str> {
 /// Installs the daemon and its client from git, and writes and reads a row.
 fn install(shell: &Shell, url: &str) -> Result<()> {
     let profile = if shell.long() { "--profile=release" } else { "--profile=dev" };
-    // With a shared target directory, `cargo install --git` reuses the build of an earlier commit.
+    // Clean first, because with a shared target directory `cargo install --git` would reuse the build of an earlier
+    // commit.
     shell.run(outside(&mut cargo(["clean", "--workspace", profile])))?;
     let prefix = TempDir::new()?;
     let mut install = cargo(["install", "--locked", "--git", url, "netnode", "netnode-cli"]);

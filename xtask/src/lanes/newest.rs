@@ -1,7 +1,6 @@
-//! A lane of long runs: builds the tree with the newest dependencies, as projects without our lock file
-//! do.
+//! A lane for long runs that builds the tree with the newest dependency versions, as users without our lock file do.
 //!
-//! Works on a copy, so that `Cargo.lock` is not changed. Must never be part of CI: a release of a
+//! It works on a copy, so that `Cargo.lock` is not changed. It must never be part of CI, because a new release of a
 //! dependency could block our merges.
 
 use std::{
@@ -82,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_copy_has_what_git_would_add_and_nothing_else() {
+    fn copying_the_tree_includes_exactly_the_files_that_git_would_add() {
         let folder = tempfile::tempdir().unwrap();
         let (from, to) = (folder.path().join("from"), folder.path().join("to"));
         fs::create_dir_all(from.join("src")).unwrap();

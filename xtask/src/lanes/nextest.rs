@@ -39,7 +39,7 @@ pub(super) fn command(shell: &Shell, filter: &str) -> Result<Command> {
         cargo(["nextest", "run", "--workspace", "--config-file", "tests/nextest.toml"]);
     nextest.arg(format!("--test-threads={slots}")).args(["--filterset", filter]);
     if shell.long() {
-        // Other runs use the seed in `.cargo/config.toml`.
+        // Long runs use a random seed for property tests. Other runs use the fixed seed in `.cargo/config.toml`.
         let seed = getrandom::u64()?.to_string();
         println!(
             "to replay a property test: PROPTEST_CASES={LONG_PROPERTY_CASES} PROPTEST_RNG_SEED={seed}"
@@ -47,7 +47,8 @@ pub(super) fn command(shell: &Shell, filter: &str) -> Result<Command> {
         nextest.arg("--profile=long").env("NETDB_LONG", "1");
         nextest.env("PROPTEST_CASES", LONG_PROPERTY_CASES).env("PROPTEST_RNG_SEED", seed);
     } else if env::var_os("TMPDIR").is_none() && is_usable(MEMORY_DIRECTORY) {
-        // A daemon waits for `fsync`, which a busy disk can stall for seconds. Long runs use the real disk.
+        // Keep temporary files in memory, because daemons wait for `fsync`, which a busy disk can stall for seconds.
+        // Long runs use the real disk.
         nextest.env("TMPDIR", MEMORY_DIRECTORY);
     }
     Ok(nextest)

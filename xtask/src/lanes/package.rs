@@ -158,7 +158,8 @@ fn run(shell: &Shell) -> Result<Verdict> {
     runtime.block_on(roll_back(&package, &out.join("old.deb")))?;
 
     let package = dist::rpm(shell, Arch::NATIVE, 1, out)?;
-    // rpm considers replacing an edited configuration file only if the packaged file has changed too.
+    // Give the old package a different template, because rpm considers replacing an edited configuration file only if
+    // the packaged file has changed too.
     fs::write(dist::config_template(), "# An older template.\n")?;
     try_package(&package, Some(&dist::rpm(shell, Arch::NATIVE, 0, out)?))?;
     Ok(Verdict::Passed)

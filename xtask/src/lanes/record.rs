@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pass_counts_only_for_the_unchanged_commit() {
+    fn a_recorded_lane_pass_is_reused_only_for_the_same_clean_commit() {
         let (tree, target) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let git = |line: &str| {
             output(Command::new("git").args(line.split(' ')).current_dir(&tree)).unwrap()

@@ -153,7 +153,7 @@ fn engines(shell: &Shell) -> Result<Verdict> {
     for &debian in newer {
         match tools::debian_root::files(shell, debian) {
             Ok(folder) => test.env(debian.variable(), folder),
-            // The tests for this release report themselves as skipped.
+            // Continue without this Debian release. The tests that need it report themselves as skipped.
             Err(why) => {
                 println!(
                     "NO DEBIAN {}, so none of its engines is tested: {why:#}",
@@ -200,7 +200,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn tests_of_the_sample_exist() {
+    fn every_sample_lane_filter_matches_a_test() {
         for test in SAMPLE_TESTS {
             assert_test_exists("node/tests/dataplane", test);
         }

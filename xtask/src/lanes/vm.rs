@@ -195,7 +195,7 @@ mod tests {
     use crate::lanes::suites::tests::assert_test_exists;
 
     #[test]
-    fn tests_for_the_virtual_machine_exist() {
+    fn every_vm_lane_filter_matches_a_test() {
         for boot in BOOTS {
             for test in boot.tests {
                 assert_test_exists(boot.binary, test);

@@ -18,8 +18,8 @@ const DELETES: u32 = 5;
 /// Rows by key.
 type Rows = BTreeMap<String, String>;
 
-/// The rows of both tables. Each key is written through one node only, so the last acknowledged write
-/// must stand.
+/// The expected rows of both tables. Each key is written through one node only, so the last acknowledged write must be
+/// the final value.
 pub(crate) struct Model {
     /// The `Owner` rows of each node.
     owned: Vec<Rows>,

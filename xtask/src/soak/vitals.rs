@@ -6,13 +6,15 @@ use netdb_tests::{cluster::Cluster, node::Node};
 use super::faults::Faults;
 use crate::process;
 
-/// The growth of memory that is allowed, in percent and in bytes: allocators keep freed memory.
+/// The allowed memory growth in percent; the next constant allows more in bytes. Some growth is normal, because
+/// allocators keep freed memory.
 const MEMORY_PERCENT: u64 = 20;
 const MEMORY_BYTES: u64 = 2 << 20;
 /// The additional descriptors that are allowed, besides one stream to each other node: an unused stream
 /// stays open for half a minute.
 const DESCRIPTORS: usize = 16;
-/// The allowed log lines of a node: at its starts, and for each fault in the cluster.
+/// The number of log lines that a node may write for its starts. The next constant is the allowance for each fault in
+/// the cluster.
 const STARTUP_LINES: usize = 60;
 const LINES_PER_FAULT: usize = 5;
 

@@ -56,7 +56,8 @@ pub(crate) fn is_blocked(from: &Path, to: &str) -> bool {
     Probe::connect(from, to).has_fate(&Fate::Blocked)
 }
 
-/// Whether TCP connection requests reach the owner of the address and are refused there, so the port leads nowhere else.
+/// Whether TCP connection requests reach the owner of the address and are refused there, which shows that the port is
+/// not forwarded anywhere.
 pub(crate) fn is_refused(from: &Path, to: &str) -> bool {
     Probe::connect(from, to).has_fate(&Fate::Refused)
 }
@@ -81,7 +82,7 @@ pub(crate) struct Probe {
     _arp: Option<FastArp>,
 }
 
-/// The view into one namespace.
+/// The sockets that watch one network namespace for a probe's packets.
 struct Observer {
     namespace: PathBuf,
     packets: Socket,
@@ -97,7 +98,8 @@ impl Probe {
             let socket = inside(from, || raw_socket(to, protocol));
             let mut payload = vec![0; payload];
             payload[..TOKEN].copy_from_slice(token);
-            // With the identifier of an earlier ping, conntrack would take the probe for a part of that connection.
+            // Use a fresh ICMP identifier. If it matched an earlier ping, conntrack would treat the probe as part of
+            // that connection.
             let identifier = [token[TOKEN - 2] | 0x80, token[TOKEN - 1]];
             let request = echo_request(to, identifier, 0, &payload);
             let sent = socket.send_to(&request, &SocketAddr::new(to, 0).into());
@@ -119,7 +121,8 @@ impl Probe {
         })
     }
 
-    /// Sends datagrams on a UDP flow that was opened in `from`. Replies are left to the flow.
+    /// Sends datagrams on a UDP flow that was opened in `from`. The probe doesn't read replies, so the flow still gets
+    /// them.
     pub(crate) fn datagram(from: &Path, flow: &Flow) -> Self {
         let socket = flow.socket();
         let to = socket.peer_addr().unwrap().ip();
@@ -200,7 +203,8 @@ impl Probe {
         const SYN: u8 = 0x02;
         const ACK: u8 = 0x10;
         match self.protocol {
-            // A SYN has no payload for a token, and both of its ports may have been translated.
+            // Match any SYN that is not for the cluster port: a SYN has no payload to carry a token, and NAT may have
+            // changed both of its ports.
             Protocol::TCP => {
                 packet[13] & (SYN | ACK) == SYN && packet[2..4] != CLUSTER_PORT.to_be_bytes()
             }

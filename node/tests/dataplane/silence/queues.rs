@@ -45,7 +45,8 @@ pub(super) fn drain(tables: &[&Neighbours]) {
     // An entry is only awaited once, because other traffic can make it incomplete again and again.
     let mut awaited = BTreeSet::new();
     loop {
-        // The tables are read on both sides of the markers, so a packet can't move unseen from one queue to the other.
+        // Read the neighbour tables both before and after draining the receive queues, so that a packet can't move
+        // unnoticed between a receive queue and a neighbour entry.
         let mut pending = incomplete(tables);
         drain_backlogs();
         pending.extend(incomplete(tables));

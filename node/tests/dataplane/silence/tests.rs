@@ -98,11 +98,12 @@ fn a_continuous_ping_counts_lost_replies_but_not_late_ones() {
     let test = "a_continuous_ping_counts_lost_replies_but_not_late_ones";
     let Some(lab) = Lab::new(test, 2) else { return };
     let [from, to] = [0, 1].map(|host| lab.hosts[host].namespace.as_path());
-    // All requests wait a second for the second ARP request, which is after the work has ended.
+    // Drop the first ARP request. The pings then wait a second for the next one, so their replies arrive after the
+    // (empty) work has ended.
     filter(to, "arp", "input", "arp operation request numgen inc mod 1000 < 1 drop");
     let (loss, ()) = lost_during_paced(from, ip("192.0.2.2"), |_| ()).unwrap();
     assert_eq!(loss.lost, 0, "{loss:?}");
-    // The replies to the continuous ping neither satisfy another ping nor keep it waiting.
+    // A concurrent ping to an unused address must not count the continuous ping's replies, and must still time out.
     let other = |_: &Progress| answers(from, ip("192.0.2.77"), PAYLOAD);
     assert!(!lost_during_paced(from, ip("192.0.2.2"), other).unwrap().1);
     filter(to, "ip", "input", "icmp sequence { 2, 5 } drop");

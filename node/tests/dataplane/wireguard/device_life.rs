@@ -1,4 +1,5 @@
-//! Tests a device with several networks through a backup, a replaced network and a replaced host.
+//! Tests that a WireGuard device with several networks behaves correctly when a backup is restored, a network is
+//! replaced, or the device moves to another host.
 
 use std::{
     fs,
@@ -22,8 +23,8 @@ use crate::{
 };
 
 #[test]
-fn one_key_serves_two_networks_and_outlives_a_network_and_a_host() {
-    let test = "one_key_serves_two_networks_and_outlives_a_network_and_a_host";
+fn a_device_keeps_its_key_across_added_networks_and_network_or_host_replacement() {
+    let test = "a_device_keeps_its_key_across_added_networks_and_network_or_host_replacement";
     let Some(lab) = lab(test, 3) else { return };
     let mut site = Site::new(&lab);
     let [shop, blog] = ["shop", "blog"].map(|network| site.start_db(network));
@@ -158,12 +159,13 @@ struct Device {
 }
 
 impl Device {
-    /// Starts the tunnel with a new file, which its user has widened to all automatic subnets.
+    /// Restarts the tunnel with a new configuration file, after adding `10.0.0.0/8` to `AllowedIPs` as a user would to
+    /// cover all automatically allocated subnets.
     fn import(&mut self, json: &str) {
         let edit = |line: &str| match line.split(' ').next() {
             Some("PrivateKey") => format!("{}\n", self.key),
             Some("AllowedIPs") => format!("{line}, 10.0.0.0/8\n"),
-            // The device shares resolv.conf with the machine that runs the test.
+            // Drop the `DNS` line, because `wg-quick` would change the resolv.conf of the machine that runs the test.
             Some("DNS") => String::new(),
             _ => format!("{line}\n"),
         };

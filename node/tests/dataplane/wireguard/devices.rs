@@ -95,7 +95,7 @@ impl<'a> Site<'a> {
         let edit = |line: &str| match line.split(' ').next() {
             Some("PrivateKey") => format!("PrivateKey = {private}"),
             Some("AllowedIPs") => "AllowedIPs = 0.0.0.0/0, ::/0\n".to_owned(),
-            // The device shares resolv.conf with the machine that runs the test.
+            // Drop the `DNS` line, because `wg-quick` would change the resolv.conf of the machine that runs the test.
             Some("DNS") => String::new(),
             _ => format!("{line}\n"),
         };
@@ -189,7 +189,8 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Sends a probe, followed by a marker through each tunnel that the probe could take.
+    /// Sends a probe and returns its fate. A successful ping through each of `tunnels` first proves that WireGuard has
+    /// finished processing the probe.
     fn ping(&self, from: &Path, to: IpAddr, tunnels: &[&Device]) -> Fate {
         let probe = Probe::ping(from, to, 56);
         for device in tunnels {

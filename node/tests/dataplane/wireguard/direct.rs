@@ -70,8 +70,8 @@ impl Cloud {
         Self { daemon, token, hosts_file }
     }
 
-    /// Admits three hosts, and deals their identities out in the chosen order. By default the third host has the highest id,
-    /// so both other hosts would dial it first.
+    /// Joins three hosts, then reassigns their state directories so that their node IDs have the order that
+    /// `NETDB_SEED` selects. By default the third host has the highest ID, so both other hosts would dial it first.
     fn admit_in_order(&self, daemons: &mut [Daemon; 3]) {
         let mut states = daemons.each_ref().map(|daemon| {
             daemon.once(&["join", &self.token, &format!("{CLOUD_NAME}:7117")]);

@@ -35,8 +35,8 @@ fn a_member_does_not_reach_the_lan_address_of_another_host() {
 }
 
 #[test]
-fn icmp_errors_of_a_router_in_the_reserved_range_arrive() {
-    let Some(lab) = lab("icmp_errors_of_a_router_in_the_reserved_range_arrive", 1) else { return };
+fn icmp_errors_from_a_router_in_the_wireguard_range_are_not_dropped() {
+    let Some(lab) = lab("icmp_errors_from_a_router_in_the_wireguard_range_are_not_dropped", 1) else { return };
     let hop = router(&lab, 0, Router::Open);
     let rules = "table ip as {
         chain out { type filter hook postrouting priority 200; icmp type destination-unreachable ip saddr set 244.5.0.1; }

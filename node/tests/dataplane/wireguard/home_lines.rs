@@ -67,8 +67,8 @@ fn transfer(from: &Path, (to, address): (&Path, IpAddr)) {
 }
 
 #[test]
-fn an_ipv6_visitor_reaches_a_home_that_has_only_ipv4() {
-    let Some(lab) = lab("an_ipv6_visitor_reaches_a_home_that_has_only_ipv4", 3) else { return };
+fn an_ipv6_client_reaches_a_backend_on_an_ipv4_only_host() {
+    let Some(lab) = lab("an_ipv6_client_reaches_a_backend_on_an_ipv4_only_host", 3) else { return };
     let at_home = behind(&lab, router(&lab, 2, Router::Strict), "home", 2);
     let (cloud, token) = found(&lab.hosts[0].namespace, "cloud");
     let home = join(&at_home, "home", &token, "192.0.2.1");

@@ -1,4 +1,4 @@
-//! `netnode join` on a member that has lost the others.
+//! Tests `netnode join` on an existing member that can't reach any other member.
 
 use super::site::{found, join, lab, renumber, until_path};
 use crate::{daemon::until, hosts_off::warnings, lab::by_hand};

@@ -71,7 +71,8 @@ fn containers_behind_two_nats_stay_connected_through_a_relay() {
     }
     let relay = inside(&cloud);
     let probe = Probe::ping(&at_work, relay, 56);
-    // No marker can follow the evicted host's probe. This one passes through the same WireGuard link of the relay.
+    // The evicted host can't send a ping after its probe to flush the tunnel. A member's ping serves instead, because
+    // it passes through the same WireGuard interface on the relay.
     until("a member still reaches the relay", || answers(&at_home, relay, 56));
     assert_eq!(probe.fate(), Fate::Blocked);
     home.ask(home.client.leave()).unwrap();
@@ -97,7 +98,8 @@ fn talk(lab: &Lab, home: &Daemon, work: &Daemon) -> (std::path::PathBuf, IpAddr,
         until("large packets pass", || answers(&near, address, 3_000));
     }
     until("the name is known", || short(&near, "far A").len() == 1);
-    // From the router, and from another member at the address that `netdbctl members` shows.
+    // The published port answers both the home router and another member, which uses the address that `netdbctl
+    // members` shows.
     let inside_home = format!("{}:8080", inside(home));
     for (from, to) in [(&lab.hosts[2], "192.168.1.2:8080"), (&lab.hosts[1], &inside_home)] {
         until("the port answers", || Call::to(&from.namespace, to.parse().unwrap()).is_ok());
@@ -106,7 +108,7 @@ fn talk(lab: &Lab, home: &Daemon, work: &Daemon) -> (std::path::PathBuf, IpAddr,
     (near, addresses(&there)[0], call)
 }
 
-/// The relay forwards an encrypted network, and sees nothing but ESP of it.
+/// Checks that the relay forwards an encrypted network's traffic and sees only ESP packets.
 fn sealed(lab: &Lab, home: &Daemon, work: &Daemon) {
     let options = [("encrypted".to_owned(), "true".to_owned())].into();
     let (name, driver) = ("secret".to_owned(), "overlay".to_owned());

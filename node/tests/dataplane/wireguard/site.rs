@@ -1,4 +1,5 @@
-//! Routers, the hosts behind them, and clusters of those. The lab's switch is the internet.
+//! Test helpers that set up NAT routers, hosts behind them, and clusters of such hosts. The lab's switch acts as the
+//! internet.
 
 use std::{
     fs,
@@ -23,11 +24,12 @@ pub(super) enum Router {
     Strict,
     /// Drops unsolicited packets, and uses a different port for each destination.
     Random,
-    /// Accepts unsolicited packets itself, and preserves the ports that they have not taken.
+    /// Accepts unsolicited packets as its own traffic, which occupies their port. Preserves a source port unless it is
+    /// occupied.
     Open,
 }
 
-/// A lab on a kernel with WireGuard; `None`, with a message, on another.
+/// Creates a lab, or reports a skipped test and returns `None` if the kernel lacks WireGuard.
 pub(super) fn lab(test: &str, hosts: u8) -> Option<Lab> {
     let lab = Lab::new(test, hosts)?;
     if !has_wireguard(&lab) {
@@ -42,7 +44,7 @@ pub(super) fn has_wireguard(lab: &Lab) -> bool {
         .is_ok()
 }
 
-/// Runs the commands of `ip` or `nft` in one process: in the virtual machine each takes a while.
+/// Runs many `ip` or `nft` commands in one process, because starting a process is slow in the virtual machine.
 pub(super) fn batch(namespace: &Path, program: &str, lines: &str) {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), format!("{lines}\n")).unwrap();
@@ -50,7 +52,7 @@ pub(super) fn batch(namespace: &Path, program: &str, lines: &str) {
     by_hand(namespace, &format!("{program} {flag} {}", file.path().display()));
 }
 
-/// Makes a host of the lab a router. All routers have the same LAN, as those of one maker do.
+/// Turns a host of the lab into a NAT router. All routers use the same LAN subnet, like home routers from one vendor.
 pub(super) fn router(lab: &Lab, host: usize, kind: Router) -> &Path {
     let at = &lab.hosts[host].namespace;
     batch(
@@ -132,7 +134,7 @@ pub(super) fn way(from: &Daemon, to: &str) -> String {
 /// Waits until both hosts report a path that starts with `wanted`.
 pub(super) fn until_path(one: &Daemon, other: &Daemon, wanted: &str) {
     let what = format!("{} and {} talk {wanted}", one.name, other.name);
-    // Two hosts behind NAT make an attempt every 100 s: there is time for two.
+    // Two hosts behind NAT try to connect every 100 s, so this timeout allows two attempts.
     let (began, mut seen) = (Instant::now(), None);
     within(Duration::from_mins(3), Duration::from_millis(300), &what, || {
         let ways = [way(one, &other.name), way(other, &one.name)];
@@ -147,7 +149,8 @@ pub(super) fn findings(daemon: &Daemon) -> Vec<Finding> {
     daemon.ask(daemon.client.doctor()).unwrap().findings
 }
 
-/// The lab's routers don't lead to this machine's DNS resolver, which `doctor` rightly reports.
+/// Waits until `doctor` reports no fault. Ignores faults about the upstream resolver, which really is unreachable from
+/// behind the lab's routers.
 pub(super) fn until_well(daemon: &Daemon) {
     until("doctor finds no fault", || {
         let mut faults = findings(daemon);

@@ -58,7 +58,8 @@ fn toggling_wireguard_on_a_running_cluster_keeps_connections() {
     let test = "toggling_wireguard_on_a_running_cluster_keeps_connections";
     let Some(lab) = lab(test, 3) else { return };
     let mut daemons = members_with(&lab, &[ANYWHERE; 3]);
-    // As in Vagrant: all hosts have one address on the link of the default route, and the cluster is on another.
+    // As in Vagrant, all hosts have the same address on their default route's interface, and the cluster uses another
+    // interface.
     for host in &lab.hosts {
         let nat = "link add nat up type veth peer name nat-out\nlink set nat-out up\naddress add 10.0.2.15/24 dev nat";
         batch(&host.namespace, "ip", &format!("{nat}\nroute add default via 10.0.2.2"));

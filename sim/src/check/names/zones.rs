@@ -14,7 +14,7 @@ use netnode_plan::{
 
 use crate::check::rows::{Endpoint, Rows, change};
 
-/// The label that every network has in queries.
+/// The network name that the simulated DNS queries use for every network.
 const NETWORK_LABEL: &str = "net";
 
 /// The zones of one node, updated event by event as in the daemon.
@@ -59,7 +59,8 @@ impl NodeZones {
                 all.extend(addresses);
             }
         }
-        // The name must be found in its short and its full form, and for either address family.
+        // The name counts as known only if it exists in both its short and its fully qualified form, for both address
+        // families.
         Answer { known: !verdicts.contains(&false), addresses: all }
     }
 }

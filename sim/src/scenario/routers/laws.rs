@@ -44,8 +44,8 @@ fn has_relay(internet: &Internet, (one, other): Pair) -> bool {
 
 /// Whether NAT hole punching can succeed between two hosts.
 fn can_punch(internet: &Internet, pair: Pair) -> bool {
-    // Each attempt between two open routers changes a port, which other flows inherit. A pair that needs a second attempt
-    // then succeeds only by chance.
+    // Each hole-punching attempt between two `Open` routers remaps a port, and other flows inherit that port. With
+    // several such routers, a pair that needs a second attempt succeeds only by chance, so it is exempt.
     let is_spoiled = internet.routers.iter().filter(|router| router.edge == Edge::Open).count() > 1;
     let allow = |edges: [Edge; 2]| {
         let is_unlikely =

@@ -28,12 +28,14 @@ pub(super) struct Session {
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     pub(super) session: Option<Session>,
-    /// When a handshake was last initiated or answered. The next field records since when one is needed.
+    /// When a handshake was last initiated or answered. `wanted_since` is the time since which a handshake has been
+    /// needed.
     pub(super) handshake: Option<Time>,
     pub(super) wanted_since: Option<Time>,
     /// When an authenticated packet was last sent or received.
     pub(super) last_active: Time,
-    /// Since when sent data has been unanswered. The next field records since when a reply is due.
+    /// The time since which sent data has been unanswered. `reply_due_since` is the time since which this host has owed
+    /// a reply.
     pub(super) unanswered_since: Option<Time>,
     pub(super) reply_due_since: Option<Time>,
 }

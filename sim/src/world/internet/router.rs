@@ -105,7 +105,8 @@ impl Router {
         SocketAddr::new(self.address, port)
     }
 
-    /// A new flow inherits the port of its socket's latest flow, even of one that has expired (`find_appropriate_src`).
+    /// Chooses the public port of a new flow. As in netfilter's `find_appropriate_src`, the flow inherits the port of
+    /// its socket's latest flow, even if that flow has expired.
     fn new_port(&mut self, from: SocketAddr, to: SocketAddr) -> u16 {
         let of_socket = self.flows.iter().filter(|(_, flow)| flow.inside == Some(from));
         let inherited = of_socket.max_by_key(|(_, flow)| flow.created).map(|((_, port), _)| *port);
@@ -148,7 +149,8 @@ impl Router {
 mod tests {
     use super::*;
 
-    /// Whether the second of two hosts gets through, if each sends to the port that the other listens at.
+    /// Simulates hole punching: two hosts each send to the other's listen port. Returns whether the second packet gets
+    /// through.
     fn punches(first: Edge, second: Edge) -> bool {
         let inside: SocketAddr = ([192, 168, 1, 2], 7941).into();
         let [mut one, mut other] =

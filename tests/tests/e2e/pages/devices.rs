@@ -41,7 +41,7 @@ const FIREWALL: &str = "table inet firewall {
 const ROUTER: &str = "nft add table ip router { \
     chain out { type nat hook postrouting priority 100; oifname eth0 masquerade fully-random; }; \
     chain in { type filter hook prerouting priority 0; iifname eth0 ct state new drop; }; }";
-/// Replaces the laptop's programs that would need a daemon.
+/// Shell functions that replace `scp` and `resolvconf` on the laptop, because the real programs need a daemon.
 const LAPTOP_PROGRAMS: &str = r#"scp() { cp "$LAB/home/${2#*:}" "$3"; }
     resolvconf() { cat >/etc/resolv.conf; }
     export -f resolvconf"#;
@@ -67,7 +67,8 @@ fn a_laptop_has_access_across_a_reboot_until_it_is_removed() -> Result<()> {
     ];
     site.follow(None, Some(CHECK))?;
     let attempts = denied.each_ref().map(|server| site.start_connecting(server).unwrap());
-    // The guide's request follows the attempts along the same path.
+    // The guide's next request takes the same path as the denied attempts, so they have been processed once it
+    // succeeds.
     site.follow(Some(CHECK), Some(REMOVE))?;
     assert!(attempts.iter().all(|it| it.peer_addr().is_err()), "no rule allows {attempts:?}");
 
@@ -84,7 +85,7 @@ fn a_laptop_has_access_across_a_reboot_until_it_is_removed() -> Result<()> {
     site.follow(Some(CHECK), Some(REMOVE))?;
 
     site.follow(Some(REMOVE), Some(DISCONNECT))?;
-    // The gateway has released its port, so this socket receives the encrypted message instead.
+    // netnode has released the device gateway's UDP port, so bind it here to observe the laptop's encrypted packet.
     let port = inside(&site.path("rebooted"), || UdpSocket::bind("0.0.0.0:7950"))??;
     port.set_nonblocking(true)?;
     let message = [0; 500];
@@ -105,7 +106,7 @@ struct Site {
 
 impl Site {
     fn new(wires: Hosts) -> Result<Self> {
-        // A shell sees only the namespaces that are older than the shell.
+        // Create these namespaces first, because a host's shell can't see namespaces that are created after it starts.
         for name in ["laptop", "rebooted", "web-a", "web-b", "db"] {
             wires.namespaces.make(name)?;
         }

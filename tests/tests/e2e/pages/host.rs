@@ -1,4 +1,4 @@
-//! A host that commands are typed on: a shell in namespaces of its own, which end with it.
+//! A simulated host for the manual's commands: a shell in its own namespaces, which are destroyed when the shell exits.
 
 use std::{
     io::{BufRead, BufReader, Write},
@@ -11,13 +11,13 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 
-/// Makes the shell a host.
+/// The script that sets up the shell's namespaces to look like a real host.
 const SETUP: &str = include_str!("host.sh");
-/// Begins the line that tells how a command ended.
+/// The marker character that starts the line with a command's exit status.
 const ENDED: char = '\u{1e}';
 /// How long a command may take.
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
-/// Lines that are read ahead.
+/// The maximum number of output lines that are buffered.
 const LINES: usize = 1024;
 
 pub(super) struct Host {
@@ -33,7 +33,7 @@ pub(super) struct Said {
 }
 
 impl Host {
-    /// In a network namespace, with the programs of a folder to install.
+    /// Starts the shell in a network namespace. `programs` is the folder with the binaries to install.
     pub(super) fn new(name: &str, namespace: &Path, programs: &Path) -> Result<Self> {
         let mut shell = Command::new("nsenter");
         shell.arg(format!("--net={}", namespace.display()));
@@ -75,7 +75,7 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        // With the first process of its namespace all others end.
+        // Killing the first process of the PID namespace kills all others too.
         let _ = self.shell.kill();
         let _ = self.shell.wait();
     }

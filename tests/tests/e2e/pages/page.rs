@@ -6,13 +6,13 @@ const GONE: &str = "<!-- gone: ";
 const DOCKER_START: &str = "<!-- needs Docker -->";
 const DOCKER_END: &str = "<!-- needs Docker end -->";
 
-/// Commands of Docker, and the language of its files.
+/// The prefix of Docker commands. `COMPOSE` is the code block language of Compose files.
 const DOCKER: &str = "docker ";
 const COMPOSE: &str = "yaml";
 /// The language of configuration files, which have a test of their own.
 const SETTINGS: &str = "toml";
 
-/// A command, and where it is typed; none if the host is lost.
+/// A command from the manual and the host that runs it. An empty command means that the host is lost at this point.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Step {
     /// The number of its line.

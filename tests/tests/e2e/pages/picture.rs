@@ -6,11 +6,11 @@ use std::{env, fmt::Write, fs, path::Path};
 
 use super::page::Step;
 
-/// The path of the picture, from the root of the project.
+/// The environment variable with the picture's path, relative to the project root.
 const PATH: &str = "NETDB_PICTURE";
-/// Commands that are shown, by a part of them.
+/// Only commands that contain one of these strings appear in the picture.
 const SHOWN: [&str; 5] = ["hosts", "network create", "service create", "service ls", "seq 20"];
-/// Pixels of a character and of a line.
+/// The width of a character in pixels, followed by the height of a line.
 const CHARACTER: f64 = 7.85;
 const LINE: usize = 19;
 const MARGIN: usize = 18;
@@ -49,7 +49,7 @@ impl Picture {
         );
         for (place, (typed, line)) in self.0.iter().enumerate() {
             let y = MARGIN + place * LINE + 13;
-            // Ordinary spaces would become one.
+            // Use non-breaking spaces, because SVG collapses runs of ordinary spaces.
             let line = line.replace('&', "&amp;").replace('<', "&lt;").replace(' ', "\u{a0}");
             let look = if *typed { " fill=\"#7ee787\"" } else { "" };
             writeln!(svg, "<text x=\"{MARGIN}\" y=\"{y}\"{look}>{line}</text>").unwrap();

@@ -38,7 +38,8 @@ pub(super) async fn measure(testbed: &Testbed, outside: &Path) -> Result<Vec<Lin
     let backend = testbed.hosts.namespaces.make(SERVICE)?;
     let (address, vip) = create_service(testbed, &backend).await?;
     let server = inside(&backend, || TcpListener::bind(("0.0.0.0", TARGET_PORT)))??;
-    // Until its rules are installed, the host itself may accept the connections to a published port.
+    // Time out `accept`: until netnode has installed its rules, the host itself may accept a connection to the
+    // published port, so the backend never sees it.
     set_socket_timeout(&server, Timeout::Recv, Some(PROBE_TIMEOUT))?;
     let (client, host) =
         (&*testbed.sandbox(0)?.0, testbed.hosts.hosts.first().context("there is no host")?);

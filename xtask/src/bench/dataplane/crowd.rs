@@ -112,8 +112,8 @@ impl Crowd<'_> {
         Ok(samples)
     }
 
-    /// Times from the attach of a service's only backend until the container that netnode updates last can connect to it.
-    /// Another service keeps its backend, as in a Compose project.
+    /// Measures the time from attaching a service's only backend until a container can connect to it, using the
+    /// container that netnode updates last. A second service keeps its backend throughout, as in a Compose project.
     async fn backend_attaches(&self, rounds: u16) -> Result<Vec<Duration>> {
         let (client, namespaces) = (self.testbed.node(0)?.client(), &self.testbed.hosts.namespaces);
         let create = async |name: &str| {
@@ -131,7 +131,7 @@ impl Crowd<'_> {
         let ((other, _), (backend, vip)) = (create("other").await?, create("timed").await?);
         self.attach_ready("other-1".into(), &other, Some("other")).await?;
         let server = inside(&backend, || TcpListener::bind(("0.0.0.0", TARGET_PORT)))??;
-        // Sandboxes are updated in the order of their paths.
+        // netnode updates sandboxes in the order of their paths, and this sandbox sorts after the whole crowd.
         let last = &self.testbed.sandbox(0)?.0;
         let mut samples = Vec::new();
         for _ in 0..rounds.min(MAX_BACKEND_ROUNDS) {

@@ -34,7 +34,7 @@ struct Engine {
     host: Host,
     daemon: Child,
     socket: String,
-    // Last, because the files are removed after the process that uses them has ended.
+    // Declared last, so that the directory is removed only after dockerd has ended.
     folder: TempDir,
 }
 
@@ -123,7 +123,7 @@ impl Engine {
     /// Starts the container on the network.
     async fn plug(&self) -> Result<()> {
         let nothing = self.folder.path().join("empty.tar");
-        // An archive ends with two blocks of zeros.
+        // An empty tar archive is just two blocks of zeros.
         fs::write(&nothing, [0; 1_024])?;
         self.docker(&["import", &nothing.display().to_string(), "empty"]).await?;
         let mut words = vec!["run", "--detach", "--stop-signal", "KILL", "--name", CONTAINER];

@@ -20,8 +20,8 @@ use super::super::lines::{Line, Unit};
 
 /// The number of pings in each layer for one pair.
 const PINGS: u16 = 100;
-/// The number of pairs of measurements, one in the underlay and one in the overlay. The machine's speed
-/// changes from second to second, and then affects both halves of a pair.
+/// The number of measurement pairs, each with one underlay and one overlay measurement. The machine's speed varies from
+/// second to second, and pairing makes that variation affect both alike.
 const PAIRS: u32 = 45;
 /// The size of a read or write, in bytes.
 const CHUNK: usize = 128 << 10;
@@ -64,8 +64,8 @@ struct Medians {
     share: f64,
 }
 
-/// Measures our overlay, routed veth pairs, and the overlay of swarm if given, in turns. `time` is for all streams of one
-/// kind.
+/// Measures netnode's overlay, routed veth pairs and, if given, Swarm's overlay, alternating between them. `time` is
+/// the total streaming time for each.
 pub(super) fn measure(
     ours: &Layers,
     routed: &Layers,

@@ -25,7 +25,7 @@ const SYSTEM_TOOLS: &str = "/usr/local/bin:/usr/bin:/bin:/usr/local/sbin:/usr/sb
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// The TTL of all servers' answers, in seconds.
 const TTL: u32 = 5;
-/// The first address, as in the example program.
+/// The address of the first name, which must match netnode-dns's example program.
 const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 0);
 
 /// The files for the servers and the load.

@@ -118,7 +118,7 @@ mod tests {
     use crate::bench::lines::{Line, json};
 
     #[test]
-    fn a_line_has_its_median_tail_peer_and_ratio() {
+    fn a_result_line_is_parsed_into_median_p99_baseline_and_ratio() {
         let line = Line::new("x", Unit::Microseconds, &[100.0, 200.0, 3e3]).beside(800.0, "swarm");
         let figures = lines(&json(&[line]).unwrap()).unwrap();
         let values = ["x", "x#tail", "x#peer", "x#ratio"].map(|name| figures.get(name).unwrap());

@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn an_incomplete_run_is_refused() {
+    fn benchmark_output_that_lacks_a_documented_figure_is_rejected() {
         let error = select("dashboard", &text("no dashboard: 0.1 0.2").unwrap()).unwrap_err();
         assert_eq!(error.to_string(), "its output lacks `dashboard open#1`");
     }

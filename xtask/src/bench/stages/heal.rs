@@ -60,7 +60,7 @@ async fn write(testbed: &mut Testbed, place: usize, n: u32) -> Result<()> {
     let value = format!("{n:0>84}");
     match testbed.chance(4) {
         0 => own.put(&client, &mine, &value).await.map(drop),
-        // The delete of a missing row is refused.
+        // Ignore the error, because the row may not exist.
         1 => own.delete(&client, &mine).await.map(drop).or(Ok(())),
         2 => shared.delete(&client, &ours).await.map(drop).or(Ok(())),
         _ => shared.put(&client, &ours, &value).await.map(drop),
