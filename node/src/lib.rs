@@ -249,8 +249,8 @@ fn save_start_failure(socket: &Path, failure: &Failure) {
     if UnixStream::connect(socket).is_ok() {
         return;
     }
-    // With invalid settings the unit stays active to respond to Docker, so `systemctl start` would do
-    // nothing.
+    // Suggest `restart`, because `systemctl start` would do nothing: with invalid settings, the unit stays active to
+    // respond to Docker.
     let again = if systemd::is_managed() {
         format!("run `systemctl restart {}`", systemd::UNIT)
     } else {

@@ -38,7 +38,7 @@ pub(super) struct Rejections {
 
 #[derive(Debug)]
 struct Frozen {
-    /// The features with their messages.
+    /// Each frozen feature, with the message that explains its rejection to the user.
     features: BTreeMap<FilterFeature, String>,
     /// The time and the desired rules of the last retry.
     retried: Option<(Instant, Firewall)>,
@@ -104,7 +104,8 @@ impl Rejections {
         let mut has_changed = false;
         for (at, frozen) in &mut self.namespaces {
             let Some(firewall) = wanted.firewalls.get(at) else { continue };
-            // The rules of all sandboxes change with every backend, which would multiply the failed transactions.
+            // Only the host is retried as soon as its rules change. The rules of all sandboxes change with every
+            // service backend, so retrying them on each change would multiply the failed transactions.
             let is_due = frozen.retried.as_ref().is_none_or(|(time, rules)| {
                 time.elapsed() >= interval || (*at == Netns::Host && rules != firewall)
             });
@@ -144,7 +145,8 @@ impl Frozen {
                 frozen.extend(is_frozen.then_some(feature));
                 Some(firewall::edits(&firewall, &found, seen.get(at)?))
             };
-            // If the basic rules are rejected too, only the features with pending changes are affected.
+            // Skip a feature that has no pending changes. Otherwise, it would be blamed when the kernel rejects the
+            // basic rules in the same transaction.
             let (without, edits) = (plan(true)?, plan(false)?);
             if edits == without {
                 continue;
@@ -163,7 +165,8 @@ impl Frozen {
     }
 }
 
-/// The namespace in which the kernel has refused a change of our tables, for another reason than a concurrent change.
+/// Returns the namespace in which the kernel has rejected a change to netnode's nftables tables. Returns `None` for any
+/// other failure, including a race with a concurrent change.
 pub(crate) fn rejected_in(failure: &Failure) -> Option<&Netns> {
     let Action::Filter { at, edits, .. } = &failure.action else { return None };
     let is_race = failure.error.raw_os_error() == Some(Errno::ERESTART as i32);

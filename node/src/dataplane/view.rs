@@ -109,7 +109,8 @@ impl KernelView {
 
     fn can_predict(&self, step: &Action, wanted: &Desired) -> bool {
         match step {
-            // The routes over a new link are only known by its index, which has to be read.
+            // Routes identify their link only by index, so the index of a new `wanted.policy` link must be read from
+            // the kernel.
             Action::AddLink { at, name, link } => {
                 let policy_link = wanted.policy.as_ref().map(|policy| (&Netns::Host, &policy.link));
                 policy_link.is_none_or(|policy_link| {
@@ -132,7 +133,8 @@ impl KernelView {
             | Action::AddLink { .. }
             | Action::RemoveLink { .. }
             | Action::Change { .. } => self.model.apply(step).is_ok(),
-            // Have the ruleset's generation checked, in case another program changed it meanwhile.
+            // Add the sandbox to `last_read`, so that its ruleset's generation is checked again. Another program may
+            // have changed the ruleset in the meantime.
             Action::Filter { at: Netns::Sandbox(path), .. } => {
                 if let Some(last_read) = &mut self.last_read {
                     last_read.insert(path.clone());

@@ -73,7 +73,7 @@ impl Gateways {
         self.is_unsaved |= self.registry != before;
         let mut result = Ok(());
         for tunnel in self.registry.tunnels.iter().filter(|it| !before.tunnels.contains(it)) {
-            // The other errors mean that no device can connect.
+            // Report only kernel errors. After any other error no device can connect, so the access is revoked anyway.
             if let Err(error @ DeviceError::Kernel(_)) = self.set_up(tunnel.id) {
                 result = Err(error);
             }
@@ -81,7 +81,7 @@ impl Gateways {
         result.and(self.finish_removals())
     }
 
-    /// Ends the grants that these removals cover.
+    /// Revokes the devices' access to networks, as recorded in `removals`.
     pub(super) fn apply(&mut self, removals: &BTreeSet<Removal>) -> Result<(), DeviceError> {
         self.restrict(|registry| {
             registry.discard(|device, grant| grant.is_removed(device, removals));

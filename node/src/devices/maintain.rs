@@ -16,16 +16,18 @@ use crate::endpoints::DeviceGateway;
 
 /// Interval between checks of the gateways.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
-/// How long after a start the devices wait for the removals of other hosts. The file may be from a backup.
+/// How long to wait after startup to learn which devices other hosts have removed, before admitting the devices in the
+/// state file. That file may be from a backup, and still list removed devices.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 const CONFIRM_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Whether this host has learned of the other hosts' removals since it started.
+/// Whether this host has learned, since it started, which devices other hosts have removed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Startup {
-    /// The kernel keeps the devices that it has, and gets no others from the file.
+    /// Still waiting for other hosts. Devices that are already configured in the kernel stay, but none are added from
+    /// the state file.
     Waiting,
-    /// No other host has responded, so the file applies.
+    /// No other host has responded in time, so the devices in the state file are admitted without confirmation.
     Unconfirmed,
     Confirmed,
 }

@@ -183,7 +183,8 @@ impl Devices {
         Ok((device.ok_or(DeviceError::Removed)?, running))
     }
 
-    /// Ends the selected grants of devices of any host. With `is_whole`, their keys lose all networks.
+    /// Revokes the selected network grants of `devices`, which may belong to any host. With `is_whole`, the devices'
+    /// keys lose access to all networks.
     pub(crate) async fn remove(
         &self,
         devices: &[Device],

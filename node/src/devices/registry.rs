@@ -18,7 +18,8 @@ use crate::settings::Endpoint;
 const MAX_DEVICES: usize = 1024;
 /// The first UDP port that is tried for a tunnel.
 const FIRST_PORT: u16 = 7950;
-/// The low bits of an epoch count a key's moves and removals from single networks. The high bits count its whole removals.
+/// The mask for the low bits of an epoch, the counter that orders the grants and removals of a device's key. The low
+/// bits count moves between hosts and removals from single networks. The high bits count removals from all networks.
 const EPOCHS_OF_ONE_LIFE: u32 = 0xffff;
 
 /// This host's tunnels. If no tunnel has a device, one is kept, because routers forward its port.
@@ -64,7 +65,8 @@ pub(crate) struct Grant {
     pub(crate) subnets: Vec<IpNet>,
 }
 
-/// The permanent record that a key has lost the grants up to an epoch, on one network or on all networks.
+/// The permanent record that a device's key has lost its access to one network, or to all networks. It revokes every
+/// grant whose epoch is at most `epoch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Removal {
     pub(super) public_key: [u8; 32],
@@ -178,7 +180,7 @@ impl Registry {
         let port =
             port.map_or(FIRST_PORT..=u16::MAX, |port| port..=port).find(|port| is_free(*port));
         let port = port.ok_or(Refusal::PortInUse)?;
-        // With the ID of its first network, release 0.2.0 can use the tunnel after a rollback.
+        // Prefer the ID of the tunnel's first network, so that release 0.2.0 can still use the tunnel after a rollback.
         let id = first.filter(|id| self.tunnels.iter().all(|it| it.id != *id));
         let id = id.unwrap_or_else(|| derive_id([&private_key.0[..]]));
         let endpoints = self.tunnels.iter().filter_map(|it| it.endpoint.as_deref());
@@ -246,8 +248,8 @@ impl Device {
         if self.networks.len() > MAX_NETWORKS { Err(Refusal::TooManyNetworks) } else { Ok(()) }
     }
 
-    /// The removals that end the selected grants. With `is_whole`, they also cover the networks and moves that this host
-    /// hasn't heard of, until the key is added anew.
+    /// Builds the removal records that revoke the selected grants. With `is_whole`, the records also cover any networks
+    /// and moves of the device that this host hasn't heard of, until the key is added again.
     pub(super) fn removals(
         &self,
         is_selected: impl Fn(&Grant) -> bool,

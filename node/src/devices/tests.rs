@@ -46,7 +46,7 @@ fn summary(all: &Registry) -> Vec<String> {
 }
 
 #[test]
-fn devices_share_one_tunnel_whose_settings_outlast_them() {
+fn devices_share_one_tunnel_that_keeps_its_port_and_endpoint_after_their_removal() {
     let all = &mut Registry::default();
     add(all, &NewDevice { endpoint: Some("home:443".into()), ..request("laptop", 1, &[2]) })
         .unwrap();
@@ -83,7 +83,7 @@ fn conflicting_requests_are_refused() {
 }
 
 #[test]
-fn a_removal_ends_every_earlier_grant_and_no_later_one() {
+fn removing_a_device_revokes_all_earlier_access_but_not_access_granted_later() {
     let all = &mut Registry::default();
     add(all, &request("phone", 1, &[1])).unwrap();
     let removals: BTreeSet<_> =
@@ -103,7 +103,7 @@ fn a_removal_ends_every_earlier_grant_and_no_later_one() {
 }
 
 #[test]
-fn the_file_of_0_2_0_is_read_without_merging_and_is_written_back_without_more_access() {
+fn state_file_of_0_2_0_keeps_its_tunnels_and_grants_no_extra_access_after_a_rollback() {
     let gateway = |id: u8, port: u16| {
         json!({
             "network": NetworkId([id; 16]), "network_name": format!("net{id}"), "private_key": key(port), "port": port,

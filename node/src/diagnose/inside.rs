@@ -36,7 +36,7 @@ pub(crate) struct Connection {
     pub(super) is_udp: bool,
 }
 
-/// The end of a connection that a container is.
+/// Whether a container is the client or the server of a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
     Client,

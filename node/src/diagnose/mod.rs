@@ -46,7 +46,7 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// The number of a host's endpoints that answer, although its daemon doesn't.
+    /// The number of a host's endpoints that still answer probes although the host's daemon doesn't respond.
     pub(crate) fn count_survivors(&self, node: NodeId) -> usize {
         self.networks
             .tables()

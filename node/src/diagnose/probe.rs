@@ -43,7 +43,8 @@ const RECEIVE_BUFFER_SIZE: usize = 4096;
 
 static NEXT_PROBE_PORT: AtomicUsize = AtomicUsize::new(0);
 
-/// A point in the sequence of probes, which tells the conntrack entries of later probes from those of earlier ones.
+/// A marker in the sequence of probes. It identifies the conntrack entries of the probes that were sent after the
+/// marker was created.
 #[derive(Clone, Copy)]
 pub(super) struct Since(usize);
 
@@ -52,7 +53,7 @@ impl Since {
         Self(NEXT_PROBE_PORT.load(Ordering::Relaxed))
     }
 
-    /// Whether a later probe has used this source port or ping ID.
+    /// Whether a probe that was sent after this marker has used this source port or ping ID.
     pub(super) fn has_port(self, port: u16) -> bool {
         let later = PROBE_PORTS.cycle().skip(self.0 % PROBE_PORTS.len());
         later.take(Self::now().0.wrapping_sub(self.0).min(PROBE_PORTS.len())).any(|it| it == port)
@@ -140,7 +141,8 @@ pub(super) async fn knock(from: &Arc<Namespace>, to: IpAddr) -> ProbeResult {
     }
 }
 
-/// A container's addresses that don't lead to a bridge of the host.
+/// Returns a container's addresses on all networks other than bridge networks. Packets from these addresses don't pass
+/// through a bridge of the host.
 pub(super) fn overlay_addresses(catalog: &Catalog, locals: &[Local]) -> Vec<IpAddr> {
     let others = locals
         .iter()

@@ -29,9 +29,10 @@ use super::{Context, probe};
 use crate::endpoints::policy_labels::Member;
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// The longest period for a host on which nothing answers, and which is probably switched off.
+/// The maximum interval between probes of a host whose containers don't answer either, and which is probably switched
+/// off.
 const SILENT_PERIOD: Duration = Duration::from_secs(30);
-/// The period for such a host is this fraction of its silence so far.
+/// The probe interval for a silent host is the duration of its silence so far, divided by this number.
 const SILENCE_DIVISOR: u32 = 4;
 /// The number of consecutive probes without an answer after which a container counts as gone.
 const MAX_MISSES: u8 = 3;
@@ -47,7 +48,7 @@ struct Client {
     workload: Workload,
 }
 
-/// A probe that the server's policy accepts.
+/// A probe from a local endpoint to a remote container whose network policy allows it.
 struct Probe {
     from: Arc<Namespace>,
     client: IpAddr,
@@ -59,7 +60,7 @@ struct Probe {
 pub(crate) async fn follow(context: Context) -> Result<(), Stopped> {
     let tables = context.networks.tables();
     let mut changes = tables.replicated.clone();
-    // The remaining misses of each answering endpoint.
+    // For each answering endpoint, the number of further probes that it may miss before it counts as gone.
     let mut credit = BTreeMap::new();
     let mut silent = BTreeMap::<NodeId, Silence>::new();
     loop {
@@ -92,7 +93,8 @@ pub(crate) async fn follow(context: Context) -> Result<(), Stopped> {
         let unanswered = failed.filter(|it| credit.keys().all(|(_, (node, _))| node != it));
         silent = unanswered.map(|it| (it, Silence::after_round(silent.get(&it), now))).collect();
         if nodes.len() == silent.len() {
-            // A timeout starts a round in any case, because a local endpoint may have appeared.
+            // Probe again after the timeout even if no row has changed, because a new local endpoint may be able to
+            // send probes.
             let next = silent.values().map(|it| it.next_probe).min().unwrap_or(now + SILENT_PERIOD);
             timeout_at(next, changes.changed()).await.unwrap_or(Ok(())).map_err(|_| Stopped)?;
         } else {

@@ -27,14 +27,15 @@ pub(super) async fn check_to_host(to: IpAddr) -> Option<Obstacle> {
     check(to).await.filter(|it| it.cause != NO_NEIGHBOUR)
 }
 
-/// Like [`check`], for an address that stands for the internet, after a probe of the gateway.
+/// Like [`check`], but checks the default route by way of the sample internet address `internet`. Probe the gateway
+/// before calling this.
 pub(super) async fn check_default_route(internet: IpAddr) -> Option<Obstacle> {
     let found = check_to_host(internet).await?;
     let what = found.what.replace(&format!("the route to {internet}"), "the default route");
     Some(Obstacle { what, advice: found.advice.replace(&format!(" get {internet}"), ""), ..found })
 }
 
-/// Blocks the thread.
+/// Explains why the host has no usable route to `to`. Blocks the thread.
 pub(super) fn no_route(to: IpAddr) -> Obstacle {
     let has_default = default_routes().iter().any(|(it, _)| it.address.is_ipv4() == to.is_ipv4());
     if has_default {
@@ -52,7 +53,7 @@ pub(super) fn no_route(to: IpAddr) -> Obstacle {
     Obstacle::new("no-route", format!("the host has no route to {to}"), advice)
 }
 
-/// Checks a route's interface and its next machine.
+/// Checks a route's interface and its next hop.
 pub(super) async fn check_hop(hop: Hop, to: IpAddr) -> Option<Obstacle> {
     let Hop { link, gateway, is_local: false, .. } = hop else { return None };
     let (name, index, next) = (&link.name, link.index, gateway.unwrap_or(to));

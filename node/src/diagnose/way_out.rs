@@ -1,7 +1,7 @@
-//! Finds where the packets of a failed probe end on their way from a container to an outside address.
+//! Finds where the packets of a failed probe are lost between a container and an outside address.
 //!
-//! The checks follow the packet, so a firewall is blamed only for a packet that takes the right way and whose reply
-//! could return.
+//! The checks run in the order of the packet's path. A firewall is therefore blamed only if the packet is routed
+//! correctly and its reply could return.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -28,7 +28,7 @@ use super::{
     uplink,
 };
 
-/// The port with which the failure of a ping is traced.
+/// The destination port of the test packet that is traced in place of a failed ping.
 pub(super) const TRACED_PORT: u16 = 443;
 const RESTART_DOCKER: &str = "Run `systemctl restart docker`";
 
@@ -40,7 +40,7 @@ pub(super) struct FailedProbe {
     pub(super) port: Option<u16>,
     pub(super) protocol: Protocol,
     pub(super) is_refused: bool,
-    /// A point before the probe.
+    /// A marker from before the probe was sent, which identifies the probe's conntrack entries.
     pub(super) since: Since,
 }
 
@@ -51,7 +51,7 @@ impl FailedProbe {
     }
 }
 
-/// The place at which a packet ends.
+/// The last point that a probe's packets are known to reach.
 #[derive(Clone, Debug)]
 pub(super) enum End {
     /// The container's own settings stop the packet or its reply.
@@ -78,8 +78,8 @@ pub(super) enum End {
     Unknown,
 }
 
-/// Follows the packets of a probe that has just failed. `overlays` are the container's addresses that don't lead
-/// to a bridge of the host.
+/// Traces the packets of a probe that has just failed. `overlays` are the container's addresses on networks other than
+/// bridge networks.
 pub(super) async fn follow(
     container: &Arc<Namespace>,
     overlays: Vec<IpAddr>,
@@ -133,7 +133,8 @@ fn check_links(container: &Namespace, hop: &Hop, connection: Connection) -> Resu
         );
         let obstacle =
             Obstacle::new("no-route", what, "Check `ip rule` and `ip route` there, and any VPN");
-        // An interface that is no veth may be another program's macvlan.
+        // Blame the container's routes only if the interface is a veth. Any other interface may be a macvlan that
+        // another program has set up.
         return Err(hop.link.peer.map_or(End::Unknown, |_| End::Container(obstacle)));
     };
     let Some(bridge) = port.bridge.filter(|_| port.is_running).and_then(host_link) else {
@@ -242,13 +243,14 @@ fn pass_host(bridge: &HopLink, connection: Connection, probe: FailedProbe) -> En
         Outcome::Dropped(dropper) => End::Firewall(dropper, name.clone()),
         Outcome::Unrouted => End::Obstacle(unrouted(name)),
         Outcome::Unknown => End::Unknown,
-        // A reset deletes the entry of its connection, and the trace of a ping doesn't meet the rules for ICMP.
+        // Without a conntrack entry, the probe was lost before the host tracked it, unless a TCP reset has deleted the
+        // entry. For a ping the result is unknown, because the traced packet doesn't match the rules for ICMP.
         _ if flows.is_empty() && !is_refused => {
             port.map_or(End::Unknown, |_| End::Bridge(name.clone()))
         }
         Outcome::Delivered if own.is_local => End::Delivered,
         Outcome::Delivered => redirect("the host itself".to_owned()),
-        // Published ports are NAT rules too.
+        // NAT for one of the host's own addresses is no fault, because published ports are NAT rules too.
         Outcome::Translated(_) if own.is_local => End::Unknown,
         Outcome::Translated(other) => redirect(other.to_string()),
         Outcome::Forwarded => {
@@ -284,7 +286,7 @@ pub(super) fn unrouted(bridge: &LinkName) -> Obstacle {
 
 /// Checks that the replies to a forwarded packet can return.
 fn check_return(bridge: &LinkName, onward: Hop, connection: Connection, flows: &[Flow]) -> End {
-    // A reset deletes the entry that tells how the reply was addressed.
+    // Without a conntrack entry, which a TCP reset deletes, the reply's destination address is unknown.
     let Some(first) = flows.first() else { return End::Left(onward) };
     let is_answered = flows.iter().any(|it| it.is_answered);
     let foreign =
@@ -301,7 +303,7 @@ fn check_return(bridge: &LinkName, onward: Hop, connection: Connection, flows: &
                 "Correct or remove that SNAT rule",
             ));
         }
-        // The router may know the way back to a routed network.
+        // A routed network may work without NAT, because the upstream router may have a route back to it.
         Some(_) if bridge.as_str().starts_with(LINK_PREFIX) => return End::Left(onward),
         Some(_) => {
             let what = format!(
@@ -321,7 +323,8 @@ fn check_return(bridge: &LinkName, onward: Hop, connection: Connection, flows: &
         connection,
         back.map_or(PacketKind::Reply, PacketKind::MasqueradedReply),
     ) {
-        // The host records a reply before most rules see it.
+        // Blame the firewall only if conntrack has seen a reply, or if the rule is in the prerouting hook and may drop
+        // the reply before conntrack sees it.
         Outcome::Dropped(dropper) if is_answered || dropper.hook == Hook::Prerouting => {
             End::ReplyDropped(dropper)
         }

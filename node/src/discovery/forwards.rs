@@ -1,7 +1,8 @@
-//! Makes the addresses of containers that have just gone act as virtual IPs in the proxies' network namespaces.
+//! Redirects a reverse proxy's connections from a container that has just gone to the remaining replicas, by treating
+//! the container's address as a virtual IP in the proxy's network namespace.
 //!
-//! Only readers that follow events count as proxies. Prometheus polls, and must not scrape one replica in place of
-//! another.
+//! Only readers of the Docker socket that follow events count as proxies. Prometheus polls, and must not scrape one
+//! replica in place of another.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +26,7 @@ use crate::{
     endpoints::Endpoints,
 };
 
-/// Tracks the departures from each proxy's view.
+/// Tracks the containers that have recently disappeared from each proxy's view.
 pub(super) struct Forwarder {
     planning: PlanningClient,
     followers: watch::Sender<BTreeSet<String>>,
@@ -41,7 +42,8 @@ impl Forwarder {
         Self { planning: endpoints.planning.clone(), followers, departures, last, sent }
     }
 
-    /// Sends the current forwards to the planner. Returns the time at which the next one ends.
+    /// Tells the planner which addresses of departed containers to redirect. Returns the time at which the next
+    /// redirect expires.
     pub(super) async fn update(
         &mut self,
         listing: &Listing,

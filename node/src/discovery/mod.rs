@@ -1,4 +1,5 @@
 //! The driver behind the read-only Docker API, which shows a proxy the labelled containers of all hosts.
+//! A *reader* is a container that mounts this API's socket.
 //!
 //! | module | purpose |
 //! | --- | --- |
@@ -38,7 +39,8 @@ use viewer::Viewer;
 pub(crate) struct Snapshot {
     /// The view of each reader, by container ID.
     readers: BTreeMap<String, Arc<View>>,
-    /// The view for a process that is in no reader's container. It covers the networks of all readers.
+    /// The view for a client outside all reader containers, such as a process on the host. It covers the networks of
+    /// all readers.
     combined: Arc<View>,
     pub(crate) networks: Arc<BTreeMap<String, LocalNetwork>>,
 }

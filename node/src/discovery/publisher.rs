@@ -1,7 +1,9 @@
-//! Advertises this host's readers, and shares its labelled containers on the networks that have a reader on another host.
+//! Advertises this host's readers (containers that mount the read-only Docker socket), and shares its labelled
+//! containers on the networks that have a reader on another host.
 //!
-//! Other hosts drop this host's rows soon after a restart, before Docker has listed its containers. The rows are therefore
-//! saved in a file, and written again first. A row whose endpoint has ended in the meantime has no effect.
+//! Other hosts drop this host's rows soon after a restart, before Docker has listed its containers. The rows are
+//! therefore saved in a file, and republished first thing after a restart. A row whose endpoint has ended in the
+//! meantime has no effect.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -110,8 +110,9 @@ impl Viewer {
         }
     }
 
-    /// Whether a reader from before the daemon's start would lose routes, because the tables are still empty. A reader
-    /// that started later, as after a boot, has no routes to lose and shouldn't wait for a host that is switched off.
+    /// Whether to delay responses until the rows of other hosts have arrived. A reader that was running before the
+    /// daemon started would otherwise drop its routes to their containers. A reader that started later, as after a
+    /// boot, has no routes to lose and shouldn't wait for a host that is switched off.
     async fn awaits_rows(
         &mut self,
         listing: &Listing,

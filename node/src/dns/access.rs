@@ -29,7 +29,7 @@ use tokio::{
 /// Delay before a set is tried again. The reconciler creates it shortly after a new rule or a flush.
 const SET_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// The access of all local sandboxes to external names.
+/// The external names that each local sandbox may resolve.
 #[derive(Debug, Default)]
 pub(super) struct Policies {
     sandboxes: Mutex<BTreeMap<String, watch::Sender<Access>>>,
@@ -42,7 +42,8 @@ struct SandboxPolicy {
     path: String,
     workload: Workload,
     sets: Arc<AsyncMutex<DomainSets>>,
-    /// Limits the sandbox to one place in the queue for `sets`, so that it can't delay other sandboxes.
+    /// Lets only one update from this sandbox wait for `sets` at a time, so that the sandbox can't delay other
+    /// sandboxes.
     turn: AsyncMutex<()>,
 }
 
@@ -103,7 +104,7 @@ fn limits_names(access: &Access) -> bool {
     match access {
         Access::Open => false,
         Access::Pending => true,
-        // Only a rule that allows every name allows the root.
+        // Test the DNS root (the empty name), which is allowed only if a rule allows every name.
         Access::Restricted(policy) => !policy.may_resolve(""),
     }
 }

@@ -102,8 +102,9 @@ pub(super) fn upstreams_without_engine(dns: &DnsSettings, host: &[SocketAddr]) -
     Upstreams::Own(host.iter().take(MAX_SERVERS).map(server).collect())
 }
 
-/// The resolvers of a container with egress rules. `has_few_names` is set if the rules allow only certain domains.
-/// The answers then decide where the container may connect, so its own routes must not affect the queries.
+/// Selects the upstream resolvers of a container with egress rules. `has_few_names` is set if the rules allow only
+/// certain domains. DNS answers then decide where the container may connect, so the container must not be able to
+/// divert the queries with its own routes.
 pub(super) fn restricted_upstreams(
     dns: &DnsSettings,
     has_few_names: bool,
@@ -147,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn docker_decides_between_networks_until_the_container_is_described() {
+    fn dockers_answer_is_preferred_for_other_networks_until_container_details_are_known() {
         let (network, mut zone) = (NetworkId([1; 16]), Zone::default());
         let record = ServiceRecord::new(Name::new("redis").unwrap(), network, ServiceMode::Vip);
         zone.put_service(ServiceId([1; 16]), Some(&record));

@@ -239,7 +239,7 @@ impl UpdateTask {
         }
     }
 
-    /// Rereads the names that change without a notification.
+    /// Rereads the sandboxes' host names and the names on Podman's networks, which can change without a notification.
     async fn check_names(&mut self) {
         let named = self.hostnames.read(&self.sandboxes, &self.last.locals).await;
         self.store.set_hostnames(self.sandboxes.keys(), named);

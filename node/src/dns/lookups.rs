@@ -1,4 +1,5 @@
-//! Collects the queries that egress rules deny and, while a network learns, the addresses that containers resolve.
+//! Collects the queries that egress rules deny and, while a network is in policy learning mode, the addresses that
+//! containers resolve.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -28,7 +29,8 @@ pub(crate) struct Lookups {
     /// The sandbox and name of each denied query.
     denied: Mutex<Vec<(String, String)>>,
     has_denied: Notify,
-    /// Applies to all sandboxes, because a new container resolves names before it is known to be learning.
+    /// Whether resolved names are recorded. The flag applies to all sandboxes, because a new container resolves names
+    /// before netnode knows that its network is in learning mode.
     is_recording: AtomicBool,
     resolved: Mutex<BTreeMap<String, Names>>,
 }

@@ -50,7 +50,8 @@ pub(super) fn read_networks() -> io::Result<Vec<Network>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         files => files?,
     };
-    // netavark may delete a file at any time. The PID file has no members, so it does no harm.
+    // Skip unreadable files, because netavark may delete a file at any time. The PID file in this directory is
+    // harmless, because it lists no containers.
     let read =
         |file: fs::DirEntry| Network::parse(&file.path(), &fs::read_to_string(file.path()).ok()?);
     let mut networks: Vec<_> = files.flatten().filter_map(read).collect();
@@ -89,7 +90,8 @@ pub(super) struct Container<'a> {
 }
 
 impl<'a> Container<'a> {
-    /// The addresses of a name, or `None` if the name may exist elsewhere. An unknown name in Podman's domain has none.
+    /// Returns the addresses of a name, or `None` if the lookup should continue elsewhere. An unknown name under
+    /// `.dns.podman` yields an empty list.
     pub(super) fn addresses(self, name: &str) -> Option<Vec<IpAddr>> {
         let short = name.strip_suffix(DOMAIN_SUFFIX);
         let has_name = |it: &&Member| it.names.iter().any(|own| own == short.unwrap_or(name));
@@ -109,7 +111,8 @@ impl<'a> Container<'a> {
         self.networks().flat_map(|network| &network.resolvers).copied().collect()
     }
 
-    /// The container's own upstream servers, or else those of its endpoints or of a network.
+    /// Returns the first non-empty list of upstream servers among the container's own, its netnode endpoints'
+    /// (`of_endpoints`), and its Podman networks'.
     pub(super) fn upstreams(self, of_endpoints: Option<&'a [IpAddr]>) -> Option<&'a [IpAddr]> {
         let own = self.networks().filter_map(|it| Some(&*it.members.get(self.id)?.upstreams));
         own.chain(of_endpoints)

@@ -1,7 +1,7 @@
 //! Makes systemd-resolved send the host's queries for netnode's domain to netnode, while `host_access` is in use.
 //!
-//! The settings belong to one of the setting's interfaces and disappear with it. A global setting would make netnode a
-//! resolver for all names.
+//! The DNS configuration is attached to one of the `host_access` interfaces, and disappears with that interface. A
+//! global configuration would make netnode a resolver for all names.
 
 use std::{net::SocketAddr, path::Path, process::Stdio, sync::Arc, time::Duration};
 
@@ -37,7 +37,7 @@ pub(super) async fn follow(
 ) -> Option<()> {
     let (server, mut configured) = (settings.listen?, None);
     loop {
-        // The oldest endpoint is the least likely to be removed.
+        // Attach the configuration to the oldest endpoint's interface, which is the least likely to be removed.
         let link = {
             let state = local_state.borrow_and_update();
             let own = state.locals.iter().filter(|(id, it)| {
@@ -64,7 +64,8 @@ pub(super) async fn follow(
     }
 }
 
-/// Sets the server last, so that it never receives queries for other domains.
+/// Configures DNS for `link` with `resolvectl`. The server is set last, so that it never receives queries for other
+/// domains.
 async fn configure(link: &str, domain: &str, server: SocketAddr) -> Result<(), String> {
     let server = if server.port() == 53 { server.ip().to_string() } else { server.to_string() };
     for (verb, value) in [

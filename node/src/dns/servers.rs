@@ -405,8 +405,9 @@ impl PendingServer {
     }
 }
 
-/// Opens the sockets for queries that are sent from a sandbox. Egress rules keep port 53 closed on the host, so a
-/// restricted sandbox's query starts there instead, if the sandbox itself would have let it out.
+/// Returns the function that opens sockets for a sandbox's upstream queries. The host blocks port 53 for a sandbox with
+/// egress rules, so such a query is sent from the host's namespace instead, provided that the sandbox would have routed
+/// it to the host.
 pub(super) fn socket_opener(netns: Arc<Namespace>, access: watch::Receiver<Access>) -> OpenSocket {
     Arc::new(move |to, via| {
         let is_restricted = matches!(*access.borrow(), Access::Restricted(_));

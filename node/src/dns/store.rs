@@ -71,7 +71,8 @@ struct NameData {
     podman_networks: Vec<podman::Network>,
     /// The namespace paths of device gateways, which resolve external names even on internal networks.
     device_gateways: BTreeSet<String>,
-    /// The networks of `host_access`. Their short names would hide machines on the host's LAN.
+    /// The networks that `host_access` selects. The host resolves only qualified names on them, because short names
+    /// would shadow machines on its LAN.
     host_access: BTreeSet<NetworkId>,
 }
 
@@ -297,7 +298,8 @@ impl SandboxNames {
         if self.path == HOST && !name.is_none_or(is_qualified) {
             own.to_mut().retain(|(id, _)| !data.host_access.contains(id));
         }
-        // An added network comes last until it is in sync, so that names in use keep resolving.
+        // Search a newly attached network last until its tables are in sync, so that names on the other networks keep
+        // resolving.
         let position = |(id, is_added): &(NetworkId, bool)| {
             (*is_added && !synced.contains(id), described.map(|described| described.rank(*id)))
         };
@@ -332,8 +334,8 @@ impl SandboxNames {
         self.networks().iter().filter_map(seen).collect()
     }
 
-    /// The resolvers that receive the sandbox's external names, also while Docker forwards them. `None` stands for
-    /// the forwarder's resolvers.
+    /// The upstream resolvers for the sandbox's external names, even if Docker forwards the queries. Returns `None` if
+    /// the sandbox uses netnode's default upstream resolvers.
     pub(super) fn own_resolvers(&self, is_restricted: bool) -> Option<Vec<SocketAddr>> {
         match self.select_upstreams(is_restricted, false) {
             Upstreams::Own(servers) => Some(servers.iter().map(|it| it.address).collect()),
@@ -484,7 +486,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zone_is_kept_before_its_network_arrives_and_until_unused_after_removal() {
+    fn dns_records_are_kept_for_networks_that_are_not_yet_known_or_removed_but_in_use() {
         let (early, removed) = (NetworkId([1; 16]), NetworkId([2; 16]));
         let name = Name::new("web").unwrap();
         let store = NameStore::default();

@@ -69,8 +69,8 @@ impl Unenforceable {
 }
 
 impl Endpoints {
-    /// Refuses a new endpoint whose rules this host can't enforce. An older release on another host is no reason,
-    /// because Docker doesn't retry a refused restart.
+    /// Refuses a new endpoint whose rules this host can't enforce. An older release on another host doesn't cause a
+    /// refusal, because Docker would not retry the container's failed restart.
     pub(super) async fn admit_policy(&self, local: &Local) -> Result<(), AttachError> {
         self.check_policy(local).await?;
         if local.bandwidth.egress_bps.is_some()
@@ -81,8 +81,8 @@ impl Endpoints {
         Ok(())
     }
 
-    /// Waits until the kernel has the rules of a restricted endpoint. Docker creates a container's gateway
-    /// interface itself, so only an error keeps the container from starting without its rules.
+    /// Waits until the kernel has the rules of a restricted endpoint. Docker creates a container's gateway interface
+    /// itself, so returning an error is the only way to stop the container from starting without its rules.
     pub(super) async fn confirm_enforcement(
         &self,
         id: EndpointId,
@@ -148,7 +148,8 @@ impl Endpoints {
         use FilterFeature::{Balancing, Encryption, NestedDns, Policies, WireGuard};
         let catalog = (!snapshot.rejected.is_empty()).then(|| self.networks.catalog());
         let concerns = move |at: &Netns, feature| match (at, feature, &catalog) {
-            // Few containers run containers of their own, and WireGuard is the host's, so only `doctor` reports these.
+            // Only `doctor` reports these features: `NestedDns` affects only the few containers that run containers of
+            // their own, and `WireGuard` concerns the host rather than an endpoint.
             (_, NestedDns | WireGuard, _) | (_, _, None) => false,
             (Netns::Sandbox(path), ..) => *path == local.netns,
             (Netns::Network(network), _, Some(catalog)) => {

@@ -510,7 +510,8 @@ impl Endpoints {
             .keep_fixed(local.fixed.iter().map(|at| (local.network, *at)).collect())
             .await?;
         if local.moves > 0 {
-            // An endpoint that moves back to this host may just have had its addresses released here.
+            // Mark the addresses as in use again. If the endpoint is moving back, this host may have just released
+            // them.
             self.addresses.mark_in_use(local.all_addresses()).await?;
         }
         let encrypted = self

@@ -96,7 +96,8 @@ impl Endpoints {
         apply(&mut local, wanted)?;
         self.addresses.store_endpoint(id, &local).await?;
         if local.policy != before.policy {
-            // After a restart, a revocation must not wait for the rows of hosts that are off.
+            // Start reconciling even if startup is still waiting for the rows of hosts that are off, so that stricter
+            // rules apply at once.
             self.planning.send(Command::StartReconciling).await.map_err(AttachError::from)?;
         }
         let backend_changed = local.backend.is_some() && local.backend != before.backend;

@@ -16,8 +16,8 @@ use crate::{observe::journal::Journal, services::Services};
 /// Minimum interval between scans for clashes. The delay also lets rows from both sides of a partition
 /// arrive.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
-/// Additional delay per rank. Every host sees a clash, and steps in if the preceding hosts, which may run an
-/// older release, have not repaired it.
+/// The additional delay for each host that is ahead of this host in the repair order. Every host sees a clash, and
+/// repairs it if the hosts ahead of it, which may run an older release, have not.
 const DELAY_PER_RANK: Duration = Duration::from_secs(3);
 /// Upper bound on the rank, and therefore on the delay.
 const MAX_RANK: usize = 20;

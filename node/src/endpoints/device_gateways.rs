@@ -11,7 +11,7 @@ use netnode_plan::{
 
 use super::{AttachError, AttachRequest, Endpoint, Endpoints};
 
-/// A gateway's place on one of its networks.
+/// The attachment of a device gateway to one of its networks.
 pub(crate) struct DeviceGateway {
     pub(crate) id: NetworkId,
     /// The path of the gateway's namespace.

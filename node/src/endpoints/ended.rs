@@ -85,7 +85,7 @@ impl Endpoints {
     /// ended sandboxes. Their names, ports and addresses are free on return. Returns the total number of
     /// withdrawals by all tasks.
     pub(super) async fn withdraw_ended(&self, is_suspect: impl Fn(&Local) -> bool) -> u64 {
-        // An attach waits here for a withdrawal that began before it.
+        // Taking the lock makes an attach wait for any withdrawal that is already in progress.
         let mut count = self.sandboxes.lock_withdrawals().await;
         // Take the snapshot before the scan, whose result does not apply to endpoints that are attached in
         // the meantime.

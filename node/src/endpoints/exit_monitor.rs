@@ -1,4 +1,4 @@
-//! Keeps the outbound traffic of running containers in step with their gateways, sysctls and published ports, which
+//! Keeps the outbound routing of running containers consistent with their gateways, sysctls and published ports, which
 //! can change at any time.
 
 use std::{
@@ -46,7 +46,7 @@ impl Endpoints {
             };
             let locals = self.planning.locals();
             if is_due {
-                // A container may have flushed its rules.
+                // Clear the cache so that the rules are installed again, in case a container has flushed them.
                 served.clear();
                 self.limit_all(&locals).await;
                 for (id, local) in locals.iter() {
@@ -61,7 +61,7 @@ impl Endpoints {
         }
     }
 
-    /// Applies each container's smallest MTU.
+    /// Limits the default routes of each container to the smallest MTU among its endpoints.
     async fn limit_all(&self, locals: &Locals) {
         let mut all: Vec<_> = locals.iter().filter(|(_, it)| it.exit_mtu.is_some()).collect();
         all.sort_by_key(|(_, local)| Reverse(local.exit_mtu));
@@ -87,7 +87,8 @@ impl Endpoints {
 
     async fn keep_reply_sources(&self, servers: UdpServers) {
         if servers.is_empty() {
-            // Most hosts have no such server, and need not wake a thread.
+            // Most hosts have no containers with published UDP ports, so record success without waking a blocking
+            // thread.
             KEEP_SOURCE.check(Ok::<_, String>(()));
             return;
         }

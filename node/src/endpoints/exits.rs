@@ -67,13 +67,13 @@ impl Endpoints {
             self.add_link(id, (&path, exit), true).await;
             return Ok(None);
         }
-        // Any error occurs again when the link is added.
+        // Ignore errors here, because they are reported when the link is added.
         let _ = self.gateway.ensure_network().await;
         let endpoints = self.clone();
         tasks::job("the gateway link of a new container", async move {
-            // Until Docker 25 has started its resolver, it may still disable IPv6 on all interfaces.
+            // Wait for Docker's resolver to start. Until then, Docker 25 may still disable IPv6 on all interfaces.
             endpoints.wait_in_sandbox(id, &path, has_engine_resolver).await?;
-            // Docker applies the container's own sysctls later.
+            // Pass `false` for `has_sysctls`, because Docker applies the container's own sysctls later.
             endpoints.add_link(id, (&path, exit), false).await;
             Some(())
         });

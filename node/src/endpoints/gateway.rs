@@ -146,7 +146,8 @@ impl Gateway {
             |local: &Local| local.egress_link.as_ref()?.id.filter(|id| container.contains_key(id));
         let is_taken = self.env.planning.locals().values().any(|local| names_link(local).is_some());
         let id = if is_taken { Some(new_id(&self.env.db).await?) } else { None };
-        // A user who attaches a container to an IPv6 network asks for IPv6. Docker 25 and earlier disable it by default.
+        // Treat an attachment to an IPv6 network as a request for IPv6, even if the sysctls disable it. Docker 25 and
+        // earlier disable IPv6 by default.
         let wants_v6 =
             |it: &Local| !it.handed_over && it.addresses.iter().any(|at| at.addr().is_ipv6());
         let lacks_v6 = !container.values().any(wants_v6) && self.disables_v6(sandbox).await;
@@ -163,7 +164,8 @@ impl Gateway {
         tasks::blocking(move || is_v6_disabled(&namespace, "default")).await
     }
 
-    /// The endpoints of a container, including an endpoint of which only the egress link has arrived.
+    /// Returns the endpoints of a container. This includes an endpoint whose egress link is already in the container
+    /// while its own interface is not.
     fn locals_in(&self, sandbox: &str) -> Locals {
         self.env.planning.locals().filtered(|_, local| local.link_sandbox() == sandbox)
     }
@@ -173,8 +175,9 @@ impl Gateway {
         can_serve(local, &self.env.networks.catalog())
     }
 
-    /// Gives the container of an endpoint a link next to its runtime's gateway, even if the endpoint's own interface
-    /// has not arrived yet. `has_sysctls` is false if the runtime has not applied the container's sysctls yet.
+    /// Adds an egress link to an endpoint's container alongside the runtime's own gateway, even if the endpoint's
+    /// interface is not in the container yet. `has_sysctls` is false if the runtime has not applied the container's
+    /// sysctls yet.
     pub(super) async fn add_early_link(
         &self,
         id: EndpointId,
@@ -186,7 +189,8 @@ impl Gateway {
         let adapt =
             |link: EgressLink| adapt(EgressLink { lacks_v6: link.lacks_v6 && has_sysctls, ..link });
         self.add_link(id, sandbox, adapt).await?;
-        // The container may already have had a link, for another network.
+        // If the container already had an egress link for another network, extend that link to carry the traffic that
+        // `exit` requires.
         let container = self.locals_in(sandbox);
         let lacks_exit =
             |local: &Local| local.egress_link.as_ref().is_some_and(|it| it.exit < exit);
@@ -223,7 +227,8 @@ impl Gateway {
         loop {
             snapshot.mark_unchanged();
             services.mark_unchanged();
-            // The network that carries a default route may have been removed.
+            // Recompute egress after any change of networks, because the network that carries a default route may have
+            // been removed.
             is_settled &= !catalog.has_changed().unwrap_or(false);
             catalog.mark_unchanged();
             if !is_settled {
@@ -347,8 +352,9 @@ impl Gateway {
         found.filter(|(_, it)| it.scope == Scope::Local && it.record.driver.is_bridge())
     }
 
-    /// Removes the gateway network if the host has moved to a LAN that includes its address, which may be the router's.
-    /// [`Self::maintain_links`] then moves its containers to a new network. Returns `None` if the node has stopped.
+    /// Removes the gateway network if the host has moved to a LAN that includes the gateway's address, which may belong
+    /// to the LAN's router. [`Self::maintain_links`] then moves the containers to a new gateway network. Returns `None`
+    /// if the node has stopped.
     pub(super) async fn give_way(&self) -> Option<()> {
         if let Some((id, listed)) = self.find_network()
             && self.env.networks.should_give_way(&listed.record).await.ok()?

@@ -31,7 +31,8 @@ use crate::{
 
 /// The interval at which failures are retried and the host's routes are read, because a VPN may start at any time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// The number of addresses at the end of a subnet that hosts prefer, and the number that one host tries.
+/// A host prefers one of the last `PREFERRED_ADDRESSES` addresses of a subnet for its endpoint, and tries
+/// `PREFERRED_ATTEMPTS` of them.
 const PREFERRED_ADDRESSES: u8 = 16;
 const PREFERRED_ATTEMPTS: u8 = 3;
 
@@ -86,7 +87,8 @@ impl Endpoints {
             let is_written =
                 ADVERTISE.check(network_lists::write(&self.db, &table, &unshared).await).is_some();
             let is_active = !selected.is_empty() || locals.values().any(Local::is_host_access);
-            // Another host may remove a network in this list, so the list must follow a new container at once.
+            // Wake up as soon as `unshared` is out of date. Other hosts may remove the networks in that published list,
+            // so a network must leave the list when a container joins it.
             let is_outdated = snapshot.wait_for(|now| {
                 !Arc::ptr_eq(&now.locals, &locals) && host_only_networks(&now.locals) != unshared
             });
@@ -115,7 +117,8 @@ impl Endpoints {
         };
         let (mut wanted, mut obstacles) = (BTreeMap::new(), BTreeMap::new());
         for (id, listed) in catalog.iter().filter(|(_, it)| selection.includes(&it.record.name)) {
-            // The administrator may have attached the host by hand.
+            // Skip a network that doesn't need a host endpoint, or to which the administrator has already attached the
+            // host by hand.
             if !needs_endpoint(listed) || others.iter().any(|it| it.local.network == id) {
                 continue;
             }
@@ -135,7 +138,8 @@ impl Endpoints {
         }
         for endpoint in own {
             let network = endpoint.local.network;
-            // An endpoint that has lost its address is attached again in the next round, like a failed detach.
+            // Detach endpoints that are unwanted or have lost their address. The next round reattaches the latter, and
+            // retries any detach that fails.
             if wanted.remove(&network).is_none() || matches!(endpoint.state, State::Conflict(_)) {
                 let _ = self.detach_by_id(network, endpoint.id).await;
             }
@@ -169,7 +173,8 @@ impl Endpoints {
     }
 }
 
-/// Whether the host reaches a network only through an endpoint, and users attach containers to that network.
+/// Whether `host_access` applies to a network: it must be an overlay for users' containers that the host can't reach
+/// without its own endpoint.
 fn needs_endpoint(Listed { record, .. }: &Listed) -> bool {
     let name = record.name.as_str();
     record.driver == Driver::Overlay
@@ -178,13 +183,14 @@ fn needs_endpoint(Listed { record, .. }: &Listed) -> bool {
         && !name.starts_with(PROVISIONAL_PREFIX)
 }
 
-/// An address before the last two of a subnet, which are usually the broadcast address and sometimes the gateway.
+/// Returns the address at `offset` from the end of a subnet. Skips the last two addresses, which are the broadcast
+/// address and sometimes the gateway.
 fn near_end(subnet: IpNet, offset: u8) -> Option<IpAddr> {
     let size = 1u128 << (subnet.max_prefix_len() - subnet.prefix_len()).min(16);
     address_in(&subnet, size.checked_sub(3 + u128::from(offset) % (size / 4).max(1))?)
 }
 
-/// The networks on which this host has no endpoint except its own and those for its devices.
+/// The networks on which this host's only endpoints are for `host_access` or for device gateways.
 fn host_only_networks(locals: &Locals) -> BTreeSet<NetworkId> {
     let (own, others): (Vec<_>, Vec<_>) =
         locals.values().partition(|it| it.is_host_access() || it.is_device_gateway());

@@ -1,7 +1,8 @@
-//! Moves endpoints between hosts. The new host publishes the endpoint with a higher move counter, and the old
-//! host detaches its copy when it sees that row.
+//! Moves endpoints between hosts. The new host publishes the endpoint with a higher move counter, and the old host
+//! detaches its copy when it sees that row.
 //!
-//! That row disappears with the endpoint, so a durable row also tells the old host, in case it is down.
+//! The endpoint's row is deleted when the endpoint is detached, so an old host that is down could miss the move. The
+//! move is therefore also recorded in a durable table.
 
 use std::time::Duration;
 
@@ -131,7 +132,8 @@ impl Endpoints {
         Ok(())
     }
 
-    /// Applies and deletes the durable rows for this host, until the node stops. Also deletes those for former members.
+    /// Detaches the local endpoints that the `MOVES` table lists as moved, and then deletes their rows. Also deletes
+    /// the rows for former members. Runs until the node stops.
     pub(super) async fn follow_recorded_moves(self) -> Option<()> {
         self.gate.wait_open().await.ok()?;
         let table = cluster_table(&self.db, MOVES).await.ok()?;

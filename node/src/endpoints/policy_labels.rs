@@ -100,13 +100,15 @@ impl Member {
         Workload::new(self.identity(), Some(&self.labels), self.network, catalog)
     }
 
-    /// The containers that share their labels with this endpoint's. Returns `None` until Docker has revealed the name.
+    /// The subject under which policy learning records this endpoint. Replicas that share their labels have the same
+    /// subject. Returns `None` until Docker has reported the container's name.
     pub(crate) fn learned_subject(&self) -> Option<Subject> {
         let PolicyLabels { project, services, .. } = &self.labels;
         let in_project = services
             .iter()
             .filter_map(|it| it.strip_prefix(project.as_deref()?)?.strip_prefix('_'));
-        // The list may also have the container's own name, which is longer.
+        // Use the shortest name, which is the Compose service. The list may also contain the container's own, longer
+        // name.
         if let Some(name) = in_project.min_by_key(|it| it.len()) {
             return Some(Subject { project: project.clone(), name: name.to_owned() });
         }
@@ -123,7 +125,8 @@ impl Member {
         declared.find(|it| subject.starts_with(&format!("{it}."))).unwrap_or(subject)
     }
 
-    /// The best name for the endpoint in a rule. A service outlasts its containers.
+    /// The best name for the endpoint in a rule. The service's name is preferred, because it stays valid when
+    /// containers are replaced.
     pub(crate) fn subject(&self) -> String {
         let declared = || self.labels.services.iter().find_map(|it| Name::new(it).ok());
         let service = self.service.clone().or_else(declared);

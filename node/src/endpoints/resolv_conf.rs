@@ -169,7 +169,8 @@ fn inherit_original(mut file: ResolvConf, others: impl Iterator<Item = ResolvCon
     let mut same = others.filter(|other| other.path == file.path);
     if let Some(first) = same.find(|other| file.before.as_ref() == Some(&other.after)) {
         file.before = first.before;
-        // The header comment differs between releases, and an endpoint restores only the exact text that it wrote.
+        // If the texts differ only in the header comment, which varies between releases, keep the earlier text. An
+        // endpoint restores the file only if it has exactly the text that the endpoint wrote.
         let is_setting = |line: &&str| !line.starts_with('#');
         if file.after.lines().filter(is_setting).eq(first.after.lines().filter(is_setting)) {
             file.after = first.after;

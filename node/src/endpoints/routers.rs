@@ -95,7 +95,8 @@ impl Endpoints {
         }
         let _attaching = self.routers.attaching.lock().await;
         if !is_attached() {
-            // The host that created the network doesn't know this host's bridges.
+            // Check for overlapping subnets here, because the host that created the network doesn't know this host's
+            // bridge networks.
             let catalog = self.networks.catalog();
             let others = catalog.iter().filter(|(other, it)| {
                 it.record.driver.is_bridge() || (it.record.is_routed() && self.is_used(*other))

@@ -208,7 +208,8 @@ impl RowPublisher {
         }
     }
 
-    /// Drops this host's earlier rows in the scopes without endpoints, unless their programs rewrite them within `delay`.
+    /// After `delay`, marks this host's rows as complete in the scopes where it has no endpoints. That drops the rows
+    /// from before the restart, unless the programs that wrote them have rewritten them by then.
     pub(super) async fn complete_other_scopes(self: Arc<Self>, delay: Duration) {
         sleep(delay).await;
         for name in self.env.db.networks().await.into_iter().flatten().map(|it| it.name) {
@@ -263,7 +264,7 @@ impl RowPublisher {
                 .await?;
             published.host = host;
         }
-        // Other nodes use an advertised ingress port instead of the published port.
+        // Advertise this host's ingress ports. Other nodes forward to such a port instead of the published port.
         let entrances = scope.table(INGRESS_PORTS, Lifetime::Owner)?;
         sync_table(&entrances, &rows.announced, &mut published.announced).await?;
         sync_table(&scope.table(MESH, Lifetime::Owner)?, &rows.shares, &mut published.shares).await
@@ -375,7 +376,7 @@ impl RowPublisher {
     /// Reads this host's mesh rows back from the tables.
     async fn read_mesh_rows(&self, scope: &Network) -> Result<mesh::Rows, AttachError> {
         Ok(mesh::Rows {
-            // The host row is not read, so it is written again.
+            // Leave the host row at its default instead of reading it, so that the caller always writes it again.
             host: records::AddressesRecord::default(),
             shares: self.read_own_rows(scope, MESH).await?,
             announced: self.read_own_rows(scope, INGRESS_PORTS).await?,

@@ -165,7 +165,8 @@ impl SandboxHandles {
         self.sandboxes.release(|sandbox| {
             let kept: &mut BTreeSet<String> = kept.get_or_insert_with(|| {
                 let snapshot = self.planning.snapshot();
-                // Remaining links can only be removed while the namespace is held.
+                // Keep a detached sandbox open while netnode's links remain in it, because removing them requires the
+                // namespace handle.
                 let left = snapshot.left.iter().filter(|left| there.contains(*left));
                 let used = snapshot.locals.values().map(|local| local.link_sandbox().to_owned());
                 left.cloned().chain(used).collect()

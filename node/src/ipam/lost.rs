@@ -54,7 +54,8 @@ impl Ipam {
         for MemberInfo { member, name, state, .. } in self.db.members().await? {
             match name.filter(|_| state == MemberState::Failed) {
                 Some(name) => down.insert(member.id, name),
-                // The node has returned, or has left and is not waited for anyway.
+                // Don't mark a node that has returned. A node that has left needs no mark, because no node waits for
+                // it.
                 None => down.remove(&member.id),
             };
         }
@@ -73,8 +74,8 @@ async fn track(db: &NetDb, table: &Table, rows: &mut Watch, sender: &watch::Send
     loop {
         let Ok(lost) = read(table).await else { return };
         if lost.contains_key(&db.id()) {
-            // This node is back, and must not count as lost when it fails another time. If the delete is refused now,
-            // the next change tries again.
+            // This node has returned, so delete its row. Otherwise it would count as permanently down the next time it
+            // fails. A refused delete is retried after the next change.
             let _ = table.delete(db.id().0).await;
         }
         if db.set_lost(lost.keys().copied().collect()).await.is_err() {

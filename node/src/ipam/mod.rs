@@ -175,7 +175,8 @@ impl Ipam {
         response.await.map_err(gone)?
     }
 
-    /// Whether [`Self::allocate`] may have to wait for a host that is restarting or suspected.
+    /// Whether [`Self::allocate`] may have to wait, because the host that owns the requested range is restarting or is
+    /// suspected to have failed.
     pub(crate) async fn awaits_holder(
         &self,
         id: SpaceId,
@@ -200,8 +201,8 @@ impl Ipam {
         self.send(move |task| task.allocator.release(task.now(), id, number)).await
     }
 
-    /// Updates which node uses each given number. `None` means that the source no longer has a user for the
-    /// number. The cost depends only on the number of changes.
+    /// Records which node uses each of these numbers, according to the source `by`. `None` means that this source lists
+    /// no user for the number. The cost depends only on the number of changes.
     pub(crate) async fn change_users(
         &self,
         id: SpaceId,
@@ -277,7 +278,7 @@ mod tests {
         let usage = ipam.map_rings(vec![id], Ring::usage).await.unwrap();
         let users = usage[0].as_ref().map(|usage| usage.users.clone());
         assert_eq!(users, Some(BTreeMap::from([(NodeId([4; 16]), 2), (NodeId([7; 16]), 1)])));
-        // The first number is quarantined.
+        // The allocator skips the first number, which is still quarantined.
         assert_eq!(ipam.allocate(id, Requested::Any).await, Ok(5));
         db.stop(netdb::Farewell::ShuttingDown).await.unwrap();
     }

@@ -84,7 +84,7 @@ impl Replacement {
         }
         tracing::info!(%old, "finished taking over the address ranges of the replaced host");
         if let Err(error) = fs::remove_file(&self.path) {
-            // The next start finds that nothing is left to do.
+            // A leftover file is harmless, because the next start finds no ranges to take over.
             tracing::warn!("failed to remove {}: {error}", self.path.display());
         }
     }
@@ -106,7 +106,7 @@ impl Replacement {
         };
         let Some(lost) = lost else { return Ok(false) };
         if !lost.is_empty() {
-            // The next poll reports any refusal.
+            // Ignore a refusal here, because the preview in the next poll reports it.
             let _ = self.ipam.reclaim(&[node], Heir::Me).await;
             tracing::info!("taking over {} address ranges from host {old}", lost.len());
             return Ok(false);

@@ -68,7 +68,7 @@ pub(super) struct Task {
     borrowed_changes: Watch,
     inherited: Table,
     inherited_changes: Watch,
-    /// Watches the records that the majority keeps of absent nodes.
+    /// Watches the table in which the majority of the cluster records its absent nodes.
     absences: Watch,
     /// When the membership was last passed to the allocator.
     last_refresh: Instant,

@@ -111,8 +111,8 @@ impl Ipam {
             let others = self.remaining_members(&network).await?;
             // Give up if no reachable node could accept the ranges.
             let has_no_successor = others.iter().all(|state| *state == MemberState::Failed);
-            // Nodes that had not received the announcement may have offered their ranges to this node, and
-            // must choose another.
+            // Stay a little longer, because other leaving nodes may have offered their ranges to this node before they
+            // saw its announcement. They must be told to choose another successor.
             let passed = begun.elapsed();
             let waits = passed < ANNOUNCEMENT_DELAY || (is_promised && passed < DECLINE_TIMEOUT);
             if has_no_successor || (left == 0 && !waits) || passed >= HANDOVER_TIMEOUT {
@@ -127,7 +127,7 @@ impl Ipam {
     async fn announce_departure(&self, network: &Network) {
         let Ok(table) = network.table(DEPARTING, Lifetime::Owner) else { return };
         if let Err(error) = table.upsert(DEPARTING_KEY, b"").await {
-            // Other leaving nodes still find out when they send this node a request.
+            // Continue anyway. Other leaving nodes learn that this node is leaving when they send it a request.
             tracing::warn!("failed to notify the other hosts that this host is leaving: {error}");
         }
     }

@@ -83,7 +83,7 @@ impl<'a> Installer<'a> {
 /// Fails if the runtime ignores our configuration in favour of another plugin's.
 pub(super) fn check_precedence(root: &Path) -> Result<(), Failure> {
     let dir = root.join(CONFIG_DIR);
-    // Multus comes first by design, and delegates to our file.
+    // Tolerate Multus, whose configuration comes first by design and delegates to netnode's.
     let other = other_config(&dir)?
         .filter(|(_, text)| !text.contains(PLUGIN_TYPE) && !text.contains("multus"));
     let Some((name, _)) = other.filter(|_| dir.join(CONFIG_FILE).exists()) else { return Ok(()) };

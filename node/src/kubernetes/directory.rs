@@ -23,7 +23,8 @@ pub(super) enum Entry {
     Creating,
     /// Other nodes can join through this node.
     Member(Member),
-    /// The node has lost its state, or was deleted. It takes over the ranges of `host` when it joins `cluster` again.
+    /// The node has lost its state, or was deleted. When it joins `cluster` again, it takes over the address ranges of
+    /// `host`, its former identity.
     Reinstalled { cluster: String, host: String },
     /// The entry is damaged or from a newer release, so the node may have a cluster.
     #[serde(other)]
@@ -87,7 +88,7 @@ impl Directory {
 }
 
 impl Entry {
-    /// The cluster and host that the node is, or was.
+    /// The IDs of the netnode cluster and host that the entry refers to, including those from before a reinstallation.
     pub(super) fn host(&self) -> Option<(&str, &str)> {
         match self {
             Self::Member(Member { cluster, host, .. }) | Self::Reinstalled { cluster, host } => {
@@ -97,7 +98,8 @@ impl Entry {
         }
     }
 
-    /// The entry for which no other node waits, and which still names the host.
+    /// Returns the entry that replaces this entry after the node has lost its state. Other nodes don't wait for such an
+    /// entry, but it still records the former host.
     pub(super) fn retracted(&self) -> Option<Self> {
         self.host().map(|(cluster, host)| Self::Reinstalled {
             cluster: cluster.to_owned(),
@@ -125,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_claimant_resumes_an_interrupted_creation() {
+    fn only_the_node_that_started_creating_the_cluster_resumes_after_an_interruption() {
         assert!(directory([]).next_step("a", 0) == Step::Create);
         let claimed = directory([("a", Entry::Creating)]);
         assert!(claimed.next_step("a", 0) == Step::Create);
@@ -133,13 +135,13 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_is_retracted_if_an_existing_cluster_appears() {
+    fn a_node_withdraws_its_claim_to_create_a_cluster_if_one_already_exists() {
         let both = directory([("a", Entry::Creating), ("b", member("2"))]);
         assert!(both.next_step("a", 0) == Step::Retract(None));
     }
 
     #[test]
-    fn attempts_rotate_through_the_members() {
+    fn successive_join_attempts_contact_different_members() {
         let both = directory([("a", member("1")), ("b", member("2"))]);
         for (attempt, node) in ["a", "b", "a"].into_iter().enumerate() {
             assert!(
@@ -149,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_reinstalled_node_creates_a_new_cluster() {
+    fn a_new_cluster_is_created_only_after_every_member_has_lost_its_state() {
         let mut both = directory([("a", member("1")), ("b", member("2"))]);
         let Step::Retract(Some(entry)) = both.next_step("a", 0) else {
             panic!("a is still listed")
@@ -162,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_of_a_newer_release_prevents_a_second_cluster() {
+    fn an_unreadable_entry_from_a_newer_release_prevents_creating_a_second_cluster() {
         let entry = serde_json::from_str(r#"{"state":"moving","to":"b"}"#).unwrap();
         assert!(directory([("a", entry)]).next_step("b", 0) == Step::Contact("a", None));
     }

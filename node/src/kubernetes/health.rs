@@ -1,5 +1,5 @@
-//! Passes the verdict on this node's pod network to Kubernetes and to the CNI plugin, and reports lesser problems to
-//! `doctor`. Only faults of this node count, so a host that is off never affects another node.
+//! Reports whether this node's pod network works (the *verdict*) to Kubernetes and to the CNI plugin, and reports
+//! lesser problems to `doctor`. Only faults of this node count, so a host that is off never affects another node.
 
 use std::{path::Path, time::Duration};
 
@@ -31,9 +31,9 @@ pub(super) struct Health<'a> {
     client: &'a Client,
     api: ApiServer,
     failing_since: Option<Instant>,
-    /// The verdict, and whether the node has Flannel's rules.
+    /// Limits how often the verdict, and whether the node has Flannel's rules, are reported.
     report: Schedule<(Option<String>, bool)>,
-    /// The exported authority key. An export is slow, and is recorded as an event.
+    /// The exported authority key. It is cached because each export is slow and is recorded as an event.
     authority: Option<String>,
 }
 
@@ -43,7 +43,7 @@ impl<'a> Health<'a> {
         Self { options, client, api, failing_since: None, report, authority: None }
     }
 
-    /// The verdict. Fails if a fault on this node keeps its pods from reaching other pods.
+    /// Fails if a fault on this node keeps its pods from reaching other pods.
     pub(super) async fn check(&self) -> Result<(), Failure> {
         cni::check_precedence(&self.options.root)?;
         let findings = self.client.findings().await.map_err(daemon_failure)?;
@@ -55,7 +55,8 @@ impl<'a> Health<'a> {
         findings.iter().find(is_fatal).map_or(Ok(()), |it| Err(Failure::new(it.told())))
     }
 
-    /// Publishes the verdict, once a fault has outlasted the grace period. `cluster` is the netnode cluster's ID.
+    /// Publishes the result of the health check. A fault is published only after it has outlasted the grace period.
+    /// `cluster` is the netnode cluster's ID.
     pub(super) async fn publish(&mut self, verdict: Option<String>, cluster: &str) {
         self.failing_since =
             verdict.as_ref().map(|_| self.failing_since.unwrap_or_else(Instant::now));

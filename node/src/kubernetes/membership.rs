@@ -92,7 +92,8 @@ impl<'a> Membership<'a> {
             ))
             .with_hint("if that cluster is gone, delete the Secret `netnode` and then this pod"));
         }
-        // The Secret is empty for a while after it has been deleted and applied again.
+        // An empty Secret doesn't prove that there is no cluster, because it may just have been deleted and applied
+        // again. Check the Node labels too.
         if let Some(other) = self.api.labelled_node().await? {
             let failure =
                 Failure::new(format!("waiting for node {other} to publish its join token"));
@@ -109,7 +110,8 @@ impl<'a> Membership<'a> {
         let peers = std::slice::from_ref(&member.address);
         setup::join_cluster(self.resolved, &member.token, peers, None).await??;
         tracing::info!("joined the cluster through {}", member.address);
-        // Unlike `join --replace`, this also works if the old host has left, or is not marked as failed yet.
+        // Take over the address ranges of this node's former host. Unlike `join --replace`, this also works if that
+        // host has left, or is not marked as failed yet.
         if let Some(old) = directory.predecessor(&self.options.node_name, &member.cluster) {
             let dir = &self.resolved.settings.state_dir;
             replace::record(dir, old).map_err(file_failure("write to", dir))?;
@@ -135,7 +137,8 @@ impl<'a> Membership<'a> {
         let foreign = directory.other_members(node).find(|(_, other)| other.cluster != own.cluster);
         self.foreign_node = foreign.map(|(other, _)| other.to_owned());
         if foreign.is_none() && directory.entries.get(node).and_then(Entry::member) != Some(own) {
-            // The first member determines the cluster. Later members can't conflict with each other.
+            // Only the first member needs a conditional write, because its entry decides which cluster the directory
+            // describes. Later members can't conflict with each other.
             let is_first = directory.other_members(node).next().is_none();
             let version = is_first.then_some(directory.version.as_str());
             self.api.write(node, Some(&Entry::Member(own.clone())), version).await?;
@@ -172,7 +175,8 @@ impl<'a> Membership<'a> {
                 );
             }
         }
-        // A node that was reinstalled shortly before it was deleted has not replaced its former host yet.
+        // Also reclaim failed hosts with the same name and address. A node that was reinstalled shortly before its
+        // deletion may not have taken over its former host's ranges yet.
         let recorded: Vec<_> = hosts.iter().filter(|it| nodes.contains(&it.id)).collect();
         let former = hosts.iter().filter(|it| {
             it.state == MemberState::Failed

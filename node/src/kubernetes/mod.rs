@@ -43,11 +43,14 @@ use turn::Turn;
 
 /// The interval between checks of the daemon, and between attempts to join.
 const CHECK_PERIOD: Duration = Duration::from_secs(2);
-/// The interval between attempts to get the turn, or to connect to a daemon that is starting.
+/// The interval between attempts to take the turn (the lock for running the daemon), or to connect to a daemon that is
+/// starting.
 const POLL_PERIOD: Duration = Duration::from_millis(100);
-/// How long a pod whose daemon was stopped leaves the turn to its successor.
+/// How long a pod whose daemon was stopped waits before it tries to retake the daemon lock, so that its successor can
+/// take the lock first.
 const HANDOVER_TIME: Duration = Duration::from_secs(3);
-/// How long state of unknown origin waits for the API server, before the daemon starts anyway.
+/// How long to wait for the API server to confirm which Kubernetes cluster the stored state belongs to. After that, the
+/// daemon starts anyway.
 const ORIGIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Pod<'a> {
@@ -91,13 +94,15 @@ pub(crate) async fn run(
 }
 
 impl Pod<'_> {
-    /// Runs the daemon whenever this pod has the turn. The caller stops the process left in `daemon`.
+    /// Runs the daemon whenever this pod holds the turn (the lock for running the daemon). The caller stops the process
+    /// left in `daemon`.
     async fn serve(
         &mut self,
         turn: &Turn,
         daemon: &mut Option<Child>,
     ) -> Result<Infallible, Failure> {
-        // During an update, the daemon must not stay down while the API server is slow.
+        // If a daemon is running, this is an update. The state's origin then isn't checked first, so that a slow API
+        // server can't keep the daemon down.
         let mut is_in_use = self.daemon_pid().await.is_some();
         loop {
             self.wait_for_turn(turn).await?;
@@ -134,7 +139,8 @@ impl Pod<'_> {
     async fn wait_for_turn(&mut self, turn: &Turn) -> Result<(), Failure> {
         let mut stopped = None;
         while !turn.try_take()? {
-            // A pod that has been ready is the old pod of an update, and only waits.
+            // Only a new pod stops the running daemon. A pod that has been ready before is the old pod of an update,
+            // and just waits.
             if !self.readiness.was_ready() {
                 self.readiness
                     .set(Err(Failure::new("waiting for the previous pod's daemon to stop")));
@@ -161,10 +167,11 @@ impl Pod<'_> {
         UnixStream::connect(self.client.socket()).await.ok()?.peer_cred().ok()?.pid()
     }
 
-    /// Checks the origin of the state before the daemon starts. If that isn't possible, [`Self::monitor`] does it later.
+    /// Checks, before the daemon starts, whether the stored state belongs to another Kubernetes cluster. If that check
+    /// isn't possible yet, [`Self::monitor`] does it later.
     async fn has_foreign_state(&mut self) -> bool {
         let cluster = NetDb::stored_cluster(&self.resolved.settings.to_node_config());
-        // A move that was interrupted may have left incomplete state.
+        // Tolerate unreadable state, which an interrupted move to a backup directory may have left incomplete.
         let cluster = cluster.ok().flatten().map(|id| id.to_string());
         let deadline = Instant::now() + ORIGIN_TIMEOUT;
         while self.origin.has_new_ca() && Instant::now() < deadline {
@@ -216,7 +223,8 @@ impl Pod<'_> {
             (Health::new(self.options, &self.client), Schedule::default());
         let mut cluster = None;
         loop {
-            // A problem with the setup stops an update, but the node's pods may work nevertheless.
+            // Keep the two results apart: a failed setup must stop a rolling update, but the node's pod network may
+            // work nevertheless.
             let (setup, verdict) = match self.client.status().await {
                 Err(error) => (Ok(()), Err(daemon_failure(error))),
                 Ok(status) => {

@@ -22,7 +22,7 @@ const FILE: &str = "kubernetes.json";
 /// The start of the name of each directory with state that was set aside.
 const FORMER_PREFIX: &str = "former-cluster-";
 
-/// The default value matches no cluster.
+/// Identifies the Kubernetes cluster that the state belongs to. The default value matches no cluster.
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
     uid: String,
@@ -45,7 +45,8 @@ impl<'a> Origin<'a> {
         }
     }
 
-    /// Whether the pod has a certificate authority with which the state wasn't last used.
+    /// Whether the pod's certificate authority differs from the authority that was recorded when the state was last
+    /// used.
     pub(super) fn has_new_ca(&self) -> bool {
         self.api
             .account_file("ca.crt")
@@ -60,7 +61,8 @@ impl<'a> Origin<'a> {
         if is_recorded && stored.uid != current.uid {
             return Ok(true);
         }
-        // Release 0.2.0 kept no record, so the other nodes decide.
+        // Release 0.2.0 didn't record the Kubernetes cluster, so compare the netnode cluster's ID with the IDs that the
+        // other nodes have published.
         if let Some(cluster) = cluster.filter(|_| !is_recorded) {
             let directory = self.api.directory().await?;
             let members: Vec<_> = directory.entries.values().filter_map(Entry::member).collect();

@@ -1,4 +1,4 @@
-//! Limits how often a pod sends the same thing to the API server.
+//! Limits how often a pod sends an unchanged value to the API server.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ impl<T> Default for Schedule<T> {
 }
 
 impl<T: PartialEq> Schedule<T> {
-    /// A value that has changed is due at once.
+    /// Whether `value` should be sent. A value that has changed is due at once.
     pub(super) fn is_due(&self, value: &T) -> bool {
         self.0.as_ref().is_none_or(|(last, due)| last != value || *due <= Instant::now())
     }

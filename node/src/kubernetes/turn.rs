@@ -31,7 +31,7 @@ impl Turn {
         Ok(Self { file, path })
     }
 
-    /// Takes the turn, or returns false if another pod has it.
+    /// Takes the lock for running the daemon, or returns false if another pod holds it.
     pub(super) fn try_take(&self) -> Result<bool, Failure> {
         match self.file.try_lock() {
             Ok(()) => Ok(true),

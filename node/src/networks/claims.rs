@@ -40,7 +40,7 @@ impl Networks {
             }
             held.push(claim);
         }
-        // The coordinator does not see host-local networks.
+        // Check locally too, because the coordinator doesn't know this host's host-local networks.
         Ok(self.catalog().check_overlaps(record)?)
     }
 

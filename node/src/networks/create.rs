@@ -89,7 +89,8 @@ const SUBNET_SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long a node that has just joined waits for the cluster's pools.
 const POOLS_TIMEOUT: Duration = Duration::from_secs(5);
-/// The limits of the wait for other hosts to take their shares of a new network.
+/// Limits on waiting for other hosts to obtain address ranges of a new network: the number of hosts, the timeout and
+/// the poll interval.
 const MAX_AWAITED_HOSTS: usize = 5;
 const SHARE_TIMEOUT: Duration = Duration::from_millis(1500);
 const SHARE_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -218,7 +219,8 @@ impl Networks {
             self.create_space(SpaceId::Subnet(id, index), &what, subnet).await?;
             reserved.created_spaces = index + 1;
         }
-        // No host may see the network without its rules.
+        // Restore the policy rules of a removed network with this name first, so that no host ever sees the new network
+        // without them.
         self.copy_kept_rules(id, &record).await?;
         self.table.create(id.0, records::encode(&record)).await?;
         wait_until_visible(&self.tables.catalog, |catalog| catalog.get(id).is_some()).await;
@@ -314,7 +316,8 @@ impl Networks {
         let deadline = Instant::now() + SUBNET_SEARCH_TIMEOUT;
         for step in steps.take_while(|step| *step < choices.len() && Instant::now() < deadline) {
             let choice = choices.iter().cycle().nth(next + step).copied()?;
-            // Another choice is as good, so the request need not wait for a host that is restarting.
+            // Skip a subnet whose range belongs to a restarting host, because any other choice is as good and needs no
+            // wait.
             if self.ipam.awaits_holder(space, Requested::Exact(choice)).await.ok()? {
                 continue;
             }

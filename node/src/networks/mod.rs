@@ -283,7 +283,8 @@ impl Networks {
         routes::read_host(&self.db).await
     }
 
-    /// Whether a host-local bridge network has its gateway address in one of the host's LANs, and another subnet is free.
+    /// Whether a host-local bridge network should move to another subnet, because its gateway address is in one of the
+    /// host's LANs and another subnet is free.
     pub(crate) async fn should_give_way(&self, record: &NetworkRecord) -> Result<bool, Stopped> {
         let host = routes::read_host(&self.db).await?;
         let mut gateways =

@@ -40,7 +40,7 @@ impl Networks {
         let number =
             taken.map_err(|why| NetworkError::Allocation { of: Box::new(SpaceName::Vni), why })?;
         let written = self.write_vni(id, u32::try_from(number).ok()).await;
-        // From now on the row keeps the number in use.
+        // Release the reservation. If the write succeeded, the network's row marks the VNI as in use.
         self.ipam.release(SpaceId::Vni, number).await?;
         written
     }

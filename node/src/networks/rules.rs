@@ -69,7 +69,8 @@ impl Networks {
         Ok(())
     }
 
-    /// The kept rules by network name. Those of a network that still exists, after an interrupted removal, are omitted.
+    /// Returns the rules that are kept from removed networks, by network name. Omits the rules of a network that still
+    /// exists because its removal was interrupted.
     pub(crate) async fn kept_rules(&self) -> Result<BTreeMap<String, Vec<StoredRule>>, Stopped> {
         let (catalog, mut all) = (self.catalog(), BTreeMap::<_, Vec<_>>::new());
         for (name, rule) in self.kept_rows().await? {
@@ -85,7 +86,7 @@ impl Networks {
         self.kept.watch().await.ok()
     }
 
-    /// The networks for whose names rules are kept.
+    /// Returns the existing networks that inherit the rules kept from a removed network with the same name.
     pub(crate) async fn heirs_of_kept_rules(
         &self,
     ) -> Result<Vec<(NetworkId, NetworkRecord)>, Stopped> {
@@ -175,7 +176,8 @@ impl Networks {
             .collect())
     }
 
-    /// Keeps the rules that the remover of their network has missed, as it does during a partition.
+    /// Keeps, under the network's name, the rules that the host which removed the network didn't know about, for
+    /// example because of a partition.
     pub(crate) async fn keep_orphaned_rules(
         &self,
         only: BTreeSet<StoredRule>,

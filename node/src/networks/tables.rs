@@ -49,9 +49,10 @@ pub(crate) struct Tables {
     pub(crate) services: watch::Receiver<Arc<Services>>,
     /// The rows of the networks that this node replicates, including rows of failed nodes.
     pub(crate) rows: watch::Receiver<Arc<tables::Tables>>,
-    /// Like `rows`, without the effect of `answering`. Signals only the changes of nodes that are not alive.
+    /// Like `rows`, but without the adjustment that keeps the endpoints in `answering` in service. Notifies receivers
+    /// only when a row of a node that is not alive changes.
     pub(crate) replicated: watch::Receiver<Arc<tables::Tables>>,
-    /// The endpoints that stay in service if their node fails.
+    /// The endpoints that still answer probes, and therefore stay in service if their node fails.
     pub(crate) answering: watch::Sender<Answering>,
     requests: mpsc::Sender<Request>,
     removed: RemovedNames,
@@ -252,7 +253,7 @@ impl Reader {
         });
         let rows = survivors::apply(cache.tables(), &self.answering.borrow_and_update());
         publish_if_changed(&self.rows, &rows, |is, was| is != was);
-        // Only a node that may be down makes the prober read these rows.
+        // Wake the task that probes containers only if a row of a node that may be down has changed.
         self.replicated.send_if_modified(|last| {
             *last = Arc::new(cache.tables().clone());
             mem::take(&mut self.has_doubtful_row)

@@ -1,6 +1,7 @@
 //! Keeps the connections and DNS queries that this host's rules have recently denied, in memory.
 //!
-//! Addresses become names on arrival, because a container may be gone a moment later.
+//! Addresses are translated to container names as soon as a denial is recorded, because the container may be gone a
+//! moment later.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -164,7 +165,8 @@ fn evict<K: Clone + Ord, V>(
 impl Recorder {
     async fn run(self) {
         let (mut snapshots, mut logs) = (self.members.endpoints.watch(), BTreeMap::new());
-        // The endpoints of the last snapshot name the packets of a container that has just ended.
+        // Keep the endpoints of the last processed snapshot, so that packets of a container that has just ended can
+        // still be attributed to it.
         let mut locals = Arc::<Locals>::default();
         snapshots.mark_changed();
         loop {
@@ -172,7 +174,7 @@ impl Recorder {
                 packets = receive(&logs) => match packets {
                     Ok(packets) => packets.iter().for_each(|it| self.record_packet(it, &locals)),
                     Err(error) => {
-                        // The next snapshot subscribes again.
+                        // Drop all subscriptions. They are recreated when the next snapshot arrives.
                         logs.clear();
                         self.set_obstacle(Some(error.to_string()));
                     }

@@ -1,4 +1,5 @@
-//! Describes the rules of each network, the endpoints that they apply to, and their gaps. This module does no I/O.
+//! Describes the policy rules of each network, the endpoints that they apply to, and their gaps (ways in which traffic
+//! escapes the rules). This module does no I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,11 +37,11 @@ pub(crate) enum HostState {
     Unverified,
     /// The host's release doesn't enforce policies.
     Old,
-    /// The host is off, so its containers are no gap.
+    /// The host is off, so its containers are not reported as gaps in a policy.
     Down,
 }
 
-/// The rules of one origin for one direction of a subject.
+/// The ingress or egress rules of one subject that come from one origin, such as a label or a command.
 pub(crate) struct Listed {
     pub(crate) policy: Policy,
     /// The gaps that no other check of `doctor` reports.
@@ -187,7 +188,8 @@ impl NetworkView<'_> {
         policies.collect()
     }
 
-    /// The gaps that the selected containers and their hosts open. Replicas with the same gap share an entry.
+    /// Returns the gaps in a policy that the selected containers or their hosts cause. Replicas with the same gap share
+    /// an entry.
     fn container_gaps(
         &self,
         (subject, direction): (&str, Direction),
@@ -220,7 +222,8 @@ impl NetworkView<'_> {
         let found = found.into_iter().map(|((name, (kind, text, is_reported)), hosts)| {
             (kind, format!("{name} on {}: {text}", host_list(hosts.into_iter())), is_reported)
         });
-        // An older host also lets its containers use the addresses of allowed clients.
+        // For ingress rules, an old release on any host of the network is a gap, because that host lets its containers
+        // spoof the addresses of allowed clients.
         let affected = if direction == Direction::Ingress {
             self.members.iter().collect()
         } else {
@@ -236,7 +239,8 @@ impl NetworkView<'_> {
         found.chain(old).collect()
     }
 
-    /// The gaps of a command that misses the containers for which it was probably meant.
+    /// Reports rules that don't apply to the containers for which they were probably meant, because the subject has the
+    /// wrong name or the containers are on another network with the same name.
     fn missed_containers(&self, subject: &str, selected: &Selected<'_>) -> Gaps {
         let Some(name) = self.catalog.get(self.id).map(|it| &it.record.name) else {
             return Gaps::new();
@@ -388,7 +392,7 @@ impl NetworkView<'_> {
     }
 }
 
-/// The gaps that the text of the rules reveals.
+/// Returns the gaps that are caused by mistakes in the text of the rules, such as invalid syntax.
 fn mistakes(
     (subject, direction, origin): (&str, Direction, &str),
     rules: &[String],
@@ -409,14 +413,14 @@ fn mistakes(
     if let Some(text) = detached {
         return [("missing-colon", format!("{place} is too permissive: {text}"), false)].into();
     }
-    // The Docker plugin reports the labels of the services on its host.
+    // Mark a mistake in a local Docker container's label as already reported, because the Docker plugin reports it.
     let is_own_docker = |it: &&Entry<'_>| {
         it.host.state == HostState::Own && it.member.details.as_ref().is_some_and(|it| it.is_docker)
     };
     let is_reported = origin == "label" && selected.iter().any(is_own_docker);
     let invalid = rules.iter().find_map(|rule| {
         let error = normalise(direction, rule).err()?;
-        // The plugin replaces a label that it can't use with such a marker.
+        // The Docker plugin replaces a label that it can't use with a marker of the form `(MISTAKE-label)`.
         Some(match rule.strip_prefix('(').and_then(|it| it.strip_suffix("-label)")) {
             Some(mistake) => format!("{place} is {mistake}, so it allows nothing; {remedy}"),
             None => format!("{place} has an {error}. That rule allows nothing; {remedy}"),

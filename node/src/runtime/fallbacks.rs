@@ -1,7 +1,7 @@
-//! Records the failed operations that the daemon carries on without, so that the user learns of them.
+//! Records the operations that have failed without stopping the daemon, so that the user learns of them.
 //!
-//! A failure stays on record until its operation succeeds. It marks endpoints as degraded, or is a note in `doctor`
-//! if it concerns no endpoint. The record belongs to the process, like the log, and must never influence a decision.
+//! A failure stays on record until its operation succeeds. It marks endpoints as degraded, or is a note in `doctor` if
+//! it concerns no endpoint. The record belongs to the process, like the log, and must never influence a decision.
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +12,7 @@ use std::{
 
 use netnode_api::doctor::Cause;
 
-/// Shared by the readers of all replicated tables.
+/// The failure to decode a row, which the readers of all replicated tables share.
 pub(crate) const INVALID_ROW: Fallback = Fallback::note(
     Cause::Network,
     "decode a table row",
@@ -50,17 +50,19 @@ struct Failure {
 }
 
 impl Fallback {
-    /// An operation of the host, for [`Self::check`].
+    /// Defines a host-wide operation whose failure is a note in `doctor`. Record its results with [`Self::check`].
     pub(crate) const fn note(cause: Cause, action: &'static str, effect: &'static str) -> Self {
         Self { cause, action, effect, grace: Duration::ZERO }
     }
 
-    /// An operation of the host that may fail briefly, for [`Self::check`].
+    /// Defines a host-wide operation that is retried, and is reported only if it keeps failing. Record its results with
+    /// [`Self::check`].
     pub(crate) const fn retried(cause: Cause, action: &'static str) -> Self {
         Self { cause, action, effect: "netnode keeps trying", grace: RETRY_GRACE }
     }
 
-    /// An operation for an endpoint or sandbox, for [`Self::check_for`].
+    /// Defines an operation whose failure marks an endpoint or sandbox as degraded. Record its results with
+    /// [`Self::check_for`].
     pub(crate) const fn degraded(action: &'static str, effect: &'static str) -> Self {
         Self::note(Cause::Endpoint, action, effect)
     }
@@ -122,7 +124,7 @@ pub(crate) fn reasons(subject: &str) -> impl Iterator<Item = String> + use<> {
     reported(&record(), subject).into_iter().map(|(_, message)| message)
 }
 
-/// The endpoint IDs and sandbox paths that have failures on record, among other subjects.
+/// Returns every subject that has a failure on record, which includes endpoint IDs and sandbox paths.
 pub(crate) fn subjects() -> Vec<String> {
     record().keys().cloned().collect()
 }
@@ -164,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn the_host_is_recorded_even_at_the_limit() {
+    fn host_wide_failures_are_recorded_even_when_the_subject_limit_is_reached() {
         let (mut record, fallback) = (Record::new(), Fallback::degraded("test", "try again"));
         for subject in (0..=MAX_SUBJECTS).map(|number| number.to_string()).chain([HOST.into()]) {
             fallback.add(&mut record, &subject, &"why", Instant::now());

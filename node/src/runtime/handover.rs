@@ -163,7 +163,7 @@ mod tests {
         save(&file, &[("s".to_owned(), vec![socket.into()])].into()).unwrap();
         assert!(UdpSocket::bind(at).is_err(), "it is open");
         fs::write(&lock, "1\n").unwrap();
-        // A client that tries twice, with a 5 s timeout each, must get a response.
+        // The sockets must close in time for a DNS client's second attempt, given a 5 s timeout for each attempt.
         let deadline = Instant::now() + Duration::from_secs(8);
         while UdpSocket::bind(at).is_err() {
             assert!(Instant::now() < deadline);

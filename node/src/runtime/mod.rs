@@ -1,4 +1,5 @@
-//! What every component needs from the process that it runs in.
+//! Process-wide facilities that all components use, such as task supervision, timers, state files and systemd
+//! integration.
 
 pub(crate) mod fallbacks;
 pub(crate) mod handover;

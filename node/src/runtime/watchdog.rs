@@ -20,7 +20,7 @@ use super::systemd;
 
 /// The stall limit if systemd sets no watchdog timeout.
 const DEFAULT_LIMIT: Duration = Duration::from_mins(1);
-/// How often systemd is notified while a task has not responded yet.
+/// How many times within the stall limit systemd is notified while the watchdog waits for a task's response.
 const TIMEOUTS_PER_LIMIT: u32 = 4;
 
 static STATE: Mutex<State> = Mutex::new(State { tasks: Vec::new(), stall: None });
@@ -30,11 +30,11 @@ struct State {
     stall: Option<String>,
 }
 
-/// A task's connection to the watchdog. The default value is not watched.
+/// A task's connection to the watchdog. A default `Heartbeat` is not registered, so the watchdog ignores it.
 #[derive(Clone, Debug, Default)]
 pub struct Heartbeat {
     request: Arc<Notify>,
-    /// Its waiters are notified of all progress.
+    /// Notified whenever the task makes progress.
     pub(crate) progress: Arc<Notify>,
 }
 
@@ -85,7 +85,8 @@ pub(crate) fn stall() -> Option<String> {
 /// Waits for a task's response. After `limit`, reports a stall and stops notifying systemd.
 async fn wait_for(name: &str, response: impl Future, limit: Duration) {
     let mut response = pin!(response);
-    // Counting timeouts excludes the time for which the whole process is frozen.
+    // Count several short timeouts instead of measuring the elapsed time, so that a freeze of the whole process doesn't
+    // count as a stall.
     for _ in 0..TIMEOUTS_PER_LIMIT {
         let has_responded = timeout(limit / TIMEOUTS_PER_LIMIT, &mut response).await.is_ok();
         systemd::notify_watchdog();

@@ -82,7 +82,7 @@ fn to_flag_syntax(setting: &Setting, value: &Value) -> Option<String> {
         Value::Array(items) if setting.is_list() => {
             Some(items.iter().map(text).collect::<Option<Vec<_>>>()?.join(","))
         }
-        // Labels with their values.
+        // A TOML table holds labels, and becomes a list of `NAME=VALUE` pairs.
         Value::Table(items) if setting.is_list() => {
             let item = |(name, value): (&String, &Value)| Some(format!("{name}={}", text(value)?));
             Some(items.iter().map(item).collect::<Option<Vec<_>>>()?.join(","))

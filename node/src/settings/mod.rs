@@ -210,8 +210,9 @@ impl Settings {
         }
     }
 
-    /// The daemon marks each scope as complete itself: a network when it has republished its endpoints, however long
-    /// that takes, and any other scope after `replace_after`. The node's own deadline is only a safeguard.
+    /// Returns the embedded node's settings, with a later deadline for republishing rows after a restart. That deadline
+    /// is only a safeguard, because the daemon marks each scope as complete itself: a network when it has republished
+    /// its endpoints, however long that takes, and any other scope after `replace_after`.
     pub(crate) fn to_node_settings(&self) -> netdb::Settings {
         let mut settings = self.node.clone();
         settings.replace_after = settings.replace_after.max(MAX_REPUBLISH_TIME);

@@ -42,7 +42,7 @@ const INIT_ONLY: [&str; 2] = ["subnet_pool", "subnet_pool_v6"];
 /// Returns the settings in which this process differs from the installed service, as lines for the service's
 /// configuration file.
 pub(crate) fn differences_from_service(resolved: &Resolved) -> Vec<String> {
-    // The service itself reports mistakes in its file.
+    // Return no differences if the service's configuration is invalid, because the service reports that itself.
     let service = Sources::for_systemd_service().resolve();
     service.map_or_else(|_| Vec::new(), |service| differing_lines(resolved, &service))
 }
@@ -50,7 +50,8 @@ pub(crate) fn differences_from_service(resolved: &Resolved) -> Vec<String> {
 fn differing_lines(here: &Resolved, service: &Resolved) -> Vec<String> {
     let line = |setting: &Setting| {
         let value = (setting.get)(&here.settings);
-        // Most timings follow from the profile.
+        // Compare only explicitly set values. Most timings follow from the profile, and would otherwise all be listed
+        // when the profile differs.
         let is_explicit =
             [here, service].iter().any(|all| *all.origin(setting.name) != Origin::Default);
         let matters = is_explicit && setting.group != LOG && !INIT_ONLY.contains(&setting.name);

@@ -32,7 +32,7 @@ impl Setting {
         variable_of(self.name)
     }
 
-    /// The name that the manual uses. Output that scripts parse keeps the released `name`.
+    /// The name that the manual uses. Machine-readable output keeps `name`, for compatibility with earlier releases.
     pub(crate) fn preferred_name(&self) -> &'static str {
         match self.name {
             "advertise_further" => "advertise_additional",
@@ -48,7 +48,7 @@ impl Setting {
         alias.into_iter().chain([self.name])
     }
 
-    /// The heading in the help and the manual. JSON output keeps the released `group`.
+    /// The heading in the help and the manual. JSON output keeps `group`, for compatibility with earlier releases.
     pub(crate) fn heading(&self) -> &'static str {
         match self.group {
             NODE => "Host",

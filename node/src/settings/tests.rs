@@ -231,7 +231,7 @@ fn unknown_environment_variables_only_cause_a_warning() {
 }
 
 #[test]
-fn an_alias_works_in_every_source_but_not_together_with_the_released_name() {
+fn a_setting_alias_works_in_every_source_but_not_together_with_the_original_name() {
     for (alias, name, value) in [
         ("advertise_additional", "advertise_further", "192.0.2.1"),
         ("host_expiry", "give_up_after", "9d"),

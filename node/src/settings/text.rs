@@ -107,7 +107,7 @@ macro_rules! choice {
     };
 }
 choice!(Profile { "local" => Local, "lan" => Lan, "wan" => Wan });
-// YAML and TOML turn these words into booleans.
+// Accept `true` and `false` too, because YAML and TOML files may express `on` and `off` as booleans.
 choice!(Switch { "on" or "true" => On, "off" or "false" => Off });
 choice!(LogFormat { "human" => Human, "json" => Json });
 
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistyped_level_is_refused() {
+    fn a_mistyped_log_level_is_refused() {
         assert!(LogLevel::read("debug").is_ok());
         assert!(LogLevel::read("netdb=trace,info").is_ok());
         assert!(LogLevel::read("debgu").is_err());

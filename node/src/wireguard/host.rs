@@ -156,7 +156,7 @@ impl Host {
             local.extend(Some(at).filter(|at| !local.contains(at)));
         }
         local.truncate(MAX_LOCAL);
-        // Most hosts with a public IPv6 address are behind a firewall.
+        // Only a public IPv4 address counts, because most hosts with a public IPv6 address are behind a firewall.
         let has_public = local.iter().any(|at| at.is_ipv4() && is_public(*at));
         let is_public = has_public || outside.is_dialable(&local) || self.name.is_some();
         Uplink { local, mtu: self.mtu.unwrap_or(mtu.max(MIN_MTU)), is_public, is_filtered: false }

@@ -208,7 +208,8 @@ impl WireGuard {
         for Row(row) in rows?.into_iter().take(MAX_ROWS) {
             let Ok(host) = Announcement::open(self.db.cluster(), &row) else { continue };
             if view.directory.get(host.node()).is_none_or(|old| old.serial < host.serial) {
-                // The write takes effect even if the disk is full. Its owner replaces a row that is out of date.
+                // Ignore errors, because the write takes effect even if the disk is full. If this copy of the
+                // announcement is out of date, the host that it describes replaces it.
                 let _ = self.table.upsert(host.node().0, row.to_vec()).await;
             }
         }

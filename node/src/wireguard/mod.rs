@@ -203,7 +203,7 @@ impl WireGuard {
         let is_its_name = |name: &&PeerName| {
             name.node == Some(member.node()) && name.host.parse::<IpAddr>().is_err()
         };
-        // A name outlasts a change of the address.
+        // Prefer a host name, which stays valid when the address changes.
         let given = self.names.borrow().iter().find(is_its_name).map(|name| name.host.clone());
         let outside = member.name.clone().or(given).or_else(|| member.outside())?;
         let port = member.gossip_port;

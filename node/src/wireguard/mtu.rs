@@ -44,7 +44,8 @@ pub(super) async fn run(
         let paths = link.paths.iter().filter_map(|(node, path)| {
             Some((view.directory.get(*node)?.addresses().cluster(), *path))
         });
-        // The list is empty for a moment after a start, and must not discard the limits of the previous process.
+        // Ignore an empty list of paths. It is empty just after a start, and would discard the MTU limits that the
+        // previous process has set.
         if !link.paths.is_empty() {
             mtus.handle_paths(link.mtu, paths.collect());
         }

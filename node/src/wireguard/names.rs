@@ -81,7 +81,8 @@ fn names(wireguard: &WireGuard, remembered: &[PeerName]) -> Vec<Name> {
     let mut names = Vec::new();
     for (node, path) in &status.paths {
         let Some(other) = view.directory.get(*node) else { continue };
-        // A name that did not respond during the join, or whose node is gone, may refer to any public member.
+        // If a name's node is unknown, because it didn't respond during the join or has left, try the name for every
+        // public member.
         let may_refer_to_node =
             |name: &&PeerName| match name.node.filter(|of| view.members.contains_key(of)) {
                 Some(of) => of == *node,

@@ -147,7 +147,8 @@ impl PathTask {
                 () = HostChanges::next_if_available(notices.as_ref()) => self.next_setup = Instant::now(),
                 (from, message) = self.link.receive() => {
                     self.peers.handle_message(self.now(), from, &message);
-                    // A relay receives many messages, so most status updates wait for the next tick.
+                    // Unless this host's announcement has changed, postpone the status update to the next tick, because
+                    // a relay receives many messages.
                     if *self.peers.own() == sender.borrow().own {
                         self.apply_outputs().await;
                         continue;

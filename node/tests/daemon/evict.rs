@@ -24,7 +24,7 @@ fn follows_the_last_protocol(host: &Host) -> bool {
 }
 
 #[test]
-fn an_evicted_host_is_out_and_the_authority_key_is_transferable() {
+fn an_evicted_host_is_out_of_the_cluster_and_the_authority_key_can_move_to_another_host() {
     use_fast_detection();
     let one = Host::running("one");
     let (two, mut three) = (Host::joined("two", &one), Host::joined("three", &one));
@@ -82,7 +82,8 @@ fn an_evicted_host_is_out_and_the_authority_key_is_transferable() {
 #[test]
 fn key_and_passphrase_files_from_windows_are_accepted() {
     let host = Host::running("one");
-    // Only one byte order mark is stripped, so the second file yields a key as release 0.1 exported it.
+    // Only one byte order mark is stripped. The second passphrase therefore starts with one, which imitates a key that
+    // release 0.1 exported.
     for file in ["\u{feff}secret\r\n", "\u{feff}\u{feff}secret\r\n"] {
         let exported = host.ctl_with("authority export --remove", &mut file.as_bytes(), None);
         let key = format!("\u{feff}\r\n{}\r\n  \r\n", exported.out.trim());
@@ -162,7 +163,8 @@ fn member_cannot_trigger_a_port_probe_of_a_third_party_address() {
     });
     victim.set_nonblocking(true).unwrap();
     two.ctl("doctor");
-    // A stream between members begins with a hello; a port probe sends nothing.
+    // Any connection to the victim must carry data: a stream between members begins with a hello, whereas a port probe
+    // sends nothing.
     while let Ok((mut stream, _)) = victim.accept() {
         assert_ne!(stream.read(&mut [0]).unwrap(), 0, "the port was tried");
     }

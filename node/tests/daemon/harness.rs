@@ -25,7 +25,7 @@ pub(crate) struct Done {
     pub(crate) err: String,
 }
 
-/// One host. Its netnode is killed with it.
+/// A test host. Dropping it kills its netnode process.
 pub(crate) struct Host(BlockingNode);
 
 impl Deref for Host {
@@ -57,7 +57,7 @@ impl Host {
         host
     }
 
-    /// A host that runs a node of another one's cluster.
+    /// A running host that has joined the cluster of `member`.
     pub(crate) fn joined(name: &str, member: &Self) -> Self {
         let mut host = Self::bare(name);
         let line = member.ok("join");
@@ -158,7 +158,8 @@ pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Waits for a state. Takeovers and key rotations, which these tests wait for, take a good part of the usual limit.
+/// Waits until `reached` returns true. The timeout is longer than usual, because these tests wait for slow takeovers
+/// and key rotations.
 #[track_caller]
 pub(crate) fn until(what: &str, reached: impl FnMut() -> bool) {
     within(Duration::from_mins(1), Duration::from_millis(20), what, reached);

@@ -58,7 +58,7 @@ fn node_id(host: &Host) -> String {
 }
 
 #[test]
-fn a_new_networks_addresses_survive_an_immediate_kill() {
+fn a_new_network_has_free_addresses_even_if_its_creator_is_killed_and_restarted_at_once() {
     let mut host = Host::running("one");
     for round in 1..=10 {
         let subnets = [format!("10.9.{round}.0/29"), format!("fd09:{round}::/125")];
@@ -82,7 +82,7 @@ fn ipam_usage_aggregates_all_nodes() {
     let hosts = cluster(&["one", "two"]);
     hosts[0].ok("network create --subnet 10.9.0.0/29 web");
     until("two has it", || hosts[1].ctl("network inspect web").code == 0);
-    // The node that holds the addresses is asked for them.
+    // The second host gets the usage by querying the node that owns the address ranges.
     until("its addresses can be given", || space(&hosts[1], "10.9.0.0/29")["free"] == "5");
     let web = space(&hosts[1], "10.9.0.0/29");
     assert_eq!(
@@ -95,7 +95,7 @@ fn ipam_usage_aggregates_all_nodes() {
     let pool = space(&hosts[1], "10.0.0.0/8 in /20");
     assert_eq!((&pool["size"], &pool["used"]), (&"4096".into(), &"1".into()));
     let table = hosts[1].ok("ipam usage web --nodes");
-    // The other node may have got a share by now.
+    // Sum over all nodes, because the second node may have received some of the addresses by now.
     let held = table.lines().skip(1).map(|line| line.split('\t').nth(4).unwrap().parse::<u8>());
     assert_eq!(held.map(Result::unwrap).sum::<u8>(), 8, "{table}");
     assert!(table.contains("\nweb\t10.9.0.0/29\tone\t0\t"), "{table}");
@@ -225,7 +225,7 @@ fn ranges_of_a_lost_host_are_taken_over_by_live_nodes() {
         let own = all.get(&node_id(&hosts[0])).copied().unwrap_or(0);
         all == shares(&hosts[1]) && own <= all.values().sum::<u64>().div_ceil(2)
     });
-    // If it fails again, it is a failed node again.
+    // If the node fails again, it counts as failed rather than as permanently lost.
     until("it is not called lost any more", || {
         !hosts[1].ok("table dump --network _cluster").lines().any(|row| row.contains("\tlost\t"))
     });
@@ -247,7 +247,7 @@ fn a_node_without_ranges_can_be_declared_lost_as_well() {
     hosts[0].signal(Signal::SIGKILL);
     hosts[0].ended();
     hosts[0].start(&[]);
-    // A node that has just started was not told of it.
+    // The restarted host must learn from its stored state that the other node was declared lost.
     until("that is known after a start as well", || {
         state(&hosts[0], "one") == "alive" && !hosts[0].ok("members").contains("failed")
     });
@@ -302,7 +302,8 @@ fn dead_host_with_a_reused_address_is_reported_as_down() {
 fn reinstalled_host_reclaims_its_previous_ranges() {
     use_fast_detection();
     let mut hosts = cluster(&["one", "two"]);
-    // Otherwise two requests its share at a random moment, before or after the takeover.
+    // Wait until both hosts own VNIs. Otherwise, host `two` could request its share before or after the takeover, and
+    // change the expected counts.
     until("both hold some", || hosts.iter().all(|host| holders(host).len() == 2));
     let old = node_id(&hosts[0]);
     let held = shares(&hosts[1])[&old];

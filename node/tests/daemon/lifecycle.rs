@@ -139,7 +139,7 @@ fn reload_applies_live_settings_and_reports_those_needing_a_restart() {
     assert_eq!(broken.code, 2, "{broken:?}");
     assert!(broken.err.contains("netnode.toml:1") && broken.err.contains("config check"));
     assert_eq!(host.ctl("table create blue t c 1").code, 1);
-    // A signal does the same.
+    // `SIGHUP` also reloads the file.
     fs::write(&file, "max_entries = 3\n").unwrap();
     host.signal(Signal::SIGHUP);
     until("the limit is raised", || host.ctl("table create blue t c 1").code == 0);

@@ -89,7 +89,8 @@ fn concurrent_creates_with_the_same_vni_or_subnet_have_one_winner() {
             refused += 1;
         }
     }
-    // A coordinator that stalls for a second is skipped, and replication resolves the conflict.
+    // Allow a few duplicates to succeed. A coordinator that stalls for a second is skipped, and replication then
+    // resolves the conflict.
     assert!(refused > 3, "{refused} of 6");
     until("the rest are in conflict", || {
         hosts[0].ok("network ls").matches("conflict").count() == 6 - refused
@@ -189,7 +190,7 @@ fn removing_several_networks_continues_after_a_failure() {
 }
 
 #[test]
-fn or_existing_returns_the_network_unless_compare_finds_differences() {
+fn create_with_or_existing_returns_the_existing_network_unless_compared_fields_differ() {
     let host = Host::running("a");
     host.ok("network create --subnet 10.9.0.0/16 --label team=shop web");
     let create = |more: Value| {
@@ -226,7 +227,7 @@ fn network_removal_is_refused_while_a_failed_host_may_use_the_network() {
     hosts[1].signal(Signal::SIGKILL);
     hosts[1].ended();
     until("it is down", || hosts[0].ok("members").contains("\tfailed\t"));
-    // Nothing of the other host was ever on this one.
+    // Network `api` can be removed, because the failed host never used it.
     hosts[0].ok("network rm api");
     let refused = hosts[0].ctl("network rm web");
     assert!(refused.code != 0 && refused.err.contains("endpoints on two"), "{refused:?}");
@@ -287,7 +288,7 @@ fn local_network_is_not_replicated_and_survives_a_restart() {
     assert!(refused.err.contains("already exists"), "{refused:?}");
     let own = one.ok("network create -d bridge --ipv6 box").trim().to_owned();
     one.ok("network create -d macvlan --scope local --subnet 10.7.0.0/24 -o parent=eth0 wire");
-    // Both hosts have a network of this name, and they are different ones.
+    // Each host has its own host-local network with this name, and their IDs differ.
     assert_ne!(two.ok("network create -d bridge box").trim(), own);
     assert_eq!(two.ctl("network inspect wire").code, two.ctl("network inspect nothing").code);
     let before = network(&one, "box");

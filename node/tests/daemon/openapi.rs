@@ -196,15 +196,17 @@ fn every_response_matches_the_openapi_document() {
         };
         let method = operation.method.to_uppercase();
         let answer = ask(&host, &method, &format!("{path}{query}"), &body, enough);
-        // No namespace is changed here, so there is no endpoint: the data plane's tests have some.
+        // Operations on endpoints fail here, because this test changes no namespaces and so has no endpoints. The data
+        // plane tests cover them.
         let is_of_one = operation.path.contains("{endpoint}");
         let of_endpoints = is_of_one
             || ["attachEndpoint", "dnsQuery", "addDevice", "updateDevice", "removeDevice"]
                 .contains(&&*operation.id);
-        // The cluster has its authority already, and nothing was exported elsewhere.
+        // These operations fail here, because the cluster already has an authority key and the test has no other key to
+        // import.
         let of_authority =
             ["createAuthority", "importAuthority", "trustAuthority"].contains(&&*operation.id);
-        // No other host is there to answer.
+        // `rejoin` fails here, because there is no other host to answer.
         let needs_peer = operation.id == "rejoin";
         check(&document, operation, &answer, !of_endpoints && !of_authority && !needs_peer);
         // A leave starts a key rotation some seconds later, which would conflict with the requested rotation.

@@ -1,4 +1,4 @@
-//! The control API below its client: how it responds to bad requests.
+//! Sends raw HTTP to the control API, bypassing the client library, to test the responses to bad requests.
 
 use std::{
     io::{ErrorKind, Read, Write},
@@ -80,9 +80,11 @@ fn connections_over_the_limit_are_rejected_until_a_slot_is_free() {
     let host = Host::running("a");
     let connect = || UnixStream::connect(host.socket()).unwrap();
     let mut open: Vec<UnixStream> = (1..MAX_CONNECTIONS).map(|_| connect()).collect();
-    // The harness's readiness check closes its connection in the background, and has the last slot until then.
+    // Retry, because the connection of the harness's readiness check occupies the last slot until it is closed in the
+    // background.
     until("the last connection below the limit is served", || host.ctl("status").code == 0);
-    // An idle connection that timed out would also have freed a slot.
+    // Check that the oldest idle connection is still open. If it had timed out, its free slot would invalidate the
+    // check above.
     open[0].set_nonblocking(true).unwrap();
     assert_eq!(open[0].read(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock);
     until("the limit is reached", || {

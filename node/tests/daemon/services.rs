@@ -95,7 +95,7 @@ fn service_replicates_to_all_hosts_and_its_name_and_ports_are_unique() {
         let told = "port 192.0.2.1:8080:80/tcp is already in use by service web";
         assert!(refused.err.contains(told), "{refused:?}");
     }
-    // Ports in mode host, and those of the other protocol, are different ones.
+    // The same port number is still available in host mode, and for UDP.
     two.ok("service create --network shop -p mode=host,published=8080,target=80 db");
     two.ok("service create --network shop -p 8080:80/udp dns");
     let refused = two.ctl("network rm shop");
@@ -144,8 +144,8 @@ fn vips_stay_allocated_until_the_service_is_removed() {
     assert_eq!(all.len(), 5, "{all:?}");
     let refused = one.ctl("service create --network shop s5");
     assert!(refused.err.contains("the pool is exhausted (5 of 5 in use"), "{refused:?}");
-    // A node that did not allocate the address removes the service. The address is quarantined, but no other
-    // is left.
+    // Remove the service on a node that did not allocate its address. The address is reused despite its quarantine,
+    // because no other address is free.
     two.ok("service rm web");
     until("it is given back", || used(&one, "shop") == "4" && used(&two, "shop") == "4");
     one.ok("service create --network shop s5");
@@ -159,7 +159,8 @@ fn vip_allocation_waits_for_a_restarting_range_holder() {
     until("the other has it", || two.ctl("network inspect shop").code == 0);
     one.stop();
     until("it is restarting", || state(&two, "one") == "restarting");
-    // The host that created the network holds its first address.
+    // The requested address belongs to a range of the stopped host, so the request must wait until that host has
+    // restarted.
     thread::scope(|scope| {
         scope.spawn(|| two.ok("service create --network shop --vip 10.9.0.2 web"));
         one.start(&[]);

@@ -141,6 +141,6 @@ fn cli_shows_the_last_startup_error_until_the_daemon_starts() {
 }
 
 #[test]
-fn a_command_of_netdbctl_is_referred_to_that_program() {
+fn passing_a_netdbctl_command_to_netnode_suggests_running_netdbctl() {
     assert!(refused(&Host::bare("a"), &["doctor"], 2).contains("run `netdbctl doctor` instead"));
 }

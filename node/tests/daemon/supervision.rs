@@ -52,7 +52,7 @@ fn other_tasks_restart_after_a_panic_and_doctor_reports_them() {
         let doctor = b.ctl("doctor");
         doctor.code != 0 && doctor.out.contains(task)
     });
-    // Only the restarted task can return this event to another host.
+    // Check that the task has restarted: another host can only fetch this event through that task.
     b.ok("network create after-the-panic");
     until("the task serves requests again", || {
         a.ok("events --since 1h --no-follow").contains("after-the-panic")

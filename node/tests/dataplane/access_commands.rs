@@ -134,8 +134,8 @@ fn invalid_rules_reject_an_attach_but_block_a_running_containers_traffic() {
 }
 
 #[test]
-fn counts_come_from_all_hosts_and_rules_move_off_a_stopped_host() {
-    let test = "counts_come_from_all_hosts_and_rules_move_off_a_stopped_host";
+fn denial_counts_cover_all_hosts_and_an_endpoint_moved_off_a_stopped_host_keeps_its_rules() {
+    let test = "denial_counts_cover_all_hosts_and_an_endpoint_moved_off_a_stopped_host_keeps_its_rules";
     let Some(mut site) = Site::new(test, 2) else { return };
     run(&site, 0, "network create --isolate shop", 0, &[]);
     until_known(&site.daemons, "shop");
@@ -164,8 +164,8 @@ fn counts_come_from_all_hosts_and_rules_move_off_a_stopped_host() {
 }
 
 #[test]
-fn why_names_the_rules_and_suggests_a_label() {
-    let Some(mut site) = Site::new("why_names_the_rules_and_suggests_a_label", 1) else { return };
+fn the_why_command_names_the_denying_rules_and_suggests_a_label() {
+    let Some(mut site) = Site::new("the_why_command_names_the_denying_rules_and_suggests_a_label", 1) else { return };
     site.daemons[0].stop();
     site.daemons[0].set("NETNODE_DNS_RESOLVERS", "192.0.2.2");
     site.daemons[0].start();

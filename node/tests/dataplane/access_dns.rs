@@ -179,12 +179,13 @@ fn search_lists_continue_after_a_denied_name() {
 }
 
 #[test]
-fn queries_wait_for_pending_rules() {
-    let Some((lab, daemon, upstream)) = site("queries_wait_for_pending_rules") else { return };
+fn dns_queries_wait_until_the_containers_egress_rules_are_known() {
+    let Some((lab, daemon, upstream)) = site("dns_queries_wait_until_the_containers_egress_rules_are_known") else { return };
     let job = lab.namespace("job");
     attach(&daemon, "job", &job, EndpointPolicy { pending: true, ..EndpointPolicy::default() });
     let queries = ["api.example", "other.example"].map(|name| send(&job, 53, name));
-    // Queries are read in order, so both are waiting after this response.
+    // The server reads queries in order, so once this local name is answered, both earlier queries are waiting for the
+    // rules.
     assert_eq!(response_code(&send(&job, 53, "job")), 0);
     set_policy(&daemon, "job", egress("api.example"));
     assert_eq!(queries.each_ref().map(response_code), [0, 3]);
@@ -192,8 +193,8 @@ fn queries_wait_for_pending_rules() {
 }
 
 #[test]
-fn a_response_allows_its_addresses() {
-    let Some((lab, mut daemon, _upstream)) = site("a_response_allows_its_addresses") else {
+fn resolving_an_allowed_domain_permits_egress_to_its_addresses() {
+    let Some((lab, mut daemon, _upstream)) = site("resolving_an_allowed_domain_permits_egress_to_its_addresses") else {
         return;
     };
     let listen =
@@ -223,8 +224,8 @@ fn a_response_allows_its_addresses() {
 }
 
 #[test]
-fn addresses_are_renewed_and_evicted() {
-    let Some((lab, daemon, _upstream)) = site("addresses_are_renewed_and_evicted") else { return };
+fn resolved_addresses_are_renewed_in_the_egress_set_and_the_oldest_are_evicted() {
+    let Some((lab, daemon, _upstream)) = site("resolved_addresses_are_renewed_in_the_egress_set_and_the_oldest_are_evicted") else { return };
     let (job, host) = (lab.namespace("job"), &lab.hosts[0].namespace);
     attach(&daemon, "job", &job, egress("*.many.example"));
     let resolve = |n: usize| assert_eq!(status(&job, &format!("{n}.many.example")), "NOERROR");
@@ -246,8 +247,8 @@ fn addresses_are_renewed_and_evicted() {
 }
 
 #[test]
-fn dockers_resolver_gets_no_queries() {
-    let Some((lab, mut daemon, _upstream)) = site("dockers_resolver_gets_no_queries") else {
+fn a_container_cannot_bypass_its_egress_rules_through_dockers_resolver() {
+    let Some((lab, mut daemon, _upstream)) = site("a_container_cannot_bypass_its_egress_rules_through_dockers_resolver") else {
         return;
     };
     let job = lab.namespace("job");

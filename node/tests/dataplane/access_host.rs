@@ -130,8 +130,8 @@ fn egress_is_filtered_by_zone_and_denials_are_counted() {
 }
 
 #[test]
-fn a_connection_outlives_its_resolved_address_but_not_its_rule() {
-    let Some(site) = site("a_connection_outlives_its_resolved_address_but_not_its_rule") else {
+fn a_connection_survives_expiry_of_its_dns_answer_but_not_removal_of_its_egress_rule() {
+    let Some(site) = site("a_connection_survives_expiry_of_its_dns_answer_but_not_removal_of_its_egress_rule") else {
         return;
     };
     let (job, endpoint) = start(&site, egress("example.org:81"));
@@ -171,8 +171,8 @@ fn published_ports_are_limited_to_address_blocks() {
 }
 
 #[test]
-fn a_docker_container_is_held_until_its_gateway_port_is_known() {
-    let Some(mut site) = site("a_docker_container_is_held_until_its_gateway_port_is_known") else {
+fn a_restricted_docker_container_is_blocked_until_its_gateway_bridge_port_is_known() {
+    let Some(mut site) = site("a_restricted_docker_container_is_blocked_until_its_gateway_bridge_port_is_known") else {
         return;
     };
     let host = site.host(0).to_owned();
@@ -226,8 +226,8 @@ fn a_docker_container_is_held_until_its_gateway_port_is_known() {
 }
 
 #[test]
-fn a_failed_hand_over_is_an_error_and_holds_only_its_own_port() {
-    let Some(site) = site("a_failed_hand_over_is_an_error_and_holds_only_its_own_port") else {
+fn a_failed_interface_hand_over_is_reported_and_blocks_only_that_containers_traffic() {
+    let Some(site) = site("a_failed_interface_hand_over_is_reported_and_blocks_only_that_containers_traffic") else {
         return;
     };
     let (host, daemon) = (site.host(0), &site.daemons[0]);

@@ -170,8 +170,8 @@ fn anti_spoofing_also_applies_on_hosts_without_restricted_endpoints() {
 }
 
 #[test]
-fn an_endpoint_is_disconnected_while_its_rules_fail() {
-    let Some(lab) = Lab::new("an_endpoint_is_disconnected_while_its_rules_fail", 1) else { return };
+fn an_endpoint_is_disconnected_while_its_policy_rules_cannot_be_installed() {
+    let Some(lab) = Lab::new("an_endpoint_is_disconnected_while_its_policy_rules_cannot_be_installed", 1) else { return };
     let daemons = cluster(&lab, 1);
     let daemon = &daemons[0];
     let [app, db] =

@@ -56,8 +56,8 @@ fn denials_name_the_client_server_and_port_on_every_path() {
 }
 
 #[test]
-fn a_denied_name_is_counted_and_stays_text() {
-    let Some(site) = Site::new("a_denied_name_is_counted_and_stays_text", 1) else { return };
+fn a_denied_dns_query_is_counted_and_listed_without_control_characters() {
+    let Some(site) = Site::new("a_denied_dns_query_is_counted_and_listed_without_control_characters", 1) else { return };
     let job = attach(&site, 0, "job", "-n web --egress none");
     let mut query = netdb_tests::dns::question(1, "abcdef.example");
     query[13..19].copy_from_slice(b"\x1b[2J\n\t");
@@ -103,7 +103,8 @@ fn learned_connections_outlast_their_containers_and_hosts() {
     let app = attach(&site, 0, "app", "-n web");
     let db = attach(&site, 1, "db", "-n web -p 8080:80");
     let [v4, v6] = addresses_of(&site, 1, "db");
-    // The server's port is higher than the client's, and the server sends the first packet that is tracked.
+    // Set up a connection whose direction is easy to mistake: the server's port is higher than the client's, and the
+    // server sends the first tracked packet.
     let listener = inside(&db, || TcpListener::bind("[::]:61500").unwrap());
     until("the hosts are connected", || ask(&app, &format!("{v4}:80")).is_some());
     let _pool = inside(&app, || TcpStream::connect(format!("{v4}:61500")).unwrap());
@@ -139,8 +140,8 @@ fn learned_connections_outlast_their_containers_and_hosts() {
 }
 
 #[test]
-fn learning_ends_by_itself_and_leaves_nothing_in_the_container() {
-    let test = "learning_ends_by_itself_and_leaves_nothing_in_the_container";
+fn policy_learning_expires_and_removes_its_nftables_table_from_the_container() {
+    let test = "policy_learning_expires_and_removes_its_nftables_table_from_the_container";
     let Some(site) = Site::new(test, 1) else { return };
     let app = attach(&site, 0, "app", "-n web");
     let is_tracked = || by_hand(&app, "nft list tables").contains("netnode-learning");
@@ -166,8 +167,8 @@ fn a_flushed_ruleset_is_restored_with_an_event() {
 }
 
 #[test]
-fn internet_excludes_an_on_link_network_and_metadata_addresses() {
-    let test = "internet_excludes_an_on_link_network_and_metadata_addresses";
+fn the_egress_target_internet_excludes_on_link_networks_and_metadata_addresses() {
+    let test = "the_egress_target_internet_excludes_on_link_networks_and_metadata_addresses";
     let Some(site) = Site::new(test, 1) else { return };
     let addresses =
         "198.51.100.1 203.0.113.9 2001:db8:7::9 100.100.100.200 168.63.129.16 fd00:ec2::254";

@@ -94,11 +94,11 @@ struct Container {
     endpoint: Endpoint,
     service: String,
     vips: Vec<IpAddr>,
-    /// The differences between its ports and their numbers on its own host, and in the routing mesh.
+    /// The offsets that are added to the container's ports to publish them: on its own host, and in the routing mesh.
     port_offsets: [u16; 2],
 }
 
-/// One row of the table: a container, or the machine outside the cluster.
+/// A client in the truth table: a container, or the machine outside the cluster.
 struct Client {
     container: Option<usize>,
     namespace: PathBuf,
@@ -175,7 +175,8 @@ impl Site {
         let peer = addresses(&self.containers.choose(rng).unwrap().endpoint);
         let sources = format!("{SOURCES} {} [{}]", peer[0], peer[1]);
         for container in &mut self.containers {
-            // The rules of an unchanged container must follow the identities of the others.
+            // Leave some containers' rules unchanged, to check that they still follow changes to the other containers'
+            // identities.
             if rng.random_bool(0.25) {
                 continue;
             }
@@ -236,7 +237,8 @@ impl Site {
         });
         match case.route {
             Route::External => may_leave,
-            // No block in `SOURCES` tells a container's address from the one that masquerades it.
+            // The model can ignore masquerading, because no block in `SOURCES` contains only one of a container's
+            // address and its masqueraded address.
             Route::Published(to) => may_leave && accepts(to, Connection::Published(case.from)),
             // The connection stays in the container.
             Route::Overlay(to) if client.container == Some(to) => true,

@@ -41,7 +41,7 @@ fn maximum_alias_count_and_length_resolve_on_all_hosts() {
     let resolve = |sandbox| some.iter().all(|alias| short(sandbox, alias) == address);
     until("they resolve on both hosts", || resolve(&here) && resolve(&there));
 
-    // Earlier releases read this row.
+    // Check the endpoint's own row, which is where earlier releases read aliases.
     let own = daemons[0].ask(daemons[0].client.status()).unwrap().node;
     let row: EndpointRecord =
         records::decode(&rows(&daemons[1], ENDPOINTS, &own)[0].value.0).unwrap();

@@ -22,7 +22,7 @@ use crate::{
 };
 
 pub(crate) const VXLAN_PORT: u16 = 4789;
-/// A source port that users can have, and one that only tunnels and root have. Neither is an ephemeral port.
+/// An unprivileged source port, and a privileged one that only tunnels and root can use. Neither is an ephemeral port.
 pub(crate) const HIGH: u16 = 30_000;
 pub(crate) const LOW: u16 = 800;
 /// A container's interface on the gateway bridge.

@@ -122,7 +122,7 @@ fn name(said: &str) -> String {
     said.split(' ').next().unwrap_or_default().to_owned()
 }
 
-/// The client's address as a backend saw it, in its own family.
+/// Parses the client's address from a backend's reply, and converts an IPv4-mapped address to IPv4.
 fn seen(said: &str) -> IpAddr {
     let address: IpAddr = said.split(' ').nth(1).unwrap().parse().unwrap();
     address.to_canonical()
@@ -152,7 +152,7 @@ fn connections_are_spread_by_weight_and_the_clients_address_is_kept() {
         assert!((20..=80).contains(&udp["api-1"]), "{udp:?}");
         assert!(answers(&site.client, vip.ip(), 56), "{vip}");
     }
-    // The explanation matches the rows.
+    // The shares that the load balancer's API reports match the backends' weights.
     let here = &site.daemons[2];
     for of in here.ask(here.client.lb(Some("client"), Some("api"))).unwrap() {
         let shares: Vec<_> = of.backends.iter().map(|of| of.share_percent.round()).collect();
@@ -166,7 +166,7 @@ fn connections_are_spread_by_weight_and_the_clients_address_is_kept() {
     // Rules that another program deletes are restored.
     by_hand(&site.client, "nft flush ruleset");
     site.until_served_by(&["api-1", "api-2"]);
-    // The table goes with the endpoint; another program's stays.
+    // Detaching the endpoint removes netnode's table, but not another program's table.
     by_hand(&site.client, "nft add table inet mine");
     site.daemons[2].ask(site.daemons[2].client.detach_endpoint("web", "client")).unwrap();
     assert_eq!(by_hand(&site.client, "nft list tables inet"), "table inet mine\n");
@@ -222,7 +222,7 @@ fn service_without_backends_refuses_connections_immediately() {
     site.until_served_by(&["api-1"]);
 }
 
-/// Begins a UDP flow and a TCP connection to each address, which this backend answers.
+/// Opens a TCP connection and a UDP flow to each virtual IP, and retries until each reaches the backend named `with`.
 fn begin(site: &Site, with: &str) -> (Vec<Call>, Vec<Flow>) {
     let (mut calls, mut flows) = (Vec::new(), Vec::new());
     for vip in &site.vips {
@@ -242,7 +242,7 @@ fn begin(site: &Site, with: &str) -> (Vec<Call>, Vec<Flow>) {
     (calls, flows)
 }
 
-/// Checks that the connections are reset, and that this backend gets the flows.
+/// Checks that the TCP connections are reset, and that the UDP flows move to the backend named `by`.
 fn ended(calls: &mut [Call], flows: &[Flow], by: &str) {
     for call in calls {
         until("it is cut off", || call.goes_on().is_err());
@@ -416,12 +416,12 @@ fn no_connection_fails_while_backends_are_replaced_and_netnode_restarts() {
             daemon.ask(daemon.client.detach_endpoint("web", old)).unwrap();
         }
         site.until_served_by(&["new-1", "new-2"]);
-        // First the netnode of the client's host, then one with a backend.
+        // Restart netnode on the client's host, and then on a host with a backend.
         for host in [2, 1] {
             site.daemons[host].kill();
             connections.wait_for(80).unwrap();
             site.daemons[host].start();
-            // These take at least a second, which is time for several comparisons with the kernel.
+            // These connections take at least a second, during which the restarted daemon reconciles several times.
             connections.wait_for(400).unwrap();
         }
         site.until_served_by(&["new-1", "new-2"]);
@@ -457,7 +457,7 @@ fn services_are_load_balanced_on_macvlan_networks() {
     }
 }
 
-/// Services with ten backends each, but for a few, so that every number of slots is in use.
+/// Builds services with ten backends each. The first few have between one and ten, so that every backend count occurs.
 fn many(services: u16) -> Balance {
     let mut balance = Balance::default();
     for number in 0..services {
@@ -516,7 +516,7 @@ fn udp_flow_started_before_the_service_existed_reaches_the_service() {
     let subnet: ipnet::IpNet = subnet.network.subnets[0].subnet.parse().unwrap();
     let IpAddr::V4(last) = subnet.broadcast() else { panic!("{subnet}") };
     let vip = std::net::Ipv4Addr::from_bits(last.to_bits() - 5);
-    // Connections are tracked from the first NAT rule on.
+    // Add a backend of another service first, because the kernel tracks connections only once a NAT rule exists.
     site.serve(0, "one", 1);
     site.until_served_by(&["one"]);
     let flow = Flow::to(&site.client, SocketAddr::new(vip.into(), PORT));

@@ -86,8 +86,8 @@ fn link_addresses(sandbox: &Path) -> Vec<IpAddr> {
 }
 
 #[test]
-fn only_replies_leave_through_the_link_for_published_ports() {
-    let Some(site) = site("only_replies_leave_through_the_link_for_published_ports") else {
+fn a_gateway_link_added_for_published_ports_carries_only_replies_outbound() {
+    let Some(site) = site("a_gateway_link_added_for_published_ports_carries_only_replies_outbound") else {
         return;
     };
     let sandbox = site.sandbox("app");
@@ -125,7 +125,7 @@ fn only_replies_leave_through_the_link_for_published_ports() {
         let socket = inside(&sandbox, || UdpSocket::bind((from, 0)).unwrap());
         socket.send_to(b"past the VPN", (to.as_str(), 99)).unwrap();
     }
-    // This request follows the datagrams on the same path.
+    // This request takes the same path as the datagrams, so any that have leaked arrive before its reply.
     assert!(ask_udp(site.outside(), "192.0.2.1:8080").is_some());
     server.set_nonblocking(true).unwrap();
     assert!(server.recv(&mut [0; 16]).is_err(), "a datagram has left");
@@ -143,7 +143,7 @@ fn the_ipv6_default_route_is_restored_unless_the_container_removed_it() {
     start(&site, &sandbox, &endpoint);
     let outside = format!("[{}]:80", site.lab.hosts[1].v6);
     until("IPv6 leads outside", || ask(&sandbox, &outside).is_some());
-    // Release 0.2.0 replaces the route after a rollback.
+    // Simulate a rollback to release 0.2.0, which replaces the route with one that has a different metric.
     site.daemons[0].stop();
     let route = by_hand(&sandbox, "ip -6 route show default").replace("2048", "512");
     in_shell(&sandbox, &format!("ip -6 route del default && ip -6 route add {route}"));
@@ -157,8 +157,8 @@ fn the_ipv6_default_route_is_restored_unless_the_container_removed_it() {
 }
 
 #[test]
-fn an_early_link_of_a_restricted_container_is_disconnected_until_its_rules_apply() {
-    let test = "an_early_link_of_a_restricted_container_is_disconnected_until_its_rules_apply";
+fn a_restricted_containers_gateway_link_has_no_carrier_until_its_rules_apply() {
+    let test = "a_restricted_containers_gateway_link_has_no_carrier_until_its_rules_apply";
     let Some(site) = site(test) else { return };
     let sandbox = site.sandbox("app");
     let policy = EndpointPolicy { egress: Some("none".into()), ..EndpointPolicy::default() };
@@ -168,8 +168,8 @@ fn an_early_link_of_a_restricted_container_is_disconnected_until_its_rules_apply
 }
 
 #[test]
-fn an_early_link_is_removed_if_the_container_fails_to_start() {
-    let Some(site) = site("an_early_link_is_removed_if_the_container_fails_to_start") else {
+fn a_gateway_link_added_in_advance_is_removed_if_the_container_fails_to_start() {
+    let Some(site) = site("a_gateway_link_added_in_advance_is_removed_if_the_container_fails_to_start") else {
         return;
     };
     let (sandbox, daemon) = (site.sandbox("app"), &site.daemons[0]);

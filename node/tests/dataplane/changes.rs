@@ -44,7 +44,7 @@ fn a_host_with_a_new_address_is_reached_without_a_restart() {
     let own = addresses(&daemons[0].attach("web", "here", &here))[0];
     let to = addresses(&daemons[2].attach("web", "there", &there))[0];
     until("there is a way", || answers(&here, to, 56));
-    // A second address is no reason to change.
+    // Adding a second address must not change the address that the host advertises.
     by_hand(&lab.hosts[2].namespace, "ip address add 192.0.2.200/24 dev eth0");
     renumber(&lab.hosts[2].namespace, "192.0.2.3", "192.0.2.103");
     until("it is reached at its new address", || answers(&here, to, 56));
@@ -108,7 +108,7 @@ fn leave_removes_all_links_rules_and_namespaces_from_the_host() {
     until("its port is open", || links(&host).contains(&"nn-ingress".to_owned()));
     // Another program's rules stay.
     by_hand(&host, "nft add table ip theirs");
-    // The next netnode removes what a killed one left.
+    // Kill and restart netnode first, to check that `leave` also removes what an earlier process has created.
     daemons[1].kill();
     daemons[1].start();
     let state = daemons[1].namespaces();

@@ -73,7 +73,8 @@ fn the_older_of_two_endpoints_with_one_address_keeps_its_traffic() {
     });
     let copies = [copy, fs::read(daemons[1].endpoints_file()).unwrap()];
     daemons[1].ask(daemons[1].client.detach_endpoint("web", "young")).unwrap();
-    // The address goes back to the first host, which would not use it otherwise.
+    // Move the address back to the first host's ranges. Otherwise, that host would not use the address after the
+    // restore.
     until("it is free again", || daemons[0].ask(daemons[0].client.attach_endpoint(&again)).is_ok());
     daemons[0].ask(daemons[0].client.detach_endpoint("web", "young")).unwrap();
     for (daemon, copy) in daemons.iter_mut().zip(copies) {
@@ -93,7 +94,7 @@ fn the_older_of_two_endpoints_with_one_address_keeps_its_traffic() {
     assert!(daemons[1].log().contains(&why));
     let status = daemons[1].ask(daemons[1].client.status()).unwrap();
     assert!(status.warnings.iter().any(|warning| warning.contains(&why)), "{status:?}");
-    // That includes the host of the younger endpoint.
+    // Only the older endpoint keeps the address and gets its traffic, even from the newer endpoint's host.
     let has = |sandbox: &Path| {
         by_hand(sandbox, "ip address show dev eth0").contains(&*format!("{address}/"))
     };

@@ -16,9 +16,9 @@ use crate::{
     silence::is_silent,
 };
 
-/// The number of endpoints on one host.
+/// The number of endpoints on one host, in a normal run and in a long run.
 const MANY: (usize, usize) = (100, 500);
-/// The number of times that an endpoint is attached and detached.
+/// The number of times that an endpoint is attached and detached, in a normal run and in a long run.
 const CYCLES: (usize, usize) = (50, 1_000);
 
 #[test]
@@ -46,7 +46,7 @@ fn many_endpoints_on_one_host() {
     all.sort_unstable();
     all.dedup();
     assert_eq!(all.len(), 2 * count);
-    // No name of an endpoint is denied while its netnode is starting.
+    // Every endpoint's name must resolve even while netnode is restarting.
     let names: Vec<String> = (0..count.min(MANY.0)).map(|nth| format!("e{nth}")).collect();
     assert_eq!(unanswered(&mut daemons[1], &elsewhere, &names), 0);
 }
@@ -89,7 +89,8 @@ fn repeated_attach_and_detach_leaks_no_kernel_state() {
             .ask(daemons[nth % 2].client.detach_endpoint("web", &endpoint.name))
             .unwrap();
     };
-    // The first endpoint on each host leaves what the kernel creates only once.
+    // Run one cycle on each host before taking the baseline, because the first endpoint leaves state that is created
+    // only once.
     (0..2).for_each(cycle);
     let before = look();
     (2..few_or_many(CYCLES.0, CYCLES.1)).for_each(cycle);
@@ -159,7 +160,8 @@ fn host_replicates_only_networks_on_which_it_has_endpoints() {
     let refused = AttachEndpoint { network, name, netns, addresses, ..AttachEndpoint::default() };
     assert!(daemons[1].ask(daemons[1].client.attach_endpoint(&refused)).is_err());
     assert!(!takes_part(&daemons[1]));
-    // The endpoint is detached before its node has left the scope.
+    // Detach the last endpoint, and restart the node before it has left the network's gossip scope. It must still leave
+    // the scope.
     daemons[0].ask(daemons[0].client.detach_endpoint("web", "first")).unwrap();
     assert!(takes_part(&daemons[0]));
     daemons[0].kill();

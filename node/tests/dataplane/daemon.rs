@@ -1,4 +1,4 @@
-//! The daemon itself: what an attach promises holds on the wire, through crashes and changes.
+//! Tests of the real daemon: attached endpoints stay reachable through crashes and configuration changes.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -76,7 +76,7 @@ impl Daemon {
         self.start_by(command);
     }
 
-    /// Starts it as a service manager does that has kept these sockets under one name.
+    /// Starts the daemon with three inherited sockets named `name`, as systemd does from its file descriptor store.
     pub(crate) fn start_with(&mut self, name: &str, [one, two, three]: [OwnedFd; 3]) {
         const START: &str = r#"exec 3<&0 4>&1 5>&2 </dev/null >/dev/null 2>&1
             LISTEN_PID=$$ LISTEN_FDS=3 LISTEN_FDNAMES="$0:$0:$0" exec "$@""#;
@@ -249,7 +249,7 @@ pub(crate) fn until_known(daemons: &[Daemon], network: &str) {
     }
 }
 
-/// Creates an overlay `small` with five addresses for endpoints, which the first two nodes know.
+/// Creates an overlay `small` with five addresses for endpoints, and waits until the first two nodes know it.
 pub(crate) fn create_small(daemons: &[Daemon]) {
     let small = CreateNetwork {
         name: "small".into(),
@@ -323,7 +323,7 @@ fn killing_and_restarting_netnode_never_interrupts_traffic() {
             daemons[0].until_ready(&endpoint);
         }
     });
-    // Its address is not reused, nor is one that was released just before another crash.
+    // The endpoint's address is not reallocated, nor is an address that was released just before another crash.
     let third = lab.namespace("third");
     let third = daemons[0].attach("web", "third", &third);
     daemons[0].ask(daemons[0].client.detach_endpoint("web", "third")).unwrap();
@@ -350,10 +350,11 @@ fn node_restarting_alone_keeps_its_tunnels_to_other_hosts() {
         daemons[1].kill();
         daemons[0].start();
         daemons[0].until_ready(&endpoint);
-        // These take at least a second, which is time for several comparisons with the kernel.
+        // These pings take at least a second, during which the restarted daemon reconciles several times.
         pings.wait_for(50).unwrap();
     });
-    // This node may never see the other endpoint's row, so no deletion tells it that the entry is stale.
+    // The first node must remove its forwarding entry for the detached endpoint. It may never have seen that endpoint's
+    // row since its restart, so it can't rely on a deletion event.
     daemons[1].start();
     daemons[1].ask(daemons[1].client.detach_endpoint("web", "there")).unwrap();
     until("the way to what went is gone", || daemons[0].tunnels() == Vec::<String>::new());
@@ -465,7 +466,7 @@ fn address_in_use_on_the_lan_is_never_allocated() {
         assert!(refused.contains("on the LAN connected to eth0"), "{refused}");
         assert!(refused.contains(&expected), "{refused}");
     }
-    // Nothing of the probes is left, and the next endpoint gets its addresses.
+    // The address probes leave no links behind, and the next endpoint gets its addresses.
     assert_eq!(links(&lab.hosts[0].namespace), ["lo", "eth0"]);
     assert_eq!(daemon.attach("wire", "three", &lab.namespace("three")).addresses.len(), 2);
 }

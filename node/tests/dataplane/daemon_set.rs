@@ -44,7 +44,7 @@ impl Container {
         }
         let netnode = daemon.command(&["kubernetes", "--node-name", "a"]);
         let mut init = Command::new("unshare");
-        // The namespace marks its processes, as the control group of a container does.
+        // A separate IPC namespace identifies the container's processes, as a control group does for a real container.
         init.arg("--ipc").arg(netnode.get_program()).args(netnode.get_args());
         init.args(flags).arg("--root").arg(root.path());
         Self { init: inside(&lab.hosts[0].namespace, || init.spawn().unwrap()), root }
@@ -68,7 +68,7 @@ impl Container {
         let pid = |process: &str| Pid::from_raw(process.parse().unwrap());
         let first = self.init.id().to_string();
         let own = namespace(&first).filter(|own| Some(own) != namespace("self").as_ref());
-        // Held open, so that no other namespace gets its number.
+        // Keep the IPC namespace open, so that its inode number is not reused while its processes are looked up.
         let _held = fs::File::open(format!("/proc/{first}/ns/ipc"));
         kill(pid(&first), signal).unwrap();
         self.init.wait().unwrap();
@@ -164,8 +164,8 @@ fn the_liveness_probe_fails_only_if_the_daemon_hangs() {
 }
 
 #[test]
-fn a_manual_configuration_stays_in_effect_until_it_is_removed() {
-    let Some(lab) = Lab::new("a_manual_configuration_stays_in_effect_until_it_is_removed", 1)
+fn a_handwritten_cni_configuration_stays_in_effect_until_it_is_removed() {
+    let Some(lab) = Lab::new("a_handwritten_cni_configuration_stays_in_effect_until_it_is_removed", 1)
     else {
         return;
     };

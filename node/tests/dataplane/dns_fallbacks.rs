@@ -143,7 +143,7 @@ fn check_life_cycle(daemon: &mut Daemon, sandbox: &Path) {
     let waiting = client(sandbox);
     waiting.send(&question(1, "one")).unwrap();
     daemon.start();
-    // On an emulated machine, a start can take longer than the sockets are kept open.
+    // Skip this check on an emulated machine, where the restart can take longer than the sockets are kept open.
     if env::var_os("NETDB_EMULATED").is_none() {
         let mut response = [0; 512];
         let length = waiting.recv(&mut response).unwrap();
@@ -170,8 +170,8 @@ fn check_life_cycle(daemon: &mut Daemon, sandbox: &Path) {
 }
 
 #[test]
-fn names_resolve_without_owned_tables() {
-    let Some((lab, mut daemon)) = start("names_resolve_without_owned_tables") else { return };
+fn names_resolve_without_socket_owned_nftables_tables() {
+    let Some((lab, mut daemon)) = start("names_resolve_without_socket_owned_nftables_tables") else { return };
     let sandbox = lab.namespace("one");
     by_hand(&sandbox, PREVENT_OWNED_TABLE);
     check_life_cycle(&mut daemon, &sandbox);
@@ -184,8 +184,8 @@ fn names_resolve_in_a_user_namespace() {
 }
 
 #[test]
-fn a_table_without_an_owner_is_restored_and_ends_with_netnode() {
-    let test = "a_table_without_an_owner_is_restored_and_ends_with_netnode";
+fn the_fallback_dns_redirect_is_repaired_and_yields_to_docker_when_netnode_dies() {
+    let test = "the_fallback_dns_redirect_is_repaired_and_yields_to_docker_when_netnode_dies";
     let Some((lab, mut daemon)) = start(test) else { return };
     let sandboxes = [lab.namespace("plain"), lab.remapped_namespace("remapped")];
     for (sandbox, name) in sandboxes.iter().zip(["plain", "remapped"]) {

@@ -46,7 +46,7 @@ fn the_redirect_survives_other_sockets_that_close() {
         client.send_to(b"query", server).unwrap();
         sockets.udp.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         sockets.udp.recv(&mut [0; 8]).expect("the query is redirected");
-        // The race needs a busy machine, so also check for its cause.
+        // The race shows only on a busy machine, so also check directly for its cause: a reused netlink port ID.
         let id = getsockname::<NetlinkAddr>(sockets.redirect.unwrap().as_raw_fd()).unwrap().pid();
         assert!(id != std::process::id() && port_ids.insert(id), "port ID {id} is reused");
     }

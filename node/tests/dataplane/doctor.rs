@@ -101,7 +101,7 @@ pub(crate) fn netdbctl_with_errors(
 fn briefly_closed_port_is_not_reported_as_a_fault() {
     let Some(lab) = Lab::new("briefly_closed_port_is_not_reported_as_a_fault", 2) else { return };
     let daemons = members(&lab, 2);
-    // As while netnode restarts there: the next connection is refused, and later ones are not.
+    // Refuse only the next connection, as happens while netnode restarts on the other host.
     let refuse = "tcp dport 7117 tcp flags syn numgen inc mod 1000 0 reject with tcp reset";
     let chain = "add chain inet once input { type filter hook input priority 0 ; }";
     for command in ["add table inet once", chain, &format!("add rule inet once input {refuse}")] {
@@ -162,7 +162,7 @@ fn each_cause_of_lost_packets_is_reported_first_with_a_fix() {
         assert_eq!(faults(daemon), []);
     }
 
-    // A firewall that drops by default. `conntrack` doesn't look at tunnels, so answers don't pass either.
+    // Add a firewall that drops by default. Tunnel packets bypass connection tracking, so replies don't pass either.
     let host = &lab.hosts[1].namespace;
     by_hand(host, "nft add table inet fw");
     by_hand(
@@ -198,7 +198,7 @@ fn each_cause_of_lost_packets_is_reported_first_with_a_fix() {
     assert!(first(&daemons[0], Cause::Blocked).what.contains("traffic to host n1 over"));
     assert!(first(&daemons[1], Cause::Blocked).what.contains("traffic from host n0 over"));
     on_switch("nft flush chain netdev between in");
-    // Connections of host n0 get through, those of the other hosts to it don't.
+    // Allow host n0's outgoing TCP connections, but block the other hosts' connections to n0.
     on_switch(
         "nft add chain netdev between back { type filter hook ingress device host2 priority 0 ; }",
     );
@@ -210,7 +210,7 @@ fn each_cause_of_lost_packets_is_reported_first_with_a_fix() {
     // A link on the path has a smaller MTU than the hosts.
     on_switch("ip link set dev host2 mtu 1400");
     assert!(reaches(56));
-    // The switch may fragment the request, but the link drops the reply.
+    // A full-size ping fails: the switch may fragment the request, but the link drops the reply.
     assert_ne!(Probe::ping(&here, addresses(&b)[0], 1450 - HEADERS_V4).fate(), Fate::Answered);
     let found = first(&daemons[0], Cause::Mtu);
     assert_eq!(found.command.as_deref(), Some("ip link set dev eth0 mtu 1400"));
@@ -253,8 +253,8 @@ fn frames_of(name: &str) -> OwnedFd {
     fd
 }
 
-/// A network card between the first host and the switch. It calculates the checksums of ordinary packets, and forgets
-/// those inside of tunnels. Ends with the links.
+/// Inserts a simulated network card between the first host and the switch. It completes the checksums of ordinary
+/// packets, but not those of packets inside tunnels. It runs until its links are removed.
 fn plug_in_a_faulty_card() {
     for command in [
         "ip link set dev host1 nomaster",
@@ -271,7 +271,7 @@ fn plug_in_a_faulty_card() {
             loop {
                 let length = match recv(from.as_raw_fd(), &mut frame, MsgFlags::empty()) {
                     Ok(length) => length,
-                    // A large segment inside of a tunnel, which no socket gets whole.
+                    // Skip a large offloaded segment inside a tunnel, which a packet socket can't receive.
                     Err(nix::Error::EINVAL) => continue,
                     Err(_) => return,
                 };

@@ -79,7 +79,7 @@ fn all_missing_firewall_rules_of_a_new_host_are_reported_and_fixed() {
         Some("nft insert rule inet two input tcp dport 7117 accept")
     );
     assert_eq!(first(&daemons[1], Cause::Firewall).command, other.command);
-    // The second table that drops this port shows once the first one is open.
+    // A second table also drops this port, but is only detected after the first table has been opened.
     assert!(texts(&daemons[1], Cause::Firewall).contains("udp dport 4789 accept"));
     let (code, out) = typed(&lab, 1, &daemons[1], &["--fix"]);
     assert!(code == 0 && !out.contains("firewall"), "{out}");
@@ -97,7 +97,7 @@ fn reinstalled_host_is_not_reported_as_blocked_udp() {
     until("it is down", || texts(&daemons[0], Cause::Down).contains("was reinstalled"));
     assert_eq!(faults(&daemons[0]), []);
     drop(stranger.unwrap());
-    // With the node itself behind the port, UDP is to blame.
+    // In contrast, if the real node accepts TCP connections on the port, blocked UDP is reported as the cause.
     let host = &lab.hosts[1].namespace;
     by_hand(host, "nft add table inet fw");
     by_hand(host, "nft add chain inet fw input { type filter hook input priority 0 ; }");
@@ -174,7 +174,8 @@ fn full_conntrack_table_is_the_first_finding() {
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, 2);
     daemons[0].attach("web", "a", &lab.namespace("a"));
-    // The limit is the whole machine's, and the count a namespace's own.
+    // The conntrack limit applies to the whole machine, but entries are counted per namespace, so the test can fill
+    // just one host's table.
     let max: usize = fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_max")
         .unwrap()
         .trim()

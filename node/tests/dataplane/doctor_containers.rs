@@ -15,7 +15,7 @@ use crate::{
     names::status,
 };
 
-/// The only fault, which `status` has to get as well.
+/// Asserts that `doctor` and `status` both report exactly one, identical fault, and returns it.
 fn only_fault(daemon: &Daemon) -> Finding {
     let mut listed = daemon.ask(daemon.client.findings()).unwrap();
     listed.retain(|finding| finding.is_fault);

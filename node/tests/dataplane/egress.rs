@@ -77,7 +77,7 @@ fn container_keeps_egress_when_it_changes_networks() {
     until("it gets out", || default_routes(&sandbox) == 1);
 }
 
-/// Earlier releases, and one that was killed between two steps, left containers like that.
+/// Earlier releases, or a daemon that was killed between two steps, could leave a container without a default route.
 #[test]
 fn missing_default_route_is_restored_at_daemon_start() {
     let test = "missing_default_route_is_restored_at_daemon_start";

@@ -61,16 +61,16 @@ fn backend_is_removed_on_all_hosts_when_its_sandbox_is_deleted() {
     let before = attach(1, serving("web", "far", &far)).unwrap();
     let served = |by| until("all serve who are there", || short(&near, "tasks.api A").len() == by);
     served(2);
-    // A process may go on in a namespace without a name.
+    // A process keeps the namespace alive after its path is deleted, but the backend must still be removed.
     let _process = sleep_in(&far);
     lab.remove_namespace(&far);
     served(1);
     assert!(short(&near, "far A").is_empty());
     until("its host has nothing of it", || names(&daemons[1]).is_empty());
-    // A runtime detaches the endpoints of containers that it has stopped.
+    // A runtime still detaches the endpoint of a stopped container, and that request must succeed once.
     daemons[1].ask(daemons[1].client.detach_endpoint("web", "far")).unwrap();
     assert!(daemons[1].ask(daemons[1].client.detach_endpoint("web", "far")).is_err());
-    // The container is started again before anybody noticed its end.
+    // Recreate the container before netnode has noticed that it ended.
     let mut far = lab.namespace("far");
     attach(1, serving("web", "far", &far)).unwrap();
     lab.remove_namespace(&far);
@@ -91,7 +91,7 @@ fn sandbox_attached_by_pid_is_detached_when_its_last_process_exits() {
     let path = format!("/proc/{}/ns/net", first.0.id());
     let endpoint = daemons[0].attach("web", "pod", Path::new(&path));
     drop(first);
-    // Every attach looks for ended sandboxes.
+    // Attach another sandbox, which triggers a check for ended sandboxes.
     let near = lab.namespace("near");
     daemons[0].attach("web", "near", &near);
     assert!(answers(&near, addresses(&endpoint)[0], 56));
@@ -126,7 +126,8 @@ fn exited_container_is_detached_even_if_other_processes_use_its_netns() {
             start()
         };
         only_child(&container);
-        // An attach looks at the sandbox that has its name, and so sees the container's process.
+        // An attach with a duplicate name fails, but makes netnode inspect the existing sandbox and find the
+        // container's process.
         daemons[0].publish("web", "pod", &near, &[]).unwrap_err();
         daemons[0].attach("web", "near", &near);
         assert_eq!(names(&daemons[0]).len(), 2);
@@ -230,7 +231,7 @@ fn addresses_of_deleted_sandboxes_are_released_despite_a_full_disk() {
     for (nth, sandbox) in boxes.iter().enumerate() {
         daemons[0].attach("web", &format!("box{nth}"), sandbox);
     }
-    // The next version of the file is written there first.
+    // Simulate a full disk by putting a directory at the path of the state file's temporary copy.
     let unfinished = daemons[0].state("endpoints.json.new");
     until("the disk refuses", || std::fs::create_dir(&unfinished).is_ok());
     for sandbox in &boxes {

@@ -136,7 +136,7 @@ fn haproxy_follows_the_backends_of_a_service() {
     let answer = || {
         let stream = inside(&front, || TcpStream::connect("127.0.0.1:8080"));
         let mut answer = String::new();
-        // Nobody may listen yet, or no server be there.
+        // Ignore errors, because `HAProxy` may not be listening yet, or may have no backend.
         let _ = stream.and_then(|mut stream| stream.read_to_string(&mut answer));
         answer
     };

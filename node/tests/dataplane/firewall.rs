@@ -145,10 +145,10 @@ fn outbound_traffic_is_masqueraded_and_inbound_traffic_is_blocked() {
     // Hosts outside have no route back to the subnets, so packets are masqueraded.
     assert_eq!(ask(&site.boxes[0], "192.0.2.2:80"), Some("::ffff:192.0.2.1".into()));
     assert_eq!(ask(&site.boxes[0], "[2001:db8::2]:80"), Some("2001:db8::1".into()));
-    // The host gets to them, and they to the host.
+    // The host and the endpoints can reach each other.
     assert!(answers(site.host(), "10.1.0.2".parse().unwrap(), 8));
     assert!(answers(&site.boxes[0], "10.1.0.1".parse().unwrap(), 8));
-    // Endpoints of other bridges don't, nor does an outside host that has a route.
+    // Endpoints on other bridges can't reach these endpoints, nor can an outside host that has a route to them.
     by_hand(&outside, "ip route add 10.1.0.0/24 via 192.0.2.1");
     by_hand(&outside, "ip route add fd01::/64 via 2001:db8::1");
     for from in [&site.boxes[1], &outside] {
@@ -315,8 +315,8 @@ fn flushed_ruleset_is_restored_immediately() {
 }
 
 #[test]
-fn an_edit_of_a_changed_ruleset_fails_and_is_planned_again() {
-    let Some(mut site) = Site::new("an_edit_of_a_changed_ruleset_fails_and_is_planned_again")
+fn an_nftables_update_fails_after_a_concurrent_change_and_is_planned_again() {
+    let Some(mut site) = Site::new("an_nftables_update_fails_after_a_concurrent_change_and_is_planned_again")
     else {
         return;
     };

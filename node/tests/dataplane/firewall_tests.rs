@@ -154,8 +154,8 @@ fn routed_pair(site: &Site) -> (PathBuf, Vec<String>) {
 }
 
 #[test]
-fn a_routed_network_overrides_the_forward_policy_but_no_rule() {
-    let test = "a_routed_network_overrides_the_forward_policy_but_no_rule";
+fn routed_traffic_overrides_the_iptables_forward_policy_but_not_explicit_drop_rules() {
+    let test = "routed_traffic_overrides_the_iptables_forward_policy_but_not_explicit_drop_rules";
     let Some(site) = Site::new(test, 1) else { return };
     let (host, (client, servers)) = (site.host(0), routed_pair(&site));
     for (tool, server) in ["iptables-nft", "ip6tables-nft"].into_iter().zip(&servers) {
@@ -225,7 +225,7 @@ fn the_advice_for_dockers_gateway_depends_on_the_firewall_that_drops() {
         assert!(is_blocked(site.outside(), "198.51.100.2:80"));
     };
 
-    // With either backend, Docker adds nothing to the administrator's own table.
+    // Docker adds no rules to the administrator's own nftables table, whether it uses iptables or nftables.
     in_shell(host, FORWARD);
     check_fix();
     by_hand(host, "nft delete table inet f");

@@ -22,13 +22,15 @@ use crate::{
 const PORT: u16 = 7777;
 const FORGED: &[u8] = b"forged";
 const MARKER: &[u8] = b"marker";
-/// The marker must arrive, so this only keeps a broken test from hanging.
+/// The timeout for the marker, a legitimate frame that is sent after each forged frame. The marker always arrives, so
+/// this only keeps a broken test from hanging.
 const MARKER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A frame for an endpoint on the second host, and the socket that would get what is in it.
+/// A forged VXLAN frame for an endpoint on the second host, and the socket that would receive its payload.
 pub(crate) struct Forgery {
     frame: Vec<u8>,
-    /// The same frame with another payload.
+    /// The same frame with a different payload. It is sent legitimately after the forgery, and its arrival ends the
+    /// wait.
     marker: Vec<u8>,
     /// A host whose root user is allowed to send frames.
     host: PathBuf,
@@ -51,8 +53,8 @@ impl Forgery {
         Self { frame, marker, host: host.to_owned(), port, inbox }
     }
 
-    /// Whether the frame gets there from a socket in this namespace, bound to this port. A marker that must arrive follows
-    /// the frame, through IPsec as well if the network is encrypted.
+    /// Whether the forged frame reaches the endpoint when it is sent from `port` in the namespace `from`. To avoid
+    /// waiting for a timeout, a legitimate marker frame follows it, through IPsec if the network is encrypted.
     pub(crate) fn arrives(&self, from: &Path, port: u16) -> bool {
         if let Err(error) = self.send(from, port, &self.frame) {
             // The sender's own packet filter or IPsec policy may reject the frame.
@@ -149,7 +151,8 @@ fn container_cannot_inject_vxlan_frames_with_any_address() {
     let [member, first, second] = [1, 2, 102].map(|last| Ipv4Addr::new(192, 0, 2, last));
     let outside = &lab.hosts[3].namespace;
     assert!(forgery.arrives_by(outside, |frame| attacks::send_as(member, frame, second)));
-    // Beside a member of the network, beside the victim, and on a host that is not on the network.
+    // Attack from a container on each host: a host on the network, the victim's host, and a host that is not on the
+    // network.
     for (host, daemon) in daemons.iter().enumerate() {
         let guest = lab.namespace(&format!("guest-{host}"));
         daemon.attach("shop", &format!("guest-{host}"), &guest);
@@ -196,7 +199,7 @@ fn vxlan_filter_is_restored_when_a_host_restarts_alone() {
     }
     by_hand(&lab.hosts[1].namespace, "nft flush ruleset");
     daemons[1].start();
-    // The new run has written its packet filter when this returns.
+    // When this attach returns, the restarted daemon has installed its packet filter.
     daemons[1].attach_slowly("bank", "late", &lab.namespace("late"));
     assert!(!forgery.arrives(&lab.hosts[2].namespace, LOW));
     assert!(

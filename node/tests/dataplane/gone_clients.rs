@@ -30,7 +30,7 @@ fn attach_and_detach_complete_after_the_client_disconnects() {
     let Some(site) = Site::new(test, 1) else { return };
     let (daemon, sandbox) = (&site.daemons[0], site.lab.namespace("box"));
     let there = || daemon.ask(daemon.client.endpoints()).unwrap().len();
-    // The gateway's network comes with the first container.
+    // Attach one container first, because the first attach also creates the gateway network.
     daemon.attach("web", "box", &sandbox);
     daemon.ask(daemon.client.detach_endpoint("web", "box")).unwrap();
     until("its addresses are free", || in_use(daemon).iter().all(|(_, used)| used == "0"));
@@ -48,7 +48,8 @@ fn attach_and_detach_complete_after_the_client_disconnects() {
     until("its addresses are free", || in_use(daemon).iter().all(|(_, used)| used == "0"));
 }
 
-/// Whether the daemon finds the end of a connection together with its request is a matter of chance.
+/// Repeats the request, because it is a matter of chance whether the daemon reads the request and the disconnect
+/// together.
 #[test]
 fn request_is_processed_even_if_the_client_has_already_disconnected() {
     let test = "request_is_processed_even_if_the_client_has_already_disconnected";

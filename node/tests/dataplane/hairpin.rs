@@ -1,4 +1,5 @@
-//! Containers use published ports of their own host that lead to containers beside them, and stay apart otherwise.
+//! Containers can reach other containers on the same host through published ports, but are otherwise isolated from
+//! them.
 
 use std::{fs, net::IpAddr, path::Path};
 
@@ -36,7 +37,8 @@ fn published_ports_are_reachable_from_containers_on_the_same_host() {
         if inside(host, || set("iptables").and(set("ip6tables"))).is_err() && on == 1 {
             return skips::left_out(test, "br_netfilter is not loaded");
         }
-        // Docker loads the module when it makes its bridge.
+        // Creating a bridge triggers netnode's check for `br_netfilter`. Docker loads that module when it creates its
+        // own bridge.
         by_hand(host, &format!("ip link add docker{on} type bridge"));
         until("the ports follow", || {
             by_hand(host, "bridge -d link").contains("isolated off") == (on == 1)
@@ -49,7 +51,7 @@ fn published_ports_are_reachable_from_containers_on_the_same_host() {
             }
         }
     }
-    // They reach each other neither over the bridge nor through the host.
+    // The containers can't reach each other directly, either over the gateway bridge or through the host.
     let own = |at: &Path, key| word(at, "ip address show dev gw0", key);
     let to: IpAddr = own(&direct, "inet").parse().unwrap();
     let pairs = [(&client, &direct), (&direct, &client)];

@@ -74,7 +74,7 @@ fn runtime_can_move_a_handed_over_interface_between_sandboxes() {
         });
     }
 
-    // A restart neither misses the interface on the host nor makes another one.
+    // After a restart, netnode neither reports the moved interface as missing nor creates another one.
     daemons[0].kill();
     daemons[0].start();
     daemons[0].until_ready(&changed);

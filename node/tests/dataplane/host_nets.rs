@@ -100,7 +100,7 @@ fn subnet_overlapping_a_hosts_lan_is_rejected_where_it_would_cut_the_host_off() 
             format!("subnet {subnet} overlaps 192.0.2.1/24 on this host's interface eth0");
         assert!(told.contains(&expected), "{driver}: {told}");
     }
-    // A host without this network can have it.
+    // This subnet overlaps only the second host's LAN, so the first host can create overlays in it.
     create(one, "overlay", "web", "10.77.0.0/24").unwrap();
     create(one, "overlay", "twin", "10.77.0.0/25").unwrap();
     until_known(&daemons, "web");
@@ -111,7 +111,8 @@ fn subnet_overlapping_a_hosts_lan_is_rejected_where_it_would_cut_the_host_off() 
     let told = one.publish("twin", "api", &here, &[]).unwrap_err().to_string();
     let expected = "10.77.0.0/25 overlaps 10.77.0.0/24 of network web";
     assert!(told.contains(expected), "{told}");
-    // The host itself would lose its neighbours, even where containers would not.
+    // Attaching the host itself to an overlay that overlaps its LAN is refused. The host would lose its neighbours,
+    // even where containers would not.
     let host = AttachEndpoint {
         network: "own".into(),
         name: "host".into(),

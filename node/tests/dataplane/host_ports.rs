@@ -115,8 +115,8 @@ fn host_mode_port_is_open_only_on_hosts_with_a_backend() {
     assert!(ask_udp(site.outside(), "192.0.2.2:8080").is_some());
 }
 
-/// This includes clients that began while no backend had the port: another endpoint keeps connections tracked all the
-/// time.
+/// Also covers flows that began while the port had no backend. Another endpoint keeps connection tracking active
+/// throughout.
 #[test]
 fn active_udp_flow_reaches_the_ports_current_backend() {
     let Some(site) = Site::new("active_udp_flow_reaches_the_ports_current_backend", 1) else {

@@ -1,4 +1,5 @@
-//! A container that floods its resolver, or sends malformed queries: others don't notice, and nothing breaks.
+//! A container that floods its resolver or sends malformed queries must not affect other containers, or crash the
+//! daemon.
 
 use std::{
     io::{Read, Write},
@@ -21,7 +22,8 @@ use crate::{
 const RESOLVER: &str = "127.0.0.11:53";
 /// The maximum number of queries in a flood.
 const MAX_FLOOD: u32 = 20_000;
-/// Queries of a flood between two short pauses, and those of an honest container meanwhile.
+/// The number of flood queries between two short pauses, and the number of queries that a well-behaved container sends
+/// during the flood.
 const BURST: u32 = 50;
 const HONEST_QUERIES: usize = 20;
 /// Longer than any immediate answer takes.
@@ -66,7 +68,8 @@ pub(crate) fn connection(sandbox: &Path) -> TcpStream {
     stream
 }
 
-/// Sends a message and then an honest query; returns all responses before that to the query.
+/// Sends `bytes` followed by a valid query, and returns all responses that arrive before the response to the valid
+/// query.
 fn answered(socket: &UdpSocket, number: u16, bytes: &[u8], own: &str) -> Vec<Vec<u8>> {
     // Sending an oversized message may fail.
     let _ = socket.send(bytes);
@@ -165,7 +168,7 @@ fn dns_flood_from_one_container_does_not_delay_other_containers() {
         }
     });
     assert!(sent > BURST, "{sent}");
-    // The flooding container is served again, too, once its share is free.
+    // The flooding container gets answers again once its pending queries drop below its quota.
     until("its own trouble is over", || short(&bad, "later.example A") == ["198.51.100.1"]);
     is_sound(&daemons[0], pid, &bad, "bad");
     is_sound(&daemons[0], pid, &good, "good");

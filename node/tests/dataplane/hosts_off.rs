@@ -51,7 +51,7 @@ fn create_service(daemon: &Daemon, name: &str, published: &[u16]) -> String {
     daemon.ask(daemon.client.create_service(&wanted)).unwrap().vips.remove(0)
 }
 
-/// Waits until a host has ranges of every kind, and has stored them.
+/// Allocates an address, a subnet and a VNI on a host, so that it owns and has stored a range of each kind.
 fn until_stocked(daemon: &Daemon, lab: &Lab) {
     let name = format!("first-{}", daemon.name);
     daemon.attach("web", &name, &lab.namespace(&name));
@@ -92,9 +92,9 @@ fn host_restarting_alone_gives_containers_their_previous_addresses() {
 }
 
 #[test]
-fn half_of_the_hosts_share_a_new_network_after_a_power_cut() {
+fn two_of_four_hosts_can_create_and_use_a_network_after_a_power_cut() {
     use_fast_detection();
-    let test = "half_of_the_hosts_share_a_new_network_after_a_power_cut";
+    let test = "two_of_four_hosts_can_create_and_use_a_network_after_a_power_cut";
     let Some(lab) = Lab::new(test, 4) else { return };
     let mut daemons = cluster(&lab, 4);
     daemons[..2].iter().for_each(|daemon| until_stocked(daemon, &lab));
@@ -194,7 +194,8 @@ fn host_restored_from_backup_allocates_and_duplicate_vips_are_repaired() {
     for daemon in &mut daemons {
         daemon.stop();
     }
-    // Two starts from one backup differ by the clock alone.
+    // Wait for the clock to advance. A node that starts from a backup gets a newer generation number only from the
+    // clock.
     until("the clock has moved on", || UNIX_EPOCH.elapsed().unwrap().as_secs() > generation);
     fs::copy(&backup, &store).unwrap();
     daemons[0].start();
@@ -261,8 +262,8 @@ fn full_disk_blocks_neither_backend_withdrawal_nor_startup() {
 }
 
 #[test]
-fn a_dropped_daemon_leaves_no_files() {
-    let Some(lab) = Lab::new("a_dropped_daemon_leaves_no_files", 1) else { return };
+fn dropping_a_test_daemon_removes_its_state_directory() {
+    let Some(lab) = Lab::new("dropping_a_test_daemon_removes_its_state_directory", 1) else { return };
     let daemon = cluster(&lab, 1).remove(0);
     daemon.attach("web", "one", &lab.namespace("one"));
     let state = daemon.state_dir().to_owned();

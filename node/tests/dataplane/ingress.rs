@@ -72,7 +72,7 @@ fn at(host: usize) -> [String; 2] {
     [format!("192.0.2.{}:8080", host + 1), format!("[2001:db8::{}]:8080", host + 1)]
 }
 
-/// The backends that answer there, out of many requests.
+/// Connects to the addresses in `at` many times, and returns the names of the backends that answer.
 fn answering(site: &Site, at: &[String; 2]) -> BTreeSet<String> {
     let asked = (0..24).filter_map(|n| {
         let to: SocketAddr = at[n % 2].parse().unwrap();
@@ -99,14 +99,14 @@ fn ingress_port_is_open_on_every_host_and_preserves_the_client_address() {
             assert!(seen(&v4).ends_with(" ::ffff:192.0.2.4"), "{}", seen(&v4));
             assert!(seen(&v6).ends_with(" 2001:db8::4"), "{}", seen(&v6));
         }
-        // From the host itself.
+        // The port is also reachable from each host itself.
         for to in [&*v4, &*v6, "127.0.0.1:8080"] {
             let call = Call::to(site.host(host), to.parse().unwrap());
             assert!(call.is_ok(), "host {host} at {to}: {:?}", call.err());
             assert!(ask_udp(site.host(host), to).is_some(), "host {host} at {to}");
         }
     }
-    // From a container, by its own host and by another.
+    // A container reaches the port both on its own host and on another host.
     let sandbox = site.sandbox("client");
     site.daemons[0].attach("web", "client", &sandbox);
     for to in at(0).iter().chain(&at(2)) {
@@ -115,11 +115,11 @@ fn ingress_port_is_open_on_every_host_and_preserves_the_client_address() {
 }
 
 #[test]
-fn host_flows_pass_for_every_vxlan_source_port() {
-    let test = "host_flows_pass_for_every_vxlan_source_port";
+fn udp_flows_from_a_host_reach_a_remote_backend_whatever_their_vxlan_source_port() {
+    let test = "udp_flows_from_a_host_reach_a_remote_backend_whatever_their_vxlan_source_port";
     let Some(site) = Site::new(test, HOSTS) else { return };
     publish(&site, &[1]);
-    // Each flow's hash picks one of some 256 ports.
+    // Send many flows, because each flow's hash selects one of about 256 VXLAN source ports.
     let [to, _] = at(0);
     assert!((0..1500).all(|_| ask_udp(site.host(0), &to).is_some()));
 }
@@ -200,7 +200,7 @@ fn request_to_another_hosts_ingress_port_reaches_a_local_backend() {
     // A container's traffic to another host is masqueraded.
     let sandbox = site.sandbox("client");
     site.daemons[0].attach("web", "client", &sandbox);
-    // Addresses that the cluster doesn't use, and that come later.
+    // Also test host addresses that are added after startup, and that the cluster doesn't use.
     by_hand(site.host(0), "ip address add 198.51.100.1/24 dev eth0");
     by_hand(site.host(1), "ip address add 198.51.100.2/24 dev eth0");
     for from in [site.host(0), &sandbox] {
@@ -381,7 +381,7 @@ fn masquerading_mesh_needs_no_return_routing_rules() {
         hello().is_ok_and(|hello| hello.starts_with("api-2 ::ffff:10.200.0."))
     });
     assert!(!by_hand(site.host(1), "ip rule").contains("0x4d000000"));
-    // Other endpoints can't be attached to that network.
+    // Ordinary endpoints can't be attached to the ingress network.
     let sandbox = site.lab.namespace("other");
     let refused = site.daemons[0].publish("ingress", "other", &sandbox, &[]).unwrap_err();
     assert!(refused.to_string().contains("reserved for the routing mesh"), "{refused}");

@@ -51,7 +51,7 @@ fn gateway_dns_answers_nested_containers_but_not_foreign_addresses() {
     for client in [&inner, &outer] {
         resolves(client, &gateway, "outer", &own);
     }
-    // The same query from an address of the container's network.
+    // The same query gets no answer if its source address belongs to the container's network, but not to the container.
     let neighbour = format!("{}.77", gateway.rsplit_once('.').unwrap().0);
     by_hand(&inner, &format!("ip address add {neighbour}/32 dev v0"));
     by_hand(&outer, &format!("ip route add {neighbour}/32 dev v0"));
@@ -66,7 +66,7 @@ fn kind_style_dns_redirect_resolves_netnode_and_docker_names() {
     let node = lab.namespace("node");
     let own = addresses(&daemons[0].attach("web", "node", &node))[0].to_string();
     let (pod, gateway) = (inner(&lab, &node), gateway(&daemons[0]));
-    // Docker's resolver, and its rules as kind leaves them.
+    // Imitate Docker's resolver, and its NAT rules as kind rewrites them.
     serve_at(&node, "127.0.0.11:5300");
     inside(&node, || fs::write("/proc/sys/net/ipv4/conf/all/route_localnet", "1").unwrap());
     by_hand(&node, "nft add table ip kind");

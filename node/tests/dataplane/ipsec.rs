@@ -46,7 +46,8 @@ fn count_arrivals(host: &Path) {
         "add table ip counts",
         "add chain ip counts wire { type filter hook prerouting priority -400; }",
         "add rule ip counts wire ip saddr != 192.0.2.1 return",
-        // The host's test packets for its own firewall were never on the wire.
+        // Don't count the test packets that the host injects to check its own firewall, because they never crossed the
+        // wire.
         "add rule ip counts wire udp sport >= 61440 return",
         "add rule ip counts wire ip protocol esp counter comment \"sealed\"",
         "add rule ip counts wire udp dport 4789-4790 meta ipsec missing counter comment \"clear\"",
@@ -112,7 +113,8 @@ fn encrypted_overlays_send_and_accept_no_clear_text() {
         daemons[0].start();
         daemons[0].until_ready(&endpoint);
     });
-    // As after a reboot: the other host's keys are useless now.
+    // Flush this host's IPsec state, as a reboot would. The other host's keys become useless, so both must agree on new
+    // keys.
     by_hand(&lab.hosts[0].namespace, "ip xfrm policy flush");
     by_hand(&lab.hosts[0].namespace, "ip xfrm state flush");
     until("new keys were agreed on", || answers(&here, to, 56));
@@ -120,7 +122,7 @@ fn encrypted_overlays_send_and_accept_no_clear_text() {
     let keys = || by_hand(&lab.hosts[1].namespace, "ip xfrm state").matches("src 192").count();
     // The old keys are removed once the new ones are in use.
     until("each direction has one left", || answers(&here, to, 56) && keys() == 2);
-    // A firewall that knows nothing of IPsec.
+    // Add a default-drop firewall that has no rule for IPsec.
     let host = &lab.hosts[1].namespace;
     by_hand(host, "nft add table inet fw");
     by_hand(

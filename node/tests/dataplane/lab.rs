@@ -255,8 +255,8 @@ impl Net {
     }
 }
 
-/// The desired state of one host for these networks. The sandboxes in `left` are to be without links if they have no
-/// endpoint.
+/// The desired state of one host for these networks. The sandboxes in `left` must have no links, unless they still have
+/// an endpoint.
 pub(crate) fn wanted(lab: &Lab, host: usize, nets: &[&Net], left: &[&Path]) -> Wanted {
     let mut wanted = Wanted::new();
     for sandbox in left {

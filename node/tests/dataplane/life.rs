@@ -58,9 +58,9 @@ fn containers_stay_in_service_without_their_daemon_for_as_long_as_they_answer() 
 }
 
 #[test]
-fn the_names_of_a_host_that_is_off_disappear_with_the_host() {
+fn container_names_stop_resolving_when_their_host_is_switched_off() {
     use_fast_detection();
-    let Some(mut site) = Site::new("the_names_of_a_host_that_is_off_disappear_with_the_host", 2)
+    let Some(mut site) = Site::new("container_names_stop_resolving_when_their_host_is_switched_off", 2)
     else {
         return;
     };
@@ -112,9 +112,9 @@ fn run_doctor(site: &Site) -> String {
 }
 
 #[test]
-fn the_other_host_has_addresses_as_soon_as_a_network_is_created() {
+fn a_peer_can_allocate_addresses_even_if_the_networks_creator_dies_immediately() {
     let Some(mut site) =
-        Site::new("the_other_host_has_addresses_as_soon_as_a_network_is_created", 2)
+        Site::new("a_peer_can_allocate_addresses_even_if_the_networks_creator_dies_immediately", 2)
     else {
         return;
     };

@@ -48,8 +48,8 @@ fn only_the_named_links_are_removed() {
 }
 
 #[test]
-fn a_link_that_cannot_be_removed_fails_alone() {
-    let Some(mut lab) = Lab::new("a_link_that_cannot_be_removed_fails_alone", 1) else { return };
+fn failing_to_remove_one_link_does_not_prevent_removing_the_others() {
+    let Some(mut lab) = Lab::new("failing_to_remove_one_link_does_not_prevent_removing_the_others", 1) else { return };
     let host = lab.hosts[0].namespace.clone();
     let before = links(&host);
     for name in ["a", "b"] {

@@ -22,7 +22,8 @@ fn lookups_report_the_state_and_location_of_a_backend() {
     let service = CreateService {
         name: "api".into(),
         network: "web".into(),
-        // `find` also matches the start of random IDs, for which four digits are too few.
+        // Use a five-digit port. `find` also matches ID prefixes, and a four-digit number could match a random ID by
+        // chance.
         ports: vec!["18080:80".parse().unwrap()],
         ..CreateService::default()
     };

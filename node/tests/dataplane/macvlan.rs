@@ -90,8 +90,8 @@ pub(crate) fn filters_frames(lab: &Lab) -> bool {
     made.status.success()
 }
 
-/// Docker's own example, with this parent: the first endpoint gets the address that Docker's manual shows, and that of
-/// the other host another one of the range.
+/// Runs the macvlan example from Docker's manual on this parent interface. The first endpoint must get the address that
+/// the manual shows, and the second host's endpoint another address in the range.
 fn dockers_example(test: &str, parent: &str) {
     let Some(lab) = Lab::new(test, 2) else { return };
     if parent.contains('.') && !has_vlans(&lab, test) {
@@ -200,7 +200,8 @@ fn private_and_vepa_modes_isolate_endpoints_on_the_same_host() {
         settle_one(&mut lab.hosts[0].kernel, &here);
         settle_one(&mut lab.hosts[1].kernel, &wanted(&record, true, &[(5, &boxes[2])]));
         assert!(answers(&boxes[0], "192.168.41.5".parse().unwrap(), 8), "{mode:?}");
-        // The lab's switch returns nothing by the port that it came from.
+        // Only bridge mode connects endpoints on the same host, because the lab's switch never sends a frame back out
+        // of its ingress port.
         let neighbour = "192.168.41.4".parse().unwrap();
         match mode {
             MacvlanMode::Bridge => assert!(answers(&boxes[0], neighbour, 8)),

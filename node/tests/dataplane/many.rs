@@ -101,7 +101,7 @@ fn ten_thousand_published_ports() {
     firewall.published.pop_last();
     let (one, changed) = settle(&firewall);
     let (nothing, looked) = settle(&firewall);
-    // One transaction, and a check of the existing connections.
+    // Adding one port takes two steps: an nftables transaction, and a check of the existing connections.
     assert_eq!((one, nothing), (2, 0));
     eprintln!(
         "{MANY} published ports: all put in and looked at twice in {all:?}, one taken out and looked at in \

@@ -122,7 +122,7 @@ fn damage_to_the_mesh_is_repaired() {
         assert_eq!(site.settle(), 0, "{harm}");
         assert_eq!(rules(&host), ours, "{harm}");
     }
-    // One more node is one step, and unwanted rules are removed.
+    // Adding a node to the mesh takes a single step, and unwanted rules are removed.
     site.wanted.firewalls.insert(Netns::Host, mesh(&[1, 2, 3], false));
     assert_eq!(site.settle(), 1);
     by_hand(&host, "nft add table netdev theirs");

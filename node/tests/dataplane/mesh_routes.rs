@@ -1,5 +1,5 @@
-//! A port that is published on every node, with its backend on one of them: clients connect by two others, and the
-//! backend sees their own addresses.
+//! A port is published on every node, and one node has its backend. Clients connect through two other nodes, and the
+//! backend must see the clients' own addresses.
 
 use std::{
     fs,
@@ -245,7 +245,7 @@ fn mesh_preserves_client_addresses_and_replies_use_the_ingress_host() {
             }
             // From one of the hosts itself.
             assert!(ask(site.host(0), &fronts[0].to_string()).is_some());
-            // A port on which the backend's host listens is not published by the mesh: clients are refused.
+            // The mesh doesn't forward an unpublished port, even if a process on the backend's host listens on it.
             let own = site.fronts(*v6, OWN)[0];
             let refused = inside(site.client(), || TcpStream::connect(own).unwrap_err());
             assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
@@ -263,7 +263,7 @@ fn mesh_preserves_client_addresses_and_replies_use_the_ingress_host() {
     assert_eq!(fate, Fate::Delivered(vec![site.sandbox.clone()]));
     site.settle();
     assert!(ask(site.client(), &site.fronts(false, PORT)[0].to_string()).is_some());
-    // Without the other rule, packets from the mesh would be refused.
+    // Without the routing rule at priority 30079, packets from the mesh would be refused.
     by_hand(site.host(BACKEND), "ip rule del pref 30079");
     assert!(is_blocked(site.client(), &site.fronts(false, PORT)[0].to_string()));
 }
@@ -325,7 +325,7 @@ fn senders_of_oversized_packets_learn_the_meshs_mtu() {
             let socket = inside(site.client(), || UdpSocket::bind(any).unwrap());
             socket.connect(front).unwrap();
             socket.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
-            // A packet that is too long is dropped and its sender told, which fragments the next ones.
+            // The first oversized packet is dropped with an ICMP error, after which the sender fragments its packets.
             until("it is answered", || {
                 let mut buffer = [0; 64];
                 let sent = socket.send(&full).is_ok();

@@ -68,7 +68,8 @@ fn endpoint_taken_over_by_two_hosts_shows_a_conflict_on_the_loser() {
     let boxes: Vec<PathBuf> = (0..3).map(|nth| lab.namespace(&format!("box{nth}"))).collect();
     daemons[0].attach("web", "api", &boxes[0]);
     for nth in [1, 2] {
-        // Another endpoint keeps the network's rows on each host, for the takeover.
+        // Attach another endpoint on each host, so that the host already replicates the network's rows when it takes
+        // the endpoint over.
         daemons[nth].attach("web", &format!("other{nth}"), &lab.namespace(&format!("o{nth}")));
     }
     let cut = |state| {
@@ -113,7 +114,7 @@ fn endpoint_that_moves_back_is_kept_while_other_moved_endpoints_are_removed() {
         daemons[nth].ask(daemons[nth].client.attach_endpoint(&wanted)).unwrap()
     };
     let mut ids: Vec<_> = names.iter().map(|name| (attach(0, name, false).id, name)).collect();
-    // Keeps the network's rows there, for the takeovers.
+    // Attach another endpoint on the second host, so that it already replicates the network's rows during the moves.
     attach(1, "other", false);
     let cut = |state| by_hand(&lab.hosts[0].namespace, &format!("ip link set dev eth0 {state}"));
     cut("down");
@@ -126,7 +127,7 @@ fn endpoint_that_moves_back_is_kept_while_other_moved_endpoints_are_removed() {
     // Endpoints are processed in ID order.
     ids.sort();
     let last = ids.last().unwrap().1;
-    // A fast host has already released the endpoint.
+    // On a fast machine, the host may already have released the endpoint.
     match daemons[0].ask(daemons[0].client.detach_endpoint("web", last)) {
         Err(ClientError::Refused(problem)) => assert_eq!(problem.code, Code::NotFound),
         detached => detached.unwrap(),

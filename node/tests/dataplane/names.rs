@@ -153,9 +153,10 @@ fn gateway_addresses_answer_dns_when_dns_gateways_is_on() {
         let own = [addresses(&endpoint)[0].to_string()];
         let mut known = routers(&daemons[0], network);
         if network == "web" {
-            // The gateway of its egress network.
+            // Also query the gateway address of the overlay's egress network.
             known.extend(routers(&daemons[0], "netnode_gwbridge"));
-            // Both are asked before and after a restart of the daemon, which finds its earlier state.
+            // Restart the daemon, to check that both gateway addresses also answer when it reuses its earlier kernel
+            // state.
             daemons[0].kill();
             daemons[0].start();
             daemons[0].until_ready(&endpoint);
@@ -190,7 +191,7 @@ fn names_survive_a_daemon_restart_and_stop_resolving_for_a_dead_host() {
     lab.set_connected(1, false);
     daemons[1].kill();
     until("the dead host's name is empty", || short(&boxes[0], "two A").is_empty());
-    // The name is still ours: no upstream resolver is asked for it.
+    // netnode still answers for the name itself, instead of forwarding the query upstream.
     assert_eq!(status(&boxes[0], "two A"), "NOERROR");
     lab.set_connected(1, true);
     daemons[1].start();
@@ -252,7 +253,7 @@ fn systemd_fd_store_keeps_dns_sockets_across_a_crash() {
         let [first, second, third] = <[_; 3]>::try_from(sockets).unwrap();
         daemons[0].kill();
         let asking = ask_patiently(sandbox, name);
-        // In the order in which systemd passes them.
+        // Pass the sockets in reverse order, as systemd does.
         daemons[0].start_with(&kept_as, [third, second, first]);
         assert_eq!(said(asking), own);
         daemons[0].ask(daemons[0].client.detach_endpoint("web", name)).unwrap();
@@ -284,7 +285,8 @@ fn kept_sockets_of_another_namespace_are_not_reused() {
     assert_eq!(short(&one, "one A"), [own]);
 }
 
-/// The next request to a service manager to keep or close sockets: their name, and the sockets.
+/// Reads netnode's next `order` to the service manager, which stores or removes sockets. Returns the name and the
+/// sockets.
 fn kept_by(manager: &UnixDatagram, order: &str) -> (String, Vec<OwnedFd>) {
     loop {
         let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(3))];
@@ -326,7 +328,7 @@ fn container_can_run_its_own_dns_server_on_port_53() {
     let own = [addresses(&endpoint)[0].to_string()];
     let open = |at: &str| (UdpSocket::bind(at).unwrap(), TcpListener::bind(at).unwrap());
     let server = inside(&sandbox, || [open("0.0.0.0:53"), open("127.0.0.11:5353")]);
-    // Other programs' rules don't end the redirection, and connection tracking sees port 53 only.
+    // The DNS redirect survives a flush of the ruleset, and the container's own firewall needs to allow only port 53.
     by_hand(&sandbox, "nft flush ruleset");
     by_hand(&sandbox, "nft add table ip own");
     by_hand(
@@ -339,7 +341,7 @@ fn container_can_run_its_own_dns_server_on_port_53() {
         // Before Linux 5.12, netnode has to restore its table first.
         until(words, || short(&sandbox, words) == own);
     }
-    // The container's server was there before netnode starts.
+    // DNS also works if the container's server is already listening when netnode starts.
     daemons[0].kill();
     daemons[0].start();
     daemons[0].until_ready(&endpoint);

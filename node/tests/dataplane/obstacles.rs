@@ -1,4 +1,5 @@
-//! `why` and `doctor` name faults of the host's way out, and faults inside a container. Each repair is checked too.
+//! `why` and `doctor` must identify faults in the host's outbound path, and faults inside a container. Each repair is
+//! checked too.
 
 use std::{net::TcpListener, path::Path, thread};
 
@@ -19,7 +20,7 @@ fn nat(hook: &str, rule: &str) -> String {
     chain(hook, rule).replace("type filter", "type nat").replace("priority 0", "priority -150")
 }
 
-/// Asserts the text of both commands for each fault of the first host.
+/// Injects each fault on the first host, and checks the output of `why` and `doctor`, and then the repair.
 fn check_way_out(test: &str, cases: &[(&str, &str, &str, &str)]) {
     let Some((site, _resolver)) = online_site(test) else { return };
     let app = attach(&site, 0, "app", "-n web");
@@ -37,13 +38,13 @@ fn check_way_out(test: &str, cases: &[(&str, &str, &str, &str)]) {
 }
 
 #[test]
-fn a_broken_default_route_is_named() {
+fn why_and_doctor_identify_a_broken_default_route() {
     let (restore, wrong) =
         ("ip route replace default via 192.0.2.3", "ip route replace default via 192.0.2.77");
     let shaper = "tc qdisc add dev eth0 root tbf rate 20mbit burst 32 latency 400ms";
     let outdated = "ip neighbour replace 192.0.2.3 lladdr 02:00:00:00:00:09 dev eth0";
     check_way_out(
-        "a_broken_default_route_is_named",
+        "why_and_doctor_identify_a_broken_default_route",
         &[
             (
                 shaper,
@@ -69,9 +70,9 @@ fn a_broken_default_route_is_named() {
 }
 
 #[test]
-fn rules_for_one_port_and_for_replies_are_named() {
+fn why_and_doctor_identify_firewall_rules_that_drop_one_port_or_only_replies() {
     check_way_out(
-        "rules_for_one_port_and_for_replies_are_named",
+        "why_and_doctor_identify_firewall_rules_that_drop_one_port_or_only_replies",
         &[
             (
                 &chain("forward", "tcp dport 80 drop"),
@@ -105,8 +106,8 @@ fn rules_for_one_port_and_for_replies_are_named() {
 }
 
 #[test]
-fn a_dead_resolver_and_a_route_that_hides_a_host_are_faults() {
-    let test = "a_dead_resolver_and_a_route_that_hides_a_host_are_faults";
+fn a_dead_resolver_and_a_route_that_makes_a_peer_unreachable_are_diagnosed() {
+    let test = "a_dead_resolver_and_a_route_that_makes_a_peer_unreachable_are_diagnosed";
     let Some((site, resolver)) = online_site(test) else { return };
     attach(&site, 0, "app", "-n web");
     attach(&site, 1, "db", "-n web");

@@ -84,7 +84,8 @@ fn same_port_on_ipv4_and_ipv6_forwards_to_different_services() {
     let Some(site) = Site::new(test, 2) else { return };
     publish(&site, "four", &[("0.0.0.0", 80)]);
     publish(&site, "six", &[("::", 80)]);
-    // A container engine forwards these ports to its own container, which must not affect other hosts.
+    // Simulate a container engine that redirects these ports to its own container. Its rules must not capture mesh
+    // traffic from other hosts.
     let theirs = "nft add table inet engine; nft add chain inet engine pre \
                   '{ type nat hook prerouting priority dstnat; }'; nft add rule inet engine pre \
                   iifname nn-ingress tcp dport 1-65535 redirect to :9";

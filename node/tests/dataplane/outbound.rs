@@ -86,7 +86,7 @@ fn bridge_allows_outbound_traffic_and_isolates_networks() {
     }
     assert!(is_blocked(&shut, "192.0.2.2:80") && is_blocked(&shut, "[2001:db8::2]:80"));
     assert!(answers(site.host(0), addresses(&inner)[0], 56));
-    // The host's own link forwards now that it has to; the others are unchanged.
+    // netnode has enabled forwarding on the host's uplink only, and has left the global setting unchanged.
     assert_eq!(setting(site.host(0), "ipv4/conf/eth0/forwarding"), "1\n");
     assert_eq!(setting(site.host(0), "ipv4/conf/all/forwarding"), "0\n");
     for name in ["one", "mate", "two", "shut"] {
@@ -217,7 +217,7 @@ fn overlay_egress_leaves_through_each_endpoints_own_host() {
     assert!(!links(&here).contains(&"gw0".to_owned()));
     assert_eq!(ask(&here, "192.0.2.3:80"), Some("::ffff:192.0.2.1".into()));
     site.daemons[0].ask(site.daemons[0].client.detach_endpoint("side", "second")).unwrap();
-    // Among equals, the endpoint with the first interface has it.
+    // If priorities are equal, the endpoint with the first interface gets the default route.
     assert!(leads("web", "second") && !leads("more", "here"));
     assert_eq!(ask(&here, "192.0.2.3:80"), Some("::ffff:192.0.2.1".into()));
     site.daemons[0].ask(site.daemons[0].client.detach_endpoint("web", "second")).unwrap();

@@ -129,7 +129,7 @@ fn a_moved_endpoint_is_reached_at_once() {
     moved.3.moves += 1;
     moved.3.tunnels = vec![lab.hosts[2].v4.parse().unwrap()];
     net.endpoints.insert(id, moved);
-    // Each node only learns of the new row.
+    // Each node sees only the endpoint's new row, and never a deletion of the old row.
     let left = boxes[0].as_path();
     for host in 0..3 {
         let behind: &[&Path] = if host == 0 { &[left] } else { &[] };
@@ -154,7 +154,7 @@ fn damage_by_other_programs_is_repaired() {
         settle(&mut lab, &[&net]);
         all_reach_all(&net);
     }
-    // The namespace is unmounted while the sockets that watch its packet filter keep it alive.
+    // Unmount the network's namespace while netnode's sockets for its packet filter still keep it alive.
     lab.hosts[0].kernel.firewall(&place).unwrap();
     let namespace = lab.network_namespace(0, net.id);
     umount2(&namespace, MntFlags::MNT_DETACH).unwrap();
@@ -177,7 +177,7 @@ fn foreign_fdb_and_neighbour_entries_are_untouched() {
     by_hand("ip neigh add 10.1.0.99 lladdr 02:99:99:99:99:99 dev vxlan0 nud permanent");
     by_hand("ip link add theirs type bridge");
     assert!(settle(&mut lab, &[&net]).iter().all(|report| report.steps == 0));
-    // Even when entries of ours are stale.
+    // The foreign entries also stay when netnode removes its own stale entries.
     net.endpoints.pop_last();
     settle(&mut lab, &[&net]);
     assert!(by_hand("bridge fdb show dev vxlan0").contains("02:99:99:99:99:99"));

@@ -72,7 +72,7 @@ fn port_range_forwards_to_an_endpoint_with_one_rule() {
         return;
     };
     let daemon = &site.daemons[0];
-    // Programs at loopback addresses keep their ports inside of a long range.
+    // A process that listens on a loopback address keeps its port, even inside a large published range.
     let at_loopback = ["127.0.0.1:39999", "[::1]:39999"];
     for at in at_loopback {
         serve_as(site.host(0), at, "program");
@@ -88,7 +88,7 @@ fn port_range_forwards_to_an_endpoint_with_one_rule() {
     for to in ["127.0.0.1:21", "[::1]:21", "127.0.0.1:8009", "192.0.2.1:39999"] {
         assert!(from_host(to).starts_with("one "), "{to}");
     }
-    // One for each protocol and IP version.
+    // The range appears in one rule for each protocol and IP version.
     let table = by_hand(site.host(0), "nft list table inet netnode");
     let words = table.split(|c: char| !c.is_alphanumeric());
     assert_eq!(words.filter(|word| *word == "30000").count(), 4, "{table}");

@@ -23,7 +23,7 @@ use tokio::{
     time::sleep,
 };
 
-/// How many repair delays pass on the paused clock before no comparison is expected any more.
+/// The number of repair delays to wait on the paused clock before concluding that no reconciliation was triggered.
 const DELAYS: usize = 100;
 
 /// A reconciler that only runs during calls of its methods.

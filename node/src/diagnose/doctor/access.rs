@@ -1,4 +1,5 @@
-//! Reports the gaps in policies, policy labels that have no effect, and hosts that can't enforce policies.
+//! Reports gaps in network policies (ways in which traffic escapes their rules), policy labels that have no effect, and
+//! hosts that can't enforce policies.
 
 use netdb::Stopped;
 use netnode_api::doctor::{Cause, Finding};
@@ -36,7 +37,7 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
         let what = format!("policy rules exist, but not every host enforces them: {error}");
         faults.push(fault(Cause::Network, what));
     }
-    // The full diagnosis adds the gaps of all hosts instead.
+    // Only a passive run reports this host's gaps here. The full diagnosis collects the gaps of all hosts separately.
     if has_own_rules && inputs.is_passive() {
         let (name, members) =
             (host_name_in(&inputs.members, db.id()), policies.own_members().await);

@@ -42,7 +42,8 @@ async fn connect_back(
     };
     let at =
         db.routes().await.unwrap_or_default().get(&from).copied().unwrap_or(sender.member.addr);
-    // The result is meaningful only if the member also advertises that address.
+    // Run the test only if the requester's packets come from the address at which this host would contact it.
+    // Otherwise, the result would be meaningless.
     if connect_back_address(db, from).await? != Some(at.ip().to_canonical()) {
         return Ok(Reply::Now(Vec::new()));
     }

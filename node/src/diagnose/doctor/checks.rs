@@ -101,7 +101,7 @@ pub(super) enum Scope {
     Host,
     /// Like `Host`, and also a warning in the node's status, which must be quick to compute.
     Node,
-    /// Only a warning in the node's status. Another row reports the same problem everywhere else.
+    /// Only a warning in the node's status. For all other outputs, another entry of `CHECKS` reports the same problem.
     StatusOnly,
     /// This host's containers and devices, and whatever they depend on.
     Containers,

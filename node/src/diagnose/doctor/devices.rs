@@ -36,7 +36,8 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Vec<Finding> {
                 network_fault(Cause::WireGuard, &grant.name, what)
             }));
         }
-        // If devices get through, the administrator may have opened the port only for their addresses.
+        // A blocked port is a fault only if no device has completed a handshake. Otherwise, the administrator may have
+        // opened the port just for the devices' addresses.
         let blocked = check_port(&tunnel, freshness).await;
         findings.extend(
             blocked.map(|blocked| Finding { is_fault: link.handshakes.is_empty(), ..blocked }),

@@ -84,7 +84,8 @@ fn conflict(Conflict { object, winner, loser }: &Conflict) -> Finding {
     fault(Cause::Container, what)
 }
 
-/// Reports the readers whose mount refers to a socket file that has been replaced.
+/// Reports the readers (containers that mount the read-only Docker socket) whose mount refers to a socket file that has
+/// since been replaced.
 fn stale_mounts(listing: &Listing, socket: &Path) -> Vec<Finding> {
     let folder = socket.parent().and_then(Path::file_name).unwrap_or_default().display();
     let deleted = [format!("/{folder}/docker.sock//deleted "), format!("/{folder}//deleted ")];
@@ -106,7 +107,8 @@ fn stale_mounts(listing: &Listing, socket: &Path) -> Vec<Finding> {
     findings.collect()
 }
 
-/// Reports the running readers that can't see the other hosts' containers on the networks that they are meant to read.
+/// Reports the running readers of the read-only Docker socket that can't discover other hosts' containers on the
+/// networks that they are meant to watch.
 fn unread_networks(context: &Context, listing: &Listing) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (_, reader) in listing.readers().filter(|(_, it)| it.process.is_some()) {
@@ -138,7 +140,8 @@ fn unread_networks(context: &Context, listing: &Listing) -> Vec<Finding> {
     findings
 }
 
-/// Reports the running hosts that are on a network with a reader, but whose release shares no labels.
+/// Reports the running hosts whose release is too old to share container labels, if they are on a network that a reader
+/// of the Docker socket watches.
 async fn older_hosts(inputs: &Inputs<'_>, listing: &Listing) -> Result<Option<Finding>, Stopped> {
     let Context { db, networks, .. } = inputs.context;
     let tables = networks.tables().rows.borrow().clone();

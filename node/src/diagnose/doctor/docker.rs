@@ -33,7 +33,8 @@ pub(crate) async fn usages(db: &NetDb, only: Option<&ServiceRecord>) -> Result<U
     Ok(usages)
 }
 
-/// `name_if_up` returns the name of a member, unless that member is down.
+/// Returns the notes about a service, based on how each host's Docker plugin uses it. `name_if_up` returns the name of
+/// a member, unless that member is down.
 pub(crate) fn service_notes<'a>(
     usages: &Usages,
     record: &ServiceRecord,
@@ -86,8 +87,8 @@ pub(super) async fn findings(inputs: &Inputs<'_>) -> Vec<Finding> {
         .collect()
 }
 
-/// Reports the running containers that lack an endpoint on one of netnode's networks, or that were left in the old
-/// namespace of such a container.
+/// Reports running containers that have lost their endpoint on a netnode network. Also reports containers that shared
+/// the network namespace of a netnode container, and were left behind when that container restarted.
 pub(super) async fn stranded_containers(context: &Context) -> Vec<Finding> {
     let Some(docker) = &context.docker else { return Vec::new() };
     let look = async || {
@@ -111,7 +112,8 @@ pub(super) async fn stranded_containers(context: &Context) -> Vec<Finding> {
     };
     let mut found = look().await;
     if !found.is_empty() {
-        // Docker lists a container as running until it has disconnected it.
+        // Check again after a delay, because Docker lists a stopping container as running until it has disconnected the
+        // container.
         tokio::time::sleep(STOP_TIME).await;
         found = &found & &look().await;
     }
@@ -123,7 +125,8 @@ pub(super) async fn stranded_containers(context: &Context) -> Vec<Finding> {
     }
     let finding = |(name, (why, network)): (String, (String, Option<String>))| {
         let what = format!("the Docker container {name} is running, but {why}");
-        // The container could not start again.
+        // Don't suggest a restart if the network's settings differ between Docker and the cluster, because the
+        // container would fail to start.
         if mismatched.iter().any(|it| Some(&it.name) == network.as_ref()) {
             return fault(Cause::Endpoint, format!("{what}. Recreate that network first"));
         }

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_finding_does_not_repeat_its_cause() {
+    fn messages_start_with_the_endpoint_names_without_repeating_the_word_endpoint() {
         assert_eq!(describe(vec!["a".into()], Condition::Broken, "why"), "a is not working: why");
         assert_eq!(
             describe(vec!["a".into(), "b".into()], Condition::Broken, "why"),

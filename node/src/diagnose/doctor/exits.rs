@@ -1,4 +1,4 @@
-//! Tests the way out of the host from a sample of containers.
+//! Tests outbound connectivity from a sample of containers.
 //!
 //! Real packets go to the host's gateways and resolver. Packets for the internet are only traced through the host.
 
@@ -35,7 +35,7 @@ use crate::{
     },
 };
 
-/// The ports of the internet that nearly every container needs.
+/// The TCP ports that nearly every container needs to reach on the internet.
 const WEB_PORTS: [u16; 2] = [443, 80];
 /// The maximum number of failures whose packets are traced, which takes about 0.1 s each.
 const MAX_FOLLOWED: usize = 8;
@@ -48,7 +48,8 @@ enum Target {
     Resolver(SocketAddr),
 }
 
-/// Returns the explained faults, the faults that another check may explain, and the number of successful probes.
+/// Returns the faults with a known cause, the faults that another check may explain, and the number of successful
+/// probes.
 pub(super) async fn test(
     context: &Context,
     containers: &[&Sample],
@@ -101,7 +102,8 @@ pub(super) async fn note_default_route(context: &Context) -> Vec<(Peer, Option<I
     routes
 }
 
-/// The result of one container's probe. `None` stands for a container without such a way out.
+/// The result of one container's probe, or `None` if the container has no route to the target, or routes it through its
+/// own tunnel.
 type Reached = Option<Result<(), FailedProbe>>;
 
 impl Target {
@@ -144,8 +146,8 @@ impl Target {
     }
 }
 
-/// Follows the packets to each address that answers the host, but none of a container's probes. Returns the explained
-/// faults and the other faults.
+/// Traces the failed probes to each address that the host can reach but a container can't. Returns the faults with a
+/// known cause, and then the other faults.
 async fn explain(
     context: &Context,
     containers: &[&Sample],
@@ -156,7 +158,8 @@ async fn explain(
         for (index, result) in
             results.iter().enumerate().filter_map(|(index, it)| Some((index, (*it)?)))
         {
-            // A later target replaces a ping, whose packets are harder to follow.
+            // If several probes of one address fail, trace the last probe. The ping comes first, and its packets are
+            // harder to trace.
             let failure = failures.entry((index, target.address())).or_insert(Some(None));
             *failure = failure.and(result.err().map(|failed| Some((*target, failed))));
         }
@@ -196,7 +199,8 @@ enum Verdict {
     Intended,
 }
 
-/// Also returns the end of a sentence about the cause. Returns `None` if the cause is not on the host.
+/// Classifies the point at which a probe's packets were lost, and returns the end of a sentence that describes the
+/// cause. Returns `None` if the cause is not on the host.
 fn describe_end(end: End) -> Option<(Verdict, String)> {
     let place = match end {
         End::Obstacle(it) => {
@@ -219,7 +223,8 @@ fn describe_end(end: End) -> Option<(Verdict, String)> {
     ))
 }
 
-/// Traces web requests to the internet and their replies. Returns a fault if the host stops those of all containers.
+/// Traces web requests to the internet, and their replies, through the host. Returns a fault if the host blocks them
+/// for every container.
 async fn trace_internet(
     context: &Context,
     containers: &[&Sample],

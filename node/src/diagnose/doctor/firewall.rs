@@ -32,7 +32,7 @@ use crate::dataplane::{
 const MAX_SENDERS: usize = 4;
 /// The runtime directory of Docker from a snap.
 const SNAP_DOCKER_DIR: &str = "/run/snap.docker";
-/// The ends of the messages that [`cuts_off_routed_networks`] recognises.
+/// The suffixes by which [`cuts_off_routed_networks`] recognises the messages of firewall findings.
 const FOR_HOSTS: &str = "is required for communication between hosts";
 const FOR_OVERLAYS: &str = "is required for overlay networks";
 const ROUTED_TRAFFIC: &str = "traffic from containers on routed networks";
@@ -170,7 +170,8 @@ pub(super) async fn test(inputs: &Inputs<'_>) -> Result<FirewallTest, Stopped> {
             .map(untested_warning),
     );
     let mut closed = tested.unwrap_or_default();
-    // A test packet cannot arrive through IPsec, and a rule may accept only packets that do.
+    // Unless ESP itself is blocked, ignore the ports that are used only inside IPsec. A firewall rule may accept only
+    // packets that arrive through IPsec, which test packets can't do.
     if closed.iter().all(|it| it.opening != Opening::Esp) {
         closed
             .retain(|it| needs.iter().take(2 + plain.len()).any(|need| need.opening == it.opening));
@@ -241,7 +242,7 @@ pub(crate) fn blocked_ports_for(
     };
     let mut closed = firewall::closed(&senders, openings, freshness)?;
     if let Senders::Members(peers) = &senders {
-        // The port that follows ESP is used only inside of IPsec.
+        // Skip the ports listed after ESP, because their packets leave the host only inside IPsec.
         let plain =
             openings.iter().position(|it| *it == Opening::Esp).map_or(openings.len(), |at| at + 1);
         closed.extend(firewall::closed_outbound(
@@ -292,8 +293,8 @@ fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
                  /etc/firewalld/firewalld.conf and restart firewalld";
             return warning(Cause::Firewall, what);
         } else if forwarding.has_bridges {
-            // The administrator has allowed the other traffic, and may have restricted these ports to certain
-            // clients.
+            // Report only a note: the administrator has allowed the other container traffic, and may have restricted
+            // published ports to certain clients on purpose.
             let what = format!(
                 "{name} blocks connections to published ports, except from any clients that you have explicitly allowed"
             );
@@ -326,7 +327,8 @@ fn check_docker_gateway(freshness: Freshness) -> io::Result<Option<Finding>> {
     let bridge =
         all.find(|(link, net)| link.as_str() == DOCKER_GATEWAY_BRIDGE && net.addr().is_ipv4());
     let Some((link, net)) = bridge else { return Ok(None) };
-    // Docker assigns the lowest addresses first, and their containers may have egress rules.
+    // Send the test packets from the highest address. Docker assigns the lowest addresses first, and egress rules of
+    // those containers would distort the result.
     let Some(client) = net.hosts().rfind(|it| *it != net.addr()) else { return Ok(None) };
     // A bridge that is down has no route, and can't receive test packets.
     if peer_at(client).is_none_or(|it| it.link != link) {
@@ -345,7 +347,8 @@ fn docker_gateway_finding(dropper: &Dropper) -> Finding {
     );
     let is_opened_by_docker = match dropper.tool {
         Tool::Firewalld { .. } => true,
-        // Docker would have created that table if it used these tools.
+        // Docker would have created the legacy `nat` table if it used iptables-legacy, so it doesn't manage this
+        // firewall.
         Tool::Iptables { is_legacy: true, .. } if !has_legacy_nat() => false,
         Tool::Ufw | Tool::Iptables { .. } => {
             dropper.hook == Hook::Forward && !docker_uses_nftables()

@@ -27,7 +27,7 @@ pub(crate) fn examine(settings: &Settings, wireguard_port: Option<u16>) -> Vec<F
     let own = settings.advertise.unwrap_or(settings.listen).ip();
     let own = if own.is_unspecified() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { own };
     let openings: Vec<Opening> = needs.iter().map(|need| need.opening).collect();
-    // `doctor` reports a kernel that can't be tested.
+    // Ignore the error if the firewall can't be tested on this kernel, because `doctor` reports that later.
     let closed = blocked_ports_for(own, &[], &openings, Freshness::Now).unwrap_or_default();
     let forwarding = predict_blocked_forwarding(&closed);
     port_findings(&closed, &needs).map(|it| it.finding).chain(forwarding).collect()

@@ -72,7 +72,7 @@ pub(super) fn failed_tasks() -> impl Iterator<Item = Finding> {
     tasks::recent_panics().into_iter().map(|what| fault(Cause::Container, what))
 }
 
-/// Warns about the failed operations that the daemon carries on without.
+/// Warns about operations that have failed without stopping the daemon.
 pub(super) fn failed_operations() -> Vec<Finding> {
     fallbacks::of_host().into_iter().map(|(cause, what)| warning(cause, what)).collect()
 }
@@ -161,7 +161,8 @@ fn shadowed_routes(nets: &HostNets, record: &NetworkRecord, has_host: bool) -> V
         let lan = lan.map(|(link, address)| {
             format!("the subnet of this host's interface {link} ({})", address.trunc())
         });
-        // A route to the subnet itself may be the kernel's, for the host's own link to the network.
+        // Ignore a route to exactly this subnet if the kernel may have added it for the host's own interface on the
+        // network.
         let is_own = |route| route == subnet && (has_host || !record.driver.is_tunnelled());
         let is_gateway = |route| {
             record.is_routed()

@@ -6,7 +6,8 @@ use netnode_api::doctor::{Cause, Finding};
 use super::{Inputs, fault, warning};
 use crate::cluster::members::{host_list, host_name_in};
 
-/// The message for conflicting evictions from two partitions, during which no join token is available.
+/// The message for evictions that were made independently on both sides of a partition. No join token is available
+/// until that conflict is resolved.
 pub(crate) const SPLIT_EVICTIONS_MESSAGE: &str = "different hosts were evicted on the two sides of a network \
      partition, and no host can join until both evictions are signed again. Start a host that has the \
      authority key, or run `netdbctl authority import` on any host";

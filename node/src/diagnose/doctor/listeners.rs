@@ -136,7 +136,8 @@ pub(super) async fn examine(context: &Context) -> Vec<Finding> {
             .flat_map(|(ports, endpoint)| ports_without_listener(&sandboxes, endpoint, ports));
         suspects.take(MAX_FINDINGS).collect::<Vec<_>>()
     };
-    // The container may translate the port itself, or be a virtual machine.
+    // Confirm with a real connection, because a port can work without a visible listener: the container may redirect
+    // the port itself, or be a virtual machine.
     let confirm = async |(by_tcp, finding): (Option<SocketAddr>, Finding)| match by_tcp {
         Some(at) => (!is_port_open(at, CONNECT_TIMEOUT).await).then_some(finding),
         None => Some(Finding { is_fault: false, ..finding }),
@@ -161,7 +162,8 @@ fn ports_without_listener(
         Some((protocol, published, to, check(&listeners, to, protocol).err()?))
     });
     let missing: Vec<_> = missing.collect();
-    // Compose files often publish optional ports, such as 443 without a certificate.
+    // Distinguish a container that listens on none of its ports. A single closed port is often harmless, because
+    // Compose files publish optional ports, such as 443 without a certificate.
     let serves_nothing = missing.len() == ports.len();
     let finding = |(protocol, published, to, why): (Protocol, &u16, SocketAddr, NoListener)| {
         let (name, NoListener { is_misbound, what, advice }) = (&endpoint.local.name, why);

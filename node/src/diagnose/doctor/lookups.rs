@@ -24,7 +24,8 @@ use crate::{
 
 /// A domain that is reserved for examples (RFC 2606), and that a resolver can't answer for by itself.
 const EXTERNAL_DOMAIN: &str = "example.com";
-/// Allows for a resolver with an empty cache on a slow line.
+/// The number of attempts to resolve an external name, which allows for a resolver with an empty cache on a slow
+/// connection.
 const EXTERNAL_ATTEMPTS: usize = 3;
 
 /// Returns a fault if containers can't resolve their own names, and the number of lookups.
@@ -67,7 +68,7 @@ pub(super) async fn test_external_names(
 ) -> Option<Finding> {
     let (server, upstreams) = (context.dns.listen()?, context.dns.upstreams());
     let internet = spawn_blocking(default_routes).await.ok()?.first()?.0.address;
-    // A new name is in no cache.
+    // Use a random name, so that no resolver can answer from its cache.
     let name = &format!("doctor-{:x}.{EXTERNAL_DOMAIN}", getrandom::u32().ok()?);
     let test = async |container: &Sample| {
         let namespace = Arc::clone(&container.namespace);
@@ -75,7 +76,8 @@ pub(super) async fn test_external_names(
         (!hop.link.is_tunnel && container.workload.egress.is_none()).then_some(())?;
         let failure = ask(&container.namespace, server, name).await?;
         if failure.is_err() {
-            // The query may be forwarded from inside the container, past its own firewall.
+            // Ignore the failure if the container's own firewall blocks outbound DNS, because the query may be
+            // forwarded upstream from inside the container.
             let (namespace, server) =
                 (Arc::clone(&container.namespace), (internet, server.port()).into());
             let connection = Connection { client: hop.source?, server, is_udp: true };
@@ -112,7 +114,8 @@ pub(super) async fn test_external_names(
     Some(fault(Cause::Container, format!("{names} can't resolve external names{why}")))
 }
 
-/// The error completes a sentence about the server. Returns `None` if the sender's own firewall blocks the query.
+/// Looks up `name` at `server`. An error is a phrase that follows the server's name, such as "is not responding".
+/// Returns `None` if the sender's own firewall blocks the query.
 async fn ask(from: &Arc<Namespace>, server: SocketAddr, name: &str) -> Option<Result<(), String>> {
     Some(match probe::look_up_with(from, server, (name, "A"), EXTERNAL_ATTEMPTS).await {
         Ok(answer) if matches!(answer.status.as_str(), "NOERROR" | "NXDOMAIN") => Ok(()),

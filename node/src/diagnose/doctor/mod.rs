@@ -82,7 +82,8 @@ pub(crate) async fn examine(
         return Ok(Diagnosis { findings, ..Diagnosis::default() });
     }
     context.dns.reload_upstreams().await;
-    // The checks of the host read the results of the tests, whereas the other checks can run meanwhile.
+    // The checks of the host need the results of the reachability tests, so they run afterwards. The other checks run
+    // concurrently with those tests.
     let before = Inputs::full(context, Reach::default()).await?;
     let (outcomes, (closed_ports, ports), policies, paths, reach, of_containers) = tokio::join!(
         Box::pin(outcomes::test(&before)),
@@ -109,7 +110,7 @@ pub(crate) async fn examine(
             .map(Into::into),
     );
     let findings = sort_findings(found);
-    // Gossip takes a while to notice that a host is down.
+    // Exclude the members that the tests could not reach, because gossip takes a while to notice that a host is down.
     let down = reach::down(&after).await?;
     let is_up = |info: &&MemberInfo| {
         let node = info.member.id;
@@ -140,7 +141,8 @@ pub(crate) async fn own_findings(context: &Context) -> Result<Vec<ReportedFindin
         return Ok(findings.into_iter().map(Into::into).collect());
     }
     let mut found = Inputs::passive(context).await?.run(&[Host, Node, Containers]).await?;
-    // Only the local `netdbctl` applies fixes, and another release may not know all kinds.
+    // Omit the automatic fixes: only the local `netdbctl` applies them, and a dashboard host on another release may not
+    // know every kind of fix.
     for it in &mut found {
         it.finding.fixes.clear();
     }
@@ -176,7 +178,7 @@ pub(crate) async fn check_after_startup(context: Context) {
 fn sort_findings(found: Vec<ReportedFinding>) -> Vec<Finding> {
     let mut findings: Vec<Finding> = found.into_iter().map(|it| it.finding).collect();
     if findings.iter().any(|finding| finding.is_fault && finding.cause == Cause::Conntrack) {
-        // A host with a full table drops packets of every kind.
+        // A full conntrack table drops packets of every kind, so findings about blocked ports are only its symptoms.
         findings.retain(|finding| finding.cause != Cause::Blocked);
     }
     findings.sort_by_key(|finding| (!finding.is_fault, finding.cause));

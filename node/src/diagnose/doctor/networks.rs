@@ -29,7 +29,8 @@ pub(super) fn check_removed_networks(endpoints: &Endpoints) -> Vec<Finding> {
     endpoints.on_removed_networks().into_iter().map(finding).collect()
 }
 
-/// Returns a fault for each duplicate VNI or subnet, and for each duplicate network name if this host has to move.
+/// Returns a fault for each duplicate VNI or subnet. A duplicate network name is a fault if this host uses the newer
+/// network or the name is `ingress`, and otherwise a warning.
 pub(super) fn conflicts(catalog: &Catalog, endpoints: &Endpoints) -> Vec<Finding> {
     let lost = catalog.iter().filter_map(|(id, _)| catalog.displaced(id));
     let namesakes = catalog.iter().filter(|(_, listed)| {

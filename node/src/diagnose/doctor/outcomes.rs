@@ -50,7 +50,7 @@ pub(super) async fn test(inputs: &Inputs<'_>) -> Outcomes {
         exits::test(context, &containers),
         test_peers(inputs, &sample)
     );
-    // Without a way out, external names fail too.
+    // Report failed lookups of external names only if no known fault of outbound connectivity already explains them.
     symptoms.extend(unreached.into_iter().chain(external.filter(|_| explained.is_empty())));
     explained.extend(unresolved);
     Outcomes {
@@ -68,7 +68,7 @@ async fn knock(from: &Arc<Namespace>, to: IpAddr) -> ProbeResult {
     }
 }
 
-/// Pings containers on other hosts that accept it. Returns the faults, and the number of pings.
+/// Pings the containers on other hosts whose policies allow pings. Returns the faults, and the number of pings.
 async fn test_peers(inputs: &Inputs<'_>, sample: &[Sample]) -> (Vec<Finding>, usize) {
     let Inputs { context, members, .. } = inputs;
     let (catalog, tables) =
@@ -103,7 +103,7 @@ async fn test_peers(inputs: &Inputs<'_>, sample: &[Sample]) -> (Vec<Finding>, us
     let results =
         join_all(pings.iter().map(|(client, .., to)| knock(&client.namespace, *to))).await;
     let mut paths = BTreeMap::<_, Vec<_>>::new();
-    // A container's own firewall makes sending fail.
+    // Ignore the pings that could not be sent, which happens if the sending container's own firewall blocks them.
     for ((client, node, server, _), result) in
         pings.iter().zip(results).filter(|(_, it)| !matches!(it, ProbeResult::Failed(_)))
     {
@@ -118,7 +118,8 @@ async fn test_peers(inputs: &Inputs<'_>, sample: &[Sample]) -> (Vec<Finding>, us
     let finding = |((network, node), all): (_, Vec<(String, &String, bool)>)| {
         let (clients, servers): (BTreeSet<_>, BTreeSet<_>) =
             all.into_iter().map(|(from, to, _)| (from, to.clone())).unzip();
-        // A single container may drop all packets itself.
+        // Report a fault only if several containers don't answer, because a single container may drop all packets
+        // itself.
         let is_fault = servers.len() > 1;
         let (client, server) = (clients.first()?.clone(), servers.first()?.clone());
         let what = format!(

@@ -1,5 +1,5 @@
-//! Tests this host's published TCP ports. The host connects to its own addresses, and traces a client's packet, which
-//! meets other rules.
+//! Tests this host's published TCP ports. The host connects to its own addresses, and also traces a packet from an
+//! external client, because different firewall rules apply to such packets.
 
 use std::{
     collections::BTreeMap,
@@ -30,7 +30,7 @@ use super::fault;
 use crate::diagnose::{Context, inside::Connection, obstacle::Obstacle, probe::is_port_open};
 
 const MAX_PORTS: usize = 64;
-/// Allows for one retransmission.
+/// The TCP connect timeout, which allows for one retransmission of the SYN.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The container behind a published port.
@@ -59,7 +59,9 @@ pub(super) async fn test(context: &Context) -> (Vec<Finding>, usize) {
         if is_port_open(front, CONNECT_TIMEOUT).await {
             return Some(explain_trace(&server, port, &outcomes).await);
         }
-        // Another check reports a container that doesn't listen. A service's other backends may be at fault too.
+        // Report the port only if the container accepts a direct connection and the port then fails again. Another
+        // check reports a container that doesn't listen, and the first failure may be due to another backend of the
+        // service.
         let is_broken = is_port_open(server.direct, CONNECT_TIMEOUT / 3).await
             && !is_port_open(front, CONNECT_TIMEOUT / 3).await;
         let what = format!(
@@ -103,7 +105,8 @@ fn list(context: &Context, peers: &[Peer]) -> BTreeMap<SocketAddr, Server> {
             let is_tested = front.protocol == Protocol::Tcp && !limited.contains(&&local.netns);
             let Ok(namespace) = context.endpoints.sandboxes().find(&local.netns) else { break };
             let addresses: Vec<_> = if is_dockers {
-                // Docker's gateway has no IPv6, and only its proxy process answers for those addresses.
+                // Test only IPv4. Docker's gateway has no IPv6, so only `docker-proxy` answers on the host's IPv6
+                // addresses.
                 own.get(&true)
                     .and_then(|at| next_hop(Some(&namespace), *at)?.source)
                     .into_iter()
@@ -135,7 +138,7 @@ fn list(context: &Context, peers: &[Peer]) -> BTreeMap<SocketAddr, Server> {
     ports
 }
 
-/// The first packets of clients on the internet and on the LAN.
+/// Builds test packets that imitate new connections to `front` from clients on the internet and on the LAN.
 fn clients_packets(front: SocketAddr, peers: &[Peer]) -> Vec<TestPacket> {
     let connection =
         |peer: &Peer| Connection { client: peer.address, server: front, is_udp: false };
@@ -150,10 +153,11 @@ async fn explain_trace(server: &Server, port: u16, outcomes: &[Outcome]) -> Opti
         let Obstacle { what, advice, .. } = check_translation(&server.namespace, port, *to).await?;
         return Some(fault(Cause::Port, format!("{what} instead of {name}. {advice}")));
     }
-    // The firewall check covers netnode's own ports.
+    // Report only ports that Docker publishes, because the firewall check covers the ports that netnode publishes.
     let is_blocked = server.is_dockers && !outcomes.iter().any(Outcome::has_passed);
     let dropper = outcomes.iter().find_map(Outcome::foreign_dropper).filter(|_| is_blocked)?;
-    // Docker accepts its ports ahead of ufw, so a drop by ufw at that point is the administrator's choice.
+    // Docker's forwarding rules accept its ports before ufw sees them, so if ufw drops the packet, the administrator
+    // has set that up on purpose.
     let is_intended = matches!(
         (&dropper.tool, &dropper.hook),
         (Tool::User { .. }, _) | (Tool::Ufw, Hook::Forward)

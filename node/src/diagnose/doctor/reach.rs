@@ -58,7 +58,7 @@ pub(super) struct Reach {
 }
 
 impl Reach {
-    /// Whether this host's own route or interface keeps it from other members.
+    /// Whether a fault in this host's own route or interface prevents it from reaching other members.
     pub(super) fn has_broken_uplink(&self) -> bool {
         self.unreached.iter().any(|it| it.is_fault)
     }
@@ -202,7 +202,7 @@ async fn check_reachability(context: &Context, members: &[MemberInfo]) -> Reach 
         group
             .retain(|info| !answers.get(&info.member.id).is_some_and(HostDiagnosis::explains_loss));
     }
-    // A host whose containers answer has a fault of its own.
+    // Don't report a host as hung if its containers still answer, because a separate check reports its dead daemon.
     let is_silent = |it: &&MemberInfo| context.count_survivors(it.member.id) == 0;
     let silent: Vec<_> = hung.iter().copied().filter(is_silent).collect();
     let hanging = hung_warning(&silent).filter(|_| refused_by.is_none());
@@ -250,7 +250,7 @@ async fn probe(db: &NetDb, others: &[&MemberInfo]) -> (BTreeSet<NodeId>, BTreeSe
         .iter()
         .filter(|info| info.state == MemberState::Alive || !connected.contains(&info.member.id));
     silent.extend(unresponsive_members(db, doubtful.map(|info| info.member.id)).await);
-    // A member that answers now may have been restarting during the first attempt.
+    // Retry TCP for the members that answered over UDP, because they may have been restarting during the first attempt.
     let mut again = others.to_vec();
     again.retain(|info| !connected.contains(&info.member.id) && !silent.contains(&info.member.id));
     connected.extend(connected_members(db, &again).await);
@@ -364,7 +364,7 @@ async fn silent_members(db: &NetDb) -> BTreeSet<NodeId> {
     if before.is_empty() {
         return before;
     }
-    // A single packet may be lost by chance.
+    // Check again after a delay, because a single packet may be lost by chance.
     sleep(ACK_TIMEOUT).await;
     before.intersection(&look().await).copied().collect()
 }

@@ -35,7 +35,8 @@ pub(super) async fn rejecting_hosts<'a>(
 
 /// Builds the message for a host that `hosts` reject.
 pub(super) fn describe(hosts: &str) -> String {
-    // Either side may be the one that is out of date, so the advice must be harmless on both.
+    // Either this host or the rejecting hosts may have outdated membership, so the advice must be harmless in both
+    // cases.
     format!(
         "this host is isolated: it was rejected by {hosts} as an unknown host. On whichever host was offline or was \
          restored from a backup, run `netnode join TOKEN ADDRESS` with the other host's token and address. That \

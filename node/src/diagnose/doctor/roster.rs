@@ -22,7 +22,8 @@ pub(super) async fn check_minority(inputs: &Inputs<'_>) -> Result<Option<Finding
     if failed.is_empty() {
         return Ok(None);
     }
-    // A host that was shut down is expected back, and would lose its addresses.
+    // Don't suggest reclaiming addresses if all failed hosts were shut down cleanly. They are expected to return, and
+    // would lose their addresses.
     let shut_down = shutdowns::list(db, &inputs.members).await?;
     let help = if failed.iter().all(|it| shut_down.contains_key(&it.member.id)) {
         ""

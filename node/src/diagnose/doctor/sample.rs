@@ -14,8 +14,8 @@ use netnode_plan::{
 
 use crate::diagnose::Context;
 
-/// The size of the sample: for each network and engine, and in total. A single container can't show whether a fault is
-/// its own.
+/// The maximum number of sampled containers for each network and engine, and in total. At least two are needed to tell
+/// a fault inside one container from a general fault.
 pub(super) const PER_GROUP: usize = 2;
 const MAX_CONTAINERS: usize = 32;
 /// The number of times that a probe is sent, once per second.

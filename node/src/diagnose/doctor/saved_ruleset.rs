@@ -9,7 +9,8 @@ use super::fault;
 
 /// The file that `nftables.service` loads on Debian and Ubuntu.
 const CONFIG: &str = "/etc/nftables.conf";
-/// Declarations in netnode's tables up to 0.2.0. `nft` can't load the rules that use them.
+/// Declarations that identify netnode's nftables tables from 0.2.0 and earlier in a saved ruleset. `nft` can't load the
+/// rules that use these declarations.
 const UNLOADABLE: [&str; 2] = ["set frames-all {", "map link-ports-v4 {"];
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 

@@ -16,7 +16,7 @@ use crate::runtime::tasks;
 const MAX_DELAY: Duration = Duration::from_secs(30);
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// The time since which each scope has been waiting for a running host.
+/// For each gossip scope, the time at which it started waiting to synchronise with a running host.
 #[derive(Clone, Default)]
 pub(crate) struct Unsynced(Arc<Mutex<BTreeMap<Name, Instant>>>);
 
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_scope_that_keeps_waiting_is_a_fault() {
+    async fn a_scope_is_reported_only_if_it_stays_unsynchronised_across_checks() {
         let (unsynced, [one, two]) =
             (Unsynced::default(), ["one", "two"].map(|it| Name::new(it).unwrap()));
         for (scope, is_fault) in [(&one, false), (&two, false), (&one, false), (&one, true)] {

@@ -207,7 +207,8 @@ pub(super) async fn firewall_findings(inputs: &Inputs<'_>) -> Vec<Finding> {
     let is_alone = members.len() < 2;
     let test = move || {
         let (outside, inside) = (Ipv4Addr::UNSPECIFIED.into(), own.addresses().link().into());
-        // An administrator may close the port for joining once all hosts have joined.
+        // Check the TCP port for joining only while this host is alone, because an administrator may close that port
+        // once all hosts have joined.
         let needs = [
             (
                 outside,

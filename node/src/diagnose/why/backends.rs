@@ -200,8 +200,8 @@ pub(super) async fn check_paths(
     Ok(steps)
 }
 
-/// Checks how this host sends its tunnel packets, and with `asks_peer`, how the other host does. The path tests take
-/// such faults for loss on the way.
+/// Checks the route and firewall rules for this host's outgoing tunnel packets and, with `asks_peer`, for those of the
+/// other host. The path tests would misreport such faults as packet loss between the hosts.
 async fn check_ways(
     cluster: &Cluster,
     node: NodeId,

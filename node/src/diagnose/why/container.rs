@@ -74,7 +74,8 @@ pub(super) async fn check(
     let shared = cluster.containers.iter().filter(|it| source.shares_network(it));
     let mut containers: Vec<&Container> =
         shared.filter(|it| addresses.iter().any(|at| it.has_address(*at))).collect();
-    // A host that is down may still have a row with the address.
+    // Use these containers only if one is on a host that is up. A host that is down may still have a stale row with
+    // this address.
     if containers.iter().any(|it| !cluster.is_down(it.node)) {
         containers.retain(|it| !cluster.is_down(it.node));
     }
@@ -253,7 +254,7 @@ impl Checks<'_> {
         self.steps.extend(
             self.to.port.and_then(|port| backends::listening_step(listening, port, protocol)),
         );
-        // A virtual address has no host that could answer a ping.
+        // A virtual IP belongs to no interface, so it never answers a ping.
         let known = visits.iter().find(|(at, ..)| *at == address || self.to.port.is_none());
         let (address, last) = match known {
             Some((at, probed, ..)) => (*at, probed.clone()),
@@ -445,7 +446,7 @@ impl Checks<'_> {
             Some(step) if step.is_failure() => return self.steps.push(step),
             step => self.steps.extend(step),
         }
-        // The host reports its own missing route with the same error.
+        // Check that the container itself lacks the route, because a missing route on the host causes the same error.
         if probed == ProbeResult::NoRoute && self.next_hop(address).await.is_none() {
             return self.steps.push(self.no_route_step(address));
         }

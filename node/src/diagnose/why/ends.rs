@@ -65,7 +65,7 @@ impl<'a> Ends<'a> {
         }
     }
 
-    /// Reports a server that doesn't accept a connection that its kernel has established.
+    /// Reports a server whose kernel has established the connection, but whose process doesn't call `accept`.
     pub(super) async fn check_accepted(&self) -> Option<Step> {
         self.ask_server(false).await
     }
@@ -86,7 +86,7 @@ impl<'a> Ends<'a> {
     }
 }
 
-/// Checks a local container as the server of a probe.
+/// Checks the server's end of a probed connection, inside a container on this host.
 pub(super) async fn check_own_server(
     context: &Context,
     endpoint: &str,

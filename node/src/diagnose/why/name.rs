@@ -35,7 +35,7 @@ use crate::{
 /// Maximum number of search domains and name servers tried, as in musl and glibc.
 const MAX_DOMAINS: usize = 6;
 const MAX_SERVERS: usize = 3;
-/// The number of queries to a server that needs no other server to answer.
+/// The number of attempts for a query that the server can answer without asking an upstream resolver.
 const DIRECT_ATTEMPTS: usize = 2;
 const OWN_ADVICE: &str = "The container engine chose that resolver, from `dns:`, `--dns` or its own settings. Check \
     its address, and that it is running";
@@ -78,7 +78,8 @@ pub(super) async fn resolve(
         (Arc::clone(&source.namespace), source.locals.first().map(|it| it.netns.clone()));
     let read = move || ResolverFiles::read(&namespace, &netns.unwrap_or_default(), written);
     let files = if source.locals.iter().any(|it| it.is_device_gateway() || it.is_host_access()) {
-        // A gateway has no files, and the host may reach netnode's resolver through systemd-resolved.
+        // Query netnode's resolver directly: a device gateway has no `resolv.conf`, and the host's file may point to
+        // systemd-resolved instead.
         let server = cluster.context.dns.listen().map(|at| format!("nameserver {}", at.ip()));
         ResolverFiles { resolv_conf: server.unwrap_or_default(), ..ResolverFiles::default() }
     } else {
@@ -279,7 +280,8 @@ async fn check_way_to(
     ))
 }
 
-/// Returns a step if the expected upstream resolver knows the answer, so that the query must have gone elsewhere.
+/// Returns a failed step if the upstream `resolver` answers the same query from the host, which suggests that the
+/// container's query went to a different resolver.
 async fn check_forwarding(source: &Source, resolver: SocketAddr, name: &str) -> Option<Step> {
     let host = Arc::new(Namespace::open(HOST).ok()?);
     let answer = probe::look_up_with(&host, resolver, (name, "A"), DIRECT_ATTEMPTS).await.ok()?;

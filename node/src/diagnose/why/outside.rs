@@ -163,7 +163,8 @@ async fn examine(
     steps.extend(firewalls.into_iter().chain(limits).chain(paths?));
     let mut listening = Vec::new();
     let is_confirmed = ready.len() == 1 && matches!(probed, ProbeResult::Answered(_));
-    // The port forwards to the container's address on its host's bridge, which only that host knows.
+    // Match listeners by port only. The port forwards to the container's address on its host's bridge, and only that
+    // host knows the address.
     let to = (Ipv4Addr::UNSPECIFIED, port.to).into();
     for (container, found) in ready.iter().zip(listeners) {
         match backends::check_listener(cluster, container, found.as_ref(), to, protocol) {
@@ -201,8 +202,8 @@ async fn test_clients(port: &Published) -> Result<Vec<Peer>, Stopped> {
     Ok(peers)
 }
 
-/// Returns a step for each backend that listens but is unreachable from its own host. The external connection
-/// tested at most one backend.
+/// Returns a step for each backend that listens but is unreachable from its own host. Each backend is probed, because
+/// the connection from outside has reached at most one of them.
 async fn unreachable_backends(
     cluster: &Cluster,
     all: &[&Container],

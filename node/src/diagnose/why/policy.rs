@@ -26,7 +26,7 @@ use crate::endpoints::policy_labels::Member;
 
 const CHECK: &str = "policy";
 
-/// A container, with the endpoints whose rules decide one direction.
+/// A container, with the endpoints whose rules apply to its ingress or its egress traffic.
 struct Subject {
     catalog: Arc<Catalog>,
     direction: Direction,
@@ -52,7 +52,7 @@ pub(super) fn ingress(
     let connection = if is_local { Connection::Local } else { Connection::Peer(&identity, from) };
     let is_allowed = subject.workload.allows(connection, server_port(to));
     let what = format!("connections from {}{}", source.name, describe_port(to));
-    // A name such as `any` has a different meaning in a rule.
+    // Suggest the client's address if its name is a keyword in rules, such as `any`.
     let peer = match client.subject().parse() {
         Ok(access::Source::Name(name)) if name != NONE => name,
         _ => from.to_string(),
@@ -87,7 +87,8 @@ pub(super) fn dns(cluster: &Cluster, source: &Source, to: &Destination) -> Optio
     Some(subject.step(false, &format!("DNS queries for {}", to.host), &rule))
 }
 
-/// Returns a warning if a published port is limited to some clients, or a failed step if it has none.
+/// Returns a warning if policies allow only some clients to use a published port, or a failed step if they allow no
+/// clients.
 pub(super) fn published(
     cluster: &Cluster,
     server: &Container,

@@ -44,7 +44,8 @@ pub(crate) enum RemoteCheck {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         probed: Option<Probed>,
     },
-    /// Check the receiving host's way to the requesting host, for the plain or the encrypted tunnel.
+    /// Check the route and firewall from the receiving host back to the requesting host, for the plain or the encrypted
+    /// tunnel.
     WayBack { encrypted: bool },
     /// Connect over TCP from the receiving host to one of its containers.
     Backend { endpoint: String, port: u16 },
@@ -56,7 +57,7 @@ pub(crate) enum RemoteCheck {
     ConnectBack { port: u16, protocol: Protocol },
 }
 
-/// A probe that a container on the receiving host was the server of.
+/// A test connection that was made to a container on the receiving host.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Probed {
     pub(super) connection: Connection,

@@ -32,7 +32,7 @@ pub(super) struct Source {
     pub(super) networks: String,
     /// The diagnostic steps about the source container, which begin the explanation.
     pub(super) steps: Vec<Step>,
-    /// The start of the probes.
+    /// A marker from before the first probe, which identifies the probes' conntrack entries.
     pub(super) since: Since,
 }
 

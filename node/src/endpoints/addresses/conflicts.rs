@@ -126,8 +126,8 @@ impl Addresses {
         for (id, local) in locals.iter().filter(|(_, local)| local.network == network) {
             let lost = local.addresses.iter().map(IpNet::addr).find_map(|address| {
                 let (other, user) = users.get(&address)?;
-                // If the other endpoint is older, it wins anyway, and the local endpoint reports the
-                // conflict.
+                // Detach the local endpoint only if the other user of the address is newer. An older endpoint wins the
+                // conflict anyway, and the local endpoint reports that.
                 let is_later = other.is_none_or(|other| other.attached_ms() > id.attached_ms());
                 (borrowed.contains(&address) && is_later).then_some((address, user))
             });

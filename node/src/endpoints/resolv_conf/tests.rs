@@ -69,7 +69,8 @@ async fn externally_modified_file_is_not_restored() {
     fs::write(&path, &changed).unwrap();
     restore_if_unchanged(&file).await.unwrap();
     assert_eq!(read(&path), changed);
-    // After a process exits, its path may refer to another container's file with the same text.
+    // A different file with the same text is not restored either. After a process exits, its path may refer to another
+    // container's file.
     write(&file).await.unwrap();
     let other = path.with_extension("other");
     fs::write(&other, OURS).unwrap();

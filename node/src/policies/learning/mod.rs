@@ -46,10 +46,10 @@ const MAX_REQUESTS: usize = 16;
 /// The facts about each subject.
 pub(crate) type Observations = BTreeMap<Subject, BTreeSet<Fact>>;
 
-/// The period in which a network learns, in cluster time.
+/// The period, in cluster time, during which a network's connections are recorded in order to suggest policies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Session {
-    /// Also identifies the session.
+    /// The start time, which also serves as the session's ID.
     pub(crate) started_us: u64,
     pub(crate) until_us: u64,
 }
@@ -92,8 +92,9 @@ impl Learning {
         Ok(self.sessions.list(b"").await?.iter().filter_map(decode).collect())
     }
 
-    /// Makes a network learn for `duration` from now. A running session keeps its observations, and otherwise a new
-    /// session replaces them. Returns `None` if there is nothing to stop.
+    /// Puts a network in learning mode for `duration` from now. A running session keeps its observations. Otherwise a
+    /// new session starts, and replaces the old observations. Returns `None` if `duration` is zero and the network has
+    /// no session to stop.
     pub(crate) async fn learn_for(
         &self,
         network: &str,
@@ -162,7 +163,8 @@ impl Learning {
         let is_stale = |row: &Row| {
             let mut parts = std::str::from_utf8(row.key()).ok()?.split('/');
             let (network, started_us) = (parts.next()?, parts.next()?.parse().ok()?);
-            // An observation may arrive before its session.
+            // Keep an observation of an unknown session until it expires, because it may have arrived before the
+            // session's row.
             Some(sessions.get(network).map_or(has_expired(started_us), |session| {
                 started_us < session.started_us || has_expired(session.until_us)
             }))

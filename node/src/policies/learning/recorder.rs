@@ -1,4 +1,4 @@
-//! The task that reads the connections of this host's containers while their networks learn.
+//! The task that records the connections of this host's containers while their networks are in policy learning mode.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,13 +36,14 @@ const STORE: Fallback =
 
 /// The interval between reads. The kernel keeps a reset connection for only 10 seconds.
 const READ_INTERVAL: Duration = Duration::from_secs(4);
-/// A host that hears of a session later than this was off or disconnected.
+/// If a host learns of a session later than this after its start, the host counts as having been off or disconnected.
 const MAX_JOIN_DELAY: Duration = Duration::from_secs(30);
 const EXPIRY_INTERVAL: Duration = Duration::from_hours(1);
-/// The limits of the facts that a host adds to a session: of each kind for one subject, and in total.
+/// The maximum number of facts (observations) that a host adds to a session: per kind for one subject, and in total.
 const MAX_FACTS_OF_KIND: usize = 128;
 const MAX_FACTS: usize = 4096;
-/// The number of remembered addresses at which those of former endpoints are forgotten.
+/// When `clients` exceeds this size, it is rebuilt from the current rows, which drops the addresses of former
+/// endpoints.
 const MAX_CLIENTS: usize = 65_536;
 
 pub(super) struct Recorder {
@@ -103,7 +104,7 @@ impl Recorder {
                 Ok(()) = snapshots.changed(), if is_learning => self.follow_containers().await,
                 Ok(()) = rows.changed(), if is_learning => self.follow_clients(),
                 _ = expiry.tick() => {
-                    // An isolated host may not know that a session was extended.
+                    // Don't delete expired sessions while isolated, because another host may have extended them.
                     if !self.learning.db.info().await.ok()?.node.isolated {
                         STORE.check(self.learning.remove_expired().await);
                     }
@@ -141,7 +142,8 @@ impl Recorder {
         Ok(())
     }
 
-    /// Watches the containers on networks that learn. A container is read when it appears and after it has ended.
+    /// Watches the containers on networks in learning mode. A container's connections are read when it appears, and
+    /// once more after it has ended.
     async fn follow_containers(&mut self) {
         let (locals, catalog) =
             (self.members.endpoints.planning.locals(), self.members.networks.catalog());
@@ -243,7 +245,8 @@ impl Running {
         self.unsaved.push((all, recorded));
     }
 
-    /// Adds a fact or, at a limit, the fact that records were dropped.
+    /// Adds a fact. If a limit is reached, adds a `Fact::Dropped` marker instead, so that the user learns that the
+    /// records are incomplete.
     fn add(&mut self, subject: &Subject, fact: &Fact) {
         let known = self.known.get(subject);
         if known.is_some_and(|it| it.contains(fact)) {
@@ -289,7 +292,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn facts_beyond_the_limits_become_one_record_of_the_loss() {
+    fn observations_beyond_the_limits_are_replaced_by_a_single_dropped_marker() {
         let session = Session { started_us: 0, until_us: 0 };
         let mut running = Running { session, known: Observations::new(), unsaved: Vec::new() };
         let subject = |n: usize| Subject { project: None, name: format!("s{n}") };

@@ -31,10 +31,10 @@ const MAX_PEERS: usize = 1024;
 
 type Port = Option<(Protocol, u16)>;
 
-/// A container on a network that learns.
+/// A container on a network that is in policy learning mode.
 #[derive(Default)]
 pub(super) struct Watched {
-    /// The names of its networks that learn.
+    /// The names of the container's networks that are in learning mode.
     networks: BTreeSet<String>,
     /// Its endpoints. They stay after a detach, because Docker disconnects a container before the last read.
     locals: BTreeMap<EndpointId, Local>,
@@ -160,7 +160,8 @@ impl Watched {
             // The container has ended.
             (None, Err(_)) => return Ok(peers),
         };
-        // The container's servers are read only for the connections that depend on them.
+        // Read the container's listening TCP and UDP sockets lazily: at most once each, and only if a connection can't
+        // be classified without them.
         let [mut unread, mut unasked]: [Option<&Namespace>; 2] = [namespace.as_deref().ok(); 2];
         if has_name {
             tracker.read_new(|connection| {
@@ -168,7 +169,8 @@ impl Watched {
                     let servers = listeners_in(namespace, Protocol::Tcp).into_iter().flatten();
                     sandbox.listening = servers.map(|it| it.port()).collect();
                 }
-                // A DNS server in the container may use the same upstream resolvers as netnode.
+                // Connections to netnode's upstream resolvers are normally netnode's own, but not if the container runs
+                // a DNS server, which may use the same resolvers.
                 if let Some(namespace) =
                     unasked.take_if(|_| sandbox.resolvers.contains(&connection.flow.front))
                 {
@@ -223,7 +225,8 @@ fn describe(container: &Container) -> BTreeSet<Fact> {
         if is_pending || matches!(published.front.bind, Bind::Address(at) if at.is_loopback()) {
             continue;
         }
-        // A port that is limited to address blocks must stay limited.
+        // Keep the existing rules that limit the port to address blocks, so that the suggested rules don't open it to
+        // all clients.
         let ports = target_of(published);
         let limits = rules.iter().flat_map(|it| &it.valid).filter(|it| {
             matches!(it.peer, Source::Block(_)) && it.ports.is_none_or(|it| it.overlaps(ports))
@@ -237,7 +240,8 @@ fn describe(container: &Container) -> BTreeSet<Fact> {
     facts
 }
 
-/// The facts for an outbound connection. The container also tracks the datagrams that its rules deny.
+/// Returns the facts for an outbound connection. Omits UDP flows that the rules deny, because the container's conntrack
+/// table lists those too.
 fn outbound(
     around: &Surroundings,
     workload: &Workload,

@@ -39,11 +39,12 @@ async fn an_essential_task_that_returns_stops_the_daemon() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_panic_is_reported_instead_of_the_task_that_returns_because_of_it() {
+async fn the_fatal_error_names_the_panic_rather_than_the_task_exit_that_it_causes() {
     let (sender, mut receiver) = mpsc::channel::<()>(1);
     essential("the consumer", async move { receiver.recv().await });
     essential("the producer", async move {
-        // On another thread, the consumer can return while the producer unwinds.
+        // Simulate a panic that closes the channel first, so that the consumer returns while the producer is still
+        // unwinding.
         drop(sender);
         sleep(Duration::from_millis(100)).await;
         panic!("a bug");

@@ -111,7 +111,8 @@ fn dashboard_shows_containers_traffic_and_faults() {
             "n1, unreachable",
         ],
     );
-    // A host examines itself again in every second round of the survey, and reports the result in the next round.
+    // Count three more polls of the dashboard. A host reruns its checks on every second poll, and reports the result on
+    // the poll after that.
     browser.run("performance.clearResourceTimings()");
     on_all_screens(&browser, "blocked");
     until("the page has fetched three more rounds", || {
@@ -342,7 +343,7 @@ fn shows(browser: &Browser, texts: &[&str]) {
     panic!("{last:?} is not shown: {}", browser.text());
 }
 
-/// The name of the client process is shown with its changes.
+/// Creates a network from a process with this name, which the dashboard shows as the author of the change.
 fn create_as_a_program_called(daemon: &Daemon, name: &str) {
     let folder = tempfile::tempdir().unwrap();
     let program = folder.path().join(name);
@@ -354,7 +355,8 @@ fn create_as_a_program_called(daemon: &Daemon, name: &str) {
     assert!(asked.output().unwrap().status.success());
 }
 
-/// The section appears only while rules exist, and shows the counts of another host.
+/// Checks that the dashboard's section on denied traffic appears only while rules exist, and shows the counts from
+/// another host.
 fn denied_traffic(lab: &Lab, daemon: &Daemon, browser: &Browser) {
     let run = |line: &str| {
         assert_eq!(netdbctl(lab, 1, daemon, &line.split(' ').collect::<Vec<_>>()).0, 0);
@@ -388,9 +390,9 @@ fn denied_traffic(lab: &Lab, daemon: &Daemon, browser: &Browser) {
 }
 
 #[test]
-fn an_arrow_over_a_blocked_tunnel_fails_and_a_host_that_was_shut_down_is_no_problem() {
+fn the_traffic_graph_flags_a_blocked_tunnel_but_a_clean_shutdown_is_not_a_problem() {
     use_fast_detection();
-    let test = "an_arrow_over_a_blocked_tunnel_fails_and_a_host_that_was_shut_down_is_no_problem";
+    let test = "the_traffic_graph_flags_a_blocked_tunnel_but_a_clean_shutdown_is_not_a_problem";
     let Some((lab, browser)) = start(test, 2) else { return };
     let mut daemons = cluster(&lab, 2);
     let (job, db) = (lab.namespace("job"), lab.namespace("db"));

@@ -24,7 +24,8 @@ use crate::{
 
 /// The port at which each member listens for datagrams.
 pub(super) const PORT: u16 = 7000;
-/// Requests to each service: enough to meet a backend that is not one.
+/// The number of requests to each service, which is enough to notice if some of them reach a container that is not a
+/// backend.
 const REQUESTS: usize = 4;
 
 /// The datagrams that reach a member, each known by its number.
@@ -65,7 +66,7 @@ pub(super) fn broken(site: &Site) -> Vec<String> {
     broken
 }
 
-/// A container has one default route while one of its networks leads out, and gets out by it; else it has none.
+/// Checks that a container has exactly one working default route if any of its networks has egress, and otherwise none.
 fn default_routes(site: &Site, attached: &[Attached]) -> Vec<String> {
     let look = |place: Member| {
         let nets = attached.iter().filter(|there| there.place == place).map(|there| there.net);
@@ -99,7 +100,8 @@ fn datagrams(site: &Site, attached: &[Attached]) -> Vec<String> {
     let mut numbered = send_all(site, attached, &vips);
     // Many of the addresses are unreachable by design, so this doesn't wait for neighbour resolution to fail.
     drain_backlogs();
-    // All members of its sender's networks at that address are to get it, and nobody else.
+    // A datagram must reach every member that has its destination address on one of the sender's networks, and no other
+    // member.
     let is_for = |there: &Attached, (from, to): Way| {
         let Some(from) = from.filter(|_| there.addresses().any(|at| at == to)) else {
             return false;
@@ -128,7 +130,8 @@ fn datagrams(site: &Site, attached: &[Attached]) -> Vec<String> {
         for (place, (_, received)) in &site.places {
             match (received.has(number), wanted.contains(place)) {
                 (false, true) => broken.push(format!("{place:?} gets nothing from {from} at {to}")),
-                // Hosts have services of their own, at all of their addresses.
+                // A stray datagram is a violation only at a container, because a host accepts packets for its own
+                // services at all of its addresses.
                 (true, false) if !place.is_host() => {
                     let stray = format!("{place:?} gets what {from} sends to {to}");
                     broken.push(format!("{stray}, which is on no network of it"));
@@ -203,7 +206,8 @@ fn lead_outsiders_in(site: &Site, attached: &[Attached], vips: &BTreeMap<IpAddr,
 /// The source namespace, destination, service and permitted backends of a request.
 type Request = (PathBuf, SocketAddr, String, BTreeSet<String>);
 
-/// Ports and virtual addresses lead to backends of their service alone, and to one if there is any.
+/// Checks that published ports and virtual IPs lead only to backends of their service, and that they work if the
+/// service has a backend.
 fn services(site: &Site, attached: &[Attached]) -> Vec<String> {
     let mut requests = own_ports(site, attached);
     for (service, bind, port) in SERVICES {
@@ -228,7 +232,7 @@ fn services(site: &Site, attached: &[Attached]) -> Vec<String> {
             requests.push((site.outside().to_owned(), to, service.into(), backends(host)));
         }
         let on_it = |there: &&Attached| there.endpoint.network == known.service.network;
-        // A host that is cut off may not have heard of it.
+        // Skip clients whose host doesn't know the service yet, which can happen while that host is partitioned.
         let has_heard = |there: &&Attached| {
             let daemon = &site.daemons[there.place.host()];
             daemon

@@ -167,7 +167,8 @@ impl Life {
         else {
             return;
         };
-        // Nothing resolves names for the containers of this host.
+        // Without its daemon, this host's containers can't resolve names, so `doctor` on the other host must report
+        // that.
         until("doctor advises to restart netnode", || {
             let all = faults(&self.site.daemons[1 - host]);
             all.iter().any(|it| it.command.as_deref() == Some("systemctl restart netnode"))

@@ -115,14 +115,14 @@ fn attaching_a_host_does_not_expose_the_network_to_others() {
 }
 
 #[test]
-fn an_attached_host_opens_virtual_addresses_only_to_itself() {
+fn attaching_a_host_exposes_the_networks_virtual_ips_only_to_that_host() {
     let steps = [
         Step::Toggle(ONE, Net::Red, PLAIN),
         Step::Toggle(Member(6), Net::Blue, serving("blue-at")),
         Step::Toggle(TWO, Net::Blue, serving("blue-v6")),
         Step::Toggle(Member(0), Net::Blue, PLAIN),
     ];
-    run("an_attached_host_opens_virtual_addresses_only_to_itself", "", &steps, 4);
+    run("attaching_a_host_exposes_the_networks_virtual_ips_only_to_that_host", "", &steps, 4);
 }
 
 #[test]
