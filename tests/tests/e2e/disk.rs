@@ -1,4 +1,4 @@
-//! A disk that is full or read-only: writes fail, the node keeps running, and recovers automatically.
+//! On a full disk, writes fail, but the node keeps running and recovers. On a read-only disk, startup fails cleanly.
 //!
 //! The disk is a small tmpfs in a mount namespace of a child process, which needs no more rights than
 //! those of a user namespace. Where a machine allows neither, these tests say so and are left out.

@@ -178,7 +178,7 @@ mod tests {
             // Only corruption of the UDP datagram must be detected: Ethernet has its own checksum, and the decoder
             // ignores the source IP address.
             if at >= ETHERNET_LEN + IP_LEN {
-                prop_assert!(Packet::decode(&frame) != Some((packet, true)) || at > frame.len());
+                prop_assert!(Packet::decode(&frame) != Some((packet, true)));
             }
         }
     }
