@@ -113,7 +113,7 @@ impl Rules {
         let began = Instant::now();
         let report = bring(&mut self.comparer, &mut self.kernel, &desired).unwrap();
         let took = began.elapsed();
-        // Print only the failures, because the report's steps may have thousands of elements.
+        // Keep only the failures for the assertion message, because the full report may list thousands of elements.
         let failed: Vec<String> = report.failures.iter().map(ToString::to_string).collect();
         assert!(report.is_settled(), "{failed:?}");
         micros(took)
@@ -142,8 +142,8 @@ fn many(services: u16) -> Balance {
     for number in 0..services {
         let [high, low] = number.to_be_bytes();
         let vip = [10, 1, high, low].into();
-        // Give the first services 1 to 10 backends, so that every slot count occurs, as it does in a cluster with many
-        // services.
+        // Vary the backend count of the first services from 1 to 10, so that every size of backend table occurs, as it
+        // does in a cluster with many services.
         let backends = if high == 0 { low.clamp(1, 10) } else { 10 };
         balance.put(vip, Some(Spread::new(None, &weights(vip, backends), BTreeMap::new())));
     }

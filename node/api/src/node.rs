@@ -86,7 +86,7 @@ pub struct Member {
     /// The address used to reach the host, if it is one of the host's additional addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub route: Option<String>,
-    /// The path to the host, if the cluster uses WireGuard.
+    /// Whether the host is reached directly or through a relay. Set only if the cluster uses WireGuard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub way: Option<super::wireguard::Way>,
     /// The state of the host.

@@ -96,7 +96,8 @@ pub const SCOPES: &str = "/v1/scopes";
 pub const SCOPE: &str = "/v1/scopes/{network}";
 /// `GET` returns a list of [`Member`](crate::node::Member).
 pub const PEERS: &str = "/v1/scopes/{network}/peers";
-/// `POST` declares that this node has republished its rows. Rows that it did not republish are deleted.
+/// `POST` tells the daemon that the application has rewritten this node's rows after a restart. Rows from before the
+/// restart that were not rewritten are deleted.
 pub const COMPLETE: &str = "/v1/scopes/{network}/complete";
 /// `GET` takes a [`RowQuery`](crate::rows::RowQuery) and returns a list of [`Table`](crate::rows::Table).
 pub const TABLES: &str = "/v1/tables";

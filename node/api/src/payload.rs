@@ -85,8 +85,8 @@ impl JsonSchema for Payload {
     }
 }
 
-/// The forms of a [`Payload`] that requests accept. The separate schema keeps strings out of the response types of
-/// generated clients.
+/// The JSON schema of a [`Payload`] in a request, where a plain string is accepted too. Responses never contain that
+/// form, so they use a separate schema, which keeps it out of the response types of generated clients.
 pub(crate) struct PayloadInput;
 
 impl JsonSchema for PayloadInput {
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn strings_are_text_and_other_json_is_rejected_with_a_remedy() {
+    fn a_json_string_is_a_valid_payload_and_other_json_values_fail_with_a_hint() {
         let read = |json| serde_json::from_str::<Payload>(json);
         assert_eq!(read(r#""w\u00e9b""#).unwrap(), "wéb".into());
         for json in ["1", "1.5", "true", "null", "[1]", r#"{"port":80}"#, r#"{"data":"a"}"#] {

@@ -45,7 +45,7 @@ pub struct ChangeRules {
     /// Egress rules, such as `internet:443`.
     #[serde(default)]
     pub egress: Vec<String>,
-    /// Remove all stored rules of the subject. This is invalid when adding rules.
+    /// Remove all stored rules of the service or endpoint in `subject`. This is invalid when adding rules.
     #[serde(default)]
     pub all: bool,
 }
@@ -57,7 +57,7 @@ pub struct ChangedRules {
     pub allow: Vec<String>,
     /// The subject's stored egress rules after the change.
     pub egress: Vec<String>,
-    /// Effects that may be unintended, such as a subject that has become unrestricted.
+    /// Effects that may be unintended, such as a service or endpoint that is left without any restrictions.
     pub warnings: Vec<String>,
 }
 
@@ -74,14 +74,16 @@ pub struct PolicyQuery {
 pub struct Policies {
     /// The policies, sorted by network and subject.
     pub policies: Vec<Policy>,
-    /// The hosts that did not respond. Their counts are missing, and their labels may be.
+    /// The hosts that did not respond. Their denied attempts are not counted, and rules from their containers' labels
+    /// may be missing.
     pub silent: Vec<Who>,
-    /// The networks that are learning.
+    /// The networks whose connections are being recorded by `netdbctl policy learn`.
     #[serde(default)]
     pub learning: Vec<Learning>,
 }
 
-/// The rules that one origin sets for one direction of a subject.
+/// The ingress or egress rules of one service or endpoint that come from one source, such as container labels or
+/// `netdbctl`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Policy {
     /// The name of the network.
@@ -96,16 +98,17 @@ pub struct Policy {
     pub rules: Vec<String>,
     /// The number of endpoints that the rules apply to.
     pub endpoints: usize,
-    /// The denied connection attempts of those endpoints in this direction, including retransmissions and DNS
-    /// queries. An attempt counts for every policy that applies to the endpoint.
+    /// The number of connection attempts that were denied for the policy's endpoints in the policy's direction,
+    /// including retransmissions and DNS queries. An attempt counts for every policy that applies to the endpoint.
     pub denied: u64,
-    /// Remarks, such as names that match nothing.
+    /// Remarks about the rules, for example that a name in a rule matches no service or endpoint.
     pub notes: Vec<String>,
-    /// `enforced`, `unused` if no running container has the rules, `unverified` if a host has not reported its
-    /// containers, `kept` if the network is absent, or else the kind of the first gap, such as `published-port`.
+    /// Whether the rules are in effect. The value is `enforced`, `unused` (no running container has the rules),
+    /// `unverified` (a host has not reported its containers) or `kept` (the network does not exist). Any other value,
+    /// such as `published-port`, names the first problem in `gaps`.
     #[serde(default)]
     pub status: String,
-    /// The ways around the rules and the mistakes in them, each with its remedy.
+    /// The ways in which traffic can bypass the rules, and the mistakes in the rules. Each entry includes a remedy.
     #[serde(default)]
     pub gaps: Vec<String>,
 }
@@ -154,9 +157,9 @@ pub struct Denial {
 }
 
 impl Denial {
-    /// The port of a denied DNS query.
+    /// The placeholder that a denial's `port` field holds for a denied DNS query.
     pub const DNS: &str = "dns";
-    /// The port of a protocol such as ICMP.
+    /// The placeholder that a denial's `port` field holds for a protocol without ports, such as ICMP.
     pub const NO_PORT: &str = "-";
 }
 
@@ -164,8 +167,8 @@ impl Denial {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Learn {
-    /// The time from now until recording ends, in seconds. Zero ends it immediately. If the network is not learning
-    /// already, its earlier records are discarded.
+    /// The time from now until recording ends, in seconds. Zero ends it immediately. Starting a new recording discards
+    /// the network's earlier records, whereas extending a recording keeps them.
     pub duration_s: u64,
 }
 
@@ -187,9 +190,10 @@ pub struct Learning {
 /// The labels that allow exactly the recorded connections of a network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Suggestion {
-    /// The period of the records.
+    /// The period in which the connections were recorded.
     pub learning: Learning,
-    /// False if records were dropped. The notes say which.
+    /// False if some recorded connections were dropped, so that the suggestion may lack rules. The notes say which
+    /// records are missing.
     pub is_complete: bool,
     /// The labels of each service, or of each container that has no service.
     pub services: Vec<SuggestedLabels>,

@@ -36,10 +36,12 @@ impl PublishedPort {
     }
 }
 
-/// The default mode, and the only one that the short form has.
+/// The default publish mode, in which every host forwards the port. The short syntax (`8080:80`) can express no other
+/// mode.
 const INGRESS: &str = "ingress";
 
-/// Uses the short syntax, or the long syntax for `host` mode. Both can be parsed again.
+/// Formats a port in Docker's short syntax (`8080:80/tcp`), or in its long syntax for `host` mode. `FromStr` accepts
+/// both.
 impl fmt::Display for PublishedPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { protocol, mode, bind, .. } = self;

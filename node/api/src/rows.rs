@@ -36,7 +36,8 @@ pub struct Dot {
     pub node: String,
     /// The writer's generation, which increases each time netnode starts.
     pub generation: u64,
-    /// The number that identifies the writer's attachment to the scope.
+    /// A number that distinguishes the separate times that the writing host has attached to (started replicating) the
+    /// gossip scope.
     pub attachment: u32,
     /// The sequence number of the write.
     pub sequence: u64,

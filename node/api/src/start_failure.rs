@@ -23,7 +23,7 @@ pub struct StartFailure {
 }
 
 impl StartFailure {
-    /// The failure of the last start, if that failed.
+    /// Reads the error that netnode saved when it last failed to start. Returns `None` if there is no saved error.
     pub fn read(socket: &Path) -> Option<Self> {
         serde_json::from_reader(io::BufReader::new(File::open(path(socket)).ok()?.take(MAX_FILE)))
             .ok()
@@ -47,7 +47,8 @@ impl StartFailure {
     }
 }
 
-/// The file in which netnode's Kubernetes pod explains why the node's pod network is broken. It is absent otherwise.
+/// The path of the file in which netnode's Kubernetes pod explains why the node's pod network is broken. The file
+/// doesn't exist while that network works.
 pub fn network_fault_file(socket: &Path) -> PathBuf {
     socket.with_added_extension("fault")
 }

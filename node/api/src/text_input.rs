@@ -47,8 +47,8 @@ impl<R: BufRead> LineReader<R> {
     /// Reads a line of text from concatenated files, whose encodings may differ, as in `cat FILE; echo TEXT`.
     pub fn read_concatenated_line(&mut self, limit: u64) -> io::Result<String> {
         let mut start = self.read_raw(limit)?;
-        // In UTF-16, line terminators and ASCII characters contain a zero byte. Input without any zero byte therefore
-        // means that the UTF-16 file has ended.
+        // In UTF-16, line terminators and ASCII characters contain a zero byte. If the remaining input has no zero
+        // byte, the UTF-16 file has ended and text in another encoding follows, so stop decoding UTF-16.
         if self.utf16.is_some() && !start.contains(&0) && !self.input.fill_buf()?.contains(&0) {
             self.utf16 = None;
         }
@@ -60,7 +60,8 @@ impl<R: BufRead> LineReader<R> {
         into_string(line)
     }
 
-    /// Reads through the next byte 0x0A, which in UTF-16 may be half of any character.
+    /// Reads raw bytes up to and including the next 0x0A. In UTF-16 that byte may be half of any character, so the
+    /// result isn't always a whole line.
     fn read_raw(&mut self, limit: u64) -> io::Result<Vec<u8>> {
         let (mut bytes, limit) = (Vec::new(), limit.saturating_add(BOM.len() as u64 + 1));
         self.input.by_ref().take(limit).read_until(b'\n', &mut bytes)?;
@@ -71,7 +72,8 @@ impl<R: BufRead> LineReader<R> {
         let (length, utf16): (usize, Option<ByteOrder>) = match line.as_slice() {
             [0xef, 0xbb, 0xbf, ..] => (3, None),
             [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => return Err(unsupported("UTF-32")),
-            // A binary key in a TSV file may start with the same bytes as a BOM.
+            // A binary key in a TSV file may start with the same bytes as a UTF-16 BOM. A line with a tab and no zero
+            // bytes is not UTF-16, so leave it unchanged.
             [0xff | 0xfe, ..]
                 if line.contains(&b'\t')
                     && !line.contains(&0)
@@ -139,8 +141,8 @@ mod tests {
     }
 
     #[test]
-    fn every_encoding_yields_the_same_lines() {
-        // In UTF-16, the first character contains the byte of a line feed.
+    fn utf8_and_utf16_input_decode_to_the_same_lines() {
+        // In UTF-16, the first character (U+4E0A) contains the byte 0x0A, which must not be mistaken for a line feed.
         let lines = ["上\t🦀\r\n", "\n", "上ü", ""];
         for bytes in encodings(&lines.concat()) {
             assert_eq!(decode(&bytes).unwrap(), lines.concat());
@@ -164,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_applies_to_the_decoded_line() {
+    fn line_length_limit_counts_bytes_after_decoding_to_utf8() {
         for bytes in encodings("123456789\n") {
             let read = |limit| LineReader::new(bytes.as_slice()).read_concatenated_line(limit);
             assert_eq!(read(10).unwrap(), "123456789\n");
@@ -180,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_encoding() {
+    fn decoding_errors_name_the_invalid_or_unsupported_text_encoding() {
         for (bytes, message) in [
             (&b"\xfc"[..], "not valid UTF-8"),
             (b"\xff\xfea\0b", "not valid UTF-16"),

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The source that stands for clients of a published port.
+/// The keyword that a request uses as its source to test a published port as an external client would.
 pub const OUTSIDE: &str = "outside";
 
 /// A request to diagnose a connection.

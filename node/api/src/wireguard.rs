@@ -14,7 +14,7 @@ pub struct WireGuard {
     pub on: bool,
     /// The WireGuard status of every host, including this host.
     pub hosts: Vec<WireGuardHost>,
-    /// The hosts that this host is waiting for before it moves to the next stage.
+    /// The hosts that must make progress before this host takes its next step in turning WireGuard on or off.
     pub waits_for: Vec<Who>,
     /// The reason why this host could not set up its WireGuard interface, if that is the case.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -116,7 +116,7 @@ pub enum Way {
 pub struct SwitchWireGuard {
     /// True to enable WireGuard, false to disable it.
     pub on: bool,
-    /// Switch even if some hosts are not responding, or need WireGuard to reach each other.
+    /// Apply the change even if some hosts are not responding, or can reach each other only through WireGuard.
     #[serde(default)]
     pub force: bool,
 }

@@ -436,7 +436,8 @@ fn parse_since(text: &str) -> Result<u64, String> {
     if matches!(text, "0s" | "0m" | "0h" | "0d") { Ok(0) } else { keys::parse_duration_secs(text) }
 }
 
-/// Joins `--prefer-local` with a following `true` or `false`. Any other following word is the service name.
+/// Rewrites `--prefer-local true` (or `false`) in `service update` as `--prefer-local=true` before clap parses the
+/// arguments. The flag's value is optional, so any other word after it is the service name.
 pub(crate) fn join_prefer_local_value(words: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut all: Vec<OsString> = Vec::new();
     for word in words {
@@ -466,7 +467,8 @@ mod tests {
         fn check(command: &clap::Command, path: &str) {
             let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
             assert!(help.contains("Examples:"), "{path} has no examples");
-            // A wrapped example turns into two commands when it is copied.
+            // An example that wraps on an 80-column terminal would turn into two commands when copied, so look for
+            // longer lines.
             let wide = help.lines().find(|line| line.chars().count() > 80);
             assert_eq!(wide, None, "{path} has a line that a terminal wraps");
             for sub in command.get_subcommands() {

@@ -39,7 +39,7 @@ enum Names {
     Services,
     Hosts,
     LocalContainers,
-    /// The containers of all hosts, and the services.
+    /// Complete the names of services and of containers on any host.
     Workloads,
 }
 

@@ -42,16 +42,16 @@ pub(crate) enum Failure {
     Failed(String),
     #[error("failed to write the output: {0}")]
     Output(io::Error),
-    /// `diff` has printed differences. Only sets the exit code.
+    /// `diff` found differences and has already printed them, so this failure only sets the exit code.
     #[error("the hosts have different data")]
     Differs,
-    /// `doctor` or `why` has printed faults. Only sets the exit code.
+    /// `doctor` or `why` found faults and has already printed them, so this failure only sets the exit code.
     #[error("faults were found")]
     Faults,
     /// `diff` could not complete the comparison.
     #[error("{0}")]
     DiffFailed(Box<Self>),
-    /// The reader of the output has closed it.
+    /// Standard output is a broken pipe, because the reading process has closed it.
     #[error("the output was closed")]
     Closed,
 }

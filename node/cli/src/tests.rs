@@ -38,7 +38,7 @@ async fn invalid_arguments_exit_with_a_usage_error() {
 }
 
 #[tokio::test]
-async fn init_and_join_with_a_token_refer_the_user_to_netnode() {
+async fn netdbctl_init_and_join_token_tell_the_user_to_run_the_netnode_binary_instead() {
     for (line, advice) in [
         ("netdbctl init", "`netnode init`"),
         ("netdbctl join ndb1-abc 192.0.2.1", "`netnode join TOKEN"),

@@ -31,7 +31,8 @@ pub(crate) struct Attachment {
     pub(crate) request: AttachEndpoint,
     /// Candidate endpoint names, in order of preference.
     pub(crate) names: Vec<String>,
-    /// Warnings about names and bandwidth limits that were omitted from the request.
+    /// Warnings about container names and bandwidth limits that could not be used and were therefore left out of the
+    /// request.
     pub(crate) warnings: Vec<String>,
     /// Name or id of the network.
     pub(crate) network: String,
@@ -76,7 +77,8 @@ impl Attachment {
         }
         let mut endpoint = self.attach_with_free_name(client).await?;
         if !is_same_namespace(&endpoint.netns, &self.request.netns) {
-            // The container was restarted in a new namespace without being detached.
+            // netnode returned an existing endpoint in another namespace, so the container was restarted without being
+            // detached. Replace the stale endpoint.
             self.detach(client).await?;
             endpoint = self.attach_with_free_name(client).await?;
         }
@@ -89,8 +91,8 @@ impl Attachment {
         Ok(Attached { endpoint, network, resolver: resolver(client).await? })
     }
 
-    /// Reports omitted names and limits on standard error, which runtimes log. The result format has no field
-    /// for warnings.
+    /// Prints a warning for each name or bandwidth limit that the endpoint didn't get. The plugin's result format has
+    /// no field for warnings, so they go to standard error, which container runtimes log.
     fn print_warnings(&self, endpoint: &Endpoint) {
         let best = self.names.first().filter(|best| **best != endpoint.name);
         let taken = best.map(|best| {
@@ -132,7 +134,8 @@ impl Attachment {
             if !matches!(&error, ClientError::Refused(problem) if problem.code == Code::Exists) {
                 return Err(error.into());
             }
-            // The conflict may concern the name, an address or a port.
+            // The conflict may concern the name, an address or a port. List the endpoints to find out, because only a
+            // name conflict can be solved by trying the next name.
             let all = client.endpoints().await?;
             let is_taken = |name: &String| {
                 all.iter().any(|other| other.network == self.request.network && other.name == *name)
@@ -215,7 +218,8 @@ pub(crate) fn fault(endpoint: &Endpoint) -> Option<Failure> {
     Some(Failure::new(Kind::Refused, format!("endpoint {}: {why}", endpoint.name)))
 }
 
-/// Whether two paths refer to the same network namespace. netnode reports the first path that it was given.
+/// Whether two paths refer to the same network namespace. Comparing the strings isn't enough, because netnode reports
+/// the path by which it first learned of the namespace.
 pub(crate) fn is_same_namespace(one: &str, other: &str) -> bool {
     let identity = |path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
     one == other || identity(one).is_some_and(|one| identity(other) == Some(one))

@@ -48,8 +48,8 @@ impl Failure {
         Self { hint: Some(hint.into()), ..self }
     }
 
-    /// Converts an error for the STATUS command. A stale socket means that netnode was running, so existing containers
-    /// may be affected.
+    /// Converts a client error into the CNI error code for STATUS. If the socket file exists but netnode doesn't
+    /// respond, netnode has been running before, so the code says that existing containers may be affected too.
     pub(crate) fn for_status(error: ClientError) -> Self {
         let was_there = match &error {
             ClientError::Unreachable { source, .. } => source.kind() != io::ErrorKind::NotFound,

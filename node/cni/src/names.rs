@@ -10,7 +10,8 @@ use sha2::{Digest, Sha256};
 const MAX_NAME: usize = 63;
 /// The length of a container ID as shown by `podman ps`.
 const SHORT_ID_LEN: usize = 12;
-/// Longer key parts are hashed, so that the network, container and interface fit in a 128-byte key.
+/// The maximum lengths of the parts of an endpoint key. A longer part is replaced by its hash, so that the network,
+/// container and interface together fit in 128 bytes.
 const MAX_NETWORK_LEN: usize = 32;
 const MAX_CONTAINER_LEN: usize = 72;
 /// The number of hex digits in a hashed key part.

@@ -92,7 +92,8 @@ fn create(input: &[u8]) -> Result<Value, Failure> {
     let mut kept: Map<String, Value> = read(input)?;
     let asked = read::<PodmanNetwork>(input)?;
     let mut unsupported = asked.unsupported();
-    // Podman would reject these servers only after the cluster network has been created.
+    // Reject `podman network create --dns` here. Podman would reject it too, but only after this plugin had created the
+    // cluster network.
     if asked.network_dns_servers.iter().flatten().next().is_some() {
         let remedy = "create the network without it, then run `podman network update --dns-add`";
         unsupported.push(format!("netnode does not support --dns here; {remedy}"));
@@ -147,8 +148,8 @@ fn setup(input: &[u8], netns: &str) -> Result<Value, Failure> {
         let mut attachment = asked.attachment(netns)?;
         caller::apply_container_settings(&client, (&id, &name), &mut attachment.request).await;
         let attached = attachment.attach(&client).await?;
-        // Claim the network here too, because an earlier release didn't do so when Podman created it. If this fails,
-        // the next container start tries again.
+        // Record that Podman uses this network, so that Docker hosts don't remove it. An earlier release didn't record
+        // that when the network was created. If this fails, the next container start tries again.
         let _ = claims::claim(&client, &attached.network).await;
         ensure_service(&client, &attached).await?;
         Ok(attached)
@@ -169,7 +170,8 @@ async fn ensure_service(client: &Client, attached: &Attached) -> Result<(), Fail
     }
 }
 
-/// Reports warnings to Podman's user and to `doctor`. An empty list withdraws the source's earlier warnings.
+/// Prints warnings for Podman's user, and sends them to `netdbctl doctor`. An empty list clears the earlier warnings
+/// from the same `source`.
 async fn warn(client: &Client, source: String, messages: Vec<String>) {
     for message in &messages {
         let _ = writeln!(io::stderr(), "netnode-cni: {source}: {message}");

@@ -17,8 +17,8 @@ pub(crate) struct Mapping<'a> {
     pub(crate) count: u32,
 }
 
-/// Formats mappings for the API. CNI lists each port separately, so consecutive ports are merged into ranges
-/// if there are too many. Otherwise they stay separate, because netnode reserves single ports by binding
+/// Formats port mappings for netnode's API. CNI lists each port separately. Consecutive ports are merged into ranges
+/// only if the list exceeds the daemon's limit, because netnode reserves single ports, but not ranges, by binding
 /// sockets.
 pub(crate) fn published(mut all: Vec<Mapping<'_>>) -> Vec<String> {
     if all.len() > MAX_PUBLISHED_PORTS {
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn consecutive_ports_are_joined_if_they_are_too_many() {
+    fn consecutive_ports_are_merged_into_ranges_if_the_mappings_exceed_the_limit() {
         let both = |n| [one("", n, n, "udp"), one("", n, n, "tcp")];
         assert_eq!(published((1..=128).flat_map(both).collect()).len(), MAX_PUBLISHED_PORTS);
         let mut all: Vec<_> = (30_000..40_000).rev().flat_map(both).collect();

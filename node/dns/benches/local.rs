@@ -46,7 +46,7 @@ fn queries() -> Vec<Vec<u8>> {
     (0..QUERIES).map(query).collect()
 }
 
-/// The same answer written with hickory-proto in the usual way.
+/// The benchmark's baseline: answers a query using only hickory-proto's general-purpose parser and encoder.
 fn by_hickory(map: &Services, query: &[u8]) -> Vec<u8> {
     let asked = Message::from_vec(query).unwrap();
     let query = asked.queries.first().unwrap();

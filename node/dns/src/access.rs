@@ -22,8 +22,8 @@ pub trait Policy: Debug + Send + Sync {
     /// Whether a query for this name may leave the host.
     fn may_resolve(&self, name: &str) -> bool;
 
-    /// Lets the sandbox connect to the addresses of a name. The response is sent only after this has succeeded.
-    /// The future is dropped at the query's deadline.
+    /// Allows the sandbox to connect to the addresses that `name` resolved to. The DNS response is sent only after this
+    /// has succeeded. The future is dropped at the query's deadline.
     fn admit<'a>(
         &'a self,
         name: &'a str,
@@ -34,12 +34,13 @@ pub trait Policy: Debug + Send + Sync {
 
 /// Receives the external names that one sandbox asks for. The names are untrusted text, and the methods must not block.
 pub trait Observer: Debug + Send + Sync {
-    /// The sandbox's policy has denied a query.
+    /// Called when the sandbox's egress policy has denied a query for `name`.
     fn denied(&self, name: String);
 
     /// Whether [`Self::resolved`] should be called, which requires parsing each response.
     fn wants_answers(&self) -> bool;
 
-    /// A name has these addresses, or other records if the list is empty. This is called before the response is sent.
+    /// Called with the addresses that `name` resolved to, before the response is sent. The list is empty if the answer
+    /// has only other record types.
     fn resolved(&self, name: String, addresses: &[IpAddr]);
 }

@@ -43,7 +43,7 @@ counters! {
     udp_queries,
     /// Queries over TCP.
     tcp_queries,
-    /// Queries answered or refused from the tables.
+    /// Queries that netnode answered or refused itself, from its tables of container and service names.
     answered_here,
     /// Queries answered from the cache.
     answered_from_cache,

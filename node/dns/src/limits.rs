@@ -54,7 +54,7 @@ pub const MAX_TRIES: usize = 6;
 pub const MAX_STRAYS: usize = 16;
 /// Maximum number of records in an upstream response. Larger responses are rejected.
 pub const MAX_RECORDS: usize = 1_024;
-/// Maximum length of a CNAME chain whose addresses a domain rule allows.
+/// Maximum number of CNAME records to follow when finding the addresses that an egress rule for a domain name allows.
 pub const MAX_CNAMES: usize = 16;
 /// Maximum number of bytes read from an upstream datagram.
 pub const MAX_DATAGRAM: usize = 4_096;

@@ -29,14 +29,16 @@ pub enum Verdict {
     NotOurs,
 }
 
-/// Whether an answer from the tables is final, or the container engine's resolver may override it.
+/// Whether netnode's own answer for a container is final. It is not while the container's networks are unknown, because
+/// the container engine's resolver may know the same name on a network that takes precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Certainty {
-    /// An answer from the tables is final.
+    /// netnode's answer from its own tables is used without consulting the container engine's resolver.
     Final,
-    /// The engine's API is about to report which networks the container is on.
+    /// The container engine's API is expected to report the container's networks shortly, so wait for that before
+    /// answering.
     Pending,
-    /// The engine's API is unavailable, so its resolver has to be queried.
+    /// The container engine's API is unavailable, so the engine's resolver must be asked whether it knows the name too.
     Unknown,
 }
 
@@ -48,9 +50,10 @@ pub enum Upstreams {
     Host,
     /// The sandbox's own resolvers, in order.
     Own(Vec<Server>),
-    /// No other resolver, because the engine is running and forwards the sandbox's queries.
+    /// Use no resolver other than the container engine's, which is running and forwards the sandbox's external queries
+    /// itself.
     EngineOnly,
-    /// The engine's API is about to report the sandbox's resolvers.
+    /// The sandbox's resolvers are not known yet, but the container engine's API is expected to report them shortly.
     Pending,
 }
 
@@ -89,13 +92,13 @@ pub trait Names: Send + Sync + 'static {
         Upstreams::Host
     }
 
-    /// Whether answers from the tables are final.
+    /// Whether answers from netnode's tables are final, or the container engine's resolver may still override them.
     fn certainty(&self) -> Certainty {
         Certainty::Final
     }
 
-    /// Whether the container engine's answer for a name, with these addresses, overrides a provisional answer from the
-    /// tables.
+    /// Whether to use the container engine's answer (`addresses`) for `name` instead of netnode's own. Called while it
+    /// is still unknown which networks the container is on.
     fn prefers_engine(&self, _name: &str, _addresses: &[IpAddr]) -> bool {
         false
     }

@@ -77,8 +77,9 @@ impl Policies {
             self.remember_rules(env, id, labels, &policy).await?;
             if tables::has_rows(env, RULES_TABLE).await? {
                 add_name(env, &mut policy, (container.name(), labels), endpoint).await?;
-                // Block the traffic of a starting container that has several networks. Docker connects the gateway
-                // bridge after the first `Join`, but the container's rules may be on a network that it joins later.
+                // Block all traffic of a starting container that has several networks until its rules are known. Docker
+                // gives it external connectivity (the gateway bridge) after the first `Join`, but its rules may belong
+                // to a network that it joins later.
                 policy.pending = !container.is_running()
                     && container.network_settings.networks.len() > 1
                     && env.state.is_overlay(&join.network_id);
@@ -105,7 +106,8 @@ impl Policies {
         Ok(())
     }
 
-    /// Sets the policy of a running container's endpoint, which ends its pending state.
+    /// Sets the network policy of a running container's endpoint. This also unblocks an endpoint whose traffic was
+    /// dropped while its rules were unknown.
     pub(crate) async fn update_policy(
         &self,
         env: &Env,
@@ -126,7 +128,8 @@ impl Policies {
         LabelPolicy::new(labels, &self.misplaced_labels(env, id, labels).await, env.check_rules)
     }
 
-    /// Reports the labels that a container has under `deploy.labels` only.
+    /// Returns a note for each netnode label that the container's Compose file has only under `deploy.labels`, where it
+    /// has no effect.
     pub(crate) async fn misplaced_notes(&self, id: &str, labels: &Labels) -> Vec<Note> {
         self.deploy_labels.notes(id, labels).await
     }
@@ -152,8 +155,9 @@ impl Policies {
         Ok(())
     }
 
-    /// Returns the keys of the container's labels that are only under `deploy.labels`. Keys that were stored earlier
-    /// take precedence over the Compose file, so that moving the file never lifts a container's restrictions.
+    /// Returns the keys of netnode labels that the container's Compose file has only under `deploy.labels`, where they
+    /// have no effect. Keys saved earlier in the state file take precedence over the Compose file, so that moving that
+    /// file never lifts the container's restrictions.
     async fn misplaced_labels(&self, env: &Env, id: &str, labels: &Labels) -> BTreeSet<String> {
         match env.state.misplaced_labels(id) {
             Some(stored) => stored,
@@ -162,15 +166,17 @@ impl Policies {
     }
 }
 
-/// Until `Join` returns, Docker lists the endpoint with the container's name but without its ID.
+/// Finds the container that is joining a network. It is looked up by name, because until `Join` returns, Docker lists
+/// the endpoint with the container's name but without the container's ID.
 async fn joining_container(env: &Env, join: &Join) -> Option<ContainerSummary> {
     let endpoints = env.engine.network(&join.network_id).await.ok()?.containers;
     let endpoint = endpoints.values().find(|it| it.endpoint_id == join.endpoint_id)?;
     env.engine.container_named(&endpoint.name).await.ok()?
 }
 
-/// Refuses a new container whose external traffic would use one of Docker's own networks, where its egress rules don't
-/// apply. A container that has run before must survive a restart, so `doctor` reports it instead.
+/// Refuses to start a new container that has egress rules and is also on a non-internal network of another driver,
+/// through which it could bypass those rules. A container that has run before must still be able to restart, so
+/// `doctor` reports it instead.
 async fn check_other_networks(
     env: &Env,
     container: &ContainerSummary,
@@ -202,7 +208,8 @@ async fn check_other_networks(
     .into())
 }
 
-/// Whether rules may apply to an endpoint whose container is unknown.
+/// Whether any policy rules exist that might apply to this endpoint. Used when Docker's API can't tell which container
+/// the endpoint belongs to.
 async fn may_have_rules(env: &Env, endpoint: &Endpoint) -> Result<bool> {
     if !env.state.snapshot().restricted.is_empty() || tables::has_rows(env, RULES_TABLE).await? {
         return Ok(true);
@@ -211,7 +218,8 @@ async fn may_have_rules(env: &Env, endpoint: &Endpoint) -> Result<bool> {
     Ok(network.is_some_and(|it| it.options.contains_key("isolate")))
 }
 
-/// Makes the rules for a container's name apply while its endpoint has a different name.
+/// Adds the container's name to the names by which policy rules match this endpoint, in case the endpoint itself has a
+/// different name.
 async fn add_name(
     env: &Env,
     policy: &mut EndpointPolicy,

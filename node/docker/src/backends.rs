@@ -19,10 +19,10 @@ use crate::{
     starting::starting_backend_change,
 };
 
-/// Registers a container as a backend on each network where it is not registered yet.
+/// Registers a container as a service backend on each network where it is not registered yet.
 ///
-/// Registration overwrites the service's stored publish label with this container's label. So does the
-/// retry of a failed sync (`is_retry`).
+/// A new registration replaces the `netnode.publish` label stored in the service with this container's label. The same
+/// happens when a failed sync is retried (`is_retry`).
 pub(crate) async fn join_services(
     env: &Env,
     services: &Services,
@@ -68,10 +68,12 @@ pub(crate) async fn join_services(
             Err(error) => outcome = Err(error),
         }
     }
-    // Only one service can publish the ports, so sort the preferred service first. Publish the ports before registering
-    // the backend, so that its initial setup includes them.
+    // The container has one service per network, but only one of them can publish its ports, so sort the preferred
+    // service first. The ports are published before the backend is registered, so that the backend's initial setup
+    // includes them.
     found.sort_by_key(|(service, _, it)| (it.is_internal, service.name != spec.service));
-    // The service that publishes the ports may be on a network that the container has left.
+    // Check whether none of the container's current services stores its publish label. That happens if the container
+    // has left the network whose service published the ports.
     let lacks_label =
         has_ports && found.iter().all(|(service, ..)| ports::stored_label(service).is_empty());
     if let Some(((first, is_new, attached), others)) = found.split_first_mut() {
@@ -112,8 +114,9 @@ async fn add_backend(
     ignore_not_found(changed.map(|endpoint| attached.endpoint = endpoint))
 }
 
-/// The update that applies a changed [`PREFER_LOCAL_LABEL`] label. The service stores the last label, so that an
-/// unchanged label does not override a preference set with `netdbctl`.
+/// Builds the service update for a container's [`PREFER_LOCAL_LABEL`] label, or returns `None` if the label hasn't
+/// changed. The service stores the label's last value, so that an unchanged label does not override a preference set
+/// with `netdbctl`.
 fn prefer_local_update(service: &Service, label: Option<bool>) -> Option<UpdateService> {
     let text = label.map(|label| label.to_string());
     if !is_docker_managed(service) || service.labels.get(PREFER_LOCAL_LABEL) == text.as_ref() {
@@ -128,7 +131,8 @@ fn prefer_local_update(service: &Service, label: Option<bool>) -> Option<UpdateS
     Some(change)
 }
 
-/// Reports label ports that are missing from a manually created service. Labels never modify such a service.
+/// Returns a fault note if the container's `netnode.publish` label lists ports that its manually created service
+/// doesn't publish. Container labels never modify a manually created service.
 fn manual_service_note(service: &Service, spec: &ServiceSpec) -> Option<Note> {
     let (wanted, wrong) = ports::parse(&spec.publish);
     let has_all = wrong.is_empty() && wanted.iter().all(|port| service.ports.contains(port));

@@ -30,7 +30,8 @@ impl ContainerEndpoint {
         [&spec.service, &self.qualified_service(spec)].contains(&service).then_some(service)
     }
 
-    /// The service's name qualified with this endpoint's network, as used on all networks except the service's first.
+    /// The service name `SERVICE.NETWORK` for this endpoint's network. A container's service has that form of name on
+    /// every network except its first.
     pub(crate) fn qualified_service(&self, spec: &ServiceSpec) -> String {
         spec.qualified_name(self.endpoint.network_name.as_ref().unwrap_or(&self.endpoint.network))
     }

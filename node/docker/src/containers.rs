@@ -56,8 +56,8 @@ impl Plugin {
             synced = joined.await.and(synced);
             notes.extend(duplicate_port_warning(&spec.publish, &docker_ports(&container)));
         } else {
-            // Report label mistakes here only if the container has no service. Otherwise, the `review` module reports
-            // them for the service.
+            // The container has no service, so report the mistakes in its labels on the container itself. For a
+            // container with a service, the `review` module reports them on the service.
             notes.extend(mistakes.into_iter().map(Note::fault));
         }
         for attached in &mut endpoints {
@@ -108,8 +108,8 @@ impl Plugin {
     ) -> Result<()> {
         let ContainerEndpoint { key, endpoint, aliases, notes, .. } = attached;
         if endpoint.netns == HOST_NETNS && !self.hand_overs.is_running(key) {
-            // The endpoint is still recorded in the host's namespace, so a restart of netnode interrupted its hand-over
-            // to the container. Resume the hand-over.
+            // netnode still records the endpoint as being in the host's namespace, so netnode was restarted before it
+            // learned which sandbox Docker moved the interface into. Report the sandbox again.
             let sandbox = container.network_settings.sandbox_key.clone();
             self.hand_overs.start(&self.env, key.clone(), sandbox.clone());
             let listed = self.env.engine.container_summary(&container.id).await?;
@@ -177,7 +177,7 @@ async fn set_health(env: &Env, key: &str, endpoint: &Endpoint, health: Health) -
     let status = match health {
         Health::Healthy => "healthy",
         Health::Unhealthy => "unhealthy",
-        // A starting container keeps its initial health.
+        // While the first health check is pending, leave the endpoint's health as it was set on registration.
         Health::Starting => return Ok(()),
     };
     if endpoint.backend.as_ref().is_none_or(|backend| backend.health == status) {
@@ -199,7 +199,8 @@ async fn set_names(env: &Env, key: &str, dns_names: DnsNames) -> Result<()> {
     ignore_not_found(changed)
 }
 
-/// Persists a stop signal across restarts of netnode, because Docker has no "stopping" state to query.
+/// Records in the state file that a container has been sent its stop signal. Docker has no "stopping" state, so netnode
+/// couldn't find that out again after a restart.
 fn remember_stop(env: &Env, id: &str, stop: StopPeriod, now: SystemTime) {
     let stored = env.state.change(|all| {
         all.stops.retain(|_, stop| !stop.has_expired(now));

@@ -30,13 +30,14 @@ const MAX_BYTES: u64 = 1 << 20;
 /// Reading needs a timeout because the files may be on a network file system.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Caches the labels that each container has only under `deploy.labels`. A container's Compose files are read once, and
-/// its entry is `None` if reading timed out.
+/// A cache, by container ID, of the netnode labels that a container's Compose files have only under `deploy.labels`.
+/// The files are read once per container, and the entry is `None` if reading timed out.
 #[derive(Debug, Default)]
 pub(crate) struct DeployLabels(Mutex<BTreeMap<String, Option<BTreeSet<&'static str>>>>);
 
 impl DeployLabels {
-    /// A note for each label that a container has under `deploy.labels` only. Policy labels have their own notes.
+    /// Returns a note for each netnode label that the container's Compose files have only under `deploy.labels`, where
+    /// it has no effect. Policy labels are skipped, because they are reported separately.
     pub(crate) async fn notes(&self, container: &str, labels: &Labels) -> Vec<Note> {
         let note = |label| {
             Note::fault(format!(
@@ -50,7 +51,8 @@ impl DeployLabels {
         misplaced.filter(|label| intended_label(label).is_none()).map(note).chain(unread).collect()
     }
 
-    /// The labels that a container has under `deploy.labels` only.
+    /// Returns the keys of the netnode labels that the container's Compose files have only under `deploy.labels`, which
+    /// Compose doesn't pass to Docker.
     pub(crate) async fn misplaced(&self, container: &str, labels: &Labels) -> BTreeSet<String> {
         let Some((service, files)) = compose_service(labels).zip(labels.get(CONFIG_FILES_LABEL))
         else {
@@ -85,14 +87,15 @@ fn read(path: &str) -> Option<String> {
     Some(text.unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned()))
 }
 
-/// An open mapping or sequence.
+/// A YAML mapping or sequence that the parser has entered but not yet left.
 struct Collection {
     is_mapping: bool,
     /// The key whose value is being read.
     key: Option<String>,
 }
 
-/// netnode's labels under `services.SERVICE.deploy.labels`, as a mapping or a list. Aliases are not followed.
+/// Finds netnode's labels under `services.SERVICE.deploy.labels` in a Compose file, whether they are written as a
+/// mapping or a list. YAML aliases are not followed.
 fn misplaced_labels(text: &str, service: &str) -> BTreeSet<&'static str> {
     let (mut open, mut found) = (Vec::<Collection>::new(), BTreeSet::new());
     let path = ["services", service, "deploy", "labels"].map(Some);
@@ -134,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_are_found_in_mappings_and_lists_of_the_right_service() {
+    fn deploy_labels_are_found_in_yaml_mappings_and_lists_only_for_the_named_service() {
         let file = "\u{feff}x-base: &base { restart: always }\r
 services:\r
   web:\r
@@ -164,7 +167,7 @@ services:\r
     }
 
     #[test]
-    fn only_regular_files_are_read() {
+    fn compose_file_paths_that_are_not_regular_files_are_not_read() {
         let folder = tempfile::tempdir().unwrap();
         let pipe = folder.path().join("pipe");
         nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();

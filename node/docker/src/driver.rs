@@ -55,8 +55,8 @@ impl Plugin {
         let endpoint = self.env.node.endpoint(&key).await?;
         let joining = Joining::look_up(&self.env, &request).await;
         let container = joining.container.as_ref();
-        // Register the container's name before it starts, unless the endpoint has aliases from an earlier `Join`. If
-        // this fails, the container's next sync sets the name.
+        // Register the container's DNS name before its process starts. Skip this if the endpoint already has aliases
+        // from an earlier `Join`. If it fails, the name is set when the container is next synced from Docker's API.
         if let Some(container) = container.filter(|_| endpoint.aliases.is_empty())
             && let Err(error) = register_name_early(&self.env, &key, container).await
         {
@@ -97,7 +97,8 @@ impl Plugin {
     }
 }
 
-/// Creates an endpoint, or takes over the endpoint with which the IPAM driver reserved the addresses.
+/// Creates an endpoint. If netnode's IPAM driver has created a placeholder endpoint to reserve the addresses, takes
+/// over that endpoint instead.
 async fn attach_endpoint(
     env: &Env,
     network: &str,

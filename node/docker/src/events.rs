@@ -33,7 +33,8 @@ const RESYNC_INTERVAL: Duration = Duration::from_mins(5);
 /// The grace period before an endpoint that Docker does not list is removed. Docker lists new endpoints with
 /// a short delay.
 pub const FORGOTTEN_AFTER: Duration = Duration::from_secs(5);
-/// At this number of tasks, new containers are inspected when they start instead of when they are created.
+/// The limit on background tasks for inspecting newly created containers. Beyond it, a container is inspected only when
+/// it starts.
 const MAX_TASKS: usize = 256;
 
 enum TaskResult {
@@ -131,7 +132,7 @@ impl Plugin {
 
 fn handle_event(env: &Env, event: Event, queue: &mut SyncQueue) {
     let Event { kind, action, actor, .. } = &event;
-    // Labels are among the attributes of a container's event.
+    // Docker includes a container's labels in the attributes of its events, so no inspection is needed to check them.
     let has_labels = names::service_spec("", &actor.attributes).is_some()
         || names::netnode_labels(&actor.attributes).next().is_some();
     // Some actions have details, as in `health_status: healthy`.
@@ -150,9 +151,10 @@ fn handle_event(env: &Env, event: Event, queue: &mut SyncQueue) {
             if has_labels {
                 env.containers_changed.notify_one();
             }
-            // Sync on `start` too. If a container was starting when the event stream opened, both the
-            // stream's `connect` events and the list of running containers miss it. A container in
-            // another container's network namespace has no `connect` and `disconnect` events.
+            // Sync the container on `start`, `die` and `destroy`, because network `connect` and `disconnect` events are
+            // not enough. A container that was starting when the event stream opened is missing from both the `connect`
+            // events and the list of running containers. A container that shares another container's network namespace
+            // has no network events at all.
             if action != "create" {
                 queue.enqueue(event.actor.id, PendingEvents::default());
             }
@@ -165,8 +167,8 @@ fn handle_event(env: &Env, event: Event, queue: &mut SyncQueue) {
     }
 }
 
-/// Adds a new container and its ports to the inventory. Bypasses the sync queue, because the inspection blocks
-/// until the start has finished if the container starts immediately.
+/// Returns a task that inspects a newly created container, and adds it and its ports to the inventory. It runs outside
+/// the sync queue, because if the container starts immediately, the inspection blocks until the start has finished.
 fn inspect_task(env: Arc<Env>, actor: Actor) -> impl Future<Output = TaskResult> {
     let Actor { id, attributes } = actor;
     let name = attributes.get("name").map_or("", String::as_str);
@@ -202,7 +204,8 @@ async fn missed_signals(env: Arc<Env>) -> TaskResult {
     )
 }
 
-/// Requests a sync of all containers, because events may have been missed or names may have become free.
+/// Requests a sync of all containers, because Docker events may have been missed, or a DNS name that a container
+/// couldn't get may have become free.
 async fn resync_all(env: Arc<Env>) -> TaskResult {
     let log = |error| tracing::debug!(%error, "failed to list Docker's containers");
     let list = || async { env.engine.containers().await.map_err(log) };

@@ -20,7 +20,8 @@ use crate::{
     tables,
 };
 
-/// The table of [`Claim`]s. The key is `NETWORK/NODE`, and the value is the network's configuration on that node.
+/// The cluster table in which each host records the cluster networks that its Docker uses (see [`Claim`]). The key is
+/// `NETWORK/NODE`, and the value is the network's Docker configuration on that node.
 const CLAIMS_TABLE: &str = "docker-networks";
 /// The tables whose changes trigger a reconciliation.
 const WATCHED_TABLES: [&str; 2] = ["networks", CLAIMS_TABLE];
@@ -35,7 +36,7 @@ pub(crate) async fn follow_networks(env: &Env, registry: &Registry) {
     let reconcile = async {
         let mut has_reattached = false;
         loop {
-            // A timeout triggers a reconciliation too.
+            // Ignore the timeout error, because reconciliation also runs periodically when no change is signalled.
             let _ = timeout(RECONCILE_INTERVAL, env.networks_changed.notified()).await;
             // Reattach containers in this task, so that a reconciliation can't remove a network while its containers
             // are disconnected.
@@ -67,13 +68,14 @@ pub(crate) async fn follow_networks(env: &Env, registry: &Registry) {
     tokio::join!(reconcile, tables::watch(env, WATCHED_TABLES, &env.networks_changed));
 }
 
-/// Switches Docker networks to an older cluster network with the same name, where that is safe. Returns whether any has
-/// switched, in which case running containers may have to be reattached.
+/// Resolves duplicate cluster networks with the same name by pointing each Docker network at the older duplicate, where
+/// that is safe. Returns whether any Docker network was switched, in which case running containers may have to be
+/// reattached.
 async fn merge_networks(env: &Env) -> Result<bool> {
     let has_switched = merge::switch_where_safe(env).await?;
     for (id, known) in env.state.snapshot().networks {
-        // Keep the claim on the previous cluster network until all local containers have left it, because it can't be
-        // removed before that.
+        // After a Docker network has switched to another cluster network, keep this host's claim (its record of use) on
+        // the previous one until all local containers have left it. That network can't be removed any earlier.
         if let Some(network) = known.predecessor
             && env.node.endpoints().await?.iter().all(|it| !merge::is_user(it, &network))
         {
@@ -149,7 +151,8 @@ async fn apply_step(env: &Env, registry: &Registry, step: Step) -> Result<bool> 
         }
         Step::Remove { id } => return remove_unused_network(env, &id).await,
         Step::Drop { network } => {
-            // This fails while the network is still in use.
+            // Removing the cluster network fails while it is still in use. Treat that as "nothing changed" instead of
+            // as an error.
             return Ok(drop_network(env, &network).await.unwrap_or(false));
         }
     }

@@ -13,7 +13,8 @@ use crate::{
 /// The network that Docker creates for the outbound traffic of a plugin's containers.
 const GATEWAY_NETWORK: &str = "docker_gwbridge";
 
-/// Lets netnode prepare the sandbox of an endpoint. `container` is `None` if Docker's API is unavailable.
+/// Tells netnode whether an endpoint's sandbox needs an interface for published ports and an IPv6 default route.
+/// `container` is `None` if Docker's API is unavailable.
 pub(crate) async fn prepare(
     env: &Env,
     (key, endpoint): (&str, &Endpoint),
@@ -23,8 +24,8 @@ pub(crate) async fn prepare(
     let has_v6 = endpoint.addresses.iter().any(|address| address.contains(':'));
     let prepare = PrepareContainer {
         netns: netns.to_owned(),
-        // A failed lookup must not keep the container from starting. If it does publish ports, netnode adds the missing
-        // interface after the start.
+        // If the lookup fails, assume that the container publishes no ports, so that it can still start. If it does
+        // publish ports, netnode adds the interface for them after the start.
         publishes: may_publish(env, endpoint, container).await.unwrap_or(false),
         ipv6_gateway: has_v6 && !has_v6_gateway(env, container).await.unwrap_or(false),
     };
@@ -32,8 +33,9 @@ pub(crate) async fn prepare(
     ignore_not_found(env.node.change_endpoint(key, &change).await)
 }
 
-/// Whether the container may become a backend of published ports. After a reboot, Docker starts containers before
-/// its API answers, so any container on the network of such a service may be one.
+/// Whether the container may become a backend of a service with published ports. `container` is `None` after a reboot,
+/// when Docker starts containers before its API answers. The result is then true if any service on the endpoint's
+/// network has published ports.
 async fn may_publish(
     env: &Env,
     endpoint: &Endpoint,

@@ -24,8 +24,8 @@ use crate::{
 pub(crate) const HOST_NETNS: &str = "host";
 /// The start of the names of the endpoints that netnode creates for a host itself.
 pub(crate) const HOST_ENDPOINT_PREFIX: &str = "host-";
-/// The time that Docker has after `Join` to bring the interface up. Each request to netnode waits for up to
-/// 10 s.
+/// How long to wait after `Join` for Docker to move the interface into the sandbox and bring it up. Within that time,
+/// each request to netnode waits for up to 10 s.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_mins(1);
 const HAND_OVER_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -65,7 +65,8 @@ impl HandOvers {
 }
 
 impl Drop for HandOvers {
-    /// Aborts the hand-over tasks, because a restarted plugin would have no handles with which to cancel them.
+    /// Aborts the tasks that report interfaces' sandboxes to netnode. They would otherwise outlive the plugin, and a
+    /// restarted plugin would have no handles with which to cancel them.
     fn drop(&mut self) {
         lock(&self.0).values().for_each(AbortHandle::abort);
     }
@@ -84,8 +85,9 @@ async fn report_sandbox(env: &Env, key: &str, sandbox: String) {
             ),
             _ => return,
         };
-        // Report the error only after the container has started. The report unblocks ports that appear on Docker's
-        // gateway bridge later, so the container must already have its port.
+        // Report the error to netnode only after the container has started. Once netnode has the report, it stops
+        // blocking ports that appear later on Docker's gateway bridge, so this container's bridge port must exist by
+        // then.
         if has_started && !is_reported {
             tracing::warn!(endpoint = key, "{why}");
             let error = EndpointState::Error(why.clone());

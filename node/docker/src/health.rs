@@ -61,7 +61,8 @@ impl StopPeriod {
     /// count.
     pub(crate) fn is_in_progress(&self, container: &Container, now: SystemTime) -> bool {
         let started = humantime::parse_rfc3339(&container.state.started_at).ok();
-        // A start time in the future means that the clock has been set back since the start.
+        // If the start time is in the future, the clock has been set back since the start, so don't compare it with the
+        // time of the signal.
         !self.has_expired(now) && started.is_none_or(|at| at <= self.since || at > now)
     }
 
@@ -94,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn health_follows_docker_and_paused_containers_are_unhealthy() {
+    fn backend_health_mirrors_dockers_health_check_and_paused_containers_are_unhealthy() {
         let with = |state: &str| health(&container(state, ""));
         assert_eq!(with(r#""Paused":false"#), Health::Healthy);
         assert_eq!(with(r#""Health":{"Status":"healthy"}"#), Health::Healthy);
@@ -105,13 +106,13 @@ mod tests {
     }
 
     #[test]
-    fn signals_are_read_as_docker_reads_them() {
+    fn stop_signal_names_and_numbers_are_parsed_as_docker_parses_them() {
         let names = ["", "SIGQUIT", "WINCH", "12", "sigint", "SIGRTMIN+3", "rtmin", "RTMAX-1"];
         assert_eq!(names.map(stop_signal), [15, 3, 28, 12, 2, 37, 34, 63]);
     }
 
     #[test]
-    fn stop_period_ends_on_restart_or_timeout() {
+    fn a_signalled_container_counts_as_stopping_until_it_restarts_or_a_timeout_expires() {
         let at = |time: &str| humantime::parse_rfc3339(&format!("2026-01-01T{time}Z")).unwrap();
         let started = |time: &str, config: &str| {
             container(&format!(r#""StartedAt":"2026-01-01T{time}Z""#), config)

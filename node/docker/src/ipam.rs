@@ -31,8 +31,8 @@ pub(crate) async fn request_address(
     let with_length =
         |address: &str| format!("{}/{}", strip_prefix_len(address), pool.prefix_len());
     let mac = text(&request.options, MAC_ADDRESS);
-    // Any address request proves that Docker has accepted the subnet. Docker asks for the gateway immediately after
-    // accepting it.
+    // Mark the offered subnet as accepted, because Docker requests addresses only from a subnet that it has accepted.
+    // Its first request, for the gateway, follows immediately.
     registry.accept_pool(&request.pool_id);
     if request.is_gateway() && request.address.is_empty() {
         let all = env.node.networks().await?;
@@ -47,7 +47,8 @@ pub(crate) async fn request_address(
         return Ok(own.or_else(first).map(|gateway| with_length(&gateway)).unwrap_or_default());
     }
     if request.is_gateway() || mac.is_empty() {
-        // Gateways and auxiliary addresses are reserved by the network definition itself.
+        // Return a gateway or auxiliary address without reserving it, because the network definition already reserves
+        // it.
         return Ok(with_length(&request.address));
     }
     let network = network_of_pool(env, registry, &request.pool_id).await?;
@@ -77,7 +78,8 @@ async fn network_of_pool(env: &Env, registry: &Registry, pool: &str) -> Result<N
     Ok(find_by_subnet(&all, &subnets).cloned().ok_or_else(gone)?)
 }
 
-/// Reserves an address, along with addresses in the network's other subnets, which Docker requests next.
+/// Reserves an address in `pool` by creating a placeholder endpoint. That endpoint also gets an address in each of the
+/// network's other subnets, which Docker requests next.
 async fn reserve_address(
     env: &Env,
     network: &Network,
@@ -96,7 +98,8 @@ async fn reserve_address(
     if let Some(own) = address_in_pool(&endpoint, pool, address) {
         return Ok(own);
     }
-    // Docker wants a specific address in the second subnet, so reserve both addresses again together.
+    // The placeholder endpoint from the request for the first subnet got a different address in this subnet than Docker
+    // asks for. Recreate the endpoint with the requested address, keeping its other addresses.
     let others = endpoint.addresses.iter().map(|own| strip_prefix_len(own).to_owned());
     let others = others.filter(|own| own.parse().is_ok_and(|own: IpAddr| !pool.contains(&own)));
     let all = others.chain(wanted).collect();

@@ -10,7 +10,7 @@ pub(crate) fn endpoint_key(endpoint: &str) -> String {
     format!("{KEY}{endpoint}")
 }
 
-/// The key of the endpoint that reserves addresses on a network.
+/// The key of the placeholder endpoint that reserves addresses on `network` for the container with this MAC address.
 pub(crate) fn reservation_key(network: &str, mac: &str) -> String {
     format!("{RESERVATION_PREFIX}{network}:{mac}")
 }

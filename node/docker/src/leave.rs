@@ -14,8 +14,8 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_NAMES: usize = 8;
 
-/// Removes the networks that no container refers to, while the plugin still answers. Returns a warning for each of the
-/// others.
+/// Removes netnode's networks from Docker while the plugin is still running. A network that a container refers to is
+/// kept, and a warning is returned for it.
 pub async fn remove_networks(config: &Config) -> Vec<String> {
     let (engine, driver, mut warnings) = (Engine::new(&config.engine), config.driver(), Vec::new());
     let remove = async {

@@ -221,13 +221,14 @@ fn static_response(method: &str) -> Option<Value> {
         "NetworkDriver.GetCapabilities" => {
             json!({ "Scope": "local", "ConnectivityScope": "global" })
         }
-        // The MAC address identifies the address requests that belong to the same endpoint.
+        // Ask Docker to send the MAC address with each address request, so that the IPv4 and IPv6 requests of one
+        // endpoint can be matched up.
         "IpamDriver.GetCapabilities" => json!({ "RequiresMACAddress": true }),
         "IpamDriver.GetDefaultAddressSpaces" => {
             json!({ "LocalDefaultAddressSpace": "netnode", "GlobalDefaultAddressSpace": "netnode-global" })
         }
         "NetworkDriver.EndpointOperInfo" => json!({ "Value": {} }),
-        // Docker publishes ports itself, and discovery applies only to swarm.
+        // These calls need no action: Docker publishes ports itself, and node discovery applies only to swarm.
         "NetworkDriver.ProgramExternalConnectivity"
         | "NetworkDriver.RevokeExternalConnectivity"
         | "NetworkDriver.DiscoverNew"

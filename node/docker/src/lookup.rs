@@ -61,7 +61,7 @@ pub async fn running_containers(config: &Config) -> Vec<FoundContainer> {
     examine(config, all.iter().filter(|it| it.is_running()), &all).await
 }
 
-/// Describes containers with the details that need further requests.
+/// Builds the diagnostic record of each selected container, including details that need further Engine API requests.
 async fn examine<'a>(
     config: &Config,
     selected: impl Iterator<Item = &'a ContainerSummary>,

@@ -17,15 +17,16 @@ use crate::{
     state::StoredNetwork,
 };
 
-/// Records for each network the older network with the same name (its successor), and switches to it if no container
-/// would lose contact with another. Returns whether any network has switched.
+/// Finds each Docker network whose cluster network has an older duplicate with the same name, and records that
+/// duplicate as its successor. Switches to the successor if no container would lose contact with another. Returns
+/// whether any Docker network was switched.
 pub(crate) async fn switch_where_safe(env: &Env) -> Result<bool> {
     let (all, mut has_switched) = (env.node.networks().await?, false);
     for (id, known) in env.state.snapshot().networks {
         let mut successor = find_successor(&known, &all);
         if let Some(network) = known.network.as_deref().filter(|_| successor.is_some()) {
-            // Don't switch a network that has policy rules other than from labels, because the older network would lack
-            // them.
+            // Don't switch to the older duplicate if the current network has policy rules that don't come from
+            // container labels, because those rules would be lost.
             let policies = env.node.policies(Some(network)).await?.policies;
             successor.take_if(|_| policies.iter().any(|it| it.origin != "label"));
         }
@@ -44,7 +45,8 @@ pub(crate) async fn switch_where_safe(env: &Env) -> Result<bool> {
     Ok(has_switched)
 }
 
-/// Switches a network to its successor, if it has one. Unless `may_run` is set, it must have no endpoint on this host.
+/// Points a Docker network at the older duplicate of its cluster network (its successor), if one is recorded. Unless
+/// `may_run` is set, does nothing while containers on this host are attached. Returns whether it switched.
 pub(crate) async fn switch(env: &Env, id: &str, may_run: bool) -> Result<bool> {
     let Some(StoredNetwork { network: Some(network), successor: Some(_), .. }) =
         env.state.network(id)
@@ -65,7 +67,8 @@ pub(crate) async fn switch(env: &Env, id: &str, may_run: bool) -> Result<bool> {
     Ok(true)
 }
 
-/// Whether an endpoint keeps a network in use. A host's own endpoint doesn't, because it ends with the network.
+/// Whether `endpoint` counts as a user of `network`. The endpoint that attaches a host itself doesn't count, because it
+/// is removed together with the network.
 pub(crate) fn is_user(endpoint: &Endpoint, network: &str) -> bool {
     let is_hosts = endpoint.netns == HOST_NETNS && endpoint.name.starts_with(HOST_ENDPOINT_PREFIX);
     endpoint.network == network && !is_hosts
@@ -76,8 +79,8 @@ fn find_successor(known: &StoredNetwork, all: &[Network]) -> Option<String> {
         |id: &String| all.iter().find(|it| it.id == *id && it.labels.contains_key(MANAGED_LABEL));
     let own = find(known.network.as_ref()?)?;
     let older = find(&own.conflicts.iter().find(|it| it.kind == Some(Resource::Name))?.with)?;
-    // Switch only if Docker knows no subnets. With an IPAM driver it knows them, and requests addresses without naming
-    // the network.
+    // Switch to the older network only if its settings match and Docker doesn't know the current network's subnets.
+    // Docker knows them if it uses an IPAM driver, and then requests addresses by subnet without naming the network.
     let is_alike = known.definition.subnets.is_empty() && known.definition.check(older).is_ok();
     (is_alike && known.predecessor.is_none()).then(|| older.id.clone())
 }

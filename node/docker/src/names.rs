@@ -8,8 +8,9 @@ use crate::{notes::Note, policy_labels::intended_label};
 
 pub(crate) const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 pub(crate) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
-/// The label that is true for `docker compose run` containers, which are not backends. It also identifies Compose
-/// containers, because the project and service labels can be inherited from an image that Compose built.
+/// Compose's label that is true for one-off containers (`docker compose run`), which are not service backends. Its
+/// presence also shows that Compose created a container, unlike the project and service labels, which can be inherited
+/// from an image that Compose built.
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 /// The label that selects a container's service in the cluster.
 pub(crate) const SERVICE_LABEL: &str = "netnode.service";
@@ -73,7 +74,8 @@ pub(crate) fn dns_names(
         own.to_owned()
     };
     let name = to_valid_name(&full);
-    // Docker's standard names come first, so that the alias limit never drops them.
+    // List the container's name, Compose service name and short ID first, so that they survive if the aliases exceed
+    // the limit.
     let all = [own].into_iter().chain(of_service.map(String::as_str)).chain(id.get(..SHORT_ID_LEN));
     let all = all.chain([full.as_str()].into_iter().filter(|full| check_alias(full).is_ok()));
     let all = all.chain(aliases.iter().map(String::as_str)).filter(|alias| *alias != name);
@@ -112,13 +114,14 @@ pub(crate) struct ServiceSpec {
     pub(crate) service: String,
     /// The requested name, which may not be a valid service name.
     pub(crate) wanted: String,
-    /// An alias within the network, so that each Compose project can have its own `web`.
+    /// A DNS alias for the service that is valid only within its network. Service names are unique in the cluster, so
+    /// the alias lets each Compose project have its own `web`.
     pub(crate) alias: Option<String>,
     /// The unparsed value of the [`PUBLISH_LABEL`] label.
     pub(crate) publish: String,
     /// The value of the label [`PREFER_LOCAL_LABEL`], if it has a valid one.
     pub(crate) prefer_local: Option<bool>,
-    /// Whether Compose created the container, possibly to replace another container.
+    /// Whether Compose created the container. If so, it may be replacing an older container that still exists.
     pub(crate) is_from_compose: bool,
 }
 
@@ -282,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_has_its_name_its_aliases_and_its_short_id() {
+    fn container_dns_names_include_its_name_its_aliases_and_its_short_id() {
         let long = ["x"; 100].join(".");
         let aliases = ["www", "no name", "94770be76173", "a..b", &long].map(str::to_owned);
         let found = dns_names(("/c1", ID), &Labels::new(), &aliases, "h1");
@@ -316,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn compose_names_are_qualified_by_project_or_host() {
+    fn compose_service_names_include_the_project_and_endpoint_names_include_the_host() {
         let serves_as =
             |labels: &Labels| service_spec("/c1", labels).map(|it| (it.service, it.alias));
         assert_eq!(serves_as(&labels(&WEB)), Some(("shop_web".into(), Some("web".into()))));
@@ -327,7 +330,8 @@ mod tests {
         assert_eq!(serves_as(&named), Some(("api".into(), Some("web".into()))));
         let beside = labels(&[&WEB[..], &[(COMPOSE_ONE_OFF, "True")]].concat());
         assert_eq!(serves_as(&beside), None);
-        // An empty label opts out, for clustered applications that discover their peers by name.
+        // An empty `netnode.service` label means that the container joins no service. Clustered applications use this
+        // to discover their peers by name.
         assert_eq!(serves_as(&labels(&[&WEB[..], &[(SERVICE_LABEL, "")]].concat())), None);
         assert_eq!(serves_as(&labels(&[(PUBLISH_LABEL, "80:80")])), Some(("c1".into(), None)));
         assert_eq!(serves_as(&labels(&[])), None);

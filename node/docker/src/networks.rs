@@ -136,8 +136,8 @@ pub(crate) fn to_docker_spec(network: &Network, driver: &str) -> Spec {
     }
 }
 
-/// Prepares a configuration for use on another host. With the null IPAM driver, Docker reports a placeholder
-/// pool but rejects that pool on creation.
+/// Prepares a Docker network's configuration for creating the same network on another host. With the null IPAM driver,
+/// Docker reports a placeholder pool that it would reject on creation, so that pool is removed.
 pub(crate) fn portable_spec(mut spec: Spec) -> Spec {
     if spec.ipam.driver == NULL_IPAM_DRIVER {
         spec.ipam.config.clear();
@@ -145,8 +145,9 @@ pub(crate) fn portable_spec(mut spec: Spec) -> Spec {
     spec
 }
 
-/// Adapts a configuration for Docker before version 28, which requires an IPv4 pool and rejects IPv6 with the
-/// null driver. With the null driver and IPv6 disabled, it accepts any addresses that netnode assigns.
+/// Adapts a network configuration for Docker before version 28, which requires an IPv4 pool and rejects IPv6 with the
+/// null IPAM driver. The workaround is to use the null driver and disable IPv6, in which case Docker accepts any
+/// addresses that netnode assigns.
 pub(crate) fn for_older_engine(mut spec: Spec) -> Spec {
     if spec.enable_v4.take() == Some(false) || spec.ipam.driver == NULL_IPAM_DRIVER {
         spec.ipam = Ipam { driver: NULL_IPAM_DRIVER.to_owned(), ..Ipam::default() };
@@ -268,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn default_ipam_driver_is_rejected_with_the_option_to_use() {
+    fn dockers_default_ipam_driver_is_rejected_and_the_error_names_the_option_to_set() {
         let message = parse_definition(OWN_IPAM).unwrap_err();
         assert!(message.contains("`--ipam-driver netnode`"), "{message}");
         assert!(message.contains(r#"`ipam: { driver: "null" }`"#), "{message}");

@@ -71,7 +71,8 @@ impl Notes {
         by_endpoint.chain(all.unattached.iter().cloned()).chain(failing).collect()
     }
 
-    /// Records the result of an attempt of a background task. `task` completes the phrase "failed to".
+    /// Records whether a background task's latest attempt failed, for `doctor`. `task` is a verb phrase that is
+    /// inserted into the message "netnode failed to TASK".
     pub(crate) fn record_attempt(&self, task: &str, error: Option<impl Display>) {
         let mut all = lock(&self.0);
         let before = all.failing.remove(task);
@@ -125,7 +126,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_task_is_reported_while_it_keeps_failing() {
+    async fn a_failing_background_task_is_reported_after_a_grace_period_until_it_succeeds() {
         let notes = Notes::default();
         notes.record_attempt("list", Some("first"));
         assert_eq!(notes.all(), []);

@@ -15,8 +15,8 @@ use crate::{
     state::{StoredNetwork, StoredState},
 };
 
-/// How long a new cluster network is kept although no host claims it. Its creator can claim it only after Docker has
-/// revealed the network's name.
+/// How long a new cluster network is kept before any host has recorded that it uses (claims) the network. The creating
+/// host can do so only after Docker has revealed the network's name.
 const CLAIM_TIMEOUT_US: u64 = 60_000_000;
 /// The routing mesh's network, which is never mirrored.
 const INGRESS: &str = "ingress";
@@ -52,13 +52,13 @@ pub(crate) enum Step {
     Settle { id: String },
     /// Clean up after a Docker network that was removed while netnode was down.
     Forget { id: String },
-    /// Publish this host's claim on a network.
+    /// Record in the cluster that this host's Docker uses a network, along with the network's Docker configuration.
     Claim { network: String, spec: Spec },
     /// Create a missing Docker network.
     Create { network: String, spec: Spec },
     /// Remove a Docker network that is a duplicate or no longer exists in the cluster.
     Remove { id: String },
-    /// Remove a cluster network that no host claims.
+    /// Remove a cluster network that no host's Docker uses.
     Drop { network: String },
 }
 
@@ -108,8 +108,9 @@ pub(crate) fn steps(snapshot: &Snapshot<'_>) -> Vec<Step> {
     steps
 }
 
-/// Whether netnode mirrored this network while the user was creating it too. Older Docker versions allow the
-/// duplicate name, and then refuse to start containers because it is ambiguous.
+/// Whether this Docker network is a copy that netnode created from the cluster while the user was creating a network
+/// with the same name. Older Docker versions allow the duplicate name, and then refuse to start containers because it
+/// is ambiguous.
 fn is_duplicate(snapshot: &Snapshot<'_>, known: &StoredNetwork, in_docker: &EngineNetwork) -> bool {
     let is_users = |other: &EngineNetwork| {
         let stored = snapshot.stored.networks.get(&other.id);
@@ -124,7 +125,8 @@ fn create_or_drop(snapshot: &Snapshot<'_>, network: &Network) -> Option<Step> {
     let for_engines = network.labels.contains_key(MANAGED_LABEL);
     let id = network.id.clone();
     if claims.peek().is_none() && for_engines {
-        // The claim with the network's name and labels may still be in transit.
+        // No host has recorded that it uses this network. Remove it only after a grace period, because the creator's
+        // record (its claim), which also carries the network's name and labels, may still be in transit.
         let is_old = network.created_us.saturating_add(CLAIM_TIMEOUT_US) < snapshot.now_us;
         return is_old.then_some(Step::Drop { network: id });
     }
@@ -136,7 +138,8 @@ fn create_or_drop(snapshot: &Snapshot<'_>, network: &Network) -> Option<Step> {
     if !can_be || snapshot.stored.removed.contains(&id) {
         return None;
     }
-    // Never copy a claim whose settings differ from the cluster network.
+    // Create the Docker network from the configuration that another host has published, but only if that configuration
+    // matches the cluster network's settings.
     let claim = claims.find(|claim| differences(&claim.spec, network, snapshot.driver).is_empty());
     let spec = claim.map(|claim| with_subnets(claim.spec.clone(), network, snapshot.driver));
     let spec = spec.unwrap_or_else(|| to_docker_spec(network, snapshot.driver));
@@ -148,8 +151,8 @@ fn create_or_drop(snapshot: &Snapshot<'_>, network: &Network) -> Option<Step> {
         let is_it = match (&known.network, in_docker) {
             (Some(other), _) => *other == id,
             (None, Some(in_docker)) => cluster_name(&in_docker.spec.name) == network.name,
-            // The user is creating a Docker network whose name is not known yet. It may be this network, so don't
-            // mirror it yet.
+            // The user is creating a Docker network whose name Docker hasn't revealed yet. It may turn out to be this
+            // cluster network, so don't create a local copy yet.
             (None, None) => true,
         };
         is_it || known.definition.name == network.name

@@ -92,7 +92,8 @@ pub fn ignored_network_labels<'a>(
     })
 }
 
-/// Describes the settings with which a container can get around rules, apart from its networks.
+/// Describes the container settings that let it bypass policy rules: privileged mode, and mounts that expose Docker's
+/// socket. Its other networks are not considered here.
 pub(crate) fn bypasses(container: &Container) -> Vec<String> {
     let privileged = container
         .host_config
@@ -114,7 +115,7 @@ mod tests {
     use crate::names::KNOWN_LABELS;
 
     #[test]
-    fn only_similar_keys_count_as_policy_labels() {
+    fn misspelt_policy_label_keys_are_recognised_but_unrelated_keys_are_not() {
         for key in ["netnode.alow", "NetNode_allow", "netnode.allow.2", "netnode.ingress"] {
             assert_eq!(intended_label(key), Some(ALLOW_LABEL), "{key}");
         }

@@ -14,7 +14,8 @@ const PROTOCOLS: [&str; 2] = ["tcp", "udp"];
 const SYNTAX_HINT: &str = "expected PORT:PORT[/udp][@host], such as 8080:80";
 /// The maximum size of a service label, in bytes. A longer container label is split into parts.
 const MAX_PART_BYTES: usize = 256;
-/// The maximum number of parts into which the publish label is split. They hold more ports than a service can have.
+/// The maximum number of service labels across which a container's `netnode.publish` label is stored. Together they
+/// have room for more ports than a service can publish.
 const MAX_PARTS: usize = 16;
 
 /// Parses a comma-separated list such as `8080:80, 53:53/udp`. Also returns a message for each invalid entry.
@@ -68,7 +69,8 @@ pub(crate) fn duplicate_port_warning(label: &str, by_docker: &[PublishedPort]) -
     )))
 }
 
-/// Reassembles the publish label that a service stored from its latest container.
+/// Reassembles the `netnode.publish` label that is stored, split into parts, in a service's labels. It came from the
+/// service's most recent container.
 pub(crate) fn stored_label(service: &Service) -> String {
     (0..MAX_PARTS).map_while(|part| service.labels.get(&part_name(part))).cloned().collect()
 }
@@ -95,8 +97,8 @@ fn part_name(part: usize) -> String {
     if part == 0 { PUBLISH_LABEL.to_owned() } else { format!("{PUBLISH_LABEL}.{part}") }
 }
 
-/// The update that replaces a service's label and unpublishes the ports that only the old label lists.
-/// Returns `None` if the label is unchanged.
+/// Builds the update that stores a new `netnode.publish` label in a service, and unpublishes the ports that only the
+/// previous label listed. Returns `None` if the label is unchanged.
 pub(crate) fn relabel_update(service: &Service, label: &str) -> Option<UpdateService> {
     let (before, parts) = (stored_label(service), split_label(label));
     let is_there = |part: &String| service.labels.contains_key(part);
@@ -138,7 +140,8 @@ pub(crate) fn conflicting<'a>(
     holder.ports.iter().filter(|port| port.mode == wanted.mode && port.overlaps(wanted))
 }
 
-/// Whether these ports of a service are all from its label, and none was published by hand.
+/// Whether all of these ports come from the service's stored `netnode.publish` label, so that none was published
+/// manually with `netdbctl`.
 pub(crate) fn are_from_label<'a>(
     service: &Service,
     mut ports: impl Iterator<Item = &'a PublishedPort>,
@@ -178,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn label_change_unpublishes_only_ports_from_the_old_label() {
+    fn changing_the_publish_label_unpublishes_only_ports_that_the_old_label_listed() {
         let change = |all: &str, before: &str, now: &str| {
             let UpdateService { publish, unpublish, .. } =
                 relabel_update(&service(all, before), now)?;
@@ -192,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn long_label_is_stored_in_parts_and_truncated_at_port_boundaries() {
+    fn a_long_publish_label_is_split_into_parts_and_never_truncated_within_a_port() {
         let label = |count: u16| -> String {
             (0..count).map(|n| format!("{0}:{0}/udp", 10_000 + n)).collect::<Vec<_>>().join(", ")
         };

@@ -21,10 +21,11 @@ use crate::{
 /// Selects which idle services (those without backends) lose a port that another service requests.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum PortEviction<'a> {
-    /// Every idle service. As in Docker, a starting container can take the ports of stopped containers.
+    /// Take ports from any service without backends. As in Docker, a starting container can take the ports of stopped
+    /// containers.
     Idle,
-    /// Services without any container, and the given long-idle services. A restarting service keeps its
-    /// ports.
+    /// Take ports only from services that have no containers at all, and from the listed services, which have had no
+    /// backends for a long time. A service whose containers are restarting keeps its ports.
     Abandoned(&'a BTreeSet<String>),
 }
 
@@ -35,7 +36,8 @@ pub(crate) struct Publisher {
 }
 
 impl Publisher {
-    /// Publishes the ports from a container's label on its first service, and clears the stored label on its `others`.
+    /// Publishes the ports in a container's `netnode.publish` label. A container has one service per network: `first`
+    /// gets the label and the ports, and the label is cleared from `others`.
     pub(crate) async fn apply_label(
         &self,
         env: &Env,
@@ -47,7 +49,8 @@ impl Publisher {
             relabel(env, other, "").await?;
         }
         if let Some(first) = first {
-            // The next review reports any ports that could not be published.
+            // Ports that can't be published are not reported here. The periodic check of services in the `review`
+            // module reports them.
             let first = relabel(env, first, &spec.publish).await?;
             self.publish(env, &first, PortEviction::Idle).await?;
         }
@@ -86,8 +89,8 @@ impl Publisher {
         if free.is_empty() || add_ports(env, service, &free).await?.is_none() {
             return Ok(notes);
         }
-        // Retry individually. Another host may have published some ports, and the rest can fail for different
-        // reasons.
+        // The daemon rejected the batch, so retry each port separately. Another host may have published some of them
+        // meanwhile, and the rest may fail for different reasons.
         let there = env.node.service(&service.id).await?.service.ports;
         for port in free.into_iter().filter(|port| !there.contains(port)) {
             let refused = add_ports(env, service, std::slice::from_ref(&port)).await?;
@@ -119,8 +122,8 @@ async fn add_ports(
     }
 }
 
-/// Unpublishes a port from the services that hold it, or returns the name of a service that cannot be
-/// evicted.
+/// Frees a port by unpublishing it from the services that hold it. If `evict` doesn't allow taking the port from one of
+/// them, returns that service's name instead.
 async fn free_port(
     env: &Env,
     port: &PublishedPort,

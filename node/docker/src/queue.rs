@@ -13,7 +13,8 @@ use crate::health::Signals;
 /// The backoff after failed syncs; the last delay repeats. Typical causes are a name that an earlier
 /// container still holds, a busy daemon or a full disk.
 const RETRY_DELAYS_MS: [u64; 7] = [100, 1000, 2000, 5000, 5000, 5000, 15_000];
-/// Syncs run concurrently because inspecting a starting container blocks.
+/// The maximum number of containers that are synced at once. Syncs must run concurrently, because inspecting a starting
+/// container blocks.
 const MAX_CONCURRENT_SYNCS: usize = 64;
 /// The maximum number of queued containers. At this limit, the plugin stops reading Docker's events.
 const MAX_WAITING: usize = 4096;
@@ -113,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_sync_is_retried_indefinitely_without_duplicates() {
+    fn a_failed_container_sync_is_retried_indefinitely_and_never_queued_twice() {
         let (mut queue, mut now) = (SyncQueue::default(), Instant::now());
         queue.enqueue("a".into(), signal(15));
         for round in 0..20 {

@@ -20,8 +20,8 @@ use crate::{
     tables,
 };
 
-/// The delay before a missing endpoint is checked again, because Docker lists a stopping container as running until it
-/// has disconnected it.
+/// How long to wait before confirming that a running container has lost its endpoint. A stopping container briefly
+/// looks the same, because Docker lists it as running until it has been disconnected.
 const STOP_TIME: Duration = Duration::from_secs(2);
 
 /// Disconnects and reconnects the containers that have lost their endpoint. Returns false and does nothing if the
@@ -65,7 +65,7 @@ pub(crate) async fn resume(env: &Env) {
     }
 }
 
-/// Connects a container, and reports a failure until a later attempt succeeds.
+/// Reconnects a container to its network. If that fails, `doctor` shows the error until a later attempt succeeds.
 async fn connect(env: &Env, pending: &Reattachment) {
     let task = format!("connect container {} to its network again", pending.name);
     env.notes.record_attempt(&task, try_connect(env, pending).await.err());
@@ -87,8 +87,8 @@ async fn try_connect(
 /// Lists the running containers whose endpoint is missing or is on a previous cluster network. Each item has the
 /// container's ID and name, and the IDs of Docker's network and endpoint.
 async fn lost(env: &Env) -> Result<BTreeSet<(String, String, String, String)>> {
-    // Query Docker before netnode. netnode learns of a new endpoint first, so in this order a new endpoint never
-    // appears to be lost.
+    // Query Docker before netnode. A new endpoint appears in netnode before it appears in Docker, so in this order it
+    // is never mistaken for an endpoint that netnode has lost.
     let (networks, containers) = (env.engine.networks().await?, env.engine.containers().await?);
     let endpoints = env.node.endpoints().await?.into_iter();
     let keys: BTreeMap<_, _> =

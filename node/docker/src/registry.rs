@@ -33,10 +33,11 @@ use crate::{
 
 /// The maximum number of retries when another host is creating the same network.
 const MAX_CREATE_RETRIES: usize = 10;
-/// The maximum number of pending pools. Beyond this limit, the first pool in key order is released.
+/// The maximum number of subnets that are reserved for Docker networks that don't exist yet. Beyond this limit, the
+/// subnet that sorts first is released.
 const MAX_POOLS: usize = 64;
-/// The maximum number of subnets that Docker may reject. Unless it gets an error, Docker keeps requesting
-/// subnets for as long as they overlap the host's routes.
+/// The maximum number of offered subnets that Docker may reject before netnode returns an error. Docker rejects a
+/// subnet that overlaps the host's routes, and would otherwise keep requesting new subnets.
 const MAX_OFFERS: usize = 8;
 /// How long a subnet that netnode has offered to Docker may stay unaccepted before Docker is assumed to have exited.
 const OFFER_TTL: Duration = Duration::from_mins(1);
@@ -175,7 +176,8 @@ impl Registry {
     /// Returns the subnet of the named network. If `name` is empty, returns a free subnet and the ID of the
     /// provisional network that reserves it.
     async fn choose_pool(&self, env: &Env, name: &str, v6: bool) -> Result<Offer> {
-        // Concurrent requests would choose the same provisional name, and therefore the same subnet.
+        // Hold the lock, because concurrent requests would otherwise choose the same name for the network that reserves
+        // a subnet, and so get the same subnet.
         let _registering = self.register_lock.lock().await;
         self.pools.check_offers()?;
         if !name.is_empty() {
@@ -186,7 +188,8 @@ impl Registry {
         Ok((subnet_of(&network, v6)?, Some(network.id)))
     }
 
-    /// Like [`Self::choose_pool`], for a size request such as `0.0.0.0/24`. Uses the start of a free subnet.
+    /// Like [`Self::choose_pool`], for a request that gives only a prefix length, such as `0.0.0.0/24`. Returns a block
+    /// of that size from the start of a free subnet.
     async fn choose_sized_pool(&self, env: &Env, name: &str, any: IpNet) -> Result<Offer> {
         let v6 = any.addr().is_ipv6();
         if let Some(known) = env.node.networks().await?.iter().find(|known| known.name == name) {
@@ -223,7 +226,7 @@ impl Registry {
 /// A subnet, and the ID of the provisional network that reserves it.
 type Offer = (String, Option<String>);
 
-/// The pending pools, by subnet.
+/// The subnets that Docker has requested for networks that don't exist yet, keyed by subnet.
 #[derive(Debug, Default)]
 struct Pools(std::sync::Mutex<BTreeMap<String, PendingPool>>);
 
@@ -241,8 +244,8 @@ struct PendingPool {
 }
 
 impl Pools {
-    /// Records the subnet that netnode has offered for a request. If there are too many pending pools, drops one and
-    /// returns the ID of its provisional network.
+    /// Records a subnet that netnode has offered to Docker. If too many subnets are pending, forgets one of them and
+    /// returns the ID of the temporary network that reserved it, for the caller to remove.
     fn insert(&self, request: RequestPool, offer: Offer) -> Option<String> {
         let (pool, provisional_network) = offer;
         let (name, range) = (network_option(&request.options).to_owned(), request.sub_pool);
@@ -290,7 +293,8 @@ impl Pools {
             .any(|pending| pending.provisional_network.is_some())
     }
 
-    /// Completes a network definition with the IP ranges and name from its pending pools.
+    /// Fills in a network definition's IP ranges and name, which Docker sent earlier when it requested the network's
+    /// subnets.
     fn complete(&self, mut definition: CreateNetwork) -> CreateNetwork {
         let pools = lock(&self.0);
         for pending in definition.subnets.iter().filter_map(|subnet| pools.get(subnet)) {

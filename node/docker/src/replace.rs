@@ -50,7 +50,8 @@ pub(crate) async fn if_only_devices_remain(
     Ok(())
 }
 
-/// Whether a setting was added, changed or removed. A definition that names its cluster network may omit settings.
+/// Whether `definition` adds, changes or removes a setting of the existing cluster network. Omitted settings don't
+/// count as removed if the definition selects that network explicitly by name.
 fn differs(definition: &CreateNetwork, network: &Network) -> bool {
     definition.check(network).is_err()
         || (definition.name.is_empty() && definition.omits_settings_of(network))

@@ -66,7 +66,7 @@ struct Review {
     written: BTreeMap<String, Usage>,
     /// Services without backends at the last full review.
     idle: BTreeSet<String>,
-    /// The idle services without a container on any engine.
+    /// The IDs of the services that had neither backends nor stopped containers on any host at the last full check.
     unused: BTreeSet<String>,
     /// Whether a service is waiting for a port, which any change to the cluster's services could free.
     has_blocked_ports: bool,
@@ -101,7 +101,8 @@ impl Review {
         for service in services.iter().filter(|service| is_docker_managed(service)) {
             let row = rows.get_mut(listed_as(&service.name, &service.labels));
             let on = row.and_then(|row| row.get_mut(&service.network));
-            // An idle service must not reclaim its ports from a service that has backends.
+            // Retry publishing ports only for a service that has backends, so that an idle service never takes its
+            // ports back from an active service.
             if let Some(on) = on.filter(|on| !on.images.is_empty() && !is_idle(service)) {
                 let closed =
                     publisher.publish(env, service, PortEviction::Abandoned(&self.idle)).await?;
@@ -133,8 +134,8 @@ impl Review {
         Ok(())
     }
 
-    /// Removes plugin-created services that had no container in two consecutive full reviews. A service with
-    /// manually published ports is kept, because those ports would be lost.
+    /// Removes the services that the plugin created and that had no containers on any host in two consecutive full
+    /// checks. A service with manually published ports is kept, because those ports would be lost.
     async fn remove_unused_services(&mut self, env: &Env, services: &[Service]) -> Result<()> {
         let before = std::mem::take(&mut self.unused);
         self.idle.clear();
@@ -157,7 +158,8 @@ impl Review {
 
 /// Lists all Docker containers, and updates the notes and the stored state to match.
 async fn list_containers(env: &Env) -> Result<Vec<ContainerSummary>> {
-    // Read the keys before querying Docker, to keep the notes of a container that starts in between.
+    // Collect the candidates for removal before querying Docker. Otherwise a container that starts in between would be
+    // missing from Docker's list, and its notes would be deleted.
     let mut stale = env.notes.keys();
     let mut removed = env.state.snapshot().restricted;
     let containers = env.engine.containers().await?;

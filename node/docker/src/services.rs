@@ -60,7 +60,8 @@ impl Services {
                 } else if has_older_hosts(env).await? {
                     return Err(CallError::OlderHosts);
                 } else {
-                    // The qualified name may be left over from a removed network that had the same name.
+                    // A service with the name `SERVICE.NETWORK` may be left over from a removed network with the same
+                    // name. Remove it if it is unused, so that the name becomes free.
                     if let Some(other) = other {
                         remove_if_moved(env, spec, &other, networks).await?;
                     }
@@ -73,18 +74,21 @@ impl Services {
         retry::while_exists(MAX_CREATE_RETRIES, attempt).await.map(Some)
     }
 
-    /// Creates a service, if possible with virtual addresses that no container will ask for.
+    /// Creates a service. Where possible, picks virtual IPs that are unlikely to collide with static addresses that
+    /// containers request later.
     async fn create_service(&self, env: &Env, create: CreateService) -> Result<Service> {
         let mut known = env.state.snapshot().networks.into_values();
         let definition = known
             .find(|known| known.network.as_ref() == Some(&create.network))
             .map(|it| it.definition);
-        // Choose addresses only in an explicit subnet without an IP range. Containers can request fixed addresses only
-        // in an explicit subnet, and an IP range already separates them from allocated addresses.
+        // Pick the virtual IPs here only if the user specified a subnet but no IP range. Without an explicit subnet,
+        // containers can't request static addresses. With an IP range, static addresses are already separate from
+        // allocated ones.
         if let Some(definition) = definition
             .filter(|definition| !definition.subnets.is_empty() && definition.ip_ranges.is_empty())
         {
-            // The services of a stack start together, and each would choose the same addresses.
+            // Hold the lock, because the services of a Compose project start together and would otherwise all choose
+            // the same virtual IPs.
             let _choosing = self.vip_lock.lock().await;
             let services = env.node.services().await?;
             for part in &vips::PARTS {
@@ -106,8 +110,8 @@ async fn find(env: &Env, name: &str) -> Result<Option<Service>> {
     Ok(found.map(|found| found.service).filter(|service| service.name == name))
 }
 
-/// Removes a service whose containers have moved to `networks`. Returns false if the service is still
-/// needed on its current network.
+/// Removes a service if its containers have left its network and are only on `networks`. Returns false, and keeps the
+/// service, if it is still needed on its current network.
 async fn remove_if_moved(
     env: &Env,
     spec: &ServiceSpec,
@@ -117,8 +121,8 @@ async fn remove_if_moved(
     if !is_idle(service) || networks.contains(&service.network) {
         return Ok(false);
     }
-    // Ignore this host's own Compose containers, because Compose may remove the old container only after it has started
-    // the new one.
+    // Keep the service if any host still has containers for it. For a Compose container, ignore this host, because
+    // Compose may remove the old container only after it has started the new one.
     let own = &env.local_node().await?.id;
     let is_used = tables::nodes_using(env, service)
         .await?

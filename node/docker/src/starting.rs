@@ -47,7 +47,8 @@ impl Starting {
         lock(&self.backends).remove(key);
     }
 
-    /// Sets the weight of a starting backend, or makes it an ordinary one when it has become healthy.
+    /// Updates the load-balancing weight of a backend whose first health check is pending. Once the container is
+    /// healthy, turns it into an ordinary backend with weight 1.
     pub(crate) async fn update_weight(
         &self,
         env: &Env,
@@ -81,7 +82,8 @@ impl Starting {
         ignore_not_found(env.node.change_endpoint(key, &change).await)
     }
 
-    /// Waits until the weights of some starting containers must change, and returns their IDs.
+    /// Waits until the load-balancing weight of some containers whose first health check is pending needs to change,
+    /// because other backends became ready or went away. Returns those containers' IDs.
     pub(crate) async fn outdated_weights(&self, env: &Env) -> Vec<String> {
         loop {
             sleep(CHECK_INTERVAL).await;

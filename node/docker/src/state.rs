@@ -27,7 +27,8 @@ pub(crate) struct StoredState {
     pub(crate) removed: BTreeSet<String>,
     /// Containers that were asked to stop, by their ids.
     pub(crate) stops: BTreeMap<String, StopPeriod>,
-    /// The IDs of containers with policy labels, each with the keys that it has under `deploy.labels` only.
+    /// The containers that have policy labels, by ID. Each value lists the label keys that the container's Compose file
+    /// has only under `deploy.labels`, where Docker doesn't see them.
     pub(crate) restricted: BTreeMap<String, BTreeSet<String>>,
     /// Identifies the Docker installation and the node that this state was written for.
     pub(crate) owner: Option<(String, String)>,
@@ -69,8 +70,8 @@ pub(crate) struct StoredNetwork {
     /// An older cluster network with the same name and settings, to which this network is going to switch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) successor: Option<String>,
-    /// The cluster network that this Docker network used before it switched. It is kept until this host releases its
-    /// claim on that network.
+    /// The cluster network that this Docker network used before it switched to an older network with the same name. It
+    /// is cleared once this host has withdrawn its record of using that previous network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) predecessor: Option<String>,
 }
@@ -169,8 +170,9 @@ impl State {
         let before = stored.clone();
         let changed = change(&mut stored);
         if *stored != before {
-            // If the write fails, roll back `restricted` so that a retry has to write again. Otherwise a container
-            // could start without the record that protects it after a reboot.
+            // If the write fails, roll back the in-memory list of containers with policy labels, so that a retry sees a
+            // change and writes again. Otherwise a container could start without being recorded on disk, and its
+            // traffic would not be blocked when it restarts after a reboot.
             files::replace(&self.path, &serde_json::to_vec(&*stored)?, Fsync::FileAndDirectory)
                 .inspect_err(|_| stored.restricted = before.restricted)?;
         }
@@ -197,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_missing_from_a_new_docker_installation_do_not_count_as_removed() {
+    fn networks_missing_after_reinstalling_docker_are_not_treated_as_removed_by_the_user() {
         let known = StoredNetwork { listed: true, ..StoredNetwork::default() };
         let mut state = StoredState {
             networks: [("a".into(), known)].into(),

@@ -66,8 +66,8 @@ pub(crate) async fn is_synced(env: &Env) -> Result<bool> {
     Ok(scopes.iter().any(|scope| scope.name == CLUSTER_SCOPE && scope.synced))
 }
 
-/// Returns a predicate for nodes that have left or expired, whose rows the remaining nodes delete. Call
-/// this after reading the rows, or a node that has just joined would count as departed.
+/// Returns a predicate that tells whether a node has left the cluster or expired, in which case the remaining nodes
+/// delete its rows. Call this after reading the rows. Otherwise a node that joins in between would count as departed.
 pub(crate) async fn departure_check(env: &Env) -> Result<impl Fn(&str) -> bool> {
     let is_synced = is_synced(env).await?;
     let members = env.node.members().await?.into_iter();

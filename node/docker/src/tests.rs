@@ -13,8 +13,8 @@ use tokio::{
 
 use super::*;
 
-/// The test deadline. It is shorter than the timeout of the plugin's own requests, so that a closed connection can't be
-/// the result of that timeout.
+/// How long a test waits. It is shorter than the plugin's own request timeout, so a connection that closes within this
+/// time was cancelled and did not time out.
 const DEADLINE: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -35,7 +35,7 @@ async fn a_panic_in_a_sync_or_a_request_is_reported_and_the_plugin_continues() {
 }
 
 #[tokio::test]
-async fn a_panic_while_reviewing_services_stops_the_plugin_and_it_restarts_cleanly() {
+async fn a_panic_in_the_service_reconciliation_loop_stops_the_plugin_which_restarts_cleanly() {
     let (_folder, config) = host();
     let engine =
         serve(&config.engine, |path| engine_response(path, &json!({ "netnode.service": "web" })));
@@ -68,7 +68,7 @@ async fn in_flight_requests_are_cancelled_when_the_plugin_stops() {
     timeout(DEADLINE, stalled.read_to_end(&mut Vec::new())).await.unwrap().unwrap();
 }
 
-/// A host with the netnode network `d1`, on which every check of policy rules panics.
+/// Builds a plugin configuration whose state has the network `d1`, and whose `check_rules` callback always panics.
 fn host() -> (TempDir, Config) {
     let folder = tempfile::tempdir().unwrap();
     let config = Config {

@@ -68,7 +68,7 @@ fn networks_of<'a>(
     container: &'a ContainerSummary,
     ids: &'a ClusterIds,
 ) -> impl Iterator<Item = &'a String> {
-    // A container that never ran has the names of its networks, and no ids.
+    // Fall back to the network's name, because Docker reports no network IDs for a container that has never run.
     let all = container.network_settings.networks.iter();
     all.filter_map(|(name, on)| ids.get(&on.network_id).or_else(|| ids.get(name)))
 }
@@ -126,8 +126,8 @@ pub(crate) fn unused_label_notes(
     containers.iter().filter_map(note).collect()
 }
 
-/// The name under which the table lists a service. A service on an additional network is listed under its
-/// unqualified name.
+/// The service name under which the usage table records a service. For a service named `SERVICE.NETWORK` on a
+/// container's additional network, that is `SERVICE`.
 pub fn listed_as<'a>(name: &'a str, labels: &'a Labels) -> &'a str {
     labels
         .get(SERVICE_LABEL)
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn running_containers_with_one_name_but_different_programs_are_reported() {
+    fn a_service_that_runs_different_images_or_commands_on_two_hosts_is_reported() {
         let message = |(node, state), program| {
             let table = table(&[("a", "running", ("pg", "serve")), (node, state, program)]);
             let host = |node: &str| (node != "down").then(|| node.to_owned());

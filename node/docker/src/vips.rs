@@ -16,11 +16,13 @@ use netnode_api::services::Service;
 /// Only the first 2^12 addresses of a subnet are considered for virtual IPs.
 const MAX_SIZE_BITS: u8 = 12;
 
-/// The parts of a subnet to choose from, in sixteenths and in order of preference. A host that is down may own the upper
-/// parts, because hosts give away the upper half of their ranges.
+/// The sections of a subnet from which virtual IPs are chosen, in sixteenths of the subnet and in order of preference.
+/// The lower sections are fallbacks: a host hands the upper half of its address range to other hosts, so the upper
+/// sections may belong to a host that is down.
 pub(crate) const PARTS: [Range<u32>; 4] = [8..14, 4..7, 2..4, 1..2];
 
-/// Chooses one address per IP family that no service uses. Omits a family that has no such address.
+/// Chooses one virtual IP per address family from `part` of the subnets, avoiding the virtual IPs of existing services.
+/// A family without a free address is left out.
 pub(crate) fn choose(subnets: &[String], part: &Range<u32>, services: &[Service]) -> Vec<String> {
     let used: Vec<IpAddr> =
         services.iter().flat_map(|it| &it.vips).filter_map(|vip| vip.parse().ok()).collect();
@@ -49,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_avoid_the_ends_of_a_subnet_and_round_numbers() {
+    fn chosen_virtual_ips_avoid_both_ends_of_the_subnet_and_round_numbers() {
         let first = |subnet: &str| {
             candidates(subnet.parse().unwrap(), &PARTS[0]).take(4).map(|it| it.to_string())
         };

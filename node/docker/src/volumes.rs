@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::engine::Mount;
 
-/// Paths of the host that hold devices, sockets and settings.
+/// Host paths that hold devices, sockets and settings. Mounting them doesn't count as storing data.
 const SYSTEM_PATHS: [&str; 7] =
     ["/dev", "/etc", "/lib/modules", "/proc", "/run", "/sys", "/var/run"];
 /// The extensions of configuration files, which people often mount without `:ro`.
@@ -24,7 +24,8 @@ pub(crate) fn holds_data(mount: &Mount) -> bool {
     };
     mount.is_writable
         && match mount.kind.as_str() {
-            // Other volume drivers usually provide shared storage.
+            // Only volumes of the `local` driver count as host-local data, because other volume drivers usually provide
+            // shared storage.
             "volume" => mount.driver == "local",
             "bind" => {
                 !SYSTEM_PATHS.iter().any(|path| source.starts_with(path)) && !is_configuration()
@@ -38,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn volumes_and_data_directories_hold_data_but_configuration_mounts_do_not() {
+    fn volumes_and_data_directories_count_as_host_local_data_but_config_mounts_do_not() {
         for (kind, source, destination, is_data) in [
             ("volume", "", "/var/lib/postgresql/data", true),
             ("volume", "", "/etc/pihole", true),

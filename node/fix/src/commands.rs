@@ -42,7 +42,7 @@ fn ufw(allow: &Allow) -> Option<Vec<String>> {
                 ["in", "out"].map(|way| format!("route allow {way} on {name} comment netnode"))
             })
             .collect(),
-        // ufw accepts replies by default.
+        // One rule for packets from the bridge is enough, because ufw accepts replies by default.
         Allow::Egress { bridge } => vec![format!("route allow in on {bridge} comment netnode")],
         Allow::Relay { .. } => return None,
     })
@@ -91,8 +91,8 @@ fn nft(allow: &Allow) -> Option<Vec<String>> {
 
 fn firewalld(zone: Option<&str>, allow: &Allow) -> Option<Vec<Step>> {
     Some(match allow {
-        // There is no command for these cases. firewalld filters outgoing packets only by a policy that the
-        // administrator has written, and Docker manages the zone of its own bridges.
+        // netnode offers no firewalld fix for these cases. firewalld filters outgoing packets only if the administrator
+        // has written a policy for that, and Docker manages the zone of its own bridges.
         Allow::Port { is_outgoing: true, .. } | Allow::Egress { .. } => return None,
         Allow::Port { opening, .. } => {
             let zone = zone.map(|zone| format!("--zone={zone}")).unwrap_or_default();
@@ -104,8 +104,8 @@ fn firewalld(zone: Option<&str>, allow: &Allow) -> Option<Vec<Step>> {
                 .map(|tool| run(&format!("{tool} {zone} --add-{what}")))
                 .into()
         }
-        // firewalld forwards only between zones, so the bridges get their own. The default zone's services and ports
-        // are copied, so that containers reach the same host ports as before.
+        // firewalld forwards packets only between zones, so put netnode's bridges in a zone of their own. Copy the
+        // default zone's services and ports into it, so that containers can still reach the same host ports.
         Allow::Forwarding { prefixes, interfaces } => {
             let set = || Arguments::split(&format!("{PERMANENT} --zone=netnode"));
             let add = patterns(prefixes, '+', interfaces)
@@ -159,7 +159,7 @@ fn parts(opening: Opening) -> (&'static str, Option<u16>) {
     }
 }
 
-/// The keyword followed by the value, or nothing without a value.
+/// Formats an optional part of a firewall rule as `KEYWORD VALUE`, or returns an empty string if `value` is `None`.
 fn selector(value: Option<impl core::fmt::Display>, keyword: &str) -> String {
     value.map(|value| format!("{keyword} {value}")).unwrap_or_default()
 }

@@ -94,7 +94,8 @@ pub enum Allow {
         /// The bridge's name.
         bridge: String,
     },
-    /// Packets that firewalld forwards between the IPv4 addresses of one range.
+    /// Packets that this host relays between other hosts, with source and destination in one IPv4 range. This applies
+    /// only to firewalld.
     Relay {
         /// The first address of the range.
         network: Ipv4Addr,

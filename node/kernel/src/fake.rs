@@ -24,7 +24,7 @@ pub struct Fake {
     pub model: Model,
     /// Number of calls of `look`.
     pub looks: u32,
-    /// An expression for which the kernel rejects a whole transaction.
+    /// Simulates a kernel that lacks this nftables expression: any transaction that uses it is rejected.
     pub unsupported: Option<Expr>,
 }
 

@@ -72,8 +72,8 @@ pub trait Kernel: Send {
     fn policy(&mut self, links: &BTreeMap<LinkName, SeenLink>)
     -> Result<policy::Seen, KernelError>;
 
-    /// Whether a sandbox is still the same namespace, and its ruleset still has this generation. Returns
-    /// false if unknown.
+    /// Whether the sandbox's path still refers to the same namespace, and its nftables ruleset still has this
+    /// generation number. Returns false if that is unknown.
     fn is_unchanged(&mut self, at: &Netns, generation: u32) -> bool;
 
     /// Enables IP forwarding on the host's unmanaged links that have routes.
@@ -90,8 +90,9 @@ pub trait Kernel: Send {
         Ok(())
     }
 
-    /// Waits until another program may have changed our ruleset, routes or addresses since they were last
-    /// read. The next full comparison finds changes that the kernel doesn't report.
+    /// Waits until the kernel reports that another program may have changed netnode's nftables ruleset, routes or
+    /// addresses since they were last read. Changes that the kernel doesn't report are found by the next full
+    /// reconciliation.
     fn changed_by_others(&mut self) -> impl Future<Output = ()> + Send;
 
     /// Applies the actions in order, continues after errors, and returns all failures.
@@ -139,8 +140,8 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// Whether `step` must be skipped because it changes a link that this action failed to create. Any link
-    /// with that name belongs to another program.
+    /// Whether this failure means that the later action `step` must be skipped. That is the case if `step` changes a
+    /// link that could not be created, because an existing link with that name belongs to another program.
     pub fn blocks(&self, step: &Action) -> bool {
         let Action::Change { at, name, .. } = step else { return false };
         let Action::AddLink { at: made_at, name: made, link } = &self.action else { return false };

@@ -131,7 +131,7 @@ fn normalize_option<'a>(name: &'a str, value: &str) -> (&'a str, String) {
     (name, value)
 }
 
-/// The value of an option that a network does not list.
+/// The default value of a driver option, which applies to a network that does not set the option.
 fn default_value(name: &str) -> &'static str {
     match name {
         "macvlan_mode" => "bridge",
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn omitted_fields_and_equivalent_values_are_not_differences() {
+    fn create_request_matches_a_network_despite_omitted_fields_or_equivalent_values() {
         for same in [
             json!({}),
             json!({ "labels": { "team": "web" }, "attachable": true }),
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn each_difference_is_named_with_both_values() {
+    fn each_mismatched_network_setting_is_reported_with_its_actual_and_requested_value() {
         for (fields, expected) in [
             (json!({ "driver": "macvlan" }), "driver is overlay, not macvlan"),
             (json!({ "scope": "local" }), "scope is cluster, not local"),

@@ -182,7 +182,7 @@ fn describe_row_state(
     }
 }
 
-/// The name of the node that made a write, or its short ID if the response lacks the name.
+/// The name of the node that made the write `dot`, or the node's short ID if the daemon's diff report doesn't name it.
 fn writer_name(dot: &Dot, diff: &Diff, network: &NetworkDiff) -> String {
     let known = network.writers.iter().map(|writer| &writer.writer);
     let mut known = known.chain([&diff.left, &diff.right]);

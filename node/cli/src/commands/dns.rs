@@ -53,7 +53,8 @@ fn print_trace(io: &mut Io<'_>, answer: &DnsAnswer) -> Result<(), Failure> {
     let has_no_resolvers = answer.resolvers.is_empty();
     facts.push(match (answer.ours, has_no_resolvers) {
         (true, _) => ("answered by", "netnode".to_owned()),
-        // The daemon reports a timeout and an upstream failure in the same way.
+        // The daemon reports SERVFAIL both when the upstream resolvers time out and when they return an error, so this
+        // message covers both cases.
         (false, false) if answer.status == "SERVFAIL" => (
             "answered by",
             format!("none (no usable response from {})", answer.resolvers.join(", ")),

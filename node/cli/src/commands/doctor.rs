@@ -63,8 +63,8 @@ async fn repair(
     done: &mut Vec<Fix>,
 ) -> Result<Diagnosis, Failure> {
     fix::check_owner(client.socket())?;
-    // First apply the fixes from the checks that send no probes, which find most missing rules quickly. Repeat these
-    // checks, because a second firewall can be detected only after the first has been opened.
+    // Start with the quick checks, which send no probes and find most missing firewall rules. Repeat them until they
+    // yield no new fix, because a second firewall can be detected only after the first has been opened.
     while fix::apply(io, &client.findings().await.unwrap_or_default(), done)? {}
     let mut end = Instant::now();
     if !done.is_empty() {
@@ -95,7 +95,8 @@ fn print(io: &mut Io<'_>, diagnosis: &Diagnosis) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The next step if firewall rules are still missing after the fixes in `done`.
+/// Tells the user what to do if firewall rules are still missing. `done` lists the fixes that have already been
+/// applied.
 fn fix_advice(findings: &[Finding], done: &[Fix]) -> Option<String> {
     let fixes = &findings.iter().find(|finding| finding.is_safe)?.fixes;
     Some(if fixes.is_empty() {
@@ -111,7 +112,8 @@ fn fix_advice(findings: &[Finding], done: &[Fix]) -> Option<String> {
     })
 }
 
-/// The summary when there are no faults. Another host being down is not a fault of this host.
+/// The closing line of `doctor` when it found no faults. It mentions other hosts that are down, which don't count as
+/// faults of this host.
 fn healthy_summary(&Diagnosis { members, down, paths, .. }: &Diagnosis) -> String {
     match (members, down) {
         (0, 0) => "no faults: this is the only host; run `netdbctl join` to see how to add another"
@@ -146,7 +148,8 @@ fn describe_tests(Tested { containers, names, exits, peers, ports }: Tested) -> 
     format!("tested {kinds} from {}{ports}", text::counted(containers, "container"))
 }
 
-/// Whether any fault may clear once gossip detects that connectivity is restored.
+/// Whether the diagnosis has a connectivity fault, which may clear by itself once the hosts notice that they can reach
+/// each other again.
 fn has_transient_faults(diagnosis: &Diagnosis) -> bool {
     let mut faults = diagnosis.findings.iter().filter(|finding| finding.is_fault);
     faults.any(|fault| matches!(fault.cause, Cause::Blocked | Cause::CutOff))
@@ -207,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fix_that_had_no_effect_is_explained() {
+    fn doctor_suggests_an_explicit_deny_rule_as_the_cause_if_its_firewall_fix_did_not_help() {
         let fixes = json!([{ "firewall": { "tool": "ufw" }, "allow": { "traffic": "egress", "bridge": "br0" } }]);
         let finding = json!({ "cause": "firewall", "is_fault": true, "what": "", "is_safe": true, "fixes": fixes });
         let findings: [Finding; 1] = [serde_json::from_value(finding).unwrap()];

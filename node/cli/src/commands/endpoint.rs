@@ -80,8 +80,8 @@ pub(super) async fn list(args: List, client: &Client, io: &mut Io<'_>) -> Result
 
 async fn detach(args: Detach, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
     let (name, network) = match (args.name, args.network) {
-        // `--name` with `--network` never matches an ID. It succeeds even if the endpoint was just removed
-        // because its container exited.
+        // With both `--name` and `--network`, detach strictly by name, never by ID. This request succeeds even if the
+        // endpoint was just removed because its container exited.
         (Some(name), Some(network)) => {
             if let Err(error) = client.detach_endpoint(&network, &name).await {
                 return Err(lookup::refine_not_found(client, &name, Some(&network), error)
@@ -294,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attach_without_connectivity_fails_and_suggests_detach() {
+    fn attach_fails_and_suggests_detaching_if_the_new_endpoint_is_unreachable() {
         assert!(
             check_connectivity("web", "api", &EndpointState::Pending("a moment".into())).is_ok()
         );

@@ -205,7 +205,8 @@ async fn import(client: &Client, io: &mut Io<'_>) -> Result<Authority, Failure> 
     Ok(client.import_authority(&request).await.map_err(|_| ClientError::Refused(problem))?)
 }
 
-/// Reads the next line that is not blank. A line of only spaces is returned only if the input has no further text.
+/// Reads a key or passphrase, skipping blank lines. If the input has only blank lines, returns the last line that
+/// consists of whitespace, if any.
 fn read_secret(lines: &mut LineReader<impl BufRead>) -> Result<String, Failure> {
     let failed = |error| Failure::Failed(format!("failed to read standard input: {error}"));
     let mut secret = String::new();

@@ -26,7 +26,8 @@ pub(super) fn check_owner(socket: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Applies the fixes that are not in `done` yet. Returns whether there were any.
+/// Applies the findings' safe fixes that are not yet listed in `done`, and adds them to it. Returns whether any fix was
+/// applied.
 pub(super) fn apply(
     io: &mut Io<'_>,
     findings: &[Finding],

@@ -75,7 +75,7 @@ fn stragglers(keys: &Keyring) -> Option<String> {
     (!hosts.is_empty()).then(|| hosts.join(", "))
 }
 
-/// Whether the rotation is complete on all hosts except stragglers.
+/// Whether the key rotation has finished, or waits only for hosts that are listed as lagging behind (`stragglers`).
 fn is_rotation_complete(keys: &Keyring) -> bool {
     match &keys.rotation {
         Rotation::Idle => true,
@@ -120,7 +120,7 @@ async fn rotate(client: &Client, io: &mut Io<'_>, wait: bool, json: bool) -> Res
     )?)
 }
 
-/// The epoch of the primary key.
+/// The epoch (sequence number) of the cluster key that this host encrypts with.
 fn primary_epoch(keys: &Keyring) -> u64 {
     keys.keys.iter().find(|key| key.primary).map_or(0, |key| key.epoch)
 }

@@ -23,7 +23,7 @@ pub(super) struct Input<'a> {
     /// The input file; `None` for standard input.
     pub(super) file: Option<&'a Path>,
     pub(super) from: RowFormat,
-    /// Whether `--lifetime` was given, which overrides the lifetime in a dump.
+    /// Whether `--lifetime` was given. It overrides the table lifetime (`owner` or `cluster`) recorded in a dump file.
     pub(super) has_explicit_lifetime: bool,
 }
 

@@ -79,8 +79,8 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
         }
         Command::Find { what, format } => hosts::find(client, io, &what, format).await,
         Command::Events { since, count, no_follow, follow, json } => {
-            // With `--since` in a pipe, don't follow by default, because `tail` and `sort` wait for EOF.
-            // `--json` and `--count` still follow.
+            // When `events --since` is piped, exit after the past events by default, because `tail` and `sort` wait for
+            // EOF. With `--json` or `--count`, keep streaming new events.
             let is_piped = since.is_some() && io.terminal.width.is_none();
             let no_follow = no_follow || (is_piped && !follow && !json.json && count.is_none());
             let view =

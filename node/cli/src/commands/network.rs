@@ -171,7 +171,8 @@ fn inspect(io: &mut Io<'_>, detail: &NetworkDetail) -> Result<(), Failure> {
             detail.endpoints.iter().map(endpoint_cells),
         )?;
     }
-    // Every node owns some free addresses, so hide nodes that use none. `ipam usage --nodes` lists them all.
+    // Every node is assigned a share of the free addresses, so most nodes would be listed. Hide the nodes that have
+    // allocated none; `ipam usage --nodes` lists them all.
     let mut usage = detail.usage.clone();
     for space in &mut usage {
         space.nodes.retain(|node| node.used != "0");

@@ -97,7 +97,8 @@ async fn attach(
     if json && !wait {
         return print_json(io, &attached);
     }
-    // A network's scope is named after the network's ID.
+    // The gossip scope of a container network is named after the network's ID, so its name may differ from the name
+    // that the user typed.
     let scope = attached.name.as_str();
     if !json && scope == network {
         writeln!(io.out, "attached to network {network}")?;

@@ -110,8 +110,8 @@ pub(super) async fn resolve(client: &Client, text: String) -> Result<String, Cli
             select_on_hosts(&all, &text).into_iter().filter_map(|it| it.backend.as_ref());
         names.extend(backends.map(|it| it.service.clone()));
     }
-    // A Compose service is named `SERVICE` on its first network and `SERVICE.NETWORK` on the others, so such matches
-    // are not ambiguous.
+    // A Compose service on several networks becomes several netnode services: `SERVICE` on its first network and
+    // `SERVICE.NETWORK` on the others. If only these match, return the first instead of reporting an ambiguity.
     let first = names.first().cloned().unwrap_or(text.clone());
     if names.iter().skip(1).all(|it| it.starts_with(&format!("{first}."))) {
         return Ok(first);

@@ -53,7 +53,8 @@ fn cell(text: &str) -> String {
     if needs_apostrophe(text) { format!("'{text}") } else { text.to_owned() }
 }
 
-/// Whether `text` looks like a formula, or like an escaped formula that would lose its apostrophe on loading.
+/// Whether a CSV cell needs an apostrophe prefix: either `text` looks like a spreadsheet formula, or it is a formula
+/// with leading apostrophes, one of which `table load` would strip.
 fn needs_apostrophe(text: &str) -> bool {
     let rest = text.trim_start_matches('\'');
     rest.starts_with(FORMULA_PREFIXES)

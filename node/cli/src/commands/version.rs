@@ -10,7 +10,8 @@ const CLIENT_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 pub(super) async fn version(client: &Client, io: &mut Io<'_>, json: bool) -> Result<(), Failure> {
     if !json {
-        // Printed first, because an unresponsive daemon delays the rest until the timeout.
+        // Print the client's version before contacting the daemon, which blocks until the timeout if the daemon is
+        // unresponsive.
         print_fields(io, 8, &[("netdbctl", CLIENT_VERSION.to_owned())])?;
         io.out.flush()?;
     }

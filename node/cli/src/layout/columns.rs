@@ -12,7 +12,7 @@ use crate::{
 
 /// Spaces between two columns.
 const GAP: usize = 2;
-/// Free text is truncated to this width before a column of normal priority is hidden.
+/// When a table is too wide, free-text columns shrink to this width before any column of normal priority is hidden.
 const READABLE_WIDTH: usize = 24;
 /// Free text is truncated to this width before any name or address is truncated. Every one-word state fits.
 const WORD_WIDTH: usize = 10;
@@ -20,7 +20,8 @@ const WORD_WIDTH: usize = 10;
 /// fits.
 const FIRST_ADDRESS_WIDTH: usize = 19;
 
-/// Columns are hidden in this order, and from right to left within one priority.
+/// Determines which columns are hidden first when a table is too wide: earlier variants go first, and among equal
+/// priorities the rightmost column goes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Priority {
     Empty,
@@ -108,13 +109,13 @@ impl Column {
         })
     }
 
-    /// Whether a truncated value is still useful, unlike a truncated name, address or number.
+    /// Whether the column holds free text, which remains useful when truncated, unlike a name, an address or a number.
     fn is_free_text(&self) -> bool {
         matches!(self.name, "STATE" | "VALUE" | "DEFAULT" | "PORTS" | "TOLD" | "WHY NOT")
     }
 }
 
-/// A column while its width is being chosen.
+/// A column with its current width and priority, used while fitting a table to the terminal.
 struct MeasuredColumn<'c> {
     index: usize,
     column: &'c Column,
@@ -176,7 +177,8 @@ fn table_width(slots: &[MeasuredColumn<'_>], text_limit: usize) -> usize {
     widths.sum::<usize>().saturating_sub(GAP)
 }
 
-/// Narrows the widest columns until the table fits or every column is at its `floor`.
+/// Narrows the widest columns until the table fits, or until every column has reached the minimum width that `floor`
+/// returns for it.
 fn shrink(
     slots: &mut [MeasuredColumn<'_>],
     limit: usize,

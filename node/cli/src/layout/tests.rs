@@ -25,7 +25,7 @@ fn piped_output_is_tab_separated_and_terminal_output_is_aligned() {
 }
 
 #[test]
-fn colour_does_not_count_as_width() {
+fn colour_escape_codes_do_not_count_towards_column_width() {
     let terminal = Terminal { width: Some(80), color: true, ..Terminal::default() };
     assert!(printed(terminal, false, &[["a", "1"]]).starts_with("\u{1b}[1mKEY\u{1b}[0m  "));
 }
@@ -62,7 +62,7 @@ fn endpoints(width: Option<usize>, wide: bool, state: &str) -> String {
 }
 
 #[test]
-fn empty_columns_are_hidden_first_and_then_the_least_important() {
+fn a_narrow_terminal_hides_empty_columns_first_and_then_low_priority_columns() {
     assert_eq!(endpoints(Some(72), false, "ready").lines().count(), 2);
     for (limit, hidden) in [(71, "PORTS"), (64, "PORTS, NETNS"), (48, "PORTS, NETNS, HOST")] {
         let text = endpoints(Some(limit), false, "ready").replace('\n', " ");

@@ -52,7 +52,7 @@ async fn version_works_without_a_daemon() {
 }
 
 #[tokio::test]
-async fn every_command_explains_an_ambiguous_or_remote_endpoint() {
+async fn commands_report_when_an_endpoint_name_is_ambiguous_or_belongs_to_another_host() {
     let mut local = json!([web_on("back"), web_on("shop")]);
     local[1]["netns"] = json!("/run/netns/other");
     let ambiguous = [refusal(409, "conflict"), (200, local.clone()), (200, local)];
@@ -79,7 +79,7 @@ async fn every_command_explains_an_ambiguous_or_remote_endpoint() {
 }
 
 #[tokio::test]
-async fn the_network_selects_among_endpoints_with_the_same_name() {
+async fn the_network_option_chooses_between_endpoints_with_the_same_name() {
     let (local, networks) = (json!([web_on("back"), web_on("shop")]), json!([]));
     let responses =
         [refusal(409, "conflict"), (200, local), (200, networks), refusal(500, "internal")];
@@ -90,7 +90,7 @@ async fn the_network_selects_among_endpoints_with_the_same_name() {
 }
 
 #[tokio::test]
-async fn an_endpoint_on_another_network_is_not_detached() {
+async fn detach_fails_if_the_endpoint_is_not_on_the_network_given_with_the_network_option() {
     let responses = [
         (200, web_on("back")),
         (200, json!([web_on("back")])),
@@ -103,7 +103,7 @@ async fn an_endpoint_on_another_network_is_not_detached() {
 }
 
 #[tokio::test]
-async fn the_as_option_accepts_a_name_that_one_container_has_on_two_networks() {
+async fn lb_show_accepts_a_name_shared_by_two_endpoints_of_the_same_container() {
     let local = (200, json!([web_on("back"), web_on("shop")]));
     let responses = [refusal(409, "conflict"), local.clone(), local, (200, json!([]))];
     let (code, output, _) = run_with("lb show --as web", &responses).await;

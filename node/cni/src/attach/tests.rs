@@ -91,7 +91,7 @@ async fn attach_falls_back_to_another_name_on_a_name_conflict() {
 }
 
 #[tokio::test]
-async fn attach_reports_conflicts_other_than_the_name() {
+async fn attach_fails_without_trying_another_name_if_the_conflict_is_not_about_the_name() {
     let netnode = netnode([
         (NETWORKS, 200, json([network("shop")])),
         ("POST /v1/endpoints", 409, refused("exists")),
@@ -131,7 +131,7 @@ async fn missing_network_is_an_error_unless_creation_is_requested() {
         (NETWORKS, 200, json!([])),
         (NETWORKS, 200, json!([])),
         ("POST /v1/networks*\"or_existing\":true", 200, json(network("shop"))),
-        // Only the container's first network publishes its ports.
+        // The container already has an endpoint on another network, so the attach request must publish no ports.
         (ENDPOINTS, 200, json([endpoint("first", "web")])),
         ("POST /v1/endpoints*\"published\":[]", 201, json(endpoint("shop", "web"))),
         (

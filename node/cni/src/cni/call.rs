@@ -141,7 +141,7 @@ impl Call {
         let runtime = &self.config.runtime;
         let (display_name, other_names) = self.nomad_names().unwrap_or_else(|| self.pod_names());
         let names = candidates(&display_name, &self.container, &self.interface);
-        // A name that is too long for an endpoint can still be an alias.
+        // Also request the container's full name as an alias, because the endpoint's name may have been shortened.
         let wanted = runtime.aliases.for_network(&self.config.name).iter().cloned();
         let wanted = [display_name].into_iter().chain(wanted).chain(other_names);
         let (aliases, mut warnings) = aliases(names.first(), wanted);
@@ -164,9 +164,10 @@ impl Call {
             interface: Some(self.interface.clone()),
             published: published(ports.collect()),
             key: Some(self.key()),
-            // Tell netnode not to bind the host ports under Podman or Kubernetes. Podman, the only runtime that sends
-            // aliases per network, keeps them bound itself while the container runs. In Kubernetes, the scheduler
-            // assigns them, and a listener on one address of the node doesn't block them.
+            // Under Podman or Kubernetes, tell netnode not to reserve the host ports by binding them. Podman keeps them
+            // bound itself while the container runs; it is recognised as the only runtime that sends aliases per
+            // network. In Kubernetes, the scheduler assigns host ports, and a listener on one address of the node must
+            // not block them.
             ports_held: matches!(runtime.aliases, Aliases::ByNetwork(_))
                 || self.arg("K8S_POD_UID").is_some(),
             bandwidth: self.config.bandwidth(&mut warnings),

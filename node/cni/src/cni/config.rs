@@ -24,14 +24,16 @@ use crate::{
     names,
 };
 
-/// The endpoint key prefixes for containers and for the host itself.
+/// The prefixes of the keys by which this plugin finds its endpoints in netnode: one for containers, and one for the
+/// host's own endpoint.
 const KEY_PREFIX: &str = "cni";
 const HOST_KEY_PREFIX: &str = "cni-host";
 /// The field that lists the attachments that GC must keep.
 const VALID_ATTACHMENTS: &str = "cni.dev/valid-attachments";
-/// The field's name in the original text of CNI 1.1.0.
+/// The name that the original text of CNI 1.1.0 gave to the field `cni.dev/valid-attachments`.
 const LEGACY_VALID_ATTACHMENTS: &str = "cni.dev/attachments";
-/// The fields without which no command can find its endpoints.
+/// The configuration fields that every CNI command depends on to find its endpoints, so an invalid value in them can't
+/// be ignored.
 const REQUIRED_FIELDS: [&str; 4] = ["cniVersion", "name", "socket", VALID_ATTACHMENTS];
 
 #[allow(clippy::struct_excessive_bools, reason = "fields of a file, each on its own")]
@@ -256,8 +258,9 @@ impl Config {
         names::key(KEY_PREFIX, &self.name, container, interface)
     }
 
-    /// The key of the host's own endpoint, if enabled. Only overlays need one, because the host can already
-    /// reach other networks. netnode itself attaches the host to a routed overlay.
+    /// The key of the endpoint that attaches the host itself to the network, or `None` if the `host` setting is off or
+    /// no such endpoint is needed. Only an unrouted overlay needs one: netnode attaches the host to routed overlays
+    /// itself, and the host can already reach other kinds of network.
     pub(super) fn host_key(&self, network: &Network) -> Option<String> {
         let is_routed = network.options.get("routed").is_some_and(|value| value != "false");
         (self.host && network.driver == "overlay" && !is_routed)
@@ -281,7 +284,7 @@ impl Config {
         Ok(valid.iter().map(|it| self.key(&it.container, &it.interface)).collect())
     }
 
-    /// The addresses in the result of ADD.
+    /// The addresses that the earlier ADD command returned, which the runtime passes to CHECK in `prevResult`.
     pub(super) fn previous_addresses(&self) -> Result<Vec<String>, Failure> {
         let lacks =
             || Failure::new(Kind::Config, "the CHECK request is missing the field prevResult");

@@ -28,7 +28,7 @@ const OPTIONS_SYNONYMS: [&str; 4] = ["opt", "opts", "option", "driver_opts"];
 /// Where other plugins expect subnets, below `ipam`.
 const IPAM_SUBNETS: [&str; 3] = ["subnet", "subnets", "ranges"];
 
-/// The ignored and respelled fields of a configuration.
+/// Reports which fields of a CNI configuration have no effect, and whether any field name had the wrong letter case.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FieldReport {
     /// A sentence for each field that has no effect.

@@ -74,8 +74,8 @@ async fn run(call: Call) -> Result<Option<Value>, Failure> {
     Ok(None)
 }
 
-/// Refuses to create a network from a configuration with ignored fields. If the network exists, containers keep starting, and
-/// `netdbctl doctor` gets the warnings.
+/// Handles configuration fields that have no effect. If the network would be created from this configuration, fails
+/// instead. If the network already exists, lets the container start and sends warnings to `netdbctl doctor`.
 async fn report_ignored_fields(
     config: &Config,
     wanted: &mut Attachment,
@@ -99,7 +99,7 @@ async fn report_ignored_fields(
         }
     }
     let source = format!("CNI configuration {}", config.name);
-    // An empty list withdraws earlier warnings.
+    // Send the list even if it is empty, because that clears this configuration's earlier warnings from `doctor`.
     let warnings = PluginWarnings { source, messages };
     if client.set_warnings(&warnings).await.is_err() {
         // An older daemon lacks the API route for warnings, so write them to the runtime's log instead.

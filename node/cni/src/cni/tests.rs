@@ -84,15 +84,15 @@ fn ignored_config_fields_produce_warnings() {
     }
     for of in ["podman", "containerd"] {
         let mut call = recorded(of);
-        // Remove `vni`, which the administrator wrote in the recorded configuration. The fields that runtimes add must
-        // cause no warning.
+        // Check that the fields which runtimes add cause no warning. First remove `vni`, a misplaced field that the
+        // recorded configuration happens to contain.
         call.stdin["vni"].take();
         assert_eq!(read(&call).unwrap().config.review.ignored, [""; 0]);
     }
 }
 
 #[tokio::test]
-async fn warnings_go_to_the_runtime_if_the_daemon_is_unreachable() {
+async fn config_warnings_go_to_the_container_runtimes_log_if_the_daemon_is_unreachable() {
     let mut attachment = read(&recorded("podman")).unwrap().attachment().unwrap();
     attachment.create = None;
     let folder = tempfile::tempdir().unwrap();
@@ -102,7 +102,7 @@ async fn warnings_go_to_the_runtime_if_the_daemon_is_unreachable() {
 }
 
 #[test]
-fn a_value_of_the_wrong_type_fails_add_but_not_del() {
+fn a_config_value_of_the_wrong_type_fails_cni_add_but_not_cni_del() {
     let [add, del] = ["containerd", "containerd removes a pod"].map(|of| {
         let mut call = recorded(of);
         call.stdin["internal"] = json!("yes");
@@ -113,7 +113,7 @@ fn a_value_of_the_wrong_type_fails_add_but_not_del() {
 }
 
 #[test]
-fn pod_del_without_a_netns_has_the_same_key_as_add() {
+fn cni_del_without_a_netns_derives_the_same_endpoint_key_as_cni_add() {
     let call = read(&recorded("containerd")).unwrap();
     let gone = read(&recorded("containerd removes a pod")).unwrap();
     assert_eq!((gone.command, gone.netns.as_str()), (Command::Del, ""));
@@ -142,7 +142,7 @@ fn a_nomad_allocation_is_named_after_its_group_and_job() {
 }
 
 #[test]
-fn a_long_name_is_shortened_and_stays_as_an_alias() {
+fn a_long_pod_name_is_shortened_for_the_endpoint_and_kept_in_full_as_a_dns_alias() {
     let named = |name: &str| {
         let mut call = recorded("containerd");
         call.env.insert("CNI_ARGS".into(), format!("K8S_POD_NAME={name};K8S_POD_NAMESPACE=ns1"));
@@ -185,7 +185,7 @@ fn runtime_config_overrides_cni_args_and_accepts_null_lists() {
 }
 
 #[test]
-fn gc_requires_an_attachment_list_but_accepts_null() {
+fn cni_gc_rejects_a_missing_attachment_list_but_treats_null_as_empty() {
     let keys = |config: Value| Config::read(config.to_string().as_bytes())?.valid_keys();
     assert!(keys(json!({})).is_err());
     for field in ["cni.dev/valid-attachments", "cni.dev/attachments"] {
@@ -319,7 +319,7 @@ fn host_option_attaches_the_host_only_to_unrouted_overlays() {
 }
 
 #[test]
-fn check_returns_try_again_only_for_pending_endpoints() {
+fn cni_check_returns_the_try_again_error_code_only_for_pending_endpoints() {
     let kind = |state, before: &str| {
         let endpoint = Endpoint { state, works: false, ..endpoint("nn1", "p1") };
         check_endpoint(&endpoint, &[before.to_owned()]).map(|failure| failure.kind)

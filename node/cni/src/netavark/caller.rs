@@ -20,7 +20,8 @@ const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The length of a regular container ID. The temporary containers of an image build have different IDs, and Podman
 /// can't describe them.
 const ID_LEN: usize = 64;
-/// The Podman commands that can attach a container. Global options, which select the storage, come before them.
+/// The Podman subcommands that can attach a container. Everything before the subcommand on Podman's command line is a
+/// global option, such as the storage location.
 const COMMANDS: [&str; 12] = [
     "run",
     "start",
@@ -96,16 +97,16 @@ pub(super) async fn apply_container_settings(
                 "if you chose DNS servers for a pod, or for a container that was created through the API, they are \
                  ignored, because Podman doesn't pass them to plugins; {DNS_REMEDY}"
             );
-            // Most of these containers have no DNS servers of their own, so report the warning only in `doctor` and not
-            // to Podman's user.
+            // Containers in pods or from Podman's API rarely set DNS servers, so show this warning only in `netdbctl
+            // doctor` instead of printing it at every start.
             let _ = client
                 .set_warnings(&PluginWarnings { source: "Podman".into(), messages: vec![message] })
                 .await;
         }
         _ => {}
     }
-    // Only warn about netnode's labels instead of applying them, because policy rules must not depend on `podman
-    // generate spec`, which may fail.
+    // Warn about `netnode.*` container labels instead of applying them. They are known only through `podman generate
+    // spec`, which may fail, and policy rules must not depend on that.
     let ours = spec.labels.into_keys().filter(|key| key.starts_with("netnode."));
     let warning = |key| {
         format!(
@@ -137,8 +138,8 @@ async fn describe(id: &str) -> Result<Spec, Box<dyn Error>> {
     let global = words.iter().position(|word| COMMANDS.contains(&word.as_str())).unwrap_or(0);
     let mut command = Command::new(program);
     command.arg0("podman").args(words.iter().take(global));
-    // Override the caller's output options, so that the output doesn't go to the caller's file. Podman uses the last
-    // value of a repeated option.
+    // Override any output options copied from the calling Podman process, so that the spec goes to standard output and
+    // not to that process's `--out` file. Podman uses the last value of a repeated option.
     command.args([
         "--out=",
         "--noout=false",

@@ -12,7 +12,8 @@ use netnode_api::{
 /// The gossip scope that every node replicates.
 const CLUSTER_SCOPE: &str = "_cluster";
 
-/// Claims a network if Docker created it, and deletes this host's claims on networks that no longer exist.
+/// Records in a cluster table that this host's Podman uses a network that Docker created, so that Docker hosts don't
+/// remove it. Also deletes this host's records for networks that no longer exist.
 pub(super) async fn claim(client: &Client, network: &Network) -> Result<(), ClientError> {
     if !network.labels.contains_key(DOCKER_LABEL) {
         return Ok(());

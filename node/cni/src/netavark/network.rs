@@ -20,7 +20,8 @@ const NETWORK_OPTION: &str = "netnode.network";
 const DRIVER_OPTION: &str = "netnode.driver";
 /// The option in which the plugin stores the cluster network's ID.
 pub(super) const ID_OPTION: &str = "netnode.id";
-/// The fields that Podman uses itself, or that only `create` can interpret.
+/// The fields of a network definition that are never reported as unsupported, because Podman uses them itself or only
+/// the plugin's `create` call can interpret them.
 const PODMAN_FIELDS: [&str; 4] = ["id", "driver", "created", "dns_enabled"];
 
 /// Podman's definition of a network.
@@ -62,7 +63,7 @@ impl PodmanNetwork {
                 }
                 "ipam_options" if *value == serde_json::json!({ "driver": "none" }) => return None,
                 "ipam_options" => ("--ipam-driver", "netnode allocates the addresses itself"),
-                // Other labels are Podman's own metadata.
+                // Report only `netnode.*` labels as unsupported. Other labels are just metadata for Podman.
                 "labels" => (
                     &**value.as_object()?.keys().find(|key| key.starts_with("netnode."))?,
                     "a network's labels have no effect, so use `-o` for driver options",
@@ -85,7 +86,8 @@ impl PodmanNetwork {
         if found.id == id {
             return Ok(());
         }
-        // Don't compare subnets, because Podman copied them from the previous cluster network.
+        // The cluster network has been recreated. Leave the subnets out of the comparison, because Podman's definition
+        // merely copied them from the removed network.
         let (subnets, gateways, ipv6) = (Vec::new(), Vec::new(), false);
         let wanted = CreateNetwork { subnets, gateways, ipv6, ..self.create_request()? };
         Ok(wanted.check(found).map_err(ClientError::Refused)?)
@@ -161,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn unset_fields_and_podmans_own_fields_are_not_unsupported() {
+    fn unset_and_podman_internal_network_fields_are_not_reported_as_unsupported() {
         let stored = json!({
             "name": "shop", "id": "739d", "driver": "netnode", "created": "2026-01-01T00:00:00Z", "routes": [],
             "network_interface": "", "network_dns_servers": null, "dns_enabled": true, "labels": { "team": "a" },

@@ -25,8 +25,8 @@ pub(super) fn apply(
 }
 
 fn unsupported(key: &str) -> Failure {
-    // Service settings can't be container options, because Podman doesn't report the removal of a container, so they
-    // would never be withdrawn.
+    // Point the user to `netdbctl` for settings of the whole service. They can't be per-container options, because
+    // Podman doesn't tell the plugin when a container is removed, so they would never be undone.
     let hint = match key {
         "netnode.publish" => {
             "set netnode.service=NAME, and run `netdbctl service update NAME --publish-add`"

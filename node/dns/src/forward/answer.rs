@@ -51,7 +51,7 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// Limits the TTL of a fallback upstream's response to the lifetime of a cached failure, because the
+    /// Marks a response as coming from a fallback upstream. It is cached only as briefly as a failure, because the
     /// primary upstream may answer differently once it recovers.
     pub(super) fn into_fallback(mut self) -> Self {
         self.max_ttl = u32::try_from(FAILURE_LIFE.as_secs()).unwrap_or(self.max_ttl);

@@ -46,8 +46,8 @@ impl Cache {
         (now < entry.expiry.0).then(|| Arc::clone(&entry.found))
     }
 
-    /// Caches a result for a client and replaces an older one, unless it is too large or must not be
-    /// cached.
+    /// Caches a result, replacing any older entry for `key`, and counts its size against `client`. Results that are too
+    /// large or not cacheable are not stored.
     pub(super) fn put(
         &mut self,
         key: Key,
@@ -80,8 +80,8 @@ impl Cache {
         self.entries.insert(key, Entry { found, client, expiry });
     }
 
-    /// Selects the next entry to expire of the client with the most bytes. The scan is linear in the number
-    /// of sandboxes.
+    /// Selects the entry to evict: the soonest-expiring entry of the client that uses the most bytes. The scan is
+    /// linear in the number of sandboxes.
     fn eviction_candidate(&self) -> Option<Expiry> {
         let (&client, _) = self.client_bytes.iter().max_by_key(|(_, bytes)| **bytes)?;
         let first = (client, *self.by_expiry.first_key_value()?.0);

@@ -24,7 +24,7 @@ pub(crate) async fn ask_servers(
     asked: &ForwardedQuery,
 ) -> Option<Vec<u8>> {
     let question = Question::from_query(asked)?;
-    // Discard the counts, because the metrics describe only the host's resolvers.
+    // Use throwaway counters, because the upstream metrics cover only the host's resolvers and not a sandbox's own.
     let counters = Counters::default();
     for &Server { address, is_in_sandbox } in servers {
         let resolver = if is_in_sandbox {

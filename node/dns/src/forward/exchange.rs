@@ -88,8 +88,8 @@ impl Resolver<'_> {
     }
 }
 
-/// The socket and id of an attempt that timed out. The next attempt at that resolver uses them again, so that a late
-/// answer still counts.
+/// The socket and DNS message ID of a query that timed out. The next attempt at the same resolver reuses both, so that
+/// a late response to the first attempt is still accepted.
 #[derive(Debug)]
 pub(super) struct PendingQuery {
     socket: UdpSocket,
@@ -98,7 +98,8 @@ pub(super) struct PendingQuery {
     pub(super) should_send: bool,
 }
 
-/// Asks over UDP until `until`, and over TCP until `tcp_deadline` if the answer was truncated.
+/// Sends a query over UDP and waits for the response until `until`. If the response is truncated, repeats the query
+/// over TCP, with `tcp_deadline` as its time limit.
 pub(super) async fn exchange(
     resolver: Resolver<'_>,
     question: &Question,
@@ -137,7 +138,8 @@ pub(super) async fn exchange(
             counters.upstream_refused.add(1);
             Attempt::Refused { form }
         }
-        // A mismatched response over TCP can't be spoofed. It comes from the upstream itself, so treat it as a refusal.
+        // A truncated or mismatched response over TCP is not a spoofed packet to skip: it comes from the upstream
+        // itself. Treat it as a refusal.
         Ok(Ok(Parsed::Truncated | Parsed::Stray)) => {
             counters.upstream_strays.add(1);
             Attempt::Refused { form: false }
@@ -210,7 +212,8 @@ async fn connected_udp_socket(upstream: SocketAddr) -> io::Result<UdpSocket> {
 /// Whether an upstream sends any response before `until`, even a refusal. The probe asks for the root name
 /// servers, which needs no recursion.
 pub(super) async fn responds(upstream: SocketAddr, until: Instant) -> bool {
-    // A socket error counts as a response. It arrives immediately, so trying this upstream doesn't delay queries.
+    // A socket error also counts as a response, because the probe only looks for upstreams that cause timeouts, and an
+    // error arrives immediately.
     timeout_at(until, ping(upstream)).await.is_ok()
 }
 
@@ -227,7 +230,7 @@ pub(super) async fn ping(upstream: SocketAddr) -> io::Result<()> {
 pub(super) async fn send_over_tcp(resolver: Resolver<'_>, message: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = resolver.connect_tcp().await?;
     let length = u16::try_from(message.len()).map_err(|_| ErrorKind::InvalidInput)?;
-    // One write, since some servers don't wait for a second segment.
+    // Send the length and the message in one write, because some servers don't wait for a second TCP segment.
     stream.write_all(&[&length.to_be_bytes(), message].concat()).await?;
     let mut answer = vec![0; usize::from(stream.read_u16().await?)];
     stream.read_exact(&mut answer).await?;

@@ -142,7 +142,8 @@ impl Forwarder {
         lock(&self.0.upstreams).iter().map(|upstream| upstream.address).collect()
     }
 
-    /// The upstreams that have failed a question recently, and don't answer a test now.
+    /// Returns the upstream resolvers that recently failed to answer a query and also fail a probe that this call
+    /// sends.
     pub async fn dead_upstreams(&self) -> Vec<SocketAddr> {
         let upstreams = Arc::clone(&*lock(&self.0.upstreams));
         let mut dead = Vec::new();
@@ -163,7 +164,7 @@ impl Forwarder {
         self.0.counters.read()
     }
 
-    /// The quota of a new client.
+    /// Creates the query quota for a new client (one sandbox), with a unique client ID.
     pub(crate) fn new_quota(&self) -> Quota {
         Quota::new(ClientId(self.0.next_client_id.fetch_add(1, Relaxed)), self.0.limits)
     }
@@ -264,7 +265,7 @@ impl Forwarder {
 struct InFlightGuard {
     inner: Arc<Inner>,
     key: Key,
-    /// The client that asked first.
+    /// The client that started the upstream query, to which the cached response is charged.
     client: ClientId,
     _slot: OwnedSemaphorePermit,
 }
@@ -297,7 +298,8 @@ impl Inner {
             .take(MAX_TRIES)
             .flat_map(|round| (0..).zip(&order).map(move |next| (round, next)));
         let attempts: Vec<(u32, (usize, _))> = attempts.take(MAX_TRIES).collect();
-        // Only the first upstream's socket stays open between attempts, so a query uses at most two sockets.
+        // Keep only the first upstream's socket open between attempts, to receive a late response. A query therefore
+        // uses at most two sockets.
         let mut first_pending: Option<PendingQuery> = None;
         for (round, (index, upstream)) in attempts {
             let now = Instant::now();
@@ -344,8 +346,8 @@ impl Inner {
         QuestionResult::failure(code, error, Instant::now().into_std())
     }
 
-    /// Queries one upstream, and probes its liveness if the response is slow. A single zone can be slow
-    /// because its servers are down, so other queries skip the upstream only if the probe also fails.
+    /// Queries one upstream, and also sends it a liveness probe if the response is slow. The delay may affect only one
+    /// zone whose servers are down, so later queries skip the upstream only if the probe fails too.
     async fn query_upstream(
         &self,
         upstream: &Upstream,

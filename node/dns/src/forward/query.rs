@@ -49,7 +49,8 @@ impl ForwardedQuery {
 
     pub(super) fn key(&self) -> Key {
         let mut key = self.question.clone();
-        // Exclude the type and class. Label lengths are at most 63, so lower-casing doesn't change them.
+        // Lower-case only the name, not the last four bytes (type and class). The name's length bytes are at most 63,
+        // below any ASCII letter, so they stay unchanged.
         let name = key.len().saturating_sub(4);
         if let Some(name) = key.get_mut(..name) {
             name.make_ascii_lowercase();

@@ -56,7 +56,7 @@ impl Permit {
         self.deadline
     }
 
-    /// The client to which the cached response is charged.
+    /// The client against whose share of the cache the response is counted.
     pub(super) fn client(&self) -> ClientId {
         self.quota.client
     }
@@ -71,8 +71,8 @@ impl Permit {
         self.quota.active.try_acquire().ok()
     }
 
-    /// Waits for an in-flight slot, from the host-wide pool or the sandbox's reserve. Returns `None` after
-    /// the deadline.
+    /// Waits for permission to send one upstream query, from the host-wide limit or else from the few slots reserved
+    /// for this sandbox. Returns `None` after the deadline.
     pub(super) async fn acquire_slot(
         &self,
         host_slots: &Arc<Semaphore>,

@@ -98,7 +98,7 @@ async fn forwarded_answer_is_cached_until_the_upstreams_change() {
 }
 
 #[tokio::test]
-async fn cached_answers_count_down_and_expire() {
+async fn ttls_of_cached_answers_count_down_until_the_answers_expire() {
     let upstream = Upstream::honest().await;
     let client = client(&forwarder(&[&upstream]));
     let ttl = |reply: Message| reply.answers[0].ttl;
@@ -121,7 +121,8 @@ async fn upstream_query_keeps_the_do_bit_but_uses_our_edns_size() {
         let edns = received.message.edns.as_ref().unwrap();
         let size = edns.max_payload();
         assert!(edns.options().as_ref().is_empty());
-        // The answer reveals which size and DO bit the upstream received.
+        // The mock upstream asserts the EDNS size, and returns two addresses instead of one if the DO bit is set, so
+        // that the test can observe that bit.
         let count = if edns.flags().dnssec_ok { 2 } else { 1 };
         assert_eq!(size, 1_232);
         vec![received.addresses(count).to_vec().unwrap()]
@@ -211,7 +212,7 @@ async fn unresponsive_upstream_delays_only_the_first_query() {
 }
 
 #[tokio::test]
-async fn each_query_starts_with_the_first_upstream() {
+async fn queries_still_start_with_the_first_upstream_after_it_failed_for_another_name() {
     let office = Upstream::saying(ResponseCode::ServFail, |name| name.contains("lame")).await;
     let (public, forwarder) = (Upstream::denying().await, forwarder(&[&office]));
     forwarder.set_upstreams(vec![office.address, public.address]);
@@ -224,7 +225,7 @@ async fn each_query_starts_with_the_first_upstream() {
 }
 
 #[tokio::test]
-async fn upstream_stays_first_after_a_timeout_for_one_name() {
+async fn first_upstream_keeps_its_priority_after_timing_out_for_only_one_name() {
     let (office, public) = (slow_for_some().await, Upstream::denying().await);
     let client = client(&with_timeout(&[&office, &public], SHORT));
     assert_eq!(code(&ask(&client, "slow.example.").await), ResponseCode::NXDomain);
@@ -346,7 +347,7 @@ async fn nxdomain_is_cached_only_with_an_soa_record() {
 }
 
 #[tokio::test]
-async fn a_failing_upstream_is_skipped_and_a_failure_of_all_is_reported() {
+async fn servfail_moves_on_to_the_next_upstream_and_is_returned_only_if_all_upstreams_fail() {
     let failing = || {
         Upstream::start(|received| {
             let mut answer = received.empty();
@@ -541,7 +542,7 @@ async fn forwarding_loop_ends_with_servfail() {
 }
 
 #[tokio::test]
-async fn runtime_shutdown_removes_its_in_flight_queries() {
+async fn in_flight_queries_are_removed_when_their_tokio_runtime_shuts_down() {
     let upstream = Upstream::silent().await;
     let forwarder = forwarder(&[&upstream]);
     let asker = client(&forwarder);
@@ -558,7 +559,7 @@ async fn runtime_shutdown_removes_its_in_flight_queries() {
 }
 
 #[tokio::test]
-async fn query_is_not_retried_on_a_high_latency_upstream() {
+async fn query_is_not_resent_to_an_upstream_that_is_known_to_respond_slowly() {
     let upstream = Upstream::silent().await;
     let forwarder = with_timeout(&[&upstream], SHORT);
     super::lock(&forwarder.0.upstreams)[0].record_latency(LIMIT);

@@ -21,7 +21,7 @@ use crate::limits::MAX_UPSTREAMS;
 
 /// How long an unresponsive upstream is tried last. After that, one question tries it again.
 const UNRESPONSIVE_BACKOFF: Duration = Duration::from_secs(5);
-/// How long a failure is remembered for a diagnosis.
+/// How long an upstream's failure is remembered, so that diagnostics can report the upstream as dead.
 const FAILURE_RETENTION: Duration = Duration::from_mins(10);
 
 #[derive(Debug)]
@@ -61,8 +61,8 @@ pub(super) fn in_query_order(upstreams: &[Upstream], now: Instant) -> Vec<&Upstr
 }
 
 impl Upstream {
-    /// Whether to try the upstream in its configured position. After the backoff, a single query tests
-    /// whether it has recovered.
+    /// Whether to try this upstream in its configured position instead of last. When an unresponsive upstream's backoff
+    /// has expired, this returns true for one query, which tests whether it has recovered.
     fn is_eligible(&self, now: Instant) -> bool {
         let mut backoff_until = lock(&self.backoff_until);
         let is_eligible = backoff_until.is_none_or(|end| end <= now);
@@ -103,7 +103,7 @@ impl Upstream {
         *lock(&self.last_failure_at) = has_failed.then(Instant::now);
     }
 
-    /// Whether the latest query failed recently, and a probe fails too.
+    /// Whether the most recent query to this upstream failed a short time ago, and a new probe gets no response either.
     pub(super) async fn is_dead(&self, timeout: Duration) -> bool {
         if lock(&self.last_failure_at).is_none_or(|at| at.elapsed() > FAILURE_RETENTION) {
             return false;

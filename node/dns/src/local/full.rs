@@ -22,7 +22,8 @@ use crate::{
 /// (255).
 const META_TYPES: std::ops::RangeInclusive<u16> = 128..=254;
 
-/// Answers any query like [`super::answer`], plain ones too, without the hand-written parser.
+/// Answers a query like [`super::answer`], but always parses it with hickory, even if the hand-written fast parser
+/// could handle it.
 pub fn answer(
     names: &dyn Names,
     message: &[u8],
@@ -43,8 +44,8 @@ pub fn answer(
     if flags & flags::OPCODE != 0 {
         return bare(id, flags, rcode::NOT_IMP, out);
     }
-    // Several questions are malformed (RFC 9619), and hickory would allocate for as many as are
-    // claimed.
+    // Require exactly one question before parsing. More than one is malformed (RFC 9619), and hickory would allocate
+    // memory for as many as the header claims.
     if [count_high, count_low] != [0, 1] {
         return bare(id, flags, rcode::FORM_ERR, out);
     }
@@ -111,7 +112,7 @@ fn answer_query(
         RecordType::PTR if found && !scratch.names.is_empty() => {
             let mut response = response(head, query);
             let targets = mem::take(&mut scratch.names);
-            // A table may contain an invalid name, which is left out.
+            // Skip any PTR target that is not a valid DNS name, which netnode's tables may contain.
             let targets = targets.iter().filter_map(|target| parse_fqdn(target));
             let of = |target| {
                 Record::from_rdata(query.name.clone(), names.ttl(), RData::PTR(PTR(target)))

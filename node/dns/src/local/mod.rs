@@ -35,8 +35,8 @@ pub enum Outcome {
     Answered,
     /// Not a query, or without a readable header: no answer is expected.
     Dropped,
-    /// The name is not in the tables, and the host's resolvers must not be queried. A negative response has been
-    /// written.
+    /// The name is not a cluster name, and this sandbox may not query the host's resolvers. A negative response has
+    /// been written to the output buffer.
     Denied(ForwardedQuery),
     /// The query has to be forwarded.
     Forward(ForwardedQuery),
@@ -96,7 +96,8 @@ fn answer_without_records(
         Verdict::NotOurs if names.may_forward() => {
             return Outcome::Forward(ForwardedQuery::new(head, via));
         }
-        // The sandbox is only on internal networks, so external names are reported as nonexistent.
+        // The sandbox is only on internal networks and may not forward queries, so report external names as
+        // nonexistent.
         Verdict::NotOurs => {
             deny(head, names.ttl(), out);
             return Outcome::Denied(ForwardedQuery::new(head, via));
@@ -110,7 +111,8 @@ fn answer_without_records(
 /// After SERVFAIL or REFUSED, musl waits for its full timeout and skips the rest of its search list, even if a
 /// valid name follows there. With NXDOMAIN every resolver continues immediately.
 pub(crate) fn deny(head: &Head<'_>, ttl: u32, out: &mut Vec<u8>) {
-    // NXDOMAIN for the root would imply that no name below it exists (RFC 8020).
+    // Answer a query for the root name with NOERROR, because NXDOMAIN for the root would imply that no name exists at
+    // all (RFC 8020).
     let is_root = head.question.first() == Some(&0);
     let code = if is_root { rcode::NO_ERROR } else { rcode::NX_DOMAIN };
     reply::negative(head, code, ttl, Some(ede::PROHIBITED), out);

@@ -42,7 +42,7 @@ fn code(message: &Message) -> ResponseCode {
 }
 
 #[test]
-fn each_lookup_verdict_maps_to_the_right_response() {
+fn each_name_lookup_result_maps_to_the_matching_dns_response_code_and_records() {
     let read = answered(&message("WEB", RecordType::A));
     assert_eq!(read.answers.len(), 2);
     assert!(read.metadata.authoritative && read.answers[0].ttl == TTL);
@@ -114,7 +114,7 @@ fn any_query_returns_an_rfc_8482_hinfo_record() {
 }
 
 #[test]
-fn unserved_types_are_refused() {
+fn unsupported_query_classes_record_types_and_opcodes_are_rejected() {
     let mut chaos = message("web", RecordType::A);
     chaos.queries[0].query_class = DNSClass::CH;
     assert_eq!(code(&chaos), ResponseCode::Refused);

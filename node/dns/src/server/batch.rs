@@ -21,7 +21,7 @@ use crate::{
     local::Scratch,
 };
 
-/// One byte more than allowed, to detect longer queries.
+/// The receive buffer is one byte larger than the largest allowed query, so that oversized queries can be detected.
 const QUERY_BUFFER_LEN: usize = MAX_UDP_QUERY + 1;
 
 thread_local! {

@@ -28,9 +28,9 @@ impl Client {
         )
     }
 
-    /// Relays a query to the container engine's resolver. Returns `None` if the sandbox has no such resolver at the
-    /// moment. Also returns `None` if the resolver fails and `can_deny` is set, which means that the caller has a
-    /// negative response to send instead.
+    /// Relays a query to the container engine's resolver, and returns its response. Returns `None` if the sandbox has
+    /// no such resolver at the moment. If the caller has a negative response ready (`can_deny`), a failure of the
+    /// resolver also yields `None`.
     pub(super) async fn ask_engine(
         &self,
         query: (&[u8], Via),

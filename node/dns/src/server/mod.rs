@@ -108,8 +108,9 @@ impl Client {
         self
     }
 
-    /// Lets the server send queries from the sandbox's namespace. `engine` is the address there of the container
-    /// engine's resolver. While that resolver exists, it answers for all names that are not in the tables.
+    /// Lets the server send queries from inside the sandbox's network namespace. `engine` is the address of the
+    /// container engine's resolver in that namespace. While that resolver is reachable, it gets all queries for names
+    /// that netnode doesn't know.
     #[must_use]
     pub fn with_sandbox(mut self, open: OpenSocket, engine: Option<net::SocketAddr>) -> Self {
         self.sandbox = Some(Arc::new(Sandbox::new(open)));
@@ -161,8 +162,8 @@ impl Client {
     ) -> QueryAction {
         let counters = self.forwarder.counters();
         let has_engine = self.engine.as_ref().is_some_and(|engine| engine.may_answer());
-        // Read the certainty before the lookup. If the engine reported the container's networks in between, an outdated
-        // answer would be taken as final.
+        // Check whether the container's networks are known before looking up the name. In the opposite order, the
+        // container engine could report the networks in between, and an outdated answer would be treated as final.
         let is_final = !has_engine || self.names.certainty() == Certainty::Final;
         let (asked, mut tables) = match local::answer(self.names.as_ref(), query, via, scratch, out)
         {
@@ -184,8 +185,8 @@ impl Client {
         };
         let is_external = matches!(tables, TableResult::External);
         if !self.is_open() {
-            // The name may turn out to be in the tables once the container engine has reported the container's
-            // networks.
+            // The sandbox has egress rules, or its rules are not known yet, so repeat the lookup later. The name may
+            // turn out to be a cluster name once the container engine has reported the container's networks.
             tables = TableResult::Provisional;
         } else if !has_engine
             && self.names.upstreams(false) == Upstreams::Host
@@ -196,8 +197,8 @@ impl Client {
             return QueryAction::Answered;
         }
         let Some(permit) = self.quota.try_enqueue(self.forwarder.deadline()) else {
-            // The queue is full, perhaps because of a slow upstream. Refuse only external names, and send the answer
-            // from the tables for all others.
+            // The sandbox's queue of forwarded queries is full, perhaps because of a slow upstream. Refuse only
+            // external names. For other names, send the answer that the local lookup has already written.
             if is_external {
                 self.refuse(&asked, out);
             } else {
@@ -209,7 +210,9 @@ impl Client {
         QueryAction::Wait(DeferredQuery { asked, message: query.to_vec(), via, permit, tables })
     }
 
-    /// Completes a provisional lookup in the tables, and otherwise asks the sandbox's upstream.
+    /// Resolves a query that couldn't be answered immediately. If the first lookup in netnode's tables was provisional,
+    /// repeats it once the container's networks and rules are known. External names go to the sandbox's upstream
+    /// resolver.
     async fn resolve_deferred(&self, query: DeferredQuery) -> Vec<u8> {
         let DeferredQuery { asked, message, via, permit, tables } = query;
         let mut out = Vec::new();

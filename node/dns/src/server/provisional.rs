@@ -31,7 +31,7 @@ const OWN_RECORD_TIMEOUT: Duration = Duration::from_millis(250);
 /// The TTL of Docker's own records. Its resolver also passes on the records of upstream resolvers.
 const ENGINE_TTL_S: u32 = 600;
 
-/// Tables without any name.
+/// A name source that knows no names, so that a lookup in it classifies every name as external.
 struct NoNames;
 
 impl Names for NoNames {
@@ -86,7 +86,8 @@ impl Client {
     }
 }
 
-/// The name and its addresses, if the engine has answered from its own records.
+/// Returns the queried name and its addresses if the container engine's resolver answered from its own container
+/// records, as opposed to relaying an upstream's answer.
 fn engine_records(answer: &Message) -> Option<(String, Vec<IpAddr>)> {
     let query = answer.queries.first()?;
     let address = |record: &Record| match &record.data {

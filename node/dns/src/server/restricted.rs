@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_addresses_at_the_end_of_a_bounded_chain_are_admitted() {
+    fn egress_is_allowed_only_to_addresses_at_the_end_of_a_cname_chain_of_limited_length() {
         let name = |n: usize| Name::from_ascii(format!("n{n}.example.")).unwrap();
         let record = |n, data| Record::from_rdata(name(n), 7, data);
         let admitted = |length: usize| {

@@ -39,7 +39,8 @@ pub(super) async fn run(client: &Client, listener: TcpListener) -> io::Result<()
             sleep(ERROR_PAUSE).await;
             continue;
         };
-        // Later connections wait in the listener's backlog meanwhile.
+        // Wait for the sandbox to be below its connection limit. Meanwhile, further connections stay in the listener's
+        // backlog.
         let slot = Arc::clone(&client.connections).acquire_owned();
         let Ok(Ok(slot)) = timeout_at(client.forwarder.deadline(), slot).await else {
             counters.refused_connections.add(1);
@@ -97,7 +98,8 @@ impl<'a> Connection<'a> {
             }
             tokio::select! {
                 read = self.reader.read(&mut chunk), if open && self.waiting.len() < MAX_PIPELINED => {
-                    // The client may close its side and still wait for answers.
+                    // At the end of the input, stop reading but keep the connection open, because a client may
+                    // half-close it and still wait for answers.
                     let count = read.unwrap_or(0);
                     open = count > 0;
                     self.unread.extend_from_slice(chunk.get(..count).unwrap_or_default());
@@ -146,7 +148,7 @@ impl<'a> Connection<'a> {
 
     async fn write(&mut self, answer: &[u8]) -> Result<(), AbortConnection> {
         let Ok(length) = u16::try_from(answer.len()) else { return Err(AbortConnection) };
-        // One write, since some clients don't wait for a second segment.
+        // Send the length and the answer in one write, because some clients don't wait for a second TCP segment.
         let message = [&length.to_be_bytes(), answer].concat();
         match timeout(WRITE_TIMEOUT, self.writer.write_all(&message)).await {
             Ok(Ok(())) => Ok(()),

@@ -135,7 +135,7 @@ async fn batched_udp_responses_reach_the_right_clients() {
     for client in &clients {
         client.writable().await.unwrap();
     }
-    // All are queued before the server runs again, so that it receives full batches.
+    // Send all queries before the server task gets to run, so that it receives full batches.
     let each = u16::try_from(2 * BATCH + 1).unwrap();
     for id in 0..each {
         for (number, client) in clients.iter().enumerate() {
@@ -245,7 +245,7 @@ async fn tcp_connections_beyond_the_limit_are_queued() {
     first.write_all(&framed(&query(5, "web.", RecordType::A))).await.unwrap();
     assert_eq!(read(first).await.metadata.id, 5);
     assert_eq!(served.stats().connections, Limits::SMALL.connections as u64);
-    // A closed connection makes room.
+    // Closing one connection lets the server accept the connection that was waiting.
     first.shutdown().await.unwrap();
     assert!(is_closed(first).await);
     assert_eq!(read(&mut more).await.metadata.id, 6);
@@ -315,7 +315,7 @@ async fn stopping_the_server_closes_its_connections_and_frees_its_port() {
     served.wait(|stats| stats.forwarded == 2).await;
     served.task.abort();
     assert!(is_closed(&mut stream).await);
-    // The port is free again.
+    // Wait until the stopped server's port can be bound again.
     let free = async {
         while net::UdpSocket::bind(served.udp).is_err() {
             tokio::task::yield_now().await;

@@ -18,7 +18,7 @@ use crate::{limits::TURNS, local::Scratch, wire::Via};
 pub(super) async fn run(client: &Client, socket: UdpSocket) -> io::Result<()> {
     let is_ipv4 = socket.local_addr()?.is_ipv4();
     let socket = Arc::new(socket);
-    // Bounded by the sandbox's quota of waiting queries.
+    // The tasks that resolve forwarded queries. The sandbox's quota of pending queries limits their number.
     let mut waiting = JoinSet::new();
     loop {
         socket.readable().await?;
@@ -65,7 +65,7 @@ fn serve_batches(
 }
 
 fn reply(client: &Client, socket: &UdpSocket, to: SocketAddr, answer: &[u8]) {
-    // Bypasses tokio's method, which reports "would block" until its reactor has seen the socket
+    // Call `sendto` directly, because tokio's `try_send_to` reports "would block" until its reactor has seen the socket
     // writable.
     let sent = rustix::net::sendto(socket, answer, rustix::net::SendFlags::DONTWAIT, &to);
     if sent.is_err() {

@@ -71,7 +71,8 @@ mod tests {
     #[test]
     fn truncation_drops_additional_records_then_halves_the_answers() {
         let mut out = Vec::new();
-        // A header of 12 bytes, a question of 9, 16 for each record, and 11 for EDNS.
+        // The full message size: a 12-byte header, a 9-byte question, 11 bytes for EDNS and 16 bytes for each of five
+        // records.
         let whole = 12 + 9 + 11 + 16 * 5;
         for (limit, answers, additionals, cut) in [
             (whole, 4, 1, false),

@@ -75,13 +75,15 @@ pub fn negative(head: &Head<'_>, code: u16, ttl: u32, error: Option<u16>, out: &
     write_opt_record(head, error, out);
 }
 
-/// A pointer to the parent of the question's name, or to the name itself if its parent is the root.
+/// A DNS compression pointer to the parent domain of the question's name, or to the name itself if it has only one
+/// label.
 fn zone_pointer(question: &[u8]) -> [u8; 2] {
     let [pointer, name] = NAME_POINTER;
     let label = question.first().copied().unwrap_or_default();
     let parent = usize::from(label) + 1;
     let is_zone = label > 0 && question.get(parent).is_some_and(|next| *next > 0);
-    // A label has at most 63 bytes, so the sum fits one byte.
+    // Skip the first label to point at the parent name. A label has at most 63 bytes, so the offset still fits in one
+    // byte.
     [pointer, if is_zone { name.saturating_add(label).saturating_add(1) } else { name }]
 }
 

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::MAX_NAME;
 
-/// Each byte in lower case if it needs no escape in a name, else 0.
+/// Maps each byte to its lower-case form, or to 0 if the byte must be escaped in a DNS name.
 const LOWERCASE_TABLE: [u8; 256] = lowercase_table();
 
 /// A buffer for the text of any name that needs no escape.

@@ -18,7 +18,8 @@ const MAX_PORTS: usize = 256;
 /// The prefixes of the labels that make a container visible on other hosts.
 const SHARED_PREFIXES: [&str; 3] = ["traefik.", "caddy", "prometheus"];
 
-/// The properties of a container that are the same on every host.
+/// The properties of a container, such as its name, state and labels, that don't depend on which host it is viewed
+/// from.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Description {
@@ -34,7 +35,8 @@ pub struct Description {
     pub(super) is_stopping: bool,
     /// The exposed ports, each with its protocol.
     pub(super) ports: BTreeSet<(u16, String)>,
-    /// All labels, because any of them may be a constraint that keeps the container private.
+    /// All of the container's labels. None can be left out, because a proxy may be configured to exclude containers by
+    /// any label.
     pub(super) labels: BTreeMap<String, String>,
 }
 

@@ -29,11 +29,12 @@ struct Departure {
     /// The time at which the address disappeared from the view or, if it has returned, reappeared.
     since: Instant,
     has_returned: bool,
-    /// The replicas that may have received forwarded connections.
+    /// The addresses of the replicas to which connections for the departed container may have been forwarded.
     replicas: BTreeSet<IpAddr>,
 }
 
-/// A departed container's address, which acts as a virtual IP in the proxy's network namespace.
+/// A rule that redirects a proxy's connections from a departed container's address to its replicas. The address acts as
+/// a virtual IP in the proxy's network namespace.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Forward {
     /// The network's name in Docker.
@@ -42,12 +43,14 @@ pub struct Forward {
     pub address: IpAddr,
     /// The destinations of new connections. If there are none, connections are refused.
     pub to: BTreeSet<IpAddr>,
-    /// The destinations that keep their forwarded connections. Other forwarded connections are ended.
+    /// The replicas whose already forwarded connections stay open. Forwarded connections to any other address are
+    /// terminated.
     pub kept: BTreeSet<IpAddr>,
 }
 
 impl Departures {
-    /// Records the change from one view to the next, and returns the addresses to forward now.
+    /// Compares the proxy's previous and current container lists to find departed containers, and returns the
+    /// forwarding rules that should be in effect at `now`.
     pub fn update(&mut self, before: &View, view: &View, now: Instant) -> Vec<Forward> {
         let current = routed_addresses(view);
         for (key, container) in routed_addresses(before) {
@@ -72,7 +75,8 @@ impl Departures {
         forwards
     }
 
-    /// The next time at which the result of [`Self::update`] changes although the view doesn't.
+    /// The next time at which a forwarding rule expires, so that [`Self::update`] must be called even if the container
+    /// list hasn't changed.
     pub fn next_change(&self, now: Instant) -> Option<Instant> {
         self.0.values().map(|it| it.since + FORWARD_TIME).filter(|end| *end > now).min()
     }
@@ -82,8 +86,8 @@ impl Departure {
     fn forward(&mut self, (network, address): (&String, IpAddr), view: &View) -> Option<Forward> {
         let forward = |to, kept| Forward { network: network.clone(), address, to, kept };
         if self.has_returned {
-            // The address is in use again, so end the connections that were forwarded to replicas. Otherwise the proxy
-            // would keep reusing them, and never reach the container.
+            // The departed container's address is in use again, so terminate the connections that were forwarded to
+            // replicas. Otherwise the proxy would keep reusing them, and never reach the container at that address.
             return (!self.replicas.is_empty()).then(|| forward([address].into(), BTreeSet::new()));
         }
         let replicas = routed(view).filter(|it| are_replicas(&it.description, &self.container));
@@ -91,8 +95,8 @@ impl Departure {
         let to = to.flat_map(|on| &on.addresses).filter(|it| it.is_ipv4() == address.is_ipv4());
         let to: BTreeSet<IpAddr> = to.copied().collect();
         self.replicas.extend(&to);
-        // Without a replica, refuse connections only once the container is gone. Refusing earlier would also end the
-        // requests that the container is still answering.
+        // If there is no replica to forward to, a rule would refuse connections, so create it only once the container
+        // is completely gone. An earlier rule would also end the requests that the container is still answering.
         let is_needed = !to.is_empty() || !view.addresses.contains(&address);
         is_needed.then(|| forward(to, self.replicas.clone()))
     }

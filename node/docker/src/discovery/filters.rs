@@ -51,10 +51,11 @@ impl Filters {
         Ok(Self { names: names.collect::<Result<_, _>>()?, values })
     }
 
-    /// Like [`Self::parse`], for a list of containers.
+    /// Like [`Self::parse`], for the filters of a request to list containers.
     ///
     /// # Errors
-    /// Also if a filter is unsupported, because ignoring it would show the client containers that it has excluded.
+    /// Fails like `parse`, and also if a filter is unsupported, because ignoring it would show the client containers
+    /// that it has excluded.
     pub fn for_containers(text: &str) -> Result<Self, String> {
         let filters = Self::parse(text)?;
         match filters.values.keys().find(|name| !CONTAINER_FILTERS.contains(&name.as_str())) {
@@ -66,7 +67,8 @@ impl Filters {
         }
     }
 
-    /// Whether a list includes the container. Stopped containers need `all` or a `status` filter.
+    /// Whether the response to `/containers/json` should include this container. A stopped container is listed only
+    /// with `all` or a `status` filter.
     pub fn lists(&self, container: &Container, all: bool) -> bool {
         let Container { description: it, placement, .. } = container;
         let has_label = |wanted: &String| {
@@ -96,7 +98,8 @@ impl Filters {
             && self.allows("network", is_on)
     }
 
-    /// Whether a stream includes an event. Other filters are ignored, because an extra event only causes a refresh.
+    /// Whether the `/events` stream should include a container event with this action. Only the `type` and `event`
+    /// filters are applied, because an extra event merely makes the client refresh.
     pub fn streams(&self, action: &str) -> bool {
         self.allows("type", |kind| kind == "container")
             && self.allows("event", |wanted| action.starts_with(wanted))

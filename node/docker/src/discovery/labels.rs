@@ -43,8 +43,9 @@ impl Definitions {
         found
     }
 
-    /// A router without a `service` option uses the container's only service, or a service that is named after the
-    /// container. Identical labels can therefore still be in conflict.
+    /// Fills in the `service` option that Traefik assumes for a router without one: the container's only service, or
+    /// else a service named after the container. Two containers with identical labels can therefore still define a
+    /// router differently.
     fn add_implied_services(&mut self, container: &Description) {
         let default = match service_of(container) {
             ("", name) => name.to_owned(),
@@ -85,8 +86,9 @@ pub(super) fn service_of(container: &Description) -> (&str, &str) {
     label(COMPOSE_PROJECT).zip(label(COMPOSE_SERVICE)).unwrap_or(("", &container.name))
 }
 
-/// Whether one container may answer the other's requests. Any label could be a constraint that keeps a container private, so
-/// all labels must be equal, except those that change with every update.
+/// Whether two containers are replicas, so that a request for one may be sent to the other. A proxy may exclude
+/// containers by any label, so all labels must be equal, except for hashes, versions and dates, which change with every
+/// update.
 pub(super) fn are_replicas(one: &Description, other: &Description) -> bool {
     let is_significant =
         |(key, _): &(&String, &String)| !BOOKKEEPING.iter().any(|it| key.starts_with(it));

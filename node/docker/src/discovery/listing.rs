@@ -68,7 +68,8 @@ impl Listing {
         self.containers.iter().filter(|(_, container)| container.is_reader)
     }
 
-    /// The placement of a container, or of the container whose network namespace it shares.
+    /// The networks and addresses of a container. If it shares another container's network namespace, returns those of
+    /// that container.
     pub fn placement_of<'a>(&'a self, container: &'a LocalContainer) -> &'a Placement {
         let owner = container.placement.mode.strip_prefix("container:");
         &owner.and_then(|id| self.containers.get(id)).unwrap_or(container).placement
@@ -97,8 +98,8 @@ impl LocalContainer {
         is_ours: impl Fn(&str) -> bool,
     ) -> Self {
         let placement = Placement::local(container, is_ours);
-        // Only a container with a netnode endpoint is shown as stopping, because only then is its stop signal recorded
-        // until it exits.
+        // Show a container as stopping only if it has a netnode endpoint. For other containers, the plugin doesn't
+        // remember the stop signal until the container exits.
         let has_endpoint = placement.networks.values().any(|on| on.endpoint_key.is_some());
         let started_at = humantime::parse_rfc3339(&container.state.started_at).ok();
         Self {
@@ -110,8 +111,9 @@ impl LocalContainer {
     }
 }
 
-/// Whether the source of a mount is the socket or its directory, also through a link such as `/var/run`. Sources with
-/// other names aren't resolved, because they may be on a file system that hangs.
+/// Whether a mount with this `source` exposes the API socket or its directory to a container, possibly through a
+/// symlink such as `/var/run`. Symlinks are resolved only if the file name matches, because other sources may be on a
+/// file system that hangs.
 fn gives_access(source: &Path, socket: &Path) -> bool {
     let is_same = |ours: &Path| {
         let resolved = fs::canonicalize(source).ok();
@@ -152,7 +154,8 @@ impl SharedListing {
         });
     }
 
-    /// Records the IDs of all containers. Returns the IDs to inspect, including containers that may have been removed.
+    /// Starts a full refresh of the listing from the container IDs that Docker reports. Returns the IDs to inspect,
+    /// which also include previously listed containers, because those may have been removed.
     pub(crate) fn begin_resync(&self, mut ids: BTreeSet<String>) -> BTreeSet<String> {
         self.0.send_modify(|listing| {
             ids.extend(listing.containers.keys().cloned());

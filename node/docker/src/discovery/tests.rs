@@ -48,7 +48,7 @@ fn shown<const N: usize>(all: [Container; N]) -> String {
 }
 
 #[test]
-fn a_conflict_between_hosts_hides_the_lower_ranked_container() {
+fn only_the_preferred_container_is_listed_if_traefik_labels_conflict_across_hosts() {
     let starting = |it| with(it, |it| it.health = "starting".into());
     let exposed = container(1, "b", "web", &[(RULE, "x"), ("traefik.enable", "true")]);
     assert_eq!(shown([web(1, "a", "old"), web(2, "b", "new")]), "1");
@@ -78,12 +78,13 @@ fn containers_conflict_only_if_they_define_the_same_traefik_object_differently()
     assert_eq!(shown([web(1, "a", "true"), web(2, "b", "True")]), "12");
     let disabled = container(1, "a", "web", &[(RULE, "x"), ("traefik.enable", "false")]);
     assert_eq!(shown([disabled, web(2, "b", "y")]), "12");
-    // Each router gets a default service with its container's name.
+    // Identical router labels still conflict if the containers have different names, because Traefik points each router
+    // at a default service named after its container.
     assert_eq!(shown([web(1, "a", "x"), container(2, "b", "other", &[(RULE, "x")])]), "1");
 }
 
 #[test]
-fn a_container_that_may_stop_answering_is_shown_only_if_no_replica_is_ready() {
+fn a_stopping_or_suspect_container_is_listed_only_if_no_other_replica_is_ready() {
     let suspected = Container { is_suspected: true, ..web(2, "b", "x") };
     let stopping = with(web(3, "a", "x"), |it| it.is_stopping = true);
     let own_router = container(1, "a", "web", &[("traefik.http.routers.a.rule", "x")]);
@@ -92,7 +93,7 @@ fn a_container_that_may_stop_answering_is_shown_only_if_no_replica_is_ready() {
 }
 
 #[test]
-fn a_departed_address_is_forwarded_and_its_connections_end_when_it_returns() {
+fn connections_to_a_departed_container_go_to_a_replica_until_its_address_is_back() {
     let (both, one) =
         (View::new(vec![web(1, "a", "x"), web(2, "b", "x")]), View::new(vec![web(1, "a", "x")]));
     let (mut departures, start) = (Departures::default(), Instant::now());
@@ -112,7 +113,7 @@ fn a_departed_address_is_forwarded_and_its_connections_end_when_it_returns() {
 }
 
 #[test]
-fn requests_are_never_forwarded_to_a_container_with_other_labels() {
+fn a_departed_containers_traffic_is_forwarded_only_to_containers_with_matching_labels() {
     let public = container(
         1,
         "a",
@@ -134,7 +135,7 @@ fn requests_are_never_forwarded_to_a_container_with_other_labels() {
 }
 
 #[test]
-fn an_address_without_a_replica_is_refused_only_when_its_container_is_gone() {
+fn connections_to_a_container_without_replicas_are_refused_only_after_it_is_gone() {
     let healthy = View::new(vec![web(1, "b", "x")]);
     let unhealthy = View::new(vec![with(web(1, "b", "x"), |it| it.health = "unhealthy".into())]);
     let (mut departures, now) = (Departures::default(), Instant::now());

@@ -73,7 +73,8 @@ fn drop_replaceable(all: &mut Vec<Container>) {
     all.retain(|it| !(it.is_doubtful() && has_replica(&it.description)));
 }
 
-/// Leaves out the loser of each conflict between hosts. A conflict within one host remains, as it does with Docker.
+/// If containers on different hosts define the same Traefik object differently, keeps the higher-ranked container and
+/// removes the other. Conflicts within one host are left alone, as they would be with plain Docker.
 fn drop_conflicting(all: &mut Vec<Container>) -> Vec<Conflict> {
     all.sort_by_cached_key(|it| {
         let of = &it.description;

@@ -21,7 +21,7 @@ const STOP_TIMEOUT: Duration = Duration::from_mins(1);
 /// The flag of a listening socket in `/proc/net/unix` (`__SO_ACCEPTCON`).
 const LISTENING_FLAG: &str = "00010000";
 
-/// The `dockerd` PIDs and the time at which the connection to Docker was last lost.
+/// The time at which the connection to Docker was last lost, and the PIDs of the `dockerd` processes at that time.
 #[derive(Debug, Default)]
 pub(super) struct LastDisconnect(Mutex<Option<(BTreeSet<u32>, Instant)>>);
 

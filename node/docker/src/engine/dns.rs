@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::activation::dockerd_pids;
 
 const DEFAULT_CONFIG_FILE: &str = "/etc/docker/daemon.json";
-/// The first major version that asks all of the host's resolvers from the host's namespace.
+/// The first major version of Docker that queries all resolvers in the host's `resolv.conf` from the host's network
+/// namespace instead of the container's.
 const FIRST_VERSION_USING_HOST: u32 = 28;
 
 /// The upstream resolvers that Docker uses for a container.
@@ -26,7 +27,7 @@ impl DnsSettings {
     pub(super) fn of_engine(version: &str) -> Self {
         let major = version.split('.').next().and_then(|major| major.parse::<u32>().ok());
         let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/net")).ok();
-        // Engines inside containers and rootless engines have namespaces of their own.
+        // Pick the `dockerd` process in our own network namespace, to skip Docker-in-Docker and rootless engines.
         let pid =
             dockerd_pids().into_iter().find(|pid| namespace(&pid.to_string()) == namespace("self"));
         let command = pid.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/cmdline")).ok());
@@ -69,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn engine_servers_come_from_flags_or_the_configuration_file() {
+    fn dockerd_dns_servers_are_read_from_its_flags_or_its_configuration_file() {
         let read = |path: &str| match path {
             DEFAULT_CONFIG_FILE => Some(br#"{"dns": ["10.0.0.1"], "live-restore": true}"#.to_vec()),
             "/snap.json" => Some(br#"{"dns": ["fd00::2"]}"#.to_vec()),

@@ -159,7 +159,7 @@ pub(crate) struct HostConfig {
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct PortBinding {
     pub(crate) host_ip: String,
-    /// Empty or a range if Docker chooses a free port.
+    /// The requested host port. It is empty or a range if Docker is to choose a free port.
     pub(crate) host_port: String,
 }
 
@@ -169,7 +169,7 @@ pub(crate) struct PortBinding {
 pub(crate) struct Container {
     pub(crate) id: String,
     pub(crate) name: String,
-    /// An RFC 3339 timestamp.
+    /// The container's creation time, as an RFC 3339 timestamp.
     pub(crate) created: String,
     pub(crate) state: ContainerState,
     pub(crate) config: ContainerConfig,
@@ -187,7 +187,7 @@ pub(crate) struct ContainerState {
     pub(crate) running: bool,
     pub(crate) paused: bool,
     pub(crate) pid: u32,
-    /// An RFC 3339 timestamp.
+    /// The time of the container's latest start, as an RFC 3339 timestamp.
     pub(crate) started_at: String,
     pub(crate) health: Option<Health>,
 }
@@ -203,7 +203,7 @@ pub(crate) struct Health {
 pub(crate) struct ContainerConfig {
     pub(crate) hostname: String,
     pub(crate) image: String,
-    /// The keys are `PORT/PROTOCOL`.
+    /// The ports that the container exposes, with keys of the form `PORT/PROTOCOL`.
     #[serde(deserialize_with = "or_default")]
     pub(crate) exposed_ports: serde_json::Map<String, serde_json::Value>,
     #[serde(deserialize_with = "or_default")]
@@ -211,7 +211,7 @@ pub(crate) struct ContainerConfig {
     /// The signal name or number as set by the image or the user; empty if unset.
     #[serde(deserialize_with = "or_default")]
     pub(crate) stop_signal: String,
-    /// In seconds; negative for no limit.
+    /// The time between the stop signal and `SIGKILL`, in seconds. A negative value means no limit.
     pub(crate) stop_timeout: Option<i64>,
 }
 
@@ -235,10 +235,11 @@ pub(crate) struct ContainerNetwork {
     pub(crate) endpoint_id: String,
     #[serde(deserialize_with = "or_default")]
     aliases: Vec<String>,
-    /// Since Docker 25, the host name is in this list only.
+    /// The container's DNS names on this network. Since Docker 25, its host name appears only here and not among the
+    /// aliases.
     #[serde(rename = "DNSNames", deserialize_with = "or_default")]
     dns_names: Vec<String>,
-    /// Each is `CONTAINER:ALIAS`.
+    /// The container's `--link` entries, each as `CONTAINER:ALIAS`.
     #[serde(deserialize_with = "or_default")]
     pub(crate) links: Vec<String>,
     pub(crate) gw_priority: i64,

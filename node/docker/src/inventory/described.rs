@@ -18,8 +18,8 @@ use crate::{
 
 /// Docker's default network, on which containers have no names.
 const DEFAULT_BRIDGE: &str = "bridge";
-/// The maximum number of ranges in [`ContainerInfo::bound_ports`], and of ports in one range. Both are limited because
-/// other hosts request that list.
+/// The maximum number of port ranges in [`ContainerInfo::bound_ports`], and the maximum number of ports in one range.
+/// The limits keep that list small, because it is sent to other hosts on request.
 const MAX_BOUND_RANGES: usize = 512;
 const MAX_RANGE_LEN: u16 = 1024;
 
@@ -43,7 +43,8 @@ pub(crate) struct ContainerInfo {
     /// The ways in which the container can get around policy rules.
     #[serde(default)]
     pub(crate) bypasses: Vec<String>,
-    /// `None` in an entry that an earlier release saved.
+    /// The container's upstream DNS settings. `None` if this entry was loaded from a file that an earlier release
+    /// saved.
     #[serde(default)]
     pub(crate) dns: Option<DnsSettings>,
 }

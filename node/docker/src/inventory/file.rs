@@ -15,7 +15,8 @@ use crate::panics;
 const SAVE_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Inventory {
-    /// Reads the descriptions that an earlier process saved, unless this process has newer ones.
+    /// Loads the container entries that an earlier netnode process saved. Does nothing if the inventory already has
+    /// entries, because those are newer.
     pub(crate) fn load(&self, path: &Path) {
         if !self.read().containers.is_empty() {
             return;

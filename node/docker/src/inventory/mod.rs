@@ -40,7 +40,7 @@ struct Shared {
     needs_save: Notify,
     /// Incremented whenever the ports that Docker publishes change.
     ports_version: watch::Sender<u64>,
-    /// The latest `ports_version` for which netnode has released ports.
+    /// The latest `ports_version` that netnode has acted on, by releasing the host ports that Docker needs to bind.
     released_version: watch::Sender<u64>,
 }
 
@@ -52,8 +52,8 @@ pub struct Index {
     by_endpoint: BTreeMap<String, String>,
     /// Container IDs by DNS name, for networks that Docker manages.
     by_name: BTreeMap<String, BTreeSet<String>>,
-    /// The services of new containers that have not been inspected yet. Inspection blocks while a container
-    /// starts.
+    /// The service name of each newly created container that has not been inspected yet, by container ID. Docker
+    /// doesn't answer an inspection while the container starts.
     created: BTreeMap<String, String>,
     is_connected: bool,
     /// Containers not yet inspected since connecting to Docker; `None` until Docker has listed its
@@ -66,7 +66,8 @@ pub struct Index {
 pub struct DockerPort {
     /// The name of the container's service.
     pub service: String,
-    /// The port; `None` for a new container that may publish any port.
+    /// The published port. `None` if the container is new and its ports are not known yet, so that it may need any
+    /// port.
     pub port: Option<PublishedPort>,
 }
 
@@ -121,8 +122,8 @@ impl Inventory {
         });
     }
 
-    /// Records the running containers. Returns the IDs to inspect again, including containers that may have
-    /// been removed.
+    /// Starts a full refresh of the inventory from Docker's list of running containers. Returns the IDs to inspect,
+    /// which also include previously known containers, because those may have been removed.
     pub(crate) fn begin_resync(&self, running: &BTreeSet<String>) -> BTreeSet<String> {
         let mut all = BTreeSet::new();
         self.change(|index| {
@@ -148,8 +149,8 @@ impl Index {
         self.is_connected
     }
 
-    /// The resolver of the container that has an endpoint with one of these keys; `None` until that container has been
-    /// inspected.
+    /// Finds the container that owns any of these endpoint keys, and returns a resolver for the DNS names that it can
+    /// see. Returns `None` until that container has been inspected.
     pub fn resolver<'k>(&self, mut keys: impl Iterator<Item = &'k str>) -> Option<Resolver<'_>> {
         let container = keys.find_map(|key| self.containers.get(self.by_endpoint.get(key)?))?;
         Some(Resolver { index: self, container })
@@ -169,8 +170,8 @@ impl Index {
             .collect()
     }
 
-    /// The ports that Docker has published for an endpoint's container, and the container's networks that Docker
-    /// manages, each with whether it has external connectivity.
+    /// The ways to reach an endpoint's container that don't go through netnode. Returns the ports that Docker publishes
+    /// for it, and its Docker-managed networks, each with whether it has external connectivity.
     pub fn other_paths(&self, key: &str) -> (&[String], Vec<(&str, bool)>) {
         let Some(container) = self.by_endpoint.get(key).and_then(|id| self.containers.get(id))
         else {
@@ -203,7 +204,8 @@ impl Index {
         })
     }
 
-    /// Returns whether Docker's ports have changed.
+    /// Replaces or removes a container's entry, and returns whether that changed the set of ports that Docker
+    /// publishes.
     fn put(&mut self, id: &str, described: Option<ContainerInfo>) -> bool {
         if let Some(uninspected) = &mut self.uninspected {
             uninspected.remove(id);

@@ -64,8 +64,8 @@ impl Resolver<'_> {
             }
         }
         if let Some(network) = network {
-            // Translate a link alias only on netnode's networks, because Docker's resolver answers for its own
-            // networks.
+            // The query has the form `NAME.NETWORK`. If `NAME` is a `links:` alias, replace it with its target only if
+            // netnode manages that network. Docker's resolver handles the aliases on Docker's own networks.
             let target = link.filter(|_| network.endpoint_key.is_some());
             let target = target
                 .map(|it| format!("{}.{}", self.link_target_name(short, it), network.network_name));
@@ -91,7 +91,8 @@ impl Resolver<'_> {
         Resolution::Cluster(in_cluster)
     }
 
-    /// Splits `NAME.NETWORK` if `NAME` is one of the container's own names or link aliases.
+    /// Splits a query for `NAME.NETWORK` into `NAME` and the container's attachment to `NETWORK`, if `NAME` is one of
+    /// the container's own names or `links:` aliases. Returns any other name unchanged.
     fn split<'n>(&self, name: &'n str) -> (&'n str, Option<&Attachment>) {
         let ContainerInfo { own_names, links, networks, .. } = self.container;
         let split = networks.iter().find_map(|on| {

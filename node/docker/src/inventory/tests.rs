@@ -7,7 +7,8 @@ use super::*;
 /// Networks with these names are netnode's.
 const OURS: [&str; 2] = ["a_shared", "z_shared"];
 
-/// A container of the project `app` with one address on each network. `more` adds to the settings of its first network.
+/// Builds Docker's inspect response for a container of the Compose project `app`, with one address on each network.
+/// `more` holds extra settings for its first network.
 fn container(service: &str, number: u8, networks: &[&str], more: &Value) -> Value {
     let name = format!("app-{service}-{number}");
     let mut all = serde_json::Map::new();
@@ -35,7 +36,8 @@ fn put(inventory: &Inventory, container: Value) {
     inventory.put(&container.name, Some(described));
 }
 
-/// The answer for the first container of the service `worker`. Every network of the cluster has every name.
+/// Resolves `name` as the container `app-worker-1` would, and formats the result. The test pretends that every name
+/// exists on every netnode network.
 fn resolve(inventory: &Inventory, name: &str) -> String {
     let (index, keys) = (inventory.read(), OURS.map(|on| format!("docker:app-worker-1@{on}")));
     let resolver = index.resolver(keys.iter().map(String::as_str)).unwrap();
@@ -70,7 +72,7 @@ fn name_lookup_orders_networks_by_priority_then_gateway_then_name() {
 }
 
 #[test]
-fn a_backend_resolves_its_own_names_to_itself() {
+fn a_service_container_resolves_its_own_name_and_compose_service_to_its_own_address() {
     let inventory = Inventory::default();
     let mut worker = container("worker", 1, &OURS, &json!({}));
     put(&inventory, worker.clone());
@@ -124,7 +126,7 @@ fn lookups_on_docker_networks_are_incomplete_until_all_containers_are_inspected(
 }
 
 #[test]
-fn a_new_container_may_need_any_port_until_its_fixed_ports_are_known() {
+fn a_new_container_is_assumed_to_publish_any_port_until_it_has_been_inspected() {
     let (inventory, mut web) = (Inventory::default(), container("web", 1, &[], &json!({})));
     web["HostConfig"] = json!({ "PortBindings": {
         "80/tcp": [{ "HostPort": "8100" }, { "HostPort": "" }, { "HostPort": "0" }], "53/udp": [{ "HostPort": "50-60" }], "9/tcp": null,

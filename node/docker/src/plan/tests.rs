@@ -166,7 +166,7 @@ fn network_creation_and_removal_propagate_to_all_engines() {
 }
 
 #[test]
-fn removing_a_replicated_network_affects_only_that_engine() {
+fn removing_a_mirrored_network_on_one_docker_host_keeps_it_on_the_other_hosts() {
     let mut cluster = Cluster::with(&["a", "b", "c"]);
     cluster.create("a", "web");
     cluster.networks.push(network("n", "by-hand", false));
@@ -178,7 +178,7 @@ fn removing_a_replicated_network_affects_only_that_engine() {
     assert_eq!(cluster.with_network("by-hand"), ["a", "c"]);
     cluster.create("b", "web");
     cluster.settle();
-    // Both hosts now claim the network.
+    // Hosts `a` and `b` have both created `web`, so it must survive its removal on `a`.
     cluster.remove("a", "web");
     cluster.settle();
     assert_eq!(cluster.with_network("web"), ["b", "c"]);
@@ -195,7 +195,7 @@ fn concurrent_creates_converge_to_one_network() {
 }
 
 #[test]
-fn mismatched_spec_is_not_replicated_and_blocks_no_other_network() {
+fn a_docker_config_that_differs_from_its_cluster_network_is_skipped_when_mirroring() {
     let mut cluster = Cluster::with(&["a", "b"]);
     cluster.networks.extend([network("n", "web", false), network("m", "db", false)]);
     let spec = Spec { name: "web".into(), internal: true, ..Spec::default() };
@@ -229,7 +229,7 @@ fn mismatched_spec_is_not_replicated_and_blocks_no_other_network() {
 }
 
 #[test]
-fn unclaimed_network_is_removed_after_the_claim_timeout() {
+fn a_cluster_network_that_no_docker_host_uses_is_removed_after_a_grace_period() {
     let mut cluster = Cluster::with(&["a"]);
     cluster.networks.push(network("n", "left", true));
     cluster.settle();
@@ -240,7 +240,7 @@ fn unclaimed_network_is_removed_after_the_claim_timeout() {
 }
 
 #[test]
-fn network_is_not_replicated_if_another_driver_has_its_name() {
+fn network_is_not_mirrored_if_docker_has_a_same_named_network_of_another_driver() {
     let mut cluster = Cluster::with(&["a"]);
     let spec = Spec { name: "web".into(), ..Spec::default() };
     let theirs = EngineNetwork { id: "bridge".into(), spec, ..EngineNetwork::default() };
@@ -251,7 +251,7 @@ fn network_is_not_replicated_if_another_driver_has_its_name() {
 }
 
 #[test]
-fn replica_that_duplicates_a_user_created_network_is_removed() {
+fn a_mirrored_docker_network_is_removed_if_the_user_created_one_with_the_same_name() {
     let (mut stored, mut engine) = (StoredState::default(), Vec::<EngineNetwork>::new());
     for (id, followed) in [("ours", true), ("users", false)] {
         let network = Some("ab".to_owned());

@@ -35,7 +35,8 @@ use super::{
 /// The temporary name of a link that is being created for another namespace.
 const TEMPORARY_NAME: &str = "nn-interim";
 
-/// Minimum number of links for a group deletion, which first has to dump all links.
+/// The minimum number of links for which deleting them as one link group pays off, given that it first requires a dump
+/// of all links.
 const MIN_GROUP_DELETE: usize = 3;
 
 /// A namespace with its netlink socket, kept open while actions are applied.
@@ -45,8 +46,8 @@ struct OpenNamespace {
     indexes: IndexCache,
 }
 
-/// The sysctl writers of the host's namespace and of netnode's own. A sandbox's path may come to refer to another
-/// namespace, so its writer is not kept.
+/// The cached sysctl writers for the host's namespace and for the namespaces that netnode creates. Writers for
+/// sandboxes are not cached, because a sandbox's path may later refer to a different namespace.
 pub(super) type SysctlWriters = BTreeMap<Netns, settings::Writer>;
 
 /// Applies one batch of actions, reusing open namespaces and sockets.
@@ -89,8 +90,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Removes links of one namespace as a group. Any remaining links are removed individually, so each gets
-    /// its own error.
+    /// Deletes several links of one namespace at once, as a link group. Links that this doesn't remove are then deleted
+    /// individually, so that each failure gets its own error.
     fn remove_links(&mut self, at: &Netns, run: &[Action]) {
         let names = run.iter().filter_map(removed_link).collect();
         let removed =
@@ -118,8 +119,8 @@ impl<'a> Session<'a> {
     fn try_apply(&mut self, action: &Action) -> io::Result<()> {
         match action {
             Action::AddNamespace(network) => {
-                // Close our handles to any earlier namespace of this network. Another program may have unmounted it,
-                // but it keeps the VNI in use while it is open.
+                // Before creating the network's namespace, close our handles to any earlier one. Even if another
+                // program has unmounted it, an open handle keeps it alive, and its VXLAN device keeps the VNI in use.
                 self.release(&Netns::Network(*network));
                 self.namespaces.add(*network)
             }
@@ -174,8 +175,8 @@ impl<'a> Session<'a> {
         self.watches.close(at);
     }
 
-    /// Uses the netfilter socket that stays open in a sandbox, if there is one: closing any such socket after an edit
-    /// blocks until the kernel has freed the old rules.
+    /// Runs `work` with a netfilter socket in the namespace `at`. Reuses the sandbox's long-lived socket if there is
+    /// one, because closing a netfilter socket after a ruleset change blocks until the kernel has freed the old rules.
     fn with_netfilter(
         &mut self,
         at: &Netns,
@@ -221,8 +222,9 @@ impl<'a> Session<'a> {
             self.invalidate_indexes();
             return Ok(());
         }
-        // Use a temporary name. Before Linux 6.14, the name must also be free in the host's namespace
-        // (`__rtnl_newlink`), where a name such as `eth0` is usually taken.
+        // Create the link under a temporary name, and rename it afterwards. Before Linux 6.14, a link created for
+        // another namespace needs a name that is also free in the host's namespace (`__rtnl_newlink`), where `eth0` is
+        // usually taken.
         let interim = LinkName::new(TEMPORARY_NAME).map_err(io::Error::other)?;
         if let Some(request) = write::add(&interim, link, &placement) {
             entered.execute(request)?;
@@ -237,14 +239,15 @@ impl<'a> Session<'a> {
         let index = entered.indexes.resolve(&mut entered.socket, interim)?;
         let renamed = entered.execute(write::rename(index, name));
         if renamed.is_err() {
-            // If the removal fails, the next reconciliation removes the link, which is marked as unfinished.
+            // Ignore a failure to remove the link. It is marked as unfinished, so the next reconciliation removes it.
             let _ = entered.execute(write::remove(index));
         }
         self.invalidate_indexes();
         renamed
     }
 
-    /// Clears the link indexes of all namespaces: a veth pair or a moved link changes two at once.
+    /// Clears the cached interface indexes of all open namespaces, because creating a veth pair or moving a link
+    /// affects two namespaces at once.
     fn invalidate_indexes(&mut self) {
         for entered in self.entered.values_mut() {
             entered.indexes.invalidate_indexes();
@@ -320,8 +323,8 @@ impl OpenNamespace {
         failed
     }
 
-    /// Sends the ARP and neighbour announcements in `run`. Call this last, so that the link is ready for the
-    /// resulting traffic.
+    /// Sends the gratuitous ARP and IPv6 neighbour advertisements that the actions in `run` ask for. Call this after
+    /// all other link changes, so that the link is ready for the resulting traffic.
     fn announce<'a>(&self, run: &'a [Action]) -> Option<(&'a Action, io::Error)> {
         let mut announcements = Announcements::new();
         let mut first = None;

@@ -34,7 +34,7 @@ pub(super) fn announce(namespace: &File, announcements: Announcements) -> io::Re
 /// Waits briefly for the links to be running, and sends the frames. The calling thread must be in their
 /// namespace.
 fn send(announcements: &Announcements) -> io::Result<()> {
-    // A socket without a protocol receives nothing.
+    // Open the packet socket without a protocol, so that it can send frames but doesn't receive any.
     let fd = socket::socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
     let links = || -> io::Result<Vec<_>> {
         let links = getifaddrs()?.filter_map(|link| {

@@ -13,7 +13,8 @@ pub(super) struct Attributes(Vec<u8>);
 
 impl Attributes {
     pub(super) fn bytes(mut self, kind: u16, bytes: &[u8]) -> Self {
-        // The kernel refuses an attribute that is too long; callers keep their messages short enough.
+        // If the length overflows, saturate it and let the kernel reject the message. Callers keep their attributes
+        // short enough.
         let length = u16::try_from(HEADER_LEN.saturating_add(bytes.len())).unwrap_or(u16::MAX);
         self.0.extend(length.to_ne_bytes());
         self.0.extend(kind.to_ne_bytes());
@@ -110,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encoded_attributes_decode_to_the_same() {
+    fn netlink_attributes_round_trip_through_encoding_and_decoding() {
         let start = || Attributes::default().signed(1, -3);
         let inner = Attributes::default().text(3, "br0").number(4, 7);
         let bytes = start().nest(2, inner).bytes(5, &[9]).end();
@@ -125,14 +126,14 @@ mod tests {
     }
 
     #[test]
-    fn truncated_attributes_are_absent() {
+    fn truncated_netlink_attributes_are_treated_as_absent() {
         let bytes = Attributes::default().number(1, 1).text(2, "four").end();
         for length in 0..bytes.len() {
             let read = AttributeReader(&bytes[..length]);
             assert!(read.all().count() <= 2);
             assert_eq!(read.number(1).is_some(), length >= 8);
         }
-        // A length below that of the header must not loop for ever.
+        // An attribute whose length field is smaller than its own header must not make the parser loop for ever.
         assert_eq!(AttributeReader(&[0, 0, 1, 0, 0, 0, 1, 0]).all().count(), 0);
     }
 }

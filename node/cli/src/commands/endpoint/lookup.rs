@@ -42,7 +42,8 @@ pub(crate) async fn find(
     Err(refine_not_found(client, name, network, error).await)
 }
 
-/// Runs a command that applies to an endpoint's whole container, and passes it the endpoint's name or ID.
+/// Resolves `name` to a local container, and calls `command` with the name or ID of one of its endpoints. The name may
+/// match several endpoints if they all belong to that container.
 pub(crate) async fn run_for_container<F: Future<Output = Result<(), Failure>>>(
     client: &Client,
     name: &str,
@@ -65,7 +66,8 @@ pub(crate) async fn run_for_container<F: Future<Output = Result<(), Failure>>>(
     command(endpoint).await
 }
 
-/// Keeps the endpoints on a network. A network's name takes precedence over another network's ID prefix.
+/// Keeps only the endpoints on `network`, if it is given. `network` is matched as an ID prefix only if no network has
+/// that name.
 async fn filter_by_network(
     client: &Client,
     mut endpoints: Vec<Endpoint>,
@@ -84,7 +86,8 @@ pub(super) fn is_meant_for_removal(endpoint: &Endpoint, text: &str, is_name_only
     match endpoint.matches(text) {
         Some(Match::Name | Match::Container) => true,
         Some(Match::Service | Match::Alias | Match::Address) => false,
-        // `None` means that the daemon found the endpoint by its caller-defined key, which `matches` doesn't check.
+        // `None` means that `text` is the endpoint's caller-defined key: the daemon looks endpoints up by key, but
+        // `matches` doesn't. Accept a key like an ID.
         Some(Match::Id) | None => !is_name_only,
     }
 }

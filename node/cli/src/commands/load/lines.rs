@@ -42,7 +42,7 @@ pub(in crate::commands) struct DumpedRow {
     pub(in crate::commands) has_extra_cells: bool,
 }
 
-/// Counts the lines that need the same warning.
+/// The number of input lines with one kind of problem, and the first such line, for a single summary warning.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Occurrences {
     pub(super) count: u64,
@@ -65,13 +65,16 @@ pub(super) struct Lines<'a> {
     source: String,
     /// The number of the last line read.
     number: u64,
-    /// The number of continuation lines of the last multi-line record that `next` has yet to return as blank lines.
+    /// The number of extra lines that the last multi-line record occupied and that `next` still has to report as blank
+    /// lines, so that line numbers match the file.
     continuations: u64,
     /// The columns of a CSV file.
     columns: Option<sheet::Columns>,
-    /// Network, table and lifetime of the rows so far, where the file has them.
+    /// The network, table and lifetime that the rows read so far were dumped from, if the file records them. All rows
+    /// must agree.
     origin: Option<Origin>,
-    /// The destination table's lifetime, unless the user chose it explicitly.
+    /// The lifetime that the rows get by default, or `None` if the user passed `--lifetime`. A row dumped with a
+    /// different lifetime is rejected.
     default_lifetime: Option<Lifetime>,
     /// Lines that have a value and no key.
     pub(super) keyless: Occurrences,
@@ -218,8 +221,8 @@ impl<'a> Lines<'a> {
         }
     }
 
-    /// Rejects input from several tables, whose rows would overwrite each other, and implicit changes of
-    /// lifetime.
+    /// Rejects a row that was dumped from a different table than the earlier rows, because they could overwrite each
+    /// other. Also rejects a row whose lifetime the import would change without an explicit `--lifetime`.
     fn check_origin(&mut self, origin: Origin) -> Result<(), String> {
         if let (Some(lifetime), Some(default_lifetime)) = (origin.2, self.default_lifetime)
             && lifetime != default_lifetime
@@ -244,7 +247,8 @@ impl<'a> Lines<'a> {
     }
 }
 
-/// Detects CR-only line endings from the first line. They would silently produce wrong rows.
+/// Whether the file's first line shows that its lines end with CR alone. Such a file would silently be parsed into
+/// wrong rows.
 fn has_cr_line_endings(first: &[u8]) -> bool {
     !first.ends_with(b"\n") && first.strip_suffix(b"\r").unwrap_or(first).contains(&b'\r')
 }
@@ -255,7 +259,7 @@ mod tests {
 
     use super::*;
 
-    /// Line number, key, value.
+    /// A parsed row: its line number, key and value.
     type Numbered = (u64, Vec<u8>, Vec<u8>);
 
     fn read(input: &[u8]) -> Result<Vec<Numbered>, String> {

@@ -69,7 +69,7 @@ pub(in crate::commands) async fn members(
     Ok(())
 }
 
-/// Prints hosts without their containers and packet loss.
+/// Prints the table of hosts without the columns for container count and packet loss.
 pub(in crate::commands) fn print_members(
     io: &mut Io<'_>,
     format: Format,
@@ -93,8 +93,8 @@ fn print(
     };
     fields.retain(|field| match field {
         Containers | Loss => stats.is_some(),
-        // Paths exist only with WireGuard. Piped output keeps the column anyway, so that later columns don't
-        // shift.
+        // The path column (direct or relayed) has values only with WireGuard. Piped output keeps the column anyway, so
+        // that later columns don't shift.
         Path => (is_piped && stats.is_some()) || members.iter().any(|member| member.way.is_some()),
         _ => true,
     });
@@ -154,7 +154,7 @@ impl Field {
         }
     }
 
-    /// The cell, if its value is known.
+    /// This column's table cell for `member`, or `None` if the value is unknown.
     fn cell(self, member: &Member, stats: Option<&HostStats>) -> Option<Cell> {
         let name = || text::escaped(member.name.as_deref().unwrap_or("-"));
         Some(match self {

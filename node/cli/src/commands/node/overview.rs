@@ -20,7 +20,8 @@ const LOCAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// The largest cluster in which every host is queried. Beyond this size, that is too expensive for a routine command.
 pub(super) const MAX_QUERIED_HOSTS: usize = 64;
 
-/// The response, unless the request is slow, fails, or is unknown to an older daemon.
+/// Awaits an optional request. Returns `None` if it times out or fails, for example because an older daemon doesn't
+/// support it.
 pub(super) async fn best_effort<T>(
     request: impl Future<Output = Result<T, ClientError>>,
 ) -> Option<T> {
@@ -38,7 +39,8 @@ pub(super) async fn from_all_hosts<T>(
     timeout(REMOTE_TIMEOUT, request).await.ok()?.ok()
 }
 
-/// The measured links from the host `own_id` to the hosts that respond.
+/// Fetches the link measurements (round-trip time and packet loss) from this host, whose ID is `own_id`, to the hosts
+/// that respond.
 pub(super) async fn local_links(
     client: &Client,
     own_id: &str,

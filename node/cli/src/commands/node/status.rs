@@ -19,7 +19,7 @@ use crate::{
     text::{self, counted},
 };
 
-/// The maximum number of hosts that are named for one state.
+/// The maximum number of host names that `status` lists for each member state, as in `1 down (c)`.
 const MAX_NAMED_HOSTS: usize = 3;
 
 type Fields = Vec<(&'static str, String)>;

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::overview::{MAX_QUERIED_HOSTS, from_all_hosts};
 use crate::{Io, terminal::Terminal};
 
-/// Responses by path. A request for a path with `null` never gets a response.
+/// The mock daemon's JSON response for each URL path. If the value is `null`, the mock never responds.
 type Routes = BTreeMap<&'static str, Value>;
 
 /// The responses for a cluster of hosts `a`, `b` and `c`, where `c` is switched off. One container on `a` has two
@@ -98,7 +98,7 @@ async fn output(routes: Routes, command: &str, width: Option<usize>) -> String {
 }
 
 #[tokio::test]
-async fn status_leads_with_faults_on_a_terminal() {
+async fn status_on_a_terminal_shows_the_fault_count_in_its_first_line() {
     let text = output(cluster(), "status", Some(80)).await;
     let expected = [
         "health       1 fault; run `netdbctl doctor`",
@@ -114,7 +114,7 @@ async fn status_leads_with_faults_on_a_terminal() {
 }
 
 #[tokio::test]
-async fn piped_output_keeps_its_keys_and_columns() {
+async fn piped_status_and_members_output_keeps_the_keys_and_columns_that_scripts_rely_on() {
     let text = output(cluster(), "status", None).await;
     let keys: Vec<_> = text.lines().filter_map(|line| line.split(' ').next()).collect();
     let released = "node cluster address version up health clock members networks keys";
@@ -127,7 +127,7 @@ async fn piped_output_keeps_its_keys_and_columns() {
 }
 
 #[tokio::test]
-async fn members_shows_containers_and_loss_of_the_hosts_that_respond() {
+async fn members_command_shows_container_counts_and_packet_loss_for_responding_hosts() {
     let text = output(cluster(), "members", Some(80)).await;
     let expected = [
         "NAME           STATE   ADDRESS         CONTAINERS  LOSS  RTT  ID",
@@ -151,7 +151,7 @@ async fn status_reports_health_as_not_checked_if_the_daemon_lacks_the_api() {
 }
 
 #[tokio::test]
-async fn an_unresponsive_host_does_not_block_the_output() {
+async fn status_and_members_still_print_if_cluster_wide_queries_hang() {
     let mut routes = cluster();
     routes.extend([paths::LINKS, paths::ALL_ENDPOINTS].map(|path| (path, Value::Null)));
     assert!(output(routes.clone(), "status", Some(80)).await.contains("packet loss  unknown"));
@@ -159,7 +159,7 @@ async fn an_unresponsive_host_does_not_block_the_output() {
 }
 
 #[tokio::test]
-async fn the_hosts_of_a_large_cluster_are_not_queried() {
+async fn optional_per_host_statistics_are_skipped_above_the_cluster_size_limit() {
     assert_eq!(from_all_hosts(MAX_QUERIED_HOSTS, async { Ok(1) }).await, Some(1));
     assert_eq!(from_all_hosts(MAX_QUERIED_HOSTS + 1, async { Ok(1) }).await, None);
 }

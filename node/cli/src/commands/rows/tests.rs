@@ -41,7 +41,7 @@ fn printed(terminal: Terminal, wide: bool) -> Vec<String> {
 }
 
 #[test]
-fn width_80_hides_columns_but_keeps_the_full_key() {
+fn row_table_on_an_80_column_terminal_hides_columns_but_keeps_the_full_key() {
     let lines = printed(Terminal { width: Some(80), ..Terminal::default() }, false);
     assert!(lines.iter().all(|line| width(line) <= 80), "{lines:#?}");
     let heading: Vec<_> = lines[0].split_whitespace().collect();
@@ -53,7 +53,7 @@ fn width_80_hides_columns_but_keeps_the_full_key() {
 }
 
 #[test]
-fn width_120_truncates_only_the_value() {
+fn row_table_on_a_120_column_terminal_truncates_only_the_value() {
     let lines = printed(Terminal { width: Some(120), ..Terminal::default() }, false);
     assert!(lines.iter().all(|line| width(line) <= 120), "{lines:#?}");
     for whole in ["frontend", "endpoints", "owner", "host-3.example", "suspect"] {
@@ -76,7 +76,7 @@ fn wide_and_piped_output_are_not_truncated() {
 }
 
 #[test]
-fn decoded_fields_are_shown_unless_raw() {
+fn row_values_are_shown_as_decoded_fields_unless_the_raw_flag_is_set() {
     let mut row = row("k", b"\x01\x02", Lifetime::Owner);
     row.decoded = Some(
         [("address", "10.0.0.1:7740"), ("name", "a\nb")]

@@ -103,7 +103,7 @@ fn format_byte_rate(rate: f64) -> String {
     text::size(rate as usize)
 }
 
-/// Members that are not alive stand out.
+/// The colour of a host's state. Every state other than `Alive` is highlighted as bad.
 fn tone(state: MemberState) -> Tone {
     if state == MemberState::Alive { Tone::Good } else { Tone::Bad }
 }

@@ -48,7 +48,8 @@ impl Sample {
     }
 }
 
-/// The changes between two samples, and the state at the second.
+/// The data for one screen of `top`: the rates between two consecutive samples, and the node's state in the later
+/// sample.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Frame {
     pub(super) elapsed_ms: u64,
@@ -91,7 +92,7 @@ impl Frame {
         let elapsed = now.taken_at.saturating_duration_since(before.taken_at);
         let seconds = elapsed.as_secs_f64().max(0.001);
         let rate = |of: &dyn Fn(&Sample) -> u64| {
-            // Counters reset when the daemon restarts.
+            // Saturate at zero, because the counters reset when the daemon restarts.
             per_second(of(now).saturating_sub(of(before)), seconds)
         };
         let counter = |name: &str| rate(&|sample| sample.counter(name));
@@ -283,7 +284,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn slowest_peers_are_ordered_unresponsive_then_late_then_slow() {
+    fn peers_are_ranked_by_unresponsiveness_then_overdue_packets_then_round_trip_time() {
         let now = sample(&[], 0);
         let frame = Frame::between(&now, &now);
         let order: Vec<_> = frame.slowest.iter().filter_map(|peer| peer.name.as_deref()).collect();

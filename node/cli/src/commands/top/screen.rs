@@ -96,8 +96,8 @@ fn restore_on_panic(saved_termios: Option<Termios>) {
     }));
 }
 
-/// Reads key presses on a thread that lasts until the process exits. Takes a duplicate descriptor, because
-/// standard input is locked while a command runs.
+/// Reads key presses on a thread that lasts until the process exits. `terminal` is a duplicate of the standard input
+/// descriptor, because Rust's `Stdin` handle is locked while a command runs.
 fn spawn_key_reader(terminal: File) -> mpsc::Receiver<u8> {
     let (pressed, keys) = mpsc::channel(16);
     thread::spawn(move || {

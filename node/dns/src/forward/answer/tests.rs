@@ -11,7 +11,7 @@ use hickory_proto::{
 use super::*;
 use crate::wire::{Via, plain, text::Text};
 
-/// An answer of this size.
+/// Builds a dummy answer of `bytes` bytes with the given TTL.
 pub(in crate::forward) fn answer(bytes: usize, ttl: u32) -> Answer {
     Answer { wire: vec![0; bytes], ttl, max_ttl: MAX_TTL }
 }
@@ -99,7 +99,7 @@ fn mismatched_or_malformed_responses_are_ignored() {
     for length in 0..bytes.len() {
         assert_eq!(parse(&query(), 9, &bytes[..length]), Parsed::Stray);
     }
-    // The answer's name is a pointer to itself.
+    // Make the answer's name a compression pointer to itself, which would loop for ever in a naive parser.
     let mut endless = bytes;
     let place = 12 + 11 + 4;
     assert_eq!(endless[place], 0xc0);

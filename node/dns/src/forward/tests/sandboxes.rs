@@ -9,7 +9,8 @@ use std::{
 use super::*;
 use crate::{Certainty, Family, Names, Server, Upstreams, Verdict};
 
-/// The names of [`Fake`], for a container whose networks the container engine's API has not reported.
+/// A name source that serves the test names of [`Fake`] with the given upstreams. It models a container whose networks
+/// the container engine's API has not reported.
 struct Container(Upstreams);
 
 impl Names for Container {
@@ -75,7 +76,8 @@ async fn container_engine_resolver_is_used_only_for_its_own_sandbox() {
     }
     assert_eq!(engine.count(), 4);
     let before = world.count();
-    // The engine resolves names on its own networks, even if all of ours are internal.
+    // Even if all of the container's netnode networks are internal, queries still go to the container engine's
+    // resolver, which knows the names on the engine's own networks.
     let internal = || Client::new(Arc::new(Fake { may_forward: false }), forwarder.clone());
     let reply = ask(&with_engine(internal(), engine.address), "printer.").await;
     assert_eq!(addresses(&reply), ["192.0.2.1"]);
@@ -96,7 +98,7 @@ async fn engine_resolver_errors_are_returned_without_falling_back_to_upstreams()
 }
 
 #[tokio::test]
-async fn queries_reach_the_engine_unchanged_and_over_the_clients_transport() {
+async fn queries_are_relayed_to_the_engine_resolver_unchanged_over_the_same_udp_or_tcp() {
     let engine = Upstream::start(|received| {
         let is_same = received.name() == "MiXed.example." && received.message.edns.is_none();
         let count = u8::from(is_same) + u8::from(received.via == Via::Tcp);
@@ -111,7 +113,7 @@ async fn queries_reach_the_engine_unchanged_and_over_the_clients_transport() {
 }
 
 #[tokio::test]
-async fn own_resolvers_replace_an_absent_engine_and_bypass_the_shared_cache() {
+async fn without_an_engine_resolver_a_containers_custom_dns_servers_are_queried_uncached() {
     let (world, own) = (Upstream::honest().await, Upstream::denying().await);
     let forwarder = forwarder(&[&world]);
     assert_eq!(addresses(&ask(&client(&forwarder), "a.example.").await), ["192.0.2.1"]);
@@ -141,7 +143,7 @@ async fn own_resolvers_replace_an_absent_engine_and_bypass_the_shared_cache() {
 }
 
 #[tokio::test]
-async fn cluster_names_resolve_while_the_engine_waits_for_its_upstream() {
+async fn cluster_names_still_resolve_while_external_queries_hang_in_the_engine_resolver() {
     let engine = Upstream::silent().await;
     let client = Client::new(Arc::new(Container(Upstreams::EngineOnly)), forwarder(&[]));
     let client = with_engine(client, engine.address);

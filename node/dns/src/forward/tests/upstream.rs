@@ -120,7 +120,7 @@ impl Upstream {
         self.seen.lock().unwrap().count
     }
 
-    /// The number of different ids and source ports.
+    /// The numbers of distinct query IDs and of distinct source ports that this upstream has seen.
     pub(super) fn variety(&self) -> (usize, usize) {
         let seen = self.seen.lock().unwrap();
         (seen.ids.len(), seen.ports.len())

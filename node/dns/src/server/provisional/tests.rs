@@ -15,7 +15,8 @@ use hickory_proto::op::OpCode;
 use super::*;
 use crate::{Forwarder, Settings};
 
-/// Tables in which every name is 10.0.0.1. The engine's networks are outside of 10.0.0.0/8.
+/// A mock of netnode's name tables that resolves every name to 10.0.0.1. Addresses outside 10.0.0.0/8 count as the
+/// container engine's own networks.
 struct Tables(Mutex<Certainty>);
 
 impl Names for Tables {
@@ -66,7 +67,8 @@ fn reply(query: &Message) -> Message {
     reply
 }
 
-/// A sandbox, its tables, and the number of queries that the engine's resolver has received.
+/// Builds a sandbox's DNS client. Also returns its mock name tables, and a counter of the queries that reach the mock
+/// of Docker's resolver.
 fn sandbox(certainty: Certainty) -> (Client, Arc<Tables>, Arc<AtomicUsize>) {
     let (tables, count) = (Arc::new(Tables(Mutex::new(certainty))), Arc::<AtomicUsize>::default());
     let engine = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -95,7 +97,7 @@ async fn resolve(client: &Client, name: &str, kind: &str) -> String {
 }
 
 #[tokio::test]
-async fn only_the_engines_own_networks_override_the_tables() {
+async fn dockers_answer_overrides_netnodes_only_for_containers_on_docker_managed_networks() {
     let (client, ..) = sandbox(Certainty::Unknown);
     assert_eq!(resolve(&client, "redis", "A").await, "172.18.0.2");
     assert_eq!(resolve(&client, "redis", "AAAA").await, "");
@@ -106,7 +108,7 @@ async fn only_the_engines_own_networks_override_the_tables() {
 }
 
 #[tokio::test]
-async fn query_waits_for_pending_container_data_instead_of_using_the_engine() {
+async fn query_waits_for_docker_to_report_the_containers_networks_without_asking_its_resolver() {
     let (client, tables, count) = sandbox(Certainty::Pending);
     let describe = async {
         tokio::task::yield_now().await;
@@ -117,7 +119,7 @@ async fn query_waits_for_pending_container_data_instead_of_using_the_engine() {
 }
 
 #[tokio::test]
-async fn query_falls_back_to_the_engine_if_container_data_stays_pending() {
+async fn query_goes_to_dockers_resolver_if_the_containers_networks_are_not_reported_in_time() {
     let (client, ..) = sandbox(Certainty::Pending);
     assert_eq!(resolve(&client, "redis", "A").await, "172.18.0.2");
 }
