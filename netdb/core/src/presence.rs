@@ -39,7 +39,8 @@ pub enum MemberState {
 }
 
 impl MemberState {
-    /// The state shown with the rows of such an owner; `None` for one that left.
+    /// Converts a member's state to the state that is shown with the rows that it owns. Returns `None` if the member
+    /// has left.
     pub fn as_owner(self) -> Option<OwnerState> {
         match self {
             Self::Alive => Some(OwnerState::Alive),
@@ -59,7 +60,7 @@ pub struct Presence {
     /// The node's own record, and the generation that published it.
     pub record: Option<(Generation, NodeRecord)>,
     seen: Seen,
-    /// When the hold time of an announced restart ends.
+    /// If the node has announced a restart, the deadline for it to return before it counts as failed.
     held_until: Option<Time>,
     /// When the node failed or left.
     gone_since: Option<Time>,
@@ -128,7 +129,7 @@ pub struct Transition {
 /// The [`Presence`] of every known node, indexed by liveness and name.
 #[derive(Clone, Debug, Default)]
 pub struct Presences {
-    /// Entries are boxed, so that a lookup touches little memory.
+    /// The entries are behind pointers, so that the map stays small and a lookup touches little memory.
     nodes: BTreeMap<NodeId, Arc<Presence>>,
     /// Failed nodes, and those that left.
     gone: BTreeSet<NodeId>,
@@ -143,7 +144,7 @@ pub struct Presences {
     peers_unsaved: bool,
     /// Evicted nodes.
     expelled: BTreeSet<NodeId>,
-    /// Names and their nodes, from the latest records.
+    /// Each node's name with its ID, taken from the node's latest record.
     names: BTreeSet<(Name, NodeId)>,
 }
 
@@ -163,13 +164,13 @@ impl Presences {
         self.get(node).map_or(MemberState::Failed, Presence::state)
     }
 
-    /// Nodes that use this `name`, by ID.
+    /// The nodes that have this `name`, sorted by ID.
     pub fn named(&self, name: &Name) -> impl Iterator<Item = NodeId> {
         let (first, last) = (NodeId([0; 16]), NodeId([u8::MAX; 16]));
         self.names.range((name.clone(), first)..=(name.clone(), last)).map(|(_, node)| *node)
     }
 
-    /// Failed nodes, by ID.
+    /// The failed nodes, sorted by ID.
     pub fn failed(&self) -> impl Iterator<Item = NodeId> {
         self.gone.iter().copied().filter(|node| self.state(*node) == MemberState::Failed)
     }
@@ -189,7 +190,7 @@ impl Presences {
         self.changes
     }
 
-    /// Every node, by ID.
+    /// Every node, sorted by ID.
     pub fn iter(&self) -> impl Iterator<Item = (&NodeId, &Presence)> {
         self.nodes.iter().map(|(node, presence)| (node, &**presence))
     }
@@ -220,7 +221,8 @@ impl Presences {
         self.update_state(now, member.id, before)
     }
 
-    /// Updates what a node published about itself. `hold` is how long a restart is waited for.
+    /// Stores the record that a node has published about itself. If the record announces a restart, `hold` is how long
+    /// to wait for the node to return.
     pub fn said(
         &mut self,
         now: Time,
@@ -393,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_generation_ends_the_restarting_state() {
+    fn a_restarting_node_is_alive_again_once_gossip_reports_its_next_generation() {
         let mut p = Presences::default();
         seen(&mut p, 0, 1, Seen::Alive);
         said(&mut p, 1, 1, NodeStatus::Restarting);
@@ -463,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_known_only_from_its_record_counts_as_failed() {
+    fn a_node_with_a_published_record_counts_as_failed_until_gossip_reports_it_alive() {
         let mut p = Presences::default();
         assert_eq!(said(&mut p, 0, 1, NodeStatus::Active), MemberState::Failed);
         assert!(p.long_gone(Time(0) + HOLD, HOLD).contains(&NodeId([1; 16])));

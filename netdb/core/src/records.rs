@@ -74,7 +74,7 @@ pub struct NodeRecord {
     pub member: Member,
     /// Whether the node is about to stop.
     pub status: NodeStatus,
-    /// The sequence number at which the node finished publishing its `Owner` rows in the cluster network.
+    /// The sequence number at which the node finished publishing its `Owner` rows in the built-in cluster network.
     pub complete: u64,
     /// The cluster keys that the node has installed.
     pub keys: Vec<KeyId>,
@@ -129,7 +129,7 @@ pub struct AbsenceRecord {
     pub recorded_at: u64,
     /// Whether the member was declared dead. It then counts as having left until it returns.
     pub given_up: bool,
-    /// The member's own setting. The member is not declared dead before this time has passed.
+    /// The member's own `give_up_after` setting. The member is not declared dead before it has been down for this long.
     pub give_up_after: Option<Duration>,
 }
 
@@ -138,7 +138,7 @@ pub struct AbsenceRecord {
 pub struct LeaveRecord {
     /// The timestamp of the write with which the node left the cluster.
     pub left_at: u64,
-    /// The highest epoch of a key that the former member may hold.
+    /// The highest epoch of any cluster key that the former member may hold.
     pub epoch: u64,
 }
 
@@ -180,8 +180,8 @@ pub struct TokenRecord {
     pub expires: Option<u64>,
 }
 
-/// The validity period of a join token, overriding the stamp and expiry of the token's row. All values are
-/// cluster time, in microseconds since the Unix epoch.
+/// The corrected validity period of a join token after a clock was set back. It overrides the timestamp and expiry of
+/// the token's row. All values are cluster time, in microseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenTermRecord {
     /// Identifies the token by its [`TokenRecord::expires`].
@@ -271,7 +271,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {
     if version == VERSION { Ok(record) } else { Err(Malformed) }
 }
 
-/// The key of the row that holds a sealed key.
+/// Returns the row key under which the cluster key `key`, encrypted for `node`, is stored.
 pub fn sealed_key_row(key: KeyId, node: NodeId) -> Vec<u8> {
     [key.0.as_slice(), node.0.as_slice()].concat()
 }

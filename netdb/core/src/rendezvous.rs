@@ -8,7 +8,7 @@ use core::hash::Hasher;
 use netdb_gossip_core::identity::NodeId;
 use siphasher::sip::SipHasher13;
 
-/// A node's score for a key; the highest one wins.
+/// A node's rendezvous score for a key. The node with the highest score is the key's coordinator.
 pub fn bid(key: &[u8], node: &NodeId) -> u64 {
     let mut hash = SipHasher13::new();
     hash.write(key);

@@ -2,7 +2,8 @@
 
 use core::time::Duration;
 
-/// Upper bounds in microseconds, from a cached write to a very slow disk.
+/// The upper bounds of the histogram buckets, in microseconds. They range from a cached disk write to a write on a very
+/// slow disk.
 const BOUNDS_US: [u64; 14] = [
     500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
     2_500_000, 5_000_000, 10_000_000,
@@ -11,7 +12,7 @@ const BOUNDS_US: [u64; 14] = [
 /// A histogram of durations since the node started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Times {
-    /// The number of durations in each bucket, above the previous bound.
+    /// For each bucket, the number of durations between the previous bucket's bound and its own bound.
     within: [u64; BOUNDS_US.len()],
     count: u64,
     sum: Duration,
@@ -39,7 +40,7 @@ impl Times {
         self.sum
     }
 
-    /// Each bound with the number of durations up to it.
+    /// Returns each bucket's upper bound, with the cumulative number of durations up to that bound.
     pub fn within(&self) -> impl Iterator<Item = (Duration, u64)> {
         let mut all = 0;
         BOUNDS_US.into_iter().zip(self.within).map(move |(bound_us, within)| {

@@ -11,22 +11,22 @@ use crate::entry::{Dot, Entry, KeyBytes, Lifetime, RowKey};
 pub enum OwnerState {
     /// Alive, or the row is of `Cluster` lifetime and has no owner.
     Alive,
-    /// Suspected of having failed: still in view, but avoid it for new work.
+    /// The owner is suspected of having failed. Its rows are still visible, but avoid the owner for new work.
     Suspect,
-    /// The owner announced a restart. Its rows stay visible for the hold time.
+    /// The owner has announced a restart. Its rows stay visible for a limited time while it restarts.
     Restarting,
-    /// Failed: its rows are hidden, and shown only on request.
+    /// The owner has failed. Its rows are hidden, unless a filter asks for them.
     Failed,
 }
 
 impl OwnerState {
-    /// Whether rows of an owner in this state are in the ordinary view.
+    /// Whether the rows of an owner in this state are visible by default.
     pub fn is_visible(self) -> bool {
         self != Self::Failed
     }
 }
 
-/// Why a row left a view.
+/// Why a row has stopped being visible to readers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeleteReason {
     /// A node deleted the row.
@@ -85,7 +85,7 @@ pub enum EventKind {
         /// The current row.
         new: Arc<Entry>,
     },
-    /// A row left the view.
+    /// A row was deleted or hidden.
     Deleted {
         /// The row as this watcher last saw it.
         old: Arc<Entry>,
@@ -119,7 +119,7 @@ impl EventKind {
 /// One event of a watch: never repeated, and in order for each row.
 #[derive(Clone, Debug)]
 pub struct Event {
-    /// The network; without meaning for [`EventKind::SnapshotEnd`].
+    /// The network of the changed row. It is meaningless for [`EventKind::SnapshotEnd`].
     pub network: Arc<Name>,
     /// The current state of the row's owner.
     pub owner_state: OwnerState,
@@ -140,7 +140,7 @@ pub struct Filter {
     pub prefix: alloc::vec::Vec<u8>,
     /// Only rows of this owner.
     pub owner: Option<NodeId>,
-    /// Also the rows of failed nodes, marked as such.
+    /// Whether to include the rows of failed nodes. Their owner state is reported as failed.
     pub include_failed: bool,
 }
 
@@ -158,7 +158,8 @@ impl Filter {
             && row.key.starts_with(&self.prefix)
     }
 
-    /// A lower bound of the selected rows, if the filter names more than a network.
+    /// Returns a row key that sorts at or before all selected rows, at which a scan can start. Returns `None` if the
+    /// filter names no table.
     pub(crate) fn first(&self) -> Option<RowKey> {
         let table = self.table.as_ref()?.as_str().into();
         let (lifetime, key) = match self.lifetime {

@@ -35,7 +35,8 @@ struct Watcher {
     rows: BTreeMap<(Arc<Name>, RowKey), PendingChange>,
     queue: BTreeMap<u64, (Arc<Name>, RowKey)>,
     next: u64,
-    /// The position in the queue at which the snapshot ends, until that is reported.
+    /// The queue position at which the initial snapshot of existing rows ends. It is `None` once the watcher has been
+    /// told about that end.
     snapshot_end: Option<u64>,
 }
 
@@ -93,8 +94,8 @@ impl Watchers {
         self.watchers.is_empty()
     }
 
-    /// Queues a change for every watcher that selects the row; `ready` is called with those whose queue
-    /// was empty before.
+    /// Queues a change for every watcher whose filter selects the row. Calls `ready` for each of those watchers whose
+    /// queue was empty before.
     pub fn offer(
         &mut self,
         network: &Arc<Name>,
@@ -218,8 +219,9 @@ mod tests {
     }
 
     proptest! {
-        /// However rarely a watcher reads, its events add up to the current view: old values match,
-        /// nothing is reported twice, and the queue never outgrows the rows.
+        /// However rarely a watcher reads, replaying its events must reproduce the currently visible rows. Each event's
+        /// old value must match the watcher's last known value, nothing may be reported twice, and the queue must never
+        /// exceed the number of rows.
         #[test]
         fn replaying_watch_events_reproduces_the_current_view(
             steps in prop::collection::vec((0u8..4, prop::option::of((0u8..3, 0u8..2)), any::<bool>()), 0..80),

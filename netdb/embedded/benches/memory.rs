@@ -25,7 +25,7 @@ const WRITERS: u64 = 100;
 const BETWEEN_US: u64 = 10_000;
 
 fn main() {
-    // Cargo adds `--bench`.
+    // Use the first numeric argument as the row count, skipping the `--bench` flag that Cargo adds.
     let rows = std::env::args().find_map(|word| word.parse().ok()).unwrap_or(100_000);
     let mut replica = Replica::new(Duration::from_secs(10 * 60), 1_000_000);
     let table = Name::new("endpoints").unwrap();

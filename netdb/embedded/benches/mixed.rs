@@ -1,7 +1,8 @@
-//! Single writes during a bulk load: three nodes write 20,000 rows each as fast as they can, and one of them
-//! a single row every 5 ms as well. All nodes run in this process, on the loopback.
+//! Measures the latency of single writes during a bulk load. Three nodes write 20,000 rows each as fast as they can,
+//! and one of them also writes a single row every 5 ms. All nodes run in this process, on the loopback interface.
 //!
-//! Prints one line for each round, and one for all rounds: `cargo bench --package netdb-embedded --bench mixed -- NODES`.
+//! Prints one line for each round, and one for all rounds: `cargo bench --package netdb-embedded --bench mixed --
+//! NODES`.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a figure of what failed is none")]
 
@@ -19,7 +20,7 @@ const BETWEEN: Duration = Duration::from_millis(5);
 
 #[tokio::main]
 async fn main() {
-    // Cargo adds `--bench`.
+    // Use the first numeric argument as the node count, skipping the `--bench` flag that Cargo adds.
     let count = std::env::args().find_map(|word| word.parse().ok()).unwrap_or(WRITERS).max(WRITERS);
     let folder = tempfile::tempdir().unwrap();
     let config = |nth: usize| {
@@ -45,7 +46,8 @@ async fn main() {
         report(&format!("round {round}"), std::slice::from_ref(&measured));
         rounds.push(measured);
     }
-    // One round has fewer than 100 single rows, which are too few for a 99th percentile.
+    // Also report all rounds together, because one round has fewer than 100 single-row writes, which is too few for a
+    // 99th percentile.
     report("single rows", &rounds);
 }
 

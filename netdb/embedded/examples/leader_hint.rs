@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 const JOBS: [&str; 4] = ["rotate-logs", "send-report", "renew-certificates", "sweep-cache"];
 
-/// The worker of each job.
+/// Maps each job to the worker that is responsible for it.
 type Plan = BTreeMap<&'static str, NodeId>;
 
 struct Worker {

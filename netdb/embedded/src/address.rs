@@ -24,12 +24,13 @@ pub(crate) const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const CHECKS_BEFORE_CHANGE: u32 = 2;
 /// Number of checks without a response from any peer before another local address is tried.
 const MAX_ISOLATED_CHECKS: u32 = 20;
-/// Number of checks in isolation before the previous address is tried again. It doubles with each attempt, up to
-/// [`MAX_RETURN_DOUBLINGS`] times, because the peers are probably switched off.
+/// The number of consecutive address checks without a response from any peer, after which the node tries its previous
+/// address again. The number doubles with each attempt, up to [`MAX_RETURN_DOUBLINGS`] times, because the peers are
+/// probably switched off.
 const CHECKS_BEFORE_RETURN: u32 = 120;
 const MAX_RETURN_DOUBLINGS: u32 = 6;
-/// Number of checks in isolation before the node searches for peers by broadcast. The search repeats every
-/// [`MAX_ISOLATED_CHECKS`] checks.
+/// The number of consecutive address checks without a response from any peer, after which the node searches for peers
+/// by broadcast. The search repeats every [`MAX_ISOLATED_CHECKS`] checks.
 const CHECKS_BEFORE_SEARCH: u32 = 4;
 
 /// The address to advertise for a node that listens at `local`. If routes differ, the source address used for
@@ -78,7 +79,8 @@ fn is_received_by(local: SocketAddr, ip: IpAddr) -> bool {
     local.is_ipv6() || ip.is_ipv4()
 }
 
-/// The most frequent address, since a few peers may be behind a VPN; the first one on a tie.
+/// Returns the most frequent address in `found`, or the first on a tie. The source addresses can differ because a few
+/// peers may be behind a VPN.
 fn most_frequent(found: &[IpAddr]) -> Option<IpAddr> {
     let times = |ip: &&IpAddr| found.iter().filter(|other| other == ip).count();
     found.iter().rev().max_by_key(times).copied()
@@ -114,7 +116,8 @@ impl Host for SystemHost {
         let all = getifaddrs()
             .ok()?
             .filter_map(|it| Some((it.address?.as_sockaddr_in()?.ip(), it.interface_name)));
-        // An alias such as `eth0:avahi` belongs to its interface.
+        // Strip the suffix of an interface alias such as `eth0:avahi`, so that its address counts as an address of
+        // `eth0`.
         let all: Vec<_> =
             all.filter_map(|(ip, name)| Some((ip, name.split(':').next()?.to_owned()))).collect();
         let (_, interface) = all.iter().find(|(own, _)| *own == ip)?;
@@ -135,7 +138,8 @@ pub(crate) struct AddressMonitor {
     found: Option<(IpAddr, u32)>,
     /// Consecutive checks without a response from any other node.
     isolated_checks: u32,
-    /// The previously advertised address, if the host still had it at the change.
+    /// The previously advertised address, if it was still assigned to the host when the node switched to another
+    /// address.
     previous_ip: Option<IpAddr>,
     /// How often the node has returned to its previous address since a peer last responded.
     returns: u32,
@@ -208,7 +212,8 @@ impl AddressMonitor {
         let mut next = host.find(&peers, only).filter(|ip| *ip != current);
         let is_return = is_assigned && next.is_none();
         if is_return && self.isolated_checks >= CHECKS_BEFORE_RETURN << self.returns {
-            // The default route may not lead to the other nodes: try the previous address again.
+            // The node has been isolated for a long time, so the default route may not lead to the other nodes. Try the
+            // previous address again.
             next = next
                 .or_else(|| self.previous_ip.filter(|ip| *ip != current && host.has_address(*ip)));
         }
@@ -277,7 +282,8 @@ fn only_address(local: SocketAddr) -> Option<IpAddr> {
 /// other hosts.
 fn is_container_link(name: &str) -> bool {
     const PREFIXES: [&str; 7] = ["docker", "podman", "cni", "virbr", "lxcbr", "lxdbr", "nn-"];
-    // Docker and netnode name a bridge after its network's ID. `br-lan` is an uplink.
+    // Docker and netnode name a bridge `br-` plus 12 hexadecimal digits of its network's ID. Other names, such as
+    // `br-lan`, are uplinks.
     let is_id = |id: &str| id.len() == 12 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
     PREFIXES.iter().any(|prefix| name.starts_with(prefix))
         || name.strip_prefix("br-").is_some_and(is_id)
@@ -314,7 +320,7 @@ mod tests {
         assert_eq!((most_frequent(&[ip(1), ip(2)]), most_frequent(&[])), (Some(ip(1)), None));
     }
 
-    /// A host with these addresses; its packets leave from the first.
+    /// A fake host that has these addresses, and uses the first address as the source of its packets.
     struct FakeHost(Vec<IpAddr>);
 
     impl Host for FakeHost {
@@ -338,7 +344,7 @@ mod tests {
         [10, 0, 0, last].into()
     }
 
-    /// The advertised address after this many checks.
+    /// Runs `count` address checks, and returns the address that is advertised afterwards.
     fn after_checks(
         monitor: &mut AddressMonitor,
         host: &[u8],
@@ -374,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_started_offline_takes_its_first_address() {
+    fn a_host_that_started_offline_advertises_the_first_address_that_it_gets() {
         let mut monitor = AddressMonitor::with_previous_ip(([0, 0, 0, 0], 1).into(), None);
         let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let mut check = |host: FakeHost| monitor.check_on(&host, loopback, false, Vec::new);
@@ -390,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn an_isolated_node_tries_its_addresses_in_turn() {
+    fn a_node_that_reaches_no_peer_alternates_between_advertising_its_local_addresses() {
         let mut monitor = AddressMonitor::with_previous_ip(([0, 0, 0, 0], 1).into(), None);
         let mut look = |current, count| after_checks(&mut monitor, &[9, 1], current, true, count);
         assert_eq!(

@@ -24,7 +24,7 @@ impl Clock {
 
     /// Converts a time of the core to a tokio instant.
     pub(crate) fn instant(&self, time: Time) -> Instant {
-        // A deadline that does not fit is too far away to matter.
+        // If the deadline overflows `Instant`, use a deadline one day ahead instead, which is far enough not to matter.
         let far = Duration::from_secs(24 * 3600);
         self.start
             .checked_add(Duration::from_micros(time.0))

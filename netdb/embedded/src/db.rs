@@ -114,7 +114,8 @@ pub(crate) struct Shared {
     pub(crate) cluster: ClusterId,
     pub(crate) listen: SocketAddr,
     pub(crate) state_dir: PathBuf,
-    /// Counter that assigns a writer ID to each new [`Table`](crate::Table).
+    /// A counter that gives each new [`Table`](crate::Table) handle an ID, by which queued writes are scheduled fairly
+    /// between handles.
     pub(crate) writers: AtomicU64,
 }
 
@@ -170,8 +171,8 @@ impl NetDb {
         Ok(Network::new(self.clone(), name))
     }
 
-    /// The handle of a network, attaching to it first if necessary: for applications that don't care whether
-    /// they were attached before.
+    /// Returns the handle of a network, and attaches to the network first if necessary. Use this if you don't care
+    /// whether the node was attached before.
     pub async fn ensure_attached(&self, network: &str) -> Result<Network, AttachError> {
         match self.attach(network).await {
             Err(AttachError::Refused(netdb_core::node::AttachError::Attached(name))) => {
@@ -239,8 +240,8 @@ impl NetDb {
         Ok(self.call(move |driver| driver.advertise_detected(address, local)).await?)
     }
 
-    /// Announces this node to `at`, where a member may be reachable although it advertises a different
-    /// address. A response restores contact with that member.
+    /// Sends an announcement of this node to the address `at`, in search of a member that is reachable there although
+    /// it advertises a different address. A response restores contact with that member.
     pub async fn search(&self, at: SocketAddr) -> Result<(), Stopped> {
         self.call(move |driver| {
             let now = driver.now();
@@ -412,8 +413,8 @@ impl NetDb {
         let pending: Vec<_> = self.call(pending).await?;
         let mut all = Vec::new();
         for (watch, (sent, mut rest)) in watches.iter_mut().zip(pending) {
-            // Take only the first `sent` events from the channel. Any further events in it are newer than those in
-            // `rest`.
+            // Read the channel only until the watch has received `sent` events in total. Any further events in the
+            // channel are newer than the events in `rest`, and would be returned out of order.
             all.extend(watch.take_until(sent));
             all.append(&mut rest);
         }

@@ -24,7 +24,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit of a whole comparison.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Pause before a busy member is asked again.
+/// The delay before a query is retried after the member has responded that it is busy.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Why two members could not be compared.

@@ -48,7 +48,8 @@ pub enum StorageState {
 pub struct StorageStats {
     /// Commits requested.
     pub commits: u64,
-    /// Successful transactions; fewer than commits, because those are grouped.
+    /// The number of successful disk transactions. It is lower than `commits`, because several commits can share a
+    /// transaction.
     pub transactions: u64,
     /// Transactions that failed.
     pub failures: u64,
@@ -194,13 +195,13 @@ impl Disk {
         self.waiting.as_ref().map_or(0, |group| group.batch.len())
     }
 
-    /// Waits for the running transaction, starting one if there are changes; never returns while there
-    /// are none. Cancel-safe.
+    /// Waits for the outcome of the running transaction, and starts a transaction first if changes are queued. Stays
+    /// pending if there is nothing to write. Cancel-safe.
     pub(crate) async fn next_outcome(&mut self) -> TransactionOutcome {
         self.start_transaction().await;
         let Some(running) = &mut self.running else { return std::future::pending().await };
-        // The thread does not panic; an error means that the runtime is shutting down, and this task
-        // with it.
+        // The blocking task catches its own panics, so a join error means that the runtime is shutting down. Wait until
+        // the runtime cancels this task too.
         let Ok(work) = running.await else { return std::future::pending().await };
         self.running = None;
         self.record_outcome(work)
@@ -273,7 +274,7 @@ impl Disk {
             return (all, Err(self.failure.map_or(behind, |(error, _)| error)));
         }
         let storage = self.storage.take();
-        // Closing the file syncs it, so it must not happen on this thread.
+        // Close the file on a blocking thread, because closing it also syncs it to disk.
         let _ = spawn_blocking(move || drop(storage)).await;
         (all, Ok(()))
     }

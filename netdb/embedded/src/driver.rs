@@ -85,7 +85,8 @@ pub(crate) struct Driver {
     pub(crate) events: broadcast::Sender<NodeEvent>,
     /// Queue to the application's handler for requests from joining nodes.
     pub(crate) joiners: Option<mpsc::Sender<JoinerQuestion>>,
-    /// The authority key, which a node without a state directory can't read from a file.
+    /// The authority key, which signs evictions. It is kept here because a node without a state directory can't read it
+    /// from a file.
     pub(crate) authority: Option<Authority>,
     pub(crate) replica: Option<ReplicaState>,
     inbox: Inbox,
@@ -188,7 +189,8 @@ impl Driver {
     /// Waits for the next input. Cancel-safe.
     async fn next(&mut self) -> Input {
         if !self.failed_streams.is_empty() {
-            // Yield, so that a node that keeps resending doesn't starve other tasks.
+            // Yield to the runtime, so that a node whose stream sends keep failing and being retried doesn't starve
+            // other tasks.
             tokio::task::yield_now().await;
             return Input::Due;
         }
@@ -211,7 +213,8 @@ impl Driver {
         match input {
             Input::Command(Some(Command::Call(call))) => call(self),
             Input::Command(Some(Command::Stop(stop))) => return Some(stop),
-            // Either the last handle was dropped, or the transport ended, which it does only when this task ends.
+            // A closed channel stops the node. The command channel closes when the last handle is dropped. The
+            // transport's channel closes only when this task is ending anyway.
             Input::Command(None) | Input::Incoming(None) => return Some(Stop::unannounced()),
             Input::Incoming(Some(incoming)) => self.handle_incoming(incoming),
             Input::TransactionOutcome(outcome) => self.handle_transaction_outcome(outcome),
@@ -305,7 +308,7 @@ impl Driver {
             NodeEvent::Synced(network) => self.synced.notify_synced(network),
             _ => {}
         }
-        // An error only means that there are no listeners.
+        // Ignore a send error, which only means that there are no subscribers.
         let _ = self.events.send(event);
     }
 }

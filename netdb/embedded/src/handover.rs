@@ -1,6 +1,6 @@
-//! Delays the stop of an in-memory node until a peer has its `Cluster` writes.
+//! Delays the shutdown of an in-memory node until a peer has received the node's `Cluster` writes.
 //!
-//! The shutdown only waits for packets in flight. A node with a state directory delivers the remaining writes
+//! An ordinary shutdown only waits for packets in flight. A node with a state directory delivers the remaining writes
 //! after its next start, but an in-memory node would lose them.
 
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::{
     entropy,
 };
 
-/// Time limit for the whole handover.
+/// How long a stopping in-memory node waits in total for peers to confirm its writes.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for one peer's response before choosing a peer again.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,7 +48,8 @@ impl NetDb {
         }
     }
 
-    /// Whether a random peer has all writes up to `last`, or the network is known to have no peers.
+    /// Whether a randomly chosen peer has received all of this node's writes up to `last`. Also true if the network is
+    /// known to have no peers.
     async fn is_handed_over(&self, last: &LastWrite) -> Result<bool, Stopped> {
         let name = last.network.clone();
         let (peers, is_synced) = self
@@ -63,8 +64,8 @@ impl NetDb {
     }
 
     async fn has_received(&self, peer: NodeId, last: &LastWrite) -> bool {
-        // Make the response start at this writer. Attachments are numbered from 1, so attachment 0 sorts just before
-        // it.
+        // The response lists the writers that sort after `after`. Attachment numbers start at 1, so using 0 makes the
+        // list start at this node's writer.
         let after = Some(Writer { attachment: 0, ..last.writer });
         let question = Question::Writers { network: last.network.clone(), cutoff: u64::MAX, after };
         let answer = self.call_with_reply(move |driver, reply| driver.ask(peer, question, reply));

@@ -41,7 +41,7 @@ pub struct Stats {
 pub struct Queues {
     /// Commands waiting for the node's task.
     pub calls: usize,
-    /// Callers waiting for the disk, or for their turn to write.
+    /// The number of callers that are waiting for a commit to disk, or whose write is queued because of backpressure.
     pub callers: usize,
     /// Changed records waiting for the next transaction.
     pub records: usize,

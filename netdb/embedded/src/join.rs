@@ -66,7 +66,7 @@ pub enum JoinError {
     /// No member admitted the node.
     #[error("{0}")]
     NotAdmitted(Attempts),
-    /// The node to be replaced was not found.
+    /// The former node that this host should replace was not found in the cluster.
     #[error(transparent)]
     Replaces(#[from] NoPredecessor),
     /// A member admitted the node, but its response is malformed.
@@ -240,11 +240,12 @@ impl Joiner {
     }
 }
 
-/// Decodes a welcome, and checks that it comes from the cluster of `token`.
+/// Decodes a member's response to a join request, and checks that it comes from the cluster that issued `token`.
 pub(crate) fn adopt(token: &Token, welcome: &[u8]) -> Result<Adopted, JoinRejected> {
     let adopted = Node::adopt(welcome, wall())?;
-    // The authority key is verified against the cluster ID. Without this check, anyone who has the token could pose as
-    // the cluster and substitute their own authority key.
+    // The cluster ID must match the token, because the authority key (which signs evictions) is verified against that
+    // ID. Without this check, anyone who has the token could pose as the cluster and substitute their own authority
+    // key.
     if adopted.cluster == token.cluster() { Ok(adopted) } else { Err(JoinRejected) }
 }
 
@@ -279,7 +280,8 @@ pub(crate) async fn ask(
     Err(if peers.is_empty() { JoinError::NoPeers } else { JoinError::NotAdmitted(attempts) })
 }
 
-/// Looks up the node to be replaced. Returns `None` if the members run an older release without this lookup.
+/// Asks the members for the former node that this host replaces. Returns `None` if they run an older release without
+/// this lookup.
 async fn find_predecessor(
     token: &Token,
     identity: &Identity,
@@ -312,7 +314,7 @@ pub(crate) fn find_identity(config: &Config, name: &Name) -> Result<Identity, Jo
     if is_member(&dir, name)? {
         return Err(JoinError::AlreadyMember(dir.path().display().to_string()));
     }
-    // Reuses the identity of a join that was killed halfway, since the cluster may know it already.
+    // Reuse the identity left by an interrupted join, because the cluster may have admitted that identity already.
     Ok(identity_file::load(&dir)?.unwrap_or_else(generate))
 }
 
@@ -327,7 +329,7 @@ pub(crate) fn write_state(
     let not_written = |error: &dyn fmt::Display| JoinError::NotWritten(error.to_string());
     let dir = StateDir::create(&config.state_dir).map_err(|error| not_written(&error))?;
     let _lock = dir.lock().map_err(|error| not_written(&error))?;
-    // Another process may have joined meanwhile.
+    // Check again under the lock, because another process may have joined with this state directory meanwhile.
     if is_member(&dir, name)? {
         return Err(JoinError::AlreadyMember(dir.path().display().to_string()));
     }

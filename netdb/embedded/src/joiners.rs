@@ -53,7 +53,7 @@ impl JoinerQuestion {
 
     /// Sends the response, which only the requesting node can read.
     pub fn answer(self, body: Vec<u8>) {
-        // The joiner may have gone away.
+        // Ignore a send error, which means that the joining node has disconnected.
         let _ = self.answer.send(Ok(body));
     }
 }
@@ -92,6 +92,6 @@ pub(crate) fn dispatch(
             "the contacted host does not handle this kind of request from joining hosts".to_owned(),
         ),
     };
-    // The joiner may have gone away.
+    // Ignore a send error, which means that the joining node has disconnected.
     let _ = answer.send(Err(refusal));
 }

@@ -132,7 +132,8 @@ impl NetDb {
         };
         let started = start_core(setup, storage, authority.clone(), &state_dir, clock).await;
         if started.is_err() {
-            // A dropped transport closes its sockets in the background, too late for an immediate retry.
+            // Shut the transport down explicitly. If it were only dropped, its sockets would close in the background,
+            // and an immediate retry could find the port still in use.
             transport.shutdown().await;
         }
         let (mut node, mut disk) = started?;
@@ -202,7 +203,7 @@ fn read_state(path: &std::path::Path) -> Result<State, OpenError> {
     let identity = identity_file::load(&dir)?;
     let store = dir.store();
     if !dir.has_store()? {
-        // A join that was killed halfway leaves only the keys.
+        // A directory with keys but no database is left by an interrupted join, and belongs to no cluster.
         return Err(OpenError::NotAMember(shown()));
     }
     let identity =
@@ -233,14 +234,15 @@ async fn start_core(
     Ok((Box::new(node), disk))
 }
 
-/// Makes the new generation durable. The node sends nothing before that, and can't run without it.
+/// Stores the node's new generation number, which increases at every start, on disk. The node sends nothing until this
+/// commit is durable, and can't run without it.
 async fn commit_generation(
     node: &mut Node,
     disk: &mut Disk,
     clock: Clock,
 ) -> Result<(), OpenError> {
     while let Some(output) = node.poll_output(clock.now()) {
-        // There is no other output before this commit.
+        // Ignoring other outputs is safe, because the core produces none until the generation is on disk.
         if let Output::Commit { id, ops } = output {
             disk.push(id, ops);
         }
@@ -264,7 +266,8 @@ async fn look_for_duplicate(
     clock: Clock,
 ) {
     while node.is_looking() {
-        // Stop draining as soon as the search for a duplicate ends. The driver task handles all later outputs.
+        // Stop draining the core's outputs as soon as the search for a running clone of this node ends. The driver task
+        // handles all later outputs.
         while node.is_looking()
             && let Some(output) = node.poll_output(clock.now())
         {
@@ -279,7 +282,8 @@ async fn look_for_duplicate(
             Ok(Some(Incoming::Packet { from, mut bytes })) => {
                 node.handle_packet(clock.now(), from, &mut bytes);
             }
-            // Ignore everything except packets during the search. The peers that sent it will retry.
+            // Ignore everything except packets while searching for a running clone of this node. Peers retry the
+            // ignored requests.
             Ok(Some(_)) => {}
             Ok(None) => return,
             Err(_) => node.handle_timeout(clock.now()),
@@ -295,7 +299,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_failed_start_has_closed_its_sockets_when_it_returns() {
-        // Each process has its own address, so no other test uses the port.
+        // Derive the loopback address from the process ID, so that no other test can take the port.
         let [_, high, middle, low] = std::process::id().to_be_bytes();
         let listen = SocketAddr::from(([127, 2 * (high + 1), middle, low], 17117));
         let config = Config { listen, ..Config::local(Config::IN_MEMORY, Name::new("a").unwrap()) };

@@ -22,7 +22,7 @@ use crate::{
 /// Why [`NetDb::open_or_join`] did not start the node.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenOrJoinError {
-    /// The node could not be started. With a state directory, it may have just become a member.
+    /// The node could not be started. If it has a state directory, the preceding join may still have succeeded.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The node is not a member, and joining failed.
@@ -64,7 +64,8 @@ impl NetDb {
         }
         match Self::join(&config, token, peers).await {
             Ok(joined) => log_join_warnings(joined.clock_off, joined.name_taken),
-            // Another process was faster; `open` reports whether it still uses the directory.
+            // Another process has joined with this state directory in the meantime. If that process is still running,
+            // `open` below reports the directory as in use.
             Err(JoinError::AlreadyMember(_)) => {}
             Err(error) => return Err(error.into()),
         }

@@ -28,7 +28,8 @@ use crate::{
     open::{OpenError, State, check_listen_address, load_state},
 };
 
-/// Minimum length of the secret, in bytes. A captured packet is enough to test guesses offline.
+/// The minimum length of the shared secret, in bytes. It must resist brute force, because one captured packet is enough
+/// to test guesses offline.
 const MIN_SECRET_LEN: usize = 32;
 /// Maximum number of entries in the peer list.
 const MAX_PEERS: usize = 64;
@@ -36,8 +37,9 @@ const MAX_PEERS: usize = 64;
 const MAX_FIRST_JOINS: usize = 8;
 /// How long a new replica looks for a running peer before it starts alone.
 const FIRST_JOIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// The protocol version of a replica that starts alone. It must not rise with new releases, because a merge
-/// imposes the higher version on replicas that are not upgraded yet.
+/// The protocol version of a replica that reaches no peer and founds the cluster itself. New releases must not raise
+/// it. When two groups of replicas merge, the higher version wins, and would be imposed on replicas that are not
+/// upgraded yet.
 const FOUNDING_VERSION: u8 = SIGNED_SINCE;
 
 /// Why [`NetDb::open_replica`] did not start the node.

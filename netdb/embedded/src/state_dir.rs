@@ -95,7 +95,7 @@ pub enum StateDirError {
     /// A system error.
     #[error("failed to {doing} {}: {detail}", path.display())]
     Io {
-        /// The failed operation, as a verb.
+        /// The operation that failed, as a verb such as "delete".
         doing: &'static str,
         /// The file or directory.
         path: PathBuf,
@@ -138,7 +138,8 @@ impl StateLock {
     /// Deletes the keys and tables of a node that has left its cluster, so that the identity can't be reused.
     /// The authority key is kept.
     pub(crate) fn wipe(&self) -> Result<(), StateDirError> {
-        // Delete the tables first. A directory with only keys belongs to no cluster and can join again.
+        // Delete the tables before the keys. If the process is killed in between, the directory has only keys, so it
+        // belongs to no cluster and can join again.
         for path in [self.dir.store(), self.dir.identity()] {
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -152,8 +153,8 @@ impl StateLock {
 }
 
 impl Drop for StateLock {
-    /// Unlocks explicitly: a child process that is just being started still has the file open until it
-    /// runs its program, and would keep the lock that long.
+    /// Releases the lock explicitly. Closing the file is not enough, because a forked child process keeps the file
+    /// open, and thus locked, until it calls `exec`.
     fn drop(&mut self) {
         // If this fails, the lock ends when the last process closes the file.
         let _ = self.file.unlock();

@@ -189,7 +189,7 @@ impl Storage {
 }
 
 fn open(path: &Path) -> Result<Database, StorageError> {
-    // redb treats an empty file as a new database; here it is a truncated store.
+    // Reject an empty file as truncated, because redb would silently treat it as a new database.
     let length = fs::metadata(path).map_err(|error| map_io_error(path, &error))?.len();
     if length == 0 {
         let detail = "the file is empty".to_owned();

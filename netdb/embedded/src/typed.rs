@@ -153,7 +153,7 @@ impl<T: Serialize + DeserializeOwned> TypedTable<T> {
     }
 }
 
-// Deriving these traits would require them of `T`.
+// These traits are implemented by hand, because deriving them would require `T` to implement them too.
 impl<T> Clone for TypedTable<T> {
     fn clone(&self) -> Self {
         Self { raw: self.raw.clone(), value_type: PhantomData }
@@ -256,11 +256,11 @@ pub enum TypedEvent<T> {
         /// The current row.
         new: TypedRow<T>,
     },
-    /// A row left the view.
+    /// A row was deleted or hidden.
     Deleted {
         /// The row as this watcher last saw it.
         old: TypedRow<T>,
-        /// Why the row left the view.
+        /// Why the row was deleted or hidden.
         reason: DeleteReason,
     },
     /// All rows that existed when the watch began have been reported.

@@ -62,7 +62,7 @@ pub struct NetworkDebug {
     pub writers: Vec<Writer>,
     /// The total number of known writers.
     pub writer_count: usize,
-    /// The number of writers that are still tracked but no longer own any rows.
+    /// The number of writers (sequences of writes by one host) that have ended and own no rows, but are still tracked.
     pub retired: usize,
     /// Writes that are deferred because their timestamps are too far in the future, earliest first. At most 1,000 are
     /// listed.
@@ -81,7 +81,7 @@ pub struct NetworkDebug {
     pub gap: Option<Gap>,
 }
 
-/// The replication progress of one writer's stream of writes.
+/// This host's progress in receiving one sequence of writes from a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Writer {
     /// The host that made the writes.

@@ -25,10 +25,12 @@ pub struct AddDevice {
     pub name: String,
     /// The name, ID or ID prefix of the network.
     pub network: String,
-    /// Further networks. Short names are looked up in `network` first, and then in this order.
+    /// Additional networks for the device. Short DNS names are looked up in `network` first, and then in these networks
+    /// in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub more_networks: Vec<String>,
-    /// The device's public key. If the device exists with this key, it gets the networks in addition to its own.
+    /// The device's public key. If the device already exists with this key, the requested networks are added to its
+    /// existing networks.
     pub public_key: Key,
     /// The name or address at which devices reach this host, with an optional port. It becomes the default for later
     /// devices.
@@ -38,7 +40,7 @@ pub struct AddDevice {
     pub port: Option<NonZeroU16>,
 }
 
-/// A request for the current settings of a device, which keeps its key.
+/// A request to update an existing device and return its current settings. The device keeps its key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct UpdateDevice {
@@ -46,7 +48,7 @@ pub struct UpdateDevice {
     pub networks: Vec<String>,
     /// The name or address at which devices reach this host, as in `AddDevice`.
     pub endpoint: Option<String>,
-    /// Take the device over from another host, which then stops admitting it.
+    /// Move the device from another host to this host. The other host then stops accepting the device's connections.
     pub move_here: bool,
 }
 
@@ -59,9 +61,9 @@ pub struct DeviceConfig {
     pub dns: Option<DeviceDns>,
     /// The MTU in bytes.
     pub mtu: u32,
-    /// The public key of the device's peer.
+    /// The public key of this host, which is the device's WireGuard peer.
     pub host_public_key: Key,
-    /// The address and port of that peer.
+    /// The address and port at which the device reaches this host.
     pub endpoint: String,
     /// The subnets to route through the tunnel.
     pub allowed_ips: Vec<String>,
@@ -112,7 +114,8 @@ pub struct Device {
 pub struct RemoveDevice {
     /// Remove the device only from this network.
     pub network: Option<String>,
-    /// The name of the device's host. By default, this host's device is preferred over a device of another host.
+    /// The name of the host that the device connects to. If this is omitted and several hosts have a device of this
+    /// name, this host's device is removed.
     #[serde(default)]
     pub host: Option<String>,
 }

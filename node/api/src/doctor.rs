@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// The command that applies all safe fixes.
 pub const FIX: &str = "netdbctl doctor --fix";
-/// A safe fix whose command exceeds this many bytes is shown as [`FIX`] instead.
+/// If the command for an automatic fix is longer than this many bytes, [`FIX`] is suggested instead.
 const MAX_COMMAND_LEN: usize = 160;
 
 /// The result of running diagnostics on this host.
@@ -29,13 +29,13 @@ pub struct Diagnosis {
 /// The number of probes of each kind in a diagnosis.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Tested {
-    /// The containers in the sample.
+    /// The number of containers that were selected to send probes.
     pub containers: usize,
-    /// Their lookups of a container's name.
+    /// The number of DNS lookups of container names that the selected containers made.
     pub names: usize,
-    /// Their successful probes of the host's gateways and resolver.
+    /// The number of successful probes from the selected containers to the host's gateways and resolver.
     pub exits: usize,
-    /// Their pings of containers on other hosts.
+    /// The number of pings from the selected containers to containers on other hosts.
     pub peers: usize,
     /// The connections to published ports. Each IP version counts separately.
     pub ports: usize,
@@ -68,7 +68,8 @@ pub struct Finding {
     /// Whether `netdbctl doctor --fix` applies the remedy automatically.
     #[serde(default)]
     pub is_safe: bool,
-    /// The firewall rules that a safe command adds. `netdbctl doctor --fix` builds its own commands from them.
+    /// The firewall rules that `command` adds, if it is safe to apply automatically. `netdbctl doctor --fix` builds its
+    /// own commands from these rules instead of running `command`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fixes: Vec<Fix>,
     /// The name of the network that the fault affects, if the fault is specific to one network.
@@ -223,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn causes_are_sorted_and_serialize_as_their_names() {
+    fn doctor_finding_causes_are_sorted_and_serialize_as_their_names() {
         for cause in Cause::ALL {
             assert_eq!(serde_json::to_value(cause).unwrap(), cause.name());
         }

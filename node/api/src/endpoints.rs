@@ -94,8 +94,8 @@ pub struct AttachEndpoint {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     /// Let the container runtime move the interface into the container, rename it, and configure addresses and routes.
-    /// Set `netns` to `host`. The interface stays down there until the runtime moves it and specifies the namespace in
-    /// a `ChangeEndpoint` request.
+    /// Set `netns` to `host`. The interface stays down in the host's namespace until the runtime moves it and specifies
+    /// the container's namespace in a `ChangeEndpoint` request.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub hand_over: bool,
     /// Whether the container runtime reserves the published ports by listening on them. Connections are still forwarded
@@ -105,7 +105,7 @@ pub struct AttachEndpoint {
     /// Bandwidth limits for the endpoint. Limits are not carried over when an endpoint moves to another host.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub bandwidth: Bandwidth,
-    /// The endpoint's identity in network policies, and its own rules.
+    /// The endpoint's identity in network policies, and the policy rules that are set on the endpoint itself.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub policy: EndpointPolicy,
     /// Reject the request if `policy` has an invalid rule. By default, such a rule is stored and allows nothing.
@@ -162,13 +162,15 @@ pub struct ChangeEndpoint {
     /// back; the endpoint keeps its addresses until it is detached.
     #[serde(default)]
     pub netns: Option<String>,
-    /// Replaces the endpoint's identity and rules. The request returns when this host enforces them.
+    /// Replaces the endpoint's network policy identity and rules. The request returns when this host enforces them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<EndpointPolicy>,
-    /// Reject the request if `policy` can't be enforced. Set this only while an error keeps the container from starting.
+    /// Reject the request if `policy` can't be enforced. Set this only while the container is starting, when an error
+    /// from this request still prevents the container from running.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub require_enforcement: bool,
-    /// Prepares the container into which the runtime is about to move the interface of a `hand_over` endpoint.
+    /// For an endpoint attached with `hand_over`, prepares the container before the runtime moves the interface into
+    /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prepare: Option<PrepareContainer>,
 }
@@ -230,7 +232,8 @@ pub struct Endpoint {
     pub resolv_conf: Option<String>,
     /// The state of the endpoint.
     pub state: EndpointState,
-    /// Whether the endpoint is reachable or about to become reachable. Also true if only its name is in conflict.
+    /// Whether the endpoint is reachable or about to become reachable. This is also true for an endpoint whose only
+    /// problem is a name conflict.
     #[serde(default)]
     pub works: bool,
     /// The caller-defined ID of the endpoint.

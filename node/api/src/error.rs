@@ -24,7 +24,7 @@ pub struct Problem {
     /// A suggestion for fixing the error, if the message does not include one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
-    /// The resource that the hint advises you to choose differently, if any.
+    /// The type of resource, such as a name or subnet, for which the hint suggests choosing another value, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<Resource>,
 }

@@ -10,11 +10,11 @@ use std::{
 /// The `fsync` calls of [`replace`], which determine the state of the file after a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fsync {
-    /// The file may be empty or damaged.
+    /// No `fsync` is called. After a power cut, the file may be empty or damaged.
     Never,
-    /// The file has either its old or its new content.
+    /// The file is synced. After a power cut, it has either its old or its new content.
     File,
-    /// The file has its new content.
+    /// The file and its directory are synced. After a power cut, the file has its new content.
     FileAndDirectory,
 }
 
@@ -23,7 +23,7 @@ pub fn replace(path: &Path, content: &[u8], fsync: Fsync) -> io::Result<()> {
     replace_with_mode(path, content, fsync, 0o666)
 }
 
-/// Like [`replace`], but with these permissions, less the umask.
+/// Like [`replace`], but creates the file with the permissions `mode`, masked by the umask.
 pub fn replace_with_mode(path: &Path, content: &[u8], fsync: Fsync, mode: u32) -> io::Result<()> {
     let temporary = path.with_added_extension("new");
     let mut file =
@@ -59,7 +59,7 @@ impl SocketFile {
 impl Drop for SocketFile {
     fn drop(&mut self) {
         if self.exists() {
-            // If this fails, the next start replaces the stale file.
+            // Ignore errors, because the next start replaces a stale socket file.
             let _ = fs::remove_file(&self.path);
         }
     }

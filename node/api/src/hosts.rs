@@ -127,7 +127,7 @@ pub struct HostEvent {
     /// The network that the object is on, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// The type of the change. Absent if this host runs an older release.
+    /// The type of the change. Absent if the host that serves this API runs an older release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub action: Option<Action>,
     /// A description of the change, such as `created`.
@@ -150,7 +150,8 @@ pub enum Action {
     Changed,
     /// A network or service was removed.
     Removed,
-    /// A network was removed although hosts did not respond, or to resolve a conflict.
+    /// A network was removed by force, either although some hosts did not respond, or to resolve a conflict with
+    /// another network.
     ForceRemoved,
     /// Hosts were evicted.
     Evicted,

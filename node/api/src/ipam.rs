@@ -98,12 +98,12 @@ pub struct Reclaim {
 pub struct Takeovers {
     /// The reclaimed ranges, grouped by subnet or pool and by host.
     pub ranges: Vec<Takeover>,
-    /// The hosts that must be back online for a while before the transfer can finish, because they may have received
-    /// ranges from a lost host.
+    /// The hosts that must be back online for a while before the ranges can be transferred. The permanently failed host
+    /// may have given some of its ranges to these hosts.
     pub waits_for: Vec<Who>,
 }
 
-/// The ranges of one subnet or pool that are being transferred from a lost host to its successor.
+/// The ranges of one subnet or pool that are being transferred from a permanently failed host to their new owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Takeover {
     /// The type of resource that the subnet or pool provides.
@@ -112,7 +112,7 @@ pub struct Takeover {
     pub space: String,
     /// The name of the network that the subnet belongs to.
     pub network: Option<String>,
-    /// The lost host that owned the ranges.
+    /// The permanently failed host that owned the ranges.
     pub from: Who,
     /// The host that receives the ranges, or null if they have not been reclaimed yet.
     pub heir: Option<Who>,

@@ -64,7 +64,8 @@ pub const DEFAULT_SOCKET: &str = "/run/netnode.sock";
 /// The environment variable that overrides the socket path for both netnode and netdbctl.
 pub const SOCKET_VARIABLE: &str = "NETNODE_SOCKET";
 
-/// Used to omit default values from requests, because an older daemon rejects unknown fields.
+/// Whether `value` is its type's default. Such fields are omitted from requests, because an older daemon rejects
+/// unknown fields.
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

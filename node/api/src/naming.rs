@@ -14,13 +14,13 @@ pub enum Match {
     Name,
     /// The name in `docker ps`. The endpoints of Compose containers are named `CONTAINER.HOST`.
     Container,
-    /// The name of its service, with or without the Compose project.
+    /// The name of the endpoint's service, with or without the Compose project.
     Service,
     /// Any other DNS name.
     Alias,
-    /// One of its addresses.
+    /// One of the endpoint's addresses.
     Address,
-    /// A prefix of its ID.
+    /// A prefix of the endpoint's ID.
     Id,
 }
 
@@ -67,7 +67,8 @@ impl Endpoint {
     }
 }
 
-/// Selects the endpoints to which a name refers most specifically.
+/// Selects the endpoints that `name` refers to. If it matches in several ways, only the endpoints with the most
+/// specific kind of match are returned.
 pub fn select<'a>(all: impl IntoIterator<Item = &'a Endpoint>, name: &str) -> Vec<&'a Endpoint> {
     let all: Vec<_> = all.into_iter().filter_map(|it| Some((it.matches(name)?, it))).collect();
     let best = all.iter().map(|(how, _)| *how).min();
@@ -94,7 +95,7 @@ mod tests {
     use crate::{node::Who, policies::EndpointPolicy};
 
     #[test]
-    fn the_most_specific_kind_of_name_selects_the_endpoints() {
+    fn a_name_that_matches_in_several_ways_selects_only_the_most_specific_matches() {
         let compose = |host: &str| HostEndpoint {
             host: Who { id: String::new(), name: Some(host.into()) },
             endpoint: Endpoint {

@@ -60,7 +60,8 @@ pub struct CreateNetwork {
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub or_existing: bool,
     /// With `or_existing`, fail if the existing network differs from this request. Labels, `attachable` and omitted
-    /// fields are not compared. The option `isolate` is applied to the existing network instead.
+    /// fields are not compared. The driver option `isolate` is not compared either, but is applied to the existing
+    /// network.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub compare: bool,
 }
@@ -72,13 +73,15 @@ pub struct RemoveNetwork {
     /// Remove the network even if unreachable hosts may have endpoints on it. Those endpoints lose connectivity.
     #[serde(default)]
     pub force: bool,
-    /// Remove the network even if it has devices. They regain access when a network gets the label `netnode.replaces`,
-    /// with the value of that label on this network, or else with this network's ID.
+    /// Remove the network even if WireGuard devices have access to it. The devices regain access through a network
+    /// whose `netnode.replaces` label has the same value as on this network. If this network has no such label, the
+    /// value must be this network's ID.
     #[serde(default)]
     pub keep_devices: bool,
 }
 
-/// The label with which a network takes over the devices of a removed network.
+/// The label that marks a network as the replacement of a removed network, so that it takes over that network's
+/// WireGuard devices.
 pub const REPLACES_LABEL: &str = "netnode.replaces";
 
 /// A network.
@@ -104,7 +107,8 @@ pub struct Network {
     pub labels: BTreeMap<String, String>,
     /// The creation time of the network, in microseconds since the Unix epoch.
     pub created_us: u64,
-    /// The names and VNIs of this network that an older network already uses. The network can still be used by its ID.
+    /// The conflicts with older networks that already use this network's name or VNI. This network can still be used by
+    /// its ID.
     pub conflicts: Vec<NetworkConflict>,
 }
 

@@ -67,7 +67,8 @@ impl Node {
         }
     }
 
-    /// Compares a network that is due, and with the same peer all others that are due soon.
+    /// If the periodic comparison of a network is due, compares the network with a peer. Other networks that are due
+    /// soon are compared with the same peer.
     pub(super) fn handle_compare_timer(&mut self, now: Now, name: &Arc<Name>) {
         if self.repair.is_compare_due(&mut self.env, now, name) {
             self.mark_synced_if_alone(now, name);
@@ -75,16 +76,16 @@ impl Node {
         }
     }
 
-    /// Marks a network as in sync once it is known to have no live peers. If absent peers may exist, the
-    /// network is out of sync again as soon as one appears.
+    /// Marks a network as in sync once it is known to have no live peers. If the network may have peers that are
+    /// offline, it becomes out of sync again as soon as such a peer appears.
     pub(super) fn mark_synced_if_alone(&mut self, now: Now, name: &Name) {
         if let Some(sync) = self.repair.sync_if_alone(cx!(self), now, name) {
             self.set_sync(name, sync);
         }
     }
 
-    /// Handles a replica's agreement with a peer. If the peer is not in sync itself, more peers are
-    /// consulted; if all have just started, their common state is accepted.
+    /// Updates a network's sync state after the local replica has matched a peer's replica. If that peer is not in sync
+    /// itself, further matches are required. This lets nodes that have all just started accept their common state.
     fn handle_agreement(&mut self, name: &Name, peer_is_synced: bool) {
         if peer_is_synced {
             return self.set_sync(name, SyncState::Whole);
@@ -131,7 +132,8 @@ impl Node {
         self.repair.pull_missing(cx!(self), now, from, name, &found.theirs, silent);
     }
 
-    /// Verifies a batch, and checks its manifests for writes under this node's ID that this node never made.
+    /// Verifies the signatures of a batch of rows. Also checks whether the batch's manifests (signed lists of writes)
+    /// contain writes under this node's ID that this node never made.
     pub(super) fn unpack(
         &mut self,
         now: Now,
@@ -154,8 +156,8 @@ impl Node {
         Some(checked)
     }
 
-    /// Handles a peer's report that writes were deleted or replaced. This node's own current `Owner` rows are
-    /// rewritten instead of removed.
+    /// Handles a peer's report that writes were deleted or replaced. If the report names a current `Owner` row of this
+    /// node, the row is written again instead of being removed.
     pub(super) fn handle_gone(&mut self, now: Now, from: NodeId, name: &Name, gone: &[Gone]) {
         let Some(network) = self.store.get(name) else { return };
         let name = Arc::clone(&network.name);
@@ -170,13 +172,14 @@ impl Node {
             }
             let Some(network) = self.store.get(&name) else { return };
             if by.is_some_and(|by| !network.replica.digest().covers(&by)) {
-                // Keep the row until its replacement arrives. Without either, an older write could bring back a stale
-                // value.
+                // Keep the row until the write that replaces it has arrived. If this node stored neither version, a
+                // delayed older write could bring back a stale value.
                 continue;
             }
             let Some(entry) = network.replica.dot(dot).cloned() else { continue };
             if let Some(by) = by.filter(|by| is_later_write(by, &entry)) {
-                // The newer write is marked as received but hasn't replaced the row, so a peer withheld it.
+                // The replacing write is marked as received, but the old row is still stored. A peer must therefore
+                // have claimed to deliver that write without sending it.
                 held_back.push(by);
                 continue;
             }
@@ -224,9 +227,9 @@ impl Node {
         self.store.retire_writers(&self.members, &name);
     }
 
-    /// Handles a peer's report that it has purged the rows of a long-failed node. If that node is absent here
-    /// too, the rows are dropped, and count as new when it returns. Otherwise the peer will learn that the
-    /// node is alive.
+    /// Handles a peer's report that it has purged the rows of an owner that failed long ago. If the owner is down from
+    /// this node's view too, its rows are dropped here, and are treated as new if it returns. Otherwise the report is
+    /// ignored, because the peer will learn that the owner is alive.
     pub(super) fn handle_forgotten(&mut self, now: Now, name: &Name, gone: &[Gone]) {
         let Some(network) = self.store.get(name) else { return };
         let name = Arc::clone(&network.name);
@@ -249,8 +252,8 @@ impl Node {
         }
     }
 
-    /// Rewrites a row of this node that a peer wrongly reports as deleted, so that it gets a new dot. Happens
-    /// at most once per [`PROPAGATION_TIME`].
+    /// Writes one of this node's rows again after a peer has wrongly reported it as deleted, so that the row gets a new
+    /// write ID. This happens at most once per [`PROPAGATION_TIME`].
     fn rewrite_row(&mut self, now: Now, name: &Arc<Name>, dot: &Dot) {
         let settled = self.env.cluster_time(now).0.saturating_sub(micros(PROPAGATION_TIME));
         let Some(network) = self.store.get(name) else { return };
@@ -263,7 +266,8 @@ impl Node {
         }
     }
 
-    /// Drops rows of a node's `Owner` writers before `keep`, or all of them.
+    /// Drops the `Owner` rows that `node` wrote with writers older than `keep`. If `keep` is `None`, drops all of the
+    /// node's `Owner` rows.
     pub(super) fn drop_rows(
         &mut self,
         now: Now,
@@ -277,7 +281,7 @@ impl Node {
         self.drop_writers(now, name, node, stale, reason);
     }
 
-    /// Drops the rows of those `Owner` writers of a node that are `stale`.
+    /// Drops the `Owner` rows of `node` whose writer satisfies the predicate `stale`.
     fn drop_writers(
         &mut self,
         now: Now,
@@ -292,9 +296,11 @@ impl Node {
         }
     }
 
-    /// Drops a node's rows in a network after its attachment ended, up to the generation of that attachment. Rows of a
-    /// later generation are kept, but hidden until that generation's attachment is known. One of them may be a
-    /// tombstone that stops a delayed write from restoring a deleted row.
+    /// Drops a node's rows in a network after the node's attachment to the network has ended.
+    ///
+    /// Rows from a later generation (a later run of that node) are kept, because they may include a tombstone that
+    /// stops a delayed write from restoring a deleted row. They stay hidden until that generation's attachment is
+    /// known.
     pub(super) fn drop_detached(&mut self, now: Now, name: &Arc<Name>, ended: &Writer) {
         self.store.end_replacement(name, ended.node, None);
         let over = |writer: &Writer| writer.generation <= ended.generation;
@@ -302,7 +308,8 @@ impl Node {
     }
 
     /// Drops the rows that a node wrote before it detached from a network and reattached, including rows that arrived
-    /// late. Unlike rows from before a restart, these don't wait to be republished.
+    /// late. They are dropped immediately, whereas rows from before a restart are kept until the node has republished
+    /// its rows.
     pub(super) fn drop_old_attachment_rows(&mut self, now: Now, name: &Name, current: Writer) {
         let Some(network) = self.store.get(name) else { return };
         let name = Arc::clone(&network.name);
@@ -310,8 +317,8 @@ impl Node {
         self.drop_writers(now, &name, current.node, stale, DeleteReason::Detached);
     }
 
-    /// If a node still has rows of an older generation, schedules their removal for when its new set is
-    /// complete, or after a timeout.
+    /// If rows from before a node's restart are still stored, schedules their removal. They are removed once the node
+    /// has republished all of its rows, or after a timeout.
     pub(super) fn expect_replacement(&mut self, now: Now, name: &Arc<Name>, node: NodeId) {
         if !self.check_replacement(now, name, node) {
             self.store.schedule_replacement(&mut self.env, &self.members, now, name, node);
@@ -354,8 +361,8 @@ impl Node {
                 Some((keep, None)) => {
                     self.drop_rows(now, name, node, Some(keep), DeleteReason::Deleted);
                 }
-                // The owner has finished republishing its rows, but some haven't arrived. Keep waiting, because the
-                // next comparison fetches them.
+                // The owner has finished republishing its rows, but some haven't arrived here. Keep the old rows for
+                // now, because the next comparison with a peer fetches the missing rows.
                 Some((_, Some(_))) => {
                     self.store.end_replacement(name, node, None);
                     self.expect_replacement(now, name, node);
@@ -385,7 +392,8 @@ impl Node {
             return;
         };
         let VerifiedBatch { network: name, mut rows, manifests, mut skipped } = checked;
-        // Merge admissions first, because `Owner` rows are accepted only from admitted nodes.
+        // Merge `Cluster` rows first. They include the records that admit nodes to the cluster, and `Owner` rows are
+        // accepted only from admitted nodes.
         rows.sort_by_key(|row| row.entry.row.lifetime == Lifetime::Owner);
         let owned =
             rows.split_off(rows.partition_point(|row| row.entry.row.lifetime == Lifetime::Cluster));
@@ -398,7 +406,7 @@ impl Node {
         );
         has_new_writes |= self.handle_rows(now, from, &name, owned);
         if has_new_writes {
-            // Other peers may lack the same rows.
+            // Compare with other peers soon, because they may lack the rows that this node has just fetched.
             self.repair.compare_soon(&mut self.env, now, &name);
         }
         let summary =
@@ -411,7 +419,8 @@ impl Node {
         }
     }
 
-    /// Applies the progress of a completed pull, and starts any follow-up comparison.
+    /// Records which writes a completed pull (a fetch of missing rows) has delivered, and starts any follow-up
+    /// comparison.
     fn finish_pull(&mut self, now: Now, name: &Arc<Name>, pull: &PullState) {
         let outcome = self.repair.apply_progress(cx!(self), now, name, pull);
         for node in outcome.nodes {
@@ -428,8 +437,9 @@ impl Node {
         }
     }
 
-    /// Applies a push, and forwards all of its writes to the range of nodes (span) that it names. This includes writes
-    /// that this node already has, because they may be new to those nodes. A repeated push is not forwarded again.
+    /// Applies the writes of a push, and forwards them to the range of nodes in the push's `span`. Writes that this
+    /// node already has are forwarded too, because they may be new to those nodes. A duplicate push is not forwarded
+    /// again.
     pub(super) fn handle_push(&mut self, now: Now, from: NodeId, push: Push, channel: Channel) {
         let checked = self.unpack(now, Some(from), &push.network, push.batch);
         let Some(VerifiedBatch { network: name, rows, .. }) = checked else { return };
@@ -446,7 +456,7 @@ impl Node {
     /// peer, and other nodes take over the range of recipients that the peer should have forwarded it to.
     pub(super) fn route_around(&mut self, now: Now, to: NodeId, frame: &[u8]) {
         let Ok(Message::Push(push)) = wire::decode(frame) else { return };
-        // The failed frame was already a relay attempt for this peer, so don't retry.
+        // Don't retry if the lost push was itself an attempt to relay the writes to this peer.
         if push.span == Some(Span::only(to)) {
             return;
         }

@@ -32,7 +32,7 @@ pub const MAX_SERVED_FROM: usize = 64;
 /// use.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why a request was not sent. Nothing happened.
+/// Why a request was not sent. The attempt had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// The node is starting or stopping.
@@ -52,12 +52,12 @@ pub enum RequestError {
 /// Why a request got no response. The other node may still have handled it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestFailure {
-    /// The other node does not serve the topic, or has too many open requests of this node.
+    /// The other node has no handler for the topic, or has too many pending requests from this node.
     #[error(
         "the other host does not support this kind of request, or has too many pending requests from this host"
     )]
     Refused,
-    /// The connection to the other node broke, or it failed.
+    /// The connection to the other node broke, or that node failed.
     #[error("the other host is unreachable")]
     Unreachable,
     /// No answer within [`REQUEST_TIMEOUT`].
@@ -160,7 +160,7 @@ impl Requests {
         body: Vec<u8>,
         channel: Channel,
     ) {
-        // Any holder of the key can send frames; only admitted nodes are served.
+        // Serve only nodes that are admitted to the cluster, because anyone who has the cluster key can send frames.
         if body.len() > MAX_REQUEST || !cx.members.admits(from) {
             cx.env.stats.requests_dropped += 1;
             return;

@@ -30,15 +30,16 @@ use crate::{
     wire::Batch,
 };
 
-/// An internal table that holds only tombstones. A node writes one when it needs a signed write but has no row to sign.
+/// An internal table that holds only tombstones. A node writes a tombstone here when it needs to publish a signed write
+/// but has no row to sign.
 const SIGNING_TABLE: &str = "_signing";
 
 impl Node {
-    /// The address of a node that seems to belong to this cluster, although this node knows neither it nor
-    /// its key. It sent a packet within the last five minutes. Anybody can forge such a packet, so this is
+    /// Returns the source address of a packet from the last five minutes that seems to come from this cluster, although
+    /// this node knows neither its sender nor its encryption key. Anybody can forge such a packet, so the address is
     /// only a hint for the user.
     ///
-    /// `None` in a cluster with evictions, because evicted nodes send such packets too.
+    /// Returns `None` in a cluster with evictions, because evicted nodes send such packets too.
     pub fn unknown_sender(&self, now: Now) -> Option<SocketAddr> {
         self.keys.unknown_sender(&self.members, now)
     }
@@ -69,7 +70,7 @@ impl Node {
         keys::info(&self.env, &self.members, &self.store)
     }
 
-    /// Replaces how rows are signed, for simulators (see [`StandInSignature`]).
+    /// Replaces Ed25519 row signatures with a cheaper function, for simulators (see [`StandInSignature`]).
     pub fn set_signature(&mut self, stand_in: StandInSignature) {
         self.store.set_signature(stand_in);
     }
@@ -88,12 +89,12 @@ impl Node {
         Ok(lowest)
     }
 
-    /// The protocol version that the cluster follows; a joiner must support it.
+    /// The protocol version that the cluster uses. A joining node must support this version.
     pub fn protocol_version(&self) -> u8 {
         self.env.version
     }
 
-    /// The protocol versions in the cluster, and the nodes that delay the next one.
+    /// Returns the protocol versions in the cluster, and the nodes that block an upgrade to a higher version.
     pub fn versions(&self, now: Now) -> VersionsInfo {
         self.versions.info(&self.env, &self.members, &self.store, now)
     }
@@ -142,11 +143,13 @@ impl Node {
 
     /// Generates the next key, seals it to every member and announces it.
     pub(super) fn make_key(&mut self, now: Now) -> Result<(), RotateError> {
-        // The new key must exceed every known epoch, because nodes rotate only to the key with the highest epoch.
+        // The new key's epoch must exceed every known epoch, because nodes rotate only to the key with the highest
+        // epoch.
         let epoch = keys::highest_epoch(&self.env, &self.store)
             .checked_add(1)
             .ok_or(RotateError::NoEpochLeft)?;
-        // The new key is sealed to admitted nodes only, so this node has to be one to open it.
+        // The new key is encrypted for admitted nodes only, so this node couldn't decrypt it unless it is admitted
+        // itself.
         if !self.members.admitted().contains(&self.env.id) {
             return Err(RotateError::NotAdmitted);
         }
@@ -158,7 +161,7 @@ impl Node {
             codec::encode(&key)
         };
         let record = |node: NodeId| Some((node, self.members.admission(node)?));
-        // Absent nodes fetch the keyring when they return.
+        // Skip members that the cluster has recorded as absent, because they fetch the keyring when they return.
         let is_absent =
             |node| self.members.absent().contains_key(&node) && !self.members.is_reachable(node);
         let present = self.members.current_members().filter(|node| !is_absent(*node));
@@ -196,8 +199,8 @@ impl Node {
         }
     }
 
-    /// Replaces the join token after members have left, once their streams are closed and it is this node's
-    /// turn.
+    /// Replaces the join token after members have left the cluster. Waits until their streams are closed, and until
+    /// higher-ranked nodes have had a chance to replace the token first.
     fn acknowledge_leaves(&mut self, now: Now) {
         let Some(leaves) = self.keys.leaves_to_acknowledge(cx!(self), &self.versions, now) else {
             return;
@@ -210,8 +213,8 @@ impl Node {
         }
     }
 
-    /// Applies the rotation's state, takes the next step if it is this node's turn, and begins a
-    /// rotation that is due.
+    /// Runs the periodic key maintenance: applies the current stage of a key rotation locally, advances the rotation
+    /// unless a higher-ranked node should act first, and begins a new rotation if one is due.
     pub(super) fn maintain_keys(&mut self, now: Now) {
         if self.env.is_leaving() {
             return;
@@ -279,9 +282,9 @@ impl Node {
         }
     }
 
-    /// Begins to sign when a running cluster reaches that version. This node's rows and tombstones are
-    /// written again, so that others have a signature for each. Watchers see no event, since no value
-    /// changes.
+    /// Starts signing rows when a running cluster is upgraded to the first protocol version with signatures. This node
+    /// writes its rows and tombstones again, so that peers have a signature for each. Watchers see no event, because no
+    /// value changes.
     fn begin_signing(&mut self, now: Now) {
         if self.store.is_signing() || self.env.version.min(self.versions.supported()) < SIGNED_SINCE
         {
@@ -299,8 +302,8 @@ impl Node {
             let held = network.replica.dots(&owner, 0, u64::MAX);
             let (tombstones, live): (Vec<_>, Vec<_>) =
                 held.cloned().partition(|e| e.is_tombstone());
-            // Peers accept a writer's progress only up to its last signed write. A writer without live rows therefore
-            // needs a signed tombstone.
+            // Peers accept a writer's sequence numbers as received only up to its last signed write. A writer that has
+            // no live rows to sign must therefore write a signed tombstone.
             let needs_one = network.written(Lifetime::Owner) > 0 && live.is_empty();
             self.write_again(now, &name, tombstones);
             self.write_again(now, &name, self.store.own_rows(&name, generation));
@@ -312,8 +315,8 @@ impl Node {
         self.publish_signing(now);
     }
 
-    /// Writes a signed `Cluster` tombstone. Peers store its manifest on disk, and so remember across restarts
-    /// that this node signs its rows.
+    /// Writes a signed tombstone to a `Cluster` table. Peers store its signature on disk, and so remember across
+    /// restarts that this node signs its rows.
     pub(super) fn publish_signing(&mut self, now: Now) {
         if self.store.is_recently_upgraded(&self.env, now) {
             let id = self.env.id;
@@ -321,8 +324,8 @@ impl Node {
         }
     }
 
-    /// Publishes the highest version that this node supports. Like the earliest releases, a node that
-    /// supports only the first version publishes nothing.
+    /// Publishes the highest protocol version that this node supports. A node that supports only the first version
+    /// publishes nothing, which matches the behaviour of the earliest releases.
     pub(super) fn publish_version(&mut self, now: Now) {
         if let Some(record) = self.versions.record_to_publish(&self.env) {
             let record = self.env.encode_with_proof(&record, &self.members.known_evictions());
@@ -339,27 +342,30 @@ impl Node {
         }
     }
 
-    /// Follows a new version of the cluster, as far as this node supports it. The version never goes
-    /// down.
+    /// Switches this node to the cluster's new protocol version, as far as this node supports it. A lower version is
+    /// ignored.
     pub(super) fn follow_version(&mut self, now: Now, version: u8) {
         if version > self.env.version {
             if self.versions.raise(&mut self.env, now, version) {
-                // From this version on, the record also advertises the known evictions.
+                // Publish the record of supported versions again, because under the new protocol version that record
+                // also advertises which evictions this node knows.
                 self.publish_version(now);
             }
             self.begin_signing(now);
         }
     }
 
-    /// Handles a packet of a version that the cluster no longer accepts. A node that only missed the
-    /// change learns of it with the keyring; one whose release is too old is told as well, but rarely.
+    /// Handles a packet with a protocol version that the cluster has stopped accepting, by exchanging keyrings with its
+    /// sender. The keyring message carries the current version, which the sender may simply have missed. A sender whose
+    /// release is too old is notified too, but less often.
     pub(super) fn handle_outdated(&mut self, now: Now, node: NodeId) {
         if self.versions.record_outdated_packet(&self.env, &self.members, &self.store, now, node) {
             self.keys.exchange_keyrings(cx!(self), now, node);
         }
     }
 
-    /// Moves the cluster to the next version if that is due and it is this node's turn.
+    /// Moves the cluster to a higher protocol version if the upgrade is due, unless a higher-ranked node should do so
+    /// first.
     pub(super) fn upgrade_if_ready(&mut self, now: Now) {
         if let Some(version) = self.versions.version_to_write(cx!(self), now) {
             self.write_protocol(now, version);

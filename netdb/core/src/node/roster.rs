@@ -13,11 +13,11 @@ pub struct Roster {
     /// Whether this node and the nodes that it reaches are the majority. Only the majority can declare nodes
     /// dead.
     pub has_majority: bool,
-    /// The cluster time from which this node may be declared dead. Set only while the unreachable nodes may
-    /// be the majority.
+    /// The cluster time from which the other nodes may declare this node dead. It is set only while the nodes that this
+    /// node can't reach may form a majority.
     pub lease_ends: Option<Wall>,
-    /// Whether the lease has expired and this node has not caught up with the majority since. A fenced node
-    /// must not rely on owning anything that others can take over.
+    /// Whether `lease_ends` has passed, and this node has not synchronised with the majority since. The other nodes may
+    /// have declared it dead, so it must not rely on owning anything that they can take over.
     pub is_fenced: bool,
 }
 
@@ -29,7 +29,8 @@ pub struct RosterEntry {
     pub admitted_at: Wall,
     /// When the node went down, in whole seconds.
     pub down_since: Option<Wall>,
-    /// When the majority recorded its absence. It stays recorded for some seconds after its return.
+    /// When the majority of the cluster recorded that the node is down. The record remains for a few seconds after the
+    /// node returns.
     pub recorded_at: Option<Wall>,
     /// Whether the node is down and was declared dead by the majority or by an administrator.
     pub is_given_up: bool,

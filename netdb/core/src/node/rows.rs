@@ -94,8 +94,8 @@ impl Node {
         self.members.peers(name)
     }
 
-    /// Whether this node's copy holds all rows that its peers hold. Without peers it does, until one
-    /// appears.
+    /// Whether this node's replica of a network holds all rows that its peers hold. A node without peers counts as in
+    /// sync until a peer appears.
     pub fn is_synced(&self, name: &Name) -> bool {
         self.store.is_synced(&self.members, name)
     }
@@ -106,8 +106,8 @@ impl Node {
     /// # Errors
     /// See [`WriteError`]; nothing changed then.
     pub fn write(&mut self, now: Now, write: &Write) -> Result<Receipt, WriteError> {
-        // Refuse writes until the new generation is on disk, because an earlier run of this node may have used the old
-        // one.
+        // Refuse writes until this run's generation number is on disk. Write IDs contain the generation, and an earlier
+        // run of this node may have used the previous number.
         if matches!(self.env.phase, Phase::Starting { .. } | Phase::Reborn { .. }) {
             return Err(WriteError::Starting);
         }
@@ -209,8 +209,8 @@ impl Node {
         let _ = self.write_row(now, &cluster, row, value.map(Arc::from), None);
     }
 
-    /// Makes a write with stamp `at` or a new one, applies it and queues it for the peers. `None` if
-    /// the network is not attached.
+    /// Applies a local write and queues it for the peers. The timestamp is `at`, or a new timestamp if `at` is `None`.
+    /// Returns `None` if the network is not attached.
     pub(super) fn write_row(
         &mut self,
         now: Now,
@@ -236,7 +236,7 @@ impl Node {
     /// Writes these rows again under the current generation.
     pub(super) fn write_again(&mut self, now: Now, name: &Name, rows: Vec<Arc<Entry>>) {
         for entry in rows {
-            // `Cluster` rows keep their stamp, so that later writes of other nodes still win.
+            // `Cluster` rows keep their original timestamp, so that later writes of other nodes still win.
             let at = (entry.row.lifetime == Lifetime::Cluster).then_some(entry.at);
             let _ = self.write_row(now, name, entry.row.clone(), entry.value.clone(), at);
         }
@@ -285,7 +285,8 @@ impl Node {
         entry: &Arc<Entry>,
         age: Duration,
     ) -> bool {
-        // Once rows are signed, only a manifest is evidence, because any member can forge an unsigned row.
+        // Check for writes under this node's ID that it never made, but only while the cluster doesn't sign its rows.
+        // Afterwards only signed writes are checked, because any member can forge an unsigned row.
         if entry.dot.writer.node == self.env.id && !self.store.is_signing() {
             self.incarnation.check_own_dot(&mut self.env, &mut self.store, now, name, &entry.dot);
         }
@@ -304,8 +305,9 @@ impl Node {
         }
     }
 
-    /// Handles a write whose dot is known. If the stored write differs, its writer was cloned from a memory
-    /// snapshot or is malicious, or an unsigned row was altered in transit. All nodes pick the same winner.
+    /// Handles a write whose ID has been received before. The content can differ from the stored write if the writer
+    /// was cloned from a memory snapshot or is malicious, or if an unsigned row was altered in transit. All nodes then
+    /// pick the same winner.
     fn handle_known_write(
         &mut self,
         now: Now,

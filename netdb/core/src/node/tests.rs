@@ -1,4 +1,4 @@
-//! First tests of the protocol: a few nodes in virtual time. The simulator covers the rest.
+//! Basic tests of the replication protocol, with a few nodes in virtual time. The simulator covers larger scenarios.
 
 mod absences;
 mod budget;
@@ -92,7 +92,7 @@ fn a_late_joiner_receives_the_rows_in_chunks() {
 }
 
 #[test]
-fn a_write_whose_pushes_were_all_lost_is_repaired() {
+fn a_write_still_replicates_after_all_packets_that_carried_it_were_lost() {
     let mut net = Net::new(5);
     net.attach_all();
     net.run(Duration::from_secs(3));
@@ -219,7 +219,7 @@ fn a_node_that_crashes_right_after_its_first_peer_joins_waits_for_that_peer_to_s
 }
 
 #[test]
-fn a_crash_right_after_a_join_forgets_no_member() {
+fn a_node_that_crashes_right_after_a_join_still_knows_all_members() {
     let mut net = Net::new(2);
     net.run(Duration::from_secs(5));
     net.add(2);
@@ -233,7 +233,8 @@ fn a_crash_right_after_a_join_forgets_no_member() {
 #[test]
 fn a_node_whose_peers_all_left_is_synced_and_not_isolated() {
     let cluster = name(CLUSTER_NETWORK);
-    // The node restarts either before or after it has saved its peers again.
+    // Test two delays between the peers' departure and the node's restart: one after and one before the node has saved
+    // its updated peer list.
     for after in [Duration::from_secs(3), Duration::from_millis(100)] {
         let mut net = Net::new(3);
         net.run(Duration::from_secs(3));
@@ -253,7 +254,7 @@ fn a_node_whose_peers_all_left_is_synced_and_not_isolated() {
 }
 
 #[test]
-fn a_node_alone_is_in_sync_only_until_a_peer_appears() {
+fn an_isolated_node_counts_as_synced_until_it_meets_a_peer_it_has_not_compared_with() {
     let cluster = name(CLUSTER_NETWORK);
     for together in [1, 2] {
         let mut net = Net::new(5);
@@ -318,7 +319,7 @@ fn a_key_record_with_an_inflated_epoch_causes_exactly_one_rotation() {
 }
 
 #[test]
-fn a_node_that_is_not_admitted_begins_no_rotation() {
+fn a_node_that_is_not_admitted_to_the_cluster_starts_no_key_rotation() {
     let mut net = Net::new(2);
     let id = net.node(0).gossip().keyring().primary().id();
     // This is the highest epoch accepted in a key record. A node accepts a higher epoch only if it holds that key.
@@ -360,7 +361,7 @@ fn the_rows_of_a_leaving_node_are_removed_immediately() {
 }
 
 #[test]
-fn a_stop_does_not_wait_for_a_peer_that_has_stopped() {
+fn a_stopping_node_does_not_wait_for_acks_from_a_peer_that_has_already_stopped() {
     let cases = [(Some(Farewell::Restarting), 50), (Some(Farewell::ShuttingDown), 50), (None, 550)];
     for (how, limit_ms) in cases {
         let mut net = Net::new(3);
@@ -456,7 +457,7 @@ fn a_superseded_row_is_kept_until_its_replacement_arrives() {
 }
 
 #[test]
-fn a_delete_after_a_permanent_sequence_gap_still_replicates() {
+fn a_delete_replicates_even_if_earlier_writes_of_its_writer_were_lost_permanently() {
     let mut net = Net::new(2);
     net.attach_all();
     net.write(0, Lifetime::Cluster, "k", Operation::Create, b"1").unwrap();
@@ -466,7 +467,7 @@ fn a_delete_after_a_permanent_sequence_gap_still_replicates() {
         let network = node.store.get(&name("net")).unwrap();
         let (network, replica) = (Arc::clone(&network.name), &network.replica);
         let standing = replica.rows_from(core::ops::Bound::Unbounded).next().unwrap();
-        // Inject a delete with sequence number 5, whose four earlier writes were lost permanently.
+        // Inject a delete with sequence number 5, from a writer whose first four writes were lost permanently.
         let writer = Writer { generation: Generation(1), ..standing.dot.writer };
         let dot = Dot { writer, sequence: 5 };
         let entry = Arc::new(Entry::new(standing.row.clone(), dot, standing.at + 1, None));
@@ -480,7 +481,7 @@ fn a_delete_after_a_permanent_sequence_gap_still_replicates() {
 }
 
 #[test]
-fn a_detached_node_still_forwards_pushes() {
+fn a_node_that_detached_from_a_network_still_relays_its_writes_to_other_nodes() {
     let mut net = Net::new(12);
     net.attach_all();
     net.run(Duration::from_secs(3));
@@ -508,7 +509,8 @@ fn a_write_acknowledged_just_before_a_detach_is_not_lost() {
             operation: Operation::Create,
             value: (*b"1").into(),
         };
-        // The second write is still waiting to share a packet when the node detaches.
+        // The node detaches while its second write is still queued, waiting to be batched into a packet with later
+        // writes.
         node.write(now, &write("a")).unwrap();
         node.flush_outbox(now);
         node.write(now, &write("b")).unwrap();
@@ -518,7 +520,7 @@ fn a_write_acknowledged_just_before_a_detach_is_not_lost() {
 }
 
 #[test]
-fn a_founder_clock_that_is_ahead_does_not_block_admissions() {
+fn nodes_can_join_a_cluster_whose_founder_has_a_clock_that_is_ahead() {
     let mut net = Net::new(1);
     net.hosts[0].skew = 1_200_000_000;
     (1..4).for_each(|index| net.add(index));
@@ -529,7 +531,7 @@ fn a_founder_clock_that_is_ahead_does_not_block_admissions() {
 }
 
 #[test]
-fn refused_writes_are_not_fetched_with_every_comparison() {
+fn future_dated_writes_that_overflow_the_quarantine_are_not_refetched_constantly() {
     let mut net = Net::new(2);
     net.attach_all();
     net.run(Duration::from_secs(3));
@@ -563,7 +565,8 @@ fn rows_from_before_a_detach_do_not_reappear_after_reattaching() {
     net.call(1, |node, now| node.detach(now, &name("net"))).unwrap();
     net.until(Duration::from_secs(1), |net| net.values(0).is_empty());
     net.poll(0, watch);
-    // A third node that has not heard of the departure sends the row, now and after the return.
+    // Simulate a third node that has missed the detach and sends the old row, both before and after the owner
+    // reattaches.
     net.tell(0, &old);
     net.call(1, |node, now| node.attach(now, &name("net"))).unwrap();
     net.write(1, Lifetime::Owner, "new", Operation::Create, b"1").unwrap();
@@ -578,7 +581,7 @@ fn rows_from_before_a_detach_do_not_reappear_after_reattaching() {
 }
 
 #[test]
-fn rows_of_an_old_generation_do_not_reappear_on_a_restarted_peer() {
+fn rows_from_before_their_owners_restart_do_not_reappear_when_a_peer_restarts_too() {
     let mut net = Net::new(3);
     net.attach_all();
     net.write(1, Lifetime::Owner, "old", Operation::Create, b"1").unwrap();
@@ -643,7 +646,7 @@ fn rows_from_before_a_shutdown_do_not_reappear_after_the_restart() {
 }
 
 #[test]
-fn a_node_still_syncs_if_it_retired_a_finished_writer_before_its_peer_did() {
+fn a_node_syncs_with_a_peer_that_still_tracks_a_writer_the_node_has_retired() {
     let mut net = Net::new(2);
     net.attach_all();
     net.write(1, Lifetime::Cluster, "k", Operation::Create, b"v").unwrap();
@@ -665,7 +668,7 @@ fn a_node_still_syncs_if_it_retired_a_finished_writer_before_its_peer_did() {
 }
 
 #[test]
-fn a_watch_that_includes_failed_nodes_reports_a_joiner_once() {
+fn a_watch_that_includes_failed_nodes_reports_each_row_of_a_joining_node_only_once() {
     let mut net = Net::new(3);
     let filter = Filter { include_failed: true, ..Filter::default() };
     let watch = net.call(0, |node, now| node.watch(now, filter));

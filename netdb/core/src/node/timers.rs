@@ -11,9 +11,9 @@ use netdb_gossip_core::{identity::Name, time::Time};
 pub(super) enum Timer {
     /// Compare a network with a peer.
     Compare(Arc<Name>),
-    /// Request missing sequences of a network.
+    /// Request the writes that are missing from a network's sequence numbers.
     Gap(Arc<Name>),
-    /// Cancel a stalled pull.
+    /// Cancel a fetch of rows from a peer that has stalled.
     Pull(Arc<Name>),
     /// Drop a restarted node's old rows, even if it has not finished republishing.
     Replace(Arc<Name>),
@@ -21,7 +21,7 @@ pub(super) enum Timer {
     Purge(Arc<Name>),
     /// Apply future-dated writes that have become due.
     Release(Arc<Name>),
-    /// Check rows against the inventories of their owners.
+    /// Check the stored rows against the hash that their owner has signed.
     Audit(Arc<Name>),
     /// Stop waiting for a restarting node to return.
     Hold,
@@ -29,7 +29,7 @@ pub(super) enum Timer {
     Keys,
     /// Check whether the cluster can move to a higher protocol version.
     Versions,
-    /// Stop waiting for stored peers.
+    /// After startup, stop waiting for the peers that were saved on disk.
     Boot,
     /// Save the list of peers.
     Peers,
@@ -37,17 +37,17 @@ pub(super) enum Timer {
     Requests,
     /// Purge long-failed nodes, and retire writers.
     Housekeeping,
-    /// Probe a duplicate of this node.
+    /// Probe for another running node that has this node's identity.
     Duplicate,
     /// End the streams of nodes that are no longer admitted.
     Dismissed,
-    /// Retry a generation change that was rate-limited.
+    /// Retry switching this node to a new generation, after the switch was rate-limited.
     Generation,
-    /// Check claims of one name or address by two nodes.
+    /// Check whether two nodes still claim the same name or address.
     Claims,
     /// Restore admissions that another member has erased.
     Admissions,
-    /// Send the evictions to nodes that lack some.
+    /// Send the eviction records to nodes that are missing some of them.
     Evictions,
     /// Send the waiting writes.
     Flush,
@@ -63,8 +63,8 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    /// Sets the timer unless it is due earlier already. A handler that finds nothing due sets it again
-    /// from its own state.
+    /// Sets the timer to `at`, unless it is already set to an earlier time. If the timer fires too early, its handler
+    /// must compute the real deadline and set the timer again.
     pub(super) fn set(&mut self, at: Time, timer: Timer) {
         if self.deadlines.get(&timer).is_none_or(|known| *known > at) {
             self.put(at, timer);

@@ -1,8 +1,8 @@
 //! The versions component: decides when the cluster moves to the next protocol version.
 //!
 //! Each node publishes the highest version that it supports, in a table that older releases forward without
-//! interpreting it. Once all nodes have supported a higher version for a while, one of them raises the
-//! cluster's version, which is irreversible. As in a key rotation, nodes take turns by rank.
+//! interpreting it. Once all nodes have supported a higher version for a while, one of them raises the cluster's
+//! version, which is irreversible. The nodes are ranked, and each node waits for higher-ranked nodes to act first.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::time::Duration;
@@ -34,7 +34,8 @@ const OUTDATED_NOTICE_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const OUTDATED_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a node may send outdated packets before it is considered downgraded.
 const VERSION_SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Hashed with each node's id to rank the nodes.
+/// The key that is hashed with each node's ID to rank the nodes. The highest-ranked node raises the cluster's version
+/// first.
 const RANKING_KEY: &[u8] = b"protocol";
 
 /// The state of protocol version negotiation.
@@ -48,7 +49,8 @@ pub(crate) struct Versions {
     checked_at: Option<Time>,
     /// When a node was last told that its release is too old.
     notified_at: Option<Time>,
-    /// When the first packet of an old version came from each node that has not been alive since.
+    /// For each node that uses an outdated protocol version, when its first such packet arrived. The entry is removed
+    /// when the node is seen alive again.
     outdated_since: BTreeMap<NodeId, Time>,
     /// The cluster's protocol version when this node last published its supported version.
     published_under: Option<u8>,
@@ -87,7 +89,8 @@ impl Versions {
         }
     }
 
-    /// Notes that a node is alive, and so follows the cluster's version.
+    /// Forgets that a node has sent outdated packets. Call this when the node is seen alive, which means that it uses
+    /// the cluster's protocol version.
     pub(crate) fn clear_outdated(&mut self, node: NodeId) {
         self.outdated_since.remove(&node);
     }
@@ -104,7 +107,7 @@ impl Versions {
         (newest > FIRST_VERSION).then_some(VersionsRecord { newest })
     }
 
-    /// Whether the cluster follows this version, or every member supports it.
+    /// Whether the cluster already uses this protocol version, or every member supports it.
     pub(crate) fn all_support(
         &self,
         env: &Env,
@@ -149,7 +152,8 @@ impl Versions {
         others.chain([(env.id, self.speaks)]).collect()
     }
 
-    /// Switches to a higher cluster version. Returns whether this node has to publish its record again.
+    /// Switches to a higher cluster version. Returns whether this node has to publish its record of supported versions
+    /// again.
     pub(crate) fn raise(&mut self, env: &mut Env, now: Now, version: u8) -> bool {
         env.version = version;
         self.pending_upgrade = None;
@@ -190,7 +194,8 @@ impl Versions {
         true
     }
 
-    /// Runs the periodic check. Returns the cluster version to write, if it is this node's turn.
+    /// Runs the periodic check for a protocol upgrade. Returns the version that this node should write to the protocol
+    /// table, or `None` if nothing is due or a higher-ranked node should act first.
     pub(crate) fn version_to_write(&mut self, cx: &mut Context<'_>, now: Now) -> Option<u8> {
         cx.env.timers.set(now.mono + UPGRADE_CHECK_INTERVAL, Timer::Versions);
         if cx.env.phase != Phase::Running || self.speaks < cx.env.version {
@@ -260,14 +265,15 @@ impl Versions {
         let (speaks, agreed, pending_upgrade) = (self.speaks, env.version, self.pending_upgrade);
         let highest = speaks.max(agreed);
         let spoken = self.supported_versions(env, members, store, now).into_iter();
-        // A node whose record has not arrived since start-up may run any release.
+        // Don't report a node as outdated if its record has not arrived since startup, because its release is unknown.
         let is_known = |node: NodeId| {
             members.presences().record(node).is_some() || self.outdated_since.contains_key(&node)
         };
         let behind: Vec<_> = spoken
             .filter(|(node, version)| *version < highest && (speaks > agreed || is_known(*node)))
             .collect();
-        // The periodic check may take up to a minute to set `pending_upgrade`.
+        // If this node supports a higher version but `pending_upgrade` isn't set yet, count the waiting time from now.
+        // The periodic check may take up to a minute to set it.
         let since =
             pending_upgrade.map(|(_, since)| since).or((speaks > agreed).then_some(now.mono));
         let since = since.filter(|_| behind.is_empty());

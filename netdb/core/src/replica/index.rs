@@ -1,5 +1,5 @@
-//! Sort orders over shared entries, so that an index costs a pointer per entry and not a copy of the
-//! key.
+//! Wrappers that sort reference-counted entries in different orders, so that an index costs one pointer per entry
+//! instead of a copy of the key.
 
 use alloc::sync::Arc;
 use core::{borrow::Borrow, cmp::Ordering};
@@ -38,7 +38,8 @@ ordered_by!(
     ByRow, |e| &e.row
 );
 ordered_by!(
-    /// Quarantined entries, earliest stamp first.
+    /// Orders entries by timestamp, earliest first. Used for writes that are quarantined because they are dated in the
+    /// future.
     ByStamp, |e| (e.at, &e.dot)
 );
 

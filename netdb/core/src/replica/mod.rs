@@ -38,9 +38,10 @@ use crate::{
 /// The result of [`Recent::as_of`].
 pub type AsOf = recent::AsOf;
 
-/// Maximum number of quarantined entries per writer; additional ones count as not received.
+/// The maximum number of future-dated writes that are quarantined for one writer. Further such writes count as not
+/// received.
 pub const MAX_ASIDE_PER_WRITER: usize = 64;
-/// Maximum number of quarantined entries of all writers of a network.
+/// The maximum number of future-dated writes that are quarantined in one network, across all writers.
 pub const MAX_ASIDE: usize = 4096;
 
 /// A changed row: the winning write before and after.
@@ -77,8 +78,8 @@ pub struct Applied {
 pub struct Replica {
     rows: BTreeSet<ByRow>,
     streams: Streams,
-    /// Live entries, and quarantined entries that are not deletes, in the order in which replicas are
-    /// compared.
+    /// The live entries and the quarantined entries other than deletes, sorted by key hash. Replicas are compared in
+    /// this order.
     places: BTreeMap<(u64, u64), Arc<Entry>>,
     /// Quarantined `Cluster` writes, whose timestamps are too far in the future, earliest first.
     aside: BTreeSet<ByStamp>,
@@ -87,7 +88,7 @@ pub struct Replica {
     digest: Digest,
     recent: Recent,
     hash: u64,
-    /// Whether the hash covers stamps and values too.
+    /// Whether the replica's hash also covers the timestamps and values of rows.
     covers_content: bool,
     /// The count and size of each writer's live rows. Writers without live rows are omitted.
     usage: BTreeMap<Writer, Usage>,
@@ -125,13 +126,13 @@ impl Replica {
         &mut self.digest
     }
 
-    /// The writes of the last seconds.
+    /// The writes of the last few seconds.
     pub fn recent(&self) -> &Recent {
         &self.recent
     }
 
-    /// Hash over the live and the quarantined entries, by row and dot; from protocol version 6 by stamp and
-    /// value too.
+    /// The hash of the live and the quarantined entries. It covers row keys and write IDs, and from protocol version 6
+    /// also timestamps and values.
     pub fn hash(&self) -> u64 {
         self.hash
     }
@@ -166,7 +167,8 @@ impl Replica {
         self.rows.range::<RowKey, _>((start, Bound::Unbounded)).map(|e| &e.0)
     }
 
-    /// Stored writes with dots in `(after, through]` of `writer`, including tombstones and quarantined ones.
+    /// The stored writes of `writer` with sequence numbers in `(after, through]`, including tombstones and quarantined
+    /// writes.
     pub fn dots(
         &self,
         writer: &Writer,
@@ -176,7 +178,7 @@ impl Replica {
         self.streams.range(writer, after, through)
     }
 
-    /// The stored write with this dot.
+    /// The stored write whose ID is `dot`.
     pub fn dot(&self, dot: &Dot) -> Option<&Arc<Entry>> {
         self.streams.get(dot)
     }
@@ -202,15 +204,14 @@ impl Replica {
         self.streams.held_by(node)
     }
 
-    /// The key of the row that `node` writes under `key`, with the shared copy of the table name if
-    /// there is one.
+    /// Builds the full row key for a write of `key` by `node`. Reuses the interned table name if there is one.
     pub fn row(&self, table: &Name, lifetime: Lifetime, key: &[u8], node: NodeId) -> RowKey {
         let known = self.tables.get(table.as_str());
         let table = known.unwrap_or_else(|| table.as_str().into());
         RowKey::within(table, lifetime, key, node)
     }
 
-    /// The shared copy of a table's name.
+    /// Returns the interned copy of a table's name.
     pub fn intern(&mut self, table: &str) -> Arc<str> {
         self.tables.intern(table)
     }
@@ -249,7 +250,8 @@ impl Replica {
         if self.digest.covers(&entry.dot) {
             return Applied::default();
         }
-        // Don't quarantine a write whose timestamp is close to that of the stored row, which was already accepted.
+        // Don't quarantine a future-dated write if its timestamp is close to the timestamp of the stored row, because
+        // that timestamp was already accepted.
         let standing = || self.rows.get(&entry.row).map_or(0, |standing| standing.0.at);
         let ahead = check_stamp
             && entry.row.lifetime == Lifetime::Cluster
@@ -264,7 +266,8 @@ impl Replica {
         }
         if ahead {
             self.streams.insert(entry.clone());
-            // Leave tombstones out of the hash, to match the nodes that have already applied the delete.
+            // Leave quarantined tombstones out of the replica's hash, so that the hash matches on nodes that have
+            // already applied the delete.
             if !entry.is_tombstone() {
                 self.place(&entry);
             }
@@ -305,7 +308,7 @@ impl Replica {
         (!entry.is_tombstone()).then_some(Change { old: Some(entry), new: None })
     }
 
-    /// Drops the rows of those `Owner` writers of `node` that are `stale`, and stops exchanging these
+    /// Drops the `Owner` rows of `node` whose writer satisfies the predicate `stale`, and stops replicating those
     /// writers. Returns the removed rows.
     pub fn drop_owner(&mut self, node: NodeId, stale: impl Fn(&Writer) -> bool) -> Vec<Change> {
         let dots: Vec<Dot> =
@@ -326,8 +329,8 @@ impl Replica {
         self.purge_at(now, Wall(u64::MAX))
     }
 
-    /// Like [`purge`](Self::purge), but renews tombstones stamped ahead of `cluster_time`, unless the limit
-    /// is reached.
+    /// Like [`purge`](Self::purge), but restarts the lifetime of tombstones whose timestamp is ahead of `cluster_time`,
+    /// unless the tombstone limit is reached.
     pub(crate) fn purge_at(&mut self, now: Time, cluster_time: Wall) -> Vec<Arc<Entry>> {
         let mut purged = Vec::new();
         while let Some(dot) = self.expiry.next(now) {
@@ -353,7 +356,7 @@ impl Replica {
         self.expiry.age(now, &entry.dot)
     }
 
-    /// Retires those of the `finished` writers that hold no rows any more.
+    /// Retires each writer in `finished` that has no rows left. Returns the retired writers.
     pub fn retire_finished(&mut self, finished: &[Writer]) -> Vec<Writer> {
         let done = finished.iter().copied().filter(|w| self.owns_nothing(w));
         let done: Vec<Writer> = done.collect();
@@ -369,8 +372,8 @@ impl Replica {
         done
     }
 
-    /// Whether no row of a writer is held. Tombstones of `Cluster` rows count as rows, because they
-    /// still win over other nodes' older writes.
+    /// Whether the replica stores no row of `writer`. Tombstones of `Cluster` rows count as rows, because they still
+    /// win over older writes of other nodes.
     pub fn owns_nothing(&self, writer: &Writer) -> bool {
         let mut held = self.dots(writer, 0, u64::MAX);
         held.all(|e| writer.lifetime == Lifetime::Owner && e.is_tombstone())
@@ -381,8 +384,8 @@ impl Replica {
         self.aside.len() >= MAX_ASIDE || of_writer() >= MAX_ASIDE_PER_WRITER
     }
 
-    /// The contiguous sequence of a writer to store on disk: up to its first quarantined entry, since those
-    /// are not stored.
+    /// The sequence number up to which a writer's writes may be recorded on disk as received. It stops before the
+    /// writer's first quarantined write, because quarantined writes are not stored on disk.
     pub fn durable(&self, writer: &Writer) -> u64 {
         let aside = self.aside.iter().filter(|e| e.0.dot.writer == *writer);
         let first = aside.map(|e| e.0.dot.sequence).min().unwrap_or(u64::MAX);
@@ -396,7 +399,8 @@ impl Replica {
 
     /// Merges a write into its row and the indexes.
     fn merge_row(&mut self, now: Time, entry: Arc<Entry>, age: Duration) -> Option<Change> {
-        // Replaced first and put back if it loses: most writes win, which saves a lookup.
+        // Insert the new write first, and restore the old write if the new one loses the conflict. Most new writes win,
+        // so this saves a lookup.
         let old = self.rows.replace(ByRow(entry.clone())).map(|old| old.0);
         if let Some(old) = old.as_ref().filter(|old| !entry.beats(old)) {
             self.rows.replace(ByRow(old.clone()));
@@ -429,7 +433,7 @@ impl Replica {
         self.hash = self.hash.wrapping_add(mark).wrapping_add(self.content_hash_of(entry));
     }
 
-    /// Removes a write from the hash and from every index but the rows.
+    /// Removes a write from the replica's hash and from every index except `rows`.
     fn unindex(&mut self, entry: &Arc<Entry>) {
         self.streams.remove(&entry.dot);
         self.digest.mark_changed(entry.dot.writer.node);

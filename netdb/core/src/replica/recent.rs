@@ -1,8 +1,8 @@
-//! The writes of the last seconds, for comparing two copies as of a moment ago.
+//! Tracks the writes of the last few seconds, so that two replicas can be compared as they were a moment ago.
 //!
-//! Writes younger than about a second are still in transit and don't count as a difference. So both
-//! sides of a comparison leave out everything *written* after an agreed cutoff. It refers to the
-//! writer's stamp, which is the same everywhere.
+//! Writes younger than about a second are still in transit and don't count as a difference. Both sides of a comparison
+//! therefore leave out everything that was *written* after an agreed cutoff. The cutoff applies to the timestamp that
+//! the writer assigned, which is the same on all nodes.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 
@@ -13,8 +13,8 @@ use crate::{
     entry::{Dot, Writer},
 };
 
-/// How long a write is remembered here, in microseconds of cluster time. A stamp further from cluster
-/// time in either direction is not recent: its writer's clock is wrong.
+/// How long a write counts as recent, in microseconds of cluster time. A timestamp that is further from cluster time in
+/// either direction comes from a wrong clock, and doesn't count as recent.
 const RECENT_WINDOW_US: u64 = 5_000_000;
 
 /// Maximum number of writes remembered. Beyond that, the oldest are no longer excluded from comparisons,
@@ -35,7 +35,7 @@ pub struct AsOf {
     pub held: u64,
     /// Hash over the received writes.
     pub received: u64,
-    /// For each writer with writes after the cutoff, its last sequence number before them.
+    /// For each writer that has written after the cutoff, the sequence number of its last write before the cutoff.
     before: BTreeMap<Writer, u64>,
 }
 
@@ -60,7 +60,7 @@ impl Recent {
         }
     }
 
-    /// Dots of the latest writes, newest first.
+    /// The IDs of the latest `count` writes, newest first.
     pub fn latest(&self, count: usize) -> Vec<Dot> {
         self.writes.keys().rev().take(count).map(|(_, dot)| *dot).collect()
     }
@@ -87,7 +87,8 @@ impl Recent {
     }
 }
 
-/// Higher than every real dot, so that a range from (cutoff, this) starts after the cutoff.
+/// A write ID that sorts after every real ID. A range that starts at `(cutoff, LAST_DOT)` therefore contains only
+/// writes after the cutoff.
 const LAST_DOT: Dot = Dot {
     writer: Writer {
         node: netdb_gossip_core::identity::NodeId([u8::MAX; 16]),

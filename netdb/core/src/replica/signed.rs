@@ -1,4 +1,5 @@
-//! Replica operations for signed rows: inventory hashes, per-writer usage, and comparison by content.
+//! Replica operations that support signed rows: hashing a writer's live rows, counting each writer's usage, and
+//! comparing rows by content.
 
 use alloc::{sync::Arc, vec::Vec};
 use core::time::Duration;
@@ -34,13 +35,13 @@ impl Replica {
         if self.covers_content { entry.content() } else { 0 }
     }
 
-    /// The live rows of each writer of a node.
+    /// The count and size of the live rows of each of `node`'s writers.
     pub(crate) fn usage(&self, node: NodeId) -> impl Iterator<Item = (&Writer, &Usage)> {
         let writers = self.usage.range(Writer::first_of(node, Lifetime::Owner)..);
         writers.take_while(move |(writer, _)| writer.node == node)
     }
 
-    /// The live rows of a writer, up to a sequence.
+    /// The live rows of a writer, up to sequence number `through`.
     pub(crate) fn live_rows_of(
         &self,
         writer: &Writer,
@@ -54,7 +55,7 @@ impl Replica {
         inventory::root(self.live_rows_of(writer, through).map(|entry| entry.leaf()), through)
     }
 
-    /// Whether a stored write needs this manifest.
+    /// Whether any stored write relies on `manifest` for its signature.
     pub(crate) fn uses_manifest(&self, manifest: &Manifest) -> bool {
         let writer = manifest.statement.writer;
         let leaves = manifest.leaves.iter().rev();
@@ -63,20 +64,20 @@ impl Replica {
         held.any(|entry| entry.manifest().is_some_and(|own| own.signature == manifest.signature))
     }
 
-    /// Returns the stored write that has the same dot as `entry` but different content.
+    /// Returns the stored write that has the same write ID as `entry` but different content.
     pub(crate) fn conflicting_write(&self, entry: &Entry) -> Option<&Arc<Entry>> {
         self.dot(&entry.dot).filter(|held| held.leaf() != entry.leaf())
     }
 
-    /// Whether `entry` is a signed `Owner` write that is newer than the stored row. If its dot is already
-    /// marked as received, a peer has withheld the write.
+    /// Whether `entry` is a signed `Owner` write that is newer than the stored row. If such a write is already marked
+    /// as received, a peer has claimed to deliver it without sending it.
     pub(crate) fn was_withheld(&self, entry: &Entry) -> bool {
         let is_proven = entry.row.lifetime == Lifetime::Owner && entry.is_signed();
         is_proven
             && self.get(&entry.row).is_some_and(|held| held.dot < entry.dot && !held.is_tombstone())
     }
 
-    /// Merges a write whose dot is already marked as received, replacing any [conflicting
+    /// Merges a write whose ID is already marked as received, replacing any [conflicting
     /// write](Self::conflicting_write).
     pub(crate) fn swap(&mut self, now: Time, entry: Arc<Entry>, age: Duration) -> Vec<Change> {
         match (self.remove(&entry.dot), self.merge_row(now, entry, age)) {

@@ -1,4 +1,4 @@
-//! Indexes a replica's writes by writer and sequence number, for lookups by dot and for range requests.
+//! Indexes a replica's writes by writer and sequence number, for lookups by write ID and for range requests.
 
 use alloc::{collections::BTreeMap, sync::Arc};
 use core::ops::{Bound, RangeBounds};
@@ -11,8 +11,8 @@ use crate::entry::{Dot, Entry, Lifetime, Writer};
 #[derive(Clone, Debug, Default)]
 pub(super) struct Streams(BTreeMap<Writer, Stream>);
 
-/// The writes of one writer by sequence. Most writers have a single write here (their own record),
-/// which needs no map.
+/// The writes of one writer, by sequence number. Most writers have only a single write (the node's record about
+/// itself), which is stored without a map.
 #[derive(Clone, Debug)]
 enum Stream {
     One(u64, Arc<Entry>),
@@ -139,7 +139,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_index_of_writes_by_writer_matches_a_set_model(
+        fn the_write_index_behaves_like_a_plain_set_under_random_inserts_and_removals(
             steps in prop::collection::vec((any::<bool>(), 0..3u8, 1..5u64), 0..60),
             after in 0..6u64,
             through in 0..6u64,

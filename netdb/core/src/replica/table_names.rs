@@ -8,7 +8,7 @@ const MAX_SPARE: usize = 16;
 #[derive(Clone, Debug, Default)]
 pub(super) struct TableNames {
     names: BTreeSet<Arc<str>>,
-    /// The number of names that the last sweep left.
+    /// The number of names that were still in use when unused names were last dropped.
     used: usize,
 }
 
@@ -17,7 +17,7 @@ impl TableNames {
         self.names.get(table).cloned()
     }
 
-    /// The shared copy of a name, which is made if there is none.
+    /// Returns the interned copy of a table name, and creates it if necessary.
     pub(super) fn intern(&mut self, table: &str) -> Arc<str> {
         if let Some(known) = self.get(table) {
             return known;

@@ -1,4 +1,4 @@
-//! The merge laws against a plain model, and the bounds.
+//! Tests that merging writes into a replica matches a simple reference model, and that the replica enforces its limits.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 
@@ -17,7 +17,8 @@ fn replica() -> Replica {
 /// A write in test notation: (lifetime, node, key, sequence, stamp, value or tombstone).
 type Write = (bool, u8, u8, u64, u64, Option<u8>);
 
-/// In these tests a sequence identifies a write, so that a dot always carries the same content.
+/// Builds an entry from the test notation. In these tests a sequence number identifies a write, so equal write IDs
+/// always carry the same content.
 fn entry(&(cluster, node, key, sequence, at, value): &Write) -> Entry {
     let lifetime = if cluster { Lifetime::Cluster } else { Lifetime::Owner };
     let node = NodeId([node; 16]);
@@ -70,10 +71,10 @@ fn assert_consistent(replica: &Replica) {
 }
 
 proptest! {
-    /// Order, repetition and path don't matter: the result is that of a plain model that keeps the
+    /// Merging writes in any order, and with repetitions, gives the same result as a simple model that keeps the
     /// winning write of each row.
     #[test]
-    fn merging_converges(
+    fn merging_the_same_writes_in_any_order_gives_the_same_rows(
         (writes, shuffled) in writes().prop_flat_map(|w| {
             let doubled: Vec<_> = w.iter().chain(&w).copied().collect();
             (Just(w), Just(doubled).prop_shuffle())
@@ -101,7 +102,7 @@ proptest! {
 
     /// Leaving out the writes after a cutoff gives the hashes of a replica that never received them.
     #[test]
-    fn hashes_as_of_a_cutoff_exclude_later_writes(mut writes in writes(), cutoff in 0u64..20) {
+    fn replica_hashes_computed_for_a_cutoff_time_exclude_later_writes(mut writes in writes(), cutoff in 0u64..20) {
         // Assign sequence numbers in timestamp order, as a real writer's clock guarantees.
         writes.sort_by_key(|w| w.4);
         let mut next = BTreeMap::new();
@@ -167,7 +168,7 @@ fn tombstones_are_bounded() {
 }
 
 #[test]
-fn a_quarantined_future_delete_gives_the_same_replica_hash_as_an_applied_delete() {
+fn a_replica_has_the_same_hash_whether_a_future_dated_delete_is_deferred_or_applied() {
     let (mut replica, mut other) = (replica(), replica());
     let late = entry(&(true, 1, 1, 1, 3_600_000_000, None));
     replica.apply(Time(0), NOON, late.clone(), Duration::ZERO);
@@ -196,7 +197,7 @@ fn a_write_with_a_far_future_timestamp_is_deferred_until_then() {
 }
 
 #[test]
-fn a_write_with_the_largest_stamp_never_takes_effect() {
+fn a_write_with_the_maximum_timestamp_never_takes_effect() {
     let mut replica = replica();
     let mut forged = entry(&(true, 1, 1, 1, 1, Some(1)));
     forged.at = u64::MAX;
@@ -223,7 +224,7 @@ fn deferred_future_writes_are_limited_per_writer() {
 }
 
 #[test]
-fn replacing_a_generation_drops_only_older_rows() {
+fn dropping_a_restarted_owners_old_rows_keeps_the_rows_that_it_has_republished() {
     let mut replica = apply_all(&[(false, 1, 1, 1, 1, Some(1)), (false, 1, 2, 2, 2, Some(2))]);
     let mut renewed = entry(&(false, 1, 1, 1, 3, Some(1)));
     renewed.dot.writer.generation = Generation(2);
@@ -246,7 +247,7 @@ fn a_row_lookup_returns_the_tombstone_until_it_is_purged() {
 }
 
 #[test]
-fn tombstones_prevent_retiring_cluster_writers_but_not_owner_writers() {
+fn a_writer_with_only_tombstones_is_retired_in_owner_tables_but_not_in_cluster_tables() {
     let deletes = [true, false].map(|cluster| (cluster, 1, 1, 1, 1, None));
     let mut replica = apply_all(&deletes);
     let writers: Vec<_> = replica.digest().writers().map(|(writer, _)| *writer).collect();

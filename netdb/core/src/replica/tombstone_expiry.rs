@@ -13,7 +13,7 @@ pub(super) struct TombstoneExpiry {
     limit: usize,
     due: BTreeSet<(Time, Dot)>,
     by_dot: BTreeMap<Dot, Time>,
-    /// Tombstones by the hash of their row key. Collisions are too unlikely to matter.
+    /// The tombstones, indexed by the hash of their row key. Hash collisions are too unlikely to matter.
     by_place: BTreeMap<u64, Dot>,
 }
 

@@ -69,7 +69,7 @@ pub trait Ask {
 pub struct Scope {
     /// Only this network, if given.
     pub only: Option<Name>,
-    /// Writes with a later stamp may still be in transit.
+    /// Writes with a later timestamp than this may still be in transit.
     pub settled_before: u64,
 }
 
@@ -135,7 +135,7 @@ pub struct RowDiff {
     pub left: Standing,
     /// The row's state on the right node.
     pub right: Standing,
-    /// The later of the two stamps.
+    /// The later of the row's timestamps on the two nodes.
     pub at: u64,
     /// Whether the write is recent, and may still be in transit.
     pub on_its_way: bool,
@@ -161,7 +161,7 @@ pub enum Standing {
     Deleted(HeldRow),
     /// The row is missing: this node received the other node's write, but has since removed it.
     Gone,
-    /// No row: the other side's write was not received.
+    /// The row is missing, because this node has not received the other node's write.
     NotReceived,
 }
 
@@ -197,7 +197,7 @@ pub async fn compare<A: Ask + Sync>(asked: &A, scope: &Scope) -> Result<Diff, Di
     Ok(diff)
 }
 
-/// Asks one side, about one network if a name is given.
+/// Sends a query to one of the two compared nodes. The query is about a single network if a name is given.
 async fn ask<A: Ask + Sync>(
     asked: &A,
     side: Side,
@@ -258,7 +258,8 @@ async fn diff_network<A: Ask + Sync>(
     let row_verdicts = diff.rows.iter().map(row);
     let found = row_verdicts.chain(diff.writers.iter().map(|writer| writer.verdict)).max();
     diff.verdict = found.unwrap_or(Verdict::Equal);
-    // Row listings omit values. If writers differ but no listed row does, the difference is in the values.
+    // Row listings omit values. If a writer's rows hash differently on the two nodes but no listed row differs, the
+    // difference must be in the values.
     let has_other_rows = |writer: &WriterDiff| writer.verdict == Verdict::Equal;
     let is_in_values = diff.rows.is_empty() && diff.writers.iter().any(has_other_rows);
     diff.more |= is_in_values && diff.left.settled_held != diff.right.settled_held;
@@ -290,8 +291,8 @@ async fn diff_writers<A: Ask + Sync>(
 /// The verdict on the received writes of one writer.
 fn writer_verdict(left: Option<&WriterSum>, right: Option<&WriterSum>) -> Verdict {
     match (left, right) {
-        // Compare current progress first. Progress at the cutoff is accurate only on a node that received the
-        // later writes promptly.
+        // Compare the current sequence numbers first. The sequence numbers as of the cutoff are accurate only on a node
+        // that received the later writes promptly.
         (Some(left), Some(right)) if left.contiguous == right.contiguous => Verdict::Equal,
         (Some(left), Some(right)) if left.settled == right.settled => Verdict::OnItsWay,
         (Some(_), Some(_)) => Verdict::Different,
@@ -366,7 +367,7 @@ async fn find_differing_rows<A: Ask + Sync>(
     Ok((places.into_iter().take(MAX_ROWS).collect(), more))
 }
 
-/// Cuts a range into smaller ones; none if it has only one sequence.
+/// Splits a range of sequence numbers into smaller ranges. Returns nothing if the range contains only one number.
 fn split_range(Want { writer, after, through }: Want) -> impl Iterator<Item = (Writer, u64, u64)> {
     let width = through.saturating_sub(after);
     let step = width.div_ceil(SPLIT_FACTOR).max(1);
@@ -442,7 +443,8 @@ fn row(
     let at = left.into_iter().chain(right).map(|row| row.at).max()?;
     let received = |dot: &crate::entry::Dot, by: fn(&WriterDiff) -> Option<WriterSum>| {
         let of = writers.iter().find(|diff| diff.writer() == Some(dot.writer));
-        // Only differing writers are listed, so both nodes received all writes of an unlisted writer.
+        // `writers` lists only the writers that differ. If a writer is not listed, both nodes have received all of its
+        // writes.
         of.is_none_or(|diff| by(diff).is_some_and(|sum| dot.sequence <= sum.contiguous))
     };
     let nothing = |other: Option<&HeldRow>, by: fn(&WriterDiff) -> Option<WriterSum>| match other {

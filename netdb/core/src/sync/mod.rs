@@ -33,7 +33,7 @@ impl Item for Holding {
         self.place
     }
 
-    /// As [`Entry::mark`](crate::entry::Entry::mark).
+    /// Hashes the row's key hash and write ID, in the same way as [`Entry::mark`](crate::entry::Entry::mark).
     fn mark(&self) -> u64 {
         let mut hash = SipHasher13::new();
         hash.write_u64(self.place);
@@ -52,7 +52,7 @@ impl Item for Content {
     }
 }
 
-/// The stored rows, sorted by key hash; their hashes are 0 unless `by_content`.
+/// The stored rows, sorted by key hash. Each row's content hash is 0 unless `by_content` is set.
 pub(crate) fn contents(replica: &Replica, by_content: bool) -> Vec<Content> {
     let content = |entry: &Arc<Entry>| Content {
         holding: Holding { place: entry.place(), dot: entry.dot },
@@ -61,7 +61,8 @@ pub(crate) fn contents(replica: &Replica, by_content: bool) -> Vec<Content> {
     replica.places(0, u64::MAX).map(content).collect()
 }
 
-/// The received progress of each writer as of a cutoff, sorted by key hash.
+/// For each writer, the sequence number up to which all writes before `cutoff` were received. The result is sorted by
+/// the hash of the writer.
 pub fn received_items(replica: &Replica, cutoff: u64) -> Vec<Reached> {
     let as_of = replica.recent().as_of(cutoff, replica.digest(), replica.hash());
     let items = replica.digest().writers().map(|(writer, progress)| Reached {

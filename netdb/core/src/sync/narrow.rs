@@ -8,7 +8,8 @@ use alloc::{collections::BTreeSet, vec::Vec};
 
 use crate::wire::{Part, PartContent};
 
-/// Ranges with at most this many items on the answering side are listed, not cut.
+/// If the responding node has at most this many items in a differing range, it lists the items instead of splitting the
+/// range.
 const MAX_LISTED_ITEMS: usize = 24;
 /// The number of subranges into which a range is cut.
 const SPLIT_FACTOR: usize = 12;
@@ -34,7 +35,7 @@ pub struct Findings<T> {
     pub answer: Vec<Part<T>>,
 }
 
-/// The first message: one part over the whole range.
+/// Builds the first message of a reconciliation, which is one hash over all items.
 pub fn whole<T: Item>(items: &[T]) -> Part<T> {
     Part { from: 0, through: u64::MAX, content: PartContent::Hash(sum(items)) }
 }
@@ -198,8 +199,8 @@ mod tests {
         }
     }
 
-    /// Runs the exchange to its end; returns the items that each side lacked, and the number of items
-    /// and hashes sent.
+    /// Runs a reconciliation between two sets to completion. Returns the items that each side lacked, and the number of
+    /// items and hashes sent.
     fn talk(one: &[Number], two: &[Number]) -> (BTreeSet<Number>, BTreeSet<Number>, usize) {
         let (mut lacks, mut cost) = ([BTreeSet::new(), BTreeSet::new()], 0);
         let sides = [one, two];
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn the_response_to_malicious_ranges_is_bounded() {
+    fn the_reconciliation_response_is_bounded_even_for_overlapping_or_inverted_ranges() {
         let items: Vec<Number> = (0..10_000).map(Number).collect();
         let part = |from, through| Part { from, through, content: PartContent::Hash(1) };
         let parts = (0..10_000).map(|_| part(0, u64::MAX)).collect();

@@ -1,5 +1,5 @@
-//! Serves pull requests. Each response is a size-limited chunk of rows, with the writer progress that the
-//! receiver may record. No state is kept between chunks.
+//! Serves a peer's requests for rows (pulls). Each response is a size-limited chunk of rows, with the sequence numbers
+//! that the receiver may then record as received. No state is kept between chunks.
 
 use alloc::{collections::BTreeSet, sync::Arc, vec::Vec};
 use core::{ops::Bound, time::Duration};
@@ -20,15 +20,15 @@ use crate::{
 /// is never split, so the last one in a chunk may exceed this limit by up to twice as many bytes.
 pub const CHUNK_BUDGET: usize = 128 * 1024;
 
-/// Maximum number of writers whose progress one chunk reports. The receiver catches up on the remaining writers at its
-/// next comparison with a peer.
+/// The maximum number of writers whose sequence numbers one chunk reports. The receiver catches up on the remaining
+/// writers at its next comparison with a peer.
 const MAX_COMPLETED_WRITERS: usize = 8192;
 
 /// Maximum number of writers in [`all_ranges`]. A chunk lists the remaining ranges as a follow-up request, and that
 /// list has to fit in one message.
 const MAX_WRITERS: usize = 16_384;
 
-/// Builds a pull of all rows, ordered by writer so that the rows of a manifest stay together. Returns `None`
+/// Builds a request for all rows, ordered by writer so that rows that share a signature stay together. Returns `None`
 /// if there are too many writers.
 pub(crate) fn all_ranges(replica: &Replica) -> Option<PullWhat> {
     let all = |(writer, _): (&Writer, _)| Want { writer: *writer, after: 0, through: MAX_SEQUENCE };
@@ -59,8 +59,8 @@ pub fn serve(replica: &Replica, copy: u64, synced: bool, now: Time, pull: Pull) 
     chunk
 }
 
-/// Serves all rows in key order. The first chunk carries this node's current progress for each writer, which the
-/// receiver has reached once it has the last chunk. Later writes reach it as ordinary pushes.
+/// Serves all rows in key order. The first chunk carries this node's current sequence number for each writer, which the
+/// receiver may record once it has the last chunk. Later writes reach the receiver as ordinary pushes.
 fn serve_all(
     replica: &Replica,
     resume: Option<Resume>,
@@ -74,8 +74,8 @@ fn serve_all(
         owner: resume.owner,
     });
     if start.is_none() {
-        // Quarantined writes are not among the served rows, so don't report progress for their writers. The receiver
-        // catches up on those writers at its next comparison with a peer.
+        // Quarantined future-dated writes are not served, so don't report sequence numbers for their writers. The
+        // receiver catches up on those writers at its next comparison with a peer.
         let aside: BTreeSet<Writer> = replica.aside().map(|entry| entry.dot.writer).collect();
         let digest = replica.digest().writers();
         chunk.complete = digest
@@ -155,9 +155,9 @@ fn add_range(replica: &Replica, now: Time, want: Want, rows: &mut BatchBuilder) 
     want.through
 }
 
-/// Adds all live rows of an `Owner` writer under its single inventory signature. This requires that the
-/// receiver has none of the rows, and that the replica matches the latest manifest. Tombstones are omitted,
-/// because the receiver has nothing to delete. The return value is as for [`add_range`].
+/// Adds all live rows of an `Owner` writer, under the single signature that covers all of those rows. This requires
+/// that the receiver has none of the rows, and that the stored rows match the writer's latest signed hash. Tombstones
+/// are omitted, because the receiver has nothing to delete. The return value is as for [`add_range`].
 fn add_inventory(replica: &Replica, want: &Want, rows: &mut BatchBuilder) -> Option<u64> {
     let writer = &want.writer;
     let is_whole = want.after == 0 && writer.lifetime == Lifetime::Owner;

@@ -24,7 +24,8 @@ pub struct Batch {
     runs: Vec<Run>,
     writes: Vec<Packed>,
     tombstones: Vec<Tombstone>,
-    /// Empty before protocol version 6, because older releases reject a batch with manifests.
+    /// The signatures of the batch's writes. The list is empty before protocol version 6, because older releases reject
+    /// a batch that has any.
     manifests: Vec<manifests::Packed>,
 }
 
@@ -168,7 +169,7 @@ impl DeltaState {
         (step, entry.at.wrapping_sub(self.at).cast_signed())
     }
 
-    /// Sequence and stamp of the next write.
+    /// Applies the encoded differences `step` and `later`, and returns the next write's sequence number and timestamp.
     fn advance(&mut self, writer: u32, (step, later): (i64, i64)) -> (u64, u64) {
         let sequence = self.sequences.entry(writer).or_default();
         *sequence = sequence.wrapping_add_signed(step);
@@ -212,7 +213,7 @@ pub struct BatchBuilder {
 /// manifests. The manifests get only one byte, because the other five estimates have bytes to spare.
 const BATCH_COST: usize = 3 + 3 + 5 + 5 + 5 + 1;
 
-/// Upper bound for a tombstone in place of a value: the empty value, the write's index, its age.
+/// An upper bound for the encoded size of a tombstone: its empty value, the index of its write, and its age.
 const TOMBSTONE_COST: usize = 1 + 5 + 9;
 
 /// Length of the common prefix of two keys.
@@ -296,7 +297,7 @@ impl BatchBuilder {
             + if continues_run { 0 } else { run.cost() }
     }
 
-    /// Upper bound for the size of a batch with only this write.
+    /// An upper bound for the encoded size of a batch that contains only `entry`.
     pub fn cost_alone(entry: &Entry) -> usize {
         Self::overhead(entry) + Self::cost_among(entry, None)
     }

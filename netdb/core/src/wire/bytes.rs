@@ -31,7 +31,7 @@ impl<'de, T: for<'a> From<&'a [u8]>> de::Visitor<'de> for Visitor<T> {
         Ok(bytes.into())
     }
 
-    /// Formats such as JSON write bytes as a list.
+    /// Accepts bytes as a list of numbers, which is how formats such as JSON write them.
     fn visit_seq<A: de::SeqAccess<'de>>(self, list: A) -> Result<T, A::Error> {
         self.visit_bytes(&Vec::deserialize(de::value::SeqAccessDeserializer::new(list))?)
     }

@@ -1,5 +1,5 @@
-//! Encodes the manifests of a batch. Each manifest travels with the writes that it signs, and omits every
-//! field that can be derived from those writes.
+//! Encodes the manifests of a batch. A manifest is a signed list of the hashes of writes. It travels with the writes
+//! that it signs, and omits every field that can be derived from those writes.
 
 use alloc::{
     boxed::Box,
@@ -26,8 +26,8 @@ use crate::{
     inventory,
 };
 
-/// Encoded size of a manifest that is sent with all of its writes: the write count, the signature, the
-/// inventory and absent [`OptionalFields`].
+/// The encoded size of a manifest that is sent with all of its writes. The terms are the write count, the signature,
+/// the hash of the writer's live rows, and the marker for absent [`OptionalFields`].
 pub(crate) const MANIFEST_COST: usize = 1 + 64 + 17 + 1;
 /// Maximum size of [`OptionalFields`] that contain only the writer's keys.
 pub(crate) const KEYS_COST: usize = 1 + 1 + 1 + 1 + 65;
@@ -51,8 +51,8 @@ struct OptionalFields {
     skipped: u32,
     /// The writer's last sequence number, if it differs from that of the last write that the manifest lists.
     through: Option<u64>,
-    /// The hash of the new writes, if it can't be computed from the leaves. The writer is included only if
-    /// there are no leaves.
+    /// The hash of the new writes, if the receiver can't compute it from the manifest's leaves (the hashes of single
+    /// writes). The writer is included only if there are no leaves.
     news: Option<(Option<Writer>, Hash)>,
     /// The manifest's leaves (one for each write that it lists) whose writes are not in this batch.
     others: Vec<Leaf>,
@@ -90,7 +90,8 @@ pub(super) fn unpack(
     let next = |packed: Packed| {
         let mut manifest = packed.unpack(end, rows).ok_or(Malformed)?;
         end = manifest.writes.end;
-        // The keys of a node are packed only with its first manifest.
+        // A node's public keys are encoded only with its first manifest in the batch, so reuse them for its later
+        // manifests.
         let node = manifest.statement.writer.node;
         keys.extend(manifest.keys.map(|own| (node, own)));
         manifest.keys = keys.get(&node).copied();
@@ -138,7 +139,7 @@ impl Packed {
     }
 }
 
-/// Which manifests go into a batch.
+/// Selects when a batch includes the writers' public keys along with their manifests (signed lists of writes).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Include {
     /// All manifests, and each node's public keys once.
@@ -182,8 +183,9 @@ impl Packer {
             && !self.with_keys.contains(&manifest.statement.writer.node)
     }
 
-    /// Upper bound for the manifest bytes that `entry` adds to the batch at index `at`. The result is negative if the
-    /// write continues the current manifest's run, because the manifest can then omit its leaf for that write.
+    /// An upper bound for the number of manifest bytes that `entry` adds to the batch at index `at`. The result is
+    /// negative if the write is signed by the same manifest as the preceding writes, because the manifest can then omit
+    /// the hash of that write.
     pub(super) fn cost(&self, at: u32, entry: &Entry, manifest: &Manifest) -> isize {
         if self.continues_run(at, entry, manifest) {
             return -LEAF_COST.cast_signed();

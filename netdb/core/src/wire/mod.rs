@@ -35,7 +35,8 @@ pub enum Message {
     Push(Push),
     /// Hashes of several networks, to be compared with the receiver's.
     Compare(Vec<Compare>),
-    /// The networks whose compared hashes matched, each with whether the sender's replica is itself in sync.
+    /// The response to `Compare` that lists the networks whose hashes matched. Each flag says whether the sender's
+    /// replica of that network is itself in sync.
     Same(Vec<(Name, bool)>),
     /// The answering node is not attached to the network.
     NotAttached(Name),
@@ -58,7 +59,7 @@ pub enum Message {
     },
     /// Requests rows.
     Pull(Pull),
-    /// The response to a pull: rows, and the writer progress that they cover.
+    /// The response to a `Pull`: rows, and the sequence numbers up to which they complete each writer's writes.
     Chunk(Chunk),
     /// Writes that the sender received but no longer holds, because they were deleted or replaced.
     Gone {
@@ -85,7 +86,7 @@ pub enum Message {
     Answer(u64, Answer),
     /// An application request: its ID, topic and body.
     Request(u64, Name, #[serde(with = "serde_bytes")] Vec<u8>),
-    /// The response to a request, with its number; `None` if the topic is not served.
+    /// The response to an application request, with the request's ID. The body is `None` if the topic is not served.
     Response(u64, #[serde(with = "serde_bytes")] Option<Vec<u8>>),
     /// All evictions that the sender knows, and the latest admission secret. On streams only.
     Evictions(Vec<Eviction>, Option<AdmissionSecret>),
@@ -99,7 +100,7 @@ pub enum Message {
     },
 }
 
-/// A write that was received and is no longer held.
+/// A write that a node has received but doesn't store, because the write was deleted or replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gone {
     /// The ID of the deleted or replaced write.
@@ -218,7 +219,7 @@ pub enum PullWhat {
     Dots(Vec<Dot>),
 }
 
-/// The row after which a pull of everything continues.
+/// The last row that was sent in response to a request for all rows. The next chunk continues after this row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resume {
     /// The table of the last row sent.
@@ -232,7 +233,7 @@ pub struct Resume {
     pub owner: NodeId,
 }
 
-/// The sequences `(after, through]` of a writer.
+/// A requested range of one writer's writes, with sequence numbers in `(after, through]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Want {
     /// The writer whose writes are requested.
@@ -328,7 +329,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_push_is_encoded_like_any_message() {
+    fn encode_push_produces_the_same_bytes_as_the_generic_message_encoder() {
         let network = Name::new(&"n".repeat(Name::MAX_LEN)).unwrap();
         let span = Some(Span::all_but(NodeId([7; 16])));
         let batch = codec::encode(&Batch::default());

@@ -42,7 +42,7 @@ impl MessageKind {
         Self::Response,
     ];
 
-    /// A `snake_case` name that never changes.
+    /// The `snake_case` name of this message kind, which stays the same across releases.
     pub fn name(self) -> &'static str {
         match self {
             Self::Push => "push",

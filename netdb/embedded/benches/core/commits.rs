@@ -9,8 +9,8 @@ use tokio::{runtime::Runtime, task::JoinSet};
 /// Concurrent writers, each waiting for its acknowledgement before the next write.
 const WRITERS: u64 = 64;
 
-/// Acknowledged `Cluster` writes by one caller, and by many concurrent callers, whose commits share
-/// transactions.
+/// Measures acknowledged `Cluster` writes, first by one caller and then by many concurrent callers whose commits share
+/// disk transactions.
 pub(crate) fn measure(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("commit");
     group.sample_size(10).measurement_time(Duration::from_secs(5));

@@ -118,7 +118,7 @@ fn writes(criterion: &mut Criterion) {
         let write = || {
             next += 1;
             if next.is_multiple_of(ROWS) {
-                // The table has doubled: start over.
+                // The table has doubled in size, so start again with a fresh node.
                 *node.borrow_mut() = Alone::filled();
             }
             write(next, Operation::Create)
@@ -195,7 +195,7 @@ fn received(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// An update delivered to each of several watches.
+/// Measures delivering one row update to each of several watches.
 fn watched(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("watched");
     for watches in [1, 10, 100] {
@@ -216,7 +216,7 @@ fn watched(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// The next new row of the peer.
+/// Builds the next row that the simulated peer creates, and increments `sequence`.
 fn entry(sequence: &mut u64) -> Entry {
     *sequence += 1;
     let node = peer();
@@ -224,7 +224,7 @@ fn entry(sequence: &mut u64) -> Entry {
         Writer { node, lifetime: Lifetime::Owner, generation: Generation(1), attachment: 1 };
     // Scatters the keys, so that consecutive writes are not neighbours in the table.
     let number = u32::try_from(*sequence).unwrap().wrapping_mul(0x9e37_79b1);
-    // Shares the table's name, as rows unpacked from a message do.
+    // Use the interned table name, as rows that are unpacked from a message do.
     let row = RowKey {
         table: Arc::clone(&ENDPOINTS),
         ..RowKey::of(&name("endpoints"), Lifetime::Owner, &key(number), node)

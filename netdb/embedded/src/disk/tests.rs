@@ -60,7 +60,7 @@ async fn commits_during_a_transaction_go_into_the_next_transaction() {
     );
 }
 
-/// Removes the file, so that the failed handle can't be reopened, and restores it later.
+/// The test removes the database file, so that reopening it after the failure fails too, and restores the file later.
 #[tokio::test(start_paused = true)]
 async fn a_failed_transaction_is_retried_until_it_succeeds_without_data_loss() {
     let (dir, mut disk) = disk();

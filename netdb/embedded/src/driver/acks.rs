@@ -47,7 +47,7 @@ impl CommitWaiters {
         self.by_commit = later;
     }
 
-    /// Handles a failing disk: waiting callers get the error now, not when the disk recovers.
+    /// Reports a disk error to all waiting callers immediately, instead of making them wait until the disk recovers.
     pub(crate) fn notify_failure(&mut self, error: &StorageError) {
         self.notify_all(&Err(error.clone()));
     }

@@ -53,7 +53,7 @@ pub(crate) type WriterId = u64;
 /// An entry of a backlog.
 pub(super) enum Queued {
     Request(WriteRequest),
-    /// The deletion of an expired row, with the deadline that has passed.
+    /// The deletion of a row whose time to live has ended, with the deadline at which it expired.
     Expiry(WriterId, Write, Time),
 }
 
@@ -88,8 +88,8 @@ struct Backlog<T> {
     credit: i64,
     refilled_at: Instant,
     mode: Mode,
-    /// The value that the transport's `messages_delivered` counter reaches when all stream probes are
-    /// acknowledged.
+    /// The value that the transport's `messages_delivered` counter will have once all peers have acknowledged the test
+    /// messages that precede bulk mode.
     delivered_with_probes: u64,
 }
 
@@ -110,7 +110,8 @@ impl<T> Backlog<T> {
         self.count
     }
 
-    /// Queues a write of `bytes` bytes. Returns a write if one must be applied immediately.
+    /// Queues a write of `bytes` bytes. Returns a write that the caller must apply immediately: this write if it need
+    /// not wait, or the next scheduled write if the queue overflows.
     fn push(&mut self, writer: WriterId, bytes: usize, write: T) -> Option<T> {
         if self.count == 0 && self.credit > 0 && !self.mode.is_bulk(Instant::now()) {
             self.spend_credit(bytes);
@@ -125,7 +126,8 @@ impl<T> Backlog<T> {
         if self.count > MAX_QUEUED_WRITES { self.take() } else { None }
     }
 
-    /// Refills the credit completely if the links have capacity, and otherwise at the minimum rate.
+    /// Refills the token bucket completely if the links to the peers have spare capacity, and otherwise at the
+    /// guaranteed minimum rate.
     fn refill(&mut self, now: Instant, has_room: bool) {
         let micros = i64::try_from((now - self.refilled_at).as_micros()).unwrap_or(i64::MAX);
         let earned = if has_room {
@@ -176,7 +178,8 @@ impl<T> Backlog<T> {
         Some(next)
     }
 
-    /// Deducts credit. The debt is capped, so that one large row doesn't stall the following rows.
+    /// Takes `bytes` from the token bucket. The balance can go only a limited amount below zero, so that one large row
+    /// doesn't stall the following rows.
     fn spend_credit(&mut self, bytes: usize) {
         self.credit = self.credit.saturating_sub_unsigned(bytes as u64).max(-BURST_BYTES);
     }
@@ -194,7 +197,8 @@ impl Driver {
         let bytes = ROW_OVERHEAD + write.key.len() + write.value.len();
         let backlogs = &mut self.backlogs.0;
         if !backlogs.contains_key(&write.network) {
-            // Drop idle backlogs only to bound their number, because a new backlog starts with full credit.
+            // Before adding a backlog, drop the backlogs that have been idle for a while, to bound their number.
+            // Dropping them sooner would bypass the rate limit, because a new backlog starts with a full token bucket.
             backlogs.retain(|_, backlog| {
                 backlog.len() > 0 || backlog.refilled_at.elapsed() < MIN_RTT_WINDOW
             });
@@ -224,8 +228,8 @@ impl Driver {
         let is_probing = matches!(backlog.mode, Mode::Probing { .. });
         let streams_are_ready = || {
             if is_probing {
-                // Check the delivery counter too. An empty backlog alone is no proof, because a stream that has failed
-                // also has no pending messages, and its failure may not be reported yet.
+                // The probes have arrived only if the delivery counter says so. Empty stream queues are no proof,
+                // because a failed stream also has no pending messages, and its failure may not have been reported yet.
                 self.transport.stats().messages_delivered >= backlog.delivered_with_probes
                     && self.stream_backlogs_below(name, 1)
             } else {
@@ -369,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_row_waits_for_one_row_of_each_other_writer() {
+    fn a_single_write_queues_behind_only_one_write_of_each_bulk_writer() {
         let now = Instant::now();
         let mut backlog = Backlog::new(now);
         let passed = (0..1_000).filter_map(|row| backlog.push(row % 2, 1_024, "bulk")).count();

@@ -54,7 +54,8 @@ pub(super) enum Mode {
         /// Bulk mode doesn't begin before this time.
         until: Instant,
     },
-    /// Writers wait until the peers have acknowledged the probes on their streams.
+    /// A test message was sent on each peer's stream. Writes wait until all peers have acknowledged it, or until the
+    /// deadline.
     Probing { deadline: Instant },
     Bulk {
         /// When the latest full batches were sent, the oldest first.
@@ -107,7 +108,8 @@ impl Mode {
                 let is_stalled = now >= oldest + STALL_TIMEOUT;
                 if is_stalled { packets_for(RETRY_AFTER_FAILURE) } else { (*self, Action::Wait) }
             }
-            // After a pause, the links have to be checked again.
+            // No batch has been sent for a while, so leave bulk mode. The links must be checked again before it
+            // resumes.
             Self::Bulk { sent: [.., last], .. } if now >= last + 2 * STALL_TIMEOUT => {
                 (Self::Packets { until: now }, Action::Wait)
             }
@@ -144,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn no_batch_is_sent_unless_the_probes_arrive() {
+    fn writes_fall_back_to_packets_if_peers_do_not_acknowledge_the_stream_probes() {
         let now = Instant::now();
         let mut mode = Mode::Packets { until: now };
         let actions = [Duration::ZERO, LINGER, STALL_TIMEOUT]
@@ -153,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_minority_of_slow_links_is_tolerated() {
+    fn bulk_mode_is_allowed_if_only_a_minority_of_links_is_slow() {
         let link = |rtt_ms, loss, responsive| LinkInfo {
             queued: 0,
             bytes: 0,
@@ -220,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn links_are_checked_again_after_a_pause() {
+    fn link_quality_is_checked_again_before_bulk_mode_resumes_after_an_idle_period() {
         let now = Instant::now();
         let (mut mode, later) = (bulk(now), now + Duration::from_secs(5 * 60));
         let actions = [(); 2].map(|()| mode.decide(later, BATCH_WRITES, || false, || true));

@@ -19,7 +19,8 @@ use super::{Driver, INPUT_BATCH, WriterId, backlog::Queued};
 /// Maximum number of deletions queued per network between two batches of inputs. It is larger than one input batch, so
 /// that rows can expire faster than they are written.
 const EXPIRY_BATCH: usize = 2 * INPUT_BATCH;
-/// Delay before a deletion is retried while the node commits a new generation.
+/// The delay before retrying the deletion of an expired row, if the node refuses writes because it is storing a new
+/// generation number on disk.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 type Key = Arc<[u8]>;
@@ -36,7 +37,7 @@ struct Deadlines {
 }
 
 impl Driver {
-    /// The earliest deadline among the networks whose backlog can take a deletion.
+    /// The earliest expiry deadline among the networks whose write backlog has room for a deletion.
     pub(super) fn next_expiry(&self) -> Option<Time> {
         let networks = self.expiries.0.iter().filter(|(name, _)| self.backlogs.room(name) > 0);
         networks.filter_map(|(_, deadlines)| deadlines.earliest()).min()
@@ -60,7 +61,7 @@ impl Driver {
         }
         match self.node.write(now, delete) {
             Err(Refused::Starting) => self.expiries.set(delete, writer, now.mono + RETRY_INTERVAL),
-            // Any other error means that the row is already gone.
+            // The delete succeeded, or failed because the row is already gone. Either way, the deadline can be removed.
             _ => self.expiries.cancel(delete),
         }
     }
@@ -78,7 +79,8 @@ impl Expiries {
         by_time.insert((deadline, write.table.clone(), key), writer);
     }
 
-    /// Removes the deadline of the written row. Every plain write calls this, so a miss must not allocate.
+    /// Removes the expiry deadline of the written row. Every write without a TTL calls this, so it must not allocate if
+    /// the row has no deadline.
     pub(super) fn cancel(&mut self, write: &Write) {
         if write.lifetime == Lifetime::Owner
             && let Some(Deadlines { by_table, by_time }) = self.0.get_mut(&write.network)
@@ -146,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_has_one_deadline_and_cancelling_it_frees_everything() {
+    fn a_row_keeps_only_its_latest_expiry_deadline_and_cancelling_it_leaves_no_state() {
         let mut expiries = Expiries::default();
         for deadline in [5, 30, 20] {
             expiries.set(&row(0), 0, Time(deadline));
@@ -158,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn deletions_are_limited_by_the_batch_size_and_the_backlog() {
+    fn expired_rows_are_deleted_in_batches_that_fit_in_the_write_backlog() {
         let mut expiries = Expiries::default();
         for key in 0..EXPIRY_BATCH + 5 {
             expiries.set(&row(key), 0, Time(1));

@@ -21,8 +21,8 @@ impl Driver {
         self.commands.close();
         self.release_all_writes();
         // An in-memory replica gets a new ID at its next start, so it leaves the cluster instead of just stopping.
-        // Other in-memory nodes don't leave, because leaving rotates the join token that they need for their next
-        // start.
+        // In-memory nodes that joined with a token don't leave, because leaving rotates the token that they need for
+        // their next start.
         let leaves = self.replica.take().is_some() && self.lock.is_none();
         if let Some(how) = stop.how {
             let how = if leaves { Farewell::Leaving } else { how };

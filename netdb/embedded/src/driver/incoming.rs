@@ -50,7 +50,7 @@ impl Driver {
         request: Vec<u8>,
         reply: Reply<Result<Vec<u8>, JoinRefusal>>,
     ) {
-        // The token may have been rotated since the handshake began.
+        // Check the join token again, because it may have been rotated since the handshake began.
         match self.token_answer(token_id) {
             Answer::Psk(_) => {}
             refused => {

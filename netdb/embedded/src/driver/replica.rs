@@ -15,7 +15,7 @@ pub(crate) struct ReplicaState {
     pub(crate) unreached: BTreeMap<String, String>,
     /// The nodes that the application declared lost.
     lost: BTreeSet<NodeId>,
-    /// Failed members whose name a live member has taken over.
+    /// The failed members that count as replaced, because a live member has the same name.
     replaced: BTreeSet<NodeId>,
     /// Dropping this ends the discovery task.
     _discovery: oneshot::Sender<()>,

@@ -18,7 +18,8 @@ use crate::{
     command::Reply, info::Queues, network::SyncError, storage::StorageError, table::WriteError,
 };
 
-/// Maximum number of writes deferred while the node commits a new generation. Additional writes are rejected.
+/// The maximum number of writes that are deferred while the node stores a new generation number on disk. Additional
+/// writes are rejected.
 const MAX_DEFERRED_WRITES: usize = 1024;
 
 /// A caller's write that has not been applied yet.
@@ -110,7 +111,7 @@ impl Driver {
         T: Send + 'static,
         E: Send + 'static,
     {
-        // Flush earlier changes first, so that they don't count as part of this one.
+        // Flush earlier changes first, so that their commits are not mistaken for the commit of `change`.
         self.flush();
         let before = self.disk.last_id();
         let result = change(&mut self.node, self.clock.now());

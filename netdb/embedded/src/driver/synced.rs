@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cancelled_waiters_are_removed() {
+    fn callers_that_stopped_waiting_for_a_sync_are_removed_from_the_wait_list() {
         let (a, b) = (Name::new("a").unwrap(), Name::new("b").unwrap());
         let mut waiters = SyncWaiters::default();
         for _ in 0..100 {

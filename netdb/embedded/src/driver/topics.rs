@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn topics_and_their_queues_have_a_bound() {
+    fn the_number_of_request_topics_and_of_queued_requests_per_topic_is_limited() {
         let mut topics = Topics::default();
         let mut queues = Vec::new();
         for n in 0..MAX_TOPICS {

@@ -20,8 +20,8 @@ use tokio::{
 /// Capacity of a watcher's channel, in events.
 pub(crate) const WATCH_BUFFER: usize = 64;
 
-/// Free slots that a full channel needs before more events follow, so that a watcher reading one by one does
-/// not wake the task for each.
+/// The number of slots that must become free in a full channel before delivery resumes. This keeps a watcher that reads
+/// one event at a time from waking the node's task for each event.
 const RESUME_CAPACITY: usize = WATCH_BUFFER / 2;
 
 /// Maximum number of open watches. Each watch adds work to every change that matches its filter.
@@ -151,8 +151,8 @@ impl Watches {
 
 fn wait_for_room(id: WatchId, events: mpsc::Sender<Event>) -> CapacityFuture {
     Box::pin(async move {
-        // The reserved slots are released immediately; no other sender can fill them. An error means that the
-        // watcher is gone, which the next attempt detects.
+        // Reserve slots only to wait until they are free, and release them immediately. They stay free, because the
+        // channel has no other sender. An error means that the watcher is gone, which the next delivery detects.
         let _ = events.reserve_many(RESUME_CAPACITY).await;
         id
     })

@@ -1,7 +1,8 @@
-//! Keeps contacting a replica's peers, and merges with those that are not known as live members.
+//! Periodically contacts the entries of a replica's peer list, and merges with any node there that is not yet known as
+//! a live member.
 //!
-//! Each entry of the peer list has its own loop, so a slow lookup delays no other entry. The task must never
-//! keep the node running after the application has dropped its handles.
+//! Each entry of the peer list has its own loop, so a slow lookup delays no other entry. The task must never keep the
+//! node running after the application has dropped its handles.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,11 +32,11 @@ use crate::{
     entropy,
 };
 
-/// The delay after the first round. It doubles with each round.
+/// The delay after the first attempt to contact a peer. It doubles with each attempt.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
-/// The maximum delay between rounds.
+/// The maximum delay between attempts to contact a peer.
 const MAX_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of addresses of one entry that are contacted in a round.
+/// The maximum number of addresses that are contacted in one attempt, if a peer's name resolves to several.
 const MAX_CONTACTS: usize = 4;
 /// Timeout for contacting one address.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -119,12 +120,13 @@ impl Discovery {
         let mut addresses = peer.resolve().await?;
         let (own, members) =
             self.call(|driver| (driver.node.gossip().me().addr, driver.node.members())).await?;
-        // A dual-stack name also has addresses of a family that the replicas may not listen on.
+        // Prefer addresses of this node's own IP version. A dual-stack name also has addresses of the other version, on
+        // which the replicas may not listen.
         let is_own_family = |addr: &SocketAddr| addr.is_ipv4() == own.is_ipv4();
         if addresses.iter().any(is_own_family) {
             addresses.retain(is_own_family);
         }
-        // Skip members whose name is not known yet, because they are only assumed to be alive.
+        // Don't count a member as live until its name is known, because until then it is only assumed to be alive.
         let live =
             members.iter().filter(|info| info.state == MemberState::Alive && info.name.is_some());
         let (ids, known): (BTreeSet<_>, BTreeSet<_>) =
@@ -166,7 +168,7 @@ impl Discovery {
     }
 }
 
-/// Records the result of a round, and logs the first of consecutive failures.
+/// Records the result of an attempt to contact `peer`. Only the first of consecutive failures is logged.
 fn report(driver: &mut Driver, peer: &str, result: Result<(), ContactError>) {
     let Some(replica) = &mut driver.replica else { return };
     match result {

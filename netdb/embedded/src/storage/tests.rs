@@ -22,7 +22,7 @@ fn op(key: &[u8], value: &[u8]) -> DiskOp {
     DiskOp { key: key.to_vec(), value: Some(value.to_vec()) }
 }
 
-/// A closed store with this many pairs.
+/// Creates a store with `pairs` key-value pairs, and closes it.
 fn store(pairs: u32) -> TempStore {
     let place = temp_store();
     let ops = (0..pairs).map(|n| op(&n.to_be_bytes(), &[7; 100])).collect();
@@ -69,7 +69,7 @@ fn a_store_cannot_be_opened_twice() {
 }
 
 #[test]
-fn a_later_format_is_refused_and_left_alone() {
+fn a_store_with_a_newer_format_version_is_refused() {
     let place = store(1);
     let (storage, _) = Storage::open(&place.path).unwrap();
     write(storage.database.as_ref().unwrap(), &Batch::new(), &[(FORMAT_KEY, &[9])]).unwrap();

@@ -20,7 +20,7 @@ async fn until_loaded(table: &Table) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_backlog_is_sent_on_streams() {
+async fn many_queued_writes_are_sent_in_bulk_on_streams_instead_of_in_packets() {
     let cluster = Cluster::start(2).await;
     let mut attempts = 0;
     for lifetime in BOTH {

@@ -11,7 +11,7 @@ use std::{
 
 use netdb::{Config, Event, EventKind, Farewell, Lifetime, MemberState, Name, NetDb, Watch};
 
-/// A timeout that only a broken operation reaches.
+/// The timeout for every wait. It is long enough to expire only if the operation is broken.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn name(text: &str) -> Name {
@@ -86,7 +86,7 @@ impl Cluster {
 }
 
 pub(crate) fn config(root: &Path, index: usize) -> Config {
-    // Each process has its own address, so that other tests cannot take the port of a node that restarts.
+    // Derive the loopback address from the process ID, so that other tests can't take the port of a node that restarts.
     let [_, high, middle, low] = std::process::id().to_be_bytes();
     let listen = ([127, 2 * (high + 1), middle, low], 0).into();
     Config { listen, ..Config::local(root.join(index.to_string()), name(&format!("node-{index}"))) }
@@ -144,7 +144,8 @@ pub(crate) async fn next(watch: &mut Watch) -> Event {
     soon("an event", watch.next()).await.expect("the node was stopped")
 }
 
-/// An event as text: `+key=value`, `~key=old>new`, `-key=value Reason`, `.`.
+/// Formats a watch event: `+key=value` for a creation, `~key=old>new` for an update, `-key=value Reason` for a
+/// deletion, and `.` for the end of the snapshot.
 pub(crate) fn short(event: &Event) -> String {
     let shown = |entry: &netdb::Entry| text(entry.value.as_deref().unwrap_or_default());
     match &event.kind {

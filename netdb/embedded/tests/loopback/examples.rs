@@ -2,7 +2,8 @@
 
 use std::{path::PathBuf, process::Command};
 
-/// The path of an example: cargo builds them with the tests, one directory above.
+/// Returns the path of an example's binary. Cargo builds the examples with the tests, and puts them in `../examples`
+/// relative to the test binary's directory.
 fn example(name: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
     test.parent().unwrap().parent().unwrap().join("examples").join(name)
@@ -19,17 +20,17 @@ fn run(name: &str, expected: &[&str]) {
 }
 
 #[test]
-fn service_registry() {
+fn the_service_registry_example_prints_its_expected_output() {
     run("service_registry", &["web/1 is gone: Deleted", "web/2 is gone: OwnerFailed"]);
 }
 
 #[test]
-fn presence() {
+fn the_presence_example_prints_its_expected_output() {
     run("presence", &["ben is writing", "ben is singing", "ben is gone"]);
 }
 
 #[test]
-fn config_distribution() {
+fn the_config_distribution_example_prints_its_expected_output() {
     run(
         "config_distribution",
         &["set already", "is info now", "after the restart: log/level = warn"],
@@ -37,12 +38,12 @@ fn config_distribution() {
 }
 
 #[test]
-fn leader_hint() {
+fn the_leader_hint_example_prints_its_expected_output() {
     run("leader_hint", &["three workers", "two workers"]);
 }
 
 #[test]
-fn custom_transport() {
+fn the_custom_transport_example_prints_its_expected_output() {
     let expected = ["shop/apple: 0.40 after 0 us", "ten minutes later both are alive: 2"];
     run("custom_transport", &expected);
 }

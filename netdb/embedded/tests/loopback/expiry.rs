@@ -103,7 +103,7 @@ async fn a_ttl_must_be_positive_and_needs_an_owner_table() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn expiry_of_many_rows_reaches_a_peer_and_keeps_the_peers_own_row() {
+async fn expired_rows_are_removed_on_a_peer_but_the_peers_own_row_with_the_same_key_stays() {
     const ROWS: usize = 2_000;
     let cluster = Cluster::start(2).await;
     let networks = attach_all(&cluster.nodes, "web").await;

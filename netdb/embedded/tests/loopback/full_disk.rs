@@ -106,7 +106,8 @@ async fn child_on_a_full_disk() {
     fill(&filler);
     let large = vec![7; 32 * 1024];
     let mut acknowledged = Vec::new();
-    // Free space within the file may last for a few writes.
+    // Write until a write fails. The first few may succeed on the full disk, because the database file has unused
+    // pages.
     let error = loop {
         let key = format!("k{}", acknowledged.len());
         match shared.create(&key, &large).await {
@@ -115,7 +116,7 @@ async fn child_on_a_full_disk() {
         }
     };
     let cause = match &error {
-        // This write is stored when the disk recovers.
+        // This write was applied in memory, and will be stored when the disk recovers, so expect its key later.
         WriteError::NotDurable { error: cause, .. } => {
             acknowledged.push(format!("k{}", acknowledged.len()));
             cause

@@ -26,7 +26,7 @@ async fn child_that_writes_until_it_is_killed() {
             for n in 0.. {
                 let key = format!("{generation}-{writer}-{n}");
                 table.create(&key, &key).await.unwrap();
-                // One write call each, so that a kill never leaves half a key in the pipe.
+                // Print each line with a single write call, so that a kill never leaves half a key in the pipe.
                 std::io::stdout().write_all(format!("acknowledged {key}\n").as_bytes()).unwrap();
             }
         })

@@ -14,7 +14,7 @@ use netdb::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restart_keeps_cluster_rows_and_attachments_without_peer_events() {
+async fn a_restart_keeps_cluster_rows_and_networks_and_watchers_on_peers_see_no_change() {
     let mut cluster = Cluster::start(2).await;
     let networks = attach_all(&cluster.nodes, "web").await;
     let mine = networks[0].table("mine", Lifetime::Owner).unwrap();
@@ -300,7 +300,7 @@ async fn open_or_init_and_open_or_join_work_for_new_and_existing_members() {
     })
     .await;
     second.stop(Farewell::Restarting).await.unwrap();
-    // A member needs neither token nor peers.
+    // A node that is already a member needs neither a token nor peers to start again.
     let second = NetDb::open_or_join(two, "", &[]).await.unwrap();
     second.stop(Farewell::ShuttingDown).await.unwrap();
     first.stop(Farewell::ShuttingDown).await.unwrap();
@@ -333,7 +333,8 @@ async fn opening_an_uninitialised_directory_fails_and_suggests_init() {
     assert!(!config(dir.path(), 0).state_dir.exists());
 }
 
-/// A node that receives its own writes without remembering them switches to a new generation.
+/// After its store is restored from a backup, a node receives its own later writes from peers. It must then switch to a
+/// new generation, so that it doesn't reuse their IDs.
 #[tokio::test(flavor = "multi_thread")]
 async fn restoring_an_old_store_neither_loses_nor_resurrects_rows() {
     let mut cluster = Cluster::start(2).await;

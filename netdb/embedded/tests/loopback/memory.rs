@@ -13,7 +13,7 @@ pub(crate) fn in_memory(index: usize) -> Config {
 }
 
 #[tokio::test]
-async fn a_node_in_memory_returns_as_a_new_member_and_its_old_id_can_be_evicted() {
+async fn a_restarted_in_memory_node_joins_as_a_new_member_and_its_old_id_can_be_evicted() {
     let first = NetDb::open_or_init(in_memory(0)).await.unwrap();
     let (token, peers) = (first.token().await.unwrap().unwrap().text, [first.local_addr()]);
     let old = NetDb::open_or_join(in_memory(1), &token, &peers).await.unwrap();
@@ -53,7 +53,7 @@ async fn a_node_whose_port_is_in_use_does_not_join() {
 }
 
 #[tokio::test]
-async fn calls_that_need_a_directory_are_refused() {
+async fn init_and_open_are_refused_for_an_in_memory_node() {
     let init = NetDb::init(&in_memory(0)).await.unwrap_err().to_string();
     let open = NetDb::open(in_memory(0)).await.unwrap_err().to_string();
     assert!(init.contains("is not a directory") && init == open, "{init}; {open}");

@@ -26,7 +26,7 @@ fn addresses<const N: usize>() -> [SocketAddr; N] {
 
 async fn open(config: Config, listen: SocketAddr, peers: &[SocketAddr]) -> NetDb {
     let peers: Vec<String> = peers.iter().map(ToString::to_string).collect();
-    // Spawning also checks that the future is `Send`.
+    // Open the replica in a spawned task, which also checks at compile time that the future is `Send`.
     let opened = tokio::spawn(async move {
         NetDb::open_replica(Config { listen, ..config }, SECRET, &peers).await
     });
@@ -84,7 +84,7 @@ async fn replicas_that_start_together_form_one_cluster() {
 }
 
 #[tokio::test]
-async fn separate_groups_with_different_keys_merge_through_one_replica() {
+async fn replica_groups_with_different_cluster_keys_merge_once_one_replica_reaches_both() {
     let [a, b, c, d, bridge] = addresses();
     let mut nodes = Vec::new();
     for (i, (listen, peer)) in [(a, a), (b, a), (c, c), (d, c)].into_iter().enumerate() {
@@ -119,7 +119,7 @@ async fn two_replicas_that_never_ran_together_keep_the_rows_of_both() {
 }
 
 #[tokio::test]
-async fn replicas_reconnect_after_all_addresses_and_the_key_have_changed() {
+async fn replicas_reconnect_after_all_addresses_and_the_cluster_key_have_changed() {
     let (dir, old, new) = (tempfile::tempdir().unwrap(), addresses::<2>(), addresses::<2>());
     let config = |i| config(dir.path(), i);
     let (a, b) = (open(config(0), old[0], &old).await, open(config(1), old[1], &old).await);
@@ -133,7 +133,7 @@ async fn replicas_reconnect_after_all_addresses_and_the_key_have_changed() {
 }
 
 #[tokio::test]
-async fn the_only_listed_peer_rejoins_and_gets_its_rows_back_after_losing_its_state() {
+async fn the_only_seed_replica_rejoins_and_refetches_the_rows_after_losing_its_state() {
     let (dir, [seed, other]) = (tempfile::tempdir().unwrap(), addresses());
     let a = open(config(dir.path(), 0), seed, &[seed]).await;
     let b = open(config(dir.path(), 1), other, &[seed]).await;
@@ -188,7 +188,7 @@ async fn an_in_memory_replica_whose_port_is_in_use_fails_without_joining() {
 }
 
 #[tokio::test]
-async fn a_crash_loop_leaves_no_failed_members_or_conflicts() {
+async fn an_in_memory_replica_that_keeps_crashing_leaves_no_failed_members_or_conflicts() {
     let peers = addresses::<2>();
     let stable = open(in_memory(0), peers[0], &peers).await;
     for _ in 0..3 {
@@ -207,10 +207,10 @@ async fn a_crash_loop_leaves_no_failed_members_or_conflicts() {
 }
 
 #[tokio::test]
-async fn a_host_name_is_resolved_and_bad_peers_do_not_prevent_the_start() {
+async fn a_replica_resolves_peer_names_and_starts_despite_silent_or_unresolvable_peers() {
     let local = |text| Config::local(Config::IN_MEMORY, name(text));
     let silent = TcpListener::bind(in_memory(0).listen).unwrap();
-    // The resolver rejects the empty label without sending a query.
+    // `no..invalid` fails to resolve without any DNS query, because the resolver rejects its empty label.
     let mut peers = vec![silent.local_addr().unwrap().to_string(), "no..invalid".to_owned()];
     let a = soon("a start alone", NetDb::open_replica(local("a"), SECRET, &peers)).await.unwrap();
     peers.push(format!(" localhost:{}", a.local_addr().port()));

@@ -188,7 +188,7 @@ async fn the_number_of_watches_is_limited() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_single_node_is_synced_and_a_synced_joiner_has_all_rows() {
+async fn wait_synced_returns_on_a_lone_node_and_on_a_joining_node_once_it_has_all_rows() {
     let mut cluster = Cluster::start(1).await;
     let first = cluster.nodes[0].attach("web").await.unwrap();
     soon("alone in sync", first.wait_synced()).await.unwrap();
@@ -228,7 +228,7 @@ async fn rows_of_a_detached_or_failed_node_are_removed_from_the_view() {
     loop {
         match short(&next(&mut watch).await).as_str() {
             "-c=v OwnerFailed" => break,
-            // The node is suspected first.
+            // Ignore the update that reports the owner as suspected, which precedes its failure.
             "~c=v>v" => {}
             other => panic!("{other}"),
         }
@@ -273,7 +273,8 @@ async fn catch_up_returns_every_acknowledged_write_once_and_in_order() {
     let table = networks[0].table("t", Lifetime::Owner).unwrap();
     let mut watches = [table.watch().await.unwrap()];
     assert_eq!(short(&next(&mut watches[0]).await), ".");
-    // The rounds produce fewer events than a watch buffers, more events than it buffers, and no events.
+    // The rounds cover three cases: fewer events than a watch's channel holds, more events than it holds, and no
+    // events.
     for (round, count) in [3, 500, 0, 70].into_iter().enumerate() {
         let keys: Vec<String> = (0..count).map(|n| format!("{round}-{n:03}")).collect();
         for key in &keys {

@@ -45,7 +45,7 @@ async fn undecodable_rows_neither_end_a_watch_nor_hide_other_rows() {
 }
 
 #[tokio::test]
-async fn old_and_new_types_read_the_rows_of_each_other() {
+async fn old_and_new_versions_of_a_value_type_can_read_each_others_rows() {
     #[derive(Serialize, Deserialize)]
     struct Old {
         port: u16,
@@ -99,7 +99,7 @@ async fn increment(counters: TypedTable<u32>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn concurrent_increments_are_not_lost_and_can_expire() {
+async fn concurrent_compare_and_set_increments_are_not_lost_and_typed_rows_can_expire() {
     let cluster = Cluster::start(1).await;
     let network = cluster.nodes[0].attach("web").await.unwrap();
     let counters = |lifetime| network.table("t", lifetime).unwrap().typed::<u32>();

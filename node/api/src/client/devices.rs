@@ -1,4 +1,4 @@
-//! Client methods for devices.
+//! Client methods for devices, which are laptops and phones that reach a network through WireGuard.
 
 use http_body_util::Full;
 use hyper::Method;

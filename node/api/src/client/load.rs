@@ -54,8 +54,8 @@ impl Loader {
         if self.chunk.len() < CHUNK_BYTES { Ok(true) } else { Ok(self.flush().await) }
     }
 
-    /// Adds a blank line, which only advances the daemon's line number. Returns false if the daemon has
-    /// stopped reading.
+    /// Adds a blank line, which writes no row but keeps the line numbers in the daemon's errors in step with the input.
+    /// Returns false if the daemon has stopped reading.
     pub async fn send_blank(&mut self) -> bool {
         self.chunk.push(b'\n');
         self.chunk.len() < CHUNK_BYTES || self.flush().await

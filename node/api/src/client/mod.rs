@@ -179,7 +179,7 @@ impl Client {
         self.get(paths::FLOWS).await
     }
 
-    /// How long writes took to reach each host.
+    /// Returns how long replicated writes took to reach each host.
     pub async fn spread(&self) -> Result<AllSpread, ClientError> {
         self.get(paths::SPREAD).await
     }
@@ -222,7 +222,7 @@ impl Client {
         self.call(Method::POST, &paths::of_one_endpoint(endpoint), json(request)?).await
     }
 
-    /// Detaches an endpoint of this host, named as in [`Client::endpoint`].
+    /// Detaches an endpoint of this host. `endpoint` is a name, ID, ID prefix or key, as in [`Client::endpoint`].
     pub async fn remove_endpoint(&self, endpoint: &str) -> Result<(), ClientError> {
         self.call_without_body(Method::DELETE, &paths::of_one_endpoint(endpoint)).await
     }
@@ -241,7 +241,8 @@ impl Client {
         self.call(Method::POST, &paths::of_backend(endpoint), json(request)?).await
     }
 
-    /// Reports the state of an external driver's endpoint, or the error of a failed hand-over.
+    /// Reports the state of an endpoint that an external driver manages, or the error with which a container runtime
+    /// failed to move the endpoint's interface into its container.
     pub async fn report_endpoint(
         &self,
         endpoint: &str,
@@ -309,17 +310,18 @@ impl Client {
         self.get(&paths::with_query(paths::LB, &query)).await
     }
 
-    /// Reclaims the ranges of permanently failed nodes, or previews the result.
+    /// Reclaims the address, subnet and VNI ranges of permanently failed nodes, or previews the result.
     pub async fn reclaim(&self, request: &Reclaim) -> Result<Takeovers, ClientError> {
         self.call(Method::POST, paths::IPAM_RECLAIM, json(request)?).await
     }
 
-    /// Lists the ranges that are waiting to be taken over by their new owners.
+    /// Lists the address, subnet and VNI ranges of failed nodes that are waiting to be taken over by their new owners.
     pub async fn takeovers(&self) -> Result<Takeovers, ClientError> {
         self.get(paths::IPAM_TAKEOVERS).await
     }
 
-    /// Lists the gossip scopes of this node, and the scopes known to exist elsewhere.
+    /// Lists the gossip scopes (groups of replicated tables) that this node is attached to, and the scopes known to
+    /// exist on other nodes.
     pub async fn scopes(&self) -> Result<Scopes, ClientError> {
         self.get(paths::SCOPES).await
     }
@@ -480,7 +482,7 @@ impl Client {
         self.call(Method::POST, paths::REJOIN, json(request)?).await
     }
 
-    /// Hands over the node's allocations and leaves the cluster permanently. The daemon then exits.
+    /// Transfers the node's address ranges to other nodes, and leaves the cluster permanently. The daemon then exits.
     pub async fn leave(&self) -> Result<Left, ClientError> {
         self.call(Method::POST, paths::LEAVE, Full::default()).await
     }

@@ -29,7 +29,7 @@ impl Client {
         self.call_without_body(Method::DELETE, &paths::of_network(paths::NETWORK, network)).await
     }
 
-    /// Removes a network that is about to be replaced, and keeps its devices.
+    /// Removes a network but keeps its WireGuard devices, so that a replacement network can take them over.
     pub async fn remove_replaced_network(&self, network: &str) -> Result<(), ClientError> {
         let path = paths::with_query(
             &paths::of_network(paths::NETWORK, network),

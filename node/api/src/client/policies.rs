@@ -26,7 +26,7 @@ impl Client {
         self.call(Method::POST, &paths::of_network(paths::LEARNING, network), json(learn)?).await
     }
 
-    /// Returns the labels that allow the recorded connections of a network.
+    /// Returns suggested policy labels that would allow the connections recorded on a network.
     pub async fn suggestion(&self, network: &str) -> Result<Suggestion, ClientError> {
         self.get(&paths::of_network(paths::SUGGESTION, network)).await
     }

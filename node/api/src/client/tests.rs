@@ -116,7 +116,7 @@ async fn load_sends_all_rows_in_one_request() {
 }
 
 #[test]
-fn a_hung_or_restarting_daemon_has_a_hint() {
+fn timeout_and_broken_connection_errors_suggest_checking_the_daemons_status() {
     for error in [ClientError::TimedOut(DEFAULT_TIMEOUT), ClientError::Broken("reset".into())] {
         assert!(error.hint().unwrap().contains("systemctl status netnode"));
     }

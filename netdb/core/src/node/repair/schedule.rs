@@ -1,4 +1,4 @@
-//! When a network is compared next, and which peers are eligible.
+//! Decides when this node next compares a network's rows with a peer, and which peers it may choose.
 
 use alloc::{borrow::Cow, collections::VecDeque, vec::Vec};
 use core::time::Duration;
@@ -7,8 +7,9 @@ use netdb_gossip_core::{identity::NodeId, time::Time};
 
 use crate::{config::Config, node::store::PROPAGATION_TIME};
 
-/// Recently compared peers. Others get their turn first: with random choice alone, a write whose push
-/// was lost everywhere could stay unknown to one of a few peers for a long time.
+/// The peers that this node has recently compared its rows with. Other peers are preferred for the next comparison.
+/// With random choice alone, a node with few peers could take a long time to choose the only peer that has a write
+/// whose pushes were all lost.
 #[derive(Debug, Default)]
 pub(super) struct RecentPeers(VecDeque<NodeId>);
 
@@ -17,13 +18,13 @@ pub(super) struct RecentPeers(VecDeque<NodeId>);
 pub(super) struct Schedule {
     pub(super) at: Time,
     pub(super) interval: Duration,
-    /// The interval stays short until this time, because the network is changing.
+    /// The comparison interval doesn't back off before this time, because the network's rows have changed recently.
     busy_until: Time,
 }
 
 impl RecentPeers {
-    /// The maximum number of recently compared peers to remember. A network with more than twice as many peers picks
-    /// one purely at random.
+    /// The maximum number of recently compared peers to remember. If a network has more than twice this number of
+    /// peers, the history is ignored and a peer is picked at random.
     const MAX: usize = 8;
 
     /// Notes a comparison with `peer`.
@@ -35,7 +36,7 @@ impl RecentPeers {
         self.0.push_back(peer);
     }
 
-    /// The peers that have not been compared recently; empty only if `peers` is.
+    /// Returns the peers that have not been compared with recently. The result is empty only if `peers` is empty.
     pub(super) fn eligible<'a>(&self, peers: &'a [NodeId]) -> Cow<'a, [NodeId]> {
         if peers.len() > 2 * Self::MAX {
             return Cow::Borrowed(peers);
@@ -52,8 +53,8 @@ impl Schedule {
         Self { at: now, interval: config.compare_interval, busy_until: now }
     }
 
-    /// Schedules a comparison for when a new write has had time to propagate. An earlier comparison would
-    /// ignore the write.
+    /// After a write, schedules a comparison with a peer for when the write has had time to propagate. Comparisons
+    /// ignore very recent writes, so an earlier comparison could not detect that this write was lost.
     pub(super) fn record_write(&mut self, now: Time, config: &Config) {
         let settled = now + PROPAGATION_TIME + config.compare_interval / 8;
         self.busy_until = self.busy_until.max(settled);
@@ -76,21 +77,22 @@ impl Schedule {
         self.at = self.at.min(now + config.compare_interval);
     }
 
-    /// After a difference: compares soon, since other peers may differ as well.
+    /// Schedules the next comparison soon after a comparison has found a difference, because other peers may differ
+    /// too.
     pub(super) fn record_difference(&mut self, now: Time, config: &Config) {
         self.expedite(now, config);
         self.at = self.at.min(now + config.compare_interval / 2);
     }
 
-    /// Schedules the next comparison when one begins, with `spread` as random jitter. The interval is shorter
-    /// while the network is not in sync, in case this comparison fails.
+    /// Schedules the next comparison when the current comparison begins. `spread` is a random jitter. While the network
+    /// is not in sync, the interval is shorter, so that a failed comparison is retried sooner.
     pub(super) fn advance(&mut self, now: Time, synced: bool, spread: u8) {
         let interval = if synced { self.interval } else { self.interval / 4 };
         let jitter = interval / 8 * u32::from(spread) / 255;
         self.at = now + interval - jitter;
     }
 
-    /// After a comparison without a difference: doubles the interval.
+    /// Doubles the comparison interval after a comparison that found no difference.
     pub(super) fn back_off(&mut self, now: Time, config: &Config) {
         if now >= self.busy_until {
             self.interval = (self.interval * 2).min(config.compare_interval_max);
@@ -114,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn in_a_small_cluster_every_peer_is_chosen_before_any_repeats() {
+    fn in_a_small_cluster_every_peer_is_compared_with_once_before_any_is_chosen_again() {
         let peers = nodes(5);
         let mut recent_peers = RecentPeers::default();
         recent_peers.record(NodeId([9; 16]));
@@ -131,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_return_schedules_a_second_comparison_after_propagation() {
+    fn a_returning_peer_triggers_one_comparison_soon_and_another_after_writes_propagate() {
         let config = Config::lan();
         let mut schedule = Schedule {
             at: Time::default() + config.compare_interval_max,

@@ -54,7 +54,8 @@ use crate::{
     watch::Watchers,
 };
 
-/// The reserved network name under which the highest number of any past attachment is stored.
+/// The reserved network name of the record that stores the highest attachment number of any network that this node has
+/// detached from.
 const DETACHED_RECORD_NAME: &str = "_detached";
 
 /// The rows of all attached networks.
@@ -63,12 +64,15 @@ pub(crate) struct Store {
     id: NodeId,
     cluster_name: Arc<Name>,
     networks: BTreeMap<Arc<Name>, Network>,
-    /// This node's attachments, and one record for all past ones.
+    /// The networks that this node is attached to, plus one record that holds the highest number of any ended
+    /// attachment.
     own_attachments: BTreeMap<Name, Attachment>,
     clock: Clock,
-    /// `Cluster` writers whose progress is not on disk yet, by network.
+    /// The `Cluster` writers whose received sequence numbers have changed but are not on disk yet, each with its
+    /// network.
     unsaved_writers: BTreeSet<(Arc<Name>, Writer)>,
-    /// Retired writers that will be forgotten once no absent node can hold their rows.
+    /// Retired writers (which have finished writing and have no rows left) that are marked for removal. They are
+    /// forgotten once no absent node can hold their rows.
     marked: Option<MarkedWriters>,
     signing: Signing,
     watchers: Watchers,
@@ -131,8 +135,8 @@ impl Store {
     ) {
         let LoadedState { mut rows, mut writers, attachments, manifests, latest, .. } = loaded;
         if !members.saved_peers().is_empty() {
-            // These tombstones have expired only according to the clock at boot, which may be wrong. Peers may still
-            // hold them and would discard a new row with a lower timestamp, so restart their lifetime.
+            // These tombstones have expired only according to the clock at boot, which may be wrong. Restart their
+            // lifetime, because peers may still hold them and would then discard a new row with a lower timestamp.
             let life = env.config.tombstone_life;
             for row in rows.values_mut().flatten().filter(|row| row.age >= life) {
                 row.age = Duration::ZERO;
@@ -191,7 +195,7 @@ impl Store {
         }
     }
 
-    /// Makes the next start use a new attachment number for a network.
+    /// Increments the stored attachment number of a network, so that the node uses the new number after its next start.
     pub(crate) fn renumber_attachment(&mut self, env: &mut Env, name: &Arc<Name>) {
         if let Some(attachment) = self.own_attachments.get_mut(&**name) {
             attachment.number += 1;
@@ -251,7 +255,7 @@ impl Store {
         self.forget_attachment(env, &name);
     }
 
-    /// The highest number of all attachments that have ended.
+    /// The highest attachment number among all networks that this node has detached from.
     fn last_detached(&self) -> u32 {
         let record =
             Name::new(DETACHED_RECORD_NAME).ok().and_then(|name| self.own_attachments.get(&name));
@@ -296,7 +300,7 @@ impl Store {
     }
 }
 
-/// Loads a network. Returns the tombstones that expired on disk.
+/// Loads a network's stored rows and writers. Returns the tombstones that have expired since they were stored.
 fn load_network(
     network: &mut Network,
     now: Now,

@@ -18,7 +18,7 @@ use crate::{
 
 /// The time in which a write reaches all nodes. Comparisons ignore more recent writes.
 pub(crate) const PROPAGATION_TIME: Duration = Duration::from_secs(1);
-/// How long a writer is excluded from pulls after one of its writes was refused.
+/// How long this node stops fetching a writer's missing writes after it has refused one of them.
 const REFUSAL_BACKOFF: Duration = Duration::from_secs(30);
 
 /// The local replica of a network, and the state of its writers.
@@ -28,24 +28,26 @@ pub(crate) struct Network {
     pub(crate) replica: Shared<Replica>,
     /// The attachment number, which increases each time this node attaches to the network.
     pub(crate) attachment: u32,
-    /// The last sequences of this node's `Owner` and `Cluster` writers.
+    /// The sequence numbers of this node's latest `Owner` write and latest `Cluster` write.
     written: [u64; 2],
-    /// This node's unsigned writes, and its inventory.
+    /// This node's writes that are not signed yet, and the hash tree of its live `Owner` rows.
     pub(super) own: OwnWrites,
-    /// Whether its `Cluster` writer is marked as [signing](Writer::signing).
+    /// Whether the cluster began to sign rows through an upgrade, in which case this node's `Cluster` writer is marked
+    /// as [signing](Writer::signing).
     is_upgraded: bool,
     /// The `Cluster` rows and bytes that this node has added since the network became full.
     pub(super) quota_used: crate::replica::Usage,
     /// The sequence number at which this node finished publishing its `Owner` rows; `None` until then.
     pub(crate) complete: Option<u64>,
     pub(super) sync: SyncState,
-    /// How often this replica matched, or was fetched from, a peer that was not in sync itself.
+    /// The number of times that this replica has matched, or was fetched from, a peer that was not in sync itself.
     pub(super) unsynced_agreements: u32,
-    /// Nodes whose older generation is still visible, with the deadline for dropping it.
+    /// Restarted nodes whose rows from before the restart are still visible, each with the deadline for dropping those
+    /// rows.
     pub(super) replace_deadlines: BTreeMap<NodeId, Time>,
     /// The oldest valid `Owner` writer of each node. Rows of earlier writers are stale.
     pub(super) replaced: Shared<BTreeMap<NodeId, Writer>>,
-    /// Writers with a recently refused write, and until when they are excluded from pulls.
+    /// The writers of recently refused writes, each with the time until which this node doesn't fetch its writes.
     refused: BTreeMap<Writer, Time>,
     /// A random ID of this replica, which changes when the replica is recreated.
     pub(crate) copy: u64,
@@ -60,10 +62,10 @@ pub(crate) struct Network {
 pub(crate) enum SyncState {
     /// Not in sync: peers may have rows that this replica lacks.
     Behind,
-    /// In sync with these peers, sorted by id: none, or nodes that had just started as well. Absent
-    /// nodes may hold more, so the copy is behind again once one of them appears.
+    /// In sync only with the listed peers, which had just started too. The list is sorted by ID and may be empty.
+    /// Offline nodes may hold more rows, so the state returns to `Behind` when such a node appears.
     Among(Arc<[NodeId]>),
-    /// In sync with a peer that was in sync itself, or no other node can hold more.
+    /// Fully in sync: this replica has matched a peer that was in sync itself, or no other node can hold more rows.
     Whole,
 }
 
@@ -115,21 +117,21 @@ impl Network {
         Dot { writer, sequence: *last }
     }
 
-    /// The last sequence of this node's writer.
+    /// The sequence number of this node's latest write to tables of this lifetime.
     pub(crate) fn written(&self, life: Lifetime) -> u64 {
         let [owner, cluster] = self.written;
         if life == Lifetime::Owner { owner } else { cluster }
     }
 
-    /// Starts new writers, for a new generation.
+    /// Restarts the numbering of this node's writes, because the node has switched to a new generation.
     pub(crate) fn restart_writers(&mut self) {
         self.written = [0; 2];
         self.own = OwnWrites::default();
         self.complete = None;
     }
 
-    /// Notes that a write of `writer` was refused for want of room. Otherwise every comparison would
-    /// fetch it again.
+    /// Records that a write of `writer` was refused because there was no room for it. Without this record, every
+    /// comparison with a peer would fetch the write again.
     pub(super) fn refuse(&mut self, now: Time, writer: Writer) {
         self.refused.insert(writer, now + REFUSAL_BACKOFF);
     }

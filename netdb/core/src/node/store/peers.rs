@@ -10,7 +10,7 @@ use super::{
 };
 use crate::node::{NetworkInfo, membership::Membership};
 
-/// How often a replica must agree with peers that are not in sync themselves before it counts as in sync.
+/// The number of times that a replica must match peers that are not in sync themselves, before it counts as in sync.
 const MAX_UNSYNCED_AGREEMENTS: u32 = 3;
 
 impl Store {
@@ -18,8 +18,8 @@ impl Store {
         self.is_synced(members, &self.cluster_name)
     }
 
-    /// Counts an agreement with a peer that is not in sync itself. Returns the new sync state once there are
-    /// enough.
+    /// Records that the local replica has matched a peer that is not in sync itself. Returns the new sync state after
+    /// enough such matches.
     pub(crate) fn count_agreement(
         &mut self,
         members: &Membership,
@@ -31,8 +31,8 @@ impl Store {
         if network.unsynced_agreements >= MAX_UNSYNCED_AGREEMENTS
             && network.sync == SyncState::Behind
         {
-            // Nodes that were offline together may agree on stale rows, so the agreement is final only if a
-            // majority is reachable.
+            // Nodes that were offline together may all hold the same stale rows. The replica therefore counts as fully
+            // in sync only if a majority of the cluster is reachable.
             let sync = if members.is_majority_reachable() {
                 SyncState::Whole
             } else {
@@ -111,7 +111,7 @@ impl Store {
         }
     }
 
-    /// The live peers of an attached network by id, this node excluded.
+    /// The live peers of an attached network, sorted by ID. This node is excluded.
     pub(crate) fn targets(&mut self, members: &Membership, name: &Name) -> Arc<[NodeId]> {
         let changes = members.presences().changes();
         if let Some(known) = self.networks.get(name).and_then(|n| n.peers.get(changes)) {
@@ -139,7 +139,7 @@ impl Store {
         alive
     }
 
-    /// Clears the cached targets after a change of attachments.
+    /// Clears a network's cached list of peers after a node has attached or detached.
     pub(crate) fn forget_targets(&mut self, name: &Name) {
         if let Some(network) = self.networks.get_mut(name) {
             network.peers.forget();

@@ -1,8 +1,8 @@
-//! The limits of a network, and each member's share of them.
+//! Enforces a network's limits on rows and bytes, and each member's quota within those limits.
 //!
-//! A full network refuses writes, and a hostile member can fill one. So from version 6 of the protocol
-//! on, each member may still write its share: the limit divided by the number of members. A change that
-//! is no larger than its row always passes.
+//! A full network refuses writes, and a hostile member can fill a network. From protocol version 6, each member may
+//! therefore still write up to its quota, which is the limit divided by the number of members. An update that doesn't
+//! enlarge its row is always accepted.
 
 use netdb_gossip_core::identity::NodeId;
 
@@ -14,7 +14,7 @@ use crate::{
 };
 
 impl Store {
-    /// Checks that this node may write a row of `size` bytes in place of one of `replaced` bytes.
+    /// Checks that this node may write a row of `size` bytes, replacing a row of `replaced` bytes.
     pub(super) fn check_capacity(
         &self,
         env: &Env,

@@ -40,7 +40,7 @@ impl Store {
         records.map(|record: AdmittedRecord| (record.identity.node_id(), record.name)).collect()
     }
 
-    /// The admission rows, as many as fit.
+    /// Builds a batch with the protocol version and as many of the nodes' admission records as fit.
     pub(crate) fn admitted_batch(&self) -> Batch {
         let mut batch = self.batch_with_version(BatchBuilder::new(MAX_ADMISSION_BATCH_BYTES));
         for entry in self.record_rows(records::ADMITTED) {
@@ -90,7 +90,8 @@ impl Store {
         record.is_some_and(|record| record.newest >= version)
     }
 
-    /// Begins a batch with the protocol version, which nodes that join or were away need first.
+    /// Adds the row with the cluster's protocol version to the start of a batch, because joining and returning nodes
+    /// need the version before any other row.
     pub(crate) fn batch_with_version(&self, mut batch: BatchBuilder) -> BatchBuilder {
         for entry in self.record_rows(records::PROTOCOL) {
             batch.add(&entry, Duration::ZERO);

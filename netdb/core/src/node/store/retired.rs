@@ -1,7 +1,8 @@
-//! Forgetting retired writers, by mark and sweep.
+//! Forgets retired writers by mark and sweep. A writer is one node's sequence of writes, and retires once it has ended
+//! and has no rows left.
 //!
-//! A retired writer is remembered so that its deleted rows don't return with a node that was away. Must
-//! never forget one while a node that may still return has been away since before it retired.
+//! A retired writer is remembered so that a returning node can't bring back its deleted rows. A writer must never be
+//! forgotten while a node that went offline before the writer retired may still return.
 
 use alloc::vec::Vec;
 
@@ -17,14 +18,15 @@ use crate::{
     node::{env::Env, membership::Membership},
 };
 
-/// The minimum time that writers stay marked, in multiples of `purge_failed_after`. A backup up to that age
-/// can be restored.
+/// The minimum time between marking retired writers and forgetting them, in multiples of `purge_failed_after`. A node
+/// can be restored from a backup of up to that age.
 const MARK_RETENTION_FACTOR: u32 = 30;
 /// Retired writers are marked for removal once a network has more than this multiple of
 /// [`Env::max_former_members`].
 const RETIRED_WRITERS_PER_FORMER_MEMBER: usize = 2;
 
-/// The writers that were retired at one moment, each with its contiguous sequence, by network.
+/// The retired writers that were marked for removal at the time `at`, grouped by network. Each writer is stored with
+/// the sequence number up to which all of its writes were received.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct MarkedWriters {
     at: Wall,
@@ -39,7 +41,8 @@ impl Store {
         };
         let least = env.config.purge_failed_after * MARK_RETENTION_FACTOR;
         if time + least < at {
-            // The mark is far in the future, so the clock was set back. Mark the writers again at the current time.
+            // The retired writers were marked at a time that is far in the future, so the clock has been set back. Mark
+            // them again at the current time.
             return self.mark_retired(env, time);
         }
         if time >= at + least

@@ -28,7 +28,7 @@ pub(crate) enum MergeOutcome {
 }
 
 impl Store {
-    /// Includes the progress of a `Cluster` writer in the next commit.
+    /// Ensures that the next commit to disk stores the received sequence number of a `Cluster` writer.
     pub(crate) fn mark_unsaved(&mut self, name: &Arc<Name>, writer: Writer) {
         self.unsaved_writers.insert((Arc::clone(name), writer));
     }
@@ -151,8 +151,8 @@ impl Store {
             self.clock.observe(cluster_time, entry.at);
         }
         let age = Clock::tombstone_age(cluster_time, entry, age);
-        // Quarantine only timestamps that are impossibly far ahead. A write from a merely wrong clock is already in
-        // effect on its own node, and deferring it would hide it here.
+        // Quarantine a write only if its timestamp is impossibly far ahead. If the writer's clock is merely wrong, the
+        // write is already in effect on the writer's node, and deferring it would hide it on this node.
         let applied = if Clock::is_ahead(cluster_time + STAMP_HORIZON, entry.at) {
             network.replica.apply(now.mono, cluster_time, Arc::clone(entry), age)
         } else {
@@ -190,8 +190,8 @@ impl Store {
         }
     }
 
-    /// Removes the manifest of the removed `Cluster` row `gone` from the disk, unless another stored row still needs
-    /// it.
+    /// Deletes the manifest (signed list of writes) of the removed `Cluster` row `gone` from the disk, unless the
+    /// manifest also covers another stored row.
     fn release_manifest(&self, env: &mut Env, name: &Name, gone: &Entry) {
         if let Some((manifest, network)) = gone.manifest().zip(self.networks.get(name))
             && !network.replica.uses_manifest(manifest)
@@ -200,7 +200,7 @@ impl Store {
         }
     }
 
-    /// Adds the progress of changed writers to the commit that contains their rows.
+    /// Stores the received sequence numbers of the writers that have changed, in the same commit as their rows.
     pub(crate) fn save_writers(&mut self, env: &mut Env) {
         for (name, writer) in core::mem::take(&mut self.unsaved_writers) {
             let Some(network) = self.networks.get(&name) else { continue };
@@ -237,8 +237,8 @@ impl Store {
         }
     }
 
-    /// Sets the timer for the first future-dated write, at most a minute ahead, because cluster time may be
-    /// corrected meanwhile.
+    /// Sets the timer that applies the earliest quarantined future-dated write. The timer is at most a minute ahead,
+    /// because cluster time may be corrected meanwhile.
     pub(crate) fn schedule_release(&self, env: &mut Env, now: Now, name: &Arc<Name>) {
         let Some(network) = self.networks.get(name) else { return };
         if let Some(first) = network.replica.aside().next() {

@@ -35,8 +35,8 @@ use crate::{
 /// signature that the owner of the keys would make for a message.
 pub type StandInSignature = fn(&PublicIdentity, &[u8]) -> [u8; 64];
 
-/// Since when a cluster signs its rows. It is kept on disk and handed to joiners, since any member can
-/// change a row.
+/// When the cluster began to sign its rows. This is stored on disk and sent to joining nodes instead of being kept in a
+/// replicated row, because any member can change such a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum SignedSince {
     /// The cluster has always signed its rows.
@@ -50,7 +50,7 @@ pub(crate) enum SignedSince {
 pub(super) struct Signing {
     pub(super) since: Option<SignedSince>,
     stand_in: Option<StandInSignature>,
-    /// Networks with own writes that are not signed yet.
+    /// The networks in which this node has writes that are not signed yet.
     pending_networks: BTreeSet<Arc<Name>>,
     /// Absent nodes whose unsigned rows were accepted.
     pub(super) unsigned_owners: BTreeSet<NodeId>,
@@ -135,7 +135,8 @@ impl Store {
         self.sign_all(env, &name, &shared, None, room);
     }
 
-    /// Signs writes of one writer, `room` bytes at a time. `inventory` is the root hash after the last write.
+    /// Signs the writes of one writer, with one signature for each `room` bytes. `inventory` is the Merkle root of the
+    /// writer's live rows after the last write.
     fn sign_all(
         &mut self,
         env: &mut Env,
@@ -197,7 +198,8 @@ impl Store {
         manifest
     }
 
-    /// Signs the rows that this node stored unsigned, as the founder or just before it was killed.
+    /// Signs this node's rows that are on disk without a signature. Such rows exist if the node founded the cluster, or
+    /// was killed between storing and signing them.
     pub(crate) fn sign_stored(&mut self, env: &mut Env, members: &Membership, now: Now) {
         for name in self.names() {
             let Some(replica) = self.networks.get(&name).map(|n| &n.replica) else { continue };
@@ -209,8 +211,8 @@ impl Store {
                 let held = replica.dots(writer, 0, u64::MAX);
                 let unsigned: Vec<_> = held.filter(|entry| !entry.is_signed()).cloned().collect();
                 let last = unsigned.last().map_or(0, |last| last.dot.sequence);
-                // The writer's last writes may have been overwritten. If so, an extra empty manifest must sign its
-                // final sequence number.
+                // The writer's last writes may have been overwritten, so that no stored row proves its final sequence
+                // number. In that case, sign that number in an extra manifest without writes.
                 let is_proven = last.max(progress.signed_through()) >= progress.contiguous();
                 (unsigned, (!is_proven).then_some((*writer, progress.contiguous())))
             });
@@ -230,19 +232,21 @@ impl Store {
         env.disk.put_signing(since);
     }
 
-    /// Whether unsigned `Owner` rows may still be around.
+    /// Whether the cluster began to sign so recently that unsigned `Owner` rows may still exist.
     pub(crate) fn is_recently_upgraded(&self, env: &Env, now: Now) -> bool {
         let until = |at: Wall| at + env.config.purge_failed_after * 2;
         matches!(self.signing.since, Some(SignedSince::Upgrade(at)) if env.cluster_time(now) < until(at))
     }
 }
 
-/// How many of these writes share a manifest: those that fit `room` bytes, and at least one.
+/// Returns the number of leading `writes` that can share one signature: as many as fit in `room` bytes, but at least
+/// one.
 fn count_fitting(writes: &[Arc<Entry>], room: usize) -> usize {
     let is_first = writes.first().is_some_and(|first| first.dot.sequence == 1);
     let reserved = MANIFEST_COST + if is_first { KEYS_COST } else { 0 };
     let mut packet = BatchBuilder::new(room.saturating_sub(reserved));
-    // An admission gets its own manifest, so that it fits in an introduction.
+    // Sign each admission record separately, so that the record and its signature fit in the packet with which a new
+    // node introduces itself.
     let fits = |entry: &&Arc<Entry>| {
         &*entry.row.table != records::ADMITTED && packet.add(entry, Duration::ZERO)
     };

@@ -1,7 +1,7 @@
-//! Reading the join token and its validity period.
+//! Reads the join token and its validity period.
 //!
-//! After a clock was set back, the period is corrected in a separate row. The token's row is not rewritten
-//! for that, because a node that missed a new token would bring the old one back.
+//! If a clock was set back, the corrected validity period is stored in a separate row. Rewriting the token's own row
+//! would let a node that missed a token rotation bring back the old token.
 
 use netdb_gossip_core::{
     time::Wall,
@@ -62,7 +62,7 @@ impl Store {
         Some(stored.unwrap_or(TokenTermRecord { token, from, until: token }))
     }
 
-    /// The stamp and the record of a table's row about the current token.
+    /// Returns the timestamp and the decoded record of the row in `table` that describes the current join token.
     pub(crate) fn current_record<T: DeserializeOwned>(&self, table: &str) -> Option<(u64, T)> {
         let cluster = self.cluster_network()?;
         let entry = cluster.replica.get(&RowKey::shared(table, CURRENT_TOKEN))?;

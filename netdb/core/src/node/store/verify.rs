@@ -28,13 +28,14 @@ pub(crate) struct VerifiedBatch {
     pub(crate) network: Arc<Name>,
     pub(crate) rows: Vec<Unpacked>,
     pub(crate) manifests: Vec<Arc<Manifest>>,
-    /// Writers of rows that were left out.
+    /// The writers whose rows were omitted from `rows` because they could not be verified.
     pub(crate) skipped: Vec<Writer>,
 }
 
 enum Verdict {
     Valid(Arc<Manifest>),
-    /// The writer's keys are not known yet. A comparison will fetch the rows again, with the keys.
+    /// The writer's public keys are not known yet. The next comparison with a peer fetches the rows again, together
+    /// with the keys.
     Unknown,
     Forged,
 }
@@ -142,9 +143,11 @@ impl Store {
         lately.map(|(node, _)| *node).filter(|node| members.admits(*node)).collect()
     }
 
-    /// Whether a writer's rows and progress are accepted without a signature. `Cluster` rows from before the upgrade to
-    /// signed rows always are. `Owner` rows are accepted only while their owner is absent, so that they stay hidden,
-    /// and only until all rows from before the upgrade have been purged.
+    /// Whether a writer's rows and sequence numbers are accepted without a signature.
+    ///
+    /// `Cluster` rows from before the upgrade to signed rows are always accepted. `Owner` rows are accepted only while
+    /// their owner is down, because readers don't see them then, and only until all rows from before the upgrade have
+    /// been purged.
     pub(crate) fn accepts_unsigned(
         &self,
         env: &Env,
@@ -171,20 +174,21 @@ impl Store {
         }
     }
 
-    /// Records that unsigned rows or progress of a writer were accepted.
+    /// Records that rows or sequence numbers of a writer were accepted without a signature.
     pub(crate) fn record_unsigned_writer(&mut self, writer: &Writer) {
         if self.is_signing() && writer.lifetime == Lifetime::Owner {
             self.signing.unsigned_owners.insert(writer.node);
         }
     }
 
-    /// Clears the mark that unsigned rows of a node were accepted. Returns whether it was set.
+    /// Forgets that unsigned rows of `node` were accepted. Returns whether any had been accepted.
     pub(crate) fn clear_unsigned_owner(&mut self, node: NodeId) -> bool {
         self.signing.unsigned_owners.remove(&node)
     }
 
-    /// Whether a writer's rows may be stored. From version 6, `Owner` rows must belong to a member or to a
-    /// node that has left, because a node announces its leave in such a row.
+    /// Whether a writer's rows may be stored. From protocol version 6, `Owner` rows must belong to a current member or
+    /// to a node that has left. Nodes that have left are included because a node announces its departure in an `Owner`
+    /// row.
     pub(crate) fn may_write(&self, env: &Env, members: &Membership, writer: &Writer) -> bool {
         !self.is_signing()
             || writer.lifetime == Lifetime::Cluster

@@ -1,5 +1,5 @@
-//! The life cycle of writers: a writer is current, then replaced by a later one of its node, and finally
-//! retired.
+//! The life cycle of writers. A writer is one node's numbered sequence of writes. It is current at first, is replaced
+//! when its node restarts or reattaches, and is retired once it has no rows left.
 
 use alloc::{collections::BTreeSet, sync::Arc, vec::Vec};
 
@@ -16,7 +16,7 @@ use crate::{
 };
 
 impl Store {
-    /// Reactivates writers that this node retired too early and a peer still lists.
+    /// Reactivates the writers in a peer's list `theirs` that this node has retired although they may still write.
     pub(crate) fn revive(&mut self, members: &Membership, name: &Name, theirs: &[Reached]) {
         let Some(network) = self.networks.get(name) else { return };
         if !theirs.iter().any(|r| network.replica.digest().is_retired(&r.writer)) {
@@ -44,7 +44,8 @@ impl Store {
         self.networks.values().any(|network| network.replica.owned_by(node).next().is_some())
     }
 
-    /// Stops waiting for a restarted node to republish its rows, and marks its writers before `keep` as outdated.
+    /// Stops waiting for a restarted node to republish its rows, and marks the node's writers that are older than
+    /// `keep` as outdated.
     pub(crate) fn end_replacement(&mut self, name: &Name, node: NodeId, keep: Option<Writer>) {
         let Some(network) = self.networks.get_mut(name) else { return };
         if let Some(keep) = keep {
@@ -53,7 +54,7 @@ impl Store {
         network.replace_deadlines.remove(&node);
     }
 
-    /// Whether a writer's rows no longer count, because its node has a later one.
+    /// Whether a writer's rows are obsolete, because the same node has since started a newer writer.
     pub(crate) fn is_outdated(&self, members: &Membership, name: &Name, writer: &Writer) -> bool {
         let replaced = || self.networks.get(name).is_some_and(|n| n.is_replaced(writer));
         writer.lifetime == Lifetime::Owner
@@ -76,7 +77,8 @@ impl Store {
             && !refused()
     }
 
-    /// Sets the deadline for a node to replace the rows of its older generations, if it has any.
+    /// If rows from before a node's restart are still stored, sets the deadline by which the node must have republished
+    /// its rows.
     pub(crate) fn schedule_replacement(
         &mut self,
         env: &mut Env,
@@ -95,8 +97,9 @@ impl Store {
         }
     }
 
-    /// Sets the deadline for the application to mark its republished rows as complete after a restart. At the deadline,
-    /// the node marks them itself. Without that mark, a peer that missed the restart could bring back dropped rows.
+    /// After this node's restart, sets the deadline for the application to declare that it has republished all of its
+    /// rows. At the deadline, the node makes that declaration itself. Without the declaration, a peer that missed the
+    /// restart could bring back dropped rows.
     pub(crate) fn expect_own_replacement(&mut self, env: &mut Env, now: Now, name: &Arc<Name>) {
         let until = now.mono + env.config.replace_after;
         if let Some(network) = self.networks.get_mut(name) {
@@ -105,7 +108,8 @@ impl Store {
         }
     }
 
-    /// The nodes whose replacement deadline has passed. Sets the timer for the next deadline.
+    /// Returns the restarted nodes whose deadline for republishing their rows has passed. Sets the timer for the next
+    /// deadline.
     pub(crate) fn due_replacements(
         &self,
         env: &mut Env,
@@ -134,15 +138,15 @@ impl Store {
         }
     }
 
-    /// Notes a change of a node that may allow its writers to be retired.
+    /// Records that a node's state has changed, so that `retire_writers` checks that node's writers again.
     pub(crate) fn mark_changed(&mut self, node: NodeId) {
         for network in self.networks.values_mut() {
             network.replica.digest_mut().mark_changed(node);
         }
     }
 
-    /// Retires writers that are finished and hold no rows any more. Looks only at nodes with changes:
-    /// for all others the result is the same as last time.
+    /// Retires the writers that will not write again and have no rows left. Only the writers of nodes that have changed
+    /// since the last call are checked.
     pub(crate) fn retire_writers(&mut self, members: &Membership, name: &Arc<Name>) {
         let Some(network) = self.networks.get_mut(name) else { return };
         let mut changed = BTreeSet::new();

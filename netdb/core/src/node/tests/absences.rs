@@ -38,7 +38,7 @@ fn cut(net: &mut Net, few: &[usize], most: &[usize]) {
 }
 
 #[test]
-fn a_dead_member_is_listed_until_it_expires_and_can_rejoin() {
+fn a_failed_member_stays_listed_until_it_is_declared_dead_and_can_still_return() {
     let mut net = cluster(3);
     net.hosts[2].node = None;
     net.run(MINUTE * 3);
@@ -75,7 +75,7 @@ fn two_hosts_keep_the_majority_while_the_others_fail_one_by_one() {
 }
 
 #[test]
-fn a_minority_partition_stays_a_minority_after_joins_and_is_fenced_before_it_expires() {
+fn a_minority_partition_gains_no_majority_by_joins_and_is_fenced_before_declared_dead() {
     let mut net = cluster(7);
     cut(&mut net, &[5, 6, 7], &[0, 1, 2, 3, 4]);
     net.run(MINUTE * 3);
@@ -94,7 +94,7 @@ fn a_minority_partition_stays_a_minority_after_joins_and_is_fenced_before_it_exp
 }
 
 #[test]
-fn a_joiner_counts_dead_members_at_every_stage_of_failure_detection() {
+fn a_joining_node_learns_of_failed_members_however_soon_after_their_failure_it_joins() {
     let delays = (0..6_000).step_by(500).chain([20_000]).map(Duration::from_millis);
     for (delay, restarts_first) in delays.flat_map(|delay| [(delay, true), (delay, false)]) {
         let mut net = cluster(3);
@@ -122,7 +122,7 @@ fn a_joiner_counts_dead_members_at_every_stage_of_failure_detection() {
 }
 
 #[test]
-fn an_even_split_neither_expires_nor_fences_hosts() {
+fn no_host_is_declared_dead_or_fenced_when_the_cluster_splits_into_equal_halves() {
     let mut net = cluster(4);
     cut(&mut net, &[2, 3], &[0, 1]);
     net.run(GIVEN_UP * 2);
@@ -132,7 +132,7 @@ fn an_even_split_neither_expires_nor_fences_hosts() {
 }
 
 #[test]
-fn clock_jumps_neither_hasten_nor_prevent_host_expiry() {
+fn clock_jumps_neither_hasten_nor_prevent_declaring_a_failed_host_dead() {
     for days in [300, -300] {
         let mut net = cluster(3);
         net.hosts[2].node = None;
@@ -146,7 +146,7 @@ fn clock_jumps_neither_hasten_nor_prevent_host_expiry() {
 }
 
 #[test]
-fn no_host_expires_while_an_older_release_is_in_the_cluster() {
+fn no_host_is_declared_dead_while_a_member_runs_an_older_release() {
     let mut net = Net::with(3, |config| config.give_up_after = Some(MINUTE));
     net.hosts[1].speaks = 3;
     net.start(1);
@@ -157,7 +157,7 @@ fn no_host_expires_while_an_older_release_is_in_the_cluster() {
 }
 
 #[test]
-fn former_members_and_their_writers_are_forgotten_beyond_a_limit() {
+fn the_state_stored_about_former_members_is_bounded() {
     let mut net = cluster(2);
     let mut most = 0;
     for host in 2..130 {
@@ -178,7 +178,7 @@ fn former_members_and_their_writers_are_forgotten_beyond_a_limit() {
 }
 
 #[test]
-fn a_host_that_wakes_after_its_lease_is_fenced_until_it_has_caught_up() {
+fn a_host_suspended_long_enough_to_be_declared_dead_is_fenced_until_it_has_synced() {
     let mut net = cluster(3);
     net.run(MINUTE);
     let asleep = net.hosts[2].node.take();
@@ -194,7 +194,7 @@ fn a_host_that_wakes_after_its_lease_is_fenced_until_it_has_caught_up() {
 }
 
 #[test]
-fn a_host_does_not_expire_before_its_own_configured_timeout() {
+fn a_failed_host_is_not_declared_dead_before_its_own_configured_timeout() {
     let mut net = cluster(3);
     let patient = crate::config::Config { give_up_after: Some(GIVEN_UP * 2), ..net.config.clone() };
     net.call(2, |node, now| node.reconfigure(now, patient));

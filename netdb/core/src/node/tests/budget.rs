@@ -21,7 +21,7 @@ struct Cost {
     /// Packets and stream messages.
     messages: u64,
     sent_bytes: u64,
-    /// Signatures of rows that were made or verified.
+    /// The number of row signatures that were created or verified.
     signatures: u64,
 }
 
@@ -58,7 +58,7 @@ fn measure(net: &mut Net, workload: impl FnOnce(&mut Net)) -> Cost {
 }
 
 #[test]
-fn fixed_workloads_stay_within_their_budgets() {
+fn fixed_workloads_stay_within_their_allocation_message_and_signature_budgets() {
     let mut net = Net::signed(NODES, |_| {});
     net.attach_all();
     net.run(SECOND * 30);

@@ -25,7 +25,7 @@ fn wait_for_rows(net: &mut Net, rows: usize) {
 }
 
 #[test]
-fn a_packet_that_overtakes_a_bulk_push_causes_no_pull() {
+fn a_single_write_that_overtakes_a_bulk_transfer_causes_no_request_for_missing_rows() {
     let mut net = cluster(2);
     let pulls = total(&net, |stats| stats.chunks_served);
     net.write_in_bulk(0, Lifetime::Owner, 0..128);
@@ -38,7 +38,7 @@ fn a_packet_that_overtakes_a_bulk_push_causes_no_pull() {
 }
 
 #[test]
-fn bulk_pushes_that_dead_forwarders_miss_are_repaired() {
+fn bulk_writes_reach_all_live_nodes_even_if_the_nodes_that_should_relay_them_are_dead() {
     let mut net = cluster(12);
     for dead in (1..12).step_by(2) {
         net.hosts[dead].node = None;
@@ -48,7 +48,7 @@ fn bulk_pushes_that_dead_forwarders_miss_are_repaired() {
 }
 
 #[test]
-fn a_joiner_accepts_a_signed_row_from_a_restarted_peer_after_its_batch_is_overwritten() {
+fn a_row_stays_verifiable_after_a_restart_when_the_rest_of_its_batch_is_overwritten() {
     let mut net = cluster(2);
     net.write_in_bulk(0, Lifetime::Cluster, 0..128);
     net.run(SECOND);
@@ -64,7 +64,7 @@ fn a_joiner_accepts_a_signed_row_from_a_restarted_peer_after_its_batch_is_overwr
 }
 
 #[test]
-fn a_host_that_accepts_no_streams_fetches_the_batches_that_it_missed() {
+fn a_host_that_blocks_incoming_streams_fetches_the_bulk_writes_that_it_missed() {
     let mut net = cluster(2);
     net.firewalled.insert(1);
     net.dialled.clear();
@@ -74,7 +74,7 @@ fn a_host_that_accepts_no_streams_fetches_the_batches_that_it_missed() {
 }
 
 #[test]
-fn a_stream_probe_is_larger_than_a_jumbo_frame_and_has_no_effect() {
+fn the_message_that_tests_streams_exceeds_a_jumbo_frame_and_changes_no_rows() {
     let mut net = cluster(3);
     net.bytes_sent = 0;
     assert_eq!(net.call(0, |node, _| node.probe_streams(&name("net"))), 2);

@@ -1,4 +1,4 @@
-//! Clocks that are wrong by months, and then set right.
+//! Tests with wall clocks that are wrong by months and are then corrected.
 
 use super::*;
 
@@ -20,7 +20,7 @@ fn epoch(net: &Net) -> u64 {
 }
 
 #[test]
-fn a_token_created_with_a_future_clock_expires_after_its_lifetime() {
+fn a_join_token_created_while_the_clock_was_ahead_still_expires_after_its_lifetime() {
     for hosts in [1, 3] {
         let mut net = Net::new(hosts);
         set_clocks(&mut net, MONTHS_US);
@@ -51,7 +51,7 @@ fn a_key_created_with_a_future_clock_is_rotated_once_after_the_clock_is_correcte
 }
 
 #[test]
-fn a_host_booting_with_a_past_clock_expires_neither_token_nor_key() {
+fn a_host_booting_with_its_clock_behind_changes_neither_token_expiry_nor_cluster_key() {
     for hosts in [2, 3] {
         let mut net = Net::new(hosts);
         net.run(MINUTE);

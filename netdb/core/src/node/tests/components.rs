@@ -1,4 +1,4 @@
-//! Components on their own, without a running node or a network.
+//! Tests of a node's individual components, without a running node or a network.
 
 use netdb_gossip_core::{
     gossip::{MemberState as Seen, Setup as GossipSetup},
@@ -19,7 +19,7 @@ fn member(id: NodeId) -> Member {
     Member { id, generation: Generation(1), revision: 0, addr: ([10, 0, 0, 1], 7946).into() }
 }
 
-/// The shared components, loaded from the disk of a cluster's founder.
+/// Builds the environment, membership and store of a node that has just founded a cluster.
 fn founder() -> (Env, Membership, Store) {
     let identity = Identity::generate(&mut entropy(1));
     let (id, keys, cluster) = (identity.node_id(), identity.public(), ClusterId([7; 16]));
@@ -78,7 +78,7 @@ fn a_request_times_out_once_and_a_late_response_is_ignored() {
 }
 
 #[test]
-fn a_conflict_is_reported_only_if_both_nodes_stay_alive() {
+fn an_address_conflict_is_reported_only_if_both_nodes_stay_alive() {
     for (later, reports) in [(Seen::Alive, 1), (Seen::Down, 0)] {
         let (mut env, mut members, mut store) = founder();
         let (other, mut conflicts) = (member(NodeId([2; 16])), Conflicts::default());
@@ -92,7 +92,7 @@ fn a_conflict_is_reported_only_if_both_nodes_stay_alive() {
 }
 
 #[test]
-fn an_upgrade_is_proposed_only_after_the_settling_time() {
+fn a_protocol_upgrade_is_proposed_only_after_all_nodes_have_supported_it_for_a_while() {
     let (mut env, members, mut store) = founder();
     let cx = &mut Context { env: &mut env, members: &members, store: &mut store };
     let mut versions = Versions::new(FIRST_VERSION + 1);
@@ -102,7 +102,7 @@ fn an_upgrade_is_proposed_only_after_the_settling_time() {
 }
 
 #[test]
-fn a_moved_node_stays_silent_until_it_has_probed_its_old_address_for_a_duplicate() {
+fn a_node_with_a_new_address_does_not_gossip_until_it_has_checked_for_a_running_clone() {
     let (mut env, ..) = founder();
     assert!(!Incarnation::new(Some(env.gossip.me().addr)).start_probing(&mut env, START));
 
@@ -113,7 +113,7 @@ fn a_moved_node_stays_silent_until_it_has_probed_its_old_address_for_a_duplicate
 }
 
 #[test]
-fn the_store_does_not_reuse_the_number_of_an_ended_attachment() {
+fn each_reattachment_to_a_network_gets_a_new_attachment_number() {
     let (mut env, members, mut store) = founder();
     for number in 1..=3 {
         let network = store.create_network(&mut env, &name("net")).unwrap();

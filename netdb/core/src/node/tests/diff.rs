@@ -1,4 +1,5 @@
-//! Comparing two nodes from outside: the differences found, the cost, and distrust of answers.
+//! Tests of the diagnostic comparison of two nodes: which differences it finds, what it costs, and how it handles
+//! malicious responses.
 
 use alloc::{collections::BTreeMap, format, string::String, vec};
 use core::{
@@ -18,7 +19,7 @@ use crate::{
     },
 };
 
-/// Two nodes that answer at once, with counters for questions and bytes.
+/// A pair of nodes that answer diff queries synchronously, with counters for the queries and bytes exchanged.
 struct Two<'n> {
     nodes: [&'n Node; 2],
     asked: AtomicUsize,
@@ -139,7 +140,7 @@ fn diff_lists_networks_attached_on_only_one_side_separately() {
 }
 
 #[test]
-fn diff_requests_over_a_limit_are_refused() {
+fn diff_requests_with_too_many_overlapping_unsorted_or_empty_ranges_are_refused() {
     let mut net = Net::new(1);
     net.attach_all();
     let node = net.node(0);
@@ -201,7 +202,7 @@ fn the_largest_diff_response_fits_in_a_stream_message() {
     fits(Answer::Networks { networks: vec![sum; wire::inspect::MAX_LISTED], more: true });
 }
 
-/// The answers that a node gave.
+/// Drains a node's outputs, and returns its responses to diff queries.
 fn answers(node: &mut Node, now: Now) -> Vec<(u64, Answer)> {
     let mut answers = Vec::new();
     while let Some(output) = node.poll_output(now) {

@@ -18,7 +18,8 @@ pub(super) fn authority() -> Authority {
     Authority::from_bytes(&[1; 32])
 }
 
-/// Nodes that follow the last version and are attached to a network, each with a row.
+/// Builds a cluster of `count` nodes that use the latest protocol version. Each node is attached to the test network
+/// and owns one row.
 pub(super) fn members(count: usize) -> Net {
     let mut net = Net::with(count, |config| config.key_retire_after = SECOND);
     net.call(0, Node::finish_upgrade).unwrap();
@@ -146,7 +147,7 @@ fn a_node_admitted_by_an_evicted_node_in_a_partition_is_not_a_member() {
 
 /// The evicted node forges the new key's row, so that the key appears to predate the eviction.
 #[test]
-fn a_post_eviction_key_is_not_installed_before_the_eviction_arrives() {
+fn a_node_installs_a_key_created_after_an_eviction_only_once_it_knows_the_eviction() {
     let mut net = members(4);
     for (a, b) in [(0, 2), (0, 3), (1, 2), (1, 3)] {
         net.cut.extend([(a, b), (b, a)]);
@@ -239,7 +240,7 @@ fn a_full_network_refuses_further_rows_from_a_peer() {
     net.run(SECOND * 5);
     assert_eq!(net.values(0).len(), 20);
     assert!(net.node(0).stats().rows_refused > 0);
-    // There is room again once rows go.
+    // Deleting rows makes room in the full network again.
     for n in 10..100 {
         net.write(1, Lifetime::Owner, &n.to_string(), Operation::Delete, b"").unwrap();
     }
@@ -249,7 +250,7 @@ fn a_full_network_refuses_further_rows_from_a_peer() {
 /// The member that admitted a newcomer can't reach the other members, so the newcomer must present its admission to
 /// them itself.
 #[test]
-fn a_newcomer_presents_its_own_admission() {
+fn a_new_node_proves_its_admission_to_members_that_its_admitting_node_cannot_reach() {
     let mut net = members(3);
     net.cut.extend([(1, 0), (1, 2)]);
     net.add_through(3, 1);
@@ -287,14 +288,14 @@ fn a_member_cannot_make_peers_trust_its_own_key_as_the_eviction_authority() {
 }
 
 #[test]
-fn after_evictions_in_both_partitions_evicted_nodes_hold_no_valid_secret() {
+fn nodes_evicted_on_either_side_of_a_partition_hold_no_valid_secret_after_it_heals() {
     let mut net = members(6);
     let (one, other) = ([0, 1, 5], [2, 3, 4]);
     for (a, b) in one.iter().flat_map(|a| other.map(|b| (*a, b))) {
         net.cut.extend([(a, b), (b, a)]);
     }
-    // Each partition evicts a node in the other partition. That node is still a member on its own side, and admits a
-    // new node.
+    // Each partition evicts a node that is in the opposite partition. The evicted node still counts as a member in its
+    // own partition, and admits a new node there.
     evict(&mut net, 0, &[4]).unwrap();
     evict(&mut net, 2, &[5]).unwrap();
     net.run(SECOND * 20);
@@ -326,7 +327,7 @@ fn after_evictions_in_both_partitions_evicted_nodes_hold_no_valid_secret() {
 }
 
 #[test]
-fn a_node_without_an_authority_leaks_no_key_to_an_evicted_node() {
+fn a_node_that_does_not_trust_the_eviction_authority_leaks_no_key_to_an_evicted_node() {
     let mut net = Net::with(4, |config| config.key_retire_after = SECOND);
     net.call(0, Node::finish_upgrade).unwrap();
     net.run(SECOND);
@@ -341,8 +342,8 @@ fn a_node_without_an_authority_leaks_no_key_to_an_evicted_node() {
         assert!(!shares(&net, 3) && epochs(&net, 0) == [2]);
         net.run(SECOND * 5);
     }
-    // Node 2 never trusted the authority. It rejoins once it is configured with the right one, even after a wrong
-    // attempt.
+    // Node 2 has never trusted the authority key that signed the eviction. It reconnects once it is configured with the
+    // correct key, even if it was given a wrong key first.
     let slip = Authority::from_bytes(&[2; 32]).id();
     for id in [slip, authority().id()] {
         assert_eq!(net.call(2, |node, now| node.obey_instead(now, id)), Ok(id));
@@ -351,8 +352,9 @@ fn a_node_without_an_authority_leaks_no_key_to_an_evicted_node() {
     assert_eq!(net.call(2, |node, now| node.obey_instead(now, slip)), Ok(authority().id()));
 }
 
-/// A node that missed an eviction can't be heard until it has the new key. It then retransmits its earlier
-/// record together with the current record, possibly before its peers know of the restart.
+/// Peers can't decrypt the packets of a node that missed an eviction until that node has the new cluster key. The node
+/// then retransmits its old node record together with its current record, possibly before the peers know that it has
+/// restarted.
 #[test]
 fn the_newest_node_record_wins_if_a_restarted_node_sends_two_in_its_first_packet() {
     let mut net = members(2);

@@ -13,7 +13,8 @@ use crate::{
     wire::Batch,
 };
 
-/// Delivers to node `to` a forged announcement from node `about`, with this generation and sealed with this keyring.
+/// Delivers to node `to` a forged announcement that claims to come from node `about`. The announcement carries
+/// `generation` and is encrypted with `keyring`.
 fn announce(net: &mut Net, to: usize, about: usize, generation: Generation, keyring: Keyring) {
     let (now, from) = (net.now(), net.hosts[about].addr);
     let setup = GossipSetup {
@@ -33,21 +34,21 @@ fn announce(net: &mut Net, to: usize, about: usize, generation: Generation, keyr
     }
 }
 
-/// Tells `to` that the node of `about` runs with this generation.
+/// Sends node `to` a forged announcement that node `about` is running with `generation`.
 fn claim(net: &mut Net, to: usize, about: usize, generation: Generation) {
     let keyring = net.node(to).gossip().keyring().clone();
     announce(net, to, about, generation, keyring);
 }
 
 #[test]
-fn a_forged_generation_cannot_make_a_nodes_packets_stale_permanently() {
+fn forging_a_high_generation_for_a_node_cannot_make_peers_drop_its_packets_forever() {
     let mut net = Net::new(3);
     net.attach_all();
     let highest = |net: &Net| Generation::highest_at(net.now().wall);
     claim(&mut net, 0, 1, Generation(u64::MAX));
     assert_eq!(net.node(0).gossip().stats().drops.get(DropReason::FutureGeneration), 1);
-    // Each round forges the generation twice. The second forgery arrives while the victim's generation change is
-    // rate-limited.
+    // Each round forges the victim's generation number twice. The victim reacts by switching to a higher generation,
+    // and the second forgery arrives while such switches are rate-limited.
     for written in 1..3 {
         let forged = highest(&net);
         claim(&mut net, 0, 1, forged);
@@ -98,7 +99,7 @@ fn a_node_record_with_an_impossible_generation_is_ignored() {
 }
 
 #[test]
-fn a_keyring_with_the_maximum_epoch_does_not_block_rotation() {
+fn a_forged_keyring_with_the_maximum_epoch_does_not_block_key_rotation() {
     let mut net = Net::with(3, |config| config.key_retire_after = Duration::from_secs(1));
     let last = Key::generate(u64::MAX, &mut entropy(5));
     let mut removed = net.node(0).gossip().keyring().clone();

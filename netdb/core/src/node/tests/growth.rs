@@ -8,7 +8,7 @@ use super::*;
 
 const LIFE: Duration = Duration::from_secs(4);
 
-/// The number of records on a host's disk with this text in their key.
+/// The number of records on a host's disk whose key contains `text`.
 fn stored(net: &Net, host: usize, text: &str) -> usize {
     let has = |key: &&Vec<u8>| key.windows(text.len()).any(|part| part == text.as_bytes());
     net.hosts[host].disk.keys().filter(has).count()
@@ -51,7 +51,7 @@ fn a_node_without_peers_drops_expired_tombstones_at_its_start() {
 }
 
 #[test]
-fn detached_networks_are_forgotten_and_their_numbers_not_used_again() {
+fn detached_networks_are_forgotten_but_their_attachment_numbers_are_not_reused() {
     let mut net = Net::new(1);
     let mut numbers = BTreeMap::new();
     for n in 0..100 {

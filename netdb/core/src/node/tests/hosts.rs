@@ -10,7 +10,7 @@ fn at(last: u8) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, last], 7946))
 }
 
-/// The address of a node as another one sees it, if it is alive there.
+/// The address that node `by` knows for node `id`, or `None` unless node `by` considers that node alive.
 fn seen(net: &Net, by: usize, id: NodeId) -> Option<SocketAddr> {
     let known = net.node(by).members.presences().get(id)?;
     (known.state() == MemberState::Alive).then_some(known.member.addr)
@@ -32,7 +32,7 @@ fn an_address_change_propagates_immediately_and_peers_persist_it() {
     net.run(3 * SECOND);
     let told = [NodeEvent::Member { node: id, state: MemberState::Alive }];
     assert!(net.hosts.iter().all(|host| host.events == told), "nobody failed meanwhile");
-    // The node's record, which joiners get, has the new address too.
+    // The node's replicated record, which is sent to joining nodes, has the new address too.
     let record = net.node(0).members.presences().record(id).unwrap();
     assert_eq!(record.member.addr, at(101));
     let disk: Vec<_> = net.hosts[0].disk.clone().into_iter().collect();
@@ -63,7 +63,7 @@ fn members_that_all_have_new_addresses_find_each_other() {
     }
     net.run(20 * SECOND);
     assert!((0..4).all(|index| net.node(index).is_isolated()));
-    // A broadcast of one of them reaches all.
+    // All nodes are isolated. One node searches for its peers with a broadcast, which reaches all of them.
     net.call(2, |node, now| node.search(now, EVERYBODY));
     net.until(10 * SECOND, |net| {
         (0..4).all(|by| (0..4).all(|of| seen(net, by, net.id(of)) == Some(net.hosts[of].addr)))
@@ -72,7 +72,7 @@ fn members_that_all_have_new_addresses_find_each_other() {
     net.until(5 * SECOND, |net| (0..4).all(|index| net.values(index).len() == 1));
 }
 
-/// Runs a copy of a node's disk on another host, which becomes the last one.
+/// Adds a host with a copy of the identity and disk of host `index`. Returns the index of the new host.
 fn copy(net: &mut Net, index: usize) -> usize {
     let original = &net.hosts[index];
     let (identity, name, disk) =
@@ -103,7 +103,7 @@ fn a_clone_of_a_running_node_isolates_itself_without_affecting_peers() {
     assert!(net.hosts[0].events.is_empty() && net.hosts[2].events.is_empty());
     let [NodeEvent::Conflict { claimed, nodes }] = &net.hosts[1].events[..] else { panic!() };
     assert_eq!((claimed.as_str(), *nodes), ("10.0.0.200:7946", [id, id]));
-    // The copy does not take over when the original restarts or stops permanently.
+    // The cloned node stays isolated when the original node restarts or stops permanently.
     net.hosts[1].node = None;
     net.run(30 * SECOND);
     assert_eq!(seen(&net, 0, id), None);
@@ -111,7 +111,8 @@ fn a_clone_of_a_running_node_isolates_itself_without_affecting_peers() {
     net.until(5 * SECOND, |net| seen(net, 0, id) == Some(at(2)));
     net.hosts[1].node = None;
     net.run(30 * SECOND);
-    // Once restarted, the copy does take over, as when a disk is moved to another machine.
+    // After its own restart, the cloned node takes over the stopped original's identity, as when a disk is moved to
+    // another machine.
     net.hosts[copied].node = None;
     net.start(copied);
     net.until(5 * SECOND, |net| seen(net, 0, id) == Some(at(200)));
@@ -141,7 +142,7 @@ fn an_original_that_starts_after_its_clone_waits_for_the_clone_to_stop() {
 }
 
 #[test]
-fn a_dead_predecessor_causes_no_name_or_address_conflict() {
+fn a_reinstalled_host_does_not_conflict_with_the_name_or_address_of_its_old_identity() {
     let mut net = Net::new(3);
     // A host is reinstalled with its old name and address.
     net.hosts[2].node = None;
@@ -167,7 +168,7 @@ fn a_dead_predecessor_causes_no_name_or_address_conflict() {
 }
 
 #[test]
-fn a_reinstalled_host_finds_its_predecessor_by_name() {
+fn a_reinstalled_host_looks_up_its_former_node_id_by_name() {
     let mut net = Net::new(3);
     let (old, now) = (net.id(2), net.now());
     net.hosts[2].node = None;
@@ -188,17 +189,18 @@ fn a_reinstalled_host_finds_its_predecessor_by_name() {
     );
     let up = ask(&mut net, "n1").unwrap_err().to_string();
     assert!(up.starts_with("no host named n1 is down;"), "{up}");
-    // Older releases admit the joiner before the lookup. The joiner has the old node's name, but must not be mistaken
-    // for its own predecessor.
+    // Older releases admit the joining node before they look up the host that it replaces. The joining node has the
+    // same name as that host, but the lookup must still return the old host.
     let request = Node::join_request(&name("n2"), at(77), now.wall);
     let welcome = net.call(0, |node, now| node.admit(now, &public, &request)).unwrap();
     assert_eq!(Node::adopt(&welcome, now.wall).unwrap().predecessor("n2"), Ok(old));
     assert_eq!(ask(&mut net, "n2"), Ok(old));
 }
 
-/// Each restore picks its generation with a random step, so test both orders of the two generations.
+/// A node that is restored from a backup increases its generation by a random amount. Either restore may therefore get
+/// the higher generation, so test both orders.
 #[test]
-fn two_restores_of_one_backup_keep_their_rows_with_a_clock_that_is_behind() {
+fn a_node_restored_twice_from_one_backup_loses_no_writes_even_if_its_clock_is_behind() {
     let cases = [FIRST_VERSION, LAST_VERSION].map(|version| [(version, [1, 2]), (version, [2, 1])]);
     for (version, seeds) in cases.concat() {
         let mut net = Net::founded_at(version, 3, |_| {});

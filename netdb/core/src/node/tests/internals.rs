@@ -1,4 +1,4 @@
-//! Shorthands with which tests call the components of a whole node.
+//! Helper methods with which tests call the internal components of a `Node`.
 
 use super::*;
 use crate::{records::AdmittedRecord, wire::Holding};

@@ -45,9 +45,9 @@ enum Step {
         node: usize,
         key: u8,
     },
-    /// Cuts the nodes below this index off from the others.
+    /// Partitions the nodes below this index from the other nodes.
     Cut(usize),
-    /// Cuts one node off in addition to the existing cuts, so that parts heal at different times.
+    /// Isolates one node in addition to the existing partitions, so that different partitions heal at different times.
     Isolate(usize),
     /// Reconnects one node with all others.
     Reconnect(usize),
@@ -85,14 +85,15 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The test's reference model: every write of a `Cluster` row (`false` for a delete), the writes that were overwritten
-/// by a node that held them, and each node's `Owner` rows.
+/// The test's reference model. It records every write of a `Cluster` row (`false` for a delete), which of those writes
+/// a node overwrote after receiving them, and each node's `Owner` rows.
 #[derive(Default)]
 struct History {
     writes: BTreeMap<String, BTreeMap<Dot, bool>>,
     replaced: BTreeSet<Dot>,
     owned: BTreeMap<(usize, String), Vec<u8>>,
-    /// Keys of `Cluster` rows that may be lost, because a node detached while no other node held one of their writes.
+    /// The keys of `Cluster` rows that may legitimately be lost, because the only node that held a write of the row has
+    /// detached.
     dropped: BTreeSet<String>,
 }
 
@@ -182,7 +183,7 @@ fn write(net: &mut Net, history: &mut History, node: usize, key: u8, operation: 
     }
 }
 
-/// The `Owner` rows of all nodes, as one of them sees them.
+/// The `Owner` rows of all nodes, as node `index` sees them.
 fn owned(net: &Net, index: usize) -> BTreeMap<(usize, String), Vec<u8>> {
     let network = Some(name("net"));
     let filter = Filter { network, lifetime: Some(Lifetime::Owner), ..Filter::default() };

@@ -1,9 +1,9 @@
-//! Preloading a node's state.
+//! Tests of `Node::learn`, which preloads a node with members and rows without sending messages.
 
 use super::*;
 
 #[test]
-fn preloaded_rows_are_held_and_not_forwarded() {
+fn rows_preloaded_into_a_node_are_stored_but_not_pushed_to_its_peers() {
     let mut net = Net::new(2);
     net.attach_all();
     net.run(Duration::from_secs(3));

@@ -19,7 +19,8 @@ fn leave(net: &mut Net, index: usize) {
     net.hosts[index].node = None;
 }
 
-/// Presents the admission of an invented node to node 0, as written by `writer`. Returns whether its row was stored.
+/// Sends node 0 a forged admission record for a made-up node, attributed to `writer`. Returns whether node 0 stored the
+/// record.
 fn introduce(net: &mut Net, key: &Key, seed: u64, writer: NodeId) -> bool {
     let identity = Identity::generate(&mut net::entropy(seed)).public();
     let (id, wall) = (identity.node_id(), net.now().wall);
@@ -70,7 +71,7 @@ fn the_key_and_token_of_a_node_that_left_cannot_admit_new_nodes() {
 }
 
 #[test]
-fn several_leaves_cause_one_key_rotation_and_restarts_cause_none() {
+fn several_nodes_leaving_cause_one_key_rotation_and_restarts_cause_none() {
     let mut net = members(7);
     net.hosts[2].node = None;
     for index in 3..7 {
@@ -99,7 +100,7 @@ fn a_leave_rotates_key_and_token_even_if_all_nodes_stop_right_after_it() {
 }
 
 #[test]
-fn introductions_are_validated_before_they_are_stored() {
+fn forged_admission_records_presented_by_unknown_nodes_are_not_stored() {
     let mut net = members(4);
     let (old, [own, member, out]) = (primary(&net, 3), [0, 1, 3].map(|index| net.id(index)));
     evict(&mut net, 0, &[3]).unwrap();
@@ -122,7 +123,7 @@ fn a_node_that_left_can_be_evicted() {
 }
 
 #[test]
-fn a_restart_does_not_reopen_the_grace_period_for_old_versions() {
+fn a_restarted_node_still_rejects_packets_of_an_outdated_protocol_version() {
     let mut net = members(3);
     let victim = net.id(2);
     net.hosts[2].node = None;
@@ -180,7 +181,7 @@ fn a_node_that_missed_a_leave_does_not_count_the_leaver_as_failed() {
 }
 
 #[test]
-fn hosts_of_older_releases_do_not_delay_the_new_token() {
+fn hosts_with_older_releases_do_not_delay_replacing_the_join_token_after_a_node_leaves() {
     let mut net = Net::new(8);
     for index in 1..7 {
         net.hosts[index].speaks = 1;

@@ -1,4 +1,4 @@
-//! A few nodes in virtual time, with disks, links of one millisecond, and cuts.
+//! A test harness that runs a few nodes in virtual time, with simulated disks, one-millisecond links and partitions.
 
 use alloc::{
     boxed::Box,
@@ -50,11 +50,11 @@ pub(super) struct Host {
     pub(super) events: Vec<NodeEvent>,
     /// The incoming requests and the responses that the node has output.
     pub(super) told: Vec<Output>,
-    /// Peers whose streams it ended.
+    /// The peers whose streams this host's node has closed.
     pub(super) disconnected: BTreeSet<NodeId>,
-    /// How far its wall clock is off, in microseconds.
+    /// The offset of this host's wall clock from the true time, in microseconds.
     pub(super) skew: i64,
-    /// The highest protocol version of its release.
+    /// The highest protocol version that this host's simulated release supports.
     pub(super) speaks: u8,
 }
 
@@ -87,14 +87,14 @@ pub(super) struct Net {
     pub(super) no_streams: BTreeSet<usize>,
     /// Hosts that accept no streams, but receive on the streams that they have opened.
     pub(super) firewalled: BTreeSet<usize>,
-    /// Pairs of hosts of which the first has opened a stream to the second.
+    /// The `(from, to)` pairs of hosts for which `from` has opened a stream to `to`.
     pub(super) dialled: BTreeSet<(usize, usize)>,
     /// Every address that anything was sent to.
     pub(super) contacted: BTreeSet<SocketAddr>,
     pub(super) config: Config,
     /// The random seed for the nodes that are started next.
     pub(super) seed: u64,
-    /// The version of the protocol at the founding.
+    /// The protocol version with which the cluster was founded.
     version: u8,
 }
 
@@ -398,7 +398,7 @@ impl Net {
         network.replica.owned_by(self.id(owner)).cloned().collect()
     }
 
-    /// Sends rows to a node, as a peer that lags behind would.
+    /// Delivers rows to node `index`, as if a peer with outdated state had sent them.
     pub(super) fn tell(&mut self, index: usize, rows: &[Arc<Entry>]) {
         self.call(index, |node, now| {
             let network = node.store.get_mut(&name("net")).unwrap();

@@ -1,4 +1,4 @@
-//! Counterparts of `NetworkDB`'s tests; `parity.md` maps each test to its counterpart.
+//! Counterparts of the tests of Docker's `NetworkDB`. `parity.md` maps each original test to its counterpart.
 
 mod churn;
 mod failures;
@@ -27,7 +27,7 @@ fn secs(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-/// The rows of the test's network.
+/// A filter that selects the visible rows of the test's network.
 fn visible() -> Filter {
     Filter { network: Some(name("net")), ..Filter::default() }
 }
@@ -52,7 +52,7 @@ fn rows(net: &Net, index: usize, filter: &Filter) -> Vec<(String, OwnerState)> {
     rows.map(|(_, row)| shown(row)).collect()
 }
 
-/// The rows in view, as `key=value`.
+/// The rows that are visible on node `index`, formatted as `key=value`.
 fn shown(net: &Net, index: usize) -> Vec<String> {
     rows(net, index, &visible()).into_iter().map(|(row, _)| row).collect()
 }
@@ -99,7 +99,7 @@ fn delete(net: &mut Net, index: usize, lifetime: Lifetime, key: &str) -> Result<
     net.write(index, lifetime, key, Operation::Delete, b"").map(|_| ())
 }
 
-/// A write to any network.
+/// Builds a write to the given network and table.
 fn write_of(network: &str, table: &str, lifetime: Lifetime, key: &str, value: &str) -> Write {
     Write {
         network: name(network),
@@ -136,7 +136,7 @@ fn held(net: &Net, index: usize, network: &str) -> Vec<Arc<Entry>> {
     network.replica.rows_from(Bound::Unbounded).cloned().collect()
 }
 
-/// A node's winning write of a key.
+/// The latest write of `key` that node `index` stores.
 fn written(net: &Net, index: usize, network: &str, table: &str, key: &str) -> Arc<Entry> {
     let id = net.id(index);
     let mut held = held(net, index, network).into_iter();
@@ -146,7 +146,7 @@ fn written(net: &Net, index: usize, network: &str, table: &str, key: &str) -> Ar
     .unwrap()
 }
 
-/// Sends writes to a node as if another one forwarded them.
+/// Delivers writes to node `index`, as if another node had forwarded them.
 fn tell(net: &mut Net, index: usize, network: &str, entries: &[Arc<Entry>]) {
     let from = net.id((index + 2) % net.hosts.len());
     net.call(index, |node, now| {

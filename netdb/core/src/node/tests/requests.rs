@@ -88,7 +88,7 @@ fn private_requests_travel_on_streams_only() {
 #[test]
 fn unanswered_requests_fail_with_a_specific_error() {
     let mut net = Net::new(3);
-    // The topic is not served.
+    // The receiving node has no handler for the topic, so it refuses the request.
     let id = net.ask(0, 1, vec![1]).unwrap();
     net.run(DELAY * 2);
     let (from, served, _) = net.asked(1).pop().unwrap();
@@ -144,7 +144,7 @@ fn pending_requests_are_limited_on_sender_and_receiver() {
     let request = wire::encode(&Message::Request(1, topic(), vec![1]));
     net.call(1, |node, now| node.handle_stream(now, stranger, &request));
     assert_eq!(net.asked(1), []);
-    // After the timeout there is room again.
+    // Once the pending requests have timed out, new requests are accepted again.
     net.run(REQUEST_TIMEOUT);
     assert_eq!(net.ended(0).len(), MAX_REQUESTS_TO);
     net.ask(0, 1, vec![1]).unwrap();

@@ -15,7 +15,8 @@ const MINUTE: Duration = Duration::from_secs(60);
 const OWNER: usize = 1;
 const LIAR: usize = 2;
 
-/// Three attached nodes, in a cluster that began with signatures and in one that was upgraded. The owner has a row `k`.
+/// Builds two clusters of three attached nodes: one that has always signed its rows, and one that was upgraded to
+/// signatures. In both, node `OWNER` has a row `k`.
 fn clusters(settings: impl Fn(&mut Config)) -> [Net; 2] {
     let mut upgraded = Net::with(3, &settings);
     upgraded.call(0, Node::finish_upgrade).unwrap();
@@ -52,7 +53,7 @@ fn was_reborn(net: &Net, index: usize) -> bool {
     net.hosts[index].events.iter().any(|event| matches!(event, NodeEvent::Reborn(_)))
 }
 
-/// Has node 0 fetch the network again, from the liar alone.
+/// Makes node 0 detach, reattach and fetch all rows of the network from the malicious node `LIAR` only.
 fn fetch_from_liar(net: &mut Net) {
     net.call(0, |node, now| node.detach(now, &name("net"))).unwrap();
     net.run(SECOND);
@@ -116,7 +117,7 @@ fn a_signed_row_cannot_be_modified_in_transit() {
 }
 
 #[test]
-fn a_peers_claim_about_a_writers_progress_is_capped_at_the_last_signed_sequence() {
+fn a_peer_cannot_suppress_future_writes_by_claiming_unsigned_sequence_numbers() {
     for mut net in clusters(|_| {}) {
         net.write(OWNER, Lifetime::Cluster, "shared", Operation::Create, b"1").unwrap();
         net.run(SECOND);
@@ -138,7 +139,7 @@ fn a_peers_claim_about_a_writers_progress_is_capped_at_the_last_signed_sequence(
 }
 
 #[test]
-fn withheld_or_resurrected_rows_are_repaired_by_their_owner() {
+fn rows_that_a_malicious_peer_withholds_or_resurrects_are_repaired_from_their_owner() {
     for mut net in clusters(|_| {}) {
         put(&mut net, OWNER, "deleted", "true");
         net.run(SECOND);
@@ -146,8 +147,8 @@ fn withheld_or_resurrected_rows_are_repaired_by_their_owner() {
         let deletion =
             net.write(OWNER, Lifetime::Owner, "deleted", Operation::Delete, b"").unwrap();
         net.run(SECOND * 20);
-        // Partition the malicious node from the owner. Only the audit makes the victim, node 0, compare with the owner
-        // promptly.
+        // Partition the malicious node from the owner. The victim, node 0, then compares with the owner promptly only
+        // because it checks its rows against the owner's signed hash.
         net.cut.extend([(LIAR, OWNER), (OWNER, LIAR)]);
         net.call(LIAR, |node, now| {
             node.falsify(now, &name("net"), &[hidden.dot, deletion.dot], &[deleted]);
@@ -184,7 +185,7 @@ fn peers_cannot_delete_the_rows_of_a_restarting_owner() {
 }
 
 #[test]
-fn conflicting_values_with_the_same_dot_are_detected_and_resolved() {
+fn conflicting_values_with_the_same_write_id_are_detected_and_resolved() {
     for mut net in clusters(|_| {}) {
         let first = net.owned(0, OWNER).remove(0);
         let other =
@@ -252,8 +253,8 @@ fn a_full_sync_needs_one_signature_per_owner() {
             net.owned(0, OWNER).iter().map(|e| e.manifest().unwrap().signature).collect();
         assert_eq!((net.values(0).len(), signatures.len()), (200, 1));
         assert!(!net.node(0).repair.has_audits(&name("net")));
-        // Node 0 can prove any single row to another node, even after a later write has made the signed inventory
-        // outdated.
+        // Node 0 can still forward any single row with a valid signature, even after a later write has outdated the
+        // owner's signed hash of all its rows.
         put(&mut net, OWNER, "k7", "changed");
         net.run(SECOND);
         let one = net.owned(0, OWNER).remove(5);
@@ -293,7 +294,7 @@ fn cluster_rows_stay_verifiable_after_restarts_and_after_their_writer_leaves() {
 }
 
 #[test]
-fn an_upgrade_signs_rows_without_events_and_keeps_rows_of_absent_owners() {
+fn upgrading_to_signed_rows_emits_no_watch_events_and_keeps_rows_of_offline_owners() {
     let mut net = Net::new(4);
     net.attach_all();
     for index in 0..4 {
@@ -310,8 +311,8 @@ fn an_upgrade_signs_rows_without_events_and_keeps_rows_of_absent_owners() {
     net.run(SECOND * 5);
     assert!(net.poll(0, watch).is_empty());
     assert!((0..4).all(|owner| net.owned(0, owner)[0].is_signed() == (owner < 3)));
-    // A joiner also receives the absent owner's unsigned rows, and so accepts forged rows for that owner until it
-    // returns.
+    // A joining node also receives the unsigned rows of the owner that is down. It therefore accepts forged rows for
+    // that owner until the owner returns.
     net.add(4);
     net.cut.extend([(4, 3), (3, 4)]);
     net.run(SECOND * 30);
@@ -353,7 +354,7 @@ fn lowering_the_protocol_version_does_not_disable_signatures() {
 }
 
 #[test]
-fn rows_deleted_before_an_upgrade_do_not_block_a_sync() {
+fn rows_deleted_before_the_upgrade_to_signed_rows_do_not_block_a_sync() {
     for is_expired in [false, true] {
         let mut net = Net::with(3, |config| config.tombstone_life = MINUTE * 3);
         net.attach_all();
@@ -373,7 +374,7 @@ fn rows_deleted_before_an_upgrade_do_not_block_a_sync() {
 }
 
 #[test]
-fn overwritten_shared_rows_do_not_free_quota_in_a_full_network() {
+fn in_a_full_network_a_member_regains_no_quota_when_others_overwrite_its_rows() {
     for mut net in clusters(|config| config.max_entries = 30) {
         for key in (0..100).map(|n| format!("job{n}")) {
             if net.write(0, Lifetime::Cluster, &key, Operation::Create, b"todo").is_ok() {
@@ -391,7 +392,7 @@ fn overwritten_shared_rows_do_not_free_quota_in_a_full_network() {
 }
 
 #[test]
-fn a_batch_with_several_manifests_of_an_unknown_writer_is_verified_with_its_keys() {
+fn several_signatures_of_an_unknown_writer_are_verified_with_the_keys_in_their_batch() {
     let mut net = Net::signed(3, |_| {});
     net.attach_all();
     for key in ["a", "b", "c"] {

@@ -11,7 +11,7 @@ use crate::wire::Batch;
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Node 0 begins a rotation whose key node 3 can't get.
+/// Makes node 0 begin a key rotation, and prevents node 3 from receiving the new key.
 fn rotate_without_one(net: &mut Net) -> Key {
     let stuck = net.id(3);
     net.no_streams.insert(3);
@@ -54,7 +54,7 @@ fn send_keyring(net: &mut Net, keyring: &netdb_gossip_core::keyring::Keyring) {
 }
 
 #[test]
-fn a_rotation_goes_on_without_a_straggler_which_fetches_the_key_later() {
+fn a_key_rotation_continues_without_a_stuck_node_which_fetches_the_key_later() {
     let mut net = members(4);
     rotate_without_one(&mut net);
     net.run(STRAGGLER_WAIT.saturating_sub(SECOND * 2));
@@ -84,7 +84,7 @@ fn announcing_nonexistent_keys_does_not_block_rotation() {
 }
 
 #[test]
-fn a_peer_keyring_cannot_remove_or_displace_the_new_key() {
+fn a_malicious_keyring_from_a_peer_cannot_remove_the_new_key_during_a_rotation() {
     let mut net = members(4);
     let new = rotate_without_one(&mut net);
     let mut struck = net.node(3).gossip().keyring().clone();
@@ -114,7 +114,7 @@ fn reverted_or_deleted_key_records_do_not_block_rotation() {
 }
 
 #[test]
-fn continuous_new_keys_do_not_prevent_retiring_the_old_key() {
+fn the_old_cluster_key_is_removed_even_if_a_member_keeps_creating_new_keys() {
     let mut net = members(4);
     net.config.key_retire_after = MINUTE;
     for index in 0..4 {

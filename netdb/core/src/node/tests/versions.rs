@@ -18,7 +18,7 @@ fn agreed(net: &Net) -> Vec<u8> {
     running.map(|node| node.versions(net.now()).agreed).collect()
 }
 
-/// Installs another release on this host, from its next start on.
+/// Simulates installing a release that supports protocol versions up to `speaks` on host `index`.
 fn reinstall(net: &mut Net, index: usize, speaks: u8) {
     net.hosts[index].node = None;
     net.hosts[index].speaks = speaks;
@@ -123,7 +123,7 @@ fn a_host_downgraded_after_the_protocol_upgrade_is_excluded() {
 }
 
 #[test]
-fn a_node_that_starts_isolated_reports_no_peer_as_outdated() {
+fn a_node_that_starts_isolated_does_not_report_its_peers_as_running_old_releases() {
     let mut net = Net::new(3);
     net.run(MINUTE);
     net.call(0, Node::finish_upgrade).unwrap();

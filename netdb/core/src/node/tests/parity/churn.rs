@@ -1,5 +1,5 @@
-//! Nodes attach, detach and write in bursts: in the end each attached node shows exactly the rows that
-//! attached nodes own.
+//! Tests in which nodes attach, detach and write in bursts. In the end, each attached node must show exactly the rows
+//! that are owned by attached nodes.
 
 use alloc::{collections::BTreeMap, vec};
 
@@ -96,7 +96,7 @@ proptest! {
     #![proptest_config(lives())]
 
     #[test]
-    fn rows_survive_bursts_of_joining_and_leaving(steps in prop::collection::vec(step(), 1..60)) {
+    fn attached_nodes_show_the_expected_rows_after_random_attaches_detaches_and_writes(steps in prop::collection::vec(step(), 1..60)) {
         check(steps);
     }
 }

@@ -50,7 +50,7 @@ fn a_row_deleted_while_its_owner_is_failed_stays_deleted() {
 }
 
 #[test]
-fn a_delete_by_a_failed_owner_applies_on_return_despite_a_purged_tombstone() {
+fn a_delete_made_during_a_partition_replicates_even_after_its_tombstone_was_purged() {
     let mut net = Net::with(3, |config| config.tombstone_life = secs(5));
     net.attach_all();
     put(&mut net, 1, "gone", "v");
@@ -119,7 +119,7 @@ fn rows_of_a_failed_node_are_purged_after_the_timeout_and_restored_on_return() {
 }
 
 #[test]
-fn rows_are_restored_regardless_of_which_nodes_purged_them() {
+fn rows_return_after_a_partition_heals_regardless_of_which_nodes_had_purged_them() {
     const NODES: usize = 4;
     for purging in 1..1 << NODES {
         let mut net = Net::new(NODES);
@@ -140,7 +140,7 @@ fn rows_are_restored_regardless_of_which_nodes_purged_them() {
 }
 
 #[test]
-fn a_late_joiner_shows_live_rows_and_stores_rows_of_failed_owners_hidden() {
+fn a_late_joiner_stores_the_rows_of_failed_owners_but_shows_only_those_of_live_owners() {
     let mut net = Net::new(4);
     (0..3).for_each(|i| attach(&mut net, i, "net"));
     put(&mut net, 1, "failed", "v");
@@ -162,7 +162,7 @@ fn a_late_joiner_shows_live_rows_and_stores_rows_of_failed_owners_hidden() {
 }
 
 #[test]
-fn a_hidden_row_does_not_reserve_its_key_and_others_cannot_modify_it() {
+fn other_nodes_can_reuse_the_key_of_a_failed_owners_row_but_cannot_modify_that_row() {
     let (mut net, _) = three();
     put(&mut net, 1, "other", "v");
     net.until(secs(1), |net| shown(net, 0).len() == 2);
@@ -216,7 +216,7 @@ fn a_node_that_takes_a_dead_nodes_address_displaces_no_live_node() {
     net.hosts[1].addr = core::net::SocketAddr::from(([10, 9, 9, 9], 7946));
     net.run(Duration::from_millis(1100));
     net.start(2);
-    // Wait while node 2 probes its previous address for a duplicate of itself.
+    // Wait while node 2 checks that no clone with its identity is still running at its previous address.
     net.run(secs(1));
     put(&mut net, 2, "2", "v");
     net.call(2, |node, now| node.mark_complete(now, &name("net"))).unwrap();

@@ -1,4 +1,4 @@
-//! Known faults of `NetworkDB`, each with a test that would reveal it here.
+//! Tests that netdb doesn't have the known bugs of Docker's `NetworkDB`.
 
 use alloc::{collections::BTreeMap, vec};
 
@@ -10,7 +10,7 @@ use crate::{
 };
 
 #[test]
-fn a_row_that_arrives_before_its_owners_reattachment_is_shown() {
+fn a_row_is_visible_even_if_it_arrived_before_the_news_that_its_owner_reattached() {
     let mut net = Net::new(3);
     net.attach_all();
     put(&mut net, 1, "old", "v");
@@ -26,16 +26,16 @@ fn a_row_that_arrives_before_its_owners_reattachment_is_shown() {
     assert!(left.is_tombstone() && !back.is_tombstone());
     tell(&mut net, 0, "net", &[Arc::clone(&row)]);
     tell(&mut net, 0, CLUSTER_NETWORK, &[left, back]);
-    // Another node forwards it again.
+    // Simulate another node that forwards the same row a second time.
     tell(&mut net, 0, "net", &[row]);
     assert_eq!(shown(&net, 0), ["new=v"]);
 }
 
-/// When a node's generation ends, all of its rows are dropped, including its attachment. The next generation's
-/// tombstones must survive that, although its attachment may still be in transit. Found by the simulator's scenario
-/// `moves`.
+/// When a node restarts, peers drop all rows of its previous run, including the row that records its attachment to the
+/// network. Tombstones from the new run must survive that, even if the new attachment row is still in transit. The
+/// simulator's scenario `moves` found this case.
 #[test]
-fn tombstones_written_after_a_restart_survive_removal_of_the_old_attachment() {
+fn tombstones_written_after_a_restart_survive_the_cleanup_of_the_previous_runs_rows() {
     let mut net = Net::new(3);
     net.attach_all();
     put(&mut net, 1, "k", "v");
@@ -54,13 +54,13 @@ fn tombstones_written_after_a_restart_survive_removal_of_the_old_attachment() {
     net.call(0, |node, now| node.attachment_changed(now, &Change { old, new: None }));
     let new = attachment(&net);
     tell(&mut net, 0, CLUSTER_NETWORK, &[new]);
-    // Another node forwards it late.
+    // Simulate another node that forwards the deleted row late. The row must not reappear.
     tell(&mut net, 0, "net", &[row]);
     assert!(shown(&net, 0).is_empty(), "{:?}", shown(&net, 0));
 }
 
 #[test]
-fn a_row_that_comes_before_its_owners_attachment_is_kept_and_shown_with_it() {
+fn a_row_stays_hidden_until_its_owner_is_known_to_be_attached_to_the_network() {
     let mut net = Net::new(3);
     attach(&mut net, 0, "net");
     net.run(secs(1));

@@ -7,7 +7,7 @@ use crate::entry::{Dot, RowKey};
 const BOTH: [Lifetime; 2] = [Lifetime::Owner, Lifetime::Cluster];
 
 #[test]
-fn attachments_are_seen_by_nodes_that_share_no_network() {
+fn nodes_know_which_networks_a_peer_is_attached_to_even_if_they_share_none() {
     let mut net = Net::new(3);
     let networks: Vec<(usize, String)> =
         (0..2).flat_map(|node| (0..10).map(move |n| (node, format!("net-{node}-{n}")))).collect();
@@ -149,7 +149,7 @@ fn concurrent_syncs_fetch_from_only_one_peer() {
 }
 
 #[test]
-fn a_latecomer_keeps_tombstones_no_longer_than_the_others() {
+fn a_node_that_attaches_late_keeps_tombstones_no_longer_than_the_other_nodes() {
     let mut net = Net::with(3, |config| config.tombstone_life = secs(30));
     attach(&mut net, 0, "net");
     attach(&mut net, 1, "net");
@@ -214,7 +214,7 @@ fn out_of_order_writes_emit_events_only_for_newer_versions() {
 /// The (network, table) pairs in which the watch filter test writes its rows.
 const PLACES: [(&str, &str); 4] = [("net", "t1"), ("net", "t2"), ("other", "t1"), ("other", "t2")];
 
-/// Writes or deletes a row in each of these places on the first node.
+/// On the first node, writes or deletes a row in each network and table of `PLACES`.
 fn everywhere(net: &mut Net, operation: Operation, key: &str, value: &str) {
     for (network, table) in PLACES {
         let key = format!("{network}.{table}.{key}");
