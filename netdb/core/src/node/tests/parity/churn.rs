@@ -96,7 +96,9 @@ proptest! {
     #![proptest_config(lives())]
 
     #[test]
-    fn attached_nodes_show_the_expected_rows_after_random_attaches_detaches_and_writes(steps in prop::collection::vec(step(), 1..60)) {
+    fn attached_nodes_show_the_expected_rows_after_random_attaches_detaches_and_writes(
+        steps in prop::collection::vec(step(), 1..60),
+    ) {
         check(steps);
     }
 }
