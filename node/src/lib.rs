@@ -116,7 +116,8 @@ impl From<netdb::JoinError> for Failure {
             Some(TokenExpired) => {
                 Some("run `netdbctl token rotate` on a host of the cluster to create a new token")
             }
-            // firewalld rejects with "No route to host", and ufw drops silently.
+            // Suggest a firewall as the cause for both a connection error and a timeout: firewalld rejects packets with
+            // "No route to host", and ufw drops them silently.
             Some(Connect { .. } | NotReached(_)) => Some(
                 "if that host is running, a firewall is probably blocking the cluster port (TCP and UDP 7940 by \
                  default); run `netdbctl doctor --fix` on that host, and check your cloud provider's firewall",
@@ -257,7 +258,7 @@ fn save_start_failure(socket: &Path, failure: &Failure) {
         "start netnode again".to_owned()
     };
     let hint = format!("{}; then {again}", failure.hint.as_deref().unwrap_or("fix this error"));
-    // The reason is on standard error as well.
+    // Ignore a failure to save the message, because it is also printed to standard error.
     let _ = StartFailure { message: failure.message.clone(), hint }.write(socket);
 }
 

@@ -44,7 +44,7 @@ fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// The context needed to convert internal state to API types.
+/// Converts the node's internal state to the API types that `netdbctl debug` prints.
 struct Converter<'a> {
     names: &'a Names,
     now_us: u64,

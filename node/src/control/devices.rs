@@ -105,15 +105,16 @@ pub(super) async fn update(
     Ok(Json(configure(&control, new, Some(device), host.is_some()).await?))
 }
 
-/// Keeps only the preferred items, if there are any.
+/// Removes the items that don't match `is_preferred`. If no item matches, the list is left unchanged.
 fn prefer<T>(all: &mut Vec<T>, is_preferred: impl Fn(&T) -> bool) {
     if all.iter().any(&is_preferred) {
         all.retain(is_preferred);
     }
 }
 
-/// Gives a device access to the networks in `new`, in addition to those in its `earlier` entry, and returns its
-/// configuration. `is_moved` is set if the earlier entry is not in this host's devices file.
+/// Gives a device access to the networks in `new`, in addition to the networks that it already has (in `earlier`), and
+/// returns the device's WireGuard configuration. `is_moved` is true if `earlier` does not come from this host's
+/// `devices.json`, as when the device moves here from another host.
 async fn configure(
     control: &Control,
     mut new: NewDevice,
@@ -251,7 +252,8 @@ fn not_found(name: &Name, place: &str) -> Problem {
         .with_hint("run `netdbctl device ls` to list the devices")
 }
 
-/// Looks up the networks of a request. The error for the name of a Compose project suggests that project's network.
+/// Looks up the networks that a request names. If a name is that of a Compose project instead of a network, the error
+/// suggests the project's network.
 fn find_networks<'a>(
     control: &Control,
     names: impl Iterator<Item = &'a String>,
@@ -284,7 +286,8 @@ fn to_grant(id: NetworkId, record: &NetworkRecord) -> Grant {
     )
 }
 
-/// Refuses networks on which a device would reach more than containers, or would have a conflicting address.
+/// Rejects a network that devices must not join, because a device could reach machines other than containers through
+/// it, or would get a conflicting address.
 fn check_network(record: &NetworkRecord) -> Result<(), Problem> {
     let range = IpNet::V4(RANGE);
     let remedy = if !record.supports_policies() {
@@ -312,7 +315,8 @@ fn with_port(text: &str, default: u16) -> Option<String> {
     }
 }
 
-/// Lists the remaining steps before a new device works. `host` is the default address of this host.
+/// Returns warnings about what the user must still do before a newly added device works. `host` is the default address
+/// at which devices reach this host.
 async fn warnings(
     control: &Control,
     tunnel: &Tunnel,

@@ -97,7 +97,7 @@ fn diff_problem(names: &Names, error: &DiffError) -> Problem {
     }
 }
 
-/// The context needed to convert differences to API types.
+/// Converts the differences between two members' tables to the API types that `netdbctl diff` prints.
 struct Converter<'a> {
     names: &'a Names,
     now_us: u64,

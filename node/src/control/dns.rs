@@ -27,7 +27,8 @@ use crate::dns::{AttachedNetwork, ExplainedLookup};
 /// The record type to query if the request specifies none.
 const DEFAULT_RECORD_TYPE: &str = "A";
 
-/// Backends by host and first address. DNS zones record whether a backend is ready, but not the reason.
+/// Service backends, keyed by their host and their first IP address. They are needed to explain why a backend is not
+/// ready, which the DNS records don't say.
 type Backends = BTreeMap<(NodeId, IpAddr), Backend>;
 
 /// Validates the name of a new object, which containers must be able to resolve.
@@ -178,7 +179,8 @@ fn unready_reason(backend: Option<&Backend>) -> &'static str {
         Some(("disabled", ..)) => "the backend is disabled",
         Some((_, "unhealthy", _)) => "the backend is unhealthy",
         Some((.., 0)) => "the backend has weight 0",
-        // The backend changed after the query was answered.
+        // No reason applies if the backend's state has changed since the DNS answer was computed, so use a generic
+        // message.
         _ => "the backend is not ready",
     }
 }

@@ -31,12 +31,13 @@ use crate::{
     observe::journal::CALLER,
 };
 
-/// How long a request waits for a snapshot. A proxy keeps its routes while it waits, and also after an error.
+/// How long a request waits for the container list to become available. Waiting is safe: a reverse proxy keeps its
+/// existing routes while its request is pending, and also if the request fails.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of event streams, which leaves most connections for other requests.
 const MAX_SUBSCRIBERS: usize = 64;
 
-/// The state of the server.
+/// The state that all request handlers of the read-only Docker API share.
 #[derive(Clone)]
 struct Api {
     discovery: Discovery,
@@ -140,7 +141,8 @@ impl Api {
         Ok(Arc::clone(self.snapshot().await?.view_for(&control_groups())))
     }
 
-    /// Streams the changes of the client's view. A slow client gets the difference to the latest view, so nothing queues up.
+    /// Streams Docker events for changes to the containers that the client may see. Events are not queued: a slow
+    /// client gets the difference between the last container list that it saw and the latest list.
     async fn events(mut self, filters: Filters) -> Result<Response, Refusal> {
         let permit = Arc::clone(&self.subscribers).try_acquire_owned().map_err(|_| {
             let why = format!("too many event streams; the limit is {MAX_SUBSCRIBERS}");

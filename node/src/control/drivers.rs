@@ -121,12 +121,14 @@ impl DriverStream {
         let networks: BTreeMap<String, Network> =
             ours.map(|(id, listed)| (id.to_string(), network(id, listed))).collect();
         let all = endpoints::all(&self.control).into_iter().filter(|endpoint| {
-            // The container runtime has not yet moved the endpoint into its sandbox.
+            // An endpoint is waiting if the container runtime has not yet moved its interface into the container's
+            // network namespace.
             let is_waiting =
                 endpoint.handed_over && endpoint.netns == netnode_plan::host::links::HOST;
             networks.contains_key(&endpoint.network) && !is_waiting
         });
-        // The driver reports the state itself, so a state change must not produce an event.
+        // Send every endpoint with the same fixed state, so that a state change produces no event. The external driver
+        // is the source of these states, and needs no notification of them.
         let (state, works, degraded) = (EndpointState::Ready, true, Vec::new());
         let endpoints: BTreeMap<String, Endpoint> = all
             .map(|it| {

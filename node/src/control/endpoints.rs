@@ -75,7 +75,7 @@ pub(super) async fn attach(
     wait_served(&control, &endpoint).await;
     control.endpoints.write_resolv_conf(&endpoint).await?;
     control.endpoints.forwarding.wait_forwarding_tested(&endpoint.local).await;
-    // Other nodes may have reported a conflict by now.
+    // Read the endpoint again, because other nodes may have reported a conflict with it during the waits above.
     let latest = control.endpoints.get(endpoint.id);
     let attached = to_api(&control, &latest.unwrap_or(endpoint));
     record_attach(&control, &attached, action).await;
@@ -116,7 +116,8 @@ pub(super) async fn change(
     if let Some(Some(service)) = &wanted.service {
         check_service(&control, service, before.network)?;
     }
-    // Setting only the sandbox or key is part of a runtime's attach or detach, and gets no journal entry.
+    // Record only changes to the name, aliases or service settings in the event journal. A request that sets only the
+    // sandbox or key is an internal step of a container runtime's attach or detach.
     let is_named = wanted.name.as_ref().is_some_and(|name| *name != before.name);
     let serves = wanted.service.is_some() || wanted.task.is_some() || wanted.weight.is_some();
     let matters = is_named || serves || wanted.aliases.is_some();

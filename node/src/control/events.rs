@@ -30,7 +30,8 @@ use super::{
 };
 use crate::{cluster::clock, observe::journal::is_provisional, runtime::timers};
 
-/// Maximum number of events in one poll of all hosts, and the minimum quota per host.
+/// One poll fetches at most `MAX_EVENTS_PER_POLL` events, divided equally among the hosts, except that each host may
+/// always return `MIN_EVENTS_PER_HOST`.
 const MAX_EVENTS_PER_POLL: usize = 20_000;
 const MIN_EVENTS_PER_HOST: usize = 32;
 /// Interval between checks for rejected join attempts.

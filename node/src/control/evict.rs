@@ -67,7 +67,8 @@ pub(super) async fn evict(
     Ok(Json(answer))
 }
 
-/// Returns the members that `nodes` admitted, transitively if `all` is set.
+/// Returns the members that joined the cluster through one of `nodes`. With `all`, also returns the members that joined
+/// through those members, recursively.
 async fn admitted_by(
     control: &Control,
     nodes: &BTreeSet<NodeId>,
@@ -77,7 +78,7 @@ async fn admitted_by(
         (BTreeSet::new(), nodes.iter().copied().collect());
     while let Some(node) = next.pop() {
         for other in control.db.let_in_by(node).await? {
-            // A node cannot evict itself, regardless of which node admitted it.
+            // Leave out this node even if it joined through an evicted node, because a node cannot evict itself.
             let is_new = other != control.db.id() && !nodes.contains(&other) && found.insert(other);
             if is_new && all {
                 next.push(other);

@@ -108,7 +108,8 @@ async fn find_services(control: &Control, term: &SearchTerm) -> Result<Vec<Found
     Ok(found)
 }
 
-/// Appends the published port that matched, which no other field of a result shows.
+/// Appends ", publishes PORT" to the state of a search result that matched by port, because no other field of the
+/// result shows the port.
 fn with_port(state: String, port: Option<impl std::fmt::Display>) -> String {
     match port {
         Some(port) => format!("{state}, publishes {port}"),
@@ -186,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_matches_the_host_side_of_a_range_and_its_protocol() {
+    fn searching_for_a_port_matches_published_host_ports_by_range_and_protocol() {
         let range: Published = "8080-8089:80-89/udp".parse().unwrap();
         let matches =
             |text: &str| SearchTerm { text: text.to_owned(), address: None }.matches_port(&range);
@@ -195,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_found_however_it_is_written() {
+    fn searching_for_an_ip_address_matches_any_notation_of_that_address() {
         let term = |text: &str| SearchTerm { text: text.to_owned(), address: text.parse().ok() };
         let all = ["10.0.0.7/20", "192.0.2.1:7940", "[2001:db8::1]:7940", "fd00::2/64"];
         let all = all.map(ToOwned::to_owned);

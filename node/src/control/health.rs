@@ -85,7 +85,7 @@ pub(crate) async fn serve(services: Services, endpoints: Endpoints) {
     }
 }
 
-/// The time at which another local process was last seen listening on each health port.
+/// For each health check port, the time at which a process other than netnode was last seen listening on it.
 #[derive(Default)]
 struct ForeignListeners(BTreeMap<u16, Instant>);
 
@@ -109,7 +109,8 @@ async fn listen(port: u16) -> io::Result<TcpListener> {
     TcpListener::bind((any, port)).await
 }
 
-/// Returns the health ports to open, excluding ports that a service has lost in a conflict.
+/// Returns the health check ports to listen on. If two services claim the same port, only the service that wins the
+/// conflict gets it.
 fn desired_ports(all: &All) -> BTreeMap<(u16, ServiceId), String> {
     let ports = all.with_ports().filter_map(|(id, listed)| {
         let port: PublishedPort = listed.record.health()?;
@@ -134,7 +135,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn port_of_a_foreign_listener_stays_free_after_the_listener_closes() {
+    async fn health_port_is_not_taken_right_after_another_process_stops_listening_on_it() {
         let program = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = program.local_addr().unwrap().port();
         let mut programs = ForeignListeners::default();

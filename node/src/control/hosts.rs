@@ -29,7 +29,8 @@ const MAX_PAGES: usize = 256;
 const HOST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bytes reserved for the JSON that encloses the items of a page.
 const PAGE_OVERHEAD: usize = 64;
-/// Maximum number of aliases sent inline with an endpoint. At maximum length, they fill half a page.
+/// Maximum number of DNS aliases that are sent with an endpoint; the rest need a separate request. This many aliases of
+/// maximum length fill half of a response.
 const MAX_INLINE_ALIASES: usize = 128;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -39,24 +40,28 @@ pub(super) enum HostRequest {
     Endpoints { after: String },
     /// The aliases of one endpoint, starting at index `from`.
     Aliases { endpoint: String, from: usize },
-    /// Up to `most` events with a number greater than `after` and no older than `since_us`.
+    /// Requests up to `most` journal events whose sequence number is greater than `after`, and that are no older than
+    /// `since_us`.
     Events { after: u64, since_us: u64, most: usize },
-    /// The host's links to hosts with an ID greater than `after`.
+    /// Requests the round-trip time and packet loss from the queried host to each host whose ID is greater than
+    /// `after`.
     Links { after: String },
     /// The rates of outgoing traffic from the host's endpoints.
     Flows,
-    /// A histogram of the time that writes took to reach the host.
+    /// Requests a histogram of replication latency: the time that table writes took to reach the queried host.
     Spread,
-    /// The host's dashboard report, starting at the part with index `from`.
+    /// Requests the queried host's data for the dashboard. That report is split into parts for pagination, and `from`
+    /// is the index of the first part to return.
     Report { have: ReportCursor, from: usize },
-    /// The host's paths to hosts with an ID greater than `after`.
+    /// Requests the network paths from the queried host to each host whose ID is greater than `after`.
     Ways { after: String },
     /// The policy labels and denied connections of the endpoints with an ID greater than `after`.
     Policies { after: Option<EndpointId> },
-    /// The connections that the host has denied since a cluster time, starting at the part with index `from`.
+    /// Requests the connections that the host's network policies have denied since `since_us` on the cluster clock.
+    /// `from` is the index of the first item to return.
     Denials { since_us: u64, from: usize },
-    /// Makes the host record its containers' current connections for policy learning, and return the number of
-    /// observations for this network.
+    /// Makes the queried host record its containers' current connections for policy learning, which suggests rules from
+    /// observed traffic. The response is the number of observations for this network.
     Learned { network: String },
 }
 
@@ -176,7 +181,7 @@ pub(super) async fn query_host<T: DeserializeOwned>(
         let (mut all, mut before) = (Vec::new(), Vec::new());
         for _ in 0..MAX_PAGES {
             let request = rpc::to_json(&next(all.last()));
-            // The cursor fails to advance only if the host is faulty.
+            // Stop if the next request would repeat the previous request, which happens only if the host is faulty.
             if request == before {
                 break;
             }
@@ -204,7 +209,8 @@ impl Control {
         self.query_hosts_if(|state| state != MemberState::Failed, own, next).await
     }
 
-    /// Like [`Self::query_hosts`], but treats a member as silent unless `may_respond` accepts its state.
+    /// Like [`Self::query_hosts`], but queries only the members whose state `may_respond` accepts. The other members
+    /// are listed as not responding.
     pub(super) async fn query_hosts_if<T: DeserializeOwned>(
         &self,
         may_respond: fn(MemberState) -> bool,
@@ -283,8 +289,8 @@ impl Control {
         Some(all)
     }
 
-    /// Fetches each host's events with a number greater than `after(host)`. `own` contains this host's
-    /// events.
+    /// Fetches from each host the journal events whose sequence number is greater than `after(host)`. `own` contains
+    /// this host's events.
     pub(super) async fn all_events(
         &self,
         own: Vec<JournalEntry>,

@@ -90,7 +90,8 @@ fn space_to_api(what: &SpaceName, totals: &Totals, names: &Names) -> SpaceUsage 
     }
 }
 
-/// Returns an allocation space's kind and display name and, for a subnet, its network's name and ID.
+/// Describes an allocation space (a subnet, a pool of subnets or the VNIs). Returns its kind and display name and, for
+/// a subnet, the name and ID of the subnet's network.
 fn describe_space(what: &SpaceName) -> (SpaceKind, String, Option<String>, Option<String>) {
     match what {
         SpaceName::Subnet { network, name, subnet } => {
@@ -111,7 +112,8 @@ pub(super) async fn reclaim(
     let down: Vec<NodeId> = down.collect::<Result<_, _>>()?;
     let ipam = control.networks.ipam();
     let lost = ipam.preview_reclaim(&down).await.map_err(|error| reclaim_error(&error, &names))?;
-    // Include ranges that a departed node was handing over to one of the lost nodes.
+    // Also report the address ranges that are still owned by a node that has left the cluster, if that node was handing
+    // them over to one of the `down` nodes.
     let from: BTreeSet<NodeId> = lost.iter().map(|one| one.from).chain(down.clone()).collect();
     let inherited = |all: Vec<Takeover>| all.into_iter().filter(|one| from.contains(&one.from));
     let ranges: Vec<Takeover> = if check {

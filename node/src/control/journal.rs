@@ -25,8 +25,8 @@ pub(super) async fn record_rejection(
 ) -> Response {
     let is_change = request.method() != Method::GET;
     let path = request.uri().path().to_owned();
-    // "Not found" is expected here. Runtimes remove endpoints by key even after the sandbox is gone, and the
-    // Docker plugin attempts changes to test whether an endpoint exists.
+    // Don't record a "not found" error in two cases where it is routine: a container runtime deletes an endpoint by key
+    // after its sandbox is gone, or the Docker plugin attempts a change to find out whether an endpoint exists.
     let by_key = path.strip_prefix(paths::ENDPOINTS).is_some_and(|rest| rest.contains("%3A"));
     let may_be_gone = is_docker_request() || (by_key && request.method() == Method::DELETE);
     let response = next.run(request).await;

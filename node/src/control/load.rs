@@ -169,7 +169,8 @@ impl Outcome {
     fn record_result(&mut self, line: u64, written: Result<Receipt, WriteError>) {
         match written {
             Ok(_) => self.loaded.written += 1,
-            // The row is written, and peers may have it: it doesn't count as refused.
+            // The row is in memory and may already have been replicated, although saving it to disk failed. Count it as
+            // written rather than as rejected.
             Err(WriteError::NotDurable { error, .. }) => {
                 self.loaded.written += 1;
                 let none = || Unsaved { rows: 0, error: problem::storage_problem(error) };
@@ -180,7 +181,7 @@ impl Outcome {
     }
 
     fn record_failure(&mut self, line: u64, error: Problem) {
-        // All subsequent rows would be rejected as well.
+        // These errors would also reject every remaining row, so stop the load.
         if matches!(error.code, Code::NotAttached | Code::Stopping) {
             self.keep_going = false;
         }
@@ -254,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn row_that_is_not_yet_durable_counts_as_written() {
+    fn bulk_load_counts_a_row_as_written_even_if_saving_it_to_disk_fails() {
         let (node, generation) = (NodeId([1; 16]), Generation(1));
         let writer = Writer { node, lifetime: Lifetime::Cluster, generation, attachment: 1 };
         let receipt = Receipt { dot: Dot { writer, sequence: 1 }, at: 1, commit: Some(1) };
@@ -282,7 +283,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lines_are_split_across_chunks_and_numbering_includes_blank_lines() {
+    async fn bulk_load_joins_lines_that_span_body_chunks_and_counts_blank_lines_in_line_numbers() {
         let mut lines = lines(vec![BOM.into(), b"a".to_vec(), b"b\n\n".to_vec(), b"c".to_vec()]);
         assert_eq!(lines.next().await.unwrap().unwrap(), "ab");
         assert_eq!(lines.number, 1);

@@ -11,7 +11,8 @@ use super::{Control, names::Names, problem::ApiError};
 use crate::cluster::members::host_list;
 
 impl Control {
-    /// Replaces a "not found" error with the endpoint's location, if this host's tables contain it.
+    /// If an endpoint is not found on this host, but the replicated tables list it on another host, replaces the "not
+    /// found" error with an error that names that host.
     pub(super) async fn with_host_hint<T>(
         &self,
         endpoint: &str,

@@ -101,7 +101,7 @@ pub(crate) struct Control {
     components: diagnose::Context,
     journal: Journal,
     diagnosis_cache: dashboard::report::DiagnosisCache,
-    /// The time of the last probe write for measuring propagation latency.
+    /// When this node last wrote the test row that is used to measure replication latency.
     last_probe_write: Arc<Mutex<Option<Instant>>>,
     /// Limits the number of concurrent bulk loads.
     loads: Arc<Semaphore>,

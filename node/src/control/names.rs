@@ -30,7 +30,7 @@ impl Names {
         Ok(Self::load(db).await?.with(db.admitted().await?))
     }
 
-    /// Adds more nodes. Previously unknown nodes are treated as down.
+    /// Adds the given node IDs and names. A node that was not in the list before is recorded as down.
     pub(super) fn with(self, more: Vec<(NodeId, Name)>) -> Self {
         let Self(mut known) = self;
         for (node, name) in more {

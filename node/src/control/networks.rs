@@ -35,7 +35,8 @@ use crate::networks::{NetworkError, api::network, scopes::JoinScopeError};
 pub(super) async fn list(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Vec<Network>>, ApiError> {
-    // Wait for the latest tables, so that a client that a table watch has notified finds the change in this list.
+    // Wait until the network list reflects the latest table rows. A client that has just seen a change through a table
+    // watch must find that change in this response too.
     control.networks.tables().latest().await?;
     let catalog = control.networks.catalog();
     let mut all: Vec<Network> =
@@ -111,8 +112,8 @@ fn create_error(control: &Control, error: NetworkError) -> ApiError {
     error.into()
 }
 
-/// Converts a network to its API type. Adds a conflict if an older network's name differs only in case,
-/// because DNS cannot distinguish the two in `NAME.NETWORK`.
+/// Converts a network to its API type. Reports a conflict if an older network has the same name apart from letter case,
+/// because DNS names such as `CONTAINER.NETWORK` are case-insensitive and would be ambiguous.
 fn with_name_conflicts(catalog: &Catalog, id: NetworkId, listed: &Listed) -> Network {
     let (mut shown, name) = (network(id, listed), &listed.record.name);
     let oldest = catalog.called_like(name).next().filter(|(_, it)| it.record.name != *name);

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn openapi_paths_match_the_client_paths() {
+    fn openapi_paths_match_the_paths_that_the_api_client_uses() {
         let known = include_str!("../../api/src/paths.rs");
         let known =
             known.lines().filter_map(|line| line.split_once("&str = \"")?.1.strip_suffix("\";"));
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_operations_are_unique() {
+    fn openapi_operation_names_are_unique() {
         let all = routes();
         let names: std::collections::BTreeSet<&str> = all.iter().map(|route| route.name).collect();
         assert_eq!(names.len(), all.len());

@@ -58,8 +58,8 @@ async fn is_connected(db: &NetDb, member: NodeId) -> Result<bool, Stopped> {
         {
             return Ok(true);
         }
-        // With WireGuard, the path comes up only after the join, and gossip retries failed members
-        // infrequently.
+        // If the member is reached through WireGuard, contact it explicitly. The tunnel comes up only after the join,
+        // and gossip would take a long time to retry a member that it considers failed.
         let known = db.members().await?.into_iter().find(|info| info.member.id == member);
         if let Some(info) = known.filter(|info| is_inside(info.member.addr.ip())) {
             db.search(info.member.addr).await?;

@@ -34,7 +34,8 @@ pub(super) async fn remove(
         }
         Err(error) => return Err(error.into()),
     };
-    // Check for absent hosts both before and after the query, because a host may start or stop during it.
+    // Look for unreachable hosts that may use the network both before and after querying the other hosts, because a
+    // host may start or stop in between.
     let mut away = control.networks.unreachable_users(id, &listed).await?;
     if !keep_devices && control.devices.exist_on(original_id(id, &listed.record)).await? {
         let message = format!("cannot remove network {name}: it still has devices");
@@ -78,7 +79,7 @@ pub(super) async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Deletes the rules that are kept for an absent network, and returns whether there were any.
+/// Deletes the policy rules that were saved from a removed network with this name, and returns whether there were any.
 async fn forget_rules(control: &Control, name: &str) -> Result<bool, Problem> {
     let removed = control
         .networks

@@ -67,7 +67,8 @@ impl Route {
         Self { method, path, name, summary, query, body, response, handler }
     }
 
-    /// Adds query parameters that are not the handler's last argument.
+    /// Declares the route's query parameters explicitly. This is needed if they are not the handler's last argument,
+    /// which is the only argument whose type is inferred.
     fn query<T: JsonSchema>(self) -> Self {
         Self { query: Query::<T>::QUERY, ..self }
     }

@@ -158,7 +158,8 @@ pub(super) async fn write(
     let table = control.table(&write.network, &write.table, write.lifetime).await?;
     let value = write.value.take().map(|value| value.0).unwrap_or_default();
     let written = table.write(operation_from_api(write.operation), &write.key.0, &value).await;
-    // A write takes effect even if it could not be saved to disk. The Docker plugin's rows are internal.
+    // Record the write in the event journal even if saving it to disk failed, because it still takes effect. Don't
+    // record the Docker plugin's writes, which are internal.
     if matches!(written, Ok(_) | Err(WriteError::NotDurable { .. })) && !is_docker_request() {
         record_change(&control, &write).await;
     }

@@ -11,7 +11,7 @@ use super::{Control, convert::lifetime_from_api, names::Names, problem::ApiError
 /// A row filter, with the member names needed to display the results.
 pub(super) struct Selection {
     pub(super) filter: Filter,
-    /// Narrows the filter's prefix match to this exact key.
+    /// If set, only the row with exactly this key is selected. The filter itself can match keys only by prefix.
     key: Option<Vec<u8>>,
     pub(super) names: Names,
 }

@@ -60,7 +60,8 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// The maximum size of a request head in bytes, which also limits the read buffer.
 const MAX_HEADER_BYTES: usize = 64 * 1024;
 
-/// The number of excess connections that receive an error response. Any more are closed immediately.
+/// How many connections beyond the connection limit are accepted just to send them an error response. Any further
+/// connections are closed immediately.
 const MAX_REFUSED: usize = 16;
 
 /// A socket that clients connect to.

@@ -145,8 +145,8 @@ async fn detailed_service(
     Ok(with_range_conflict(with_name_conflicts(control, service, &lost), earlier.as_deref()))
 }
 
-/// Marks a service with a port range as conflicting if `hosts` run an older release, which opens only the
-/// first port.
+/// Reports a conflict for a service that publishes a port range, if some hosts run an older release that opens only the
+/// first port of a range. `hosts` names those hosts.
 fn with_range_conflict(mut service: Service, hosts: Option<&str>) -> Service {
     let range = service.ports.iter().find(|port| port.count.is_some());
     if let Some((range, hosts)) = range.zip(hosts)
@@ -261,7 +261,8 @@ fn service_to_api(
             ServiceState::Conflict(describe_conflict(control, &conflict))
         }
     };
-    // A port bound to another host's address is listed as closed, but is not a conflict.
+    // If the service publishes a port on a specific IP address that this host doesn't have, list the port as closed
+    // here, but don't report a conflict.
     let shown = control.endpoints.watch().borrow().clone();
     let absent = ports.iter().filter(|port| shown.mesh.absent.contains(port));
     closed.extend(absent.map(|port| ClosedPort {

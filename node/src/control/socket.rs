@@ -73,7 +73,8 @@ impl ControlSocket {
         if SocketAddr::from_pathname(&temporary).is_err() {
             return Err(SocketError::TooLong(path.to_owned()));
         }
-        // Left by an earlier process with the same PID, which was killed before the rename.
+        // Remove any temporary socket file left by an earlier process with the same PID, which was killed before it
+        // could rename the file.
         let _ = fs::remove_file(&temporary);
         let bound = Self::bind_as(&temporary, path, gid);
         if bound.is_err() {
@@ -169,7 +170,7 @@ mod tests {
     async fn stale_socket_is_replaced_but_a_live_socket_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s");
-        // Dropping a listener of the standard library leaves its file.
+        // Create a stale socket file: the standard library's listener doesn't delete its file when it is dropped.
         drop(StdListener::bind(&path).unwrap());
         let socket = ControlSocket::bind(&path, None).await.unwrap();
         let error = refused(&path, None).await;
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn drop_keeps_a_socket_file_that_another_listener_has_replaced() {
+    async fn dropping_the_control_socket_does_not_delete_another_listeners_file_at_the_same_path() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s");
         let socket = ControlSocket::bind(&path, None).await.unwrap();

@@ -19,9 +19,10 @@ use super::{
     problem::ApiError,
 };
 
-/// The table of the probe row, which is rewritten while a client monitors propagation latency.
+/// The table for a test row, which is rewritten periodically to measure replication latency while a client monitors
+/// that latency.
 const PROBE_TABLE: &str = "spread";
-/// Minimum interval between probe writes.
+/// Minimum interval between two writes of the test row that measures replication latency.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A flow that a host has measured, or the reason why the host cannot count flows.
@@ -64,8 +65,8 @@ impl Control {
         Ok(up_to.map(|count| count - std::mem::replace(&mut before, count)).collect())
     }
 
-    /// Writes a cluster-wide probe row, unless it was just written, so that an idle cluster has something to
-    /// measure.
+    /// Writes a cluster-wide test row, so that replication latency can be measured even in an idle cluster. Does
+    /// nothing if the row was written recently.
     async fn write_probe_row(&self) -> Result<(), ApiError> {
         let is_due = {
             let mut last_probe_write = self.last_probe_write.lock().await;
@@ -78,7 +79,7 @@ impl Control {
         if is_due {
             let network = self.db.network(CLUSTER_NETWORK).await?;
             let Some(network) = network else { return Ok(()) };
-            // A failure only loses a sample.
+            // Ignore a failed write, which only costs one latency measurement.
             let _ = network.table(PROBE_TABLE, Lifetime::Owner)?.upsert("written", "").await;
         }
         Ok(())

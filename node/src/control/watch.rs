@@ -28,7 +28,8 @@ use super::{
 };
 use crate::cluster::clock::cluster_time;
 
-/// Minimum interval between reloads of the member names, which an unknown row owner triggers.
+/// Minimum interval between reloads of the members' host names. They are reloaded when a row belongs to a node whose
+/// name is unknown.
 const NAME_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The stream of row changes for one API client.

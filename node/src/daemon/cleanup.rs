@@ -1,7 +1,7 @@
 //! Removes netnode's kernel state and files from the host, for `netdbctl leave` and `netnode cleanup`.
 //!
-//! Kernel objects of other software must never be touched. Ownership is determined by the same marks as in
-//! normal reconciliation.
+//! Kernel objects of other software must never be touched. netnode recognises its own objects by the same ownership
+//! markers that it uses during normal operation.
 
 use std::{collections::BTreeSet, io, path::Path, thread, time::Duration};
 
@@ -33,7 +33,8 @@ use crate::{
 
 /// How long to wait for the reconciler to exit after the node has stopped.
 const RECONCILER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of passes until nothing is left to remove. Another reconciliation may still be running.
+/// Maximum number of attempts to remove all of netnode's kernel state. Several may be needed, because a reconciliation
+/// may still be running at the same time.
 const MAX_CLEANUP_PASSES: u32 = 40;
 /// Maximum number of endpoints detached concurrently.
 const MAX_CONCURRENT_DETACHES: usize = 32;

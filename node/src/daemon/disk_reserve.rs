@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_space_is_reserved_again_after_a_failed_retry() {
+    async fn disk_reserve_file_is_recreated_if_startup_still_fails_after_deleting_it() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(FILE);
         reserve(path.clone()).await;

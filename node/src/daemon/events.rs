@@ -11,7 +11,8 @@ pub(super) async fn log(db: NetDb) {
     let mut key = primary_key(&db).await;
     loop {
         match events.next().await {
-            // Every step of a rotation causes this event. Only the switch to the new key is logged.
+            // This event occurs at every step of a cluster key rotation. Log only the step that makes the new key the
+            // primary key.
             Ok(NodeEvent::Keys) => {
                 if let Some(new) = primary_key(&db).await
                     && key.as_ref().is_none_or(|old| old.id != new.id)

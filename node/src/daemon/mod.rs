@@ -239,8 +239,8 @@ async fn start_components(
     })
 }
 
-/// Hands over this node's ranges, leaves the cluster and cleans up the host. The remaining nodes later
-/// reclaim any ranges that were not transferred in time.
+/// Hands this node's address ranges over to other nodes, leaves the cluster and cleans up the host. The remaining nodes
+/// later reclaim any ranges that were not transferred in time.
 async fn leave(db: &NetDb, parts: &Context, state_dir: &Path) -> Result<Left, StopError> {
     let Context { networks, endpoints, devices, .. } = parts;
     let mut warnings = Vec::new();
@@ -313,7 +313,7 @@ async fn bind_metrics(address: Option<MetricsAddress>) -> Result<Option<TcpListe
             .with_hint("specify a different address with --metrics-listen")
     };
     let listener = TcpListener::bind(address).await.map_err(failed)?;
-    // Port 0 lets the system choose one.
+    // Log the address that was actually bound, because the kernel chooses the port if the configured port is 0.
     if let Ok(address) = listener.local_addr() {
         tracing::info!("serving metrics at http://{address}/metrics");
     }
@@ -343,7 +343,8 @@ fn serve_docker_api(parts: &Context, stopping: &watch::Receiver<bool>) -> Option
     Some(Server::start(listener, router, stopping.clone()))
 }
 
-/// Keeps the socket of the read-only Docker API open for the next process, if a container may have mounted it.
+/// At shutdown, keeps the socket of the read-only Docker API open for the next netnode process. Does nothing if it is
+/// certain that no container mounts the socket.
 async fn hand_over_docker_api(parts: &Context) {
     let Some((docker, discovery)) = parts.docker.as_ref().zip(parts.discovery.as_ref()) else {
         return;

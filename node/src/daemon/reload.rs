@@ -106,12 +106,12 @@ mod tests {
         assert_eq!(names(&reloaded.needs_restart), ["mtu"]);
         let mtu = &reloaded.needs_restart[0];
         assert_eq!((mtu.from.as_deref(), mtu.to.as_deref()), (Some("1000"), Some("1200")));
-        // A setting that waits for a restart is reported at every reload.
+        // A changed setting that needs a restart must be reported again at every later reload.
         assert_eq!(plan_reload(&settings, &wanted).unwrap().reloaded.needs_restart.len(), 1);
     }
 
     #[test]
-    fn every_live_setting_can_be_changed_back_and_forth() {
+    fn every_reloadable_setting_can_be_changed_and_reverted_without_a_restart() {
         let lan = settings(&[]);
         for setting in SETTINGS.iter().filter(|setting| setting.live) {
             let text = (setting.get)(&lan).unwrap_or_default();

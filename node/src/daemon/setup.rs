@@ -205,8 +205,8 @@ async fn start_service(resolved: &Resolved) -> Result<bool, Failure> {
         .map(|why| format!("{}; {}", why.message, why.hint))
         .or(started.err())
     {
-        // Say that the host is a member despite the failure, because repeating the command would only report that it
-        // already is.
+        // State in the error that the host has joined the cluster, so that the user doesn't run `init` or `join` again.
+        // That would only report that the host is already a member.
         return Err(Failure::new(format!(
             "this host is now part of the cluster, but {UNIT} failed to start"
         ))
@@ -216,7 +216,7 @@ async fn start_service(resolved: &Resolved) -> Result<bool, Failure> {
     Ok(true)
 }
 
-/// The marker file on the node that created the cluster, which initially owns all ranges.
+/// The marker file that exists only on the node that created the cluster. That node initially owns all address ranges.
 const FOUNDER_FILE: &str = "founder";
 
 /// The cluster-wide settings that were passed to `netnode init`.
@@ -247,8 +247,9 @@ fn prepare_member(state_dir: &Path, replaces: Option<NodeId>) -> io::Result<()> 
     }
 }
 
-/// Returns the initial cluster settings, if this node created its cluster. They matter only until its first start has
-/// published them, so a damaged file is replaced with the current settings.
+/// Returns the subnet pools that were given to `netnode init`, or `None` if this node did not create the cluster. The
+/// file matters only until the daemon's first start has published the pools, so a damaged file is rebuilt from the
+/// current settings.
 pub(crate) fn load_founder_pools(
     settings: &settings::Settings,
 ) -> Result<Option<PoolSettings>, Failure> {
@@ -283,7 +284,7 @@ pub(crate) async fn join(
 ) -> Result<(), Failure> {
     print_setting_warnings(resolved);
     contacts::reject_tokens(peers)?;
-    // `"$(cat FILE)"` keeps the byte order mark of the file.
+    // Strip a byte order mark, which ends up in the token if the user passes `"$(cat FILE)"` and the file has one.
     let token = token.trim_start_matches(text_input::BOM);
     let token = if token == "-" { read_token(&mut io::stdin().lock())? } else { token.to_owned() };
     let joined = match join_cluster(resolved, &token, peers, replaces).await? {
@@ -347,8 +348,8 @@ pub(crate) async fn join_cluster(
     let uses_v6 =
         stored.is_none() && (addresses.iter().all(SocketAddr::is_ipv6) || ipv6::is_only_option());
     if stored.is_none() && !uses_v6 && dual_stack.listen != config.listen {
-        // Recreate the joiner on the configured listen address, which the daemon will use, instead of the dual-stack
-        // address.
+        // IPv6 isn't needed, so stop listening on the dual-stack address. Join from the configured listen address
+        // instead, which the daemon will use too.
         drop(newcomer);
         newcomer = Joiner::new(&config, token).await?;
     }
@@ -478,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_read_without_the_space_around_it() {
+    fn whitespace_around_a_join_token_is_trimmed() {
         assert_eq!(read_token(&mut "  ndb1-abc\n".as_bytes()).unwrap(), "ndb1-abc");
         assert_eq!(read_token(&mut &b"\xff\xfen\0\r\0\n\0"[..]).unwrap(), "n");
     }

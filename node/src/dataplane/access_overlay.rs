@@ -1,4 +1,5 @@
-//! Keeps the ports of an overlay off its bridge while the network's policy rules are missing.
+//! Keeps containers disconnected from an overlay's bridge while the nftables rules that enforce their network policies
+//! are not installed.
 
 use std::io;
 
@@ -22,13 +23,15 @@ pub(super) fn plan_namespaces(wanted: &Desired, seen: &Seen) -> Vec<Action> {
     wanted.firewalls.keys().filter_map(add).collect()
 }
 
-/// Whether an action lets traffic cross a bridge, and must therefore run after the overlays' policy rules are
-/// installed. Link removals and bridge settings run before all such actions.
+/// Whether an action lets traffic flow through a bridge, by attaching a port or changing a forwarding or neighbour
+/// entry. Such actions must run after the overlays' policy rules are installed, and after link removals and bridge
+/// settings.
 pub(super) fn opens_path(action: &Action) -> bool {
     attached_in(action).is_some() || action.is_entry()
 }
 
-/// Applies actions, but attaches no port in a namespace whose rules aren't in effect.
+/// Applies actions to the kernel, but skips attaching bridge ports in any overlay namespace whose policy rules are not
+/// in effect.
 pub(super) fn act(kernel: &mut impl Kernel, actions: &[Action], wanted: &Desired) -> Vec<Failure> {
     let needs_rules =
         |action: &Action| attached_in(action).and_then(|at| enforced(wanted, at)).is_some();
@@ -49,8 +52,9 @@ pub(super) fn act(kernel: &mut impl Kernel, actions: &[Action], wanted: &Desired
     failures
 }
 
-/// Detaches the ports that need policy rules in the namespaces where installing the rules failed, unless the previously
-/// installed rules still cover them. The next reconciliation that installs the rules attaches the ports again.
+/// If installing an overlay's policy rules has failed, detaches the bridge ports that need those rules, so that no
+/// container is left unprotected. A port stays attached if the previously installed rules still cover it. The ports are
+/// attached again once the rules are installed.
 pub(super) fn detach_unprotected(kernel: &mut impl Kernel, failures: &[Failure], wanted: &Desired) {
     for failure in failures {
         let Some(at) = unprotected_by(failure) else { continue };
@@ -86,7 +90,7 @@ fn attached_in(action: &Action) -> Option<&Netns> {
     }
 }
 
-/// The namespace whose rules are not in effect after a failure.
+/// Returns the overlay namespace that is left without working policy rules because of this failed action, if any.
 fn unprotected_by(failure: &Failure) -> Option<&Netns> {
     use Setting::{BridgeFilter, BridgeFilterV6};
     match &failure.action {

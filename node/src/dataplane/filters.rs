@@ -25,11 +25,13 @@ use super::view::KernelView;
 pub(super) struct FilterCache {
     applied: BTreeMap<Netns, AppliedFilter>,
     flush: Option<ConntrackFlush>,
-    /// Whether the host's rules were repaired after the last conntrack flush was planned.
+    /// Whether the host's nftables rules had to be restored since the last conntrack flush was planned. Connections may
+    /// have bypassed NAT in the meantime, so the next flush must remove their entries.
     pub(super) rules_were_missing: bool,
     /// Whether the host had our `inet` table at the last read.
     has_host_table: bool,
-    /// The number of times that the table has disappeared while it was needed.
+    /// The number of times that another program has deleted netnode's `inet` table on the host while the table was
+    /// needed.
     pub(super) removals: u32,
 }
 
@@ -38,8 +40,8 @@ pub(super) struct FilterCache {
 struct AppliedFilter {
     generation: u32,
     rules: Firewall,
-    /// The indexes of links with bandwidth limits. Their chains are created after the link and deleted with
-    /// it.
+    /// The interface indexes of the links with bandwidth limits. The nftables chain for such a link can be created only
+    /// after the link, and is deleted with it.
     limited: Vec<u32>,
 }
 
@@ -234,8 +236,8 @@ fn rate_limited_indexes(firewall: &Firewall, seen: &Seen, at: &Netns) -> Vec<u32
     links.filter(|link| link.mark.is_some()).map(|link| link.index).collect()
 }
 
-/// Builds an update from edits. If `gone` is set, stale flows are ended too, including flows to these
-/// addresses, which are no longer load-balanced.
+/// Builds the actions that apply `edits` to a sandbox's ruleset. If `gone` is set, also deletes stale conntrack
+/// entries, including those for the addresses in `gone`, which are no longer load-balanced.
 fn build_update(
     at: &Netns,
     (firewall, limited): (&Firewall, Vec<u32>),

@@ -18,8 +18,9 @@ pub(crate) enum Senders {
     NonMembers(Vec<Peer>),
 }
 
-/// Returns the ports and protocols in `openings` that a firewall blocks. A UDP port that follows
-/// [`Opening::Esp`] is tested as decrypted IPsec traffic. Blocks the thread.
+/// Returns the ports and protocols in `openings` that a local firewall blocks for inbound traffic. An entry that comes
+/// directly after [`Opening::Esp`] in the list is tested as if its packets had arrived through IPsec. Blocks the
+/// thread.
 pub(crate) fn closed(
     senders: &Senders,
     openings: &[Opening],
@@ -47,7 +48,7 @@ pub(crate) fn closed(
     Ok(closed.collect())
 }
 
-/// Returns the `openings` to which a firewall keeps this host from sending. Blocks the thread.
+/// Returns the ports and protocols in `openings` that a local firewall blocks for outbound traffic. Blocks the thread.
 pub(crate) fn closed_outbound(
     peers: &[Peer],
     openings: &[Opening],

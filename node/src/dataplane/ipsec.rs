@@ -95,7 +95,8 @@ struct KeyExchange {
     progress: watch::Sender<Progress>,
     members: Members,
     history: History,
-    /// This node's generation and revision at the last check, and whether a clone of the node was running.
+    /// The values by which a restored VM snapshot is detected, as of the last check: this node's gossip generation and
+    /// revision, and whether a clone of the node was running.
     incarnation: Option<(Generation, u16, bool)>,
     /// The cached IPsec state of the kernel, including the changes applied since the last read.
     seen: Seen,
@@ -171,8 +172,8 @@ impl KeyExchange {
         let plan = ipsec::plan(wanted, &self.members, &self.history, &self.seen, local_time_s());
         self.apply_changes(plan.changes).await?;
         self.key_requests.retain(|at, state| state.is_pending || plan.ask.contains_key(at));
-        // Wait until a tunnel owns the port. A user process that bound it first would receive the decrypted
-        // traffic.
+        // Request keys only once a kernel tunnel has bound the VXLAN UDP port. Otherwise, an unprivileged process could
+        // bind that port first and receive the decrypted traffic.
         let has_tunnel =
             !plan.ask.is_empty() && wanted.is_some_and(|wanted| is_tunnel_port(wanted.port));
         for (at, node) in plan.ask.iter().filter(|_| has_tunnel) {
@@ -205,9 +206,12 @@ impl KeyExchange {
         self.history.review(&self.members, &up, &self.seen, local_time_s());
     }
 
-    /// Renews the keys if this machine may have been resumed from a memory snapshot, which would reuse
-    /// nonces. The signs are that peers consider the node down, hold newer writes from it, or see a clone of
-    /// it. A clone that has fenced itself cannot renew its keys, and drops them instead.
+    /// Renews the IPsec keys if this machine may have been resumed from a VM snapshot, because the old keys would then
+    /// be used with repeated nonces. The signs are that peers consider this node down, hold newer writes from it, or
+    /// see a clone of it.
+    ///
+    /// If this node is the clone and has withdrawn from the cluster, it cannot get new keys, so it deletes its outbound
+    /// keys instead.
     async fn check_for_clone(&mut self, wanted: Option<&Wanted>) -> io::Result<()> {
         // An error means that the node is stopping.
         let (Ok(info), Ok(twin)) = (self.db.info().await, self.db.duplicate().await) else {
@@ -264,7 +268,7 @@ impl KeyExchange {
             .insert(at, KeyRequestState { at: Instant::now(), retries, is_pending: true });
         let (db, question) = (self.db.clone(), self.seen.question(local, at).encode());
         self.in_flight.spawn(async move {
-            // The request is private, because only these two nodes may see the keys.
+            // Use `ask_privately`, because the response contains IPsec keys that no other cluster member may read.
             (at, node, db.ask_privately(node, TOPIC, question).await)
         });
     }

@@ -54,7 +54,8 @@ pub(crate) struct TestTargets {
     pub(crate) source: Option<IpAddr>,
     /// Incremented to request a new test of all paths.
     pub(crate) tests: u64,
-    /// The hosts whose packet loss is measured first when a new test is requested.
+    /// When a new test is requested, packet loss is measured on only a few paths. The paths to these hosts are
+    /// preferred.
     pub(crate) focus: BTreeSet<NodeId>,
 }
 
@@ -72,8 +73,8 @@ pub(crate) struct Fault {
 /// The fault of each failing overlay path.
 pub(crate) type Faults = BTreeMap<Path, Fault>;
 
-/// A network, with a packet received on it and whether the checksum was valid. `None` means that the socket
-/// failed.
+/// The result of reading a network's test socket: the network's ID, the test packet, and whether its checksum was
+/// valid. `None` in place of the packet means that the socket failed.
 type ReceivedPacket = (NetworkId, Option<(Packet, bool)>);
 
 /// Spawns the path test task, which runs until the sender of `targets` is dropped.
@@ -234,8 +235,8 @@ impl PathTester {
             no_offload |=
                 missing.iter().any(|network| matches!(sockets.has_offload(*network), Ok(false)));
             let open = |network| {
-                // Open the socket before disabling offload. If the tunnel is recreated with offload enabled in between,
-                // the socket fails, which reveals that.
+                // Open the socket before disabling checksum offload. If the tunnel is recreated after that, which
+                // enables offload again, the socket fails, so the change is noticed.
                 let socket = sockets.open(network);
                 if no_offload && socket.is_ok() {
                     stop_offload(&sockets, network);

@@ -151,8 +151,8 @@ fn precedes_rules(
     let stays = |bridge| wanted.firewalls.host().is_some_and(|it| it.bridges.contains_key(bridge));
     match (at, &link.port_of) {
         (Netns::Host, Some((bridge, _))) => rules.guards_port(name) || !stays(bridge),
-        // A link without a bridge goes first if it belongs to an endpoint: a routed container, or one of the host's own
-        // endpoints.
+        // A host link that is not a bridge port must be removed before the rules if it belongs to an endpoint, such as
+        // a container on a routed network or the host's own endpoint.
         (Netns::Host, None) => link.mark.is_some_and(|mark| mark.endpoint.is_some()),
         _ => matches!(link.kind, Some(Kind::Vxlan { .. })),
     }
@@ -182,7 +182,8 @@ fn act(kernel: &mut impl Kernel, pending: &[Action], wanted: &Desired) -> Vec<Fa
     failures
 }
 
-/// The feature of the host's rules without which an action must not be applied.
+/// Returns the firewall feature, such as network policies, whose rules must be installed on the host before this action
+/// may be applied.
 pub(crate) fn required_feature(
     action: &Action,
     host: &firewall::HostFirewall,
@@ -500,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn routing_rules_are_added_for_their_link_and_stale_rules_are_removed() {
+    fn policy_routing_rules_are_installed_and_leftovers_are_removed_after_a_restart() {
         let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
         let name = LinkName::new("mesh0").unwrap();
         let link = Link::new(Mark::network(NETWORK), Kind::Bridge, 1450);
@@ -588,7 +589,7 @@ mod tests {
     }
 
     #[test]
-    fn replacing_a_vlan_triggers_a_full_scan() {
+    fn replacing_a_vlan_link_makes_the_reconciler_reread_all_kernel_state() {
         let vlan = |id| {
             let kind = Kind::Vlan { parent: LinkName::new("eth0").unwrap(), id };
             let links =
@@ -603,7 +604,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_step_triggers_a_full_scan() {
+    fn a_failed_kernel_change_makes_the_reconciler_reread_all_kernel_state() {
         let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
         comparer.follow(&mut kernel, &wanted(&[1]).into()).unwrap();
         let looks = kernel.looks;

@@ -28,17 +28,20 @@ use super::reconcile::{Comparer, Report};
 /// The features whose rules are not in effect, each with a message for the user.
 pub type Rejected = BTreeMap<(Netns, FilterFeature), String>;
 
-/// The frozen features of all namespaces.
+/// Tracks, for each namespace, the firewall features that are frozen: the kernel rejected their new nftables rules, so
+/// they keep their last installed rules until a retry succeeds.
 #[derive(Debug)]
 pub(super) struct Rejections {
     namespaces: BTreeMap<Netns, Frozen>,
-    /// The average interval between two periodic retries, however many namespaces have frozen features.
+    /// The average interval between periodic attempts to install rejected rules again. It applies to all namespaces
+    /// together, so more failing namespaces don't cause more attempts.
     period: Duration,
 }
 
 #[derive(Debug)]
 struct Frozen {
-    /// Each frozen feature, with the message that explains its rejection to the user.
+    /// The firewall features whose rules are left unchanged because the kernel rejected an update, each with an
+    /// explanation for the user.
     features: BTreeMap<FilterFeature, String>,
     /// The time and the desired rules of the last retry.
     retried: Option<(Instant, Firewall)>,
@@ -49,7 +52,8 @@ impl Rejections {
         Self { namespaces: BTreeMap::new(), period }
     }
 
-    /// Reconciles with `scan`, and again whenever the frozen features have changed.
+    /// Runs one reconciliation with `scan`, leaving the rules of rejected (frozen) firewall features unchanged.
+    /// Reconciles again if a feature was newly rejected, or was accepted on a retry.
     pub(super) fn reconcile<K: Kernel>(
         &mut self,
         (kernel, comparer): (&mut K, &mut Comparer),
@@ -83,7 +87,8 @@ impl Rejections {
         wanted
     }
 
-    /// Freezes all features in the namespaces with a rejected transaction. Returns whether anything has changed.
+    /// In each namespace where the kernel rejected an nftables transaction, marks all firewall features as frozen, so
+    /// that their rules are not updated until they are retried. Returns whether anything has changed.
     fn freeze(&mut self, failures: &[Failure]) -> bool {
         let mut has_changed = false;
         for failure in failures {
@@ -97,22 +102,25 @@ impl Rejections {
         has_changed
     }
 
-    /// Retries the namespaces that are due. Returns whether a feature is no longer frozen.
+    /// Tries again to install the rejected rules, in each namespace whose retry is due. Returns whether the kernel
+    /// accepted the rules of any feature.
     fn retry(&mut self, kernel: &mut impl Kernel, wanted: &Desired) -> bool {
         let interval =
             self.period.saturating_mul(u32::try_from(self.namespaces.len()).unwrap_or(u32::MAX));
         let mut has_changed = false;
         for (at, frozen) in &mut self.namespaces {
             let Some(firewall) = wanted.firewalls.get(at) else { continue };
-            // Only the host is retried as soon as its rules change. The rules of all sandboxes change with every
-            // service backend, so retrying them on each change would multiply the failed transactions.
+            // A change of the desired rules triggers an immediate retry only in the host's namespace. Every sandbox's
+            // rules change whenever a service backend changes, so doing the same for sandboxes would cause many failed
+            // transactions.
             let is_due = frozen.retried.as_ref().is_none_or(|(time, rules)| {
                 time.elapsed() >= interval || (*at == Netns::Host && rules != firewall)
             });
             if is_due {
                 let count = frozen.features.len();
                 frozen.retried = Some((Instant::now(), firewall.clone()));
-                // After an unrelated error, the next reconciliation starts afresh and reports that error.
+                // If the retry fails for a reason other than a rejected rule, forget the rejections. The next
+                // reconciliation then tries all rules again, and reports that error.
                 frozen.features = frozen.retry(kernel, at, firewall).unwrap_or_default();
                 has_changed |= frozen.features.len() < count;
             }
@@ -145,8 +153,9 @@ impl Frozen {
                 frozen.extend(is_frozen.then_some(feature));
                 Some(firewall::edits(&firewall, &found, seen.get(at)?))
             };
-            // Skip a feature that has no pending changes. Otherwise, it would be blamed when the kernel rejects the
-            // basic rules in the same transaction.
+            // Plan the transaction without and with this feature's changes, and skip the feature if there is no
+            // difference. Otherwise, a rejection of the base rules in that transaction would be wrongly attributed to
+            // the feature.
             let (without, edits) = (plan(true)?, plan(false)?);
             if edits == without {
                 continue;

@@ -16,7 +16,8 @@ pub(super) struct KernelView {
     model: Model,
     /// The sandboxes included in the latest partial read, or `None` after a full scan.
     last_read: Option<BTreeSet<String>>,
-    /// The changed part of the desired links, if all other links are known to be correct.
+    /// The desired links that have changed since the previous plan. Set only if all other links are known to match the
+    /// kernel, so that only these links need to be compared.
     changed_links: Option<Part>,
     /// The namespaces whose desired links or ruleset changed. Valid only while `changed_links` is set.
     changed: BTreeSet<Netns>,
@@ -65,7 +66,8 @@ impl KernelView {
     }
 
     /// Rereads the sandboxes that a plan affects, because their runtime may have replaced them without a
-    /// notification. Returns false if the plan has an obstacle outside a sandbox, which needs a full scan.
+    /// notification. Returns false if another program's link outside a sandbox blocks the plan, in which case the
+    /// caller must read all namespaces again.
     ///
     /// # Errors
     /// The kernel can't be read.
@@ -96,8 +98,9 @@ impl KernelView {
         Ok(true)
     }
 
-    /// Records successful actions after a partial read. Returns false if the caller must read everything
-    /// again, because an effect is unpredictable or the last read was a full scan.
+    /// Updates the cache with actions that have succeeded, if the last read covered only some sandboxes. Returns false
+    /// if the caller must read all kernel state again: either an action's effect can't be predicted, or the last read
+    /// was a full scan.
     pub(super) fn record_if_partial(&mut self, steps: &[Action], wanted: &Desired) -> bool {
         self.last_read.is_some() && self.record(steps, wanted)
     }
@@ -109,8 +112,8 @@ impl KernelView {
 
     fn can_predict(&self, step: &Action, wanted: &Desired) -> bool {
         match step {
-            // Routes identify their link only by index, so the index of a new `wanted.policy` link must be read from
-            // the kernel.
+            // The cache can record a new link, unless it is the link that policy routing uses. Routes refer to that
+            // link by interface index, which has to be read from the kernel.
             Action::AddLink { at, name, link } => {
                 let policy_link = wanted.policy.as_ref().map(|policy| (&Netns::Host, &policy.link));
                 policy_link.is_none_or(|policy_link| {
@@ -141,7 +144,7 @@ impl KernelView {
                 }
                 true
             }
-            // This state is not cached.
+            // These actions change only kernel state that this cache doesn't hold, so the cache stays valid.
             Action::Filter { .. }
             | Action::Policy(_)
             | Action::EndFlows { .. }

@@ -67,8 +67,8 @@ fn to_tunnel(gateway: NetworkGateway) -> Tunnel {
     Tunnel { id: network, private_key, port, endpoint, devices: devices.collect() }
 }
 
-/// Converts a tunnel to the single-network format of 0.2.0, where the tunnel's ID is the network's ID. Devices without
-/// access to that network are omitted.
+/// Converts a tunnel to the format of release 0.2.0, in which a tunnel serves only the network that has the same ID.
+/// Devices without access to that network are omitted.
 fn to_gateway(tunnel: &Tunnel) -> Option<NetworkGateway> {
     let Tunnel { id: network, private_key, port, endpoint, devices } = tunnel.clone();
     let grant_of =

@@ -53,7 +53,8 @@ impl Gateways {
         Ok(Self { registry, file, is_unsaved: false, kernel })
     }
 
-    /// Stores a new device or new networks of a device, and returns the ID of its tunnel. [`Self::set_up`] then admits it.
+    /// Saves a new device, or additional networks for an existing device, and returns the ID of its WireGuard tunnel.
+    /// The device can connect only after [`Self::set_up`] has been called.
     pub(super) fn add(&mut self, new: &NewDevice, epoch: u32) -> Result<NetworkId, DeviceError> {
         let (mut registry, mut private_key) = (self.registry.clone(), Key([0; 32]));
         getrandom::fill(&mut private_key.0)?;
@@ -73,7 +74,8 @@ impl Gateways {
         self.is_unsaved |= self.registry != before;
         let mut result = Ok(());
         for tunnel in self.registry.tunnels.iter().filter(|it| !before.tunnels.contains(it)) {
-            // Report only kernel errors. After any other error no device can connect, so the access is revoked anyway.
+            // Report only errors from the kernel. Any other error means that no device can connect through this tunnel,
+            // so the access is revoked anyway.
             if let Err(error @ DeviceError::Kernel(_)) = self.set_up(tunnel.id) {
                 result = Err(error);
             }

@@ -1,4 +1,5 @@
-//! The tasks that keep the gateways attached to their networks, and that apply the removals of other hosts.
+//! Background tasks that keep the gateways for WireGuard devices attached to their networks, and disconnect devices
+//! that were removed on other hosts.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -68,7 +69,7 @@ impl Devices {
             let tunnels = self.gateways.lock().await.used_tunnels();
             let is_published = self.publish().await?;
             for &tunnel in &tunnels {
-                // `status` and `obstacle` report the errors.
+                // Ignore errors here. They are shown to the user through `Devices::status` and `Devices::obstacle`.
                 let _ = self.connect(tunnel, None).await;
             }
             drop(attaching);
@@ -91,7 +92,8 @@ impl Devices {
         Ok(is_synced || others.all(|(_, it)| it.has_left || it.is_given_up))
     }
 
-    /// Returns whether all removals have taken effect on the disk and in the kernel.
+    /// Revokes the access of devices that were removed on any host. Returns whether all those removals have taken
+    /// effect on disk and in the kernel.
     async fn apply_removals(&self) -> Result<bool, Stopped> {
         let removals = self.tables.read_removals().await?;
         Ok(self.with_gateways(move |all| all.apply(&removals)).await?.is_ok())
@@ -107,8 +109,9 @@ impl Devices {
         Ok(PUBLISH.check(published.await).is_some())
     }
 
-    /// Sets up a tunnel, and attaches its gateways, or only the gateway of one device. Returns the first error after it has
-    /// tried all networks. The caller must hold `attaching`.
+    /// Sets up a WireGuard tunnel, and attaches the gateway namespaces of its devices to their networks. With `only`,
+    /// attaches just the gateway of the device with that key. Tries all networks, and then returns the first error. The
+    /// caller must hold the `attaching` lock.
     pub(super) async fn connect(
         &self,
         id: NetworkId,

@@ -99,14 +99,16 @@ pub(crate) struct Devices {
     /// Prevents the background task and a request from both attaching a gateway, and keeps a device from being published
     /// while its addition may still fail.
     attaching: Mutex<()>,
-    /// The errors of the latest attempts to attach gateways, by gateway and original network ID.
+    /// The error from the latest attempt to attach each device gateway to a network. The key is the gateway's ID and
+    /// the network's ID as it is stored for devices (its `original_id`).
     attach_errors: watch::Sender<BTreeMap<(NetworkId, NetworkId), String>>,
     startup: watch::Sender<Startup>,
     /// Wakes the background task, which is idle on a host without devices.
     changed: Notify,
 }
 
-/// A tunnel with the state of its link, and the reason why none of its devices can connect.
+/// A WireGuard tunnel for devices, with the state of its interface. `error` is set if a fault prevents all of its
+/// devices from connecting.
 pub(crate) struct TunnelStatus {
     pub(crate) tunnel: Tunnel,
     pub(crate) link: SeenWireGuard,
@@ -223,7 +225,8 @@ impl Devices {
         self.tables.read_others(&registry).await
     }
 
-    /// Whether any host serves a device on the network with this original ID.
+    /// Whether any device, on any host, has access to a network. `network` is the ID under which the network is stored
+    /// for devices (its `original_id`).
     pub(crate) async fn exist_on(&self, network: NetworkId) -> Result<bool, Stopped> {
         let others =
             self.others().await?.into_iter().filter(|it| !it.is_orphaned).map(|it| it.device);
@@ -250,7 +253,8 @@ impl Devices {
         .await
     }
 
-    /// Whether this host admits its devices although no other host has confirmed that they weren't removed.
+    /// Whether this host lets devices connect although it has reached no other host since startup, and so can't know
+    /// whether any of them were removed in the meantime.
     pub(crate) fn is_unconfirmed(&self) -> bool {
         *self.startup.borrow() == Startup::Unconfirmed
     }

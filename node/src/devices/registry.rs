@@ -18,15 +18,17 @@ use crate::settings::Endpoint;
 const MAX_DEVICES: usize = 1024;
 /// The first UDP port that is tried for a tunnel.
 const FIRST_PORT: u16 = 7950;
-/// The mask for the low bits of an epoch, the counter that orders the grants and removals of a device's key. The low
-/// bits count moves between hosts and removals from single networks. The high bits count removals from all networks.
+/// Selects the low 16 bits of an epoch, which is the counter that orders the granting and revoking of a device's
+/// access. The low bits are incremented when the device moves to another host or loses one network. The high bits are
+/// incremented when it is removed from all networks.
 const EPOCHS_OF_ONE_LIFE: u32 = 0xffff;
 
-/// This host's tunnels. If no tunnel has a device, one is kept, because routers forward its port.
+/// This host's WireGuard tunnels and their devices. One tunnel is kept even after the last device is removed, so that a
+/// port forwarding rule on the user's router stays valid.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Registry {
     pub(super) tunnels: Vec<Tunnel>,
-    /// This host's removals that are not in the cluster's table yet.
+    /// Device removals that were made on this host and have not been written to the replicated table yet.
     pub(super) removals: BTreeSet<Removal>,
 }
 
@@ -34,7 +36,8 @@ pub(super) struct Registry {
 /// has created one for each network.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tunnel {
-    /// Names the namespace, and determines the resolver's address. Usually the ID of the tunnel's first network.
+    /// The tunnel's ID, from which the name of its network namespace and the address of its DNS resolver are derived.
+    /// It is usually the ID of the first network that the tunnel served.
     pub(crate) id: NetworkId,
     pub(super) private_key: Key,
     pub(crate) port: u16,
@@ -48,7 +51,7 @@ pub(crate) struct Device {
     pub(crate) name: Name,
     pub(crate) public_key: Key,
     pub(crate) address: Ipv4Addr,
-    /// In the order in which short names are looked up.
+    /// The networks that the device may access, in the order in which DNS searches them for unqualified names.
     pub(crate) networks: Vec<Grant>,
 }
 
@@ -59,9 +62,10 @@ pub(crate) struct Grant {
     pub(crate) network: NetworkId,
     /// A copy of the name, for listing devices after their network has been removed.
     pub(crate) name: Name,
-    /// Higher than the epoch of every removal that was known when access was granted.
+    /// A counter that orders this grant relative to removals of the device. It is higher than the counter of every
+    /// removal that was known when access was granted, so those removals don't revoke this grant.
     pub(super) epoch: u32,
-    /// The subnets in the device's latest file; empty if they are unknown.
+    /// The network's subnets as written to the device's latest WireGuard configuration file. Empty if they are unknown.
     pub(crate) subnets: Vec<IpNet>,
 }
 
@@ -224,7 +228,8 @@ impl Tunnel {
 }
 
 impl Device {
-    /// Appends the networks of a request, and records the current subnets of the networks that the device has.
+    /// Gives the device access to the requested networks. For a network that the device already has, only updates the
+    /// recorded subnets.
     fn grant(&mut self, new: &NewDevice, epoch: u32) -> Result<(), Refusal> {
         if self.name != new.name {
             return Err(Refusal::KeyInUse(self.name.clone()));
@@ -248,8 +253,9 @@ impl Device {
         if self.networks.len() > MAX_NETWORKS { Err(Refusal::TooManyNetworks) } else { Ok(()) }
     }
 
-    /// Builds the removal records that revoke the selected grants. With `is_whole`, the records also cover any networks
-    /// and moves of the device that this host hasn't heard of, until the key is added again.
+    /// Builds the records that revoke the device's access to the selected networks. With `is_whole`, the records revoke
+    /// all access of the device's key until it is added again, including access granted on other hosts that this host
+    /// hasn't heard of yet.
     pub(super) fn removals(
         &self,
         is_selected: impl Fn(&Grant) -> bool,
@@ -283,7 +289,8 @@ impl NewDevice {
     }
 }
 
-/// The epoch for a new grant of a key.
+/// Returns the epoch (an ordering counter) for newly granted access. It is higher than that of every known removal of
+/// this device key, so that none of them revokes the new access.
 pub(super) fn next_epoch(removals: &BTreeSet<Removal>, key: Key) -> u32 {
     removals_of(removals, key).map(|it| it.epoch.saturating_add(1)).max().unwrap_or(0)
 }

@@ -36,7 +36,8 @@ pub(crate) struct Listed {
     pub(crate) host_name: Name,
     pub(crate) port: u16,
     pub(crate) device: Device,
-    /// Whether no host serves the device, because its host has left or has lost it from its file.
+    /// Whether the device can't connect anywhere, because its host has left the cluster or no longer lists it in
+    /// `devices.json`.
     #[serde(skip)]
     pub(crate) is_orphaned: bool,
 }
@@ -90,8 +91,8 @@ impl DeviceTables {
         Ok(all)
     }
 
-    /// Writes the rows of this host's devices, and deletes the rows of removed devices. A row that is only missing from the
-    /// file stays, so that the user can restore its device.
+    /// Publishes this host's devices in the cluster table, and deletes the rows of devices that were explicitly
+    /// removed. A device that is merely missing from `devices.json` keeps its row, so that the user can restore it.
     pub(super) async fn publish(&self, registry: &Registry) -> Result<(), WriteError> {
         let (mut own, removals) = (self.rows_of(registry), self.read_removals().await?);
         for row in self.devices.list(b"").await? {

@@ -46,7 +46,7 @@ fn summary(all: &Registry) -> Vec<String> {
 }
 
 #[test]
-fn devices_share_one_tunnel_that_keeps_its_port_and_endpoint_after_their_removal() {
+fn the_shared_wireguard_tunnel_keeps_its_port_and_endpoint_after_all_devices_are_removed() {
     let all = &mut Registry::default();
     add(all, &NewDevice { endpoint: Some("home:443".into()), ..request("laptop", 1, &[2]) })
         .unwrap();
@@ -64,7 +64,7 @@ fn devices_share_one_tunnel_that_keeps_its_port_and_endpoint_after_their_removal
 }
 
 #[test]
-fn conflicting_requests_are_refused() {
+fn adding_a_device_fails_on_name_key_subnet_or_port_conflicts_and_at_the_device_limit() {
     let all = &mut Registry::default();
     add(all, &request("laptop", 1, &[1])).unwrap();
     assert!(matches!(add(all, &request("laptop", 2, &[1])), Err(Refusal::Exists { .. })));
@@ -89,7 +89,8 @@ fn removing_a_device_revokes_all_earlier_access_but_not_access_granted_later() {
     let removals: BTreeSet<_> =
         all.tunnels[0].devices[0].removals(|_| true, true).into_iter().collect();
     let mut backup = all.clone();
-    // The removing host has missed that the phone lost a network and regained it.
+    // In this copy of the registry, the phone loses its network and is then granted another. The host that built
+    // `removals` knows of neither change.
     backup.removals.extend(backup.tunnels[0].devices[0].removals(|_| true, false));
     add(&mut backup, &request("phone", 1, &[2])).unwrap();
     let apply =
@@ -103,7 +104,7 @@ fn removing_a_device_revokes_all_earlier_access_but_not_access_granted_later() {
 }
 
 #[test]
-fn state_file_of_0_2_0_keeps_its_tunnels_and_grants_no_extra_access_after_a_rollback() {
+fn upgrading_from_0_2_0_keeps_device_tunnels_and_rolling_back_grants_no_extra_access() {
     let gateway = |id: u8, port: u16| {
         json!({
             "network": NetworkId([id; 16]), "network_name": format!("net{id}"), "private_key": key(port), "port": port,

@@ -34,7 +34,8 @@ pub(crate) async fn watch(db: NetDb, period: Duration) {
             }
             logged = found;
         }
-        // Only the instance that stays in the cluster publishes the row. The fenced instance does not.
+        // Of the two running copies of the node, only the copy that stays in the cluster publishes the row. The copy
+        // that has withdrawn (`is_fenced`) does not.
         let found = found.filter(|(_, is_fenced)| !is_fenced);
         if publish(&db, found.map(|(other, _)| other.to_string())).await.is_err() {
             return;

@@ -3,7 +3,7 @@
 use netnode_api::why::Step;
 use serde::{Deserialize, Serialize};
 
-/// A fault, described without the names of the host and the container.
+/// The reason why a probe failed. Its text omits the host and container names, which the caller adds.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Obstacle {
     /// The cause in the JSON output of `why`.
@@ -18,7 +18,8 @@ impl Obstacle {
         Self { cause: cause.to_owned(), what: what.into(), advice: advice.into() }
     }
 
-    /// `place` is a phrase such as "on host a".
+    /// Converts the obstacle to a failed step in the output of `netdbctl why`. The message starts with `place`, a
+    /// phrase such as "on host a".
     pub(super) fn step(&self, check: &str, place: &str) -> Step {
         Step::fail(check, &self.cause, format!("{place}, {}", self.what))
             .with_advice(format!("{}.", self.advice))

@@ -33,7 +33,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
 /// The retry interval for pings and DNS queries, and the time that a UDP probe waits for an error.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const PING_ATTEMPTS: usize = 3;
-/// The port of [`knock`] (discard, RFC 863).
+/// The port to which [`knock`] connects in the expectation of being refused. It is the discard port (RFC 863), which is
+/// almost always closed.
 pub(super) const CLOSED_PORT: u16 = 9;
 /// The number of attempts per DNS query. They must outlast netnode's resolver, which reports a failure after
 /// 4.5 seconds.
@@ -43,8 +44,8 @@ const RECEIVE_BUFFER_SIZE: usize = 4096;
 
 static NEXT_PROBE_PORT: AtomicUsize = AtomicUsize::new(0);
 
-/// A marker in the sequence of probes. It identifies the conntrack entries of the probes that were sent after the
-/// marker was created.
+/// A position in the rotating sequence of source ports and ping IDs that probes use. Taken before probing, it later
+/// tells which conntrack entries belong to the probes sent since.
 #[derive(Clone, Copy)]
 pub(super) struct Since(usize);
 
@@ -99,7 +100,7 @@ pub(super) fn format_millis(time: Duration) -> String {
     format!("{:.1} ms", time.as_secs_f64() * 1000.0)
 }
 
-/// Names what [`probe`] sends.
+/// Returns the word by which messages refer to what [`probe`] sends for this port and protocol.
 pub(super) fn kind(port: Option<u16>, protocol: Protocol) -> &'static str {
     match (port, protocol) {
         (None, _) => "a ping",
@@ -133,7 +134,8 @@ pub(super) async fn ping_with(
     settle(ping(from, to, size, attempts).await)
 }
 
-/// Connects to a port that is probably closed. A refusal is an answer too.
+/// Tests whether an address is reachable by connecting to a port that is probably closed. A refused connection counts
+/// as success.
 pub(super) async fn knock(from: &Arc<Namespace>, to: IpAddr) -> ProbeResult {
     match timeout(2 * REPLY_TIMEOUT, probe(from, to, Some(CLOSED_PORT), Protocol::Tcp)).await {
         Ok(ProbeResult::Refused) => ProbeResult::Sent,
@@ -247,7 +249,7 @@ pub(super) async fn answers_syn(
         IpAddr::V4(it) => it.octets().to_vec(),
         IpAddr::V6(it) => it.octets().to_vec(),
     };
-    // Five words of header with the SYN flag (RFC 9293, section 3.1).
+    // Build a TCP header of five 32-bit words, with only the SYN flag set (RFC 9293, section 3.1).
     let port = server.port().to_be_bytes();
     let segment = |sum: [u8; 2]| {
         [&own[..], &port, &[0; 8], &[0x50, 0x02, 0xff, 0xff], &sum, &[0; 2]].concat()
@@ -287,7 +289,8 @@ async fn ping(
     let message =
         |sum: [u8; 2]| [&[request, 0][..], &sum, &id, &[0, 1], &padding, PAYLOAD].concat();
     let message = message(checksum(&message([0; 2])));
-    // An IPv4 raw socket also receives the IP header. Until it is connected, it receives the replies to other pings too.
+    // Match the end of each received packet against the request. An IPv4 raw socket delivers the IP header too, and may
+    // have queued replies to other pings before it was connected.
     let is_reply = |bytes: &[u8]| {
         let own = bytes.len().checked_sub(message.len()).and_then(|start| bytes.get(start..));
         own.is_some_and(|it| it.first() == Some(&reply) && it.get(4..) == message.get(4..))
@@ -334,7 +337,8 @@ async fn connected_socket(
     UdpSocket::from_std(socket.into())
 }
 
-/// Binds a socket to a port that `policy learn` ignores. If all of them are taken, the kernel chooses another port.
+/// Binds a socket to a source port from the range reserved for probes, so that `policy learn` doesn't record the probe
+/// as real traffic. If all those ports are taken, the kernel chooses another port.
 fn bind_probe_port(socket: &socket2::Socket, to: SocketAddr) {
     let any: IpAddr = if to.is_ipv4() { [0_u8; 4].into() } else { [0_u8; 16].into() };
     PROBE_PORTS

@@ -103,7 +103,7 @@ pub(crate) async fn follow(context: Context) -> Result<(), Stopped> {
     }
 }
 
-/// The probe schedule of a failed host on which no container answers.
+/// Schedules the probes, with increasing intervals, of a failed host on which no container answers.
 #[derive(Clone, Copy)]
 struct Silence {
     since: Instant,
@@ -127,8 +127,8 @@ fn publish(context: &Context, answering: Answering) {
         .send_if_modified(|last| std::mem::replace(last, answering) != *last);
 }
 
-/// Selects the probes for each endpoint of a member that is not alive. A host that is suspected is probed already, so that
-/// its names never disappear.
+/// Plans probes for the containers on every host that gossip doesn't list as alive. Probing starts while a host is only
+/// suspected, so that the DNS names of its running containers don't disappear when it is declared failed.
 async fn plan(context: &Context) -> Result<BTreeMap<(NetworkId, Holder), Vec<Probe>>, Stopped> {
     let (tables, catalog) =
         (context.networks.tables().replicated.borrow().clone(), context.networks.catalog());

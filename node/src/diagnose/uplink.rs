@@ -11,7 +11,8 @@ use tokio::task::spawn_blocking;
 
 use super::{obstacle::Obstacle, probe};
 
-/// The cause for an address on the host's own link at which no machine answers.
+/// The cause code that is reported when an address is on a directly connected link, but no machine there answers ARP or
+/// neighbour discovery.
 pub(super) const NO_NEIGHBOUR: &str = "no-neighbour";
 
 /// Returns the reason why the host's own packets don't get to `to`, if that reason is on the host or its link.
@@ -27,8 +28,8 @@ pub(super) async fn check_to_host(to: IpAddr) -> Option<Obstacle> {
     check(to).await.filter(|it| it.cause != NO_NEIGHBOUR)
 }
 
-/// Like [`check`], but checks the default route by way of the sample internet address `internet`. Probe the gateway
-/// before calling this.
+/// Like [`check`], but for the default route, which is looked up with the sample public address `internet`. The caller
+/// must have sent a probe to the gateway first.
 pub(super) async fn check_default_route(internet: IpAddr) -> Option<Obstacle> {
     let found = check_to_host(internet).await?;
     let what = found.what.replace(&format!("the route to {internet}"), "the default route");

@@ -40,12 +40,14 @@ pub(super) struct FailedProbe {
     pub(super) port: Option<u16>,
     pub(super) protocol: Protocol,
     pub(super) is_refused: bool,
-    /// A marker from before the probe was sent, which identifies the probe's conntrack entries.
+    /// The position in the sequence of probe source ports before this probe was sent. It is used to find the probe's
+    /// conntrack entries.
     pub(super) since: Since,
 }
 
 impl FailedProbe {
-    /// The destination of the test packet that stands for the probe.
+    /// Returns the destination of the simulated packet that is traced through the firewalls to find out where this
+    /// probe was lost.
     pub(super) fn traced(self) -> SocketAddr {
         SocketAddr::new(self.to, self.port.unwrap_or(TRACED_PORT))
     }
@@ -58,7 +60,7 @@ pub(super) enum End {
     Container(Obstacle),
     /// The packet enters a tunnel inside the container.
     Tunnel(LinkName),
-    /// The packet leaves the container for this bridge, but the host doesn't track it.
+    /// The packet leaves the container towards this bridge, but no conntrack entry for it appears on the host.
     Bridge(LinkName),
     /// The destination is another machine on this bridge.
     Bridged(LinkName),
@@ -133,8 +135,8 @@ fn check_links(container: &Namespace, hop: &Hop, connection: Connection) -> Resu
         );
         let obstacle =
             Obstacle::new("no-route", what, "Check `ip rule` and `ip route` there, and any VPN");
-        // Blame the container's routes only if the interface is a veth. Any other interface may be a macvlan that
-        // another program has set up.
+        // Report the container's routes as the cause only if the outgoing interface is a veth. Any other interface may
+        // be a macvlan that another program has set up, which bypasses the host on purpose.
         return Err(hop.link.peer.map_or(End::Unknown, |_| End::Container(obstacle)));
     };
     let Some(bridge) = port.bridge.filter(|_| port.is_running).and_then(host_link) else {
@@ -243,14 +245,16 @@ fn pass_host(bridge: &HopLink, connection: Connection, probe: FailedProbe) -> En
         Outcome::Dropped(dropper) => End::Firewall(dropper, name.clone()),
         Outcome::Unrouted => End::Obstacle(unrouted(name)),
         Outcome::Unknown => End::Unknown,
-        // Without a conntrack entry, the probe was lost before the host tracked it, unless a TCP reset has deleted the
-        // entry. For a ping the result is unknown, because the traced packet doesn't match the rules for ICMP.
+        // If there is no conntrack entry, and no TCP reset could have deleted one, the probe was lost before it reached
+        // the host's connection tracking. For a ping, report the location as unknown, because the traced test packet is
+        // not ICMP and may match different firewall rules.
         _ if flows.is_empty() && !is_refused => {
             port.map_or(End::Unknown, |_| End::Bridge(name.clone()))
         }
         Outcome::Delivered if own.is_local => End::Delivered,
         Outcome::Delivered => redirect("the host itself".to_owned()),
-        // NAT for one of the host's own addresses is no fault, because published ports are NAT rules too.
+        // If the destination is one of the host's own addresses, a NAT rule that rewrites it is not a fault, because
+        // that is how published ports work.
         Outcome::Translated(_) if own.is_local => End::Unknown,
         Outcome::Translated(other) => redirect(other.to_string()),
         Outcome::Forwarded => {
@@ -286,7 +290,8 @@ pub(super) fn unrouted(bridge: &LinkName) -> Obstacle {
 
 /// Checks that the replies to a forwarded packet can return.
 fn check_return(bridge: &LinkName, onward: Hop, connection: Connection, flows: &[Flow]) -> End {
-    // Without a conntrack entry, which a TCP reset deletes, the reply's destination address is unknown.
+    // If there is no conntrack entry, for example because a TCP reset deleted it, the return path can't be checked: the
+    // address to which replies are sent is unknown.
     let Some(first) = flows.first() else { return End::Left(onward) };
     let is_answered = flows.iter().any(|it| it.is_answered);
     let foreign =

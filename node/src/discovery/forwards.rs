@@ -31,7 +31,8 @@ pub(super) struct Forwarder {
     planning: PlanningClient,
     followers: watch::Sender<BTreeSet<String>>,
     departures: BTreeMap<String, Departures>,
-    /// The latest snapshot that was available.
+    /// The most recent container lists that were served to proxies. They are compared with the next lists to find
+    /// containers that have disappeared.
     last: Arc<Snapshot>,
     sent: Forwards,
 }
@@ -85,7 +86,7 @@ impl Forwarder {
     }
 }
 
-/// The endpoint through which a reader reaches a network.
+/// Returns the endpoint through which a container that mounts the read-only Docker socket is attached to a network.
 fn endpoint_of(
     reader: &str,
     network: &str,

@@ -34,13 +34,14 @@ pub(crate) use rows::MAX_ROW_BYTES;
 pub(crate) use socket::{ApiSocket, path_beside};
 use viewer::Viewer;
 
-/// What the socket shows at one moment.
+/// The container lists that the read-only Docker API serves to its clients at one point in time.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Snapshot {
-    /// The view of each reader, by container ID.
+    /// The containers that each reader (a container that mounts the read-only Docker socket) may see, by the reader's
+    /// container ID.
     readers: BTreeMap<String, Arc<View>>,
-    /// The view for a client outside all reader containers, such as a process on the host. It covers the networks of
-    /// all readers.
+    /// The container list for a client that is not in a container that mounts the socket, such as a process on the
+    /// host. It covers the networks of all the containers that do mount it.
     combined: Arc<View>,
     pub(crate) networks: Arc<BTreeMap<String, LocalNetwork>>,
 }
@@ -48,9 +49,10 @@ pub(crate) struct Snapshot {
 /// A cloneable handle to the driver.
 #[derive(Clone, Debug)]
 pub(crate) struct Discovery {
-    /// `None` while an answer could lack containers, which would make a proxy remove their routes.
+    /// The current container lists. `None` while they may be incomplete, because an incomplete list would make a
+    /// reverse proxy delete the routes to the missing containers.
     pub(crate) snapshot: watch::Receiver<Option<Arc<Snapshot>>>,
-    /// The IDs of the readers that have subscribed to events.
+    /// The IDs of the containers that have subscribed to Docker events through the read-only socket.
     pub(crate) followers: watch::Sender<BTreeSet<String>>,
     /// The names of the local containers whose rows exceed [`MAX_ROW_BYTES`].
     pub(crate) oversized: watch::Receiver<BTreeSet<String>>,
@@ -86,18 +88,19 @@ impl Discovery {
 }
 
 impl Snapshot {
-    /// Finds a reader by the control groups of one of its processes, whose paths contain the container's ID.
+    /// Identifies the container that a client of the socket runs in, from the client's cgroup paths, which contain the
+    /// container's ID.
     pub(crate) fn reader_in(&self, control_groups: &str) -> Option<&String> {
         self.readers.keys().find(|id| control_groups.contains(*id))
     }
 
-    /// The view for a process in these control groups.
+    /// Returns the containers that a client may see. The client is identified by the cgroups of its process.
     pub(crate) fn view_for(&self, control_groups: &str) -> &Arc<View> {
         let own = self.reader_in(control_groups).and_then(|id| self.readers.get(id));
         own.unwrap_or(&self.combined)
     }
 
-    /// The view of each reader.
+    /// Iterates over the container lists that are served, one for each container that mounts the socket.
     pub(crate) fn views(&self) -> impl Iterator<Item = &View> {
         self.readers.values().map(|view| &**view)
     }
@@ -108,7 +111,7 @@ pub(crate) fn cluster_network(listing: &Listing, name: &str) -> Option<NetworkId
     listing.networks.get(name)?.cluster_id.as_ref()?.parse().ok()
 }
 
-/// The cluster networks that have a reader on this host.
+/// Returns the cluster networks that are watched by a local container through the read-only Docker socket.
 pub(crate) fn read_networks(listing: &Listing) -> BTreeSet<NetworkId> {
     let names = listing.readers().flat_map(|(_, reader)| listing.networks_read_by(reader));
     names.filter_map(|name| cluster_network(listing, name)).collect()

@@ -37,7 +37,8 @@ use crate::{
 
 /// The copy of this host's rows in the state directory. It is only a cache, and is ignored if damaged.
 pub(crate) const FILE: &str = "docker-shared.json";
-/// The interval at which failed writes are retried, and readers on hosts that have left are noticed.
+/// The interval at which failed writes are retried. The same check stops sharing containers with clients of the Docker
+/// socket whose hosts have left the cluster.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 const SHARE: Fallback =
@@ -53,20 +54,21 @@ const SAVE: Fallback = Fallback::note(
 /// The values of this host's rows, by scope and container ID.
 type Rows = BTreeMap<String, BTreeMap<String, String>>;
 
-/// The state of the task.
+/// The state of the background task that shares this host's labelled containers with reverse proxies on other hosts.
 pub(crate) struct Publisher {
     db: NetDb,
     readers: Table,
     reader_changes: Watch,
     file: PathBuf,
-    /// The rows for the last complete listing.
+    /// The rows to publish, computed when Docker last provided a complete list of its containers.
     rows: Rows,
     saved: Rows,
     oversized: watch::Sender<BTreeSet<String>>,
 }
 
 impl Publisher {
-    /// Writes the saved rows again. Call this before the endpoints are restored, which drops all older rows.
+    /// Republishes the container rows that were saved before the restart. Call this before restoring the endpoints,
+    /// because that step drops every row that has not been rewritten since the restart.
     pub(crate) async fn restore(db: &NetDb, state_dir: &Path) -> Result<Self, StartError> {
         let (readers, file) =
             (cluster_table(db, network_lists::READERS).await?, state_dir.join(FILE));
@@ -118,7 +120,9 @@ impl Publisher {
         }
     }
 
-    /// Computes the rows for the networks in `wanted`. Returns the networks of this host's readers, if they are known.
+    /// Computes the rows that describe this host's labelled containers on the networks in `wanted`. Returns the
+    /// networks that local containers watch through the read-only Docker socket, or `None` if Docker's container list
+    /// is incomplete.
     fn update_rows(
         &mut self,
         listing: &Listing,
@@ -159,7 +163,8 @@ impl Publisher {
         if own.is_empty() && self.rows.is_empty() {
             return Ok(());
         }
-        // A row from before the restart expires unless it is written again.
+        // Get this node's current generation, which changes at every restart. A row from an earlier generation must be
+        // rewritten even if it is unchanged, or it expires.
         let generation = self.db.info().await?.node.member.generation;
         let mut changes = BTreeMap::<(&str, &[u8]), Option<&str>>::new();
         for (scope, rows) in &self.rows {

@@ -17,7 +17,7 @@ pub(super) const TABLE: &str = "docker-containers";
 pub(crate) const MAX_ROW_BYTES: usize = 32 * 1024;
 const CONTAINER_ID_LEN: usize = 64;
 
-/// The value of a row.
+/// The description of one labelled container, as a host shares it in the replicated table.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Record<C = Arc<Description>> {
     pub(super) endpoint: EndpointId,
@@ -27,7 +27,8 @@ pub(super) struct Record<C = Arc<Description>> {
 /// The owner, container ID and network of a row.
 type RowId = (NodeId, String, NetworkId);
 
-/// The decoded rows of other hosts. An invalid row has no record.
+/// The labelled containers that other hosts have shared, decoded from their table rows. The record is `None` if a row
+/// could not be decoded.
 #[derive(Debug, Default)]
 pub(super) struct RemoteRows(BTreeMap<RowId, (Dot, Option<Record>)>);
 
@@ -86,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invalid_rows_are_rejected_whole() {
+    fn shared_container_rows_with_a_bad_name_id_size_or_json_are_rejected() {
         let row = |name: &str, label: &str| {
             let container = json!({ "name": name, "labels": { "traefik.a": label }, "later": 1 });
             json!({ "endpoint": EndpointId([1; 16]), "container": container }).to_string()

@@ -19,7 +19,8 @@ use std::{
 
 use crate::runtime::{handover, state_file::remove_file, systemd};
 
-/// The descriptor's name in the socket unit. The name of a socket that netnode has opened ends with the inode of its file.
+/// The socket's file descriptor name in the systemd socket unit. If netnode opens the socket itself, it appends the
+/// inode number of the socket file to this name.
 const FD_NAME: &str = "docker-api";
 /// The file in the state directory through which the next process finds the socket.
 const HANDOVER_FILE: &str = "docker-socket";
@@ -31,7 +32,7 @@ const SOCKET_MODE: u32 = 0o666;
 #[derive(Debug)]
 pub(crate) struct ApiSocket {
     listener: UnixListener,
-    /// The name under which the socket is passed on.
+    /// The file descriptor name under which the socket is handed over to the next netnode process.
     name: String,
     /// The inode of the socket's file.
     inode: u64,
@@ -49,7 +50,8 @@ impl ApiSocket {
     pub(super) fn open(path: &Path, state_dir: &Path) -> io::Result<Self> {
         let handover_file = state_dir.join(HANDOVER_FILE);
         let mut inherited = systemd::take_fds(|name| name.starts_with(FD_NAME));
-        // If this fails, `doctor` reports the readers that are left with the old file.
+        // If the previous process's socket can't be taken over, carry on without it. `doctor` then reports the
+        // containers that still mount the old socket file.
         inherited.extend(handover::take(&handover_file).unwrap_or_default());
         let file = fs::symlink_metadata(path).ok().filter(|it| it.file_type().is_socket());
         let found = file.and_then(|file| {
@@ -97,7 +99,8 @@ fn bind(path: &Path) -> io::Result<(String, UnixListener)> {
         fs::create_dir_all(folder)?;
         fs::set_permissions(folder, Permissions::from_mode(DIRECTORY_MODE))?;
     }
-    // Docker creates a directory if a container mounts the path before the socket exists.
+    // Remove whatever is at the path. It may be a directory, which Docker creates if a container mounts the path before
+    // the socket exists.
     if path.is_dir() { fs::remove_dir(path) } else { remove_file(path) }?;
     let listener = UnixListener::bind(path)?;
     fs::set_permissions(path, Permissions::from_mode(SOCKET_MODE))?;

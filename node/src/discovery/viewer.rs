@@ -1,4 +1,5 @@
-//! Builds each reader's view from this host's containers and the rows of other hosts.
+//! Builds the container list that each client of the read-only Docker API sees, from this host's containers and those
+//! that other hosts have shared.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,7 +29,8 @@ use crate::{
     networks::tables::Tables,
 };
 
-/// How long after a start the requests of a running reader wait for the rows of other hosts.
+/// After the daemon starts, how long requests from an already running proxy are delayed while the container lists of
+/// other hosts arrive.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -38,7 +40,7 @@ type Channels = (
     watch::Sender<Option<Arc<Snapshot>>>,
 );
 
-/// The state of the task.
+/// The state of the background task that builds the container list for each client of the read-only Docker API.
 pub(super) struct Viewer {
     db: NetDb,
     tables: Tables,
@@ -48,11 +50,11 @@ pub(super) struct Viewer {
     row_changes: Watch,
     rows: RemoteRows,
     forwarder: Forwarder,
-    /// The start of the daemon, until the rows of other hosts have arrived.
+    /// The time at which the daemon started. Reset to `None` once the container lists of other hosts have arrived.
     started: Option<(Instant, SystemTime)>,
 }
 
-/// The inputs that the views of one snapshot share.
+/// The data from which the container lists of all clients are built in one update.
 struct Inputs<'a> {
     listing: &'a Listing,
     names: BTreeMap<NodeId, Arc<str>>,
@@ -110,9 +112,9 @@ impl Viewer {
         }
     }
 
-    /// Whether to delay responses until the rows of other hosts have arrived. A reader that was running before the
-    /// daemon started would otherwise drop its routes to their containers. A reader that started later, as after a
-    /// boot, has no routes to lose and shouldn't wait for a host that is switched off.
+    /// Whether to delay API responses until the other hosts' containers are known. A reverse proxy that was running
+    /// before the daemon started would otherwise drop its routes to those containers. A proxy that started later, as
+    /// after a boot, has no routes to lose, and shouldn't wait for a host that is switched off.
     async fn awaits_rows(
         &mut self,
         listing: &Listing,
@@ -165,7 +167,8 @@ impl Viewer {
         })
     }
 
-    /// The view for a reader of these networks, each with its name in Docker.
+    /// Builds the container list for a client that watches `networks`, which maps each network's ID to its name in
+    /// Docker.
     fn view(&self, inputs: &Inputs<'_>, networks: &BTreeMap<NetworkId, &str>) -> View {
         let host: Arc<str> = self.db.name().as_str().into();
         let locals = inputs.listing.containers.iter().map(|(id, local)| Container {
@@ -193,7 +196,8 @@ impl Viewer {
                 is_suspected |= seen_as(inputs.cut_off, *node, state) == OwnerState::Suspect;
             }
             if !attachments.is_empty() {
-                // Hosts that were cloned from one disk have the same container IDs.
+                // Make a duplicate container ID unique by prefixing the node ID. Hosts that were cloned from one disk
+                // image have the same container IDs.
                 let id = if ids.insert(id) { id.clone() } else { format!("{node}{id}") };
                 all.push(Container {
                     id,
@@ -208,8 +212,9 @@ impl Viewer {
         View::new(all)
     }
 
-    /// The addresses of a row's endpoint and the state of its host, unless the endpoint has ended or failed. An address
-    /// outside the network is ignored, because it would lead the proxy to something on this host.
+    /// Returns the IP addresses of a container on another host, and the state of that host. Returns nothing if the
+    /// container's endpoint has ended or failed. Addresses outside the network's subnets are ignored, because they
+    /// could direct the proxy to something on this host.
     fn locate(
         &self,
         network: NetworkId,

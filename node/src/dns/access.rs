@@ -26,7 +26,8 @@ use tokio::{
     time::sleep,
 };
 
-/// Delay before a set is tried again. The reconciler creates it shortly after a new rule or a flush.
+/// Delay before retrying to add resolved addresses to an nftables set that doesn't exist yet. The reconciler creates
+/// the set shortly after an egress rule is added or the ruleset is flushed.
 const SET_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The external names that each local sandbox may resolve.
@@ -42,14 +43,14 @@ struct SandboxPolicy {
     path: String,
     workload: Workload,
     sets: Arc<AsyncMutex<DomainSets>>,
-    /// Lets only one update from this sandbox wait for `sets` at a time, so that the sandbox can't delay other
-    /// sandboxes.
+    /// Taken before the shared `sets` lock, so that each sandbox has at most one update queued for that lock. A sandbox
+    /// with many DNS queries then can't delay the other sandboxes.
     turn: AsyncMutex<()>,
 }
 
 impl Policies {
-    /// Recomputes the access of the sandboxes in `paths`, whose endpoints are `locals`. Returns the sandboxes
-    /// for which [`Self::limits_names`] has changed.
+    /// Recomputes which external names the sandboxes in `paths` may resolve, from their endpoints in `locals`. Returns
+    /// the sandboxes for which the result of [`Self::limits_names`] has changed.
     pub(super) fn update(
         &self,
         paths: &BTreeSet<String>,
@@ -83,7 +84,8 @@ impl Policies {
         changed
     }
 
-    /// Subscribes to a sandbox's access. An unknown sandbox counts as pending.
+    /// Subscribes to the rules that say which external names a sandbox may resolve. An unknown sandbox yields
+    /// `Access::Pending`, which means that its rules are not known yet.
     pub(super) fn subscribe(&self, path: &str) -> watch::Receiver<Access> {
         self.sandboxes()
             .get(path)
@@ -130,7 +132,8 @@ impl Policy for SandboxPolicy {
 }
 
 impl SandboxPolicy {
-    /// Assigns a name's addresses to the sets of all rules that match the name.
+    /// Groups the addresses that `name` resolved to by the nftables set that they must be added to. Every egress rule
+    /// whose domain matches `name` gets them.
     fn by_set(&self, name: &str, addresses: &[IpAddr]) -> BTreeMap<String, Vec<IpAddr>> {
         let mut sets: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for rule in self.workload.egress.iter().flat_map(|rules| &rules.valid) {
@@ -156,7 +159,8 @@ impl SandboxPolicy {
             let added = task::spawn_blocking(move || sets.admit(&name, &addresses, ttl)).await?;
             let Err(error) = added else { return Ok(()) };
             if !task::spawn_blocking(|| supports(Capability::Domains)).await? {
-                // The set will never exist, but another rule may allow the addresses.
+                // This kernel doesn't support the nftables sets for domain rules, so stop retrying. Report success,
+                // because a different rule may still allow these addresses.
                 return Ok(());
             }
             tracing::debug!(set, %error, "failed to allow the addresses of a domain");

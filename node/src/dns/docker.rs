@@ -49,10 +49,12 @@ impl Container {
         Some(DescribedContainer { container: self, resolver })
     }
 
-    /// Whether to prefer `answer`, from Docker's resolver, while Docker has not yet described the container.
+    /// Whether to use `answer`, from Docker's embedded resolver, instead of netnode's own answer. This applies only
+    /// while netnode lacks the container's details from Docker.
     ///
-    /// Docker's answer is preferred if it is on a different network than ours, because Docker knows the
-    /// lookup order. It is also preferred if the name belongs to the container's own service.
+    /// Docker's answer is used if its addresses are on a different network than netnode's, because only Docker knows
+    /// the order in which the container's networks are searched. It is also used if the name belongs to the container's
+    /// own service.
     pub(super) fn prefers_engine(&self, view: &View<'_>, name: &str, answer: &[IpAddr]) -> bool {
         let parts = view.parts(name);
         let answering =
@@ -89,8 +91,9 @@ impl DescribedContainer<'_> {
     }
 }
 
-/// The resolvers that Docker would ask if it were running, each from the same namespace. `host` lists the servers in
-/// the host's `resolv.conf`.
+/// Returns the upstream resolvers that Docker's embedded DNS server would use, for when Docker is not running. Each is
+/// queried from the namespace that Docker would use, the container's or the host's. `host` lists the servers in the
+/// host's `resolv.conf`.
 pub(super) fn upstreams_without_engine(dns: &DnsSettings, host: &[SocketAddr]) -> Upstreams {
     if !dns.servers.is_empty() {
         return own_servers(&dns.servers, |_| true);
@@ -124,7 +127,8 @@ pub(super) fn own_servers(servers: &[IpAddr], is_in_sandbox: impl Fn(IpAddr) -> 
     Upstreams::Own(servers.iter().take(MAX_SERVERS).map(server).collect())
 }
 
-/// Writes the addresses of one family to `out`, rotated by `order`.
+/// Appends the addresses of one IP version to `out`. `order` selects the address that comes first, which gives
+/// round-robin DNS.
 pub(super) fn write_rotated(
     all: &[IpAddr],
     family: Family,
@@ -148,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dockers_answer_is_preferred_for_other_networks_until_container_details_are_known() {
+    fn before_a_container_is_inspected_dockers_dns_answer_wins_if_it_is_on_another_network() {
         let (network, mut zone) = (NetworkId([1; 16]), Zone::default());
         let record = ServiceRecord::new(Name::new("redis").unwrap(), network, ServiceMode::Vip);
         zone.put_service(ServiceId([1; 16]), Some(&record));

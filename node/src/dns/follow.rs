@@ -41,9 +41,10 @@ use crate::{
 
 /// Interval between checks of all sandboxes.
 const SANDBOX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of sandboxes that are checked in one step. A new container's server waits for that step to end.
+/// The number of sandboxes whose DNS servers are checked in one batch. It is small, because starting the DNS server of
+/// a new container has to wait for the current batch.
 const SANDBOXES_PER_CHECK: usize = 16;
-/// Delay before waiting again for a network to sync, after an error.
+/// The delay before retrying, after an error, to wait for a network's tables to synchronise.
 const SYNC_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Capacity of the channel that reports newly synced networks.
 const SYNCED_QUEUE_LEN: usize = 64;
@@ -131,7 +132,8 @@ impl UpdateTask {
                     unchecked = self.servers.start_check(&self.sandboxes);
                     Ok(())
                 }
-                // A server may have lost its redirect, or a container may have released the DNS port.
+                // Check the next batch of sandboxes. The rule that redirects port 53 to a sandbox's DNS server may have
+                // been removed, or a container that occupied the DNS port may have released it.
                 () = std::future::ready(()), if !unchecked.is_empty() => {
                     let batch = unchecked.drain(unchecked.len().saturating_sub(SANDBOXES_PER_CHECK)..);
                     self.servers.reconcile(&self.sandboxes, &batch.collect()).await;
@@ -157,7 +159,8 @@ impl UpdateTask {
         rows.changes_since(&before).into_iter().for_each(|change| self.handle_change(change));
     }
 
-    /// Re-ranks the endpoints of hosts that became unreachable or reachable again.
+    /// Updates the DNS records of hosts that have become unreachable or reachable again, so that responses prefer
+    /// endpoints on reachable hosts.
     fn update_unreachable_hosts(&mut self) {
         let cut_off = self.local_state.borrow().paths.cut_off.clone();
         let changed = &mem::replace(&mut self.last.cut_off, cut_off) ^ &self.last.cut_off;
@@ -305,8 +308,8 @@ impl UpdateTask {
     }
 }
 
-/// Reports the network once its scope and the cluster scope, which holds the services, are in sync. A scope
-/// without peers counts as in sync.
+/// Sends the network's ID on `synced_tx` once both the network's tables and the cluster-wide tables, which hold the
+/// services, are synchronised. Tables that no other host shares count as synchronised.
 async fn wait_synced(db: NetDb, network: NetworkId, synced_tx: mpsc::Sender<NetworkId>) {
     let is_synced = async |scope: &str| match db.network(scope).await {
         Ok(Some(scope)) => scope.wait_synced().await.is_ok(),

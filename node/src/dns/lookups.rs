@@ -16,14 +16,15 @@ use tokio::{sync::Notify, time::Instant};
 
 /// Maximum number of denied queries that wait to be recorded. Further queries are only counted in the metrics.
 const MAX_DENIED: usize = 1024;
-/// The limits at which the least recently resolved name of a sandbox, or the oldest address of a name, is forgotten.
+/// Limits on the recorded lookups: names per sandbox, and addresses per name. At the limit, the least recently resolved
+/// name or the oldest address is dropped.
 const MAX_NAMES: usize = 512;
 const MAX_ADDRESSES: usize = 64;
 
 /// The recent addresses of each name.
 pub(crate) type Resolved = BTreeMap<String, VecDeque<IpAddr>>;
 
-/// The observations of all DNS servers on this host.
+/// The denied queries and resolved names that the DNS servers of all local sandboxes have recorded.
 #[derive(Debug, Default)]
 pub(crate) struct Lookups {
     /// The sandbox and name of each denied query.
@@ -37,7 +38,7 @@ pub(crate) struct Lookups {
 
 type Names = BTreeMap<String, (Instant, VecDeque<IpAddr>)>;
 
-/// Passes the observations of one sandbox's server to [`Lookups`].
+/// Records the denied queries and resolved names of one sandbox's DNS server in [`Lookups`].
 #[derive(Debug)]
 pub(super) struct SandboxObserver {
     pub(super) lookups: Arc<Lookups>,
@@ -104,7 +105,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_container_cannot_grow_the_records_beyond_their_limits() {
+    async fn stored_denied_queries_and_resolved_names_and_addresses_are_bounded() {
         let observer = SandboxObserver { lookups: Arc::default(), sandbox: "box".into() };
         let addresses: Vec<IpAddr> = (0..=255).map(|last| [192, 0, 2, last].into()).collect();
         for number in 0..=MAX_DENIED {

@@ -156,7 +156,8 @@ impl Dns {
         tasks::stateless("the systemd-resolved client", &handles, |(it, state)| {
             resolved::follow(it, state)
         });
-        // The task applies only changes, so a restart would miss the rest of the interrupted update.
+        // Exit the daemon if this task panics, instead of restarting the task. It applies changes incrementally, so a
+        // restarted task would miss the rest of the interrupted update.
         tasks::exit_on_panic("the DNS driver", update_task.run());
         Ok(Self { settings, store, forwarder, sandboxes: endpoints.sandboxes(), statuses, stop })
     }

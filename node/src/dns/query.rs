@@ -29,14 +29,15 @@ pub(crate) struct ExplainedLookup {
 }
 
 impl Dns {
-    /// The resolvers that receive a sandbox's external names, unless it uses netnode's own upstream resolvers.
+    /// Returns the upstream resolvers to which a sandbox's queries for external names are forwarded, or `None` if the
+    /// sandbox uses netnode's default upstream resolvers.
     pub(crate) fn own_resolvers(&self, sandbox: &str) -> Option<Vec<SocketAddr>> {
         let is_open = matches!(*self.store.policies.subscribe(sandbox).borrow(), Access::Open);
         let sandbox = (sandbox.to_owned(), Vec::new());
         SandboxNames::new(&self.store, &self.settings, sandbox, 0).own_resolvers(!is_open)
     }
 
-    /// The resolvers that receive a sandbox's external names.
+    /// Returns the upstream resolvers to which a sandbox's queries for external names are forwarded.
     pub(crate) fn resolvers_of(&self, sandbox: &str) -> Vec<SocketAddr> {
         self.own_resolvers(sandbox).unwrap_or_else(|| self.forwarder.upstreams())
     }

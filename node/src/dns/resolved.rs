@@ -17,7 +17,7 @@ use tokio::{
 use super::Settings;
 use crate::{dataplane::planning::EndpointsSnapshot, runtime::fallbacks::Fallback};
 
-/// Exists once systemd-resolved has started.
+/// This file's existence shows that systemd-resolved has started.
 const STUB_FILE: &str = "/run/systemd/resolve/stub-resolv.conf";
 /// Contains a file for each interface that has settings, named by its index. The files outlast a restart of resolved.
 const SETTINGS_DIR: &str = "/run/systemd/resolve/netif";

@@ -52,7 +52,8 @@ const SYNC_TIMEOUT: Duration = Duration::from_millis(2_500);
 const REDIRECT_RETRIES: usize = 10;
 /// Delay between attempts to redirect port 53, which is roughly the time needed to close the old sockets.
 const REDIRECT_RETRY_DELAY: Duration = Duration::from_millis(20);
-/// How long sockets of an earlier process stay open for sandboxes that are not known yet.
+/// How long the DNS sockets inherited from the previous netnode process are kept open while no known sandbox claims
+/// them.
 const SAVED_SOCKETS_TTL: Duration = Duration::from_mins(1);
 
 /// The start of the names under which the sockets are stored.
@@ -98,9 +99,11 @@ struct Server {
     task: AbortHandle,
     /// Duplicates of the listening sockets, and of the netlink socket that owns the port 53 redirect.
     files: Vec<OwnedFd>,
-    /// Whether Docker's resolver is blocked. Initially unknown, because the block outlives netnode.
+    /// Whether firewall rules block the container's access to Docker's embedded resolver. `None` until it is first set,
+    /// because such rules may be left from before netnode restarted.
     is_guarded: Option<bool>,
-    /// The addresses of Podman's resolver that are redirected. Initially unknown, like `is_guarded`.
+    /// The addresses of Podman's resolver whose queries are redirected to this server. `None` until it is first set,
+    /// because redirects may be left from before netnode restarted.
     podman_resolvers: Option<Vec<IpAddr>>,
 }
 
@@ -265,7 +268,8 @@ impl Servers {
         }
     }
 
-    /// Blocks Docker's resolver while the sandbox's rules limit DNS, and publishes the running server's status.
+    /// Blocks the sandbox's access to Docker's embedded resolver if its egress rules restrict DNS names, and unblocks
+    /// it otherwise. Then publishes the status of the sandbox's DNS server.
     async fn update_guard(&mut self, path: &str) {
         let Some(server) = self.running.get_mut(path) else { return };
         let is_limited = self.store.policies.limits_names(path);
@@ -290,7 +294,8 @@ impl Servers {
         });
     }
 
-    /// Updates the networks of a running server. Returns the sandbox if it needs a new server.
+    /// If the sandbox has a working DNS server, updates that server's list of networks and returns `None`. Otherwise,
+    /// returns the details needed to start a new server.
     fn update(
         &mut self,
         path: &str,
@@ -338,11 +343,13 @@ impl Servers {
         let (deadline, sandbox) = (Instant::now() + SYNC_TIMEOUT, path.clone());
         let _runtime = self.worker.runtime().enter();
         let task = tasks::job("a container's DNS server", async move {
-            // Before the sync, queries would get SERVFAIL, which some clients treat as final.
+            // Wait for the networks' tables to synchronise before answering. Until then, queries would get SERVFAIL,
+            // which some clients don't retry.
             let all = synced.wait_for(|synced| networks.iter().all(|on| synced.contains(on)));
             let _ = timeout_at(deadline, all).await;
             if is_docker {
-                // Docker doesn't wait for the container's load balancer, without which a virtual IP is unreachable.
+                // Also wait until the container's load balancing rules are installed. Docker starts the container
+                // without waiting for them, and a virtual IP in a DNS answer would be unreachable until then.
                 let _ = timeout_at(deadline, local_state.wait_for(|state| state.settled)).await;
             }
             SERVE.check_for(&sandbox, client.serve(udp, tcp).await);
@@ -444,7 +451,8 @@ fn open(
             Err(error) => tracing::warn!(name, %error, "failed to reuse saved DNS sockets"),
         }
     }
-    // Port 53 is redirected to the old sockets for as long as the service manager holds them.
+    // Make systemd close its copies of the old sockets first. Port 53 stays redirected to those sockets for as long as
+    // any copy is open.
     systemd::remove_stored_fds(name);
     let mut tries = REDIRECT_RETRIES;
     let opened = loop {

@@ -34,8 +34,8 @@ use super::{
     query::AttachedNetwork,
 };
 
-/// How long after a sandbox's creation its queries wait for Docker to describe it. Docker never describes
-/// some sandboxes, such as build containers.
+/// How long after a sandbox's creation its DNS queries wait for Docker to report the container's details. There must be
+/// a limit, because Docker never reports some sandboxes, such as build containers.
 const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The properties of a network that affect lookups.
@@ -98,7 +98,8 @@ impl NameStore {
         Self { inventory, ..Self::default() }
     }
 
-    /// Records which of these sandboxes belong to a plugin or serve devices. `locals` are all their endpoints.
+    /// Records which of `sandboxes` are Docker containers, Podman containers or gateways for WireGuard devices.
+    /// `locals` contains all endpoints of those sandboxes.
     pub(super) fn set_containers(&self, sandboxes: &BTreeSet<String>, locals: &Locals) {
         let NameData { containers, dns_servers, podman_ids, device_gateways, host_access, .. } =
             &mut *self.write();
@@ -225,12 +226,12 @@ pub(super) struct SandboxNames {
     /// The attached networks in lookup order, each with whether it was added to a running sandbox.
     networks: RwLock<Vec<(NetworkId, bool)>>,
     searches: Mutex<Searches>,
-    /// The creation time, which is also the epoch of the times in `searches`.
+    /// When this value was created. The times in `searches` are measured from this instant.
     created_at: Instant,
     /// A counter that varies the order of addresses between responses.
     order: AtomicU64,
-    /// Set once responses no longer depend on Docker Engine's availability, so that queries can skip two
-    /// locks.
+    /// Set once this sandbox's DNS answers no longer depend on whether Docker Engine is available. Queries then skip
+    /// that check, which takes two locks.
     is_final: AtomicBool,
 }
 
@@ -280,7 +281,8 @@ impl SandboxNames {
         *own = networks.into_iter().map(|id| (id, !own.contains(&(id, false)))).collect();
     }
 
-    /// Calls a function with the networks on which the sandbox can resolve `name`, or on all networks if it is `None`.
+    /// Calls `look` with the DNS records of the networks on which the sandbox may resolve `name`. If `name` is `None`,
+    /// all of the sandbox's networks are included.
     pub(super) fn with_scope<T>(&self, name: Option<&str>, look: impl FnOnce(Scope<'_>) -> T) -> T {
         let (nameless, empty) = (Network::default(), Zone::default());
         let data = self.store.read();
@@ -354,7 +356,8 @@ impl SandboxNames {
         if let Some(servers) =
             data.podman_container(&self.path).map_or(chosen, |it| it.upstreams(chosen))
         {
-            // Like aardvark-dns, ask from the host, which can't reach a server on an overlay.
+            // Query the container's own DNS servers from the host's namespace, as aardvark-dns does. Servers on one of
+            // the container's networks are the exception, because the host can't reach an overlay.
             return docker::own_servers(servers, is_on_network);
         }
         let Some(container) = data.containers.get(&self.path) else { return Upstreams::Host };

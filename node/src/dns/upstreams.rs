@@ -50,7 +50,7 @@ pub(super) fn reload(settings: &Settings, store: &NameStore, forwarder: &Forward
 pub(super) fn read_host_resolv_conf() -> String {
     match fs::read(RESOLV_CONF) {
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
-        // The C library accepts comments in any encoding.
+        // Decode lossily, because glibc accepts comments in `resolv.conf` that are not valid UTF-8.
         read => String::from_utf8_lossy(&READ.check(read).unwrap_or_default()).into_owned(),
     }
 }

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dropping_the_worker_cancels_its_tasks() {
+    fn dropping_the_dns_worker_cancels_the_tasks_on_its_thread() {
         let worker = Worker::start().unwrap();
         let (tell, begun) = oneshot::channel();
         let (held, end) = oneshot::channel::<()>();

@@ -134,11 +134,13 @@ impl Endpoints {
                 Ok(())
             }
         };
-        // The reconciler reports a rejection even without this check.
+        // If the check itself fails to run, let the endpoint through. Should the kernel reject its rules, the
+        // reconciler reports that later.
         spawn_blocking(check).await.unwrap_or(Ok(()))
     }
 
-    /// The reasons why the kernel lacks rules that concern an endpoint, by feature.
+    /// Returns the firewall features that this endpoint needs and whose nftables rules the kernel has rejected, each
+    /// with the error message.
     pub(super) fn rejections<'a>(
         &self,
         snapshot: &'a EndpointsSnapshot,
@@ -162,7 +164,8 @@ impl Endpoints {
             (Netns::Host, Balancing | FilterFeature::Limits, _) => {
                 local.netns == HOST && !local.is_waiting()
             }
-            // All other features of the host serve published ports.
+            // The host's remaining firewall features all implement published ports, so their rejection affects only
+            // endpoints that receive traffic from a published port.
             (Netns::Host, ..) => {
                 !local.published.is_empty()
                     || snapshot.hosted.contains_key(&id)

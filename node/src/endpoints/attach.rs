@@ -88,7 +88,8 @@ pub(crate) struct AttachRequest {
     pub(crate) bandwidth: Bandwidth,
     pub(crate) policy: PolicyLabels,
     pub(crate) dns_servers: Vec<IpAddr>,
-    /// The address at which a device gateway answers DNS queries.
+    /// Set only for the gateway of WireGuard devices: the address at which that gateway answers the devices' DNS
+    /// queries.
     pub(crate) device_resolver: Option<Ipv4Addr>,
 }
 
@@ -250,7 +251,8 @@ impl Endpoints {
         if found.1.record.is_routed() {
             self.ensure_router(found.0, &found.1).await?;
         }
-        // A repeated request or a move must not delete an endpoint that existed before.
+        // Note whether the endpoint may already exist, because the request is a retry or a move from another host. Such
+        // an endpoint must not be deleted if the kernel rejects its rules below.
         let is_repeated = self.find_by_key(request.key.as_deref()).is_some() || request.move_here;
         let endpoint = self.attach_to(found, request).await?;
         if let (false, Err(error)) =
@@ -350,7 +352,8 @@ impl Endpoints {
         let underlay = Family::of(self.db.info().await?.node.member.addr.ip());
         let is_supported =
             task::spawn_blocking(move || has_ipsec(underlay)).await.map_err(|_| Stopped)?;
-        // Missing privileges are reported by the attach itself.
+        // If the check failed, for example for lack of privileges, assume that IPsec is supported. A later step of the
+        // attach reports missing privileges.
         if is_supported.unwrap_or(true) { Ok(()) } else { Err(AttachError::NoIpsec) }
     }
 
@@ -455,7 +458,8 @@ impl Endpoints {
                 self.check_mac(network, mac).await?;
                 mac
             }
-            // Another endpoint may have requested the derived MAC address explicitly.
+            // Fall back to a random MAC address if the automatically derived address is taken, which happens if another
+            // endpoint has requested it explicitly.
             (None, Some(mac)) => match self.check_mac(network, mac).await {
                 Err(AttachError::MacInUse { .. }) => random_mac()?,
                 checked => checked.map(|()| mac)?,

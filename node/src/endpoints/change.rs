@@ -102,7 +102,8 @@ impl Endpoints {
         }
         let backend_changed = local.backend.is_some() && local.backend != before.backend;
         if moved.is_some() || backend_changed || local.policy != before.policy {
-            // Clients may connect as soon as the row is visible.
+            // Wait for the kernel to be updated before publishing the endpoint's row, because clients on other hosts
+            // may connect as soon as they see it.
             self.planning.wait_reconciled().await;
         }
         if !self.networks.is_host_local(local.network) {
@@ -141,8 +142,9 @@ impl Endpoints {
         Ok(self.get(id).ok_or_else(unknown)?)
     }
 
-    /// Records the endpoint state that an external driver reports, or the error of a hand-over that has failed.
-    /// Returns `false` if neither applies to the endpoint.
+    /// Records a state that was reported for an endpoint. Accepts any state from an external network driver, and an
+    /// error from a container runtime that failed to move the interface into its container. Returns `false` if the
+    /// endpoint is in neither situation.
     pub(crate) async fn report_driver_state(
         &self,
         text: &str,
@@ -194,7 +196,8 @@ impl Endpoints {
             if let Ok(Some(interface)) = found {
                 let hold = self.open_live_sandbox(path).await?;
                 let netns = hold.name().to_owned();
-                // This finds the container's process, whose exit then withdraws the endpoint immediately.
+                // Call `existing` for its side effect: it finds the container's process and watches it, so that the
+                // endpoint is withdrawn as soon as that process exits.
                 self.sandboxes.existing(Some([netns.clone()].into())).await?;
                 let namespace = self.sandboxes.identity_of(&netns).await;
                 let interface = match interface {
@@ -212,8 +215,9 @@ impl Endpoints {
     }
 }
 
-/// Finds the interface with `mark` in the namespace at `path`. Returns `None` until the interface is up.
-/// With `namespace_suffices`, a missing interface yields `Some(None)`.
+/// Looks in the namespace at `path` for the interface that carries netnode's ownership marker `mark`. Returns `None`
+/// while the caller should keep waiting for that interface to be up. If `namespace_suffices` is set, a namespace
+/// without the interface is enough, and yields `Some(None)`.
 #[allow(clippy::option_option, reason = "the outer one says whether there is more to wait for")]
 async fn interface_at(
     path: String,

@@ -16,10 +16,11 @@ use crate::{observe::journal::Journal, services::Services};
 /// Minimum interval between scans for clashes. The delay also lets rows from both sides of a partition
 /// arrive.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
-/// The additional delay for each host that is ahead of this host in the repair order. Every host sees a clash, and
-/// repairs it if the hosts ahead of it, which may run an older release, have not.
+/// Hosts take turns to repair a conflict, and each host waits this long for every host before it in the order. Every
+/// host detects the conflict, but a later host acts only if the earlier hosts, which may run an older release, have not
+/// repaired it.
 const DELAY_PER_RANK: Duration = Duration::from_secs(3);
-/// Upper bound on the rank, and therefore on the delay.
+/// Caps a host's position in the order in which hosts attempt a repair, and so limits how long it waits.
 const MAX_RANK: usize = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +71,8 @@ async fn find_clashes(endpoints: &Endpoints, services: &Services) -> Result<Vec<
     Ok(vips.into_iter().map(|(id, vip)| Clash::Vip(id, vip)).chain(vnis).chain(ingress).collect())
 }
 
-/// Returns the number of live hosts that attempt a repair before this host.
+/// Returns this host's position in the order in which the live hosts attempt to repair a conflict. The first host has
+/// position 0.
 async fn own_rank(db: &NetDb) -> Result<u32, Stopped> {
     let members = db.members().await?;
     let alive = members.iter().filter(|info| info.state == MemberState::Alive);

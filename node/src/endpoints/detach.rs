@@ -125,8 +125,8 @@ impl Endpoints {
         // Allocate any replacement egress link first, so that the container never loses external
         // connectivity.
         let link = self.gateway.replacement_link(id).await;
-        // Endpoints can share a `resolv.conf`, which the last of them restores. That check needs the
-        // exclusive lock.
+        // Take the exclusive lock if the endpoint has written a `resolv.conf`. Several endpoints can share that file,
+        // and only the last one to be detached restores it, so no other endpoint may change during that check.
         let has_file =
             self.planning.locals().get(&id).is_some_and(|local| local.resolv_conf.is_some());
         let _changing = if has_file {
@@ -146,7 +146,7 @@ impl Endpoints {
         let removed = removed?;
         let scope = self.rows.scope(network).await?;
         if let Some(scope) = &scope {
-            // The periodic repair deletes any rows that remain.
+            // Ignore a failure here. The periodic check of this host's rows deletes any that are left over.
             let _ = self.rows.unpublish(scope, id).await;
         }
         self.planning.replan().await?;

@@ -48,7 +48,8 @@ impl Endpoints {
         if let Some(Endpoint { id, state, .. }) = self.device_gateway(gateway.id, network) {
             let has_lost_address = matches!(state, State::Conflict(_))
                 && self.networks.catalog().displaced(network).is_none();
-            // If the detach fails, the endpoint's state keeps reporting the conflict.
+            // Keep the existing endpoint, unless its address was reassigned. If detaching such an endpoint fails, keep
+            // it as well; its state continues to show the address conflict.
             if !has_lost_address || self.detach_by_id(network, id).await.is_err() {
                 return Ok(());
             }
@@ -72,7 +73,7 @@ impl Endpoints {
                 && (local.device_resolver.is_none() || catalog.get(local.network).is_none())
         });
         for Endpoint { id, local, .. } in stale {
-            // The next check tries again.
+            // Ignore a failure, because the next periodic check tries to detach the endpoint again.
             let _ = self.detach_by_id(local.network, id).await;
         }
         Ok(())

@@ -32,8 +32,8 @@ const DETACH: Fallback = Fallback::note(
 
 /// Interval between checks for ended sandboxes when no notification arrives.
 const SANDBOX_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum delay until a change of mounts causes another check. It grows with the number of endpoints, like the cost of
-/// a check.
+/// Minimum delay between a change of the mount table and the resulting check for deleted network namespaces. The actual
+/// delay grows with the number of endpoints, as does the cost of that check.
 const MOUNT_DELAY: Duration = Duration::from_millis(50);
 const MOUNT_DELAY_PER_ENDPOINT: Duration = Duration::from_micros(500);
 
@@ -56,9 +56,9 @@ impl Endpoints {
         }
     }
 
-    /// Opens the namespace at `path` as a sandbox. If the namespace is registered under another path that has
-    /// ended, that path's endpoints are withdrawn first. Otherwise, a new endpoint would be removed along
-    /// with them.
+    /// Opens the network namespace at `path` for a new endpoint. If netnode already knows this namespace under an older
+    /// path that no longer exists, first withdraws the endpoints of that path. Otherwise, their later cleanup would
+    /// remove the new endpoint too.
     pub(super) async fn open_live_sandbox(&self, path: &str) -> Result<Hold, SandboxError> {
         let sandbox = self.sandboxes.open(path)?;
         if sandbox.name() == path || sandbox.name() == HOST {
@@ -81,9 +81,10 @@ impl Endpoints {
         self.sandboxes.release_unused(&existing);
     }
 
-    /// Checks the sandboxes of the endpoints that match `is_suspect`, and withdraws all endpoints of the
-    /// ended sandboxes. Their names, ports and addresses are free on return. Returns the total number of
-    /// withdrawals by all tasks.
+    /// Checks whether the sandboxes of the endpoints that match `is_suspect` still exist, and removes all endpoints of
+    /// those that don't. On return, their names, ports and addresses are free.
+    ///
+    /// Returns a counter of all such cleanups so far, including those by other tasks.
     pub(super) async fn withdraw_ended(&self, is_suspect: impl Fn(&Local) -> bool) -> u64 {
         // Taking the lock makes an attach wait for any withdrawal that is already in progress.
         let mut count = self.sandboxes.lock_withdrawals().await;
@@ -104,7 +105,7 @@ impl Endpoints {
             return *count;
         }
         DETACH.check(self.detach_ended(&ended).await);
-        // Free the paths for reuse by new sandboxes.
+        // Close the handles of the ended sandboxes, so that new sandboxes can be attached under the same paths.
         let locals = self.planning.locals();
         let is_used = |path: &str| locals.values().any(|local| local.netns == path);
         self.sandboxes.handles().release(|path| !gone.contains(path) || is_used(path));
@@ -113,8 +114,8 @@ impl Endpoints {
     }
 
     async fn detach_ended(&self, ended: &Locals) -> Result<(), DetachError> {
-        // A namespace without a path may still have processes, so keep it open until netnode's links are
-        // removed from it.
+        // Keep the namespaces open until netnode's links are removed from them. Processes may still be running in a
+        // namespace whose path has been deleted.
         let _held: Vec<_> =
             ended.values().map(|local| self.sandboxes.handles().keep(&local.netns)).collect();
         let mut freed = Vec::new();
@@ -140,7 +141,7 @@ impl Endpoints {
         let _changing = self.gate.exclusive().await;
         for (id, local) in ended {
             if let Some(scope) = self.rows.scope(local.network).await? {
-                // The periodic repair deletes any rows that remain.
+                // Ignore a failure here. The periodic check of this host's rows deletes any that are left over.
                 let _ = self.rows.unpublish(&scope, *id).await;
             }
         }

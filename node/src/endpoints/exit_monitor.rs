@@ -80,15 +80,15 @@ impl Endpoints {
         let interface = link.interface.clone();
         let lacks_v6 = tasks::blocking(move || is_v6_disabled(&sandbox, interface.as_str())).await;
         if lacks_v6 != link.lacks_v6 {
-            // The next check tries again.
+            // Ignore a failure, because the next periodic check tries the update again.
             let _ = self.gateway.change_link(id, |link| link.lacks_v6 = lacks_v6).await;
         }
     }
 
     async fn keep_reply_sources(&self, servers: UdpServers) {
         if servers.is_empty() {
-            // Most hosts have no containers with published UDP ports, so record success without waking a blocking
-            // thread.
+            // With no containers that publish UDP ports, as on most hosts, there is nothing to install. Clear any
+            // earlier error and return, without using a blocking thread.
             KEEP_SOURCE.check(Ok::<_, String>(()));
             return;
         }

@@ -36,8 +36,10 @@ const LIMIT_MTU: Fallback = Fallback::degraded(
 );
 
 impl Endpoints {
-    /// Prepares the container into which a runtime is about to move the interface of an endpoint. Returns the
-    /// sandbox if the endpoint can be handed over at once, because netnode itself creates the interface there.
+    /// Sets up outbound routing in a container before its runtime moves the endpoint's interface into it.
+    ///
+    /// For a macvlan network or an external driver, the interface is created directly in the container, so there is no
+    /// move to wait for. In that case, returns the namespace's path if it already exists.
     pub(super) async fn prepare_container(
         &self,
         id: EndpointId,
@@ -125,7 +127,7 @@ impl Endpoints {
         ADD_LINK.check_for(&id.to_string(), added.await);
     }
 
-    /// Applies an endpoint's MTU to the default routes that its container has now.
+    /// Sets the endpoint's MTU on the default routes that currently exist in its container.
     pub(super) async fn limit_mtu(&self, id: EndpointId) {
         let Some(local) = self.planning.local(id) else { return };
         let Some((sandbox, mtu)) = self.container_of(&local).zip(local.exit_mtu) else { return };

@@ -121,7 +121,8 @@ impl Flows {
         let mut namespaces = BTreeMap::new();
         let mut count = |netns, chain: String| {
             let chains = namespaces.entry(netns).or_insert_with_key(|it| match kernel.denied(it) {
-                // A network's namespace is missing until its first endpoint has been set up.
+                // Treat a missing namespace as having no counts. A network's namespace is created only when its first
+                // endpoint is set up.
                 Err(error) if error.kind() == NotFound => BTreeMap::new(),
                 counts => READ_DENIED.check(counts).unwrap_or_default(),
             });
@@ -159,7 +160,7 @@ impl Flows {
                 (counted, counters)
             });
             let Ok((counted, kept)) = counted.await else {
-                // The next request restarts sampling.
+                // Stop sampling by clearing the state. The next request for traffic rates starts sampling again.
                 return self.with_state(|state| *state = None);
             };
             counters = kept;
@@ -232,7 +233,8 @@ impl Flows {
             record.addresses.iter().map(move |address| (address.addr(), name.to_string()))
         });
         let mut names: BTreeMap<IpAddr, String> = of_rows.collect();
-        // Host-local networks have no rows.
+        // Add the local endpoints separately, because endpoints on host-local networks are not in the replicated
+        // tables.
         for local in self.planning.locals().values().filter(|local| local.network == network) {
             let service = local.backend.as_ref().map(|backend| &backend.service);
             let name = service.unwrap_or(&local.name);

@@ -20,7 +20,8 @@ use tokio::{sync::Mutex, task::spawn_blocking, time::timeout};
 
 use crate::dataplane::planning::{Command, EndpointsSnapshot, Forwarding, PlanningClient};
 
-/// How long the first endpoint on a bridge waits for the test.
+/// How long attaching the first endpoint to a bridge waits for the test of whether the host's firewalls forward that
+/// bridge's traffic.
 const FIRST_TEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a diagnosis waits for pending kernel changes.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -81,7 +82,8 @@ impl ForwardingTester {
         Ok(result)
     }
 
-    /// Waits until the bridges of a new endpoint have been tested, so that its state names a firewall that blocks it.
+    /// Waits until the host's firewalls have been tested for the bridges of a new endpoint, so that the endpoint's
+    /// reported state already names any firewall that blocks its traffic.
     pub(crate) async fn wait_forwarding_tested(&self, local: &Local) {
         let is_tested = |snapshot: &Arc<EndpointsSnapshot>| {
             let planned = |name: &LinkName| {

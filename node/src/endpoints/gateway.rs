@@ -114,7 +114,8 @@ impl Gateway {
         let mut allocated = Vec::new();
         let link = self.new_link(&sandbox, &container, &mut allocated).await;
         if link.is_err() {
-            // [`Self::maintain_links`] retries and reports the error.
+            // Release the addresses and ignore the failure. [`Self::maintain_links`] tries to create the link again
+            // later, and reports the error.
             let _ = self.addresses.release(allocated).await;
         }
         link.ok()
@@ -140,8 +141,8 @@ impl Gateway {
         let own = container.values().map(|local| &local.interface);
         let interface =
             self.sandboxes.unused_interface_name(sandbox, INTERFACE_PREFIX, own.chain(&foreign))?;
-        // A link is named after its endpoint's ID. That name may still be used by a link that the endpoint
-        // left behind when it moved away.
+        // An egress link's name is derived from its endpoint's ID. That name is taken if the endpoint moved out of
+        // another container and left its link behind, in which case a new random ID is used.
         let names_link =
             |local: &Local| local.egress_link.as_ref()?.id.filter(|id| container.contains_key(id));
         let is_taken = self.env.planning.locals().values().any(|local| names_link(local).is_some());
@@ -294,7 +295,8 @@ impl Gateway {
         errors
     }
 
-    /// Moves a link whose network has been removed to the current gateway network.
+    /// Moves a container's egress link to the current gateway network, after the gateway network that it was on has
+    /// been removed.
     async fn move_link(&self, id: EndpointId) -> Result<(), AttachError> {
         let (network, listed) = self.ensure_network().await?;
         let mut allocated = Vec::new();
@@ -314,7 +316,8 @@ impl Gateway {
         moved.map(drop)
     }
 
-    /// Gives an endpoint a new link in a sandbox, unless the container has a link.
+    /// Creates an egress link (an interface for external traffic) for an endpoint in the given sandbox, unless the
+    /// container already has one.
     async fn add_link(
         &self,
         id: EndpointId,
@@ -332,7 +335,8 @@ impl Gateway {
         let mut allocated = Vec::new();
         let link = self.new_link(sandbox, &container, &mut allocated).await.map(adapt);
         let _changing = self.gate.exclusive().await;
-        // Check again under the lock, because the endpoints may have changed.
+        // Now that the lock is held, check again that the container still lacks an egress link, because its endpoints
+        // may have changed during the allocation.
         let put = match (link, lacking()) {
             (Ok(link), Some((local, _)))
                 if local.netns == sandbox

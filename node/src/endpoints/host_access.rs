@@ -31,15 +31,15 @@ use crate::{
 
 /// The interval at which failures are retried and the host's routes are read, because a VPN may start at any time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// A host prefers one of the last `PREFERRED_ADDRESSES` addresses of a subnet for its endpoint, and tries
-/// `PREFERRED_ATTEMPTS` of them.
+/// For its own endpoint, the host tries up to `PREFERRED_ATTEMPTS` addresses from among the last `PREFERRED_ADDRESSES`
+/// addresses of the subnet.
 const PREFERRED_ADDRESSES: u8 = 16;
 const PREFERRED_ATTEMPTS: u8 = 3;
 
 const ADVERTISE: Fallback =
     Fallback::retried(Cause::Network, "advertise the networks that only `host_access` uses");
 
-/// The setting, and the selected networks that the host is not attached to.
+/// The current `host_access` setting, and the networks that it selects but to which the host could not be attached.
 #[derive(Clone, Debug)]
 pub(crate) struct HostAccess {
     selection: watch::Sender<NetworkSelection>,
@@ -87,8 +87,9 @@ impl Endpoints {
             let is_written =
                 ADVERTISE.check(network_lists::write(&self.db, &table, &unshared).await).is_some();
             let is_active = !selected.is_empty() || locals.values().any(Local::is_host_access);
-            // Wake up as soon as `unshared` is out of date. Other hosts may remove the networks in that published list,
-            // so a network must leave the list when a container joins it.
+            // Wake up as soon as `unshared` changes. It is the published list of networks that only this host's own
+            // endpoints use, and which other hosts may therefore remove. A network must leave that list promptly when a
+            // local container joins it.
             let is_outdated = snapshot.wait_for(|now| {
                 !Arc::ptr_eq(&now.locals, &locals) && host_only_networks(&now.locals) != unshared
             });
@@ -101,7 +102,8 @@ impl Endpoints {
         }
     }
 
-    /// Returns the obstacle for each selected network that the host is not attached to.
+    /// Attaches the host to the networks that `host_access` selects, and detaches it from the others. Returns the
+    /// reason for each selected network that could not be attached.
     async fn update_host_access(
         &self,
         selection: &NetworkSelection,
@@ -152,7 +154,8 @@ impl Endpoints {
         Ok(obstacles)
     }
 
-    /// Prefers the last addresses of the subnets, because Compose files give the first ones to their containers.
+    /// Attaches the host itself to a network. Prefers addresses at the end of each subnet, because Compose files tend
+    /// to assign the first addresses statically to containers.
     async fn attach_host(&self, id: NetworkId, listed: &Listed) -> Result<(), AttachError> {
         let name = Name::new(&host_endpoint_name(self.db.id()))?;
         let mut request = AttachRequest::new(id.to_string(), name, HOST.into());

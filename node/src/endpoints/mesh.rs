@@ -79,7 +79,8 @@ impl MeshMembership {
             self.published = mesh::Rows::default();
         }
         let services = self.services.all();
-        // A loopback address can't be reached from other hosts.
+        // Check the address that this node advertises, because other hosts can't forward mesh traffic to a loopback
+        // address.
         let own = self.endpoints.db.info().await.map_err(AttachError::from)?.node.member.addr.ip();
         let is_needed = !own.is_loopback() && mesh::open(&services).next().is_some();
         let here = self.endpoints.select(|_, local| local.network == network).into_iter().next();
@@ -87,8 +88,8 @@ impl MeshMembership {
         match here {
             None if !is_needed => return Ok(()),
             None => {
-                // Write this row first: peers assume that a node with an ingress endpoint but without the row
-                // runs an earlier release.
+                // Publish this host's routing mesh row before attaching it to the ingress network. If peers saw the
+                // endpoint without that row, they would assume that this host runs an earlier release.
                 let attached = self.endpoints.db.ensure_attached(name.as_str()).await;
                 let table =
                     attached.map_err(AttachError::from)?.table(INGRESS_PORTS, Lifetime::Owner);
@@ -140,7 +141,7 @@ impl MeshMembership {
     fn attach_request(&self) -> Result<AttachRequest, NameError> {
         let id = self.endpoints.db.id().to_string();
         let name = format!("node-{}", id.get(..ID_DIGITS).unwrap_or(&id));
-        // The constant is a valid name.
+        // `INTERFACE` is a valid link name, so this is always `Some`.
         let interface = LinkName::new(INTERFACE).ok();
         Ok(AttachRequest {
             interface,

@@ -93,7 +93,8 @@ use crate::{
 const PATH_TEST_BASE_TIME: Duration = Duration::from_secs(4);
 const PATH_TEST_TIME_PER_PATH: Duration = Duration::from_millis(50);
 const MAX_PATH_TEST_TIME: Duration = Duration::from_secs(10);
-/// How long to wait for a path to a host that has just joined a network. It can be tested once the kernel has it.
+/// How long a path test waits for the tunnel entries of a host that has just joined a network. The path can't be tested
+/// until they are installed in the kernel.
 const NEW_PATH_TIMEOUT: Duration = Duration::from_secs(3);
 const NEW_PATH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -126,8 +127,8 @@ pub(crate) struct Endpoint {
     pub(crate) namesake: Option<String>,
     /// The reasons why the endpoint works only partly.
     pub(crate) degraded: Vec<String>,
-    /// The reasons in `degraded` for which `doctor` has separate checks: faulty paths, blocking firewalls and
-    /// rejected rules.
+    /// The subset of `degraded` that `doctor` already reports through other checks: faulty paths to other hosts,
+    /// blocking firewalls, and rules that the kernel rejected.
     pub(crate) diagnosed: Vec<String>,
     /// MTU in bytes, if known.
     pub(crate) mtu: Option<u32>,
@@ -326,7 +327,7 @@ impl Endpoints {
     }
 }
 
-/// The failures that are on record for an endpoint or its sandbox.
+/// Returns the background operations that have failed for this endpoint or its sandbox, as recorded for diagnostics.
 fn failed_operations(id: EndpointId, local: &Local) -> impl Iterator<Item = String> {
     fallbacks::reasons(&id.to_string()).chain(fallbacks::reasons(&local.netns))
 }

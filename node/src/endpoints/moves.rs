@@ -53,8 +53,8 @@ pub(crate) enum GoneError {
 }
 
 impl Endpoints {
-    /// Returns the identity of a remote endpoint with its move counter incremented, and reserves its
-    /// addresses. The network's rows must be synchronised.
+    /// Prepares to move an endpoint here from another host. Reserves its addresses, and returns the properties that it
+    /// keeps, with its move counter incremented. The network's tables must be synchronised first.
     pub(super) async fn take_over_identity(
         &self,
         network: NetworkId,
@@ -75,8 +75,8 @@ impl Endpoints {
         Err(AttachError::NotFound(name.clone()))
     }
 
-    /// Finds a remote endpoint by name, once all its aliases have arrived. Includes the rows of failed nodes,
-    /// because a permanent failure is a reason to move an endpoint.
+    /// Finds an endpoint on another host by name, provided that the rows with its aliases have all been replicated.
+    /// Endpoints of failed hosts are included, because users move an endpoint when its host has failed permanently.
     async fn find_remote(
         &self,
         network: NetworkId,

@@ -32,7 +32,8 @@ pub(crate) struct Member {
     pub(crate) service: Option<Name>,
     pub(crate) labels: PolicyLabels,
     pub(crate) denied: Denied,
-    /// `None` for the host's own endpoint, or if the host runs 0.2.0 or has not responded.
+    /// Details of the endpoint's container. `None` if the endpoint belongs to a host instead of a container, or if its
+    /// host runs release 0.2.0 or has not responded.
     #[serde(default)]
     pub(crate) details: Option<Details>,
 }
@@ -100,8 +101,8 @@ impl Member {
         Workload::new(self.identity(), Some(&self.labels), self.network, catalog)
     }
 
-    /// The subject under which policy learning records this endpoint. Replicas that share their labels have the same
-    /// subject. Returns `None` until Docker has reported the container's name.
+    /// Returns the name under which policy learning records this endpoint's connections. Replicas with the same labels
+    /// share one name. Returns `None` until Docker has reported the container's name.
     pub(crate) fn learned_subject(&self) -> Option<Subject> {
         let PolicyLabels { project, services, .. } = &self.labels;
         let in_project = services
@@ -118,7 +119,8 @@ impl Member {
         (!is_provisional(Kind::Endpoint, &name)).then_some(Subject { project: None, name })
     }
 
-    /// Like [`Self::subject`], but the same on all networks of a container.
+    /// Returns the name for this endpoint in policy rules, like [`Self::subject`], but without a network-specific
+    /// suffix, so that all endpoints of one container get the same name.
     pub(crate) fn plain_subject(&self) -> String {
         let subject = self.subject();
         let mut declared = self.labels.services.iter().map(|it| it.to_ascii_lowercase());
@@ -149,7 +151,8 @@ pub(crate) fn parse_policy(
     Ok(labels)
 }
 
-/// Converts the policy of a running container. This never fails, because an error would leave the container open.
+/// Converts the policy of a running container to its stored form, truncating it if it is too large. This must never
+/// fail, because the container would then keep running without any restrictions.
 pub(crate) fn fit_policy(policy: EndpointPolicy) -> PolicyLabels {
     let mut labels = to_labels(policy);
     labels.truncate();

@@ -143,7 +143,7 @@ pub(super) async fn write(file: &ResolvConf) -> Result<(), ResolvConfError> {
     run_blocking(file.path.as_ref(), move || {
         let mut file = open(own.path.as_ref())?;
         overwrite(&mut file, &own.after).inspect_err(|_| {
-            // The first error is the one to report.
+            // Try to restore the original text. If that fails too, the write error is still the error to report.
             let _ = restore(&own);
         })
     })
@@ -164,13 +164,15 @@ pub(super) async fn restore_if_unchanged(file: &ResolvConf) -> Result<(), Resolv
     .await
 }
 
-/// If another endpoint has already overwritten the same file, copies the original text from that endpoint.
+/// If another endpoint has already overwritten the same `resolv.conf`, takes the original text from that endpoint's
+/// record, so that a detach restores the true original.
 fn inherit_original(mut file: ResolvConf, others: impl Iterator<Item = ResolvConf>) -> ResolvConf {
     let mut same = others.filter(|other| other.path == file.path);
     if let Some(first) = same.find(|other| file.before.as_ref() == Some(&other.after)) {
         file.before = first.before;
-        // If the texts differ only in the header comment, which varies between releases, keep the earlier text. An
-        // endpoint restores the file only if it has exactly the text that the endpoint wrote.
+        // If the two endpoints would write the same settings and differ only in the header comment, which varies
+        // between releases, reuse the first endpoint's text. An endpoint restores the file only if it still contains
+        // exactly the text that the endpoint wrote.
         let is_setting = |line: &&str| !line.starts_with('#');
         if file.after.lines().filter(is_setting).eq(first.after.lines().filter(is_setting)) {
             file.after = first.after;
@@ -250,11 +252,12 @@ async fn run_blocking<T: Send + 'static>(
 fn read_checked(path: &Path) -> Result<Option<(String, u64)>, Fault> {
     let place = FileInFolder::of(path)?;
     let path = &place.path();
-    // Opening a pipe or a device may have side effects.
+    // Check the file's type before opening it, because opening a pipe or a device may have side effects.
     match fs::symlink_metadata(path) {
         Ok(is) if is.is_dir() => return Err(Fault::Directory),
         Ok(is) if !is.is_file() => return Err(Fault::NotRegular),
-        // Root could write the file anyway, but that is not what its owner intended.
+        // Refuse a file that is marked read-only. The daemon could write it as root, but the file's owner evidently
+        // wants it left unchanged.
         Ok(is) if is.permissions().readonly() => return Err(Fault::ReadOnly),
         Ok(is) if is.len() > MAX_BYTES => return Err(Fault::TooLarge),
         Ok(is) if is_host_file(is.dev(), is.ino()) => return Err(Fault::HostFile),
@@ -276,7 +279,8 @@ fn is_host_file(device: u64, inode: u64) -> bool {
     fs::metadata(HOST_RESOLV_CONF).is_ok_and(|own| (own.dev(), own.ino()) == (device, inode))
 }
 
-/// Opens a regular file. It may have been replaced since it was checked.
+/// Opens a file, and verifies after opening that it is a regular file, because it may have been replaced since the
+/// earlier check.
 fn open_regular(options: &mut OpenOptions, path: &Path) -> Result<File, Fault> {
     let flags = OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_NOCTTY;
     let file = options.custom_flags(flags.bits()).open(path)?;

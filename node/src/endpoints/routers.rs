@@ -18,12 +18,13 @@ use super::{AttachError, AttachRequest, Endpoints};
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The state of this host's attempts to attach its routers.
+/// Tracks this host's attempts to attach itself to each routed network. The host's endpoint on such a network is called
+/// its router.
 #[derive(Debug, Default)]
 pub(super) struct Routers {
     /// Prevents the background task and a container's attach from both creating a router.
     attaching: Mutex<()>,
-    /// The error for each network that lacks a router.
+    /// The error for each routed network to which this host failed to attach itself.
     errors: watch::Sender<BTreeMap<Name, String>>,
 }
 
@@ -130,8 +131,8 @@ impl Endpoints {
         }
     }
 
-    /// Detaches the routers of removed networks, and routers that have lost their address to another
-    /// endpoint. Returns whether that succeeded.
+    /// Detaches the host's own endpoints (routers) from routed networks that have been removed, or on which another
+    /// endpoint has taken the router's address. Returns whether that succeeded.
     async fn detach_stale_routers(&self) -> bool {
         let (routers, catalog) = (self.own_routers(), self.networks.catalog());
         let mut is_clean = true;

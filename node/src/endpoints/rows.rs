@@ -180,7 +180,8 @@ impl RowPublisher {
         let mut existing: BTreeMap<_, _> = rows.map(|(_, row)| (row.key().to_vec(), row)).collect();
         for (part, record) in aliases.records() {
             let (key, value) = (aliases_key(id, part), records::encode(&record));
-            // A row from before the restart expires unless it is written again.
+            // Get this node's current generation, which changes at every restart. A row from an earlier generation must
+            // be rewritten even if it is unchanged, or it expires.
             let generation = self.env.db.info().await?.node.member.generation;
             let row =
                 existing.remove(&key).filter(|row| row.entry.dot.writer.generation == generation);
@@ -208,8 +209,9 @@ impl RowPublisher {
         }
     }
 
-    /// After `delay`, marks this host's rows as complete in the scopes where it has no endpoints. That drops the rows
-    /// from before the restart, unless the programs that wrote them have rewritten them by then.
+    /// After `delay`, declares that this host has finished republishing its rows in every gossip scope where it has no
+    /// endpoints. Rows from before the restart are then dropped, unless the API clients that wrote them have written
+    /// them again.
     pub(super) async fn complete_other_scopes(self: Arc<Self>, delay: Duration) {
         sleep(delay).await;
         for name in self.env.db.networks().await.into_iter().flatten().map(|it| it.name) {
@@ -217,7 +219,8 @@ impl RowPublisher {
             if let (false, Ok(Some(scope))) =
                 (has_endpoints, self.env.db.network(name.as_str()).await)
             {
-                // An error means that the scope was detached, or is the cluster's.
+                // Ignore errors, which mean that this node has left the scope in the meantime, or that it is the
+                // cluster-wide scope.
                 let _ = scope.mark_complete().await;
             }
         }
@@ -264,7 +267,8 @@ impl RowPublisher {
                 .await?;
             published.host = host;
         }
-        // Advertise this host's ingress ports. Other nodes forward to such a port instead of the published port.
+        // Also advertise this host's internal port for each published port. Other nodes forward routing mesh
+        // connections to the internal port.
         let entrances = scope.table(INGRESS_PORTS, Lifetime::Owner)?;
         sync_table(&entrances, &rows.announced, &mut published.announced).await?;
         sync_table(&scope.table(MESH, Lifetime::Owner)?, &rows.shares, &mut published.shares).await
@@ -359,7 +363,8 @@ impl RowPublisher {
                     }
                 }
             },
-            // Publishing any endpoint also writes the peer row.
+            // To repair the row with this host's tunnel addresses, republish any local endpoint on the network, which
+            // writes that row too. If there is no such endpoint, delete the row.
             OwnRow::Peer(_) => match here.next() {
                 Some((id, local)) => self.publish(*id, local).await?,
                 None => self.delete(network, PEERS, PEER_KEY).await?,
@@ -376,7 +381,8 @@ impl RowPublisher {
     /// Reads this host's mesh rows back from the tables.
     async fn read_mesh_rows(&self, scope: &Network) -> Result<mesh::Rows, AttachError> {
         Ok(mesh::Rows {
-            // Leave the host row at its default instead of reading it, so that the caller always writes it again.
+            // Don't read the row with this host's addresses. Leaving it at its default makes it look outdated, so the
+            // caller always rewrites it.
             host: records::AddressesRecord::default(),
             shares: self.read_own_rows(scope, MESH).await?,
             announced: self.read_own_rows(scope, INGRESS_PORTS).await?,
@@ -437,7 +443,8 @@ where
         published.keys().filter(|id| !rows.contains_key(*id)).copied().collect();
     for id in gone {
         match table.delete(id.0).await {
-            // A refusal means that the row was already dropped together with the scope.
+            // Treat a refused delete as success: it means that this node has left the network's gossip scope, which
+            // already dropped the row.
             Ok(_) | Err(WriteError::Refused(_)) => {}
             Err(error) => return Err(error.into()),
         }

@@ -133,7 +133,7 @@ impl SandboxHandles {
         let here = locals.values().filter(|local| local.netns == sandbox);
         let mut taken: BTreeSet<&LinkName> = taken.into_iter().collect();
         taken.extend(here.flat_map(Local::interfaces));
-        // There is one more candidate than there are interfaces, so a free name exists.
+        // Generate one more candidate name than there are names in use, so that at least one candidate is free.
         let mut names = (0..=taken.len()).map(|n| format!("{prefix}{n}"));
         let free = names.find(|name| taken.iter().all(|taken| taken.as_str() != name));
         LinkName::new(&free.unwrap_or_default())
@@ -193,7 +193,8 @@ impl SandboxHandles {
 
     /// Returns whether the endpoint was recently removed together with its sandbox, and consumes that record.
     pub(super) async fn has_ended(&self, network: NetworkId, name: &Name) -> bool {
-        // Waits for a withdrawal in progress.
+        // Take the lock to wait for any cleanup of ended sandboxes that is in progress, because it may be about to
+        // record this endpoint.
         let _ending = self.withdrawals.lock().await;
         let mut ended = self.ended.lock().await;
         let found = ended.iter().position(|(on, called)| *on == network && called == name);
@@ -223,7 +224,8 @@ fn reopen_matching(sandboxes: &Sandboxes, locals: &Locals) {
     for (path, endpoints) in all {
         let Ok(there) = open_sandbox(path) else { continue };
         if !there.is_hosts() && is_same_namespace(&there, &endpoints) {
-            // This drops the handle if the namespace is already open under another path.
+            // Ignore a failure, which means that the same namespace is already open under another path. The duplicate
+            // handle is then closed.
             let _ = sandboxes.hold(path, there);
         }
     }
@@ -249,7 +251,8 @@ pub(super) fn is_docker_container(sandbox: &str) -> bool {
         || is_dockers_mount(sandbox)
 }
 
-/// Rejects options that the container runtime controls when the interface is handed over.
+/// Rejects attach options that netnode can't honour when the container runtime, rather than netnode, moves the
+/// interface into the container and configures it.
 pub(super) fn check_hand_over(request: &AttachRequest) -> Result<(), SandboxError> {
     if request.netns != HOST {
         return Err(SandboxError::NotOnHost);

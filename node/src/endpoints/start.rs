@@ -119,8 +119,9 @@ impl Endpoints {
         });
     }
 
-    /// Prepares the cleanup of a stopped daemon, and returns handles to its sandboxes and their paths.
-    /// Restores their `resolv.conf` files, because the DNS servers are no longer running.
+    /// For `netnode cleanup`, which runs while the daemon is stopped: opens the sandboxes of the stored endpoints, and
+    /// returns their handles and paths. Also restores their original `resolv.conf` files, because netnode's DNS servers
+    /// are no longer running.
     pub(crate) async fn prepare_cleanup(
         state_dir: &Path,
     ) -> Result<(Sandboxes, BTreeSet<String>), StartError> {
@@ -178,8 +179,8 @@ impl Endpoints {
     ) {
         let networks: BTreeSet<NetworkId> = locals.values().flat_map(Local::networks).collect();
         let quarantined_on = quarantined.iter().map(|entry| entry.network);
-        // Wait for all networks together, because other nodes drop rows that are not republished soon after a
-        // restart.
+        // Wait for all networks in one call instead of one after another. This host must republish its rows soon after
+        // a restart, or other nodes drop them.
         if self
             .networks
             .wait_in_catalog(&networks.iter().copied().chain(quarantined_on).collect())

@@ -25,7 +25,8 @@ impl Effects {
     /// method is cancel-safe.
     pub(super) async fn next(&mut self) -> Option<Command> {
         match self.in_flight.join_next().await {
-            // A panic has already been reported, and the allocator retries.
+            // Ignore a task that panicked. The panic has already been reported, and the allocator retries the
+            // operation.
             Some(result) => result.ok().flatten(),
             None => std::future::pending().await,
         }
@@ -38,14 +39,15 @@ impl Effects {
         let before = self.last_write.replace(wait);
         self.in_flight.spawn(async move {
             if let Some(before) = before {
-                // An error also means that the previous write has ended.
+                // Wait for the previous write to end. An error means that its sender was dropped, so that write has
+                // ended in this case too.
                 let _ = before.await;
             }
             let taken = match value {
                 Some(value) => table.upsert(&key, value).await.is_ok(),
                 None => table.delete(&key).await.is_ok(),
             };
-            // There may be no next write.
+            // Let the next queued write start. Sending fails harmlessly if no write is waiting.
             let _ = written.send(());
             let shown = table.get(&key).await.ok()?.into_iter().next();
             let result: Command = Box::new(move |task| {
@@ -60,7 +62,8 @@ impl Effects {
     pub(super) fn annotate(&mut self, table: &Table, key: Vec<u8>, value: Option<Vec<u8>>) {
         let table = table.clone();
         self.in_flight.spawn(async move {
-            // Nothing waits for these rows, and the allocator compares them with its state later.
+            // Ignore errors. No caller waits for this write, and the allocator later compares these rows with its own
+            // state.
             let _ = match value {
                 Some(value) => table.upsert(&key, value).await,
                 None => table.delete(&key).await,

@@ -54,8 +54,8 @@ impl Ipam {
         for MemberInfo { member, name, state, .. } in self.db.members().await? {
             match name.filter(|_| state == MemberState::Failed) {
                 Some(name) => down.insert(member.id, name),
-                // Don't mark a node that has returned. A node that has left needs no mark, because no node waits for
-                // it.
+                // Only failed members are marked as permanently down. A member that is running again must not be
+                // marked, and a member that has left needs no mark, because no node waits for it.
                 None => down.remove(&member.id),
             };
         }

@@ -98,7 +98,8 @@ impl Ipam {
         self.status.borrow().is_trusted
     }
 
-    /// Waits until this node is in sync and has allocations in ranges that other nodes own.
+    /// Waits until this node is in sync with the cluster and uses at least one address (or other number) from a range
+    /// that another node owns.
     pub(crate) async fn wait_borrowing(&self) -> Result<(), Stopped> {
         let mut status = self.status.clone();
         status.wait_for(|is| is.is_trusted && is.borrows).await.map(drop).map_err(|_| Stopped)
@@ -120,8 +121,8 @@ impl Ipam {
         self.send(move |task| _ = task.allocator.open(task.now(), id, name, space, role)).await
     }
 
-    /// Creates a space and waits until it is persisted, so that a record never refers to a space without an
-    /// owner, even after a crash.
+    /// Creates an allocation space (the numbers of a subnet or pool), and waits until its initial owner is saved to
+    /// disk. Even after a crash, a record then never refers to a space that no node owns.
     pub(crate) async fn create_space(
         &self,
         id: SpaceId,
@@ -130,7 +131,8 @@ impl Ipam {
     ) -> Result<(), Stopped> {
         let (name, (created, on_disk)) = (name.to_string(), oneshot::channel());
         self.send(move |task| task.create_space(id, name, space, created)).await?;
-        // An error means that the space was closed, or was open before.
+        // Ignore the result. The channel closes without a message if the space was closed in the meantime, or was
+        // already open.
         let _ = timeout(CREATE_SPACE_TIMEOUT, on_disk).await;
         Ok(())
     }
@@ -169,7 +171,8 @@ impl Ipam {
             task.take(id, task.allocator.ring(id).map_or(Requested::Any, wanted), reply);
         })
         .await?;
-        // Pending requests are dropped when their space is closed or the node stops.
+        // If the reply channel closes, either the node has stopped, or the subnet or pool was closed while the request
+        // was pending.
         let gone =
             |_| if self.commands.is_closed() { Stopped.into() } else { AllocateError::Removed };
         response.await.map_err(gone)?
@@ -191,7 +194,8 @@ impl Ipam {
         self.send(move |task| task.allocator.keep(task.now(), id, numbers)).await
     }
 
-    /// Keeps an explicitly requested number on this node, even after its release.
+    /// Keeps an explicitly requested number, such as a static address, reserved for this node even after it is
+    /// released.
     pub(crate) async fn keep_fixed(&self, id: SpaceId, number: u128) -> Result<(), Stopped> {
         self.send(move |task| task.allocator.keep_fixed(task.now(), id, number)).await
     }
@@ -201,8 +205,9 @@ impl Ipam {
         self.send(move |task| task.allocator.release(task.now(), id, number)).await
     }
 
-    /// Records which node uses each of these numbers, according to the source `by`. `None` means that this source lists
-    /// no user for the number. The cost depends only on the number of changes.
+    /// Tells the allocator which node uses each of the given numbers (addresses, subnets or VNIs). `by` says where the
+    /// information comes from, such as the endpoints or the services, and `None` means that the number is unused there.
+    /// The cost depends only on the length of `changes`.
     pub(crate) async fn change_users(
         &self,
         id: SpaceId,
@@ -251,11 +256,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pending_allocation_fails_when_its_space_is_closed() {
+    async fn pending_allocation_fails_when_its_subnet_or_pool_is_closed() {
         let folder = tempfile::tempdir().unwrap();
         let (db, ipam) = start(&folder).await;
         let (id, space) = subnet(1);
-        // No node has created the space, so the request stays pending.
+        // No node owns any range of this VNI pool, because the pool was opened but never created. An allocation
+        // therefore stays pending.
         ipam.open(id, &"the VNIs", space, Role::Member).await.unwrap();
         let (taken, closed) =
             tokio::join!(ipam.allocate(id, Requested::Exact(2)), ipam.close(id, false));
@@ -264,7 +270,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn number_stays_in_use_while_any_source_reports_a_user() {
+    async fn an_allocated_number_stays_in_use_while_either_an_endpoint_or_a_service_holds_it() {
         let folder = tempfile::tempdir().unwrap();
         let (db, ipam) = start(&folder).await;
         let (id, space) = subnet(1);
@@ -278,7 +284,7 @@ mod tests {
         let usage = ipam.map_rings(vec![id], Ring::usage).await.unwrap();
         let users = usage[0].as_ref().map(|usage| usage.users.clone());
         assert_eq!(users, Some(BTreeMap::from([(NodeId([4; 16]), 2), (NodeId([7; 16]), 1)])));
-        // The allocator skips the first number, which is still quarantined.
+        // Numbers 2 to 4 are in use, and number 1 is quarantined after its release, so the allocator returns 5.
         assert_eq!(ipam.allocate(id, Requested::Any).await, Ok(5));
         db.stop(netdb::Farewell::ShuttingDown).await.unwrap();
     }

@@ -25,8 +25,8 @@ const TAKE_OVER: Fallback = Fallback::note(
 /// The file in the state directory that names the old node until the takeover is complete.
 const FILE: &str = "replaces";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of consecutive polls that must find no remaining ranges. After startup, networks and their
-/// ranges arrive gradually.
+/// The takeover counts as complete only after this many consecutive polls find no address ranges left on the old node.
+/// One poll is not enough, because networks and their ranges are replicated gradually after startup.
 const REQUIRED_IDLE_POLLS: u32 = 5;
 
 /// Records which node this node replaces.
@@ -37,7 +37,8 @@ pub(crate) fn record(state_dir: &Path, old: &str) -> io::Result<()> {
     fs::File::open(state_dir)?.sync_all()
 }
 
-/// Deletes a record left over from another cluster or an interrupted join.
+/// Deletes the file that names the node to replace, in case it is left over from another cluster or an interrupted
+/// join.
 pub(crate) fn clear(state_dir: &Path) -> io::Result<()> {
     remove_file(&state_dir.join(FILE))?;
     fs::File::open(state_dir)?.sync_all()
@@ -99,14 +100,15 @@ impl Replacement {
             }
         };
         let lost = match self.ipam.preview_reclaim(&[node]).await {
-            // This error is expected shortly after startup.
+            // Shortly after startup, this node has not synchronised with the cluster yet. That is not a failure, so
+            // just try again at the next poll.
             Err(ReclaimError::Takeover(TakeoverError::NotSynced)) => return Ok(false),
             Err(ReclaimError::Stopped(stopped)) => return Err(stopped),
             previewed => TAKE_OVER.check(previewed.map_err(|error| format!("{old}: {error}"))),
         };
         let Some(lost) = lost else { return Ok(false) };
         if !lost.is_empty() {
-            // Ignore a refusal here, because the preview in the next poll reports it.
+            // Ignore a refusal here. The next poll calls `preview_reclaim`, which reports the same error.
             let _ = self.ipam.reclaim(&[node], Heir::Me).await;
             tracing::info!("taking over {} address ranges from host {old}", lost.len());
             return Ok(false);

@@ -68,7 +68,7 @@ pub(super) struct Task {
     borrowed_changes: Watch,
     inherited: Table,
     inherited_changes: Watch,
-    /// Watches the table in which the majority of the cluster records its absent nodes.
+    /// Watches the table in which the hosts on the majority side of the cluster record which nodes they can't reach.
     absences: Watch,
     /// When the membership was last passed to the allocator.
     last_refresh: Instant,
@@ -315,7 +315,7 @@ async fn wait_changed(watch: &mut Watch) -> Result<(), Stopped> {
 
 /// The nodes that have announced that they are leaving the cluster.
 pub(super) async fn departing_nodes(network: &Network) -> Result<BTreeSet<NodeId>, Stopped> {
-    // The name is valid.
+    // The table name is a valid constant, so this error can't occur.
     let table = network.table(DEPARTING, Lifetime::Owner).map_err(|_| Stopped)?;
     let rows = table.list(DEPARTING_KEY).await?;
     Ok(rows.into_iter().map(|row| row.entry.row.owner).collect())

@@ -15,13 +15,13 @@ use tokio::time::{Instant, sleep};
 
 use super::{Ipam, task::departing_nodes};
 
-/// How long a leaving node waits for other nodes to accept its ranges. This is the client's timeout minus the
-/// time needed to leave.
+/// How long a leaving node waits for other nodes to accept its address ranges. It is the timeout of `netdbctl leave`,
+/// minus the time needed for the remaining steps of leaving.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Minimum time that a leaving node stays, so that its announcement reaches the other nodes.
 const ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(300);
-/// Maximum time that a leaving node stays to decline ranges promised to it. Older releases do not withdraw
-/// such promises.
+/// Maximum time that a leaving node keeps running to decline address ranges that other nodes have offered to it. Older
+/// releases don't withdraw such offers by themselves.
 const DECLINE_TIMEOUT: Duration = Duration::from_secs(2);
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -61,8 +61,8 @@ impl Ipam {
         Ok(self.ask(move |task| task.allocator.lost_with(&nodes)).await??)
     }
 
-    /// Assigns successors to all ranges of the `down` nodes, which are treated as having left from now on.
-    /// The successors take over once all other nodes have been reachable for some time.
+    /// Chooses a new owner for every address range of the `down` nodes, which are treated as having left from now on.
+    /// The new owners take the ranges over once all remaining nodes have been reachable for some time.
     pub(crate) async fn reclaim(&self, down: &[NodeId], heir: Heir) -> Result<(), ReclaimError> {
         self.check_down(down).await?;
         let nodes = down.to_vec();
@@ -83,8 +83,8 @@ impl Ipam {
         self.ask(|task| task.allocator.inherited()).await
     }
 
-    /// Rejects nodes that are alive, suspected or restarting. The ring checks only current reachability, but
-    /// such nodes may return.
+    /// Fails if any node in `down` is alive, suspected or restarting, because such a node may return. The allocator's
+    /// own check isn't enough, because it considers only whether a node is reachable at this moment.
     async fn check_down(&self, down: &[NodeId]) -> Result<(), ReclaimError> {
         for MemberInfo { member, state, .. } in self.db.members().await? {
             let state = match state {
@@ -142,8 +142,8 @@ impl Ipam {
         Ok(others.map(|info| info.state).collect())
     }
 
-    /// Advances the handover. Returns the number of remaining ranges, and whether other nodes have promised
-    /// ranges to this node.
+    /// Advances the transfer of this node's address ranges to other nodes. Returns the number of ranges that it still
+    /// owns, and whether other nodes have outstanding offers of ranges to this node.
     async fn leave(&self) -> Result<(usize, bool), Stopped> {
         self.ask(|task| {
             let left = task.allocator.leave(task.now());

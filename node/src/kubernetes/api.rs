@@ -26,7 +26,8 @@ use super::{
 use crate::Failure;
 
 const SECRET: &str = "netnode-hosts";
-/// The pods can replace this Secret, but can't read it.
+/// The name of the Secret that holds a backup of the authority key, which signs evictions. The pods can replace this
+/// Secret, but can't read it.
 const AUTHORITY_SECRET: &str = "netnode-authority";
 /// The label of each Node that is a member. Its value is the ID of the netnode cluster.
 pub(super) const MEMBER_LABEL: &str = "netnode.cluster";
@@ -78,7 +79,8 @@ impl ApiServer {
         Ok(Directory { version: metadata.resource_version, entries: entries.collect() })
     }
 
-    /// Sets or removes a node's entry. With `if_version`, fails if the directory has changed since that version.
+    /// Sets or removes a node's entry in the Secret through which nodes find their cluster. With `if_version`, fails if
+    /// the Secret has changed since that resource version.
     pub(super) async fn write(
         &self,
         node: &str,
@@ -131,9 +133,9 @@ impl ApiServer {
         uid.ok_or_else(|| Failure::new("the Kubernetes API server returned a malformed Namespace"))
     }
 
-    /// Stores the input for `netdbctl authority import`.
+    /// Saves the exported authority key in a Secret, in the format that `netdbctl authority import` reads.
     pub(super) async fn store_authority(&self, text: &str) -> Result<(), Failure> {
-        // Without the annotation, `kubectl apply` prints a warning.
+        // Set this annotation, because `kubectl apply` prints a warning for an object that lacks it.
         let annotations = json!({ "kubectl.kubernetes.io/last-applied-configuration": "{}" });
         let secret = json!({
             "metadata": { "name": AUTHORITY_SECRET, "annotations": annotations },
@@ -153,7 +155,7 @@ impl ApiServer {
         Ok(format!("namespaces/{}/secrets/{name}", self.account_file("namespace")?))
     }
 
-    /// The files are read for each request, because the kubelet rotates the token.
+    /// Reads a file of the pod's service account. The contents are not cached, because the kubelet rotates the token.
     pub(super) fn account_file(&self, name: &str) -> Result<String, Failure> {
         let path = self.account.join(name);
         Ok(fs::read_to_string(&path).map_err(file_failure("read", &path))?.trim().to_owned())

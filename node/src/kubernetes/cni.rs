@@ -65,7 +65,8 @@ impl<'a> Installer<'a> {
     }
 
     async fn install_config(&self, client: &Client, dir: &Path) -> Result<(), Failure> {
-        // `doctor` reports a mismatch for an existing network, whose pods must keep running.
+        // Check the node's pod subnets only if the pod network doesn't exist yet. For an existing network, a mismatch
+        // must not stop the running pods, so `doctor` reports it instead.
         if client.network(&self.options.pod_network).await.is_err()
             && let Ok(node) = ApiServer::new(&self.options.root).node(&self.options.node_name).await
         {
@@ -110,7 +111,8 @@ fn pod_network(options: &Options) -> CreateNetwork {
     }
 }
 
-/// Replaces the daemon's advice about `--subnet`, a flag that the pod doesn't have.
+/// Converts an error from creating the pod network. Replaces the daemon's hint about `--subnet`, because the pod has no
+/// such flag.
 fn creation_failure(error: ClientError) -> Failure {
     match &error {
         ClientError::Refused(problem) if problem.subject == Some(Resource::Subnet) => {
@@ -139,7 +141,8 @@ async fn check_attached(client: &Client, network: &Network) -> Result<(), Failur
 fn config(network: &Network, socket: &Path) -> Value {
     json!({
         "cniVersion": "1.0.0",
-        // Newer runtimes select 1.1.0, and then call STATUS.
+        // Offer both CNI versions. Newer container runtimes choose 1.1.0, and then also call the plugin's STATUS
+        // command.
         "cniVersions": ["1.0.0", "1.1.0"],
         "name": network.name,
         "plugins": [{

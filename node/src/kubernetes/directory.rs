@@ -23,15 +23,16 @@ pub(super) enum Entry {
     Creating,
     /// Other nodes can join through this node.
     Member(Member),
-    /// The node has lost its state, or was deleted. When it joins `cluster` again, it takes over the address ranges of
-    /// `host`, its former identity.
+    /// The node has lost its state directory, or its Node object was deleted. `host` is its former netnode ID, whose
+    /// address ranges it takes over when it joins `cluster` again.
     Reinstalled { cluster: String, host: String },
     /// The entry is damaged or from a newer release, so the node may have a cluster.
     #[serde(other)]
     Unknown,
 }
 
-/// Each member publishes the token that it accepts, so a member with an outdated token affects no other entry.
+/// What other nodes need to join the cluster through one member. Each member publishes its own join token, so an
+/// outdated token affects only joins through that member.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Member {
     pub(super) cluster: String,
@@ -43,7 +44,8 @@ pub(super) struct Member {
 /// The next step of a node that belongs to no cluster.
 #[derive(PartialEq, Eq)]
 pub(super) enum Step<'a> {
-    /// Replace the node's own entry, so that other nodes stop waiting for it.
+    /// Replace this node's entry in the Secret, which says that it has or is creating a cluster, so that other nodes
+    /// stop waiting for it.
     Retract(Option<Entry>),
     /// Write [`Entry::Creating`] if the directory is unchanged, and then create the cluster.
     Create,
@@ -65,7 +67,7 @@ impl Directory {
         }
     }
 
-    /// Returns the host that `node` was in `cluster` before it lost its state.
+    /// Returns the netnode host ID that the Kubernetes node `node` had in `cluster` before it lost its state.
     pub(super) fn predecessor(&self, node: &str, cluster: &str) -> Option<&str> {
         match self.entries.get(node)? {
             Entry::Reinstalled { cluster: former, host } if former == cluster => Some(host),
@@ -98,8 +100,8 @@ impl Entry {
         }
     }
 
-    /// Returns the entry that replaces this entry after the node has lost its state. Other nodes don't wait for such an
-    /// entry, but it still records the former host.
+    /// Returns the entry that a node writes in place of this entry after it has lost its state directory. The new entry
+    /// doesn't make other nodes wait for the node, but still records its former host ID.
     pub(super) fn retracted(&self) -> Option<Self> {
         self.host().map(|(cluster, host)| Self::Reinstalled {
             cluster: cluster.to_owned(),
@@ -127,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_node_that_started_creating_the_cluster_resumes_after_an_interruption() {
+    fn interrupted_cluster_creation_is_resumed_only_by_the_node_that_started_it() {
         assert!(directory([]).next_step("a", 0) == Step::Create);
         let claimed = directory([("a", Entry::Creating)]);
         assert!(claimed.next_step("a", 0) == Step::Create);

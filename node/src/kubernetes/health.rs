@@ -31,7 +31,8 @@ pub(super) struct Health<'a> {
     client: &'a Client,
     api: ApiServer,
     failing_since: Option<Instant>,
-    /// Limits how often the verdict, and whether the node has Flannel's rules, are reported.
+    /// Limits how often an unchanged health report is sent. The report consists of the pod network's fault, if any, and
+    /// whether the node has Flannel's rules.
     report: Schedule<(Option<String>, bool)>,
     /// The exported authority key. It is cached because each export is slow and is recorded as an event.
     authority: Option<String>,

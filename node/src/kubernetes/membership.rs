@@ -18,14 +18,15 @@ use super::{
 };
 use crate::{Failure, daemon::setup, ipam::replace, settings::Resolved};
 
-/// The number of members that look for deleted nodes.
+/// The number of members that check for deleted Kubernetes Nodes and reclaim their address ranges.
 const PRUNERS: usize = 3;
 
 pub(super) struct Membership<'a> {
     options: &'a Options,
     resolved: &'a Resolved,
     api: ApiServer,
-    /// Rotates through the other nodes, so that each round costs a constant number of requests.
+    /// A counter that selects a different other node to contact in each round, so that the number of requests per round
+    /// doesn't grow with the cluster.
     round: usize,
     refresh: Schedule<Member>,
     /// A listed node that belongs to a different cluster.
@@ -137,8 +138,9 @@ impl<'a> Membership<'a> {
         let foreign = directory.other_members(node).find(|(_, other)| other.cluster != own.cluster);
         self.foreign_node = foreign.map(|(other, _)| other.to_owned());
         if foreign.is_none() && directory.entries.get(node).and_then(Entry::member) != Some(own) {
-            // Only the first member needs a conditional write, because its entry decides which cluster the directory
-            // describes. Later members can't conflict with each other.
+            // Make the write conditional on the Secret's version only if no other member is listed, because the first
+            // entry decides which netnode cluster all nodes join. Entries of later members can't conflict with each
+            // other.
             let is_first = directory.other_members(node).next().is_none();
             let version = is_first.then_some(directory.version.as_str());
             self.api.write(node, Some(&Entry::Member(own.clone())), version).await?;

@@ -43,8 +43,8 @@ use turn::Turn;
 
 /// The interval between checks of the daemon, and between attempts to join.
 const CHECK_PERIOD: Duration = Duration::from_secs(2);
-/// The interval between attempts to take the turn (the lock for running the daemon), or to connect to a daemon that is
-/// starting.
+/// The interval between attempts to take the lock that allows this pod to run the daemon, or to connect to a daemon
+/// that is starting.
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 /// How long a pod whose daemon was stopped waits before it tries to retake the daemon lock, so that its successor can
 /// take the lock first.
@@ -94,15 +94,16 @@ pub(crate) async fn run(
 }
 
 impl Pod<'_> {
-    /// Runs the daemon whenever this pod holds the turn (the lock for running the daemon). The caller stops the process
-    /// left in `daemon`.
+    /// Runs the daemon whenever this pod holds the daemon lock. Stores the child process in `daemon`, so that the
+    /// caller can stop it if this future fails or is cancelled.
     async fn serve(
         &mut self,
         turn: &Turn,
         daemon: &mut Option<Child>,
     ) -> Result<Infallible, Failure> {
-        // If a daemon is running, this is an update. The state's origin then isn't checked first, so that a slow API
-        // server can't keep the daemon down.
+        // If another pod's daemon is already running, this pod is part of a rolling update. In that case, don't first
+        // check which Kubernetes cluster the state directory belongs to, so that a slow API server can't delay the
+        // daemon's restart.
         let mut is_in_use = self.daemon_pid().await.is_some();
         loop {
             self.wait_for_turn(turn).await?;
@@ -129,7 +130,8 @@ impl Pod<'_> {
             if !status.success() {
                 return Err(Failure::new(format!("the daemon failed ({status})")));
             }
-            // Either a new pod has stopped the daemon, or the host has left the cluster.
+            // The daemon has exited, because a new pod stopped it or the host left the cluster. Release the daemon
+            // lock, so that another pod can take it.
             turn.release()?;
             self.readiness.stand_by();
             sleep(HANDOVER_TIME).await;
@@ -144,7 +146,8 @@ impl Pod<'_> {
             if !self.readiness.was_ready() {
                 self.readiness
                     .set(Err(Failure::new("waiting for the previous pod's daemon to stop")));
-                // A second signal would abort the daemon's graceful shutdown.
+                // Send the stop signal only once to each daemon process, because a second signal would abort its
+                // graceful shutdown.
                 if let Some(pid) = self.daemon_pid().await.filter(|pid| stopped != Some(*pid)) {
                     stopped = Some(pid);
                     terminate(stopped);
@@ -212,8 +215,8 @@ impl Pod<'_> {
         command.args(flags.map(|(name, value)| format!("{}={value}", flag_of(name)))).spawn()
     }
 
-    /// Keeps the pod's readiness, the Node and the host's directory entry up to date. Returns only if the state is from
-    /// another Kubernetes cluster.
+    /// Keeps three things up to date: the pod's readiness, the Node object, and this host's entry in the Secret that
+    /// lists the members. Returns only if the state directory turns out to belong to another Kubernetes cluster.
     async fn monitor(&mut self) {
         while self.daemon_pid().await.is_none() {
             sleep(POLL_PERIOD).await;
@@ -223,8 +226,8 @@ impl Pod<'_> {
             (Health::new(self.options, &self.client), Schedule::default());
         let mut cluster = None;
         loop {
-            // Keep the two results apart: a failed setup must stop a rolling update, but the node's pod network may
-            // work nevertheless.
+            // Track setup errors separately from the health of the pod network. A failed setup must make this pod
+            // unready, which stops a rolling update, but the node's pod network may still work.
             let (setup, verdict) = match self.client.status().await {
                 Err(error) => (Ok(()), Err(daemon_failure(error))),
                 Ok(status) => {
@@ -265,7 +268,8 @@ impl Pod<'_> {
     }
 }
 
-/// Deletes everything except the lock file that keeps the previous pod from starting its daemon again.
+/// Deletes the contents of the state directory, except for the daemon lock file. That lock must stay held, so that the
+/// previous pod can't start its daemon again.
 fn delete_state(state_dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(state_dir)? {
         let entry = entry?;

@@ -1,5 +1,6 @@
-//! Records which Kubernetes cluster the state belongs to, and sets the state of another cluster aside. `kubeadm reset`
-//! keeps the state directory, and a node must not connect its new pods to its former cluster.
+//! Records which Kubernetes cluster netnode's state directory belongs to, and moves the state to a backup directory if
+//! the node has joined a different Kubernetes cluster. `kubeadm reset` keeps the state directory, and a node must not
+//! connect its new pods to its former cluster.
 
 use std::{
     fs, io,
@@ -19,14 +20,15 @@ use crate::{
 };
 
 const FILE: &str = "kubernetes.json";
-/// The start of the name of each directory with state that was set aside.
+/// The name prefix of the backup directories that hold the state from a former Kubernetes cluster.
 const FORMER_PREFIX: &str = "former-cluster-";
 
 /// Identifies the Kubernetes cluster that the state belongs to. The default value matches no cluster.
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
     uid: String,
-    /// The cluster's certificate authority. While it is unchanged, the daemon starts without waiting for the API server.
+    /// The Kubernetes cluster's CA certificate. If the pod has the same certificate, it is in the same cluster, so the
+    /// daemon can start without asking the API server.
     ca: String,
 }
 
@@ -76,7 +78,8 @@ impl<'a> Origin<'a> {
         Ok(false)
     }
 
-    /// Moves the state into a subdirectory. The record goes last, so the next pod finishes an interrupted move.
+    /// Moves the contents of the state directory into a backup subdirectory. The file that records their Kubernetes
+    /// cluster is deleted last, so that the next pod detects and finishes an interrupted move.
     pub(super) fn set_aside(&self) -> Result<(), Failure> {
         self.save(&Record::default())?;
         let seconds = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();

@@ -31,7 +31,8 @@ pub(crate) fn check(root: &Path) -> Result<(), Failure> {
     }
 }
 
-/// The liveness probe. A pod without a daemon is waiting to join, and a restart would not help it.
+/// The liveness probe. It succeeds if no daemon is running, because the pod is then still waiting to join the cluster,
+/// and restarting it would not help.
 pub(crate) async fn check_daemon(resolved: &Resolved) -> Result<(), Failure> {
     match Client::new(&resolved.settings.socket).status().await {
         Ok(_) | Err(ClientError::Unreachable { .. } | ClientError::Refused(_)) => Ok(()),
@@ -55,8 +56,8 @@ impl Readiness {
         self.was_ready
     }
 
-    /// Keeps the old pod of an update ready. Otherwise, Kubernetes would delete it and continue with the next
-    /// node, even if the new pod never works.
+    /// Reports the old pod as ready while a new pod runs the daemon during a rolling update. If the old pod became
+    /// unready, Kubernetes would delete it and continue with the next node, even if the new pod never works.
     pub(super) fn stand_by(&mut self) {
         if self.was_ready {
             self.set(Ok(()));

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The interval after a success.
+/// How long to wait before sending an unchanged value to the API server again, after the last attempt succeeded.
 const REFRESH_PERIOD: Duration = Duration::from_mins(1);
-/// The interval after a failure.
+/// How long to wait before sending an unchanged value to the API server again, after the last attempt failed.
 const RETRY_PERIOD: Duration = Duration::from_secs(10);
 
-/// The value of the last attempt, and the time of the next.
+/// Decides when to send a value to the API server again. Holds the value that was last sent, and the time at which the
+/// next attempt is due.
 pub(super) struct Schedule<T>(Option<(T, Instant)>);
 
 impl<T> Default for Schedule<T> {

@@ -1,8 +1,7 @@
 //! The lock that decides which of a node's pods runs the daemon.
 //!
-//! During an update, a node has two pods. The new pod stops the old pod's daemon and takes the turn. The old
-//! pod keeps running, which keeps the DNS sockets open for the new daemon, and takes the turn back if the new
-//! pod exits.
+//! During a rolling update, a node has two pods. The new pod stops the old pod's daemon and takes the lock. The old pod
+//! keeps running, which keeps the DNS sockets open for the new daemon, and takes the lock back if the new pod exits.
 
 use std::{
     fs::{self, File, Permissions, TryLockError},

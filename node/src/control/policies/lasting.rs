@@ -1,4 +1,5 @@
-//! Keeps rules in force when Docker recreates a network, and records an event when rules had to be restored.
+//! Carries network policy rules over when Docker removes and recreates a network, and records an event whenever rules
+//! had to be restored.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,14 +15,18 @@ use crate::{cluster::clock, control::Control, runtime::fallbacks::Fallback};
 const RESTORE: Fallback =
     Fallback::retried(Cause::Network, "restore the policy rules of a recreated network");
 
-/// The delay before a host restores the kept rules of a network, unless the network is newer than this delay. A host
-/// that was offline may receive a network's row before it learns that the rules were already restored, and perhaps
-/// removed again.
+/// How long a host waits before it copies the policy rules saved from a removed network to a new network with the same
+/// name. There is no wait if the new network is younger than this delay.
+///
+/// A host that was offline may learn of the new network before it learns that another host has already restored the
+/// rules, and that the user has perhaps deleted them since.
 const SYNC_DELAY: Duration = Duration::from_secs(3);
 
-/// When Docker removes a network, its rules are kept by network name. This task copies them to a recreated network
-/// whose creator did not, because that host runs an older release or had not received the rules yet. Runs until the
-/// node stops.
+/// Restores the policy rules of recreated networks, until the node stops.
+///
+/// When Docker removes a network, its rules are saved under the network's name. The host that recreates the network
+/// normally restores them. This task does so if that host runs an older release, or had not received the saved rules
+/// yet.
 pub(in crate::control) async fn restore_kept_rules(control: Arc<Control>) -> Option<()> {
     let (mut catalog, mut kept) =
         (control.networks.watch(), control.networks.watch_kept_rules().await?);
@@ -31,7 +36,8 @@ pub(in crate::control) async fn restore_kept_rules(control: Arc<Control>) -> Opt
             |created_us: u64| Duration::from_micros(now_us.abs_diff(created_us)) < SYNC_DELAY;
         let mut is_done = RESTORE.check(control.restore_rules(is_new).await);
         while is_done != Some(true) || !control.networks.orphaned_rules().await.ok()?.is_empty() {
-            // Wait before keeping rules whose network is gone, because their deletion may still be on its way.
+            // Some rules refer to a network that no longer exists. Wait before saving them for a future network of that
+            // name, because their deletion may not have been replicated to this host yet.
             let orphans = control.networks.orphaned_rules().await.ok()?;
             sleep(SYNC_DELAY).await;
             RESTORE.check(control.networks.keep_orphaned_rules(orphans).await);
@@ -57,8 +63,8 @@ pub(in crate::control) async fn record_flushes(control: Arc<Control>) -> Option<
 }
 
 impl Control {
-    /// Moves the rules kept from removed networks to the new networks with the same names. `is_due` selects the
-    /// networks by creation time. Returns `false` if any network was skipped.
+    /// Moves the policy rules saved from removed networks to the new networks with the same names. Skips a network if
+    /// `is_due` returns `false` for its creation time, and then returns `false`.
     async fn restore_rules(&self, is_due: impl Fn(u64) -> bool) -> Result<bool, WriteError> {
         let mut is_done = true;
         for (id, record) in self.networks.heirs_of_kept_rules().await? {

@@ -111,8 +111,8 @@ pub(super) async fn remove(
         Some(why) => Problem::new(Code::NotFound, why).into(),
         None => error,
     })?;
-    // Also delete matching rules that were kept from an earlier network with this name, or they would be restored
-    // later.
+    // Also delete the copies of these rules that were saved from a removed network with the same name. Otherwise, the
+    // rules would be restored later.
     let name = listed.record.name.as_str();
     let is_removed =
         |kept: &StoredRule| rules.contains(&StoredRule { network: id, ..kept.clone() });
@@ -135,7 +135,8 @@ pub(super) async fn remove(
     Ok(Json(view.changed(&subjects, warnings.collect())))
 }
 
-/// Removes rules of a network that Docker has removed. Returns `None` if no rules are kept for that name.
+/// Deletes policy rules that were saved when Docker removed their network. Returns `None` if no rules are saved under
+/// that network name.
 async fn remove_kept(
     control: &Control,
     network: &str,
@@ -169,8 +170,8 @@ async fn remove_kept(
     Ok(Some(ChangedRules { allow, egress, warnings: Vec::new() }))
 }
 
-/// Finds the stored rules that a request refers to. A name in the request is resolved to endpoints only if no stored
-/// rule has that exact name.
+/// Finds the stored policy rules that a request refers to. A name in the request is first compared literally with the
+/// stored rules, and is looked up among the endpoints only if that finds nothing.
 fn select_stored(
     (id, network): (NetworkId, &str),
     stored: &BTreeSet<StoredRule>,
@@ -242,7 +243,8 @@ fn invalid(message: impl std::fmt::Display) -> ApiError {
 }
 
 impl Control {
-    /// Lists the policies of all networks, including the rules that are kept for absent networks.
+    /// Lists the policies of all networks, including the rules that were saved from removed networks in case those are
+    /// recreated.
     pub(super) async fn list_policies(&self) -> Result<Policies, Stopped> {
         let (overview, silent) = self.policy_overview().await?;
         let mut policies: Vec<_> = overview.policies().into_iter().map(|it| it.policy).collect();
@@ -272,7 +274,8 @@ impl Control {
         Ok(Policies { policies, silent, learning })
     }
 
-    /// The endpoints of all hosts, and the hosts for which only replicated rows are available.
+    /// Collects the policy details of every endpoint in the cluster. Also returns the hosts that gave no response,
+    /// whose endpoints are known only from the replicated tables.
     pub(super) async fn policy_overview(&self) -> Result<(Overview, Vec<Who>), Stopped> {
         let next = |_, last: Option<&Member>| HostRequest::Policies { after: last.map(|it| it.id) };
         let own = self.policies.own_members_with_counts().await;
@@ -332,7 +335,8 @@ impl Control {
         Ok(Resolver(all))
     }
 
-    /// Stores rules, and removes them again if this host's kernel rejects them for an endpoint of the subject.
+    /// Stores policy rules and applies them. If this host's kernel rejects them for a local endpoint, deletes the newly
+    /// added rules again and returns the error.
     async fn add_accepted_rules(
         &self,
         network: NetworkId,
@@ -370,7 +374,8 @@ impl Control {
         Ok(())
     }
 
-    /// Records a change of rules, and returns their subjects and the state after the change.
+    /// Records a change of policy rules in the event journal. Returns the names of the containers or services that the
+    /// rules apply to, and the cluster's policies after the change.
     async fn finish_change(
         &self,
         network: &NetworkRecord,

@@ -22,7 +22,8 @@ const SHORT_ID_LEN: usize = 12;
 pub(super) struct Resolver(pub(super) Vec<HostEndpoint>);
 
 impl Resolver {
-    /// Resolves the subject and the client of a rule. A container's name may stand for an endpoint on each host.
+    /// Resolves both names in a rule: the container or service that it applies to and, for an ingress rule, the client.
+    /// Returns several rules if a name matches several endpoints, for example on different hosts.
     pub(super) fn resolve(&self, rule: &StoredRule) -> Result<Vec<StoredRule>, Problem> {
         let (client, ports) = rule.rule.split_at(rule.rule.find(':').unwrap_or(rule.rule.len()));
         let mut all = Vec::new();
@@ -41,7 +42,8 @@ impl Resolver {
         Ok(all)
     }
 
-    /// The names for `text` in a rule of a container in `project`. Text that refers to no running container is kept.
+    /// Translates `text` from a rule into the endpoint or service names that hosts enforce. `project` is the Compose
+    /// project of the container that the rule applies to. Text that matches no running container is returned unchanged.
     pub(super) fn names(
         &self,
         text: &str,

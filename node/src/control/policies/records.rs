@@ -35,7 +35,8 @@ use crate::{
     runtime::timers::Retry,
 };
 
-/// How long to wait for the observations that other hosts have just written.
+/// How long to wait for the connections that other hosts have just recorded for policy learning to be replicated to
+/// this host.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -138,7 +139,8 @@ fn never_learned(network: &str) -> Problem {
 }
 
 impl Control {
-    /// This host's denials since a cluster time, each with its index for pagination.
+    /// Returns the connections that this host's policies have denied since `since_us` on the cluster clock, each with
+    /// its index for pagination.
     pub(in crate::control) async fn own_denials(&self, since_us: u64) -> Vec<(usize, DenialPart)> {
         let (all, notes) = self.policies.denials.list(&self.db).await;
         let recent = all.into_iter().filter(|it| it.last_seen_us >= since_us);
@@ -150,7 +152,8 @@ impl Control {
             .collect()
     }
 
-    /// Combines the denials of all hosts since a cluster time, starting with the most recent.
+    /// Collects from all hosts the connections that policies have denied since `since_us` on the cluster clock, newest
+    /// first.
     pub(in crate::control) async fn denials(&self, since_us: u64) -> Result<Denials, Stopped> {
         let next = |_, last: Option<&(usize, DenialPart)>| HostRequest::Denials {
             since_us,
@@ -185,8 +188,8 @@ impl Control {
         })
     }
 
-    /// Finds a network's learning session. The network itself may no longer exist, for example after `docker compose
-    /// down`.
+    /// Finds the policy learning session (a recording of connections, from which rules are suggested) of a network. The
+    /// network itself may no longer exist, for example after `docker compose down`.
     async fn learned_network(&self, text: &str) -> Result<(String, Session), ApiError> {
         let mut sessions = self.policies.learning.sessions().await?;
         let name = if sessions.contains_key(text) {

@@ -12,7 +12,8 @@ use schemars::JsonSchema;
 use super::{Body, SchemaFn};
 use crate::control::problem::JsonBody;
 
-/// Names the last argument and the return type of a handler. The `Leading` arguments are the state and the path.
+/// Extracts the type of a handler function's last argument and its return type. `Leading` is a tuple of the earlier
+/// arguments, which are the shared state and the URL path parameters.
 pub(super) trait Signature<Leading, Last, Returned> {}
 
 impl<F: Fn() -> R, R> Signature<(), (), R> for F {}

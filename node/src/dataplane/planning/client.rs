@@ -64,8 +64,9 @@ impl PlanningClient {
         self.kernel.clone()
     }
 
-    /// Releases netnode's reservations of `ports`, so that a new endpoint can check whether they are free. If
-    /// `held_by_runtime`, the ports are not reserved again.
+    /// Closes the sockets with which netnode reserves `ports`, so that a new endpoint can check whether the ports are
+    /// free. If `held_by_runtime` is set, the container runtime binds the ports itself, and netnode doesn't reserve
+    /// them again.
     pub(crate) fn release_ports(&self, ports: &[Published], held_by_runtime: bool) {
         self.ports.release(ports);
         self.ports.leave_to_runtime(ports, held_by_runtime);

@@ -1,4 +1,5 @@
-//! Follows the ports of Docker's gateway bridge while network policies apply to a Docker container.
+//! Tracks the interfaces attached to Docker's gateway bridge (`docker_gwbridge`), for as long as any Docker container
+//! has a network policy.
 
 use std::{future::pending, io, sync::Arc, time::Duration};
 
@@ -15,14 +16,16 @@ const READ: Fallback = Fallback::note(
     "new containers may have no external connectivity, and netnode keeps trying",
 );
 
-/// The delay before a failed or incomplete read is repeated without a notification.
+/// The delay before the bridge's ports are read again after a failed or incomplete read, even if the kernel reports no
+/// change.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) struct GatewayWatch {
     sandboxes: Sandboxes,
     changes: Option<HostChanges>,
     found: DockerGateway,
-    /// The endpoints at the last read, or `None` if the host's links have changed since.
+    /// The local endpoints at the time when the bridge's ports were last read. `None` if the host's links have changed
+    /// since, so that the ports must be read again.
     read_for: Option<Arc<Locals>>,
     retry_at: Option<Instant>,
 }
@@ -60,7 +63,8 @@ impl GatewayWatch {
         self.read_for = None;
     }
 
-    /// Passes the current ports to the planner if its last plan depends on them. Returns whether they changed.
+    /// Passes the current ports of Docker's gateway bridge to the planner, if its last plan depends on them. Returns
+    /// whether the ports have changed.
     pub(super) fn update(&mut self, planner: &mut Planner) -> bool {
         let locals = planner.locals();
         let found = if !planner.needs_docker_gateway() {

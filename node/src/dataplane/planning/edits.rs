@@ -35,8 +35,8 @@ type RemoveReply = oneshot::Sender<Result<Option<Removed>, StateFileError>>;
 pub(crate) enum Edit {
     /// Adds or replaces an endpoint. The reply is sent after replanning.
     Add { id: EndpointId, local: Box<Local>, reply: AddReply },
-    /// Removes an endpoint from disk without replanning. `link` is a replacement egress link for its
-    /// container.
+    /// Removes an endpoint from the state file, without changing the kernel yet. `link` is a new egress link (the
+    /// interface for external traffic), if the container needs one after losing this endpoint.
     Remove { id: EndpointId, link: Option<Box<EgressLink>>, reply: RemoveReply },
     /// Removes an endpoint whose sandbox no longer exists, even if the disk can't be written. That is safe, because the
     /// next start would remove the endpoint again.
@@ -59,7 +59,8 @@ pub(crate) struct Removed {
     pub(crate) freed: Freed,
 }
 
-/// The endpoint store, and leases on the gossip scopes that the stored endpoints need.
+/// The file that stores this host's endpoints, together with the leases that keep this node subscribed to the tables of
+/// their networks.
 pub(crate) struct StoredEndpoints {
     store: Store,
     /// Quarantined addresses of recently detached endpoints.
@@ -185,8 +186,8 @@ impl Planning {
                 }
                 Vec::new()
             }
-            // The gateway link was attached to this sandbox before the endpoint's own interface moved there, so keep
-            // the link.
+            // The endpoint's own interface has just moved into the container, and its egress link was already placed
+            // there. Keep that link.
             Some(before) if before.link_sandbox() == sandbox => {
                 local.egress_link = before.egress_link;
                 Vec::new()

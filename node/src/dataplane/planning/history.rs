@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn fixed_addresses_are_forgotten_last() {
+    fn a_full_address_history_evicts_dynamic_addresses_before_static_addresses() {
         let (mut history, address) = (History::default(), IpAddr::from([10, 0, 0, 2]));
         history.add(&Local { fixed: vec![address], ..local("db", 2) });
         (3..1000).for_each(|last| history.add(&local(&format!("job-{last}"), last)));

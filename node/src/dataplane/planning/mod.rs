@@ -93,9 +93,11 @@ pub(crate) enum Command {
     Plan(oneshot::Sender<()>),
     /// Sets the error for each sandbox whose egress link could not be created.
     EgressErrors(BTreeMap<String, String>),
-    /// Sets the addresses that proxies forward to other containers.
+    /// Sets the addresses of recently stopped containers for which a reverse proxy's connections are redirected to the
+    /// remaining replicas.
     Forwards(Forwards),
-    /// Returns this host's rows that do not match its endpoints.
+    /// Compares the rows that this host has published with its local endpoints, and returns the rows that are missing
+    /// or outdated.
     CompareRows { tunnels: Vec<IpAddr>, reply: oneshot::Sender<BTreeSet<OwnRow>> },
     /// Releases netnode's reservations of the service ports that Docker publishes on this host.
     DockerPorts { ports: DockerPorts, released: oneshot::Sender<()> },
@@ -107,9 +109,10 @@ pub(crate) enum Command {
     Survey { survey: Survey, reply: oneshot::Sender<()> },
     /// Describes how this host load-balances the virtual IPs of these services.
     Explain { services: Vec<ServiceId>, reply: oneshot::Sender<Vec<(ServiceId, Vec<Explained>)>> },
-    /// No other node is reachable, so all other nodes count as failed.
+    /// Reports that no other node is reachable, so the planner treats all other nodes as failed.
     Isolated,
-    /// Another node is up and its rows have arrived, or the cluster has no other nodes.
+    /// Reports that this node is not isolated: it has received the rows of another running node, or it is the only
+    /// member of the cluster.
     PeersReached,
     /// Returns the paths that are ready for tests.
     TestablePaths { reply: oneshot::Sender<BTreeSet<paths::Path>> },
@@ -117,7 +120,8 @@ pub(crate) enum Command {
     TestPaths { focus: BTreeSet<NodeId>, reply: oneshot::Sender<Vec<paths::Path>> },
     /// Stores the latest result of testing third-party firewalls with forwarded packets.
     Forwarding { result: Arc<Forwarding>, reply: oneshot::Sender<()> },
-    /// Other nodes have had time to publish their rows, so kernel state without a row is now stale.
+    /// Reports that other nodes have had enough time since startup to publish their rows. From then on, kernel entries
+    /// that no row accounts for are stale, and can be removed.
     RowsComplete,
 }
 
@@ -174,7 +178,8 @@ pub(crate) async fn start(
     Ok(PlanningClient { commands, snapshot, kernel, drivers, ports, attach_timeout })
 }
 
-/// The description of the host that the planner uses until the first survey.
+/// Builds the planner's initial description of this host, which is used until the host's network configuration has been
+/// read from the kernel.
 async fn host(db: &NetDb, settings: &Settings) -> Result<Host, Stopped> {
     let resolver = settings.dns_listen.map(|address| address.0);
     Ok(Host {

@@ -78,7 +78,8 @@ fn withheld_by<'a>(action: &Action, wanted: &Desired, report: &'a Report) -> Opt
     report.rejected.get(&key)
 }
 
-/// The ID after which the endpoint's egress link is named, if that differs from the endpoint's ID.
+/// Returns the ID from which the name of the endpoint's egress link is derived, or `None` if the name is derived from
+/// the endpoint's own ID.
 fn link_id(local: &Local) -> Option<EndpointId> {
     local.egress_link.as_ref()?.id
 }

@@ -70,8 +70,11 @@ impl PathTests {
         Ok(Self { desired, faults: paths::start(db, sockets, wanted, period).await? })
     }
 
-    /// Updates the set of tested paths. New paths are added once the kernel is `settled`. Encrypted paths to
-    /// the hosts in `missing_keys` are skipped, and so are hosts without a daemon, which can't take part in a test.
+    /// Tells the path test driver which overlay paths to test. New paths are added only if `settled` is true, meaning
+    /// that the kernel matches the plan.
+    ///
+    /// Skips encrypted paths to the addresses in `missing_keys`. Also skips hosts whose netnode daemon is not running,
+    /// because they can't take part in a test.
     pub(super) fn test(&self, planner: &Planner, settled: bool, missing_keys: &BTreeSet<IpAddr>) {
         let plan = planner.latest();
         let networks = plan.desired.links.keys().filter_map(|place| match place {
@@ -117,7 +120,8 @@ impl PathTests {
 
     /// Summarises the current faults for the snapshot.
     pub(super) fn summary(&self, planner: &Planner) -> PathFaults {
-        // A second borrow during the first would deadlock with a writer that comes in between.
+        // Clone the faults and release the watch channel's read lock at once. Borrowing it again while it is held would
+        // deadlock if a writer started to wait in between.
         let (faults, host) = (Arc::clone(&self.faults.borrow()), planner.host());
         let of_path =
             |(path, fault): (&Path, &Fault)| (*path, advice(host, [(*path, fault)].into_iter()));
@@ -235,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reading_the_faults_never_deadlocks_with_their_writer() {
+    fn reading_path_faults_does_not_deadlock_with_concurrent_updates() {
         let host = Host {
             node: NodeId::default(),
             vxlan_port: 4789,

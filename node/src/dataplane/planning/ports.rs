@@ -124,7 +124,7 @@ pub(super) struct Ports {
     /// Ports that are currently unavailable.
     pub(super) busy: Busy,
     pub(super) host_processes: ProcessPorts,
-    /// See [`DockerPorts::possible`].
+    /// Service ports that Docker may be about to publish for a new container; a copy of [`DockerPorts::possible`].
     pub(super) docker_candidates: BTreeSet<Published>,
     pub(super) entrances: IngressPortStore,
 }
@@ -162,7 +162,8 @@ impl Planning {
         self.probe_ports() != self.ports.busy
     }
 
-    /// Treats these ports as belonging to a host process for as long as Docker publishes them.
+    /// Releases the given service ports so that Docker can bind them. For as long as Docker publishes a port, netnode
+    /// treats it like a port that a host process uses, and doesn't reserve it.
     pub(super) fn leave_to_docker(&mut self, DockerPorts { published, possible }: DockerPorts) {
         // Release the ports first: Docker may be about to bind them, and saving is slow.
         self.ports.held.release(published.iter().chain(&possible));
@@ -222,7 +223,7 @@ fn bind_once(port: &Published, freebind: bool) -> io::Result<()> {
     let listen = |address: IpAddr| {
         let socket = socket(address, *protocol)?;
         if *protocol == Protocol::Tcp {
-            // Connections in `TIME_WAIT` are not a conflict.
+            // Set `SO_REUSEADDR`, so that old connections in `TIME_WAIT` don't make the port look busy.
             socket.set_reuse_address(true)?;
         }
         if address.is_ipv4() {
@@ -236,7 +237,7 @@ fn bind_once(port: &Published, freebind: bool) -> io::Result<()> {
     let all = [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
     match bind {
         Bind::Address(address) => listen(*address),
-        // The kernel may lack an IP version.
+        // Bind both the IPv4 and the IPv6 wildcard address, but tolerate a kernel that supports only one IP version.
         Bind::Any => all.into_iter().try_for_each(|address| match listen(address) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => Err(error),
             _ => Ok(()),
@@ -250,7 +251,9 @@ fn bind_once(port: &Published, freebind: bool) -> io::Result<()> {
 /// Returns the ports in a range that host processes use. Only ports with a server socket are probed, however
 /// large the range is.
 pub(crate) fn used_ports(range: &Published) -> impl Iterator<Item = Published> {
-    // A range that maps to different port numbers is installed as single ports in the packet filter.
+    // Count servers that listen only on loopback too, unless the range is so large that it excludes loopback. That
+    // exclusion doesn't apply to a range that maps to different port numbers, because it is installed as individual
+    // ports.
     let with_loopback = !range.front.skips_loopback() || range.to != range.front.port;
     let inside = server_ports(range.front.protocol, with_loopback)
         .into_iter()
@@ -290,7 +293,8 @@ struct PortSockets {
     sockets: BTreeMap<Front, ([bool; 2], Vec<Socket>)>,
     /// Ports that container runtimes hold themselves, as Podman does.
     runtime_ports: BTreeSet<(Protocol, u16)>,
-    /// Whether a reservation was released, or failed because this host does not currently have the address.
+    /// Whether some ports must be reserved again, because their sockets were released, or could not be bound to an
+    /// address that this host currently lacks.
     is_incomplete: bool,
 }
 
@@ -378,7 +382,8 @@ fn bind_sockets(front: &Front, [v4, v6]: [bool; 2]) -> io::Result<Vec<Socket>> {
         Ok(socket)
     });
     let bound: Vec<io::Result<Socket>> = bound.collect();
-    // The kernel may lack an IP version.
+    // Fail only if the port is in use or its specific address is missing. Other errors may just mean that the kernel
+    // lacks IPv4 or IPv6 support.
     let in_use = |error: &io::Error| error.kind() == io::ErrorKind::AddrInUse;
     if bound.iter().any(|socket| socket.as_ref().is_err_and(in_use)) {
         return Err(io::ErrorKind::AddrInUse.into());
@@ -444,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn port_range_is_blocked_by_a_server_socket_but_not_a_client_socket() {
+    fn published_port_range_conflicts_with_server_sockets_but_not_with_client_sockets() {
         let socket = std::net::UdpSocket::bind("127.0.0.77:0").unwrap();
         let number = socket.local_addr().unwrap().port();
         let around = format!("{}-{number}", number - 1);
@@ -477,7 +482,7 @@ mod tests {
         assert!(probe(&ports[0]).is_ok() && held.is_incomplete());
         reserve(&wanted);
         assert!(probe(&ports[0]).is_err() && !held.is_incomplete());
-        // Some runtimes hold the ports of their containers themselves.
+        // netnode must not reserve a port that the container runtime binds itself, as Podman does.
         held.leave_to_runtime(&ports[..1], true);
         held.release(&ports[..1]);
         reserve(&wanted);
@@ -502,11 +507,11 @@ mod tests {
     }
 
     #[test]
-    fn reservation_on_a_nonlocal_address_stays_pending() {
+    fn reserving_a_port_on_an_address_that_the_host_lacks_is_marked_for_retry() {
         let listener = TcpListener::bind("0.0.0.0:0").unwrap();
         let number = listener.local_addr().unwrap().port();
         let port: Published = format!("192.0.2.77:{number}:80").parse().unwrap();
-        // A listener on the wildcard address also covers this address.
+        // The port is not free on 192.0.2.77, because the listener on 0.0.0.0 covers that address too.
         assert_eq!(port_obstacle(&port), Some(Hindrance::NoAddress { is_free: false }));
         drop(listener);
         assert_eq!(port_obstacle(&port), Some(Hindrance::NoAddress { is_free: true }));

@@ -34,8 +34,8 @@ const STORE: Fallback = Fallback::note(
 
 /// The file name in the state directory.
 const FILE: &str = "program-ports.json";
-/// Maximum number of tracked ports per range. If a process starts later on an untracked port, the range stays
-/// forwarded.
+/// Maximum number of ports within one published range that are remembered as belonging to host processes. If a process
+/// later listens on a port beyond this limit, that port is still forwarded to the service.
 const MAX_PORTS_PER_RANGE: usize = 64;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -71,7 +71,8 @@ impl ProcessPorts {
         self.all() - &self.docker_ports
     }
 
-    /// Replaces Docker's ports, and forgets those that Docker no longer publishes. [`Self::update`] applies and saves this.
+    /// Sets the service ports that Docker currently publishes, and stops tracking the ports that Docker has withdrawn.
+    /// The change is applied and saved by the next [`Self::update`].
     pub(super) fn set_docker_ports(&mut self, ports: BTreeSet<Published>) {
         for withdrawn in self.docker_ports.difference(&ports) {
             self.is_unsaved |= self.content.ports.remove(withdrawn);

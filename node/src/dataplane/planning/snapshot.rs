@@ -28,7 +28,8 @@ use crate::dataplane::rejections::Rejected;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct EndpointsSnapshot {
     pub(crate) locals: Arc<Locals>,
-    /// The state of each endpoint that a reconciler report has covered.
+    /// The state of each endpoint. A new endpoint has no entry until the reconciler has reported on a plan that
+    /// includes it.
     pub(crate) states: Arc<BTreeMap<EndpointId, State>>,
     /// MTU of each overlay on this node, in bytes.
     pub(crate) mtus: BTreeMap<NetworkId, u32>,
@@ -54,7 +55,8 @@ pub(crate) struct EndpointsSnapshot {
     pub(crate) process_ports: BTreeSet<Published>,
     /// The planned ports of the routing mesh.
     pub(crate) mesh: MeshPorts,
-    /// The ingress ports that the kernel already forwards, and that can therefore be advertised.
+    /// The routing mesh's internal ports on this host whose forwarding rules are already installed. Only these ports
+    /// may be advertised to other nodes.
     pub(crate) entrances: IngressPorts,
     /// Faults of paths to other hosts.
     pub(crate) paths: PathFaults,
@@ -90,7 +92,8 @@ impl EndpointsSnapshot {
     /// The snapshot before the first plan.
     pub(super) fn initial(planner: &Planner, has_entrances: bool) -> Arc<Self> {
         let (locals, tunnel_mtu) = (Arc::clone(planner.locals()), planner.host().tunnel_mtu());
-        // Advertise the saved ingress ports only if the kernel still has their rules.
+        // After a restart, advertise the routing mesh's saved internal ports only if the kernel still has their
+        // forwarding rules.
         let entrances = planner.latest().mesh.entrances.clone();
         let entrances = if has_entrances { entrances } else { IngressPorts::new() };
         Arc::new(Self { locals, tunnel_mtu, entrances, ..Self::default() })

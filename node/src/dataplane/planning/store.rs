@@ -255,14 +255,15 @@ mod tests {
         }
         store.save(&other, &[]).unwrap();
         assert_eq!(store.load().unwrap().0, other);
-        // Setting the clock back after the save must not prolong draining.
+        // Simulate setting the clock back, by moving the file's modification time into the future. That must not extend
+        // a backend's drain period.
         let file = fs::File::open(folder.path().join(FILE)).unwrap();
         file.set_modified(SystemTime::now() + Duration::from_hours(3)).unwrap();
         assert!(store.load().unwrap().0.values().all(|local| local.drained_s == Some(0)));
     }
 
     #[test]
-    fn earlier_releases_read_the_short_aliases() {
+    fn earlier_releases_can_still_parse_the_first_32_short_aliases_of_a_stored_endpoint() {
         #[derive(Deserialize)]
         struct Earlier {
             aliases: Vec<Name>,
@@ -276,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn state_file_from_before_services_still_loads() {
+    fn endpoints_file_from_a_release_without_service_support_still_loads() {
         let folder = tempfile::tempdir().unwrap();
         let id = (1..=16).map(|n| n.to_string()).collect::<Vec<_>>().join(",");
         let text = format!(

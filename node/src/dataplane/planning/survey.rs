@@ -17,7 +17,8 @@ pub(crate) struct Survey {
     pub(crate) underlay: Underlay,
     /// This host's additional addresses.
     pub(crate) further: Vec<IpAddr>,
-    /// The address in use for each node that is reached through one of its additional addresses.
+    /// For each node that this host reaches at a secondary address instead of its primary address, that secondary
+    /// address.
     pub(crate) routes: BTreeMap<NodeId, IpAddr>,
     /// The source address of packets to each host.
     pub(crate) sources: BTreeMap<IpAddr, IpAddr>,

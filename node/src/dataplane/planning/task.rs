@@ -48,8 +48,8 @@ pub(super) struct Planning {
 
 /// The channels to and from the reconciler task.
 pub(super) struct Reconciler {
-    /// The reconciler's inputs until it starts. Starting without a plan would remove everything from the
-    /// kernel.
+    /// The kernel handle and report channel for the reconciler, held here until it is started. It must not start before
+    /// the first plan, or it would remove all of netnode's kernel state.
     unstarted: Option<(Linux, mpsc::Sender<Comparison>)>,
     /// Whether plans may be applied. After a restart, this waits for the rows of other nodes.
     is_enabled: bool,
@@ -226,7 +226,8 @@ impl Planning {
     fn handle_survey(&mut self, survey: Survey) {
         let host = self.planner.host().clone();
         let Survey { underlay, further, routes, sources, foreign: links, setup, .. } = survey;
-        // The WireGuard link needs its firewall rules even on a host without endpoints.
+        // If WireGuard is in use and the host has no endpoints, start reconciling at once, because the WireGuard
+        // interface needs its firewall rules regardless.
         self.reconciler.is_enabled |= setup.has_wireguard() && self.planner.locals().is_empty();
         self.planner.handle_setup(setup);
         let tunnels = Tunnels { further, ..host.tunnels }.moved(underlay.from, routes, sources);
@@ -239,8 +240,8 @@ impl Planning {
         self.replan();
     }
 
-    /// Passes the latest tables to the planner without marking them as seen, so that the loop still wakes up
-    /// to replan.
+    /// Passes the latest tables to the planner. The watch channels are not marked as seen, so the event loop still
+    /// wakes up for the change and replans.
     pub(super) fn load_tables(&mut self) {
         let Tables { catalog, services, rows, .. } = &self.tables;
         self.planner.handle_catalog(catalog.borrow().clone());
@@ -250,8 +251,8 @@ impl Planning {
     }
 
     fn fail_hand_over(&mut self, id: EndpointId, state: State) {
-        // Reread the ports of Docker's gateway bridge first. The planner records the current ports with the failure,
-        // and the container's port must be among them.
+        // Reread the ports of Docker's gateway bridge before reporting the failure. The planner saves the current list
+        // of ports with the failure, and that list must include the failed container's port.
         self.docker_gateway.invalidate();
         self.docker_gateway.update(&mut self.planner);
         self.planner.handle_failed_hand_over(id, state);

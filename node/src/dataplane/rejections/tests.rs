@@ -95,7 +95,7 @@ fn on_host(containers: &[u8], restricted: &[u8]) -> Desired {
 }
 
 #[test]
-fn rejected_policies_keep_their_last_rules_and_block_only_new_restricted_containers() {
+fn if_the_kernel_rejects_policy_rules_only_new_containers_with_policies_stay_detached() {
     let mut host = Host::new(Fake::default());
     assert!(host.apply(&on_host(&[1], &[1])).is_settled());
     host.kernel.unsupported = Some(Expr::counter());
@@ -110,14 +110,14 @@ fn rejected_policies_keep_their_last_rules_and_block_only_new_restricted_contain
         assert_eq!([1, 2, 3].map(|it| host.is_attached(&Netns::Host, it)), [true, false, true]);
         assert_eq!((host.elements("ports-v4-1"), host.elements("egress-v4")), (3, 1));
     }
-    // Removing the rules always works.
+    // Removing the policy rules must succeed, even on a kernel that rejects new policy rules.
     let report = host.apply(&on_host(&[1, 2, 3], &[]));
     assert!(report.is_settled() && report.rejected.is_empty(), "{report:?}");
     assert!(host.is_attached(&Netns::Host, 2));
 }
 
 #[test]
-fn a_host_without_rules_gets_all_other_features_and_retries_the_rejected_feature() {
+fn published_ports_work_while_policy_rules_are_rejected_and_the_policies_are_retried() {
     let mut host = Host::new(Fake { unsupported: Some(Expr::counter()), ..Fake::default() });
     let wanted = on_host(&[1, 2], &[1]);
     assert_eq!(host.apply(&wanted).rejected.len(), 1);
@@ -132,7 +132,7 @@ fn a_host_without_rules_gets_all_other_features_and_retries_the_rejected_feature
 }
 
 #[test]
-fn rejected_basic_rules_are_reported_without_blaming_unused_features() {
+fn a_rejected_masquerade_rule_is_not_reported_as_a_policy_or_routing_mesh_failure() {
     let mut host = Host::new(Fake { unsupported: Some(Expr::Masquerade), ..Fake::default() });
     let report = host.apply(&on_host(&[1], &[]));
     assert!(report.filter_error().is_some(), "{report:?}");
@@ -145,7 +145,7 @@ fn rejected_basic_rules_are_reported_without_blaming_unused_features() {
 }
 
 #[test]
-fn an_overlay_disconnects_only_the_restricted_ports_that_its_last_rules_do_not_guard() {
+fn failed_overlay_policy_update_detaches_only_containers_the_old_rules_leave_unprotected() {
     let on_overlay = |restricted: &[u8]| {
         let ports = [1, 2, 3].map(|it| {
             let mode = if restricted.contains(&it) {

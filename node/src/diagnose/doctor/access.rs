@@ -17,7 +17,7 @@ use crate::{
     policies::listing::{HostMembers, HostState, Listed, Overview},
 };
 
-/// Maximum number of gaps in one diagnosis.
+/// Maximum number of policy gaps (ways for traffic to bypass the rules) that one `doctor` run reports.
 const MAX_GAPS: usize = 20;
 
 pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
@@ -37,7 +37,8 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
         let what = format!("policy rules exist, but not every host enforces them: {error}");
         faults.push(fault(Cause::Network, what));
     }
-    // Only a passive run reports this host's gaps here. The full diagnosis collects the gaps of all hosts separately.
+    // Report this host's policy gaps here only in a passive run, as used by `status` and the dashboard. A full `doctor`
+    // run collects the gaps of all hosts separately.
     if has_own_rules && inputs.is_passive() {
         let (name, members) =
             (host_name_in(&inputs.members, db.id()), policies.own_members().await);

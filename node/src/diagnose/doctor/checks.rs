@@ -99,9 +99,10 @@ enum Mode {
 pub(super) enum Scope {
     /// The host. Faults are also logged after startup.
     Host,
-    /// Like `Host`, and also a warning in the node's status, which must be quick to compute.
+    /// Like `Host`, but the findings also appear as warnings in the node's status response, so the check must be fast.
     Node,
-    /// Only a warning in the node's status. For all other outputs, another entry of `CHECKS` reports the same problem.
+    /// The findings appear only as warnings in the node's status response. In `doctor` and elsewhere, a different check
+    /// reports the same problem.
     StatusOnly,
     /// This host's containers and devices, and whatever they depend on.
     Containers,
@@ -114,7 +115,8 @@ pub(super) struct Inputs<'a> {
     pub(super) context: &'a Context,
     pub(super) info: Info,
     pub(super) members: Vec<MemberInfo>,
-    /// The results of the tests of other hosts. A passive run knows only which members reject this host.
+    /// The results of the connectivity tests to other hosts. A passive run sends no test packets, so it fills in only
+    /// the members that reject this host's connections.
     pub(super) reach: Reach,
     is_passive: bool,
     firewall: OnceCell<FirewallTest>,
@@ -154,7 +156,8 @@ impl<'a> Inputs<'a> {
         if self.is_passive { Freshness::Recent } else { Freshness::Now }
     }
 
-    /// Tests this host's firewall, once for all checks. Several checks omit the symptoms of a blocked port.
+    /// Tests this host's firewall on the first call, and returns the cached result afterwards. Several checks use it to
+    /// suppress findings that are only consequences of a blocked port.
     pub(super) async fn firewall(&self) -> Result<&FirewallTest, Stopped> {
         self.firewall.get_or_try_init(|| firewall::test(self)).await
     }

@@ -15,7 +15,7 @@ use crate::{
 /// Maximum number of notes about hosts that were shut down.
 const MAX_SHUTDOWNS: usize = 8;
 
-/// Like [`examine`], but reports nothing if this host's own firewall or route is the cause.
+/// Like [`examine`], but reports nothing if this host is isolated because of its own firewall or routing.
 pub(super) async fn examine_unless_blocked(
     inputs: &Inputs<'_>,
 ) -> Result<Option<Finding>, Stopped> {

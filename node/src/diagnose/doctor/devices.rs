@@ -36,8 +36,8 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Vec<Finding> {
                 network_fault(Cause::WireGuard, &grant.name, what)
             }));
         }
-        // A blocked port is a fault only if no device has completed a handshake. Otherwise, the administrator may have
-        // opened the port just for the devices' addresses.
+        // Report a blocked WireGuard port as a fault only if no device has ever completed a handshake. If one has, the
+        // administrator may have opened the port only for the devices' addresses, which the test doesn't use.
         let blocked = check_port(&tunnel, freshness).await;
         findings.extend(
             blocked.map(|blocked| Finding { is_fault: link.handshakes.is_empty(), ..blocked }),
@@ -61,7 +61,8 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Vec<Finding> {
     findings
 }
 
-/// Explains how to restore a device that no host serves.
+/// Returns advice for restoring a device that can't connect anywhere, because its host has left the cluster or has lost
+/// its record of the device.
 pub(crate) fn orphan_advice(listed: &Listed, own: NodeId) -> Option<String> {
     let (why, option) = if listed.host == own {
         ("it is missing from this host's list".to_owned(), "")

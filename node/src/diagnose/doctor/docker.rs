@@ -135,7 +135,8 @@ pub(super) async fn stranded_containers(context: &Context) -> Vec<Finding> {
     found.into_iter().take(MAX_FINDINGS).map(finding).collect()
 }
 
-/// The fault of an Engine API that is unavailable although Docker has endpoints.
+/// Returns a fault if the Docker Engine API is unreachable although Docker containers are attached to netnode's
+/// networks.
 fn unreachable_engine(context: &Context, error: &str) -> Option<Note> {
     let endpoints = context.endpoints.list();
     endpoints.iter().filter_map(|it| it.local.key.as_ref()).find(|key| key.starts_with(KEY))?;
@@ -166,7 +167,8 @@ fn policy_bypasses(context: &Context, inventory: &Inventory) -> Vec<Note> {
     bypasses.into_iter().map(note).collect()
 }
 
-/// Warnings about new containers that can't start, because another service has their port on this host.
+/// Returns warnings about new containers that can't start, because a host port that they publish is already published
+/// by a different service.
 fn blocked_containers(context: &Context, inventory: &Inventory) -> Vec<Note> {
     let (services, shown) = (context.services.all(), context.endpoints.watch().borrow().clone());
     let open = services.iter().flat_map(|(_, listed)| {

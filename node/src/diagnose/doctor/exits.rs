@@ -48,8 +48,8 @@ enum Target {
     Resolver(SocketAddr),
 }
 
-/// Returns the faults with a known cause, the faults that another check may explain, and the number of successful
-/// probes.
+/// Probes the host's gateways and DNS resolver from each container. Returns the faults with a known cause, the faults
+/// whose cause another check may find, and the number of successful probes.
 pub(super) async fn test(
     context: &Context,
     containers: &[&Sample],
@@ -81,7 +81,8 @@ pub(super) async fn test(
             "this host has lost its default route, so containers can't reach the internet. Check `ip link`, `ip route` \
              and `ip rule`",
         )),
-        // Some gateways ignore all probes, so only the neighbour table shows that a gateway is gone.
+        // No gateway has answered a probe. Some gateways ignore all probes, so check the neighbour table before
+        // reporting that the gateway is gone.
         Some((internet, _)) if working.iter().all(|(it, _)| matches!(it, Target::Resolver(_))) => {
             uplink::check_default_route(internet.address).await.map(|it| {
                 fault(Cause::Routes, format!("containers can't reach the internet, because {}. {}", it.what, it.advice))
@@ -95,7 +96,8 @@ pub(super) async fn test(
     (explained, symptoms, passed.filter(|it| matches!(it, Some(Ok(())))).count())
 }
 
-/// Returns the default routes, and remembers whether there is one. A host that never had one is offline on purpose.
+/// Returns the host's default routes, and records whether it has ever had one. A missing default route is a fault only
+/// if the host had one before. Otherwise, the host is assumed to be offline on purpose.
 pub(super) async fn note_default_route(context: &Context) -> Vec<(Peer, Option<IpAddr>)> {
     let routes = spawn_blocking(default_routes).await.unwrap_or_default();
     context.has_had_default_route.fetch_or(!routes.is_empty(), Ordering::Relaxed);
@@ -195,7 +197,7 @@ async fn explain(
 enum Verdict {
     Explained,
     Unexplained,
-    /// A firewall may keep containers from the LAN on purpose.
+    /// The failure may be deliberate, as when a firewall blocks traffic from containers to the LAN.
     Intended,
 }
 

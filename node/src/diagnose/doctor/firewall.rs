@@ -37,7 +37,8 @@ const FOR_HOSTS: &str = "is required for communication between hosts";
 const FOR_OVERLAYS: &str = "is required for overlay networks";
 const ROUTED_TRAFFIC: &str = "traffic from containers on routed networks";
 
-/// Whether a finding says that this host's firewall separates its containers on routed networks from all others.
+/// Whether a finding reports a firewall rule that cuts this host's containers on routed networks off from all other
+/// containers.
 pub(crate) fn cuts_off_routed_networks(finding: &Finding) -> bool {
     let is_vital =
         [FOR_HOSTS, FOR_OVERLAYS, ROUTED_TRAFFIC].iter().any(|end| finding.what.ends_with(end));
@@ -85,7 +86,7 @@ impl FirewallTest {
 /// A port on which the host's firewall must allow inbound traffic.
 pub(crate) struct RequiredPort {
     pub(crate) opening: Opening,
-    /// The end of the message "FIREWALL blocks PORT, which …".
+    /// Says what the port is needed for. The text completes the message "FIREWALL blocks PORT, which …".
     pub(crate) purpose: &'static str,
     /// Whether the cluster currently uses the port.
     pub(crate) is_used: bool,
@@ -257,8 +258,9 @@ pub(crate) fn blocked_ports_for(
         .collect())
 }
 
-/// Warns about forwarding before the first container exists, when it cannot be tested. A firewall manager
-/// that blocks our ports has not been set up for netnode, and blocks forwarding by default.
+/// Predicts that the firewall will block forwarded container traffic, which can't be tested before the first container
+/// exists. If a firewall manager such as ufw blocks netnode's ports, it has not been configured for netnode, and it
+/// blocks forwarding by default too.
 pub(crate) fn predict_blocked_forwarding(closed: &[BlockedPort]) -> Option<Finding> {
     let manager = closed
         .iter()
@@ -339,7 +341,8 @@ fn check_docker_gateway(freshness: Freshness) -> io::Result<Option<Finding>> {
     Ok(blocked.map(|it| docker_gateway_finding(&it.dropper)))
 }
 
-/// Advises a restart of Docker only if Docker itself opens the firewall that drops the packets.
+/// Builds the finding for a firewall that drops outbound traffic from Docker's gateway bridge. It advises restarting
+/// Docker only if Docker adds its own accept rules to that firewall.
 fn docker_gateway_finding(dropper: &Dropper) -> Finding {
     let what = format!(
         "{} blocks outbound traffic from Docker containers on bridge {DOCKER_GATEWAY_BRIDGE}",
@@ -347,8 +350,7 @@ fn docker_gateway_finding(dropper: &Dropper) -> Finding {
     );
     let is_opened_by_docker = match dropper.tool {
         Tool::Firewalld { .. } => true,
-        // Docker would have created the legacy `nat` table if it used iptables-legacy, so it doesn't manage this
-        // firewall.
+        // Docker doesn't manage the iptables-legacy rules on this host: if it did, the legacy `nat` table would exist.
         Tool::Iptables { is_legacy: true, .. } if !has_legacy_nat() => false,
         Tool::Ufw | Tool::Iptables { .. } => {
             dropper.hook == Hook::Forward && !docker_uses_nftables()

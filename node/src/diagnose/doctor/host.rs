@@ -153,7 +153,7 @@ fn check_default_bridge(nets: &HostNets) -> Option<Finding> {
 /// Reports subnets that overlap the host's LANs or routes, which the network's containers then cannot reach.
 /// `has_host` is true if the host itself is attached to the network.
 fn shadowed_routes(nets: &HostNets, record: &NetworkRecord, has_host: bool) -> Vec<Finding> {
-    // A macvlan is meant to be a part of the LAN.
+    // Don't report an overlap with the LAN for a macvlan network, which is meant to share the LAN's subnet.
     let is_on_wire = record.driver.is_on_wire();
     let hides = |subnet: IpNet| {
         let mut lans = nets.addresses.iter().filter(|_| !is_on_wire);
@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_foreign_route_into_a_routed_network_is_a_fault() {
+    fn doctor_reports_another_programs_route_that_overlaps_a_routed_networks_subnet() {
         let net = |text: &str| text.parse::<IpNet>().unwrap();
         let mut request = NetworkRequest::new("pods".parse().unwrap(), Driver::Overlay);
         request.subnets.push(net("10.244.0.0/16"));

@@ -9,7 +9,8 @@ use tokio::{net::lookup_host, time::timeout};
 use super::{network_fault, warning};
 use crate::diagnose::Context;
 
-/// netnode answers at once, so a lookup that takes longer was lost or has gone to another resolver.
+/// The timeout of the test lookup. netnode's resolver answers immediately, so a slower query was either lost or sent to
+/// a different resolver.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 const LOOKUP_ATTEMPTS: usize = 3;
 

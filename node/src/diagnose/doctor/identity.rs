@@ -24,7 +24,8 @@ pub(super) fn clock_skew(inputs: &Inputs<'_>) -> Option<Finding> {
 
 /// `offset_us` is cluster time minus local time, and `others` is the number of other live hosts.
 fn check_clock(offset_us: i64, others: usize) -> Option<Finding> {
-    // With two hosts, cluster time lies halfway between their clocks.
+    // With only two hosts, the cluster clock is the midpoint of their clocks, so double the offset to get the
+    // difference between the hosts.
     let offset_us = if others == 1 { offset_us.saturating_mul(2) } else { offset_us };
     let off = Duration::from_secs(offset_us.unsigned_abs().saturating_add(500_000) / 1_000_000);
     let (off, direction) =

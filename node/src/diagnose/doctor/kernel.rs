@@ -83,7 +83,7 @@ mod tests {
     use netnode_kernel::EGRESS;
 
     #[test]
-    fn optional_features_are_reported_only_when_used() {
+    fn missing_optional_kernel_features_are_reported_only_if_the_cluster_uses_them() {
         let unused = Usage::default();
         assert!(unused.needs("CONFIG_VXLAN"));
         for option in ["CONFIG_VLAN_8021Q", "CONFIG_INET_ESP", "CONFIG_IPV6", EGRESS.option] {

@@ -126,7 +126,7 @@ pub(super) async fn examine(context: &Context) -> Vec<Finding> {
     let all = all.filter(|it| it.state == State::Ready && it.local.netns != HOST);
     let mut all: Vec<_> =
         all.map(|it| (targets(&it), it)).filter(|(ports, _)| !ports.is_empty()).collect();
-    // A container has an endpoint on each of its networks.
+    // Avoid reporting the same container twice, because it has one endpoint for each of its networks.
     let mut seen = BTreeSet::new();
     all.sort_by_key(|(_, it)| !is_routed(it));
     all.retain(|(ports, it)| seen.insert((it.local.netns.clone(), ports.clone())));
@@ -162,8 +162,8 @@ fn ports_without_listener(
         Some((protocol, published, to, check(&listeners, to, protocol).err()?))
     });
     let missing: Vec<_> = missing.collect();
-    // Distinguish a container that listens on none of its ports. A single closed port is often harmless, because
-    // Compose files publish optional ports, such as 443 without a certificate.
+    // Check whether the container listens on none of its published ports. One closed port among several is often
+    // harmless, because Compose files also publish optional ports, such as 443 when no certificate is configured.
     let serves_nothing = missing.len() == ports.len();
     let finding = |(protocol, published, to, why): (Protocol, &u16, SocketAddr, NoListener)| {
         let (name, NoListener { is_misbound, what, advice }) = (&endpoint.local.name, why);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listener_has_to_match_the_address_and_its_ip_version() {
+    fn a_port_counts_as_open_only_if_a_socket_listens_on_the_target_address_and_ip_version() {
         for listener in ["0.0.0.0:80", "[::]:80", "10.0.0.2:80"] {
             assert_eq!(check(&[listener], "10.0.0.2:80"), None);
         }

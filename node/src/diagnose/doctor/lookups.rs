@@ -22,7 +22,8 @@ use crate::{
     },
 };
 
-/// A domain that is reserved for examples (RFC 2606), and that a resolver can't answer for by itself.
+/// The domain for testing external DNS. It is reserved for examples (RFC 2606), and a local resolver has to ask
+/// upstream for it.
 const EXTERNAL_DOMAIN: &str = "example.com";
 /// The number of attempts to resolve an external name, which allows for a resolver with an empty cache on a slow
 /// connection.
@@ -47,7 +48,8 @@ pub(super) async fn test_own_names(
     (finding, results.iter().flatten().count())
 }
 
-/// Returns `None` if the name should not resolve, or if the container is gone or blocks the query itself.
+/// Tests whether a container can resolve its own name. Returns `None` if the test proves nothing: the name is not
+/// expected to resolve, the container has stopped, or its own firewall blocks the query.
 async fn resolves_own_name(context: &Context, container: &Sample) -> Option<bool> {
     let Local { name, backend, addresses, .. } = &container.local;
     let server = context.dns.listen().filter(|_| !addresses.is_empty())?;

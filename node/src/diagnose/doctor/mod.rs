@@ -95,7 +95,8 @@ pub(crate) async fn examine(
     );
     let after = Inputs::full(context, reach).await?;
     let mut found = [after.run(&[Host, Node]).await?, of_containers?].concat();
-    // A fault of a firewall, a tunnel or a port explains the probes that have failed for an unknown reason.
+    // If a firewall, tunnel or port fault was found, treat it as the cause of the probes that failed for an unknown
+    // reason.
     let has_cause = found.iter().any(|it| it.finding.is_fault && it.finding.cause <= Cause::Port);
     let symptoms = outcomes
         .symptoms
@@ -149,7 +150,8 @@ pub(crate) async fn own_findings(context: &Context) -> Result<Vec<ReportedFindin
     Ok(found)
 }
 
-/// Reports a stalled task in place of all other checks, which might wait for that task indefinitely.
+/// If one of the daemon's tasks is stalled, returns the findings that say so. The caller then skips all other checks,
+/// which might wait for that task indefinitely.
 fn if_stalled() -> Option<Vec<Finding>> {
     watchdog::stall().map(|what| vec![fault(Cause::Container, what)])
 }

@@ -88,7 +88,8 @@ pub(super) async fn check_routed(context: &Context) -> Result<Vec<Finding>, Stop
     Ok(faults)
 }
 
-/// Returns a fault for each replica that has quarantined writes because their timestamps are in the future.
+/// Returns a fault for each table replica that is holding back writes from other hosts, because their timestamps are in
+/// the future.
 pub(super) async fn quarantined_writes(db: &NetDb) -> Result<Vec<Finding>, Stopped> {
     let finding = |NetworkInfo { name, aside, .. }| {
         let what = format!(

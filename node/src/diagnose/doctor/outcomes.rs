@@ -33,7 +33,8 @@ pub(super) struct Outcomes {
     pub(super) tested: Tested,
     /// The faults whose cause is known.
     pub(super) explained: Vec<Finding>,
-    /// The faults that a firewall or a tunnel may explain, which have their own checks.
+    /// Failed probes with no known cause. They may just be symptoms of a firewall or tunnel fault that another check
+    /// reports.
     pub(super) symptoms: Vec<Finding>,
 }
 

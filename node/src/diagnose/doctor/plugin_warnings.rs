@@ -16,7 +16,8 @@ const MAX_SOURCES: usize = 16;
 /// Maximum number of messages per source, and of characters per message. An ellipsis marks truncation.
 const MAX_MESSAGES: usize = 8;
 const MAX_CHARACTERS: usize = 400;
-/// How long a warning is shown after it was last reported. Its configuration may have been deleted.
+/// How long a plugin's warning is shown after it was last reported. It has to expire, because the configuration that
+/// caused it may have been deleted.
 const WARNING_TTL: Duration = Duration::from_hours(24);
 
 /// A shared list of the latest warnings from each source, oldest first.
@@ -68,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn warnings_are_bounded_and_can_be_withdrawn() {
+    fn plugin_warnings_are_limited_in_number_and_length_and_an_empty_report_clears_them() {
         let board = WarningStore::default();
         let set = |source: usize, count| {
             let messages = vec!["é".repeat(MAX_CHARACTERS + 1); count];

@@ -59,9 +59,9 @@ pub(super) async fn test(context: &Context) -> (Vec<Finding>, usize) {
         if is_port_open(front, CONNECT_TIMEOUT).await {
             return Some(explain_trace(&server, port, &outcomes).await);
         }
-        // Report the port only if the container accepts a direct connection and the port then fails again. Another
-        // check reports a container that doesn't listen, and the first failure may be due to another backend of the
-        // service.
+        // Report the published port only if the container accepts a direct connection, and the published port then
+        // fails a second time. A container that isn't listening is reported by another check, and a single failure may
+        // have been caused by a different backend of the service.
         let is_broken = is_port_open(server.direct, CONNECT_TIMEOUT / 3).await
             && !is_port_open(front, CONNECT_TIMEOUT / 3).await;
         let what = format!(
@@ -170,7 +170,8 @@ async fn explain_trace(server: &Server, port: u16, outcomes: &[Outcome]) -> Opti
     Some(Finding { is_fault: !is_intended, ..fault(Cause::Port, what) })
 }
 
-/// Checks that the address to which the host translates a published port belongs to the container, or to netnode.
+/// Reports a NAT rule that redirects a published port to the wrong place. The translated address `to` must be one of
+/// the container's own addresses, or be routed through a netnode interface.
 pub(in crate::diagnose) async fn check_translation(
     container: &Arc<Namespace>,
     port: u16,

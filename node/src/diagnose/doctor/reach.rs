@@ -27,7 +27,8 @@ use crate::{
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A member that acknowledges nothing for this long is not receiving this host's packets.
 const ACK_TIMEOUT: Duration = Duration::from_secs(2);
-/// A topic that no node serves. A reachable node refuses the request, so it works as a ping.
+/// A request topic that deliberately has no handler. A reachable node replies with a refusal, so a request on this
+/// topic works as a ping.
 pub(super) const PING_TOPIC: &str = "nothing";
 /// Maximum number of concurrent connection attempts.
 const MAX_CONCURRENT_CONNECTS: usize = 32;
@@ -106,7 +107,8 @@ pub(super) async fn down(inputs: &Inputs<'_>) -> Result<BTreeSet<NodeId>, Stoppe
     Ok(if is_explained { BTreeSet::new() } else { inputs.reach.down.clone() })
 }
 
-/// Whether this host's firewall lacks a rule for the gossip port, for UDP and for TCP.
+/// Returns two flags: whether this host's firewall lacks a rule that allows the gossip port over UDP, and whether it
+/// lacks such a rule for TCP.
 async fn missing_gossip_rules(inputs: &Inputs<'_>) -> Result<(bool, bool), Stopped> {
     let (firewall, port) = (inputs.firewall().await?, inputs.gossip_port());
     Ok((firewall.lacks_rule(Opening::Udp(port)), firewall.lacks_rule(Opening::Tcp(port))))
@@ -150,7 +152,8 @@ fn finding_from_advice(Advice { cause, what, remedy }: &Advice) -> Finding {
         Side::There => Place::There,
         Side::Both => Place::Both,
     };
-    // Opening the port is safe, because netnode checks the sender and purpose of incoming packets itself.
+    // `doctor --fix` may open the tunnel port in this host's firewall automatically. That is safe, because netnode's
+    // own rules check the sender and purpose of incoming packets.
     let is_safe = cause == Cause::Firewall && place == Place::Here;
     let fixes = if is_safe { fixes.clone() } else { Vec::new() };
     Finding { is_safe, fixes, ..with_command(fault(cause, what), place, command) }
@@ -164,7 +167,7 @@ async fn check_reachability(context: &Context, members: &[MemberInfo]) -> Reach 
         others.filter(|info| info.state != MemberState::Left).collect();
     others.sort_by_key(|info| info.state == MemberState::Alive);
     others.truncate(MAX_MEMBERS);
-    // A connection proves nothing about a failed member whose address now belongs to another member.
+    // Skip a failed member whose address a live member has taken, because the probe would reach the wrong host.
     let alive = members.iter().filter(|info| info.state == MemberState::Alive);
     let in_use: BTreeSet<_> = alive.map(|info| info.member.addr).collect();
     let is_replaced = |info: &&MemberInfo| {
@@ -175,7 +178,7 @@ async fn check_reachability(context: &Context, members: &[MemberInfo]) -> Reach 
     let select = |alive, open| select(&others, &probed, (alive, open));
     let (mut no_tcp, mut no_udp, down) =
         (select(true, false), select(false, true), select(false, false));
-    // A member may have begun or finished a restart during the probes.
+    // Don't report restarting members as unreachable over UDP. A restart may have begun or ended during the probes.
     let excused = not_gossiping(db).await.unwrap_or_default();
     no_udp
         .retain(|info| info.state != MemberState::Restarting && !excused.contains(&info.member.id));
@@ -194,7 +197,7 @@ async fn check_reachability(context: &Context, members: &[MemberInfo]) -> Reach 
     let answers = remote::request_diagnoses(db, requests).await;
     let rejecting = refused::rejecting_hosts(db, no_udp.iter().copied()).await;
     let refused_by = rejecting.ok().flatten().filter(|_| is_alone);
-    // An open TCP port may belong to a different node or to a hung process.
+    // Treat a queried host that sent no diagnosis as hung. Its open TCP port may belong to a stuck or different node.
     no_udp.truncate(MAX_DIAGNOSED_HOSTS);
     let hung: Vec<_> =
         no_udp.extract_if(.., |info| !answers.contains_key(&info.member.id)).collect();
@@ -228,7 +231,8 @@ async fn check_reachability(context: &Context, members: &[MemberInfo]) -> Reach 
     }
 }
 
-/// Selects the members by whether they gossip, and by whether their TCP port is open.
+/// Returns the members whose test results equal `wanted`, a pair of flags: whether the member responds to gossip over
+/// UDP, and whether its TCP port accepts connections.
 fn select<'a>(
     others: &[&'a MemberInfo],
     (connected, silent): &(BTreeSet<NodeId>, BTreeSet<NodeId>),
@@ -245,7 +249,8 @@ fn select<'a>(
 async fn probe(db: &NetDb, others: &[&MemberInfo]) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
     let mut connected = connected_members(db, others).await;
     let mut silent = silent_members(db).await;
-    // Gossip can list a member as alive without any direct contact, for example just after a join.
+    // Ping the members that gossip lists as alive too. That state may come from other members without any direct
+    // contact, for example just after a join.
     let doubtful = others
         .iter()
         .filter(|info| info.state == MemberState::Alive || !connected.contains(&info.member.id));
@@ -257,7 +262,8 @@ async fn probe(db: &NetDb, others: &[&MemberInfo]) -> (BTreeSet<NodeId>, BTreeSe
     (connected, silent)
 }
 
-/// Returns the members that may listen without gossiping, because they are restarting or their release is too old.
+/// Returns the members that are expected to accept TCP connections without responding to gossip, because they are
+/// restarting or their release is too old.
 async fn not_gossiping(db: &NetDb) -> Result<BTreeSet<NodeId>, Stopped> {
     let (members, versions) = (db.members().await?, db.versions().await?);
     let restarting = members.iter().filter(|info| info.state == MemberState::Restarting);
@@ -374,7 +380,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_blocked_in_both_directions_is_one_finding() {
+    fn doctor_reports_a_port_that_is_blocked_in_both_directions_only_once() {
         let blocked = |what| Some(blocked_port(what));
         assert_eq!(merge_directions(Some("in"), Some("out")), blocked("in, and out"));
         assert_eq!(merge_directions(Some("in"), None), blocked("in"));

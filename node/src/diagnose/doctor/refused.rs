@@ -10,7 +10,8 @@ use tokio::time::sleep;
 use super::reach::PING_TOPIC;
 use crate::cluster::members::{host_list, host_name};
 
-/// If this host is isolated, names the members that rejected the probes of [`watch`].
+/// If this host is isolated, returns the names of the members that rejected its periodic connection attempts (see
+/// [`watch`]).
 pub(crate) async fn refused_by(
     db: &NetDb,
     info: &Info,
@@ -22,7 +23,7 @@ pub(crate) async fn refused_by(
     rejecting_hosts(db, members.iter().filter(|info| info.state != MemberState::Left)).await
 }
 
-/// Names the `members` that rejected this host's latest stream.
+/// Returns the names of the `members` that rejected this host's latest attempt to open a stream to them.
 pub(super) async fn rejecting_hosts<'a>(
     db: &NetDb,
     members: impl Iterator<Item = &'a MemberInfo>,
@@ -35,8 +36,8 @@ pub(super) async fn rejecting_hosts<'a>(
 
 /// Builds the message for a host that `hosts` reject.
 pub(super) fn describe(hosts: &str) -> String {
-    // Either this host or the rejecting hosts may have outdated membership, so the advice must be harmless in both
-    // cases.
+    // The advice must be harmless whether this host was really evicted, or the rejecting hosts just have an outdated
+    // member list.
     format!(
         "this host is isolated: it was rejected by {hosts} as an unknown host. On whichever host was offline or was \
          restored from a backup, run `netnode join TOKEN ADDRESS` with the other host's token and address. That \

@@ -52,14 +52,16 @@ pub(super) enum BlockedTransport {
 pub(super) struct HostDiagnosis {
     /// The host's packet filters that drop the blocked transport.
     barriers: Vec<Barrier>,
-    /// Whether `barriers` is unconfirmed. Older releases read firewall rules instead of testing them.
+    /// Whether the firewalls in `barriers` are only suspected of dropping the packets. That is the case with older
+    /// releases, which read the firewall rules instead of sending test packets.
     is_guess: bool,
     conntrack_is_full: bool,
     /// The networks on which the host has a failing endpoint, each with the reason.
     broken: Vec<(NetworkId, String)>,
 }
 
-/// The responses of the hosts that proved their identity. Hosts on older releases have an empty diagnosis.
+/// The diagnosis from each queried host whose identity was authenticated. A host on an older release has an empty
+/// diagnosis.
 pub(super) type Diagnoses = BTreeMap<NodeId, HostDiagnosis>;
 
 impl BlockedTransport {

@@ -1,5 +1,5 @@
-//! Warns when so many hosts are down that this host cannot exchange address ranges, or risks being expired by
-//! the majority.
+//! Warns when so many hosts are down that this host cannot transfer address ranges, or when it is cut off from a
+//! majority of hosts that may eventually take over its ranges.
 
 use netdb::{MemberState, NetDb, Stopped};
 use netnode_api::doctor::{Cause, Finding};
@@ -64,8 +64,8 @@ async fn expiry_warning(db: &NetDb) -> Result<Option<u64>, Stopped> {
     Ok(roster.lease_ends.and_then(|ends| hours_to_report(outage_us, ends.0.saturating_sub(now))))
 }
 
-/// Returns the hours until expiry, or `None` if it is too early to warn. Most outages are reboots, so the
-/// warning is delayed by an hour unless expiry is imminent.
+/// Returns the hours left until the other hosts may take over this host's address ranges, or `None` if it is too early
+/// to warn. Most outages are just reboots, so there is no warning in the first hour unless the takeover is imminent.
 fn hours_to_report(outage_us: u64, remaining_us: u64) -> Option<u64> {
     (outage_us >= HOUR_US || remaining_us <= HOUR_US).then(|| remaining_us.div_ceil(HOUR_US))
 }
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expiry_is_reported_after_an_hour_or_when_imminent() {
+    fn an_isolated_host_warns_about_losing_its_address_ranges_after_an_hour_or_if_imminent() {
         assert_eq!(hours_to_report(HOUR_US - 1, 63 * HOUR_US), None);
         assert_eq!(hours_to_report(HOUR_US, 62 * HOUR_US), Some(62));
         assert_eq!(hours_to_report(0, HOUR_US / 2), Some(1));

@@ -64,8 +64,9 @@ fn ip_command(family: Family) -> &'static str {
     if family == Family::V4 { "ip" } else { "ip -6" }
 }
 
-/// Reports uplinks whose reverse path filter looks up clients in the main table. The fix also affects other
-/// software's packet marks, so it is left to the administrator.
+/// Warns about interfaces with source-based routing and a strict `rp_filter`, which drops connections to published
+/// ports if the main routing table reaches the client another way. netnode doesn't apply the fix (`src_valid_mark=1`)
+/// itself, because it also affects other software's packet marks.
 fn strict_rp_filter_warnings(fit: &Fit) -> Vec<Finding> {
     let addresses = host_nets().map(|nets| nets.addresses).unwrap_or_default();
     let strict = addresses.iter().filter(|(link, net)| {

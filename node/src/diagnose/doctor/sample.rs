@@ -45,7 +45,8 @@ impl Sample {
     }
 }
 
-/// Selects running containers of each network and engine, preferring those without rules.
+/// Selects a few running containers for each network and container engine, preferring containers without network policy
+/// rules.
 pub(super) fn select(context: &Context) -> Vec<Sample> {
     let (catalog, all, sandboxes) =
         (context.networks.catalog(), context.endpoints.list(), context.endpoints.sandboxes());

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_of_earlier_releases_are_reported_before_the_next_boot() {
+    fn doctor_warns_if_nftables_conf_has_old_netnode_tables_that_would_fail_to_load_at_boot() {
         assert_eq!(finding(false, "table inet netnode {\n\tset vnis-cluster {\n"), None);
         let what = finding(false, "table inet netnode {\n\tset frames-all {\n").unwrap().what;
         assert!(what.contains("at the next boot") && what.contains("Delete the tables"), "{what}");

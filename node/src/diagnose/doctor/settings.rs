@@ -34,8 +34,8 @@ fn tunnel_spoofing_warning(context: &Context) -> Option<String> {
     })
 }
 
-/// Warns if the primary key has the maximum epoch. Only a forged key can reach it, and current releases
-/// reject such keys.
+/// Warns if the cluster's primary key has the highest possible epoch (rotation counter). Only a forged key can have
+/// that value, and current releases reject such keys.
 fn max_epoch_warning(keys: &KeysInfo) -> Option<String> {
     let is_last = keys.keys.iter().any(|key| key.primary && key.epoch == u64::MAX);
     is_last.then(|| {

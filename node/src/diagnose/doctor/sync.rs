@@ -1,4 +1,5 @@
-//! Reports the scopes whose tables don't synchronise although other hosts have them.
+//! Reports gossip scopes (groups of replicated tables) that this host fails to synchronise, although other running
+//! hosts take part in them.
 
 use std::{
     collections::BTreeMap,
@@ -61,7 +62,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_scope_is_reported_only_if_it_stays_unsynchronised_across_checks() {
+    async fn doctor_reports_unsynchronised_tables_only_if_they_stay_so_across_checks() {
         let (unsynced, [one, two]) =
             (Unsynced::default(), ["one", "two"].map(|it| Name::new(it).unwrap()));
         for (scope, is_fault) in [(&one, false), (&two, false), (&one, false), (&one, true)] {

@@ -94,8 +94,8 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
     Ok(findings)
 }
 
-/// Describes how the lack of a public host affects the path to a host behind a different NAT. The flag is
-/// true for a fault.
+/// If this host and a peer are behind different NATs, describes the effect of having no publicly reachable host in the
+/// cluster. The returned flag is true for a fault, and false for a warning.
 fn explain_no_public_host(
     own: &Announcement,
     (path, other): (PeerPath, &Announcement),
@@ -116,7 +116,8 @@ fn explain_no_public_host(
     is_apart.then_some((is_lost, what))
 }
 
-/// Explains why the path to a host is relayed or missing. The flag is true for a fault.
+/// Explains why the WireGuard connection to a host is relayed or down. The returned flag is true for a fault, and false
+/// for a warning.
 fn reason(
     shown: &LinkStatus,
     (path, other): (PeerPath, &Announcement),

@@ -128,7 +128,8 @@ pub(super) fn fault_steps(cluster: &Cluster, all: &[&Container]) -> Vec<Step> {
         }
         _ => None,
     };
-    // Containers keep working while netnode is stopped on their host.
+    // Report only containers on hosts where netnode is running. Containers on other hosts keep working while netnode is
+    // stopped there, whatever state is listed for them.
     let answers =
         |it: &&&Container| cluster.member(it.node).is_some_and(|it| it.state == MemberState::Alive);
     all.iter().filter(answers).filter_map(step).collect()
@@ -152,7 +153,8 @@ pub(super) async fn check_paths(
         unresponsive_members(&cluster.context.db, hosts.iter().copied())
     );
     let tested = tested?;
-    // A host that has just gone down has no path faults, and gossip notices the failure only during the test.
+    // Read the list of live hosts again after the test. A host that has just gone down shows no path faults, and gossip
+    // may have noticed its failure only during the test.
     let alive = &alive_hosts(&cluster.context).await? - &silent;
     let (shown, mut steps) = (cluster.context.endpoints.watch().borrow().clone(), Vec::new());
     for node in hosts {
@@ -282,7 +284,8 @@ pub(super) async fn own_listeners(
         .await
         .ok()?
         .ok()?;
-    // A truncated list would make a port look closed.
+    // Return no list at all if there are too many listeners, because a truncated list would make an open port look
+    // closed.
     (all.len() <= MAX_LISTENERS).then_some(all)
 }
 

@@ -254,7 +254,8 @@ impl Checks<'_> {
         self.steps.extend(
             self.to.port.and_then(|port| backends::listening_step(listening, port, protocol)),
         );
-        // A virtual IP belongs to no interface, so it never answers a ping.
+        // Reuse the earlier probe of this address, if there was one. For a ping, reuse the probe of any backend,
+        // because a virtual IP belongs to no interface and never answers pings.
         let known = visits.iter().find(|(at, ..)| *at == address || self.to.port.is_none());
         let (address, last) = match known {
             Some((at, probed, ..)) => (*at, probed.clone()),

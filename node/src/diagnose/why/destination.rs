@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_is_reduced_to_its_host_and_port() {
+    fn a_url_given_as_the_destination_is_reduced_to_its_host_and_port() {
         for (url, expected) in [
             ("http://api/health?a=b:1", "api:80"),
             ("postgres://user:p@ss@db/shop", "db:5432"),

@@ -14,12 +14,14 @@ use crate::diagnose::{
     way_out::{self, End, FailedProbe},
 };
 
-/// The sizes of a packet that fits every tunnel, and of the largest packet on the internet.
+/// Ping sizes for the MTU test, in bytes: a small packet that fits through any tunnel, and the largest packet that the
+/// internet normally carries.
 const SMALL_PACKET: u32 = 1200;
 const LARGE_PACKET: u32 = 1500;
 
-/// Follows a failed probe. Returns the steps that precede the probe's own step, and advice for that step if they
-/// name no cause. `from_host` repeats the probe on the host.
+/// Traces where a failed probe to an external address was lost. Returns a diagnostic step to show before the probe's
+/// result, and advice to attach to that result if the step names no cause. `from_host` repeats the probe from the
+/// host's own namespace.
 pub(super) async fn explain(
     (cluster, source): (&Cluster, &Source),
     (to, port, protocol): (IpAddr, Option<u16>, Protocol),
@@ -79,7 +81,8 @@ pub(super) async fn explain(
     (has_passed.then(|| Step::ok("firewall", format!("{host} allows {subject}"))), Some(advice))
 }
 
-/// Compares a probe that has passed the host with the same probe from the host itself.
+/// Describes a container's failed probe whose packets did leave the host, by comparing its result with that of the same
+/// probe sent from the host itself.
 fn describe_beyond(link: &LinkName, results: (&ProbeResult, &ProbeResult)) -> String {
     let more = match results {
         (ProbeResult::Refused, ProbeResult::Refused) => {

@@ -29,7 +29,8 @@ pub(super) async fn trace(
         .unwrap_or(Outcome::Unknown)
 }
 
-/// Builds the failed step of `check` for a firewall on `host` that blocks the traffic that `subject` describes.
+/// Builds a failed diagnostic step saying that `firewall` on `host` blocks some traffic. `subject` describes that
+/// traffic, and `check` is the step's name.
 pub(super) fn failure(check: &str, firewall: &str, host: &str, subject: &str) -> Step {
     Step::fail(check, "firewall", format!("{firewall} on {host} blocks {subject}"))
 }

@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_close_names_are_suggested() {
+    fn a_misspelt_container_name_gets_a_suggestion_only_if_a_known_name_is_similar() {
         let similar = |name| most_similar(name, ["db", "postgres", "web-1"].into_iter());
         assert_eq!(
             ["dv", "postgers", "Web_1", "cache"].map(similar),

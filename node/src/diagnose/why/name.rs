@@ -236,8 +236,8 @@ async fn is_resolver_alive(cluster: &Cluster, source: &Source, server: Option<So
     probe::look_up_with(&source.namespace, server, (&name, "A"), DIRECT_ATTEMPTS).await.is_ok()
 }
 
-/// Asks an upstream resolver directly. Returns a step if the container can't reach it. `advice` is for a
-/// resolver that doesn't answer the host either.
+/// Queries an upstream resolver directly from the container, and returns a diagnostic step if there is no response. The
+/// step includes `advice` if the resolver doesn't respond to the host either.
 async fn check_way_to(
     cluster: &Cluster,
     source: &Source,
@@ -304,7 +304,8 @@ async fn check_forwarding(source: &Source, resolver: SocketAddr, name: &str) -> 
     })
 }
 
-/// Explains why an outside name doesn't resolve. `foreign` names the container's resolvers if it doesn't use netnode's.
+/// Explains why an external DNS name doesn't resolve in the container. If the container doesn't use netnode's resolver,
+/// `foreign` lists the resolvers that it uses.
 async fn explain_outside(
     cluster: &Cluster,
     source: &Source,
@@ -457,7 +458,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hosts_file_may_have_comments_and_several_names() {
+    fn hosts_file_lookup_skips_comments_and_matches_any_name_on_a_line() {
         let text = "# 10.0.0.1 db\r\n10.0.0.2\tcache DB # old\r\nnonsense db\n::1 db\n10.0.0.3 dbx";
         let wanted: [IpAddr; 2] = ["10.0.0.2", "::1"].map(|it| it.parse().unwrap());
         assert_eq!(look_up_in_hosts_file(text, "db"), wanted);

@@ -58,7 +58,8 @@ pub(super) async fn check(
     if let Some(node) = host.filter(|node| *node != cluster.own && !is_forwarded) {
         return Ok(forward(node, to.clone()));
     }
-    // Assume that any other address forwards to this host, as a router's address might.
+    // Check this host's published ports if the destination is a host, a bare port or any IP address. An unknown IP
+    // address is assumed to be that of a router that forwards the port to this host.
     let is_here = host.is_some() || to.host.is_empty() || to.address().is_some();
     let name = (is_named || !is_here).then_some(&to.host);
     let mut all = publications::from_netnode(cluster, name);
@@ -222,7 +223,8 @@ async fn unreachable_backends(
         Some(Step::fail("connect", "inside-container", detail).with_advice(advice))
     };
     let steps: Vec<Step> = all.iter().zip(results).filter_map(step).collect();
-    // If all local probes fail but the external connection works, the hosts only restrict their own traffic.
+    // If every backend is unreachable from its own host although the connection from outside works, report nothing. The
+    // firewalls then only restrict connections that the hosts themselves open.
     if steps.len() == all.len() && !from_outside.is_failure() { Vec::new() } else { steps }
 }
 
@@ -326,7 +328,7 @@ async fn check_firewalls(
     (steps, dropper.is_some() && is_forwarded)
 }
 
-/// Reports a NAT rule that takes the packets for a port away from its only container.
+/// Reports a NAT rule that diverts a published port's packets away from the single container that should receive them.
 async fn stale_nat_step(
     cluster: &Cluster,
     ready: &[&Container],

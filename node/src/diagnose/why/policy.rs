@@ -97,7 +97,8 @@ pub(super) fn published(
     // The rules of all of a container's endpoints apply to its published ports.
     let subject = Subject::server(cluster, server, |it| it.netns == server.endpoint.netns)?;
     let allows = |client| subject.workload.allows(Connection::Published(client), Some(port));
-    // The unspecified address stands for a client that no rule names.
+    // Test with 0.0.0.0, which represents an arbitrary client that no rule mentions. If that client is allowed, the
+    // port is open to everyone.
     if allows(Ipv4Addr::UNSPECIFIED.into()) {
         return None;
     }
@@ -113,7 +114,7 @@ pub(super) fn published(
     Some(Step::warn(CHECK, detail).with_advice(subject.advice("another client", &rule)))
 }
 
-/// The failed step for a container whose labels are still unknown.
+/// Builds the failed diagnostic step for a container whose policy labels netnode has not received yet.
 pub(super) fn pending(name: &str) -> Step {
     Step::fail(
         CHECK,
@@ -124,7 +125,8 @@ pub(super) fn pending(name: &str) -> Step {
 }
 
 impl Subject {
-    /// Returns `None` if ingress is unrestricted for the endpoints on the server's host that `applies` selects.
+    /// Collects the ingress rules of a server container, from the endpoints on its host that `applies` selects. Returns
+    /// `None` if its inbound traffic is unrestricted.
     fn server(
         cluster: &Cluster,
         server: &Container,
@@ -170,7 +172,8 @@ impl Subject {
         })
     }
 
-    /// Reports a decision. `rule` would allow the traffic that `what` describes.
+    /// Builds the diagnostic step that says whether the container's policy allows the traffic described by `what`. If
+    /// it doesn't, the step suggests adding `rule`.
     fn step(&self, is_allowed: bool, what: &str, rule: &str) -> Step {
         let name = &self.name;
         if self.workload.is_pending {
@@ -251,7 +254,7 @@ fn rule_for(peer: String, port: Option<(Protocol, u16)>) -> String {
     Rule::on(peer, port).to_string()
 }
 
-/// Spells a name as in an egress rule, if a rule can refer to it.
+/// Returns a DNS name in the form that an egress rule uses, or `None` if it is not valid in a rule.
 fn domain(name: &str) -> Option<String> {
     name.parse().ok().filter(|it| matches!(it, Target::Domain(_))).map(|it| it.to_string())
 }

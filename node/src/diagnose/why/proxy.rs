@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proxy_applies_unless_no_proxy_names_the_host() {
+    fn http_proxy_variables_apply_to_a_host_unless_the_no_proxy_variable_matches_it() {
         let environment =
             "A=b\0http_proxy=\0HTTPS_PROXY=http://u:p@proxy\0no_proxy=DB, .internal,10.0.0.0/8,\0";
         for (host, is_proxied) in [

@@ -36,8 +36,9 @@ const MAX_OPEN_POLLS: usize = 128;
 pub(crate) enum RemoteCheck {
     /// Run all checks for a container or published port on the receiving host.
     Explain(WhyRequest),
-    /// List the listening sockets in an endpoint's container, or with `probed`, check its end of that connection. The
-    /// two share a variant, because 0.2.0 ignores an unknown field but doesn't answer an unknown variant.
+    /// List the listening sockets in an endpoint's container. If `probed` is set, instead check the server's side of
+    /// that test connection. Both requests share one variant for compatibility: release 0.2.0 ignores an unknown field,
+    /// but doesn't respond to an unknown variant.
     Listeners {
         endpoint: String,
         protocol: Protocol,

@@ -32,7 +32,8 @@ pub(super) struct Source {
     pub(super) networks: String,
     /// The diagnostic steps about the source container, which begin the explanation.
     pub(super) steps: Vec<Step>,
-    /// A marker from before the first probe, which identifies the probes' conntrack entries.
+    /// The position in the sequence of probe source ports before the first probe was sent. It is used to find the
+    /// probes' conntrack entries.
     pub(super) since: Since,
 }
 
@@ -53,8 +54,11 @@ impl Source {
     }
 }
 
-/// Finds a container by `NAME` or `NAME@HOST`. A name match is preferred to an ID, address or service match,
-/// and a local container to a remote container. The inner error is the outcome if no check can start on this host.
+/// Finds the source container by `NAME` or `NAME@HOST`. A name match is preferred to an ID, address or service match,
+/// and a local container to a remote container.
+///
+/// Returns `Ok(Err(_))` if the checks can't run on this host. That value holds either the final explanation, or the
+/// host to which the request must be forwarded.
 pub(super) async fn find(
     cluster: &Cluster,
     WhyRequest { from: text, to, .. }: &WhyRequest,
@@ -73,7 +77,8 @@ pub(super) async fn find(
     if found.is_none()
         && let Some(in_docker) = missing::find_in_docker(cluster, name).await
     {
-        // A sidecar shares the network namespace of another container.
+        // If the container shares another container's network namespace, as a sidecar does, use that other container's
+        // endpoints.
         let (node, container) = &in_docker;
         let owner = container
             .shares_network_of

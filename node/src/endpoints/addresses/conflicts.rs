@@ -85,8 +85,8 @@ impl Addresses {
         self.reports.events.subscribe()
     }
 
-    /// Returns the virtual IPs that must be replaced because they clash with local endpoints in this host's
-    /// ranges. In another host's range, the endpoint is detached instead.
+    /// Returns the virtual IPs that must be reallocated, because a local endpoint has the same address and that address
+    /// is in a range that this host owns. If another host owns the range, the endpoint is detached instead.
     pub(crate) async fn vips_to_replace(&self) -> Result<Vec<(ServiceId, IpAddr)>, Stopped> {
         let mut found = Vec::new();
         for VipClash { network, service, address, .. } in self.vip_clashes() {
@@ -126,8 +126,8 @@ impl Addresses {
         for (id, local) in locals.iter().filter(|(_, local)| local.network == network) {
             let lost = local.addresses.iter().map(IpNet::addr).find_map(|address| {
                 let (other, user) = users.get(&address)?;
-                // Detach the local endpoint only if the other user of the address is newer. An older endpoint wins the
-                // conflict anyway, and the local endpoint reports that.
+                // Detach the local endpoint only if the address's other user was attached later. If the other endpoint
+                // is older, it already receives the traffic, and the local endpoint's state shows the conflict.
                 let is_later = other.is_none_or(|other| other.attached_ms() > id.attached_ms());
                 (borrowed.contains(&address) && is_later).then_some((address, user))
             });

@@ -282,7 +282,8 @@ impl Addresses {
         Ok(())
     }
 
-    /// Keeps explicitly requested addresses on this host, even while no endpoint uses them.
+    /// Keeps static addresses reserved for this host even while no endpoint uses them, so that they are not allocated
+    /// to other hosts.
     pub(super) async fn keep_fixed(&self, fixed: Vec<(NetworkId, IpAddr)>) -> Result<(), Stopped> {
         for (space, number) in self.numbers(fixed.into_iter().map(|(on, at)| (on, at.into()))) {
             self.env.networks.ipam().keep_fixed(space, number).await?;
@@ -290,7 +291,8 @@ impl Addresses {
         Ok(())
     }
 
-    /// Converts addresses to the allocator's spaces and offsets, skipping unknown networks.
+    /// Converts each IP address to the form that the allocator uses: the ID of its subnet, and its offset within that
+    /// subnet. Addresses of unknown networks are skipped.
     fn numbers(
         &self,
         addresses: impl IntoIterator<Item = (NetworkId, IpNet)>,

@@ -28,9 +28,10 @@ fn read(path: &Path) -> String {
 }
 
 #[tokio::test]
-async fn original_content_is_restored_in_the_same_inode() {
+async fn resolv_conf_is_written_and_restored_in_place_without_changing_its_inode() {
     let (_folder, path) = folder();
-    // Whether the original text is longer or shorter, no trailing bytes may remain.
+    // Test with an original text that is longer and one that is shorter than netnode's, because overwriting in place
+    // must leave no trailing bytes in either case.
     for before in ["nameserver 192.0.2.1\nsearch example.org a.rather.long.name.example\n", "", "#"]
     {
         fs::write(&path, before).unwrap();
@@ -46,7 +47,7 @@ async fn original_content_is_restored_in_the_same_inode() {
 }
 
 #[tokio::test]
-async fn created_file_is_world_readable_and_removed_on_restore() {
+async fn a_resolv_conf_that_netnode_created_is_world_readable_and_is_deleted_on_restore() {
     let (_folder, path) = folder();
     let file = prepared(&path).await;
     assert!(!path.exists());
@@ -60,7 +61,7 @@ async fn created_file_is_world_readable_and_removed_on_restore() {
 }
 
 #[tokio::test]
-async fn externally_modified_file_is_not_restored() {
+async fn resolv_conf_is_not_restored_if_another_program_has_modified_it() {
     let (_folder, path) = folder();
     fs::write(&path, "nameserver 192.0.2.1\n").unwrap();
     let file = prepared(&path).await;
@@ -69,8 +70,8 @@ async fn externally_modified_file_is_not_restored() {
     fs::write(&path, &changed).unwrap();
     restore_if_unchanged(&file).await.unwrap();
     assert_eq!(read(&path), changed);
-    // A different file with the same text is not restored either. After a process exits, its path may refer to another
-    // container's file.
+    // If the path now refers to a different inode, that file must be left alone even if it has the same text. After a
+    // container's process exits, the path may lead to another container's file.
     write(&file).await.unwrap();
     let other = path.with_extension("other");
     fs::write(&other, OURS).unwrap();
@@ -117,7 +118,7 @@ async fn unwritable_paths_are_rejected_with_a_reason() {
 }
 
 #[tokio::test]
-async fn a_large_file_is_not_overwritten() {
+async fn a_file_too_large_to_be_a_resolv_conf_is_not_overwritten() {
     let (_folder, path) = folder();
     let text = |bytes: u64| "#".repeat(usize::try_from(bytes).unwrap());
     fs::write(&path, text(MAX_BYTES)).unwrap();
@@ -162,7 +163,7 @@ async fn directory_replaced_by_a_symlink_is_not_followed() {
 }
 
 #[tokio::test]
-async fn second_writer_inherits_the_original_content() {
+async fn a_second_endpoint_sharing_a_resolv_conf_restores_the_text_from_before_both_writes() {
     let (_folder, path) = folder();
     fs::write(&path, "first").unwrap();
     let first = prepared(&path).await;
@@ -181,7 +182,7 @@ async fn second_writer_inherits_the_original_content() {
 }
 
 #[test]
-fn a_shared_file_keeps_the_header_of_an_earlier_release() {
+fn a_resolv_conf_shared_by_two_endpoints_keeps_the_header_comment_an_older_release_wrote() {
     let file = |before, header: &str| ResolvConf {
         path: "/resolv.conf".into(),
         before,
