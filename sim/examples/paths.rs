@@ -84,7 +84,7 @@ fn cost(hosts: u32) -> (u64, u64) {
         }
     };
     let (mut most, mut before) = (0, 0);
-    // Paths are tested sequentially, twenty per second.
+    // Run until every new path has been tested, at twenty paths per second, and record the peak traffic.
     for _ in 0..hosts.div_ceil(20) + 5 {
         run(&mut fabric, Duration::from_secs(1));
         most = most.max(sent(&fabric) - before);

@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_actual_sample_values() {
+    fn percentiles_are_taken_from_the_samples_without_interpolation() {
         let mut figures = Figures::default();
         for n in (1..=200).rev() {
             figures.time("x", Duration::from_micros(n));
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn merged_runs_keep_the_maximum_the_minimum_and_all_samples() {
+    fn merging_measurements_of_two_runs_keeps_all_samples_and_each_numbers_maximum_and_minimum() {
         let mut all = Figures::default();
         for n in [5, 3, 9] {
             let mut run = Figures::default();

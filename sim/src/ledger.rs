@@ -133,7 +133,7 @@ impl Ledger {
         network: &Name,
         node: netdb_gossip_core::identity::NodeId,
     ) {
-        // Writes that still wait for the disk were dropped together with the network.
+        // Stop tracking the host's writes to this network that are not durable yet, because detaching discards them.
         for ((of, _), written) in &mut self.waiting {
             written.retain(|(name, ..)| *of != host || name != network);
         }
@@ -142,7 +142,8 @@ impl Ledger {
         });
     }
 
-    /// Exempts from checks the `Cluster` rows in `network` whose last acknowledged write is no longer `held`.
+    /// Exempts a `Cluster` row in `network` from the checks if `held` returns false for its last acknowledged write,
+    /// which means that the write may be lost.
     pub fn excuse(&mut self, network: &Name, held: impl Fn(&RowKey, &Dot) -> bool) {
         for ((name, row), history) in &mut self.rows {
             if name == network && row.lifetime == Lifetime::Cluster {
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn only_durable_writes_supersede_earlier_writes() {
+    fn the_ledger_counts_a_write_as_replaced_only_once_the_replacing_write_is_durable() {
         let network = Name::new("net").unwrap();
         let table = Name::new("table").unwrap();
         let row = RowKey::of(&table, Lifetime::Cluster, b"k", NodeId([1; 16]));

@@ -229,14 +229,14 @@ mod tests {
     }
 
     #[test]
-    fn a_cumulative_distribution_ends_at_the_top_right_corner() {
+    fn a_cumulative_distribution_curve_ends_at_the_top_right_corner_of_its_chart() {
         let svg = chart(Style::Steps, &[("a".into(), distribution(&[3_000, 0]))]).elements;
         assert!(svg.contains(r#"d="M62 316L62 316L62 179L744 179L744 42""#), "{svg}");
         assert!(!svg.contains("nothing was measured"));
     }
 
     #[test]
-    fn an_empty_chart_says_so_and_a_long_legend_takes_more_rows() {
+    fn a_chart_without_data_shows_a_notice_and_a_long_legend_wraps_onto_more_rows() {
         let plot = chart(Style::Steps, &vec![("a rather long name of a series".into(), vec![]); 5]);
         assert!(plot.elements.contains("nothing was measured") && !plot.elements.contains("\"M\""));
         assert_eq!(px(plot.top), px(TOP_MARGIN + 3.0 * LEGEND_ROW_HEIGHT));

@@ -1,4 +1,4 @@
-//! Records as values of rows. Scripts write text, so records are encoded in hexadecimal digits.
+//! Encodes records as row values. Scenarios write values as text, so records are encoded in hexadecimal.
 
 use std::fmt::Write as _;
 

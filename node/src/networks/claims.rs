@@ -1,4 +1,5 @@
-//! Claims the VNI and subnets of a new network through a coordinator, in the same way as names.
+//! Reserves the VNI and subnets of a new network with a coordinator node, so that networks that are created
+//! concurrently don't get the same values. Network names are reserved in the same way.
 
 use netdb::Stopped;
 use netnode_plan::{
@@ -24,7 +25,8 @@ impl Networks {
         record: &NetworkRecord,
         held: &mut Vec<Claim>,
     ) -> Result<(), NetworkError> {
-        // Claim in a fixed order, so that one of two competing networks wins all claims.
+        // Claim the VNI and subnets in a fixed order, so that if two new networks compete for them, one network gets
+        // them all.
         for claim in claimed_numbers(record) {
             let shown = || holder(&self.tables.catalog.borrow(), &claim);
             let by = NetworkId(self.numbers.claim(&claim, id.0, shown).await?);
@@ -44,7 +46,7 @@ impl Networks {
         Ok(self.catalog().check_overlaps(record)?)
     }
 
-    /// Drops claims of a network that was not created, or was removed.
+    /// Releases the VNI and subnet claims of a network whose creation failed, or that was removed.
     pub(super) async fn forget_numbers(
         &self,
         id: NetworkId,
@@ -66,7 +68,7 @@ impl Networks {
     }
 }
 
-/// Returns the cluster-wide network that holds a claim.
+/// Returns the ID of the cluster-wide network that uses the claimed VNI or subnet.
 pub(super) fn holder(catalog: &Catalog, claim: &Claim) -> Option<[u8; 16]> {
     catalog.holder(claim).filter(|id| is_shared(catalog, *id)).map(|id| id.0)
 }

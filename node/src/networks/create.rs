@@ -54,7 +54,7 @@ pub(crate) enum NetworkError {
     /// The VNI is in use. Networks that shared it would receive each other's packets.
     #[error("VNI {vni} is already in use by network {name}")]
     Vni { vni: u32, name: Name },
-    /// Another network has claimed the VNI or subnet, but its row has not arrived yet.
+    /// Another network is being created with this VNI or subnet. That network's record has not reached this host yet.
     #[error("network {by}, which is currently being created, already uses {claim}")]
     Claimed { claim: Claim, by: NetworkId },
     /// Two networks would allocate the same addresses on one LAN.
@@ -158,7 +158,8 @@ impl Networks {
         ipv6: bool,
     ) -> Result<NetworkRecord, NetworkError> {
         let name = request.name.clone();
-        // The coordinator for the name does not know this host's local networks.
+        // Check for a host-local network with this name here, because the node that coordinates name claims doesn't
+        // know this host's local networks.
         if let Some(id) = self.catalog().find_name_conflict(&name, Some(Scope::Local)) {
             return Err(NetworkError::Exists { name, id });
         }
@@ -228,8 +229,8 @@ impl Networks {
         Ok(record)
     }
 
-    /// Waits briefly until the other running hosts of a small cluster own addresses of a new network, so that they can
-    /// start containers even if this host loses power.
+    /// In a small cluster, waits briefly until every running host owns a range of the new network's addresses, so that
+    /// the other hosts can start containers even if this host loses power.
     async fn wait_for_shares(&self, id: NetworkId, record: &NetworkRecord) -> Result<(), Stopped> {
         let alive = self
             .db
@@ -269,7 +270,8 @@ impl Networks {
         attaches_host: bool,
         reserved: &mut Reservations,
     ) -> Result<IpNet, NetworkError> {
-        // Shortly after startup, the pools and their ranges may not have arrived yet.
+        // Wait for the cluster's subnet pools, because shortly after startup they and their ranges may not have been
+        // replicated to this node yet.
         let mut known = self.pools.clone();
         let known = timeout(POOLS_TIMEOUT, known.wait_for(Option::is_some)).await;
         let pools = known.ok().and_then(|known| *known.ok()?).ok_or(NetworkError::NoPools)?;
@@ -303,8 +305,9 @@ impl Networks {
         )
     }
 
-    /// Tries to allocate one of `choices` instead of `number`, at exponentially increasing distances. Nearby
-    /// choices are probably in this node's range, and distant choices in the ranges of other nodes.
+    /// Tries to allocate another subnet in place of the subnet with the pool index `number`. Picks from the indices in
+    /// `choices`, skipping exponentially further ahead each time: nearby indices probably belong to this node, and
+    /// distant indices to other nodes.
     async fn allocate_alternative(
         &self,
         space: SpaceId,
@@ -316,8 +319,8 @@ impl Networks {
         let deadline = Instant::now() + SUBNET_SEARCH_TIMEOUT;
         for step in steps.take_while(|step| *step < choices.len() && Instant::now() < deadline) {
             let choice = choices.iter().cycle().nth(next + step).copied()?;
-            // Skip a subnet whose range belongs to a restarting host, because any other choice is as good and needs no
-            // wait.
+            // Skip a subnet that a restarting host owns. Allocating it would mean waiting for that host, and any other
+            // subnet is as good.
             if self.ipam.awaits_holder(space, Requested::Exact(choice)).await.ok()? {
                 continue;
             }

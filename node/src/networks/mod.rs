@@ -72,7 +72,8 @@ pub(crate) struct Networks {
     db: NetDb,
     table: Table,
     rules: Table,
-    /// The rules of networks that Docker has removed.
+    /// The table that preserves the policy rules of networks that Docker has removed, for the next network with the
+    /// same name.
     kept: Table,
     ipam: Ipam,
     pools: PoolsWatch,
@@ -153,8 +154,8 @@ impl Networks {
         self.tables.catalog.borrow().clone()
     }
 
-    /// Waits after startup until `networks` are in the catalog or the catalog is up to date. A network that
-    /// is still missing then has been removed.
+    /// Waits, after startup, until the catalog (this host's list of networks) contains all of `networks` or is up to
+    /// date. A network that is still missing afterwards has been removed.
     pub(crate) async fn wait_in_catalog(
         &self,
         networks: &BTreeSet<NetworkId>,
@@ -306,7 +307,7 @@ impl Networks {
         change: impl FnOnce(&mut LocalNetworks) -> Result<Option<NetworkRecord>, E> + Send + 'static,
     ) -> Result<Result<Option<NetworkRecord>, E>, Stopped> {
         let (local, tables) = (Arc::clone(&self.local), self.tables.clone());
-        // Spawn a task, so that cancelling the caller cannot separate the two steps.
+        // Spawn a task, so that the change reaches both the file and the catalog even if the caller is cancelled.
         let changing = tokio::spawn(async move {
             let mut local = local.lock().await;
             let changed = change(&mut local);
@@ -319,7 +320,8 @@ impl Networks {
     }
 }
 
-/// Finds the cluster-wide network with this name, ignoring case. Host-local names do not affect other hosts.
+/// Returns the ID of the cluster-wide network with this name, ignoring case. Host-local networks are skipped, because
+/// their names do not affect other hosts.
 fn holder(catalog: &Catalog, name: &Name) -> Option<[u8; 16]> {
     catalog.find_name_conflict(name, Some(Scope::Cluster)).map(|id| id.0)
 }

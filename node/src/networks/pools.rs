@@ -65,7 +65,8 @@ impl PoolSettings {
         Ok(Pools { v4, v6 })
     }
 
-    /// Warns about settings that differ from the cluster's pools.
+    /// Logs a warning for each configured subnet pool that is ignored because the cluster was created with a different
+    /// pool.
     fn warn_if_ignored(self, Pools { v4, v6 }: Pools) {
         for (name, configured, actual) in
             [("subnet_pool", self.v4, v4), ("subnet_pool_v6", self.v6, v6)]
@@ -104,8 +105,9 @@ fn unique_local(id: [u8; 16]) -> IpNet {
     Ipv6Net::new_assert(address.into(), 48).into()
 }
 
-/// Publishes the pools if this node created the cluster, and otherwise waits for them in the background.
-/// `configured` is this node's configuration, which is only compared with the pools.
+/// Publishes the subnet pools if this node created the cluster, and otherwise waits for them in the background.
+/// `configured` holds this node's own pool settings, which are used only to warn if they differ from the cluster's
+/// pools.
 pub(super) async fn start(
     network: &Network,
     ipam: &Ipam,
@@ -142,7 +144,8 @@ pub(super) async fn start(
                     Ok(()) | Err(StartError::Stopped(_)) => {}
                     Err(error) => OPEN.fail(error),
                 }
-                // Notify waiters only now that the spaces are open.
+                // Announce the pools only after their address spaces have been opened, so that waiting tasks can
+                // allocate immediately.
                 sender.send_replace(Some(pools));
                 return;
             }
@@ -151,7 +154,7 @@ pub(super) async fn start(
     Ok(receiver)
 }
 
-/// Writes the pool rows, and retries indefinitely, because a full table may have room later.
+/// Writes the subnet pools to the replicated table. Retries indefinitely, because a full table may have room later.
 async fn publish(table: Table, pools: Pools) {
     for (key, pool) in [(POOL4_KEY, pools.v4), (POOL6_KEY, pools.v6)] {
         let mut retry = Retry::every(RETRY_DELAY);
@@ -206,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_cluster_has_its_own_unique_local_prefix() {
+    fn every_cluster_gets_a_different_ipv6_unique_local_prefix() {
         let prefix = unique_local([0x12; 16]);
         assert_eq!(prefix.to_string(), "fd12:1212:1212::/48");
         let pools = PoolSettings::default().pools(ClusterId([0xff; 16])).unwrap();
@@ -215,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn configured_pool_overrides_the_default() {
+    fn a_configured_subnet_pool_overrides_the_default_pool() {
         let v4 = "172.20.0.0/14/24".parse().ok();
         let pools = PoolSettings { v4, v6: None }.pools(ClusterId([0; 16])).unwrap();
         assert_eq!(Some(pools.v4), v4);

@@ -51,7 +51,8 @@ pub(super) async fn publish(db: &NetDb, table: &Table, pools: &mut PoolsWatch) {
                 published = Some(record);
             }
         }
-        // An error means that the pools are known and their task has ended.
+        // `pools.changed()` fails once the pools are known and the task that waited for them has ended. From then on,
+        // just sleep for the interval.
         match timeout(ROUTES_POLL_INTERVAL, pools.changed()).await {
             Ok(Ok(())) | Err(_) => {}
             Ok(Err(_)) => sleep(ROUTES_POLL_INTERVAL).await,

@@ -14,7 +14,8 @@ use netnode_plan::{
 use super::Networks;
 use crate::cluster::tables::delete_if_present;
 
-/// Maximum number of stored rules of a network. Concurrent requests don't count each other's rules.
+/// Maximum number of stored policy rules for one network. Concurrent requests are checked independently, so together
+/// they can exceed it.
 const MAX_RULES: usize = 1024;
 /// Maximum combined length in bytes of a subject and a rule, which must fit in a row's key.
 const MAX_RULE_LEN: usize = 230;
@@ -81,7 +82,7 @@ impl Networks {
         Ok(all)
     }
 
-    /// Returns `None` if the node has stopped.
+    /// Watches the policy rules that are preserved from removed networks. Returns `None` if the node has stopped.
     pub(crate) async fn watch_kept_rules(&self) -> Option<Watch> {
         self.kept.watch().await.ok()
     }
@@ -99,7 +100,8 @@ impl Networks {
         Ok(heirs.map(|(id, it)| (id, it.record)).collect())
     }
 
-    /// Keeps the current rules of a network that is about to be removed, and returns their number.
+    /// Preserves the rules of a network that is about to be removed, for the next network with the same name. Returns
+    /// the number of rules.
     pub(crate) async fn keep_rules(
         &self,
         network: NetworkId,
@@ -113,7 +115,8 @@ impl Networks {
         Ok(rules.len())
     }
 
-    /// Copies the rules that are kept for a network's name to its ID, and returns the number of new rules.
+    /// Gives a network the rules that were preserved from a removed network with the same name. Returns the number of
+    /// rules added.
     pub(crate) async fn copy_kept_rules(
         &self,
         network: NetworkId,
@@ -138,7 +141,8 @@ impl Networks {
         Ok(count)
     }
 
-    /// Deletes the selected rules that are kept for a name, and returns whether there were any.
+    /// Deletes the rules for which `is_selected` is true from those preserved for the removed network `name`. Returns
+    /// whether any rule was deleted.
     pub(crate) async fn remove_kept_rules(
         &self,
         name: &str,
@@ -176,8 +180,8 @@ impl Networks {
             .collect())
     }
 
-    /// Keeps, under the network's name, the rules that the host which removed the network didn't know about, for
-    /// example because of a partition.
+    /// Preserves the rules in `only` that were left behind when their network was removed, for the next network with
+    /// the same name. The host that removed the network didn't know these rules, for example because of a partition.
     pub(crate) async fn keep_orphaned_rules(
         &self,
         only: BTreeSet<StoredRule>,

@@ -47,7 +47,7 @@ struct LeaseCounts {
     leaving: BTreeSet<NetworkId>,
 }
 
-/// Keeps the node in a scope until dropped.
+/// A guard that keeps this node in a network's gossip scope until the guard is dropped.
 #[derive(Debug)]
 pub(crate) struct Lease {
     leases: Leases,
@@ -79,8 +79,8 @@ impl Scopes {
         Ok(self.db.network(name_of(network)?.as_str()).await?)
     }
 
-    /// Joins a network's scope if necessary, and waits for its rows. Only these rows show which addresses are
-    /// in use in ranges inherited from a lost node.
+    /// Joins a network's gossip scope if necessary, and waits for its rows. The allocator needs these rows to know
+    /// which addresses are in use in ranges that it took over from a lost node.
     pub(crate) async fn enter(&self, network: NetworkId) -> Result<(), JoinScopeError> {
         self.db.ensure_attached(name_of(network)?.as_str()).await?;
         self.ipam.wait_allocating().await;

@@ -33,7 +33,7 @@ use crate::{
     runtime::{fallbacks::INVALID_ROW, tasks, watchdog::Heartbeat},
 };
 
-/// The tables to watch: cluster tables in the cluster scope, and owner tables in each network's scope.
+/// The tables that are watched once for the whole cluster. `NETWORK_TABLES` are watched separately for each network.
 const CLUSTER_TABLES: [&str; 3] = [POLICY_RULES, NETWORKS, SERVICES];
 const NETWORK_TABLES: [&str; 7] =
     [PEERS, ENDPOINT_POLICIES, ENDPOINT_ALIASES, ENDPOINTS, INGRESS_HOSTS, INGRESS_PORTS, MESH];
@@ -49,8 +49,8 @@ pub(crate) struct Tables {
     pub(crate) services: watch::Receiver<Arc<Services>>,
     /// The rows of the networks that this node replicates, including rows of failed nodes.
     pub(crate) rows: watch::Receiver<Arc<tables::Tables>>,
-    /// Like `rows`, but without the adjustment that keeps the endpoints in `answering` in service. Notifies receivers
-    /// only when a row of a node that is not alive changes.
+    /// The rows exactly as replicated. In contrast, `rows` keeps the endpoints of a failed node in service while they
+    /// answer probes. Receivers are notified only when a row changes whose node is not alive.
     pub(crate) replicated: watch::Receiver<Arc<tables::Tables>>,
     /// The endpoints that still answer probes, and therefore stay in service if their node fails.
     pub(crate) answering: watch::Sender<Answering>,
@@ -182,7 +182,8 @@ impl Reader {
                 never = heartbeat.respond() => match never {},
                 event = next_event(&mut self.watches) => {
                     self.handle_event(&event.ok_or(Stopped)?);
-                    // Publish ready events as one batch. tokio's cooperative scheduling bounds its size.
+                    // Handle all events that are already queued, so that one snapshot covers them. tokio's cooperative
+                    // scheduling limits the length of this loop.
                     while let Some(event) = next_event(&mut self.watches).now_or_never().flatten() {
                         self.handle_event(&event);
                     }
@@ -201,7 +202,7 @@ impl Reader {
             }
             self.publish().await?;
             for request in requests {
-                // The requester may have been cancelled.
+                // Ignore a send error, which only means that the requester was cancelled.
                 let _ = request.done.send(());
             }
         }
@@ -227,8 +228,9 @@ impl Reader {
         self.cache.handle_row(change, entry.dot.writer.node);
     }
 
-    /// Updates the allocator before the snapshots, because callers release a reservation as soon as its row
-    /// is visible.
+    /// Reports changes to the allocator, and then publishes the snapshots. The order matters: callers release their
+    /// reservation of an address as soon as a snapshot shows its row, so the allocator must already know that the
+    /// address is in use.
     async fn publish(&mut self) -> Result<(), Stopped> {
         for output in self.cache.take_outputs() {
             match output {

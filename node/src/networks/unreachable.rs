@@ -48,9 +48,10 @@ impl Networks {
         let attached = self.row_owners(ATTACHMENTS, scopes::name_of(id)?.as_str()).await?;
         let holders = self.range_owners(id, listed).await?;
         away.retain(|node, _| match (remembered.get(node), attached.get(node)) {
-            // A starting node writes its node record after its attachment rows, and rewrites those rows once
-            // its endpoints are published. The caller has already checked the endpoints of all other live
-            // nodes.
+            // A live node counts only if it is still starting, because the caller has already checked the endpoints of
+            // fully started nodes. A node is still starting if its attachment row is older than its node record: at
+            // startup it writes the attachment rows, then the node record, and then the attachment rows again once its
+            // endpoints are published.
             (Some(node_record), Some(attachment)) => {
                 state(node) != Some(MemberState::Alive) || attachment < node_record
             }

@@ -43,8 +43,9 @@ const SUBSCRIBE: Fallback = Fallback::note(
 
 /// How long a denial is kept after it last occurred.
 const RETENTION: Duration = Duration::from_hours(24);
-/// The limits at which the least recent entry is dropped. Each direction of a subject has its own list, so a port scan
-/// can't displace the records of other containers.
+/// The maximum number of denial lists, and (below) of entries in one list. Beyond a limit, the least recent item is
+/// dropped. Each service or endpoint has its own list for ingress and for egress, so a port scan can't displace the
+/// denials of other containers.
 const MAX_LISTS: usize = 256;
 const MAX_PER_LIST: usize = 128;
 
@@ -64,7 +65,7 @@ struct Records {
     dropped_at: Option<Instant>,
     /// The number of denied DNS queries of each running endpoint.
     queries: BTreeMap<EndpointId, u64>,
-    /// The reason why denied packets are not recorded.
+    /// The error that currently prevents denied packets from being recorded, if any.
     obstacle: Option<String>,
 }
 
@@ -75,7 +76,7 @@ struct Recorder {
     members: LocalMembers,
     dns: Dns,
     namespaces: PathBuf,
-    /// Opened once, because finding the mounts takes milliseconds.
+    /// The handle to the kernel's flow counters. It is opened only once, because finding the mounts takes milliseconds.
     kernel: Arc<OnceLock<io::Result<FlowCounters>>>,
 }
 
@@ -174,7 +175,8 @@ impl Recorder {
                 packets = receive(&logs) => match packets {
                     Ok(packets) => packets.iter().for_each(|it| self.record_packet(it, &locals)),
                     Err(error) => {
-                        // Drop all subscriptions. They are recreated when the next snapshot arrives.
+                        // After a read error, close all sockets that receive denied packets. They are reopened when the
+                        // next snapshot of the endpoints arrives.
                         logs.clear();
                         self.set_obstacle(Some(error.to_string()));
                     }
@@ -197,7 +199,8 @@ impl Recorder {
         }
     }
 
-    /// Subscribes to the namespaces that have rules, and closes all other sockets, which keep their namespaces alive.
+    /// Subscribes to the log of denied packets in each namespace that has policy rules. Closes the log sockets of all
+    /// other namespaces, because an open socket keeps its namespace alive.
     async fn subscribe(
         &self,
         snapshot: &EndpointsSnapshot,
@@ -302,7 +305,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_port_scan_displaces_only_the_oldest_records_of_its_server_and_all_records_expire() {
+    async fn a_port_scan_evicts_only_the_scanned_servers_oldest_denials_and_all_denials_expire() {
         let mut records = Records::default();
         let mut add = async |server: &str, port: usize| {
             let key = ("shop".into(), server.into(), Direction::Ingress);

@@ -44,11 +44,11 @@ pub(crate) enum HostState {
 /// The ingress or egress rules of one subject that come from one origin, such as a label or a command.
 pub(crate) struct Listed {
     pub(crate) policy: Policy,
-    /// The gaps that no other check of `doctor` reports.
+    /// Descriptions of the ways in which traffic escapes these rules, except those that another `doctor` check reports.
     pub(crate) faults: Vec<String>,
 }
 
-/// The endpoints of some hosts, and the gaps of their containers.
+/// The endpoints of a set of hosts, and the ways in which their containers' traffic escapes the policy rules.
 pub(crate) struct Overview {
     catalog: Arc<Catalog>,
     hosts: Vec<HostMembers>,
@@ -61,7 +61,7 @@ pub(crate) struct NetworkView<'a> {
     catalog: &'a Catalog,
     id: NetworkId,
     members: Vec<Entry<'a>>,
-    /// The groups that have at least one endpoint.
+    /// The names and Compose projects that rules can refer to and that match at least one endpoint.
     groups: BTreeSet<Group>,
 }
 
@@ -73,7 +73,8 @@ struct Entry<'a> {
 
 type Selected<'a> = Vec<&'a Entry<'a>>;
 
-/// The kind and description of each gap, and whether another check of `doctor` reports it.
+/// A set of gaps (ways in which traffic escapes the policy rules). Each has a kind, a description, and a flag that is
+/// set if another `doctor` check reports it.
 type Gaps = BTreeSet<(&'static str, String, bool)>;
 
 impl Overview {
@@ -188,8 +189,8 @@ impl NetworkView<'_> {
         policies.collect()
     }
 
-    /// Returns the gaps in a policy that the selected containers or their hosts cause. Replicas with the same gap share
-    /// an entry.
+    /// Returns the ways in which traffic escapes a policy because of the selected containers or their hosts. Replicas
+    /// with the same problem share an entry.
     fn container_gaps(
         &self,
         (subject, direction): (&str, Direction),
@@ -364,7 +365,8 @@ impl NetworkView<'_> {
     }
 
     fn similar_name(&self, name: &str) -> Option<&str> {
-        // Compose prefixes the names of services with their project, and netnode appends the host to its containers.
+        // Look for the name in its two decorated forms: Compose names a service `PROJECT_NAME`, and netnode names a
+        // container `NAME.HOST`.
         let (suffix, prefix) = (format!("_{name}"), format!("{name}."));
         let mut names = self.members.iter().flat_map(|it| it.workload.identity.names());
         names.find(|it| it.ends_with(&suffix) || it.starts_with(&prefix))
@@ -429,7 +431,8 @@ fn mistakes(
     invalid.map(|text| ("invalid-rule", text, is_reported)).into_iter().collect()
 }
 
-/// Names the hosts of these endpoints that are in a state.
+/// Formats a list of the hosts that have any of these endpoints and are in `state`. Returns `None` if there are no such
+/// hosts.
 fn hosts_in<'a>(state: HostState, entries: impl Iterator<Item = &'a Entry<'a>>) -> Option<String> {
     let hosts: BTreeSet<_> =
         entries.filter(|it| it.host.state == state).map(|it| it.host.name.clone()).collect();

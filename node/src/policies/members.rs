@@ -61,7 +61,8 @@ pub(super) fn container(catalog: &Catalog, host: &str, members: &[&Member]) -> C
         match Overlay::new(network, member.subject(), member.identity(), &member.labels) {
             Some(overlay) => container.overlays.push(overlay),
             None => container.other_networks.extend(catalog.get(member.network).map(|listed| {
-                // Egress rules also apply on netnode's own bridges.
+                // One of netnode's own bridge networks is not a way around the egress rules, because the rules apply
+                // there too.
                 let record = &listed.record;
                 let leads_out = !record.options.internal && !record.driver.is_bridge();
                 OtherNetwork {

@@ -47,7 +47,8 @@ impl Policies {
         Ok(Self { members, denials, learning })
     }
 
-    /// The endpoints of this host, sorted by ID, with the obstacles to their rules.
+    /// Returns this host's endpoints, sorted by ID, each with the reason (if any) why its policy rules can't be
+    /// enforced.
     pub(crate) async fn own_members(&self) -> Vec<Member> {
         let (endpoints, mut all) = (&self.members.endpoints, Vec::new());
         for (id, local) in endpoints.planning.locals().iter() {

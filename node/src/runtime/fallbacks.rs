@@ -12,7 +12,7 @@ use std::{
 
 use netnode_api::doctor::Cause;
 
-/// The failure to decode a row, which the readers of all replicated tables share.
+/// The failure that is recorded when a row of any replicated table can't be decoded.
 pub(crate) const INVALID_ROW: Fallback = Fallback::note(
     Cause::Network,
     "decode a table row",
@@ -21,9 +21,10 @@ pub(crate) const INVALID_ROW: Fallback = Fallback::note(
 
 /// How long an operation that is retried has to keep failing before it is reported.
 const RETRY_GRACE: Duration = Duration::from_secs(5);
-/// Maximum number of subjects on record. At the limit, failures of other subjects are only logged.
+/// Maximum number of endpoints and sandboxes with recorded failures. At the limit, failures of further endpoints and
+/// sandboxes are only logged.
 const MAX_SUBJECTS: usize = 8_192;
-/// The subject of failures that concern no endpoint.
+/// The key under which host-wide failures are recorded, in place of an endpoint ID or sandbox path.
 const HOST: &str = "";
 
 /// The failures by subject, which is an endpoint's ID or a sandbox's path, and then by action.
@@ -45,7 +46,7 @@ pub(crate) struct Fallback {
 struct Failure {
     cause: Cause,
     since: Instant,
-    /// `None` during the grace period.
+    /// The message for the user, or `None` while the failure is too recent to be reported.
     message: Option<String>,
 }
 
@@ -86,7 +87,8 @@ impl Fallback {
         result.ok()
     }
 
-    /// Withdraws a failure that no longer has an effect.
+    /// Removes the recorded failure of this operation for an endpoint or sandbox, once the failure has stopped having
+    /// an effect.
     pub(crate) fn clear(self, subject: &str) {
         let mut record = record();
         let Some(failures) = record.get_mut(subject) else { return };
@@ -166,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn host_wide_failures_are_recorded_even_when_the_subject_limit_is_reached() {
+    fn host_wide_failures_are_recorded_even_when_the_list_of_endpoint_failures_is_full() {
         let (mut record, fallback) = (Record::new(), Fallback::degraded("test", "try again"));
         for subject in (0..=MAX_SUBJECTS).map(|number| number.to_string()).chain([HOST.into()]) {
             fallback.add(&mut record, &subject, &"why", Instant::now());

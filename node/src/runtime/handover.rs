@@ -106,11 +106,11 @@ pub(crate) fn take(file: &Path) -> io::Result<SavedSockets> {
         return Ok(SavedSockets::new());
     };
     let from = match pidfd_getfd(&process, 0, PidfdGetfdFlags::empty()) {
-        // The holder is exiting.
+        // The process that holds the saved sockets is exiting, so there is nothing to take over.
         Err(Errno::BADF | Errno::SRCH) => return Ok(SavedSockets::new()),
         from => File::from(from?),
     };
-    // The PID may have been reused.
+    // Check the socket's inode, because the saved PID may belong to an unrelated process by now.
     if from.metadata()?.ino() != inode {
         return Ok(SavedSockets::new());
     }
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn sockets_are_received_while_the_sender_stays_connected() {
+    fn receiving_handed_over_sockets_does_not_wait_for_the_sender_to_disconnect() {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let (to, from) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None).unwrap();
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn saved_sockets_are_taken_over_once_with_their_queued_datagrams() {
+    fn the_next_daemon_can_take_saved_sockets_only_once_and_gets_their_queued_datagrams() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("sockets");
         let socket = || UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -203,7 +203,7 @@ mod tests {
             assert_eq!(socket.recv(&mut [0; 9]).unwrap(), 5);
         }
         assert!(take(&file).unwrap().is_empty());
-        // The PID of a process that is not a holder.
+        // No sockets are taken if the file names an unrelated process (here, the test itself).
         fs::write(&file, format!("{} 1", process::id())).unwrap();
         assert!(take(&file).unwrap().is_empty());
     }

@@ -24,7 +24,8 @@ const SET_ASIDE: Fallback = Fallback::note(
     "read a state file",
     "netnode continues without it. Check the disk with `dmesg`, then delete the damaged file",
 );
-/// The files that this process has set aside. Each file is read once, at startup.
+/// Descriptions of the damaged state files that this process has renamed and ignored. Each file is read only once, at
+/// startup.
 static DAMAGED: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// A failure to read, parse or write a state file.
@@ -40,7 +41,7 @@ pub(crate) struct StateFileError {
 pub(crate) enum Recovery {
     /// Nothing important is lost, so the file is renamed and counts as missing.
     Rebuild,
-    /// Loading fails. The text tells the user who has no backup what to do, and what is lost.
+    /// Loading the file fails. The text tells a user without a backup how to recover, and what will be lost.
     Manual(&'static str),
 }
 

@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unit_is_detected_even_if_systemctl_is_slow() {
+    async fn the_installed_systemd_unit_is_detected_even_if_systemctl_is_slow() {
         let (_dir, program) = systemctl("sleep 1.5; echo loaded");
         assert!(query_has_unit(&program).await);
     }
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn systemctl_timeout_counts_as_not_stopping() {
+    async fn the_host_is_assumed_not_to_be_shutting_down_if_systemctl_times_out() {
         assert!(!answer("echo stopping; exec sleep 60").await);
     }
 }

@@ -31,13 +31,13 @@ use tokio::{
 
 use super::timers::{Retry, next_poll};
 
-/// The first delay before a restart. It lets the cancelled subtasks of the failed task end.
+/// The initial delay before a panicked task is restarted. It gives the task's cancelled subtasks time to end.
 const MIN_RESTART_DELAY: Duration = Duration::from_millis(200);
 const MAX_RESTART_DELAY: Duration = Duration::from_mins(1);
 /// How long a panic is reported, and how long a task must run to reset its backoff.
 const RECOVERY_TIME: Duration = Duration::from_mins(10);
-/// How long a task that has returned waits before it reports that. A panic in another task closes that task's channels
-/// before the panic is caught, and the user must see the panic instead of its consequence.
+/// How long to wait before reporting that an essential task has returned. The task may have returned only because a
+/// panic in another task closed a channel. The delay lets that panic be caught and reported first, as the real cause.
 const UNWIND_TIME: Duration = Duration::from_secs(2);
 
 /// Describes the first failure that the daemon can't survive.
@@ -151,7 +151,7 @@ async fn catch_panic(name: &'static str, task: BoxFuture<'_, ()>) -> Result<(), 
 }
 
 fn exit(reason: String) {
-    // Later failures are consequences of the first.
+    // Keep only the first reason, because later failures are consequences of the first.
     FATAL.send_modify(|fatal| _ = fatal.get_or_insert(reason));
 }
 

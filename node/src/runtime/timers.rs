@@ -11,7 +11,8 @@ pub(crate) fn ticks(period: Duration) -> Interval {
     ticks
 }
 
-/// Like [`ticks`], but on the whole seconds of [`next_poll`]. The second tick can be up to a second early.
+/// Like [`ticks`], but aligned to the same whole seconds as [`next_poll`], so that polling tasks wake up together.
+/// Because of the alignment, the second tick can be up to a second early.
 pub(crate) fn polls(period: Duration) -> Interval {
     let mut ticks = interval_at(whole_second(Instant::now()), period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -83,7 +84,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn tasks_that_start_at_different_times_poll_together() {
+    async fn poll_timers_started_at_different_times_fire_on_the_same_whole_seconds() {
         let second = Duration::from_secs(1);
         sleep(second * 60).await;
         let mut ticks = polls(second);
@@ -98,7 +99,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn backoff_is_capped_and_the_last_attempt_follows_the_timeout() {
+    async fn retry_delay_is_capped_and_retries_stop_at_the_first_attempt_past_the_timeout() {
         let (start, seconds) = (Instant::now(), Duration::from_secs);
         let mut retry = Retry::with_backoff(seconds(1), seconds(4)).within(seconds(10));
         let mut attempts = Vec::new();

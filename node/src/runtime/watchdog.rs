@@ -61,7 +61,8 @@ impl Heartbeat {
     }
 }
 
-/// Watches the store, if there is one, and all registered tasks.
+/// Runs the watchdog: keeps checking that the table store (if given) and all registered tasks respond, and notifies
+/// systemd while they do.
 pub(crate) async fn run(db: Option<&NetDb>) -> Infallible {
     let limit = systemd::watchdog_timeout().unwrap_or(DEFAULT_LIMIT);
     loop {
@@ -114,12 +115,13 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn idle_and_slow_tasks_are_not_stalled() {
+    async fn the_watchdog_does_not_report_idle_or_slow_tasks_as_stalled() {
         let heartbeat = Heartbeat::register("the test task");
         let task = async {
             let _ = timeout(DEFAULT_LIMIT * 10, heartbeat.respond()).await;
             assert_eq!(stall(), None);
-            // Long work, each step of which takes almost as long as the limit.
+            // Simulate long work in steps that each take almost as long as the stall limit. It must not count as a
+            // stall.
             for _ in 0..10 {
                 sleep(DEFAULT_LIMIT * 9 / 10).await;
                 assert_eq!(stall(), None);

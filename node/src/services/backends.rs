@@ -143,7 +143,8 @@ async fn local_backends(
     let synced = db.networks().await?.into_iter().filter(|info| info.synced);
     let networks = synced.filter_map(|info| info.name.as_str().parse::<NetworkId>().ok());
     let tables = tables.latest().await?;
-    // The rows of a host that was removed or replaced remain for a day, to keep their addresses reserved.
+    // Skip the backends of hosts that have left or were replaced. Their rows remain for a day, but only to keep their
+    // addresses reserved.
     let members = db.members().await?.into_iter().filter(|it| it.state == netdb::MemberState::Left);
     let gone: BTreeSet<_> = members.map(|it| it.member.id).collect();
     let backends = |network| {

@@ -234,7 +234,8 @@ impl Services {
         replaced
     }
 
-    /// Reads a service once the write `last`, which may be in transit from another host, has arrived.
+    /// Returns a service's record once it is at least as new as the write with the stamp `last`, which may still be in
+    /// transit from another host.
     async fn latest(&self, id: ServiceId, text: &str, last: Stamp) -> Result<Listed, ChangeError> {
         let (mut snapshot, deadline) =
             (self.snapshot.clone(), Instant::now() + PROPAGATION_TIMEOUT);
@@ -248,7 +249,8 @@ impl Services {
             if is_shown && Stamp::from(&*row.entry) >= last {
                 return Ok(listed);
             }
-            // After the deadline, assume that the write was lost with its writer.
+            // If the awaited write hasn't arrived by the deadline, assume that it was lost when its host failed, and
+            // use the current record.
             if timeout_at(deadline, snapshot.changed()).await.is_err() {
                 return Ok(listed);
             }
@@ -291,7 +293,7 @@ impl Services {
                     lock.record_write(self.table.update(id.0, records::encode(&record)).await)?;
                 }
             }
-            // Wait for this write, or for a later write from another node.
+            // Wait until the snapshot shows the record that was just written, or a later version from another node.
             let is_new = |there: &Listed| {
                 there.record == record || before.is_none_or(|before| there.record != before.record)
             };

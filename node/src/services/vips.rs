@@ -60,8 +60,8 @@ impl Services {
         lost.collect()
     }
 
-    /// Chooses an address for each IP version of the network: from `named` if possible, then from `before`,
-    /// and otherwise any free address.
+    /// Chooses a virtual IP for each IP version of the network. Prefers an explicitly requested address (`named`), then
+    /// the service's current address (`before`), and otherwise takes any free address.
     pub(super) async fn allocate_vips(
         &self,
         (network, record): (NetworkId, &NetworkRecord),
@@ -103,7 +103,8 @@ impl Services {
                 }
                 Ok::<(), VipError>(())
             };
-            // Only the endpoint rows show which addresses are in use in ranges inherited from a lost node.
+            // Allocate while replicating the network's endpoint rows. Only these rows show which addresses are in use
+            // in ranges that were taken over from a lost node.
             self.scopes.visit(network, take).await??;
         }
         vips.sort_unstable();
@@ -118,7 +119,8 @@ impl Services {
         requested: Option<IpAddr>,
         taken: &mut Reservations,
     ) -> Result<Option<IpAddr>, VipError> {
-        // A subnet whose free addresses are on a restarting host is tried last.
+        // If a subnet's free addresses belong to a host that is restarting, try that subnet last, because allocating
+        // from it means waiting.
         let (mut ready, mut waiting) = (Vec::new(), Vec::new());
         for (index, subnet) in (0..).zip(&record.subnets) {
             let prefix = subnet.prefix;

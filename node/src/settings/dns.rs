@@ -6,7 +6,8 @@ use super::text::{SettingValue, address};
 
 /// The standard DNS port (RFC 1035, 4.2).
 const PORT: u16 = 53;
-/// The longest domain that leaves room for a name in front of it (RFC 1035, 2.3.4: 255 bytes in all).
+/// The maximum length of the DNS domain, which leaves room for a container name in front of it (RFC 1035, 2.3.4: 255
+/// bytes in all).
 const MAX_DOMAIN_LEN: usize = 120;
 /// Maximum length of a DNS label in bytes (RFC 1035, 2.3.4).
 const MAX_LABEL: usize = 63;

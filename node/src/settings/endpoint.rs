@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoint_port_is_optional_for_names_and_ip_addresses() {
+    fn wireguard_endpoint_accepts_a_name_or_ip_address_with_an_optional_port() {
         for (text, host, port) in [
             ("home.example.org", "home.example.org", None),
             ("192.0.2.1:9", "192.0.2.1", Some(9)),

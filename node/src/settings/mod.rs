@@ -210,9 +210,12 @@ impl Settings {
         }
     }
 
-    /// Returns the embedded node's settings, with a later deadline for republishing rows after a restart. That deadline
-    /// is only a safeguard, because the daemon marks each scope as complete itself: a network when it has republished
-    /// its endpoints, however long that takes, and any other scope after `replace_after`.
+    /// Returns the settings for the embedded `netdb` node, with `replace_after` extended.
+    ///
+    /// After a restart, other hosts keep this host's old rows until the daemon declares that it has republished them.
+    /// The daemon does so for a network once all its endpoints are republished, however long that takes, and for any
+    /// other gossip scope after the configured `replace_after`. The node's own deadline is only a safeguard, so it must
+    /// be later.
     pub(crate) fn to_node_settings(&self) -> netdb::Settings {
         let mut settings = self.node.clone();
         settings.replace_after = settings.replace_after.max(MAX_REPUBLISH_TIME);
@@ -276,7 +279,7 @@ pub struct Resolved {
     spellings: BTreeMap<&'static str, String>,
     /// Non-fatal problems, such as unknown environment variables.
     pub warnings: Vec<String>,
-    /// Warnings about values that were corrected.
+    /// The settings whose values were corrected automatically, such as a subnet pool with host bits set.
     corrected: Vec<Problem>,
 }
 
@@ -296,7 +299,8 @@ impl Resolved {
         if corrected.is_empty() { Ok(()) } else { Err(SettingsError::Problems(corrected)) }
     }
 
-    /// Adopts reloaded settings, and copies the origins of the settings in `names` from `wanted`.
+    /// Replaces the settings after a reload. For each setting in `names`, also copies the record of its source (flag,
+    /// variable or file) from `wanted`.
     pub(crate) fn take(&mut self, settings: Settings, wanted: &Self, names: &[&'static str]) {
         self.settings = settings;
         for name in names {
@@ -450,14 +454,16 @@ fn apply(
             settings = Settings::of_profile(settings.profile);
         }
         if let Some(unseen) = unseen {
-            // Only warn: such characters are valid in paths and labels, and existing hosts must still start.
+            // An invisible character only causes a warning, because it is valid in paths and labels, and existing hosts
+            // must still start.
             warnings.push(format!("{} ({}): {unseen}", given.name, given.origin));
         }
         let Assignment { setting, name, text, origin } = given;
         spellings.insert(setting.name, name);
         origins.insert(setting.name, origin.clone());
         if let Some(what) = text::pool_correction(setting.name, &text) {
-            // Only warn: existing members ignore this setting, and must still start.
+            // A subnet pool with host bits set only causes a warning, because existing cluster members ignore this
+            // setting and must still start.
             let problem = Problem { setting: setting.name.into(), text, origin, what };
             warnings.push(problem.to_string());
             corrected.push(problem);

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn differing_lines_lists_only_settings_that_matter_to_the_service() {
+    fn config_diff_against_the_systemd_service_omits_irrelevant_settings() {
         let resolved = |flags: &[(&'static str, &str)]| {
             let flags = flags.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
             Sources { flags, ..Sources::default() }.resolve().unwrap()

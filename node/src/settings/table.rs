@@ -1,5 +1,5 @@
-//! The table of settings. Each entry is a flag, a variable and a key of the file; `config show` lists it, and a reload
-//! compares it.
+//! The definitions of all settings. Each setting can be given as a flag, an environment variable or a key in the
+//! configuration file. `config show` and configuration reloads use the same definitions.
 
 use super::{Settings, VARIABLE_PREFIX, text::SettingValue};
 
@@ -94,8 +94,8 @@ const ADDRESSES: &str = "Addresses";
 const NAMES: &str = "Names";
 const DOCKER: &str = "Docker";
 
-/// Sets the member limit of both layers. The gossip layer needs extra capacity, because departed and expired
-/// nodes stay in its list for `forget_down_after`.
+/// Sets the member limit of both the table layer and the gossip layer. The gossip layer gets extra capacity, because
+/// departed and expired nodes stay in its list for `forget_down_after`.
 pub(super) fn set_max_members(node: &mut netdb::Settings, limit: usize) {
     node.max_members = limit;
     node.gossip.max_members = limit.saturating_mul(2).clamp(1024, 65_536);

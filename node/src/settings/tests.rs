@@ -8,7 +8,7 @@ use super::*;
 
 fn sources(file: &str, variables: &[(&str, &str)], flags: &[(&'static str, &str)]) -> Sources {
     thread_local! {
-        /// Keeps the files until the test's thread ends.
+        /// Keeps the temporary directories of the configuration files alive until the test's thread ends.
         static DIRECTORIES: RefCell<Vec<TempDir>> = RefCell::default();
     }
     let dir = tempfile::tempdir().unwrap();
@@ -47,7 +47,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
 }
 
 #[test]
-fn raw_value_is_available_even_if_other_settings_are_invalid() {
+fn one_settings_unparsed_value_can_be_read_even_if_other_settings_are_invalid() {
     let plugin = |file: &str, variables: &[_]| {
         let sources = sources(file, variables, &[]);
         assert!(sources.resolve().is_err());
@@ -139,7 +139,7 @@ fn out_of_range_value_error_names_its_source() {
 }
 
 #[test]
-fn pool_with_host_bits_fails_init_but_only_warns_on_members() {
+fn subnet_pool_with_host_bits_fails_cluster_creation_but_only_warns_on_existing_hosts() {
     let resolved = sources("subnet_pool = \"10.1.2.3/8/20\"\n", &[], &[]).resolve().unwrap();
     let message = "10.1.2.3/8/20 has host bits set; did you mean 10.0.0.0/8/20?";
     assert!(resolved.warnings[0].ends_with(message), "{:?}", resolved.warnings);
@@ -261,7 +261,7 @@ fn a_setting_alias_works_in_every_source_but_not_together_with_the_original_name
 }
 
 #[test]
-fn an_alias_overrides_an_earlier_source_and_is_named_in_errors() {
+fn a_flag_using_a_settings_alias_overrides_the_file_and_errors_name_the_alias() {
     let error = refused("address_rest = \"1s\"", &[], &[("address_quarantine", "2h")]);
     assert_eq!(error, "address_quarantine = 2h (flag --address-quarantine): must be 0s to 1h");
 }

@@ -72,7 +72,8 @@ impl LogLevel {
 
 impl SettingValue for LogLevel {
     fn read(text: &str) -> Result<Self, String> {
-        // A bare word is taken for a target by the parser, which would hide a mistyped level.
+        // Check a single word against the known levels. `EnvFilter` would accept any word as a target name, which would
+        // hide a mistyped level.
         let levels = ["off", "error", "warn", "info", "debug", "trace"];
         let bare = !text.contains(['=', ',']);
         let known = !bare || levels.contains(&text);

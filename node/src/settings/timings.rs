@@ -14,11 +14,12 @@ use super::Profile;
 pub(crate) struct Timings {
     /// How long an attach waits for the kernel before it continues in the background.
     pub(crate) attach_timeout: Duration,
-    /// The interval between two comparisons of this host's rows with its endpoints. A row that differs twice is rewritten.
+    /// How often this host's published rows are compared with its actual endpoints. A row that is wrong in two
+    /// comparisons is rewritten.
     pub(crate) own_rows_period: Duration,
     /// The interval between two full comparisons with the kernel, which repair what other programs changed.
     pub(crate) reconcile_period: Duration,
-    /// The interval at which the host's links and addresses are read without a notification from the kernel.
+    /// How often the host's links and addresses are reread even if the kernel has reported no change.
     pub(crate) survey_period: Duration,
     /// The interval between two routine tests of paths to other hosts.
     pub(crate) path_test_period: Duration,

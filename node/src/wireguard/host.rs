@@ -133,8 +133,8 @@ impl Host {
         is_everywhere.then_some(()).ok_or(Obstacle::Listen(self.listen))
     }
 
-    /// Derives the uplink from the address in `outside` and the default routes, or from all interfaces if
-    /// there is no default route. Blocks the thread.
+    /// Determines this host's uplink addresses and MTU from its default routes and from the local address recorded in
+    /// `outside`. Uses all interfaces if there is no default route. Blocks the thread.
     pub(super) fn uplink(&self, outside: UnderlayInfo) -> Uplink {
         let seen = uplinks(&DEFAULT_ROUTE_TARGETS).ok();
         let routes = seen

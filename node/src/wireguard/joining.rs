@@ -29,7 +29,7 @@ use crate::{
 
 /// Maximum number of announcements in a response, public hosts first. The joiner receives the rest by gossip.
 const MAX_ROWS: usize = 256;
-/// Maximum number of stored host names.
+/// Maximum number of member host names (as passed to `netnode join`) that this host remembers.
 const MAX_NAMES: usize = 16;
 /// Timeout for identifying the member behind each join address.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
@@ -80,7 +80,8 @@ fn greeting(wireguard: &WireGuard) -> Greeting {
         view.directory.iter().filter(|(node, _)| view.members.contains_key(node)).collect();
     hosts.sort_by_key(|(node, host)| (*node != wireguard.db.id(), !host.is_public, host.since));
     let rows = hosts.iter().filter_map(|(node, _)| view.directory.row(*node).cloned().map(Row));
-    // During a switch, the joiner starts without WireGuard and then follows the cluster.
+    // While the cluster is switching to or from WireGuard, report WireGuard as off. The joining host then starts
+    // without it, and makes the transition like any other member.
     let is_on = wireguard.is_on() && wireguard.status().own.stage == Stage::On;
     Greeting { node: wireguard.db.id(), rows: is_on.then(|| rows.take(MAX_ROWS).collect()) }
 }
@@ -214,7 +215,8 @@ impl WireGuard {
             }
         }
         if let Some(row) = view.own_row.clone() {
-            // The member already has this row, unless the member's own state is out of date.
+            // Send this host's announcement, in case the member's state is out of date. Ignore errors, because the
+            // member normally has it already.
             let _ = ask(JoinRequest::Announce { row: Row(row), dialled: member.ip() }).await;
         }
         Some(node)

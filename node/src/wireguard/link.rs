@@ -95,7 +95,7 @@ impl Link {
     pub(super) async fn sent_packet_counts(&self) -> Option<BTreeMap<Ipv4Addr, u64>> {
         let read = |handles: &mut Handles| {
             let mut counter = handles.counter.take().map_or_else(SentCounter::start, Ok)?;
-            // After an error, the next call recreates the counter table.
+            // Keep the packet counter only if the read succeeded. After an error, the next call creates a new counter.
             counter.read().inspect(|_| handles.counter = Some(counter))
         };
         self.with_handles(read).await.ok()
@@ -150,7 +150,7 @@ fn bind(at: Ipv4Addr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
     socket.bind_device(Some(LINK.as_bytes()))?;
     socket.set_nonblocking(true)?;
-    // A smaller buffer only causes some retransmissions.
+    // Ignore a failure to enlarge the receive buffer, because a smaller buffer only causes some retransmissions.
     let _ = nix::sys::socket::setsockopt(
         &socket,
         nix::sys::socket::sockopt::RcvBufForce,

@@ -83,7 +83,8 @@ pub(crate) fn node_config(resolved: &Resolved) -> Result<netdb::Config, Failure>
     if crate::cluster::ipv6::is_used(&settings.state_dir) {
         config.listen = listen_address(resolved);
     }
-    // Opening the node will report a problem with the state directory more precisely.
+    // Ignore a failure to read the node ID here. Opening the node later reports problems with the state directory more
+    // precisely.
     let Ok(Some(node)) = NetDb::stored_id(&settings.state_dir) else { return Ok(config) };
     let stored = load(&settings.state_dir)?;
     if stored.stage == Stage::On {
@@ -132,7 +133,8 @@ impl WireGuard {
             && stored.outside.was_dialled
             && stored.outside.dialled_on.is_none()
         {
-            // An older release wrote the file.
+            // The state file comes from an older release, which didn't record the local address at which this host was
+            // reached. Take the address from the host's published announcement.
             stored.outside.record_dialled(&own.local);
         }
         let (outside, seen) = watch::channel(stored.outside);
@@ -189,7 +191,8 @@ impl WireGuard {
         self.view().switch.unwrap_or_else(|| self.status().own.stage >= Stage::Both)
     }
 
-    /// Whether another running host announces with this node's keys.
+    /// Whether another running host publishes WireGuard announcements with this node's keys, which means that this node
+    /// has been duplicated.
     pub(crate) fn is_copied(&self) -> bool {
         *self.is_copied.borrow()
     }

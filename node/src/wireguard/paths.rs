@@ -110,7 +110,8 @@ pub(super) async fn start(
         next_setup: now,
         next_counter_read: now,
     };
-    // The process may have been killed after creating the interface but before saving its stage.
+    // Look for a leftover interface even though the saved stage is `Off`. The previous process may have been killed
+    // after creating the interface but before saving its stage.
     task.has_link = stored.stage == Stage::Off && task.link.has_key(task.peers.own().key()).await;
     task.apply_target_stage().await;
     let (show, status) = watch::channel(Arc::new(task.status()));
@@ -137,8 +138,8 @@ impl PathTask {
                 _ = ticks.tick(), if is_wanted => {
                     self.tick().await;
                     self.apply_outputs().await;
-                    // Let messages be read before the next tick, even if the kernel was slow (as when
-                    // removing namespaces).
+                    // Restart the tick interval, so that incoming messages are read before the next tick even if the
+                    // kernel calls were slow, as they are while namespaces are being removed.
                     ticks.reset();
                 }
                 changed = self.inputs.view.changed() => changed.map(|()| self.update_members()).ok()?,
@@ -171,7 +172,7 @@ impl PathTask {
         if *self.inputs.wanted.borrow_and_update() > Stage::Off {
             return self.set_up().await;
         }
-        // An attempt that failed may have left a link.
+        // Remove the interface after a failed setup too, because the failed attempt may have created it.
         if mem::take(&mut self.has_link) | self.obstacle.take().is_some() {
             REMOVE.check(self.link.remove().await);
         }
@@ -203,7 +204,7 @@ impl PathTask {
         self.peers.update_own(now, |own| {
             self.host.fill_announcement(&self.uplink, own);
             own.port = port;
-            // The stage cannot advance without a working interface.
+            // If the interface could not be set up, this host must not advance to a later stage of enabling WireGuard.
             own.stage = if obstacle.is_some() { wanted.min(own.stage) } else { wanted };
         });
         if !self.has_link

@@ -35,7 +35,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// a minute. Restoring a host from a backup causes only one such write.
 const DUPLICATE_THRESHOLD: usize = 3;
 
-/// Spawns the tasks that publish and save changes until the node stops.
+/// Spawns the tasks that publish this host's WireGuard announcement and save the state file, until the node stops.
 pub(super) fn start(
     wireguard: &WireGuard,
     keys: Arc<Keys>,
@@ -77,7 +77,8 @@ async fn publish(
             own.serial = own.serial.max(current).saturating_add(1).max(local_time_s());
             published.send_replace(own.serial);
             let row = keys.sign(&own);
-            // After a timeout, the write continues in the background.
+            // Wait only briefly for the write to become durable. After a timeout, the write continues in the
+            // background.
             if let Ok(written) =
                 timeout(WRITE_TIMEOUT, wireguard.table.upsert(node.0, row.clone())).await
             {

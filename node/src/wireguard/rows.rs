@@ -20,7 +20,8 @@ use crate::{Failure, runtime::tasks};
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The normal member poll interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// How long a node's row may precede its admission.
+/// How long the member list is polled quickly after the announcement of a non-member arrives, in case that node is
+/// about to be admitted.
 const ADMISSION_GRACE: Duration = Duration::from_mins(1);
 /// The time after which a non-member's row is deleted.
 const STALE_ROW_AGE: Duration = Duration::from_mins(10);
@@ -34,7 +35,7 @@ pub(super) struct ClusterView {
     pub(super) directory: Directory,
     /// The admitted nodes. Updated only while there are announcements.
     pub(super) members: BTreeMap<NodeId, MemberState>,
-    /// Whether WireGuard is switched on, or `None` if the switch row does not exist.
+    /// The cluster-wide WireGuard on/off setting, or `None` if the table has no row for it.
     pub(super) switch: Option<bool>,
     /// The current value of this node's row.
     pub(super) own_row: Option<Arc<[u8]>>,

@@ -23,7 +23,8 @@ const ADVERTISE: Fallback =
 
 /// The poll interval while a transition is pending.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Minimum time in each stage that has an interface, so that the tunnels of all hosts can adapt.
+/// While WireGuard is being enabled or disabled, the minimum time that a host stays in each stage in which it has the
+/// interface. This gives the tunnels of all hosts time to adapt.
 const MIN_STAGE_DURATION: Duration = Duration::from_secs(3);
 /// Interval between attempts to contact members outside the tunnel.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
@@ -66,7 +67,8 @@ impl Stages {
     pub(super) async fn run(&mut self) -> Option<()> {
         let view = self.wireguard.view();
         if self.advertised.0 == Stage::On && view.switch.is_none() && view.members.len() < 2 {
-            // The first node writes the switch row. It is needed only by hosts that lose their state file.
+            // The cluster's first node records in the table that WireGuard is on. Only hosts that lose their state file
+            // need this row.
             let _ = self.wireguard.table.upsert(SWITCH_KEY, [1]).await;
         }
         loop {

@@ -49,7 +49,8 @@ pub(super) struct UnderlayInfo {
     pub(super) address: Option<IpAddr>,
     /// Whether a joining host has reached this host at a public address.
     pub(super) was_dialled: bool,
-    /// This host's local address when it was reached. A router forwards only to that address.
+    /// The local address that this host had when a joining host reached it. A router's port forwarding works only while
+    /// the host keeps that address.
     pub(super) dialled_on: Option<IpAddr>,
 }
 
@@ -145,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_is_dialable_only_while_it_has_a_previously_dialled_address() {
+    fn host_counts_as_reachable_only_while_it_keeps_the_address_at_which_a_joiner_reached_it() {
         let [home, cafe, v6] =
             ["192.168.1.2", "10.0.0.7", "2001:db8::2"].map(|at| at.parse().unwrap());
         let mut outside = UnderlayInfo::default();

@@ -39,7 +39,7 @@ pub(crate) enum SwitchError {
     Stopped(#[from] Stopped),
 }
 
-/// Serves prerequisite checks for other hosts until the node stops.
+/// Answers other hosts' requests to check whether this host can create the WireGuard interface, until the node stops.
 pub(super) async fn serve(wireguard: WireGuard, checks: &mut Requests) {
     let handle = async |_, ()| {
         let host = Arc::clone(&wireguard.host);
@@ -83,7 +83,8 @@ impl WireGuard {
         self.table.upsert(SWITCH_KEY, [u8::from(is_on)]).await?;
         let mut view = self.view.clone();
         view.wait_for(|view| view.switch.is_some()).await.map_err(|_| Stopped)?;
-        // Use a timeout, because a concurrent request may switch in the opposite direction.
+        // Wait for the new setting with a timeout. It may never appear, because a concurrent request may have set the
+        // opposite value.
         let seen = view.wait_for(|view| view.switch == Some(is_on));
         let _ = tokio::time::timeout(std::time::Duration::from_secs(1), seen).await;
         Ok(())
@@ -126,7 +127,8 @@ impl WireGuard {
     /// The hosts that are likely to be cut off without WireGuard.
     fn dependent_hosts(&self, members: &[MemberInfo]) -> Vec<String> {
         let status = self.status();
-        // Before `Stage::On`, a host still has its original addresses.
+        // Only a host that has reached `Stage::On` can depend on WireGuard. In earlier stages, it still has its
+        // addresses outside the tunnel.
         let needs = |info: &&MemberInfo| {
             let is_relayed = matches!(status.paths.get(&info.member.id), Some(PeerPath::By(..)));
             let announced = self.announcement(info.member.id);

@@ -1,4 +1,4 @@
-//! Command lines as people type them.
+//! Tests the behaviour of `netdbctl` commands as users type them.
 
 use std::io;
 
@@ -7,7 +7,7 @@ use netnode_cli::{Io, terminal::Terminal};
 use crate::harness::{Host, run_ctl, until};
 
 #[test]
-fn events_exits_when_piped_and_prints_a_ctrl_c_hint_when_following() {
+fn events_command_exits_when_piped_and_prints_a_ctrl_c_hint_in_follow_mode() {
     let mut host = Host::running("a");
     host.ok("network create shop");
     assert!(host.ok("events --since 1h").contains("network shop"));

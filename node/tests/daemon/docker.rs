@@ -75,7 +75,7 @@ fn docker_plugin_returns_an_error_when_settings_are_invalid() {
 }
 
 #[test]
-fn pool_request_with_only_a_prefix_length_gets_a_free_subnet() {
+fn docker_ipam_pool_request_with_only_a_prefix_length_gets_a_free_subnet() {
     let mut host = Host::bare("a");
     host.init();
     let plugin = host.path("netnode.sock");
@@ -103,7 +103,7 @@ fn invalid_plugin_requests_return_errors_without_crashing() {
     host.init();
     let plugin = host.path("netnode.sock");
     host.start(&["--docker-plugin", plugin.to_str().unwrap()]);
-    // An engine repeats a request whose connection broke, without its body.
+    // When a connection breaks, Docker Engine retries the request with an empty body.
     let told = ask(&plugin, "NetworkDriver.CreateEndpoint", "");
     assert!(told["Err"].as_str().unwrap().contains("try again"), "{told}");
     let told = ask(&plugin, "IpamDriver.RequestAddress", "[");

@@ -58,7 +58,7 @@ fn an_evicted_host_is_out_of_the_cluster_and_the_authority_key_can_move_to_anoth
     until("its log says so", || three.log().contains(why));
     assert_eq!(state(&one, "two"), "alive");
 
-    // The key moves to another host, which then evicts the first node.
+    // Move the authority key to host `two`, which then evicts the first node.
     let passphrase = "correct horse";
     let mut input = Cursor::new(format!("{passphrase}\n"));
     let exported = one.ctl_with("authority export --remove", &mut input, None);
@@ -82,8 +82,8 @@ fn an_evicted_host_is_out_of_the_cluster_and_the_authority_key_can_move_to_anoth
 #[test]
 fn key_and_passphrase_files_from_windows_are_accepted() {
     let host = Host::running("one");
-    // Only one byte order mark is stripped. The second passphrase therefore starts with one, which imitates a key that
-    // release 0.1 exported.
+    // Only one byte order mark is stripped from a passphrase file. The second file therefore yields a passphrase that
+    // itself starts with a byte order mark, as for a key that release 0.1 exported from such a file.
     for file in ["\u{feff}secret\r\n", "\u{feff}\u{feff}secret\r\n"] {
         let exported = host.ctl_with("authority export --remove", &mut file.as_bytes(), None);
         let key = format!("\u{feff}\r\n{}\r\n  \r\n", exported.out.trim());
@@ -97,7 +97,7 @@ fn key_and_passphrase_files_from_windows_are_accepted() {
 }
 
 #[test]
-fn eviction_requires_finishing_the_protocol_upgrade() {
+fn evicting_a_node_is_refused_until_the_cluster_protocol_upgrade_is_finished() {
     let mut one = Host::bare("one");
     assert_eq!(one.netnode(&["init", "--protocol", "99"]).code, Some(2));
     assert_eq!(one.netnode(&["init", "--protocol", "1"]).code, Some(0));
@@ -122,7 +122,7 @@ fn leave_rotates_the_token_and_the_cluster_key() {
         "{left:?}"
     );
     assert!(two.ended().success());
-    // The token changes immediately, because a script may add the next host.
+    // The join token must change as soon as a host leaves, because a script may add the next host immediately.
     assert_ne!(one.ok("token show"), old);
     let address = one.ok("join").split_whitespace().last().unwrap().to_owned();
     let refused = Host::bare("friend").netnode(&["join", old.trim(), &address]);
@@ -146,14 +146,14 @@ fn core_dumps_are_disabled() {
 }
 
 #[test]
-fn member_cannot_trigger_a_port_probe_of_a_third_party_address() {
+fn a_member_cannot_get_a_third_partys_port_probed_by_advertising_its_address() {
     let one = Host::running("one");
     let mut two = Host::joined("two", &one);
     let status: Value = serde_json::from_str(&two.ok("status --json")).unwrap();
     let own = status["address"].as_str().unwrap();
     two.stop();
-    // A member advertises a victim's address to get that port probed, and receives its own packets through a
-    // relay there.
+    // Make a member advertise a third party's address, to try to get that port probed. A UDP relay at that address
+    // forwards packets to the member, so that it stays in the cluster.
     let victim = TcpListener::bind("127.0.0.9:0").unwrap();
     let named = victim.local_addr().unwrap();
     relay(named, own.parse().unwrap());

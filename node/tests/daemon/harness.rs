@@ -1,4 +1,5 @@
-//! One host: a directory, a netnode process on it, and netdbctl.
+//! The test harness for one host: a temporary directory, a netnode process that uses it, and helpers that run
+//! `netdbctl`.
 
 use std::{
     ffi::OsString,
@@ -43,7 +44,7 @@ impl DerefMut for Host {
 }
 
 impl Host {
-    /// A host without a cluster. It listens on another port after each start.
+    /// Creates a test host that is not in any cluster. It listens on a different port each time it starts.
     pub(crate) fn bare(name: &str) -> Self {
         let binaries = Binaries::beside(env!("CARGO_BIN_EXE_netnode"));
         Self(BlockingNode::new(binaries, name, (own_loopback(), 0).into(), None))
@@ -85,7 +86,7 @@ impl Host {
         self.wait_started();
     }
 
-    /// Starts netnode by this command, with an empty log and without waiting.
+    /// Clears the log and starts netnode with this command, without waiting for it to become ready.
     pub(crate) fn spawn(&mut self, command: Command) {
         self.clear_log().unwrap();
         self.spawn_logged(command).unwrap();
@@ -100,7 +101,7 @@ impl Host {
         self.ctl_with(line, &mut io::empty(), None)
     }
 
-    /// Like `ctl`, with standard input, and an output that closes after this many bytes.
+    /// Like `ctl`, but supplies standard input, and optionally closes standard output after a number of bytes.
     pub(crate) fn ctl_with(
         &self,
         line: &str,
@@ -129,13 +130,14 @@ impl Host {
 pub(crate) fn run_ctl(socket: &Path, line: &str, io: &mut Io<'_>) -> u8 {
     let mut words = vec![OsString::from("netdbctl"), "--socket".into(), socket.into()];
     words.extend(line.split(' ').map(OsString::from));
-    // The connection needs a worker of its own, as in the binary.
+    // Give the runtime a worker thread, as the `netdbctl` binary does, because the connection to the daemon needs its
+    // own thread.
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     runtime.unwrap().block_on(netnode_cli::run(words, io))
 }
 
-/// Standard output that can be closed by its reader.
+/// A fake standard output that can simulate a reader closing the pipe after a number of bytes.
 struct Pipe {
     bytes: Vec<u8>,
     room: Option<usize>,

@@ -30,7 +30,7 @@ pub(crate) fn state(host: &Host, name: &str) -> String {
     found.map_or_else(String::new, |member| member["state"].as_str().unwrap().to_owned())
 }
 
-/// Hosts that know each other.
+/// Starts a cluster of hosts with these names.
 pub(crate) fn cluster(names: &[&str]) -> Vec<Host> {
     let mut hosts = vec![Host::running(names[0])];
     for name in &names[1..] {
@@ -58,7 +58,7 @@ fn node_id(host: &Host) -> String {
 }
 
 #[test]
-fn a_new_network_has_free_addresses_even_if_its_creator_is_killed_and_restarted_at_once() {
+fn a_new_network_has_free_addresses_even_if_the_creating_host_crashes_and_restarts() {
     let mut host = Host::running("one");
     for round in 1..=10 {
         let subnets = [format!("10.9.{round}.0/29"), format!("fd09:{round}::/125")];
@@ -103,7 +103,7 @@ fn ipam_usage_aggregates_all_nodes() {
 }
 
 #[test]
-fn leaving_node_transfers_its_ranges() {
+fn a_leaving_node_transfers_its_allocation_ranges_to_the_remaining_nodes() {
     let mut hosts = cluster(&["one", "two", "three"]);
     hosts[0].ok("network create web");
     let mut one = hosts.remove(0);
@@ -121,7 +121,7 @@ fn leaving_node_transfers_its_ranges() {
 }
 
 #[test]
-fn hosts_leaving_together_transfer_ranges_to_the_remaining_host() {
+fn hosts_that_leave_concurrently_transfer_their_allocation_ranges_to_the_remaining_host() {
     let mut hosts = cluster(&["one", "two", "three", "four"]);
     hosts[0].ok("network create --subnet 10.9.0.0/28 web");
     until("all hold some", || holders(&hosts[0]).len() == 4);
@@ -140,7 +140,7 @@ fn hosts_leaving_together_transfer_ranges_to_the_remaining_host() {
 }
 
 #[test]
-fn last_remaining_host_can_allocate_after_a_restart() {
+fn a_host_whose_only_peer_has_left_can_create_networks_after_a_restart() {
     let mut hosts = cluster(&["one", "two"]);
     let (mut two, mut one) = (hosts.remove(1), hosts.remove(0));
     two.ok("leave --yes");
@@ -206,7 +206,7 @@ fn ranges_of_a_lost_host_are_taken_over_by_live_nodes() {
     assert!(done.out.contains("-\tVNI\tone\t") && done.out.contains("web\t10.0.16.0/20\tone\t"));
     assert!(!holders(&hosts[1]).contains(&"one".to_owned()));
     until("all take it for gone", || (1..3).all(|host| state(&hosts[host], "one") == "left"));
-    // The permanently lost node does not delay later takeovers.
+    // A node that was declared permanently lost must not delay the takeover of another failed node's ranges.
     hosts[2].signal(Signal::SIGKILL);
     hosts[2].ended();
     until("three is down", || state(&hosts[1], "three") == "failed");
@@ -220,12 +220,12 @@ fn ranges_of_a_lost_host_are_taken_over_by_live_nodes() {
         hosts.iter().all(|host| host.ok("members").matches("\talive\t").count() == 3)
     });
     until("it has seen what is not its own any more", || {
-        // The node may have its new share already, which is at most half of another node's range.
+        // The returning node may already have received a new share of the VNIs, so allow it up to half of them.
         let all = shares(&hosts[0]);
         let own = all.get(&node_id(&hosts[0])).copied().unwrap_or(0);
         all == shares(&hosts[1]) && own <= all.values().sum::<u64>().div_ceil(2)
     });
-    // If the node fails again, it counts as failed rather than as permanently lost.
+    // Once the node has returned, its "lost" mark is removed. If it goes down again, it must be shown as failed.
     until("it is not called lost any more", || {
         !hosts[1].ok("table dump --network _cluster").lines().any(|row| row.contains("\tlost\t"))
     });
@@ -235,7 +235,7 @@ fn ranges_of_a_lost_host_are_taken_over_by_live_nodes() {
 }
 
 #[test]
-fn a_node_without_ranges_can_be_declared_lost_as_well() {
+fn ipam_reclaim_can_declare_a_node_lost_even_if_it_owns_no_address_ranges() {
     use_fast_detection();
     let mut hosts = cluster(&["one", "two"]);
     hosts[1].signal(Signal::SIGKILL);
@@ -254,12 +254,13 @@ fn a_node_without_ranges_can_be_declared_lost_as_well() {
 }
 
 #[test]
-fn minority_is_reported_and_reclaim_failed_removes_all_failed_hosts() {
+fn status_warns_when_most_hosts_have_failed_and_one_ipam_reclaim_removes_them_all() {
     use_fast_detection();
     let mut hosts = cluster(&["one", "two", "three", "four", "five"]);
     until("all speak the last version", || hosts[0].ctl("upgrade finish").code == 0);
     hosts[0].stop();
-    // The note appears without delay only if this host can expire within an hour.
+    // Set a short expiry time, because `status` only reports immediately that a host is in the minority if the host can
+    // expire within an hour.
     hosts[0].start(&["--max-members", "5", "--give-up-after", "1h"]);
     until("it is back", || {
         state(&hosts[0], "five") == "alive" && state(&hosts[1], "one") == "alive"
@@ -281,7 +282,7 @@ fn minority_is_reported_and_reclaim_failed_removes_all_failed_hosts() {
 }
 
 #[test]
-fn dead_host_with_a_reused_address_is_reported_as_down() {
+fn doctor_reports_a_dead_host_as_down_even_if_another_host_uses_its_address() {
     use_fast_detection();
     let mut hosts = cluster(&["one", "two"]);
     let status: Value = serde_json::from_str(&hosts[1].ok("status --json")).unwrap();
@@ -299,7 +300,7 @@ fn dead_host_with_a_reused_address_is_reported_as_down() {
 }
 
 #[test]
-fn reinstalled_host_reclaims_its_previous_ranges() {
+fn a_reinstalled_host_reclaims_the_allocation_ranges_of_its_previous_installation() {
     use_fast_detection();
     let mut hosts = cluster(&["one", "two"]);
     // Wait until both hosts own VNIs. Otherwise, host `two` could request its share before or after the takeover, and
@@ -346,7 +347,7 @@ fn subnet_pool_is_fixed_at_cluster_creation() {
     assert!(told.contains("--subnet-pool") && told.contains("for example 10.0.0.0/8/20"), "{told}");
     let made = one.netnode(&["init", "--subnet-pool", "172.20.0.0/14/24"]);
     assert_eq!(made.code, Some(0), "{made:?}");
-    // A later setting has no effect, and a warning says so.
+    // Changing the subnet pool after the cluster was created has no effect, and causes a warning.
     one.start(&["--subnet-pool", "10.0.0.0/8/20"]);
     let told = "ignoring subnet_pool = 10.0.0.0/8/20: this setting was fixed at 172.20.0.0/14/24";
     assert!(one.log().contains(told), "{}", one.log());

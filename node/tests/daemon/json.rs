@@ -25,13 +25,14 @@ const NAMESPACE_COMMANDS: [&str; 7] = [
 /// Commands that go on until they are interrupted.
 const LONG_RUNNING_COMMANDS: [&str; 1] = ["dashboard"];
 
-/// Commands about evictions that need another cluster or another input; `evict` has tests of its own.
+/// The eviction-related commands that this test skips, because they need another cluster or special input. The module
+/// `evict` tests them.
 const EVICTIONS: [&str; 3] = ["authority create", "authority import", "authority trust"];
 
 /// Commands that need WireGuard: the data plane's tests run them in a virtual machine.
 const WIREGUARD: [&str; 4] = ["wireguard on", "device add", "device update", "device rm"];
 
-/// A command line for each command, in an order that works.
+/// An example invocation of each `netdbctl` command, ordered so that each can succeed after the previous ones.
 const COMMAND_LINES: [&str; 68] = [
     "status",
     "version",
@@ -103,7 +104,7 @@ const COMMAND_LINES: [&str; 68] = [
     "leave --yes",
 ];
 
-/// Finds all commands without subcommands, and those that also work without one.
+/// Collects every runnable command: those without subcommands, and those whose subcommand is optional.
 fn commands(command: &clap::Command, path: &str, found: &mut BTreeSet<String>) {
     let mut below = command.get_subcommands().filter(|sub| sub.get_name() != "help").peekable();
     if !path.is_empty() && (below.peek().is_none() || !command.is_subcommand_required_set()) {
@@ -129,14 +130,15 @@ fn every_command_supports_json_output() {
         };
         let command = all.iter().filter(named).max_by_key(|command| command.len()).unwrap().clone();
         all.remove(&command);
-        // A stream has no end, so each of its events is a document.
+        // `table watch` prints an endless stream, so it uses JSON Lines, with one document for each event.
         let flag = if command == "table watch" { "--jsonl" } else { "--json" };
         let mut input = Cursor::new(b"a\t1\nb\t2\n");
         let done = host.ctl_with(&format!("{line} {flag}"), &mut input, None);
         assert!(done.code == 0 || (command == "diff" && done.code == 1), "{line}: {done:?}");
         let parsed: Result<Value, _> = serde_json::from_str(&done.out);
         assert!(parsed.is_ok(), "{line}: {done:?}");
-        // A leave starts a key rotation some seconds later, which would conflict with the requested rotation.
+        // Let the other host leave only after `keys rotate`. Leaving starts a key rotation some seconds later, which
+        // would conflict with that command.
         if command == "keys rotate" {
             gone.ok("leave --yes");
             assert!(gone.ended().success());

@@ -85,7 +85,7 @@ fn status_shows_the_node_and_its_networks() {
 }
 
 #[test]
-fn stop_keeps_persistent_rows_and_removes_the_socket() {
+fn stopping_the_daemon_keeps_persistent_table_rows_and_removes_the_control_socket() {
     let mut host = Host::attached("a");
     host.ok("table create blue t shared 1");
     host.ok("table create blue t owned 1 --lifetime owner");
@@ -116,7 +116,7 @@ fn a_killed_netnode_leaves_a_stale_socket_that_is_replaced() {
 }
 
 #[test]
-fn reload_applies_live_settings_and_reports_those_needing_a_restart() {
+fn config_reload_applies_reloadable_settings_and_reports_those_that_need_a_restart() {
     let mut host = Host::bare("a");
     host.init();
     let file = host.path("netnode.toml");
@@ -147,7 +147,7 @@ fn reload_applies_live_settings_and_reports_those_needing_a_restart() {
 }
 
 #[test]
-fn keys_rotate_wait_returns_once_the_new_key_is_in_use() {
+fn key_rotation_with_the_wait_flag_returns_once_the_new_key_is_in_use() {
     let mut host = Host::bare("a");
     host.init();
     host.start(&["--key-retire-after", "1s"]);

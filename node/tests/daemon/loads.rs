@@ -1,4 +1,4 @@
-//! Many rows in one request.
+//! Tests `table load`, which writes many rows in one request.
 
 use std::fs;
 
@@ -23,7 +23,7 @@ fn thousands_of_rows_are_loaded_from_a_file_and_from_standard_input() {
 }
 
 #[test]
-fn load_from_a_path_accepts_bom_and_crlf_and_reports_bad_lines() {
+fn table_load_from_a_file_accepts_bom_and_crlf_and_reports_invalid_lines() {
     let host = Host::attached("a");
     let file = host.path("hosts.tsv");
     fs::write(&file, "\u{feff}k1\tv1\r\n\t#\r\n\t\r\nk2\tv2\r\n").unwrap();
@@ -37,7 +37,7 @@ fn load_from_a_path_accepts_bom_and_crlf_and_reports_bad_lines() {
 }
 
 #[test]
-fn every_format_is_read_with_a_bom_in_utf_16_and_with_blank_lines() {
+fn table_load_accepts_a_bom_utf_16_and_blank_lines_in_every_input_format() {
     let host = Host::attached("a");
     for (format, text) in [
         ("tsv", "  \ncity\tZürich\n \t \n"),
@@ -56,7 +56,7 @@ fn every_format_is_read_with_a_bom_in_utf_16_and_with_blank_lines() {
 }
 
 #[test]
-fn cells_beyond_the_last_column_cause_a_warning() {
+fn table_load_warns_about_csv_rows_with_more_cells_than_the_header() {
     let host = Host::attached("a");
     let rows = "key,value\na,1,,\nb,\"1,5\"\nc,1,5\nd,2,5\n";
     let done = host.ctl_with("table load blue t --from csv -", &mut rows.as_bytes(), None);
@@ -64,7 +64,7 @@ fn cells_beyond_the_last_column_cause_a_warning() {
 }
 
 #[test]
-fn last_line_wins_for_duplicate_keys() {
+fn table_load_keeps_the_last_value_of_a_key_that_occurs_on_several_lines() {
     let host = Host::attached("a");
     let rows = lines(1000, |n| format!("key-{}\t{n}\n", n % 3));
     let done = host.ctl_with("table load blue t -", &mut rows.as_bytes(), None);
@@ -94,7 +94,7 @@ fn rejected_row_stops_the_load_unless_keep_going_is_set() {
 }
 
 #[test]
-fn load_into_an_unattached_scope_reports_the_error_despite_large_input() {
+fn table_load_reports_that_the_host_has_not_joined_the_scope_even_with_a_large_input() {
     let host = Host::running("a");
     let rows = lines(20_000, |n| format!("key-{n}\t{}\n", "x".repeat(100)));
     let done = host.ctl_with("table load red t -", &mut rows.as_bytes(), None);

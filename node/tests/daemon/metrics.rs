@@ -1,4 +1,4 @@
-//! Metrics over TCP: for this host only, and nothing but metrics.
+//! Tests the metrics TCP listener, which must bind only to loopback and serve nothing but metrics.
 
 use std::{
     io::{Read, Write},

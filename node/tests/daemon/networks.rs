@@ -45,12 +45,12 @@ fn network_replicates_to_all_hosts_and_its_name_is_unique() {
 }
 
 #[test]
-fn name_is_reusable_immediately_after_removal() {
+fn a_network_or_service_name_is_reusable_immediately_after_removal() {
     let hosts = cluster(&["one", "two"]);
     let [one, two] = &hosts[..] else { panic!("two hosts") };
     one.ok("network create shop");
     until("the other has it", || two.ctl("network inspect shop").code == 0);
-    // Each node is the coordinator for some of these names.
+    // Use several names, so that each node acts as the coordinator of name claims for at least one of them.
     for name in ["web", "db", "api", "mail", "news"] {
         let same = "-o vni=5000 --subnet 10.99.0.0/24 ";
         for (what, options) in [("network", same), ("service", "--network shop ")] {
@@ -67,7 +67,7 @@ fn name_is_reusable_immediately_after_removal() {
 }
 
 #[test]
-fn concurrent_creates_with_the_same_vni_or_subnet_have_one_winner() {
+fn only_one_of_two_concurrently_created_networks_gets_the_same_vni_or_subnet() {
     let hosts = cluster(&["one", "two"]);
     let mut refused = 0;
     for n in 0..6 {
@@ -89,8 +89,8 @@ fn concurrent_creates_with_the_same_vni_or_subnet_have_one_winner() {
             refused += 1;
         }
     }
-    // Allow a few duplicates to succeed. A coordinator that stalls for a second is skipped, and replication then
-    // resolves the conflict.
+    // In a few rounds, both conflicting requests may succeed: if the node that coordinates the claims stalls for a
+    // second, it is bypassed, and the conflict is resolved later through replication.
     assert!(refused > 3, "{refused} of 6");
     until("the rest are in conflict", || {
         hosts[0].ok("network ls").matches("conflict").count() == 6 - refused
@@ -190,7 +190,7 @@ fn removing_several_networks_continues_after_a_failure() {
 }
 
 #[test]
-fn create_with_or_existing_returns_the_existing_network_unless_compared_fields_differ() {
+fn idempotent_create_returns_the_existing_network_unless_a_requested_comparison_fails() {
     let host = Host::running("a");
     host.ok("network create --subnet 10.9.0.0/16 --label team=shop web");
     let create = |more: Value| {
@@ -231,7 +231,8 @@ fn network_removal_is_refused_while_a_failed_host_may_use_the_network() {
     hosts[0].ok("network rm api");
     let refused = hosts[0].ctl("network rm web");
     assert!(refused.code != 0 && refused.err.contains("endpoints on two"), "{refused:?}");
-    // After a restart, this host only remembers the other host's address ranges.
+    // The removal must still be refused after a restart, when the only remaining evidence that the failed host used the
+    // network is its address ranges.
     hosts[0].stop();
     hosts[0].start(&[]);
     until("its networks are there", || hosts[0].ctl("network inspect web").code == 0);
@@ -245,7 +246,7 @@ fn network_removal_is_refused_while_a_failed_host_may_use_the_network() {
 }
 
 #[test]
-fn network_removal_is_refused_while_its_only_host_restarts() {
+fn network_removal_is_refused_while_the_only_host_that_uses_it_is_restarting() {
     use_fast_detection();
     let mut hosts = cluster(&["one", "two"]);
     let id = hosts[0].ok("network create web");

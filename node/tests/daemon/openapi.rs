@@ -1,5 +1,5 @@
-//! The daemon against the description of its API: every path and method that is described responds as described, and
-//! there are no others.
+//! Tests the daemon against its `OpenAPI` document: every documented path and method responds as documented, and no
+//! others exist.
 
 use std::{
     collections::BTreeSet,
@@ -121,7 +121,7 @@ fn example(operation: &str) -> (&'static str, String) {
     }
 }
 
-/// The order of requests: reads come after writes, and deletions last.
+/// Returns the rank by which the test orders API operations: reads come after writes, and deletions last.
 fn turn(operation: &str) -> u8 {
     match operation {
         "attach" | "createNetwork" | "rotateKeys" => 0,
@@ -153,7 +153,7 @@ fn operations(document: &Value) -> Vec<Operation> {
     all
 }
 
-/// Checks that a response matches the description.
+/// Checks that a response matches the `OpenAPI` document.
 fn check(document: &Value, operation: &Operation, answer: &Answer, good: bool) {
     let responses = &operation.description["responses"];
     let Answer { status, kind, body } = answer;

@@ -1,11 +1,11 @@
-//! A small JSON Schema validator: it knows the keywords that the description uses, and no others.
+//! A small JSON Schema validator that supports only the keywords used in netnode's `OpenAPI` document.
 //!
-//! Hand-written, because a complete one brings half a hundred crates, some of them twice. An unknown keyword is an
-//! error, so nothing is skipped.
+//! It is hand-written, because a complete validator would add about fifty crates, some in two versions. An unknown
+//! keyword is an error, so nothing is skipped silently.
 
 use serde_json::{Map, Value};
 
-/// Keywords that only explain.
+/// The schema keywords that are only documentation, and impose no constraint.
 const ANNOTATION_KEYWORDS: [&str; 4] = ["description", "default", "title", "format"];
 
 /// Validates `value`, with references into `document`.

@@ -67,7 +67,7 @@ fn service_without_a_cluster_waits_and_suggests_init_or_join() {
     host.signal(Signal::SIGHUP);
     hear(&manager, "RELOADING=1");
     hear(&manager, "READY=1");
-    // The waiting service doesn't keep `netnode init` from founding a cluster.
+    // `netnode init` must be able to create a cluster while the service is running and waiting for one.
     host.init();
     host.signal(Signal::SIGTERM);
     assert!(host.ended().success());

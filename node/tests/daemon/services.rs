@@ -130,7 +130,8 @@ fn vips_stay_allocated_until_the_service_is_removed() {
     });
     let refused = one.ctl("service create --network shop --vip 10.9.0.4 db");
     assert!(refused.err.contains("10.9.0.4 is in use by service web"), "{refused:?}");
-    // One of five addresses is in use; four more services fit, on whichever node they are created.
+    // Service `web` uses one of the subnet's five allocatable addresses, so four more services must fit, on whichever
+    // node they are created.
     for (n, host) in [&one, &two, &one, &two].into_iter().enumerate() {
         host.ok(&format!("service create --network shop s{n}"));
     }
@@ -153,7 +154,7 @@ fn vips_stay_allocated_until_the_service_is_removed() {
 }
 
 #[test]
-fn vip_allocation_waits_for_a_restarting_range_holder() {
+fn allocating_a_vip_waits_until_the_host_that_owns_the_address_has_restarted() {
     let (mut one, two) = two_hosts();
     one.ok("network create --subnet 10.9.0.0/29 shop");
     until("the other has it", || two.ctl("network inspect shop").code == 0);
@@ -183,7 +184,8 @@ fn vips_stay_allocated_after_the_allocating_host_is_gone() {
         host.ok(&format!("service create --network shop {name}"));
     }
     until("one knows all", || hosts[0].ok("service ls --jsonl").lines().count() == 3);
-    // One node hands its ranges over, and one is lost.
+    // Remove two of the three hosts: the third leaves and hands over its address ranges, and the second is killed and
+    // declared lost.
     hosts[2].ok("leave --yes");
     assert!(hosts[2].ended().success());
     hosts[1].signal(Signal::SIGKILL);
@@ -192,7 +194,7 @@ fn vips_stay_allocated_after_the_allocating_host_is_gone() {
     let one = &hosts[0];
     let done = one.ctl("ipam reclaim --yes two");
     assert_eq!(done.code, 0, "{done:?}");
-    // Three of sixteen addresses can't be allocated, and three are in use.
+    // The subnet has sixteen addresses, of which three are reserved and three are in use. Allocate the remaining ten.
     for n in 0..10 {
         let name = format!("s{n}");
         let line = format!("service create --network shop {name}");
@@ -209,7 +211,7 @@ fn vips_stay_allocated_after_the_allocating_host_is_gone() {
 }
 
 #[test]
-fn update_changes_only_given_fields_and_allocates_or_releases_the_vip() {
+fn service_update_changes_only_the_given_fields_and_allocates_or_releases_the_vip() {
     let host = Host::running("a");
     host.ok("network create --subnet 10.9.0.0/24 shop");
     host.ok("service create --network shop -p 8080:80 -p 8443:443 --label old=1 web");
@@ -263,7 +265,7 @@ fn newer_of_two_conflicting_services_shows_the_conflict_on_all_hosts() {
     one.ok("network create --subnet 10.9.0.0/24 shop");
     one.ok("service create --network shop -p 8080:80 web");
     let network = service(&one, "web")["network"].as_str().unwrap().to_owned();
-    // The rows that result when two sides of a partition meet again.
+    // Write conflicting service records directly, as they would appear after a partition heals.
     let record = |name: &str, port: u16, last: u8| ServiceRecord {
         vips: vec![[10, 9, 0, last].into()],
         ports: vec![records::PublishedPort {
@@ -293,7 +295,7 @@ fn newer_of_two_conflicting_services_shows_the_conflict_on_all_hosts() {
 }
 
 #[test]
-fn backends_are_counted_by_every_node() {
+fn every_node_reports_a_services_backend_count_even_without_replicating_its_network() {
     use_fast_detection();
     let (one, two) = two_hosts();
     one.ok("network create --subnet 10.9.0.0/24 shop");
@@ -316,7 +318,7 @@ fn backends_are_counted_by_every_node() {
         write(host, &format!("{network} endpoints {key}"), "owner", &record);
     };
     put(&one, "web-1", 11, BackendState::Ready);
-    // A node without the rows asks one that has them.
+    // Host `two` doesn't replicate the network's endpoint rows, so it gets the backend count from a host that does.
     assert_eq!(service(&two, "web")["backends"], serde_json::json!({ "ready": 1, "all": 1 }));
     assert!(two.ok("service ls").contains("\t1/1\tready"));
     let scopes = json(&two, "scope ls");

@@ -1,4 +1,4 @@
-//! Starts that fail: each with a clear error and an exit code.
+//! Tests that each kind of startup failure gives a clear error message and exit code.
 
 use std::{fs, fs::OpenOptions, io::Write, net::UdpSocket, process::Command};
 

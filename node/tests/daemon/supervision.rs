@@ -38,7 +38,7 @@ fn a_panic_in_an_essential_task_stops_the_daemon() {
 }
 
 #[test]
-fn other_tasks_restart_after_a_panic_and_doctor_reports_them() {
+fn non_essential_tasks_restart_after_a_panic_and_doctor_reports_them() {
     let a = Host::running("a");
     let mut b = Host::joined("b", &a);
     b.signal(Signal::SIGTERM);
@@ -62,7 +62,8 @@ fn other_tasks_restart_after_a_panic_and_doctor_reports_them() {
 #[test]
 fn the_watchdog_trips_only_while_a_task_is_stalled() {
     let (host, manager) = start();
-    // An idle daemon keeps notifying. One round has at most five notifications and takes half of the limit.
+    // An idle daemon must keep notifying the watchdog. Each watchdog cycle takes half of the timeout and sends at most
+    // five notifications, so twenty notifications outlast the timeout.
     for _ in 0..20 {
         hear(&manager, "WATCHDOG=1");
     }

@@ -19,7 +19,7 @@ fn rows_are_created_read_changed_and_deleted() {
     assert_eq!(host.ctl("table get blue names web").code, 3);
     assert_eq!(host.ctl("table delete blue names web").code, 3);
     assert_eq!(host.ctl("table update blue names web x").code, 3);
-    // The prefix of a key is not a key.
+    // `table get` needs the exact key, so a prefix of a key is not found.
     assert_eq!(host.ctl("table get blue names d").code, 3);
 }
 
@@ -93,7 +93,7 @@ fn dump_supports_filters_and_all_output_formats() {
 }
 
 #[test]
-fn internal_tables_are_decoded_and_the_token_is_redacted() {
+fn table_dump_decodes_internal_tables_and_redacts_the_join_token() {
     let host = Host::running("a");
     let rows = json_lines(&host.ok("table dump --network _cluster --jsonl"));
     let of = |table: &str| rows.iter().find(|row| row["table"] == table).unwrap();
@@ -119,7 +119,7 @@ fn json_output_escapes_terminal_control_characters() {
 }
 
 #[test]
-fn the_tables_of_a_network_are_found_by_its_name() {
+fn table_commands_accept_a_networks_name_in_place_of_its_id() {
     let host = Host::running("a");
     let id = host.ok("network create --subnet 10.9.0.0/24 shop");
     let id = id.trim();
@@ -134,7 +134,8 @@ fn the_tables_of_a_network_are_found_by_its_name() {
     assert!(host.ok("table dump --network shop").contains("10.9.0.2"));
     assert!(host.ok("scope peers shop").contains("alive"));
     host.ok("scope detach shop");
-    // Attaching to an unknown name would create an empty scope, so the hint is to list them first.
+    // For a mistyped network name, the hint must be `scope ls` rather than `scope attach`, which would create an empty
+    // scope.
     let done = host.ctl("table dump --network shpo");
     assert!(done.err.contains("hint: run `netdbctl scope ls"), "{done:?}");
 }

@@ -1,4 +1,4 @@
-//! Watches, from the first row to the end of the daemon.
+//! Tests `table watch`, from the initial snapshot until the daemon exits.
 
 use std::{
     io::{self, BufRead, BufReader, PipeReader, Read},

@@ -55,8 +55,8 @@ pub(crate) fn knock(from: &Path, to: &str) {
 }
 
 #[test]
-fn stored_rules_are_validated_bounded_and_removed() {
-    let Some(site) = Site::new("stored_rules_are_validated_bounded_and_removed", 1) else { return };
+fn policy_rules_added_by_command_are_validated_limited_in_number_and_removable() {
+    let Some(site) = Site::new("policy_rules_added_by_command_are_validated_limited_in_number_and_removable", 1) else { return };
     site.daemons[0].create("bridge", "local", false);
     let many = (1..=1025).map(|port| format!("lan:{port}")).collect::<Vec<_>>().join(" ");
     let long = |len| format!("policy egress web db {}.org", "a".repeat(len));
@@ -102,8 +102,8 @@ fn stored_rules_are_validated_bounded_and_removed() {
 }
 
 #[test]
-fn invalid_rules_reject_an_attach_but_block_a_running_containers_traffic() {
-    let test = "invalid_rules_reject_an_attach_but_block_a_running_containers_traffic";
+fn invalid_policy_rules_fail_an_attach_and_block_traffic_if_set_on_a_running_container() {
+    let test = "invalid_policy_rules_fail_an_attach_and_block_traffic_if_set_on_a_running_container";
     let Some(site) = Site::new(test, 1) else { return };
     let (daemon, unused) = (&site.daemons[0], site.lab.namespace("unused"));
     daemon.create("bridge", "local", false);
@@ -208,8 +208,8 @@ fn the_why_command_names_the_denying_rules_and_suggests_a_label() {
 }
 
 #[test]
-fn a_rule_that_was_added_while_another_host_removed_its_network_is_kept() {
-    let test = "a_rule_that_was_added_while_another_host_removed_its_network_is_kept";
+fn a_policy_rule_is_preserved_if_another_host_removes_its_network_concurrently() {
+    let test = "a_policy_rule_is_preserved_if_another_host_removes_its_network_concurrently";
     let Some(mut site) = Site::new(test, 2) else { return };
     until("both hosts support rules", || {
         netdbctl_with_errors(

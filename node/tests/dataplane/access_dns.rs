@@ -28,10 +28,11 @@ use crate::{
     resolvers::{Container, build_musl_lookup, has},
 };
 
-/// The number of addresses of a name `N.many.example`.
+/// The number of addresses that the fake upstream resolver returns for each name of the form `N.many.example`.
 const ADDRESSES_PER_NAME: u8 = 64;
 
-/// A resolver that records its queries. Names are aliases of `edge.cdn.example`, which is the lab's second host.
+/// A fake upstream resolver that records the queries it receives. It answers with a CNAME to `edge.cdn.example`, which
+/// resolves to the lab's second host.
 struct Upstream(Receiver<String>);
 
 impl Upstream {
@@ -49,7 +50,8 @@ impl Upstream {
         Self(received)
     }
 
-    /// The distinct names since the last call, without netnode's liveness probes for the root.
+    /// Returns the distinct names that were queried since the last call. Omits queries for the root (`.`), which
+    /// netnode sends as liveness probes.
     fn names(&self) -> Vec<String> {
         let names: BTreeSet<_> = self.0.try_iter().filter(|name| name != ".").collect();
         names.into_iter().collect()
@@ -132,8 +134,8 @@ fn connects(sandbox: &Path, address: IpAddr, port: u16) -> bool {
 }
 
 #[test]
-fn denied_queries_stay_on_the_host() {
-    let Some((lab, daemon, upstream)) = site("denied_queries_stay_on_the_host") else { return };
+fn dns_queries_denied_by_egress_rules_are_not_forwarded_upstream() {
+    let Some((lab, daemon, upstream)) = site("dns_queries_denied_by_egress_rules_are_not_forwarded_upstream") else { return };
     let open = lab.namespace("open");
     daemon.attach("web", "open", &open);
     assert_eq!(status(&open, "cached.example"), "NOERROR");
@@ -159,8 +161,8 @@ fn denied_queries_stay_on_the_host() {
 }
 
 #[test]
-fn search_lists_continue_after_a_denied_name() {
-    let test = "search_lists_continue_after_a_denied_name";
+fn resolvers_try_the_next_search_domain_after_egress_rules_deny_a_name() {
+    let test = "resolvers_try_the_next_search_domain_after_egress_rules_deny_a_name";
     let Some((lab, daemon, upstream)) = site(test) else { return };
     let folder = tempfile::tempdir().unwrap();
     host_says(folder.path(), "search denied.example corp.example\n");
@@ -200,7 +202,8 @@ fn resolving_an_allowed_domain_permits_egress_to_its_addresses() {
     let listen =
         |port| inside(&lab.hosts[1].namespace, || TcpListener::bind(("::", port)).unwrap());
     let (_listeners, [v4, v6]) = ([80, 443].map(listen), server_addresses(&lab));
-    // The second container gets its responses from the cache.
+    // Run the check for two containers. The second gets its DNS responses from netnode's cache, and those must permit
+    // egress too.
     let [job, _] = ["job", "second"].map(|name| {
         let sandbox = lab.namespace(name);
         attach(&daemon, name, &sandbox, egress("*.api.example:443 other.example:80"));
@@ -224,8 +227,8 @@ fn resolving_an_allowed_domain_permits_egress_to_its_addresses() {
 }
 
 #[test]
-fn resolved_addresses_are_renewed_in_the_egress_set_and_the_oldest_are_evicted() {
-    let Some((lab, daemon, _upstream)) = site("resolved_addresses_are_renewed_in_the_egress_set_and_the_oldest_are_evicted") else { return };
+fn dns_lookups_refresh_allowed_egress_addresses_and_a_full_set_evicts_the_oldest() {
+    let Some((lab, daemon, _upstream)) = site("dns_lookups_refresh_allowed_egress_addresses_and_a_full_set_evicts_the_oldest") else { return };
     let (job, host) = (lab.namespace("job"), &lab.hosts[0].namespace);
     attach(&daemon, "job", &job, egress("*.many.example"));
     let resolve = |n: usize| assert_eq!(status(&job, &format!("{n}.many.example")), "NOERROR");
@@ -239,7 +242,7 @@ fn resolved_addresses_are_renewed_in_the_egress_set_and_the_oldest_are_evicted()
     let list = || by_hand(host, &format!("nft list set {set}"));
     until("the address is renewed", || list().contains("198.18.1.0 timeout 1h"));
     (2..=capacity + 1).for_each(resolve);
-    // A listing can miss elements while the kernel resizes the set.
+    // Retry, because `nft list set` can miss elements while the kernel resizes the set.
     until("the oldest addresses are evicted", || {
         let list = list();
         list.matches("198.18.").count() == MAX_RESOLVED && !list.contains("198.18.0.")

@@ -96,8 +96,8 @@ pub(crate) fn plug_into_docker(host: &Path, sandbox: &Path, number: u8) {
 }
 
 #[test]
-fn egress_is_filtered_by_zone_and_denials_are_counted() {
-    let Some(site) = site("egress_is_filtered_by_zone_and_denials_are_counted") else { return };
+fn egress_rules_distinguish_internet_lan_and_host_and_denials_are_counted() {
+    let Some(site) = site("egress_rules_distinguish_internet_lan_and_host_and_denials_are_counted") else { return };
     let (job, endpoint) = start(&site, egress("any"));
     until("IPv6 is ready", || call(&job, INTERNET_V6).is_ok());
     let mut running = call(&job, LAN).unwrap();
@@ -149,8 +149,8 @@ fn a_connection_survives_expiry_of_its_dns_answer_but_not_removal_of_its_egress_
 }
 
 #[test]
-fn published_ports_are_limited_to_address_blocks() {
-    let Some(site) = site("published_ports_are_limited_to_address_blocks") else { return };
+fn allow_rules_restrict_a_published_port_to_clients_in_the_listed_subnets() {
+    let Some(site) = site("allow_rules_restrict_a_published_port_to_clients_in_the_listed_subnets") else { return };
     let allow =
         |rules: &str| EndpointPolicy { allow: Some(rules.into()), ..EndpointPolicy::default() };
     let (job, endpoint) = start(&site, allow("proxy"));
@@ -214,7 +214,8 @@ fn a_restricted_docker_container_is_blocked_until_its_gateway_bridge_port_is_kno
     site.daemons[0].until_ready(&endpoint);
     assert!(is_rejected(&job, HOST));
 
-    // Docker's proxy connects from the host, on behalf of any client.
+    // Check that the address restriction also applies to traffic from the host, because Docker's userland proxy
+    // connects from there on behalf of any client.
     let allow = Some("203.0.113.0/24:80/udp".into());
     relabel(&site, &endpoint, EndpointPolicy { allow, ..egress("host") });
     assert!(flow(&host, "198.51.100.5:80").poll().is_err());
@@ -226,8 +227,8 @@ fn a_restricted_docker_container_is_blocked_until_its_gateway_bridge_port_is_kno
 }
 
 #[test]
-fn a_failed_interface_hand_over_is_reported_and_blocks_only_that_containers_traffic() {
-    let Some(site) = site("a_failed_interface_hand_over_is_reported_and_blocks_only_that_containers_traffic") else {
+fn a_failed_interface_hand_over_to_docker_is_reported_and_blocks_only_that_container() {
+    let Some(site) = site("a_failed_interface_hand_over_to_docker_is_reported_and_blocks_only_that_container") else {
         return;
     };
     let (host, daemon) = (site.host(0), &site.daemons[0]);

@@ -77,8 +77,8 @@ fn nft(daemon: &Daemon, command: &str) -> String {
 }
 
 #[test]
-fn existing_flows_follow_identity_and_rule_changes() {
-    let Some(lab) = Lab::new("existing_flows_follow_identity_and_rule_changes", 2) else { return };
+fn changing_a_clients_service_or_a_servers_policy_also_affects_established_flows() {
+    let Some(lab) = Lab::new("changing_a_clients_service_or_a_servers_policy_also_affects_established_flows", 2) else { return };
     let daemons = cluster(&lab, 2);
     let service = "a-service-with-a-long-name";
     let db = Container::start(&lab, &daemons[0], "db", allowing(&format!("{service}:80/udp, app")));
@@ -108,8 +108,8 @@ fn existing_flows_follow_identity_and_rule_changes() {
 }
 
 #[test]
-fn vip_traffic_and_path_tests_work_under_policies() {
-    let Some(lab) = Lab::new("vip_traffic_and_path_tests_work_under_policies", 2) else { return };
+fn network_policies_block_neither_allowed_vip_traffic_nor_doctors_tunnel_probes() {
+    let Some(lab) = Lab::new("network_policies_block_neither_allowed_vip_traffic_nor_doctors_tunnel_probes", 2) else { return };
     let daemons = cluster(&lab, 2);
     let (daemon, netns) = (&daemons[0], lab.namespace("backend"));
     let service =
@@ -129,8 +129,8 @@ fn vip_traffic_and_path_tests_work_under_policies() {
 }
 
 #[test]
-fn restart_keeps_allowing_unsynced_peers_and_applies_revocations() {
-    let test = "restart_keeps_allowing_unsynced_peers_and_applies_revocations";
+fn a_host_restarting_alone_keeps_allowing_remote_clients_until_their_rule_is_removed() {
+    let test = "a_host_restarting_alone_keeps_allowing_remote_clients_until_their_rule_is_removed";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, 2);
     let db = Container::start(&lab, &daemons[0], "db", allowing("app, job"));
@@ -152,8 +152,8 @@ fn restart_keeps_allowing_unsynced_peers_and_applies_revocations() {
 }
 
 #[test]
-fn anti_spoofing_also_applies_on_hosts_without_restricted_endpoints() {
-    let test = "anti_spoofing_also_applies_on_hosts_without_restricted_endpoints";
+fn address_spoofing_is_blocked_even_on_hosts_whose_own_endpoints_have_no_policy() {
+    let test = "address_spoofing_is_blocked_even_on_hosts_whose_own_endpoints_have_no_policy";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, 2);
     let [app, job] = ["app", "job"]
@@ -178,7 +178,8 @@ fn an_endpoint_is_disconnected_while_its_policy_rules_cannot_be_installed() {
         ["app", "db"].map(|name| Container::start(&lab, daemon, name, EndpointPolicy::default()));
     let flows = app.flows_to(&db);
     until_open(&flows);
-    // Only its owner can change this table, which disappears when that process exits.
+    // Block netnode from installing its rules: a separate `nft` process creates netnode's table with the `owner` flag,
+    // so nobody else can change the table until that process exits.
     let spawn =
         || Command::new("nft").arg("-i").stdin(Stdio::piped()).stdout(Stdio::null()).spawn();
     let mut owner = inside(&daemon.namespaces()[0], spawn).unwrap();

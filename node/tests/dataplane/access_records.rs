@@ -29,8 +29,8 @@ fn until_denied(site: &Site, line: &str, mut attempt: impl FnMut()) {
 }
 
 #[test]
-fn denials_name_the_client_server_and_port_on_every_path() {
-    let test = "denials_name_the_client_server_and_port_on_every_path";
+fn denied_overlay_published_and_egress_connections_are_listed_with_client_server_and_port() {
+    let test = "denied_overlay_published_and_egress_connections_are_listed_with_client_server_and_port";
     let Some(site) = Site::new(test, 2) else { return };
     let client = attach(&site, 0, "app-1", "-n web --service app --egress lan:80");
     attach(&site, 1, "db", "-n web -p 8080:80 --allow app:80 --allow 198.51.100.0/24:80");
@@ -69,8 +69,8 @@ fn a_denied_dns_query_is_counted_and_listed_without_control_characters() {
 }
 
 #[test]
-fn rules_still_work_if_another_program_has_the_log_group() {
-    let test = "rules_still_work_if_another_program_has_the_log_group";
+fn policies_are_still_enforced_if_another_program_has_bound_netnodes_nflog_group() {
+    let test = "policies_are_still_enforced_if_another_program_has_bound_netnodes_nflog_group";
     let Some(site) = Site::new(test, 1) else { return };
     let taken = take_log_group(site.host(0));
     let job = attach(&site, 0, "job", "-n web --egress none");
@@ -96,8 +96,8 @@ fn take_log_group(host: &Path) -> socket2::Socket {
 }
 
 #[test]
-fn learned_connections_outlast_their_containers_and_hosts() {
-    let test = "learned_connections_outlast_their_containers_and_hosts";
+fn connections_recorded_by_policy_learning_are_kept_after_containers_and_hosts_stop() {
+    let test = "connections_recorded_by_policy_learning_are_kept_after_containers_and_hosts_stop";
     let Some(mut site) = Site::new(test, 2) else { return };
     run(&site, 0, "policy suggest web", 3, &["netdbctl policy learn web"]);
     let app = attach(&site, 0, "app", "-n web");
@@ -156,8 +156,8 @@ fn policy_learning_expires_and_removes_its_nftables_table_from_the_container() {
 }
 
 #[test]
-fn a_flushed_ruleset_is_restored_with_an_event() {
-    let Some(site) = Site::new("a_flushed_ruleset_is_restored_with_an_event", 1) else { return };
+fn policy_rules_are_restored_after_nft_flush_ruleset_and_an_event_is_recorded() {
+    let Some(site) = Site::new("policy_rules_are_restored_after_nft_flush_ruleset_and_an_event_is_recorded", 1) else { return };
     let job = attach(&site, 0, "job", "-n web --egress lan:81");
     let is_recorded = || run(&site, 0, "events --since 1h", 0, &[]).contains("nft flush ruleset");
     assert!(!is_recorded());

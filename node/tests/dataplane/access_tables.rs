@@ -38,7 +38,8 @@ const HOSTS: usize = 2;
 const PORTS: [u16; 2] = [80, 81];
 /// Further addresses of the machine outside the cluster: two public and two private ones.
 const ROUTED: [&str; 4] = ["198.51.100.1", "2001:db8:1::1", "192.168.77.1", "fd77::1"];
-/// The parts of random rules. The last source and the last target are typos.
+/// The clients and (below) the targets from which random rules are built. The last item of each list is deliberately
+/// invalid.
 const SOURCES: &str = "any project project c0 c1 s2 s3 db db cache 192.0.2.3 [2001:db8::3] \
     198.51.100.0/24 0.0.0.0/0 [::/0] 10.0.0.256";
 const TARGETS: &str = "any internet internet lan lan host host 192.0.2.2/31 [2001:db8::/126] \
@@ -47,14 +48,15 @@ const RULE_PORTS: [&str; 8] =
     ["", "", ":80", ":81/udp", ":79-80/udp", ":81-8181", ":80-81", ":8000-9180/udp"];
 
 #[test]
-fn random_policies_match_the_model() {
-    run("random_policies_match_the_model", 4, few_or_many(6, 80));
+fn the_kernel_enforces_random_policies_exactly_as_the_reference_model_predicts() {
+    run("the_kernel_enforces_random_policies_exactly_as_the_reference_model_predicts", 4, few_or_many(6, 80));
 }
 
-/// Small enough for the virtual machine, whose kernel has `nf_conntrack_bridge`.
+/// Runs few enough containers and rounds for the slow virtual machine, which is needed to test a kernel with
+/// `nf_conntrack_bridge`.
 #[test]
-fn a_small_table_matches_the_model() {
-    run("a_small_table_matches_the_model", 3, few_or_many(2, 6));
+fn a_small_table_of_test_connections_is_filtered_as_the_policy_model_predicts() {
+    run("a_small_table_of_test_connections_is_filtered_as_the_policy_model_predicts", 3, few_or_many(2, 6));
 }
 
 fn run(test: &str, containers: u16, rounds: usize) {
@@ -237,10 +239,10 @@ impl Site {
         });
         match case.route {
             Route::External => may_leave,
-            // The model can ignore masquerading, because no block in `SOURCES` contains only one of a container's
-            // address and its masqueraded address.
+            // The model can ignore masquerading, because each address block in `SOURCES` matches a container's own
+            // address and its masqueraded address alike.
             Route::Published(to) => may_leave && accepts(to, Connection::Published(case.from)),
-            // The connection stays in the container.
+            // A container's connection to itself never leaves the container, so no rule applies.
             Route::Overlay(to) if client.container == Some(to) => true,
             Route::Overlay(to) => {
                 let from = self.workload(client.container.unwrap());
@@ -249,7 +251,8 @@ impl Site {
         }
     }
 
-    /// Repeats the whole table until it matches, because changes take time to reach the other host.
+    /// Retries all test connections until their outcomes match the model, because policy changes take time to reach the
+    /// other host.
     fn until_matching(&self, clients: &[Client], context: &str) {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
@@ -346,7 +349,7 @@ impl Container {
 }
 
 impl Case {
-    /// The cases for each port and protocol of a target, from the calling thread's namespace.
+    /// Builds a test case for each port and protocol of a target, with the calling thread's namespace as the client.
     fn all_to((route, address, offset): (Route, IpAddr, u16)) -> impl Iterator<Item = Self> {
         PORTS.into_iter().flat_map(move |port| {
             let to = SocketAddr::new(address, port + offset);

@@ -73,8 +73,8 @@ fn maximum_alias_count_and_length_resolve_on_all_hosts() {
 }
 
 #[test]
-fn alias_rows_are_repaired_and_services_accept_long_aliases() {
-    let test = "alias_rows_are_repaired_and_services_accept_long_aliases";
+fn corrupted_dns_alias_records_are_repaired_and_services_accept_long_aliases() {
+    let test = "corrupted_dns_alias_records_are_repaired_and_services_accept_long_aliases";
     let Some((lab, daemons)) = site(test, 1) else { return };
     let (daemon, here) = (&daemons[0], lab.namespace("here"));
     daemon.attach("web", "api", &here);

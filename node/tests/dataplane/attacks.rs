@@ -1,4 +1,4 @@
-//! Packets that a container with `CAP_NET_RAW`, Docker's default, can make.
+//! Helpers that forge the packets that a container can send with `CAP_NET_RAW`, which Docker grants by default.
 
 use std::{
     io,
@@ -22,7 +22,8 @@ use crate::{
 };
 
 pub(crate) const VXLAN_PORT: u16 = 4789;
-/// An unprivileged source port, and a privileged one that only tunnels and root can use. Neither is an ephemeral port.
+/// An unprivileged source port. `LOW` is a privileged port that only VXLAN tunnels and root can use. Neither is in the
+/// ephemeral range.
 pub(crate) const HIGH: u16 = 30_000;
 pub(crate) const LOW: u16 = 800;
 /// A container's interface on the gateway bridge.
@@ -96,7 +97,7 @@ pub(crate) fn claim(container: &Path, addresses: &[IpAddr]) -> io::Result<()> {
     })
 }
 
-/// The addresses that a host sends to this hardware address.
+/// Returns the IP addresses that a host's neighbour table maps to this MAC address.
 pub(crate) fn sent_to(host: &Path, mac: Mac) -> Vec<IpAddr> {
     let all = by_hand(host, "ip neighbour show");
     let lines = all.lines().filter(|line| line.contains(&mac.to_string()));

@@ -1,4 +1,5 @@
-//! Virtual addresses with real clients: which backend gets a connection, and what happens to it later.
+//! Tests load balancing over virtual IPs with real clients: which backend gets a connection, and what happens to the
+//! connection when backends change.
 
 use std::{
     collections::BTreeMap,
@@ -138,7 +139,7 @@ fn connections_are_spread_by_weight_and_the_clients_address_is_kept() {
     for vip in &site.vips {
         let met = meet(&site.client, *vip, 400);
         assert_eq!(met.values().sum::<usize>(), 400);
-        // A quarter of 400, give or take five standard deviations.
+        // Backend `api-1` should get a quarter of the 400 connections. Allow five standard deviations either way.
         assert!((57..=143).contains(&met["api-1"]), "{met:?}");
         let own = site.client_at.iter().find(|at| at.is_ipv4() == vip.is_ipv4());
         let call = Call::to(&site.client, *vip).unwrap();
@@ -200,12 +201,14 @@ fn service_without_backends_refuses_connections_immediately() {
             until("it is refused", || {
                 let timeouts = tcp_timeouts(&site.client);
                 let call = Call::to(&site.client, *vip).map(drop).map_err(|error| error.kind());
-                // The first SYN must be refused, not a retransmission.
+                // Require an unchanged count of TCP timeouts, which shows that the first SYN was refused without a
+                // retransmission.
                 call == Err(io::ErrorKind::ConnectionRefused)
                     && tcp_timeouts(&site.client) == timeouts
             });
             let flow = Flow::to(&site.client, *vip).ask().map_err(|error| error.kind());
-            // A packet that is refused on its own host fails in the system call.
+            // Accept `PermissionDenied` too, which `send` returns if the sender's own packet filter rejects the
+            // datagram.
             let refused = [io::ErrorKind::ConnectionRefused, io::ErrorKind::PermissionDenied];
             assert!(flow.is_err_and(|kind| refused.contains(&kind)), "{vip} {when}");
             assert!(is_silent(&site.client, vip.ip()), "{vip} {when}");
@@ -266,7 +269,7 @@ fn a_draining_backend_keeps_its_connections_for_the_grace_time() {
         let state = Some("draining".to_owned());
         site.change(0, "api-1", &ChangeBackend { state, health: None, grace_s: Some(grace_s) });
     };
-    // This grace time can't end during the checks, however slow the machine is.
+    // Drain with a one-hour grace period, which can't expire during the checks however slow the machine is.
     drain(3_600);
     site.until_served_by(&["api-2"]);
     assert!(calls.iter_mut().all(|call| call.goes_on().is_ok()));
@@ -317,9 +320,9 @@ fn backends_on_a_failed_node_keep_tcp_connections_but_get_no_new_ones() {
 }
 
 #[test]
-fn host_restarting_alone_drops_its_terminated_backends() {
+fn a_host_restarting_without_peers_stops_balancing_to_its_exited_containers() {
     use_fast_detection();
-    let test = "host_restarting_alone_drops_its_terminated_backends";
+    let test = "a_host_restarting_without_peers_stops_balancing_to_its_exited_containers";
     let Some(mut site) = Site::new(test, 2) else { return };
     let (ended, _) = site.serve(1, "api-1", 1);
     site.serve(1, "api-2", 1);
@@ -334,7 +337,7 @@ fn host_restarting_alone_drops_its_terminated_backends() {
         let met = vips.iter().flat_map(|vip| meet(&site.client, *vip, 40).into_keys());
         met.into_iter().all(|who| ["api-2", "api-3"].contains(&&*who))
     });
-    // The other host appears to have failed.
+    // Once the restarted host treats the other host as failed, only its local backend gets connections.
     site.until_served_by(&["api-2"]);
     site.daemons[0].start();
     site.until_served_by(&["api-2", "api-3"]);
@@ -362,8 +365,9 @@ fn prefer_local_sends_clients_to_backends_on_their_own_host() {
     site.until_served_by(&["api-1", "api-2"]);
 }
 
-/// Opens connections while work is done; returns the failures, and the number of attempts. A connection that needs a
-/// retransmission counts as a failure. The work can wait for a number of connections.
+/// Keeps opening connections to `vips` while `work` runs, and returns the failures and the number of attempts. A
+/// connection that needs a retransmission counts as a failure. `work` can use its argument to wait for a number of
+/// connections.
 fn under_load(
     from: &Path,
     vips: &[SocketAddr],
@@ -410,7 +414,8 @@ fn no_connection_fails_while_backends_are_replaced_and_netnode_restarts() {
             let mut serving = [new, other];
             serving.sort_unstable();
             site.until_served_by(&serving);
-            // The connection that is open now may still lead to the old backend.
+            // Wait for the connection in progress to finish before detaching the old backend, because it may still be
+            // using that backend.
             connections.wait_for(1).unwrap();
             let daemon = &site.daemons[host];
             daemon.ask(daemon.client.detach_endpoint("web", old)).unwrap();
@@ -471,8 +476,8 @@ fn many(services: u16) -> Balance {
 }
 
 #[test]
-fn five_thousand_services_load_and_a_backend_change_is_one_step() {
-    let test = "five_thousand_services_load_and_a_backend_change_is_one_step";
+fn with_five_thousand_services_installed_a_backend_change_takes_one_kernel_update() {
+    let test = "with_five_thousand_services_installed_a_backend_change_takes_one_kernel_update";
     let Some(mut lab) = Lab::new(test, 1) else { return };
     let place = Netns::Sandbox(lab.namespace("client").to_str().unwrap().to_owned());
     let network = NetworkId([1; 16]);
@@ -507,7 +512,7 @@ fn five_thousand_services_load_and_a_backend_change_is_one_step() {
     assert_eq!(seen.ours, wanted(&balance).firewalls[&place].tables(&BTreeMap::new()));
 }
 
-/// NAT rules only see the first packet of a connection.
+/// This case needs special handling, because NAT rules see only the first packet of a flow.
 #[test]
 fn udp_flow_started_before_the_service_existed_reaches_the_service() {
     let test = "udp_flow_started_before_the_service_existed_reaches_the_service";

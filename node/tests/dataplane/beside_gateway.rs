@@ -39,7 +39,7 @@ fn site(test: &str) -> Option<Site> {
     Some(site)
 }
 
-/// Makes the requests of Docker's `Join`.
+/// Sends the daemon the requests that the Docker plugin makes when Docker calls its `Join` method.
 fn join(daemon: &Daemon, sandbox: &Path, ipv6_gateway: bool, policy: EndpointPolicy) -> Endpoint {
     let (network, name, netns) = ("web".into(), "app".into(), "host".into());
     let wanted = AttachEndpoint {
@@ -57,7 +57,8 @@ fn join(daemon: &Daemon, sandbox: &Path, ipv6_gateway: bool, policy: EndpointPol
     daemon.ask(daemon.client.change_endpoint(&endpoint.id, &change)).unwrap()
 }
 
-/// Takes Docker's steps after `Join`, and makes the container a backend.
+/// Imitates what Docker does after the plugin's `Join` call (moves the interface into the sandbox and connects it to
+/// Docker's gateway bridge), and makes the container a backend of the service.
 fn start(site: &Site, sandbox: &Path, endpoint: &Endpoint) {
     take(site.host(0), endpoint, sandbox);
     plug_into_docker(site.host(0), sandbox, 2);
@@ -68,7 +69,7 @@ fn start(site: &Site, sandbox: &Path, endpoint: &Endpoint) {
     until("the port is open", || ask(site.outside(), "192.0.2.1:8080").is_some());
 }
 
-/// Restarts the daemon, and waits until it has compared the container with its plan.
+/// Restarts the daemon, and waits until it has reconciled the container's network configuration.
 fn compare_again(site: &mut Site, sandbox: &Path) {
     site.daemons[0].stop();
     by_hand(sandbox, "ip link set gw0 mtu 1400");
@@ -86,8 +87,8 @@ fn link_addresses(sandbox: &Path) -> Vec<IpAddr> {
 }
 
 #[test]
-fn a_gateway_link_added_for_published_ports_carries_only_replies_outbound() {
-    let Some(site) = site("a_gateway_link_added_for_published_ports_carries_only_replies_outbound") else {
+fn a_container_interface_added_only_for_published_ports_sends_nothing_but_replies() {
+    let Some(site) = site("a_container_interface_added_only_for_published_ports_sends_nothing_but_replies") else {
         return;
     };
     let sandbox = site.sandbox("app");
@@ -111,7 +112,7 @@ fn a_gateway_link_added_for_published_ports_carries_only_replies_outbound() {
     }
     let unreachable = Call::to(&sandbox, format!("[{}]:80", outside.v6).parse().unwrap());
     assert_eq!(unreachable.err().map(|it| it.kind()), Some(ErrorKind::NetworkUnreachable));
-    // The container also gets an IPv6 gateway from Docker.
+    // Simulate Docker giving the container an IPv6 default route too.
     in_shell(
         &sandbox,
         "ip addr add fd00:d::2/64 dev inner nodad && ip route add default via fd00:d::1",
@@ -125,7 +126,8 @@ fn a_gateway_link_added_for_published_ports_carries_only_replies_outbound() {
         let socket = inside(&sandbox, || UdpSocket::bind((from, 0)).unwrap());
         socket.send_to(b"past the VPN", (to.as_str(), 99)).unwrap();
     }
-    // This request takes the same path as the datagrams, so any that have leaked arrive before its reply.
+    // Send a request along the same path as the datagrams. Any datagram that leaked has arrived by the time this
+    // request is answered.
     assert!(ask_udp(site.outside(), "192.0.2.1:8080").is_some());
     server.set_nonblocking(true).unwrap();
     assert!(server.recv(&mut [0; 16]).is_err(), "a datagram has left");
@@ -157,8 +159,8 @@ fn the_ipv6_default_route_is_restored_unless_the_container_removed_it() {
 }
 
 #[test]
-fn a_restricted_containers_gateway_link_has_no_carrier_until_its_rules_apply() {
-    let test = "a_restricted_containers_gateway_link_has_no_carrier_until_its_rules_apply";
+fn a_containers_gateway_interface_has_no_carrier_until_its_policy_rules_are_installed() {
+    let test = "a_containers_gateway_interface_has_no_carrier_until_its_policy_rules_are_installed";
     let Some(site) = site(test) else { return };
     let sandbox = site.sandbox("app");
     let policy = EndpointPolicy { egress: Some("none".into()), ..EndpointPolicy::default() };
@@ -168,8 +170,8 @@ fn a_restricted_containers_gateway_link_has_no_carrier_until_its_rules_apply() {
 }
 
 #[test]
-fn a_gateway_link_added_in_advance_is_removed_if_the_container_fails_to_start() {
-    let Some(site) = site("a_gateway_link_added_in_advance_is_removed_if_the_container_fails_to_start") else {
+fn a_pre_created_gateway_interface_is_removed_if_the_container_fails_to_start() {
+    let Some(site) = site("a_pre_created_gateway_interface_is_removed_if_the_container_fails_to_start") else {
         return;
     };
     let (sandbox, daemon) = (site.sandbox("app"), &site.daemons[0]);
@@ -200,8 +202,8 @@ fn a_containers_sysctls_are_never_overridden() {
 }
 
 #[test]
-fn the_smallest_mtu_applies_to_the_default_routes_of_the_gateway_link() {
-    let test = "the_smallest_mtu_applies_to_the_default_routes_of_the_gateway_link";
+fn a_containers_default_routes_use_the_smallest_mtu_among_its_networks() {
+    let test = "a_containers_default_routes_use_the_smallest_mtu_among_its_networks";
     let Some(site) = Site::new(test, 1) else { return };
     let (daemon, sandbox) = (&site.daemons[0], site.sandbox("app"));
     for (mtu, smallest) in [(1400, 1400), (1300, 1300), (1380, 1300)] {

@@ -107,7 +107,7 @@ fn bridge_connects_endpoints_and_host_and_is_cleaned_up() {
     }
     assert!(answers(&lab.hosts[0].namespace, "10.7.0.2".parse().unwrap(), 56));
     assert!(is_silent(&boxes[0], "10.7.0.77".parse().unwrap()));
-    // A second comparison, as after a restart, finds nothing to do.
+    // Reconciling again, as after a restart, must change nothing.
     assert_eq!(settle_one(&mut lab.hosts[0].kernel, &net.wanted()).steps, 0);
     let all = left(&[&boxes[0], &boxes[1]]);
     settle_one(&mut lab.hosts[0].kernel, &all);

@@ -19,7 +19,7 @@ pub(crate) struct Browser {
     namespace: PathBuf,
     driver: Child,
     session: String,
-    /// The profile.
+    /// The temporary directory that holds the browser's profile.
     _folder: tempfile::TempDir,
 }
 
@@ -96,7 +96,7 @@ impl Browser {
         assert!(answer.get("error").is_none(), "{command}: {answer}");
     }
 
-    /// Has a script run in each page that is opened from now on, before that page's own.
+    /// Registers a script that runs in every page opened afterwards, before the page's own scripts.
     pub(crate) fn prepare(&self, script: &str) {
         self.devtools("Page.addScriptToEvaluateOnNewDocument", &json!({ "source": script }));
     }

@@ -1,4 +1,5 @@
-//! Endpoints of two hosts that claim one address or one name, or are taken over by both.
+//! Tests conflicts between endpoints on two hosts: the same address, the same name, or both hosts taking over the same
+//! endpoint.
 
 use std::{fs, path::Path};
 
@@ -66,7 +67,8 @@ fn the_older_of_two_endpoints_with_one_address_keeps_its_traffic() {
     let address = addresses(&first)[0];
     let copy = fs::read(daemons[0].endpoints_file()).unwrap();
     daemons[0].ask(daemons[0].client.detach_endpoint("web", "old")).unwrap();
-    // Another endpoint gets its address, and then both disks are restored from old copies.
+    // Give the detached endpoint's address to a new endpoint on the second host. Restoring both hosts' state files from
+    // copies then produces two endpoints with that address.
     let again = AttachEndpoint { addresses: vec![address.to_string()], ..wanted("young", &young) };
     until("the address is free", || {
         daemons[1].ask(daemons[1].client.attach_endpoint(&again)).is_ok()
@@ -140,8 +142,8 @@ fn concurrent_attaches_with_one_name_report_a_conflict_on_both_hosts() {
 }
 
 #[test]
-fn loser_of_a_concurrent_move_reports_the_winning_host() {
-    let test = "loser_of_a_concurrent_move_reports_the_winning_host";
+fn if_two_hosts_take_over_one_endpoint_concurrently_the_loser_names_the_winning_host() {
+    let test = "if_two_hosts_take_over_one_endpoint_concurrently_the_loser_names_the_winning_host";
     let Some(lab) = Lab::new(test, 3) else { return };
     let daemons = cluster(&lab, 3);
     for round in 0..10 {

@@ -22,8 +22,8 @@ const MANY: (usize, usize) = (100, 500);
 const CYCLES: (usize, usize) = (50, 1_000);
 
 #[test]
-fn many_endpoints_on_one_host() {
-    let Some(lab) = Lab::new("many_endpoints_on_one_host", 2) else { return };
+fn many_endpoints_on_one_host_are_reachable_and_have_distinct_addresses() {
+    let Some(lab) = Lab::new("many_endpoints_on_one_host_are_reachable_and_have_distinct_addresses", 2) else { return };
     let mut daemons = cluster(&lab, 2);
     let elsewhere = lab.namespace("elsewhere");
     daemons[1].attach("web", "elsewhere", &elsewhere);
@@ -31,7 +31,8 @@ fn many_endpoints_on_one_host() {
     let plugged: Vec<_> = (0..count)
         .map(|nth| {
             let sandbox = lab.namespace(&format!("box{nth}"));
-            // With hundreds of endpoints this takes half a second, and seconds if other programs keep the kernel busy.
+            // Use a long timeout: with hundreds of endpoints, an attach takes half a second, or several seconds if
+            // other programs keep the kernel busy.
             let endpoint = daemons[0].attach_slowly("web", &format!("e{nth}"), &sandbox);
             (sandbox, endpoint)
         })
@@ -51,7 +52,7 @@ fn many_endpoints_on_one_host() {
     assert_eq!(unanswered(&mut daemons[1], &elsewhere, &names), 0);
 }
 
-/// All state of a host and a namespace that could be left behind.
+/// Lists the kernel state of a namespace that a detach could leak, for comparison with a baseline.
 fn traces(at: &Path) -> Vec<String> {
     let commands = [
         "ip -o link show",
@@ -74,7 +75,7 @@ fn repeated_attach_and_detach_leaks_no_kernel_state() {
     let daemons = cluster(&lab, 2);
     let (first, other, box0) =
         (lab.namespace("first"), lab.namespace("other"), lab.namespace("box"));
-    // A network that stays on both hosts.
+    // Keep one endpoint on each host, so that the network stays set up there throughout the test.
     daemons[0].attach("web", "first", &first);
     daemons[1].attach("web", "other", &other);
     let namespaces = |nth: usize| daemons[nth].namespaces();
@@ -170,8 +171,8 @@ fn host_replicates_only_networks_on_which_it_has_endpoints() {
 }
 
 #[test]
-fn refused_attaches_do_not_hide_endpoints_of_other_hosts() {
-    let test = "refused_attaches_do_not_hide_endpoints_of_other_hosts";
+fn a_remote_endpoint_becomes_reachable_even_while_local_attaches_keep_failing() {
+    let test = "a_remote_endpoint_becomes_reachable_even_while_local_attaches_keep_failing";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, 2);
     let near = lab.namespace("near");

@@ -88,17 +88,17 @@ impl Daemon {
         self.wait_started();
     }
 
-    /// A file in its state directory.
+    /// Returns the path of a file in the daemon's state directory.
     pub(crate) fn state(&self, name: &str) -> PathBuf {
         self.state_dir().join(name)
     }
 
-    /// The file with its endpoints.
+    /// Returns the path of the file in which the daemon stores its endpoints.
     pub(crate) fn endpoints_file(&self) -> PathBuf {
         self.state("endpoints.json")
     }
 
-    /// The namespaces of its networks.
+    /// Returns the network namespaces that the daemon has created for its networks.
     pub(crate) fn namespaces(&self) -> Vec<PathBuf> {
         let all = std::fs::read_dir(self.state("namespaces"));
         all.into_iter().flatten().map(|entry| entry.unwrap().path()).collect()
@@ -118,7 +118,7 @@ impl Daemon {
         let (name, driver) = (name.to_owned(), driver.to_owned());
         let wanted =
             CreateNetwork { name, driver, internal, ipv6: true, ..CreateNetwork::default() };
-        // The code `Starting` asks clients to try again.
+        // Retry while the daemon responds with the error code `Starting`.
         until("the host has started", || match self.ask(self.client.create_network(&wanted)) {
             Err(ClientError::Refused(problem)) if problem.code == Code::Starting => false,
             created => created.map(|_| true).unwrap(),
@@ -154,7 +154,7 @@ impl Daemon {
         self.ask(self.client.attach_endpoint(&wanted))
     }
 
-    /// The number of DNS events of this kind, from its metrics.
+    /// Reads the count of DNS events of this kind from the daemon's metrics.
     pub(crate) fn events(&self, event: &str) -> u64 {
         let metrics = self.ask(self.client.metrics()).unwrap();
         let named = format!("netnode_dns_events_total{{event=\"{event}\"}} ");
@@ -170,7 +170,7 @@ impl Daemon {
     }
 }
 
-/// Waits for a state that takes its time by design.
+/// Like `until`, but with a longer timeout, for conditions that netnode deliberately reaches only after a delay.
 #[track_caller]
 pub(crate) fn until_slowly(what: &str, reached: impl FnMut() -> bool) {
     within(WAIT_TIMEOUT * 4, Duration::from_millis(300), what, reached);
@@ -209,8 +209,8 @@ pub(crate) fn members_with<const N: usize>(
     first_members(daemons.collect())
 }
 
-/// Like `members`, but the hosts listen on all addresses, advertise these with port 7117, and join through
-/// the first.
+/// Like `members`, but each daemon listens on all addresses (port 7117), and advertises its entry of `addresses`. The
+/// other hosts join through the first host.
 pub(crate) fn members_advertising(lab: &Lab, addresses: &[&'static str]) -> Vec<Daemon> {
     let daemons = addresses.iter().enumerate().map(|(host, address)| {
         let mut daemon = Daemon::new(lab, host, false);
@@ -335,9 +335,9 @@ fn killing_and_restarting_netnode_never_interrupts_traffic() {
 }
 
 #[test]
-fn node_restarting_alone_keeps_its_tunnels_to_other_hosts() {
+fn a_daemon_that_restarts_while_its_peers_daemons_are_down_keeps_its_tunnels_to_them() {
     use_fast_detection();
-    let test = "node_restarting_alone_keeps_its_tunnels_to_other_hosts";
+    let test = "a_daemon_that_restarts_while_its_peers_daemons_are_down_keeps_its_tunnels_to_them";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, lab.hosts.len());
     let (here, there) = (lab.namespace("here"), lab.namespace("there"));

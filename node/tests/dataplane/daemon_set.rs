@@ -61,7 +61,7 @@ impl Container {
         }
     }
 
-    /// Stops it as containerd does.
+    /// Stops the container as containerd does.
     fn stop(&mut self, signal: Signal) {
         let Ok(None) = self.init.try_wait() else { return };
         let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/ipc")).ok();
@@ -96,7 +96,7 @@ fn dns_queries_are_answered_throughout_a_rolling_update() {
     let (mut daemon, pod) = (cluster(&lab, 1).remove(0), lab.namespace("pod"));
     daemon.attach("web", "pod", &pod);
     daemon.kill();
-    // The kubelet creates the directory with this mode.
+    // Give the state directory the mode with which the kubelet would create it.
     fs::set_permissions(daemon.state(""), fs::Permissions::from_mode(0o755)).unwrap();
     let mut old = Container::start(&daemon, &lab, &[], &[("10-flannel.conflist", "flannel")]);
     let is_answered = || {
@@ -105,7 +105,7 @@ fn dns_queries_are_answered_throughout_a_rolling_update() {
         socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         socket.send(&question(1, "pod")).unwrap();
         let mut answer = [0; 512];
-        // The number of answer records (RFC 1035, 4.1.1).
+        // Bytes 6 and 7 of a DNS response hold the number of answer records (RFC 1035, 4.1.1).
         socket.recv(&mut answer).is_ok() && answer[6..8] != [0, 0]
     };
     until("the old pod is ready", || old.probe(&daemon).is_ok());
@@ -125,8 +125,8 @@ fn dns_queries_are_answered_throughout_a_rolling_update() {
 }
 
 #[test]
-fn the_old_pod_resumes_after_a_failed_update() {
-    let Some(lab) = Lab::new("the_old_pod_resumes_after_a_failed_update", 1) else { return };
+fn the_old_daemonset_pod_runs_the_daemon_again_after_a_failed_rolling_update() {
+    let Some(lab) = Lab::new("the_old_daemonset_pod_runs_the_daemon_again_after_a_failed_rolling_update", 1) else { return };
     let mut daemon = cluster(&lab, 1).remove(0);
     daemon.kill();
     let old = Container::start(&daemon, &lab, &[], &[]);
@@ -181,8 +181,8 @@ fn a_handwritten_cni_configuration_stays_in_effect_until_it_is_removed() {
 }
 
 #[test]
-fn a_subnet_conflict_names_the_setting_of_the_manifest() {
-    let Some(lab) = Lab::new("a_subnet_conflict_names_the_setting_of_the_manifest", 1) else {
+fn a_pod_subnet_conflict_error_names_the_kubernetes_manifest_variable_to_change() {
+    let Some(lab) = Lab::new("a_pod_subnet_conflict_error_names_the_kubernetes_manifest_variable_to_change", 1) else {
         return;
     };
     let mut daemon = cluster(&lab, 1).remove(0);
@@ -200,7 +200,7 @@ fn a_subnet_conflict_names_the_setting_of_the_manifest() {
 }
 
 #[test]
-fn the_manifest_names_the_image_of_this_version() {
+fn the_kubernetes_manifest_uses_the_image_tag_of_the_current_version() {
     assert!(MANIFEST.contains(&format!("image: {}\n", image::NAME)));
 }
 

@@ -48,8 +48,8 @@ fn leaked(
 }
 
 #[test]
-fn the_last_container_cannot_forge_packets_while_it_is_being_detached() {
-    let Some(site) = Site::new("the_last_container_cannot_forge_packets_while_it_is_being_detached", 1) else { return };
+fn a_hosts_last_container_cannot_forge_packets_while_it_is_being_detached() {
+    let Some(site) = Site::new("a_hosts_last_container_cannot_forge_packets_while_it_is_being_detached", 1) else { return };
     site.daemons[0].create("bridge", "side", false);
     for network in ["web", "side"] {
         let container = site.lab.namespace(network);
@@ -60,8 +60,8 @@ fn the_last_container_cannot_forge_packets_while_it_is_being_detached() {
 }
 
 #[test]
-fn the_last_container_receives_no_forged_frames_while_it_is_being_detached() {
-    let Some(site) = Site::new("the_last_container_receives_no_forged_frames_while_it_is_being_detached", 1) else { return };
+fn a_hosts_last_container_receives_no_forged_frames_while_it_is_being_detached() {
+    let Some(site) = Site::new("a_hosts_last_container_receives_no_forged_frames_while_it_is_being_detached", 1) else { return };
     let (daemon, container) = (&site.daemons[0], site.lab.namespace("last"));
     let endpoint = daemon.attach("web", "last", &container);
     let frame = attacks::frame(attacks::vni(daemon, "web"), &endpoint, VXLAN_PORT, &[0; 8]);

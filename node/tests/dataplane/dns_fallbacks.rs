@@ -1,4 +1,5 @@
-//! DNS beside Docker's resolver where the kernel has no socket-owned tables, or refuses to rewrite packets.
+//! Tests DNS in sandboxes that also have Docker's resolver, on kernels that lack socket-owned nftables tables or refuse
+//! to rewrite packets.
 
 use std::{
     env,
@@ -55,7 +56,8 @@ fn by_udp(client: &UdpSocket, name: &str) -> Result<String, ErrorKind> {
     Ok(outcome(&response[..length.map_err(|error| error.kind())?]))
 }
 
-/// For polling, during which a query can be lost because the rules change.
+/// Whether `name` resolves to `address`. Uses a short timeout, because callers poll while the nftables rules change,
+/// which can lose a query.
 fn has_address(sandbox: &Path, name: &str, address: &str) -> bool {
     let client = client(sandbox);
     client.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
@@ -121,7 +123,7 @@ fn start(test: &str) -> Option<(Lab, Daemon)> {
     Some((lab, daemon))
 }
 
-/// Follows a container with its own server on port 53 from its attach to its detach.
+/// Checks DNS at each step from attach to detach, for a container that runs its own server on port 53.
 fn check_life_cycle(daemon: &mut Daemon, sandbox: &Path) {
     start_dockers_resolver(sandbox);
     let (_own_server, early) = (bind(sandbox, "0.0.0.0:53"), client(sandbox));
@@ -202,10 +204,12 @@ fn the_fallback_dns_redirect_is_repaired_and_yields_to_docker_when_netnode_dies(
     }
     daemon.kill();
     for sandbox in &sandboxes {
-        // The client must not have to wait for its timeout.
+        // After netnode dies, the first query must be refused immediately instead of timing out. Docker's resolver
+        // answers the next query.
         assert_eq!(by_udp(&client(sandbox), "one"), Err(ErrorKind::ConnectionRefused));
         assert_eq!(by_udp(&client(sandbox), "one").unwrap(), OF_DOCKER);
-        // Without Docker's rules, queries reach a server on port 53, such as that of release 0.2.0.
+        // If Docker's NAT rules are absent, queries must reach whatever listens on port 53, such as the DNS server of
+        // release 0.2.0.
         by_hand(sandbox, "nft delete table ip docker");
         let (server, _) = bind(sandbox, RESOLVER);
         server.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
@@ -215,9 +219,9 @@ fn the_fallback_dns_redirect_is_repaired_and_yields_to_docker_when_netnode_dies(
 }
 
 #[test]
-fn a_rejected_redirect_degrades_the_endpoint() {
-    let Some(lab) = Lab::new("a_rejected_redirect_degrades_the_endpoint", 1) else { return };
-    // There is no fallback for IPv6.
+fn an_endpoint_is_reported_as_degraded_if_the_kernel_rejects_its_dns_redirect() {
+    let Some(lab) = Lab::new("an_endpoint_is_reported_as_degraded_if_the_kernel_rejects_its_dns_redirect", 1) else { return };
+    // Make the DNS server listen on IPv6, for which the port 53 redirect has no fallback method.
     let daemon = members_with(&lab, &[[("NETNODE_DNS_LISTEN", "[::1]:53")]]).remove(0);
     daemon.create("overlay", "web", false);
     let sandbox = lab.namespace("one");

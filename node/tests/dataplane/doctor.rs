@@ -43,7 +43,7 @@ pub(crate) fn doctor(daemon: &Daemon) -> Diagnosis {
     daemon.ask(daemon.client.doctor()).unwrap()
 }
 
-/// The first finding, which has to have this cause.
+/// Returns the first finding of `doctor`, which must have this cause.
 pub(crate) fn first(daemon: &Daemon, cause: Cause) -> Finding {
     let found = doctor(daemon);
     let first = found.findings.first().filter(|first| first.is_fault && first.cause == cause);
@@ -90,7 +90,8 @@ pub(crate) fn netdbctl_with_errors(
         let (mut out, mut err, mut input) = (Vec::new(), Vec::new(), io::empty());
         let terminal = Terminal::default();
         let mut io = Io { out: &mut out, err: &mut err, input: &mut input, terminal };
-        // The commands that it runs have to stay in the namespace of this thread.
+        // Use a single-threaded runtime, so that the commands that `netdbctl` spawns inherit this thread's network
+        // namespace.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let code = runtime.unwrap().block_on(netnode_cli::run(words, &mut io));
         (code, String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())
@@ -137,8 +138,8 @@ fn blocked_gossip_is_reported_as_one_firewall_fault_and_fixed() {
 }
 
 #[test]
-fn down_host_is_reported_as_a_note() {
-    let Some(lab) = Lab::new("down_host_is_reported_as_a_note", 3) else { return };
+fn doctor_reports_a_host_that_is_down_as_a_note_rather_than_a_fault() {
+    let Some(lab) = Lab::new("doctor_reports_a_host_that_is_down_as_a_note_rather_than_a_fault", 3) else { return };
     let mut daemons = members(&lab, 3);
     daemons[2].kill();
     let (code, out) = typed(&lab, 0, &daemons[0], &[]);
@@ -189,7 +190,7 @@ fn each_cause_of_lost_packets_is_reported_first_with_a_fix() {
         daemons[1].ask(daemons[1].client.endpoints()).unwrap()[0].degraded.is_empty()
     });
 
-    // Something between the hosts lets nothing through in one direction.
+    // Simulate a device between the hosts that drops VXLAN packets in one direction.
     on_switch("nft add table netdev between");
     on_switch(
         "nft add chain netdev between in { type filter hook ingress device host1 priority 0 ; }",
@@ -221,8 +222,8 @@ fn each_cause_of_lost_packets_is_reported_first_with_a_fix() {
 }
 
 #[test]
-fn advertised_address_that_is_not_local_is_reported() {
-    let Some(lab) = Lab::new("advertised_address_that_is_not_local_is_reported", 2) else { return };
+fn doctor_reports_an_advertised_address_that_the_host_does_not_have() {
+    let Some(lab) = Lab::new("doctor_reports_an_advertised_address_that_the_host_does_not_have", 2) else { return };
     let mut daemons = members(&lab, 2);
     daemons[1].stop();
     daemons[1].set("NETNODE_ADVERTISE", "192.0.2.99:7117");
@@ -361,9 +362,9 @@ fn dns_lists_endpoints_on_unreachable_hosts_last() {
 }
 
 #[test]
-fn nothing_is_reported_between_healthy_hosts_under_load() {
+fn doctor_reports_no_faults_between_healthy_hosts_under_load() {
     use_fast_detection();
-    let test = "nothing_is_reported_between_healthy_hosts_under_load";
+    let test = "doctor_reports_no_faults_between_healthy_hosts_under_load";
     let Some(lab) = Lab::new(test, 3) else { return };
     let daemons = cluster(&lab, 3);
     let sandboxes: Vec<_> = (0..3).map(|host| lab.namespace(&format!("box{host}"))).collect();

@@ -1,4 +1,5 @@
-//! Faults that look like a blocked tunnel, or like none: `netdbctl doctor` names the true cause first.
+//! Tests that `netdbctl doctor` reports the true cause first, for faults that resemble a blocked tunnel or have no
+//! obvious symptom.
 
 use std::{fmt::Write as _, fs};
 
@@ -79,16 +80,16 @@ fn all_missing_firewall_rules_of_a_new_host_are_reported_and_fixed() {
         Some("nft insert rule inet two input tcp dport 7117 accept")
     );
     assert_eq!(first(&daemons[1], Cause::Firewall).command, other.command);
-    // A second table also drops this port, but is only detected after the first table has been opened.
+    // Two tables drop the VXLAN port, but the second is detected only after the first has been fixed.
     assert!(texts(&daemons[1], Cause::Firewall).contains("udp dport 4789 accept"));
     let (code, out) = typed(&lab, 1, &daemons[1], &["--fix"]);
     assert!(code == 0 && !out.contains("firewall"), "{out}");
 }
 
 #[test]
-fn reinstalled_host_is_not_reported_as_blocked_udp() {
+fn doctor_does_not_mistake_a_reinstalled_host_for_a_firewall_that_blocks_udp() {
     use_fast_detection();
-    let Some(lab) = Lab::new("reinstalled_host_is_not_reported_as_blocked_udp", 3) else {
+    let Some(lab) = Lab::new("doctor_does_not_mistake_a_reinstalled_host_for_a_firewall_that_blocks_udp", 3) else {
         return;
     };
     let mut daemons = members(&lab, 3);
@@ -109,8 +110,8 @@ fn reinstalled_host_is_not_reported_as_blocked_udp() {
 }
 
 #[test]
-fn duplicate_host_name_tells_the_newer_host_to_rename() {
-    let Some(lab) = Lab::new("duplicate_host_name_tells_the_newer_host_to_rename", 2) else {
+fn doctor_advises_renaming_the_newer_of_two_hosts_with_the_same_name() {
+    let Some(lab) = Lab::new("doctor_advises_renaming_the_newer_of_two_hosts_with_the_same_name", 2) else {
         return;
     };
     let mut daemons = members(&lab, 2);

@@ -1,4 +1,4 @@
-//! Faults close to containers: `doctor` and `status` name the same ones.
+//! Tests that `doctor` and `status` report the same faults in and around containers.
 
 use std::net::TcpListener;
 
@@ -24,8 +24,8 @@ fn only_fault(daemon: &Daemon) -> Finding {
 }
 
 #[test]
-fn listeners_backends_and_resolvers_are_checked() {
-    let Some(lab) = Lab::new("listeners_backends_and_resolvers_are_checked", 2) else { return };
+fn doctor_reports_missing_listeners_unhealthy_backends_and_dead_upstream_resolvers() {
+    let Some(lab) = Lab::new("doctor_reports_missing_listeners_unhealthy_backends_and_dead_upstream_resolvers", 2) else { return };
     let mut daemons = cluster(&lab, 1);
     daemons[0].stop();
     daemons[0].set("NETNODE_DNS_RESOLVERS", "192.0.2.2");
@@ -73,8 +73,8 @@ fn a_state_directory_that_is_read_only_is_a_fault() {
 }
 
 #[test]
-fn packet_loss_is_measured_until_it_ends() {
-    let Some(lab) = Lab::new("packet_loss_is_measured_until_it_ends", 2) else { return };
+fn doctor_reports_the_packet_loss_rate_and_clears_the_fault_when_the_loss_stops() {
+    let Some(lab) = Lab::new("doctor_reports_the_packet_loss_rate_and_clears_the_fault_when_the_loss_stops", 2) else { return };
     let daemons = cluster(&lab, 2);
     for (daemon, name) in daemons.iter().zip(["a", "b"]) {
         daemon.attach("web", name, &lab.namespace(name));

@@ -98,8 +98,8 @@ fn missing_default_route_is_restored_at_daemon_start() {
 }
 
 #[test]
-fn ports_stay_open_whichever_network_has_the_default_route() {
-    let test = "ports_stay_open_whichever_network_has_the_default_route";
+fn published_ports_stay_open_whichever_network_provides_the_containers_default_route() {
+    let test = "published_ports_stay_open_whichever_network_provides_the_containers_default_route";
     let Some(site) = Site::new(test, 1) else { return };
     let (daemon, outside) = (&site.daemons[0], site.outside());
     for (driver, name) in [("overlay", "back"), ("bridge", "side")] {
@@ -121,7 +121,8 @@ fn ports_stay_open_whichever_network_has_the_default_route() {
     let ports = |wish| AttachEndpoint { published: vec!["8082:80".into()], ..wish };
     attach(daemon, &serves("adm", wish("back", &sandbox, 0)));
     let link = by_hand(&sandbox, "ip -o link show gw0");
-    // This endpoint takes over the default route; a refused attach must not.
+    // This endpoint's higher priority gives it the default route. The next attach has an even higher priority but is
+    // refused, so it must not change the route.
     attach(daemon, &ports(wish("side", &sandbox, 1)));
     let taken = AttachEndpoint { name: "other".into(), ..ports(wish("web", &sandbox, 2)) };
     assert!(daemon.ask(daemon.client.attach_endpoint(&taken)).is_err());

@@ -30,7 +30,7 @@ fn sleep_in(sandbox: &Path) -> Process {
     Process(inside(sandbox, || Command::new("sleep").arg("600").spawn().unwrap()))
 }
 
-/// Has `unshare` start a process with process IDs and mounts of its own, as those of a container.
+/// The arguments that make `unshare` start a process in its own PID and mount namespaces, like a container.
 const UNSHARE_ARGS: [&str; 6] = ["--pid", "--fork", "--kill-child", "--mount-proc", "sleep", "600"];
 
 /// The process that `unshare` has started, once it runs.
@@ -110,7 +110,8 @@ fn exited_container_is_detached_even_if_other_processes_use_its_netns() {
     // killed.
     std::fs::create_dir(near.with_file_name("netns")).unwrap();
     let pod = lab.namespace("netns/0b1c2d3e4f5a");
-    // An administrator looks into the container's network.
+    // Simulate an administrator's tool that runs in the container's network namespace, and so keeps the namespace
+    // alive.
     let _tool = sleep_in(&pod);
     for by_process in [false, true] {
         let start = || {
@@ -139,8 +140,8 @@ fn exited_container_is_detached_even_if_other_processes_use_its_netns() {
 }
 
 #[test]
-fn restart_reattaches_only_unchanged_namespaces() {
-    let test = "restart_reattaches_only_unchanged_namespaces";
+fn a_restarted_daemon_drops_endpoints_whose_path_refers_to_a_different_namespace() {
+    let test = "a_restarted_daemon_drops_endpoints_whose_path_refers_to_a_different_namespace";
     let Some((lab, mut daemons)) = site(test, 2) else { return };
     let all = ["same", "other", "hosts"].map(|name| (name, lab.namespace(name)));
     let plugged = all.each_ref().map(|(name, at)| daemons[0].attach("web", name, at));
@@ -185,7 +186,7 @@ fn killing_a_daemon_in_a_private_mount_namespace_interrupts_no_traffic() {
     let (here, there) = (lab.namespace("here"), lab.namespace("there"));
     let mut daemons = cluster(&lab, 1);
     daemons[0].kill();
-    // Processes and mounts like those of a separate machine.
+    // Run the daemon in its own PID and mount namespaces, as if on a separate machine.
     let machine = Process(Command::new("unshare").args(UNSHARE_ARGS).spawn().unwrap());
     let of = |what: &str| format!("/proc/{}/ns/{what}", machine.0.id());
     only_child(&machine);
@@ -243,8 +244,8 @@ fn addresses_of_deleted_sandboxes_are_released_despite_a_full_disk() {
 }
 
 #[test]
-fn replacement_containers_get_addresses_in_a_full_subnet() {
-    let test = "replacement_containers_get_addresses_in_a_full_subnet";
+fn new_containers_in_a_full_subnet_get_the_addresses_of_just_deleted_containers() {
+    let test = "new_containers_in_a_full_subnet_get_the_addresses_of_just_deleted_containers";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, 2);
     create_small(&daemons);

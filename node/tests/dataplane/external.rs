@@ -100,7 +100,7 @@ fn python_driver_attaches_containers_across_driver_and_daemon_restarts() {
     let EndpointState::Pending(why) = &c.state else { panic!("{c:?}") };
     assert!(why.contains("external driver wire is not running"), "{why}");
     daemon.ask(daemon.client.detach_endpoint("lan", "a")).unwrap();
-    // A veth pair left by a driver that was killed between two steps.
+    // Simulate a veth pair left behind by a driver that was killed partway through an attach.
     let cable = &c.id[c.id.len() - 10..];
     by_hand(host, &format!("ip link add wire-{cable} type veth peer name xire-{cable}"));
     let _driver = start("driver.py", &[], &daemon, host);
@@ -172,7 +172,7 @@ fn caddy_example_from_the_manual_serves_https() {
     let listener = inside(&back, || TcpListener::bind("0.0.0.0:80")).unwrap();
     thread::spawn(move || {
         listener.incoming().flatten().for_each(|mut stream| {
-            // The request fits one read; the client may be gone already.
+            // One read is enough for the request. Ignore errors, because the client may have disconnected.
             let _ = stream.read(&mut [0; 4096]);
             let _ = stream.write_all(b"HTTP/1.0 200 OK\r\nContent-Length: 5\r\n\r\nhello");
         });

@@ -1,4 +1,4 @@
-//! `doctor` reports the failed operations that the daemon carries on without.
+//! Tests that `doctor` reports operations that failed without stopping the daemon.
 
 use std::{fs, net::TcpListener};
 
@@ -15,8 +15,8 @@ fn has_note(daemon: &Daemon, text: &str) -> bool {
 }
 
 #[test]
-fn fallbacks_are_reported_as_notes_until_resolved() {
-    let Some(lab) = Lab::new("fallbacks_are_reported_as_notes_until_resolved", 1) else { return };
+fn doctor_reports_non_fatal_failures_as_notes_until_they_are_resolved() {
+    let Some(lab) = Lab::new("doctor_reports_non_fatal_failures_as_notes_until_they_are_resolved", 1) else { return };
     let mut daemon = members(&lab, 1).remove(0);
     let files = ["contacts.json", "ingress-ports.json", "program-ports.json"];
     daemon.stop();

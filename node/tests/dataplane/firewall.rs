@@ -190,7 +190,8 @@ fn published_ports_forward_to_endpoints() {
     assert!(is_refused(outside, "[2001:db8::1]:8081"), "bound to another address");
     assert!(is_refused(outside, "192.0.2.1:8082"), "bound to another address");
     assert!(is_refused(&site.boxes[0], "192.0.2.1:8083"), "bound to a link");
-    // Clients: the host itself, an endpoint of another bridge, one of the same, and the endpoint itself.
+    // The published ports must also be reachable from the host itself and from the endpoints of both bridges, including
+    // the publishing endpoint.
     for to in ["192.0.2.1:8080", "127.0.0.1:8080", "127.0.0.1:8082", "[2001:db8::1]:8080"] {
         assert!(ask(site.host(), to).is_some(), "{to}");
     }
@@ -199,7 +200,8 @@ fn published_ports_forward_to_endpoints() {
             assert!(ask(from, to).is_some() && ask_udp(from, to).is_some(), "{from:?} to {to}");
         }
     }
-    // A neighbour that sends packets for loopback addresses to the host.
+    // Simulate a LAN neighbour that routes packets for 127.0.0.1 to the host, to try to reach ports that are published
+    // only on loopback.
     let outside = site.outside().to_owned();
     by_hand(&outside, "ip address del 127.0.0.1/8 dev lo");
     by_hand(&outside, "ip route add 127.0.0.1 via 192.0.2.1");
@@ -215,8 +217,8 @@ fn published_ports_forward_to_endpoints() {
 }
 
 #[test]
-fn damage_is_repaired_and_other_programs_rules_stay() {
-    let test = "damage_is_repaired_and_other_programs_rules_stay";
+fn external_changes_to_netnodes_firewall_are_repaired_and_other_programs_rules_are_kept() {
+    let test = "external_changes_to_netnodes_firewall_are_repaired_and_other_programs_rules_are_kept";
     let Some(mut site) = Site::new(test) else { return };
     site.nft("add table ip netnode");
     site.nft("add table inet theirs");
@@ -275,15 +277,15 @@ fn damage_is_repaired_and_other_programs_rules_stay() {
     site.nft("add table inet theirs");
     site.nft("add table ip netnode");
     let theirs = "table inet theirs {\n}\ntable ip netnode {\n}\n";
-    // Without a desired firewall nothing of ours is left.
+    // With an empty desired state, all of netnode's rules are removed, and only the other program's tables remain.
     site.wanted.firewalls.insert(Netns::Host, HostFirewall::default().into());
     site.wanted.links = CowMap::new();
     site.settle();
     assert_eq!(site.rules(), theirs);
 }
 
-/// The output of `nft`. Of a single table its parts are sorted by name, since `nft` shows them in the order of their
-/// creation.
+/// Returns the output of `nft list`. For a single table, sorts its chains and sets, because `nft` prints them in the
+/// order of their creation.
 fn shown(host: &Path, what: &str) -> String {
     let text = by_hand(host, &format!("nft list {what}"));
     let parts = text.split_once("{\n").and_then(|(name, rest)| {
@@ -308,7 +310,8 @@ fn flushed_ruleset_is_restored_immediately() {
         assert!(reconciler.next_comparison().is_some_and(|steps| steps > 0), "{harm}");
         assert_eq!(shown(&host, "ruleset"), before);
     }
-    // Neither our own changes nor unrelated ones of others trigger another comparison.
+    // Neither netnode's own nftables changes nor another program's unrelated changes may trigger a further
+    // reconciliation.
     by_hand(&host, "nft add table inet theirs");
     assert_eq!(reconciler.next_comparison(), None);
     reconciler.stop();

@@ -1,4 +1,5 @@
-//! Test packets find the firewalls that block a host, and the commands of `doctor` open them.
+//! Tests that netnode's probe packets detect firewalls that block a host's traffic, and that the commands suggested by
+//! `doctor` fix them.
 
 use std::{net::SocketAddr, path::PathBuf, process::Command};
 
@@ -32,8 +33,8 @@ fn only_finding(daemon: &Daemon) -> Finding {
 }
 
 #[test]
-fn chain_that_blocks_egress_is_detected_and_the_fix_covers_later_networks() {
-    let test = "chain_that_blocks_egress_is_detected_and_the_fix_covers_later_networks";
+fn doctor_detects_a_chain_that_blocks_egress_and_its_fix_covers_networks_created_later() {
+    let test = "doctor_detects_a_chain_that_blocks_egress_and_its_fix_covers_networks_created_later";
     let Some(site) = Site::new(test, 1) else { return };
     let (daemon, host) = (&site.daemons[0], site.host(0));
     in_shell(host, FORWARD);
@@ -59,8 +60,8 @@ fn chain_that_blocks_egress_is_detected_and_the_fix_covers_later_networks() {
 }
 
 #[test]
-fn uplink_checks_cover_replies_and_published_ports_and_leak_no_packets() {
-    let test = "uplink_checks_cover_replies_and_published_ports_and_leak_no_packets";
+fn firewall_probes_detect_blocked_replies_and_published_ports_without_leaving_the_host() {
+    let test = "firewall_probes_detect_blocked_replies_and_published_ports_without_leaving_the_host";
     let Some(site) = Site::new(test, 1) else { return };
     let (daemon, host) = (&site.daemons[0], site.host(0));
     daemon.publish("web", "w", &site.sandbox("w"), &["8080:80"]).unwrap();
@@ -91,8 +92,8 @@ fn uplink_checks_cover_replies_and_published_ports_and_leak_no_packets() {
 }
 
 #[test]
-fn an_ip_version_without_a_route_is_not_tested() {
-    let Some(site) = Site::new("an_ip_version_without_a_route_is_not_tested", 1) else { return };
+fn firewall_probes_skip_an_ip_version_for_which_the_host_has_no_route() {
+    let Some(site) = Site::new("firewall_probes_skip_an_ip_version_for_which_the_host_has_no_route", 1) else { return };
     let (daemon, host) = (&site.daemons[0], site.host(0));
     in_shell(host, &FORWARD.replace("inet", "ip6"));
     daemon.attach("web", "w", &site.sandbox("w"));
@@ -102,12 +103,13 @@ fn an_ip_version_without_a_route_is_not_tested() {
 }
 
 #[test]
-fn the_advice_works_for_iptables_nft_and_iptables_legacy() {
-    let test = "the_advice_works_for_iptables_nft_and_iptables_legacy";
+fn the_advice_from_doctor_opens_both_iptables_nft_and_iptables_legacy_firewalls() {
+    let test = "the_advice_from_doctor_opens_both_iptables_nft_and_iptables_legacy_firewalls";
     let Some(site) = Site::new(test, 1) else { return };
     let (daemon, host) = (&site.daemons[0], site.host(0));
     let sandbox = site.sandbox("w");
-    // In the virtual machine, loading the kernel's modules takes longer than an attach waits.
+    // Wait for the endpoint separately, because in the virtual machine, loading the kernel modules takes longer than
+    // the attach timeout.
     daemon.until_ready(&daemon.publish("web", "w", &sandbox, &["8080:80"]).unwrap());
     for (tool, name) in [("iptables-nft", "iptables"), ("iptables-legacy", "iptables-legacy")] {
         let policy = || Command::new(tool).args(["-P", "FORWARD", "DROP"]).output();
@@ -182,8 +184,8 @@ fn routed_traffic_overrides_the_iptables_forward_policy_but_not_explicit_drop_ru
 }
 
 #[test]
-fn a_firewall_that_blocks_a_routed_network_is_found_and_opened() {
-    let test = "a_firewall_that_blocks_a_routed_network_is_found_and_opened";
+fn doctor_detects_and_fixes_a_firewall_that_blocks_a_routed_network() {
+    let test = "doctor_detects_and_fixes_a_firewall_that_blocks_a_routed_network";
     let Some(site) = Site::new(test, 1) else { return };
     let (daemon, host, (client, servers)) = (&site.daemons[0], site.host(0), routed_pair(&site));
     in_shell(host, FORWARD);
@@ -203,8 +205,8 @@ fn a_firewall_that_blocks_a_routed_network_is_found_and_opened() {
 }
 
 #[test]
-fn the_advice_for_dockers_gateway_depends_on_the_firewall_that_drops() {
-    let test = "the_advice_for_dockers_gateway_depends_on_the_firewall_that_drops";
+fn the_advice_from_doctor_fits_whichever_firewall_blocks_dockers_gateway_bridge() {
+    let test = "the_advice_from_doctor_fits_whichever_firewall_blocks_dockers_gateway_bridge";
     let Some(site) = Site::new(test, 1) else { return };
     let (daemon, host, container) = (&site.daemons[0], site.host(0), site.sandbox("c"));
     by_hand(host, "sysctl -w net.ipv4.ip_forward=1");

@@ -1,4 +1,5 @@
-//! Frames that don't come from a tunnel of a host on the network: from users, containers, neighbours on the underlay.
+//! Tests that forged VXLAN frames are dropped, whether they come from local users, containers or other machines on the
+//! underlay.
 
 use std::{
     io::{self, ErrorKind},
@@ -114,7 +115,7 @@ fn vxlan_frames_are_accepted_only_from_tunnels_of_member_hosts() {
     ] {
         assert!(!forgery.arrives(from, port), "{who}");
     }
-    // Another program's tunnels use the same port for other networks.
+    // Another program's VXLAN tunnels, which use the same UDP port with a different VNI, must keep working.
     for (host, own, other) in [(1, 2, 3), (2, 3, 2)] {
         for command in [
             format!("ip link add other type vxlan id 77 remote 192.0.2.{other} dstport 4789"),
@@ -167,7 +168,8 @@ fn container_cannot_inject_vxlan_frames_with_any_address() {
             );
         }
     }
-    // An engine creates a bridge that netnode has not seen, and may not use the packet filter at all.
+    // Also attack from behind a bridge that a container engine has just created. netnode has not seen this bridge, and
+    // the engine may install no firewall rules.
     let (host, guest) = (&lab.hosts[1].namespace, lab.namespace("foreign"));
     by_hand(
         host,
@@ -189,8 +191,8 @@ fn container_cannot_inject_vxlan_frames_with_any_address() {
 }
 
 #[test]
-fn vxlan_filter_is_restored_when_a_host_restarts_alone() {
-    let test = "vxlan_filter_is_restored_when_a_host_restarts_alone";
+fn the_filter_against_forged_vxlan_frames_is_restored_when_a_host_restarts_without_peers() {
+    let test = "the_filter_against_forged_vxlan_frames_is_restored_when_a_host_restarts_without_peers";
     let Some(lab) = Lab::new(test, 3) else { return };
     let mut daemons = members(&lab, 2);
     let forgery = bank(&lab, &daemons);

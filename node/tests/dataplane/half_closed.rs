@@ -24,8 +24,8 @@ fn expiries(namespace: &Path, to: SocketAddr) -> Vec<u32> {
 }
 
 #[test]
-fn half_closed_connections_keep_their_translation_for_hours() {
-    let test = "half_closed_connections_keep_their_translation_for_hours";
+fn half_closed_tcp_connections_keep_their_nat_conntrack_entry_for_hours() {
+    let test = "half_closed_tcp_connections_keep_their_nat_conntrack_entry_for_hours";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, 2);
     let (client, backend) = (lab.namespace("client"), lab.namespace("backend"));

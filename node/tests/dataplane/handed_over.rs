@@ -45,8 +45,8 @@ fn change(daemon: &Daemon, netns: &Path, name: &str) -> Endpoint {
 }
 
 #[test]
-fn runtime_can_move_a_handed_over_interface_between_sandboxes() {
-    let test = "runtime_can_move_a_handed_over_interface_between_sandboxes";
+fn a_container_runtime_can_move_an_endpoints_interface_between_sandboxes() {
+    let test = "a_container_runtime_can_move_an_endpoints_interface_between_sandboxes";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, lab.hosts.len());
     let (here, there) = (lab.namespace("here"), lab.namespace("there"));
@@ -81,7 +81,7 @@ fn runtime_can_move_a_handed_over_interface_between_sandboxes() {
     assert!(answers(&there, addresses(&changed)[0], 56));
     assert_eq!(links(&here), ["lo", "eth7"]);
 
-    // The runtime takes it out of the sandbox, and may put it into another one.
+    // Hand the interface back to the runtime, which moves it out of the sandbox and may move it into another sandbox.
     let back = change(&daemons[0], Path::new("host"), "api");
     assert_eq!((&back.interface, &back.addresses), (&endpoint.interface, &endpoint.addresses));
     assert_eq!(links(&here), ["lo", "eth7"]);

@@ -77,7 +77,7 @@ fn automatic_subnets_avoid_the_routes_of_all_hosts() {
     });
     daemon.create("overlay", "web", false);
     assert_eq!(subnets(daemon, "web")[0], "10.0.80.0/20");
-    // A route that was added a moment ago counts as well.
+    // Subnet allocation must also avoid a route that was added immediately before the request.
     route(0, "10.0.96.0/19");
     daemon.create("overlay", "db", false);
     assert_eq!(subnets(daemon, "db")[0], "10.0.128.0/20");

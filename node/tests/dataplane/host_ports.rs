@@ -64,13 +64,14 @@ fn host_mode_port_is_open_only_on_hosts_with_a_backend() {
     assert_eq!(ask(site.outside(), "[2001:db8::1]:8080"), Some("2001:db8::3".into()));
     assert_eq!(ask_udp(site.outside(), "192.0.2.1:8080"), Some("::ffff:192.0.2.3".into()));
     assert!(is_refused(site.outside(), "192.0.2.2:8080"));
-    // Only one backend of a host has the port. Another gets it when that one accepts no new connections.
+    // On each host, only one backend can have the host-mode port. A second backend gets the port once the first stops
+    // accepting new connections.
     let second = plug(&site, 0, "api-2");
     assert!(
         conflict(&second).contains("endpoint api-1 on this host already publishes"),
         "{second:?}"
     );
-    // The service shows the conflict as well, on the node that knows it.
+    // The service's status also shows the port conflict, when queried on the host that has the conflict.
     let detail = site.daemons[0].ask(site.daemons[0].client.service("api")).unwrap();
     let [hindered] = &detail.service.hindered[..] else { panic!("{detail:?}") };
     assert_eq!((&*hindered.endpoint, &hindered.state), ("api-2", &second.state));
@@ -96,7 +97,7 @@ fn host_mode_port_is_open_only_on_hosts_with_a_backend() {
     until("the other has it", || is_ready(&shown(&site, 0, "api-2")));
     assert_eq!(shown(&site, 0, "api-1").published, [""; 0]);
     assert!(ask(site.outside(), "192.0.2.1:8080").is_some());
-    // A program that listens on a host keeps its port there.
+    // If a program on the host already listens on the port, publishing fails there until the program closes it.
     let held = inside(site.host(1), || TcpListener::bind("0.0.0.0:8080").unwrap());
     let third = plug(&site, 1, "api-3");
     assert!(conflict(&third).contains("failed to publish 8080:80/tcp on this host"), "{third:?}");
@@ -118,8 +119,8 @@ fn host_mode_port_is_open_only_on_hosts_with_a_backend() {
 /// Also covers flows that began while the port had no backend. Another endpoint keeps connection tracking active
 /// throughout.
 #[test]
-fn active_udp_flow_reaches_the_ports_current_backend() {
-    let Some(site) = Site::new("active_udp_flow_reaches_the_ports_current_backend", 1) else {
+fn an_ongoing_udp_flow_to_a_published_port_switches_to_the_ports_new_backend() {
+    let Some(site) = Site::new("an_ongoing_udp_flow_to_a_published_port_switches_to_the_ports_new_backend", 1) else {
         return;
     };
     let plug = |name: &str, ports: &[&str]| {

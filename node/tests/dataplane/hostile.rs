@@ -141,7 +141,8 @@ fn dns_flood_from_one_container_does_not_delay_other_containers() {
         let mut sent = 0;
         while sent < MAX_FLOOD && !over.load(Relaxed) {
             for number in sent..sent + BURST {
-                // Different names that no upstream resolver answers, and some of ours.
+                // Flood mostly with unique names that the upstream resolver never answers. Every fourth query is for a
+                // container name.
                 let name = if number % 4 == 0 {
                     "bad".to_owned()
                 } else {
@@ -157,7 +158,8 @@ fn dns_flood_from_one_container_does_not_delay_other_containers() {
         sent
     };
     let (sent, ()) = beside(flood, || {
-        // Each query is answered at the first try, however slow this machine is.
+        // Once the flood is being throttled, each query of the well-behaved container must be answered on its first
+        // attempt, however slow this machine is.
         until("the flood has begun", || daemons[0].events("refused_by_share") > 0);
         for number in 0..HONEST_QUERIES {
             assert_eq!(short(&good, "+time=10 bad A").len(), 1, "{number}");
@@ -205,7 +207,7 @@ fn malformed_tcp_queries_affect_only_their_own_connection() {
         let mut honest = query(7, "bad");
         let length = u16::try_from(honest.len()).unwrap().to_be_bytes();
         honest.splice(..0, length);
-        // The connection may have been closed because of earlier messages.
+        // Ignore write errors, because the server may already have closed the connection after the malformed message.
         let _ = stream.write_all(&honest);
         let _ = stream.shutdown(std::net::Shutdown::Write);
         let mut all = Vec::new();

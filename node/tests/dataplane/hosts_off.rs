@@ -179,9 +179,9 @@ fn healed_partition_merges_ingress_networks_and_replaces_a_duplicate_vni() {
 }
 
 #[test]
-fn host_restored_from_backup_allocates_and_duplicate_vips_are_repaired() {
+fn a_host_restored_from_backup_can_allocate_addresses_and_duplicate_vips_are_replaced() {
     use_fast_detection();
-    let test = "host_restored_from_backup_allocates_and_duplicate_vips_are_repaired";
+    let test = "a_host_restored_from_backup_can_allocate_addresses_and_duplicate_vips_are_replaced";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, 2);
     daemons[0].stop();

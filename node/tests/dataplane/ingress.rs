@@ -23,7 +23,7 @@ use crate::{
     talk::{Call, Flow, ask, ask_udp, serve_as},
 };
 
-/// Hosts with a netnode; one more is outside of the cluster.
+/// The number of hosts that run netnode. The lab has one additional host outside the cluster.
 const HOSTS: u8 = 3;
 
 /// How long a client waits for an answer.
@@ -42,7 +42,8 @@ pub(crate) fn create(site: &Site, protocols: &[&str], more: CreateService) {
     site.daemons[0].ask(site.daemons[0].client.create_service(&wanted)).unwrap();
 }
 
-/// Options for traffic to each host's own backends, with health checks at port 8081.
+/// Service options that make each host forward external traffic only to its own backends, and answer health checks on
+/// port 8081.
 pub(crate) fn local() -> CreateService {
     let external_traffic = Some("local".into());
     CreateService { external_traffic, health_port: Some(8081), ..CreateService::default() }
@@ -142,7 +143,7 @@ fn drained_backends_get_no_new_connections() {
     for host in 0..usize::from(HOSTS) {
         until("one is left", || answering(&site, &at(host)) == ["api-3".to_owned()].into());
     }
-    // Existing connections go on.
+    // Connections that were opened before the drain must keep working.
     for call in &mut calls {
         call.goes_on().unwrap();
     }
@@ -182,7 +183,7 @@ fn active_udp_flow_fails_over_to_another_backend() {
     let flow = talking_to(&site, "api-2 ");
     site.daemons[1].ask(site.daemons[1].client.detach_endpoint("web", "api-2")).unwrap();
     turns(&flow, "api-3 ");
-    // The backend's host dies, with its link.
+    // Simulate a power cut on the backend's host: its daemon dies and its link goes down.
     plug(&site, 0);
     until("it serves", || answering(&site, &at(0)).len() == 2);
     let flow = talking_to(&site, "api-3 ");
@@ -197,7 +198,7 @@ fn request_to_another_hosts_ingress_port_reaches_a_local_backend() {
     let Some(site) = Site::new(test, 2) else { return };
     create(&site, &["tcp", "udp"], CreateService::default());
     plug(&site, 0);
-    // A container's traffic to another host is masqueraded.
+    // Also test from a container, whose traffic to another host is masqueraded.
     let sandbox = site.sandbox("client");
     site.daemons[0].attach("web", "client", &sandbox);
     // Also test host addresses that are added after startup, and that the cluster doesn't use.
@@ -223,7 +224,7 @@ fn host_that_lost_its_last_backend_forwards_connections_to_other_hosts() {
     by_hand(site.host(1), "sysctl -qw net.ipv4.conf.all.rp_filter=1");
     by_hand(site.host(1), "ip route add default via 192.0.2.4");
     publish(&site, &[0, 1, 2]);
-    // This host gets no more updates, and its kernel keeps forwarding with stale state.
+    // Stop the first host's daemon, so that its kernel keeps forwarding with an outdated list of backends.
     site.daemons[0].stop();
     let second = &site.daemons[1];
     let all_are_served = || {
@@ -318,7 +319,7 @@ fn existing_firewall_is_reported_and_the_suggested_rules_fix_ingress() {
     let daemon = &site.daemons[1];
     daemon.ask(daemon.client.attach_endpoint(&serving("web", "api-2", &sandbox))).unwrap();
     until("each host leads to it", || {
-        // Each host names its missing rules, with or without a container.
+        // Each host must report the firewall rules that it lacks, whether or not it runs a container.
         for (host, daemon) in site.daemons.iter().enumerate() {
             for finding in daemon.ask(daemon.client.findings()).unwrap() {
                 if let Some(command) = finding.command.filter(|_| finding.is_safe) {
@@ -331,7 +332,8 @@ fn existing_firewall_is_reported_and_the_suggested_rules_fix_ingress() {
                 }
             }
         }
-        // The probe comes first because it doesn't wait for a timeout while the port is blocked.
+        // Try the packet probe before the real request, because the probe fails immediately while the port is blocked,
+        // whereas the request would wait for a timeout.
         (0..usize::from(HOSTS)).flat_map(at).all(|at| {
             Probe::connect(site.outside(), &at).fate() == Fate::Answered
                 && ask(site.outside(), &at).is_some()
@@ -340,8 +342,8 @@ fn existing_firewall_is_reported_and_the_suggested_rules_fix_ingress() {
 }
 
 #[test]
-fn publish_on_opens_the_port_only_on_hosts_with_the_label() {
-    let Some(mut site) = Site::new("publish_on_opens_the_port_only_on_hosts_with_the_label", HOSTS)
+fn the_publish_on_option_opens_a_services_port_only_on_hosts_with_that_label() {
+    let Some(mut site) = Site::new("the_publish_on_option_opens_a_services_port_only_on_hosts_with_that_label", HOSTS)
     else {
         return;
     };
@@ -360,8 +362,8 @@ fn publish_on_opens_the_port_only_on_hosts_with_the_label() {
 }
 
 #[test]
-fn masquerading_mesh_needs_no_return_routing_rules() {
-    let Some(site) = Site::new("masquerading_mesh_needs_no_return_routing_rules", HOSTS) else {
+fn routing_mesh_with_masquerading_works_without_policy_routing_rules_for_replies() {
+    let Some(site) = Site::new("routing_mesh_with_masquerading_works_without_policy_routing_rules_for_replies", HOSTS) else {
         return;
     };
     let ingress = CreateNetwork {
@@ -402,8 +404,8 @@ fn health(site: &Site, host: usize) -> String {
 }
 
 #[test]
-fn local_traffic_policy_stays_on_the_host_and_health_port_shows_backends() {
-    let test = "local_traffic_policy_stays_on_the_host_and_health_port_shows_backends";
+fn local_traffic_policy_uses_only_local_backends_and_the_health_port_reports_them() {
+    let test = "local_traffic_policy_uses_only_local_backends_and_the_health_port_reports_them";
     let Some(site) = Site::new(test, HOSTS) else { return };
     create(&site, &["tcp"], local());
     plug(&site, 1);
@@ -427,8 +429,8 @@ fn local_traffic_policy_stays_on_the_host_and_health_port_shows_backends() {
 }
 
 #[test]
-fn host_with_an_occupied_port_reports_it_and_serves_through_other_hosts() {
-    let test = "host_with_an_occupied_port_reports_it_and_serves_through_other_hosts";
+fn a_port_conflict_on_one_host_is_reported_and_its_backend_is_reached_via_other_hosts() {
+    let test = "a_port_conflict_on_one_host_is_reported_and_its_backend_is_reached_via_other_hosts";
     let Some(site) = Site::new(test, HOSTS) else { return };
     let held = inside(site.host(1), || TcpListener::bind("0.0.0.0:8080").unwrap());
     create(&site, &["tcp"], CreateService::default());

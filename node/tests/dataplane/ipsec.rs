@@ -57,8 +57,8 @@ fn count_arrivals(host: &Path) {
     }
 }
 
-/// Sends unencrypted pings to an endpoint from a host outside of the cluster, which knows everything but the keys.
-/// Returns how many arrive.
+/// Sends unencrypted pings to an endpoint from a host outside the cluster, using the correct VNI and addresses but no
+/// IPsec keys. Returns the number of pings that arrive.
 fn intrude(daemon: &Daemon, lab: &Lab, network: &str, port: u16, to: (&Path, &Endpoint)) -> u64 {
     let vni = daemon.ask(daemon.client.network(network)).unwrap().network.options["vni"].clone();
     let (intruder, (sandbox, endpoint)) = (&lab.hosts[2].namespace, to);

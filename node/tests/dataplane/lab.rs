@@ -57,7 +57,8 @@ pub(crate) fn link(text: &str) -> LinkName {
 pub(crate) struct Lab {
     namespaces: Namespaces,
     pub(crate) hosts: Vec<Host>,
-    /// The namespaces whose rulesets are checked at the end. Tests may take entries out of `hosts`.
+    /// The namespaces whose nftables rulesets are checked when the test ends. This list is separate from `hosts`,
+    /// because tests may remove entries from `hosts`.
     rulesets: Vec<PathBuf>,
 }
 
@@ -108,7 +109,7 @@ impl Lab {
         let mut mount = Command::new("mount");
         mount.arg("--bind").arg(format!("/proc/{}/ns/net", holder.id())).arg(&path);
         assert!(mount.status().unwrap().success());
-        // This closes the holder's input.
+        // `wait` closes the standard input of the process that holds the namespace, which makes it exit.
         holder.wait().unwrap();
         path
     }
@@ -169,7 +170,7 @@ pub(crate) struct Net {
     pub(crate) id: NetworkId,
     pub(crate) record: NetworkRecord,
     pub(crate) v6_underlay: bool,
-    /// By endpoint: host, sandbox, interface and row.
+    /// Each endpoint's host index, sandbox path, interface name and record.
     pub(crate) endpoints: BTreeMap<EndpointId, (usize, PathBuf, LinkName, EndpointRecord)>,
 }
 
@@ -283,8 +284,8 @@ pub(crate) fn settle(lab: &mut Lab, nets: &[&Net]) -> Vec<Report> {
         .collect()
 }
 
-/// Compares until nothing is left to do, as the reconciler would: the kernel frees the VNI of a deleted namespace a
-/// moment later.
+/// Reconciles one host repeatedly until no work is left, as the daemon would. One pass may not be enough, because the
+/// kernel frees the VNI of a deleted namespace only after a short delay.
 pub(crate) fn settle_one<W: Clone + Into<Desired>>(kernel: &mut impl Kernel, wanted: &W) -> Report {
     let wanted = wanted.clone().into();
     let deadline = Instant::now() + RECONCILE_TIMEOUT;

@@ -27,9 +27,9 @@ pub(crate) fn until_failed(site: &Site, observer: usize) {
 }
 
 #[test]
-fn containers_stay_in_service_without_their_daemon_for_as_long_as_they_answer() {
+fn containers_of_a_dead_daemon_stay_resolvable_and_reachable_while_they_answer_probes() {
     use_fast_detection();
-    let test = "containers_stay_in_service_without_their_daemon_for_as_long_as_they_answer";
+    let test = "containers_of_a_dead_daemon_stay_resolvable_and_reachable_while_they_answer_probes";
     let Some(mut site) = Site::new(test, 2) else { return };
     run(&site, 0, "service create db --network web", 0, &[]);
     let app = attach(&site, 0, "app", "-n web");
@@ -75,8 +75,8 @@ fn container_names_stop_resolving_when_their_host_is_switched_off() {
 }
 
 #[test]
-fn containers_start_on_a_lan_that_overlaps_their_networks() {
-    let Some(site) = Site::new("containers_start_on_a_lan_that_overlaps_their_networks", 1) else {
+fn containers_can_start_after_the_host_joins_a_lan_that_overlaps_their_subnets() {
+    let Some(site) = Site::new("containers_can_start_after_the_host_joins_a_lan_that_overlaps_their_subnets", 1) else {
         return;
     };
     let app = attach(&site, 0, "app", "-n web");
@@ -129,9 +129,9 @@ fn a_peer_can_allocate_addresses_even_if_the_networks_creator_dies_immediately()
 }
 
 #[test]
-fn an_endpoint_that_was_moved_and_detached_does_not_return_with_its_old_host() {
+fn a_moved_and_then_detached_endpoint_does_not_reappear_when_its_old_host_returns() {
     use_fast_detection();
-    let test = "an_endpoint_that_was_moved_and_detached_does_not_return_with_its_old_host";
+    let test = "a_moved_and_then_detached_endpoint_does_not_reappear_when_its_old_host_returns";
     let Some(site) = Site::new(test, 2) else { return };
     let app = attach(&site, 0, "app", "-n web");
     attach(&site, 1, "db", "-n web");
@@ -148,8 +148,8 @@ fn an_endpoint_that_was_moved_and_detached_does_not_return_with_its_old_host() {
 }
 
 #[test]
-fn a_damaged_file_is_set_aside_unless_that_would_disconnect_containers() {
-    let test = "a_damaged_file_is_set_aside_unless_that_would_disconnect_containers";
+fn a_corrupt_state_file_is_renamed_and_ignored_unless_that_would_disconnect_containers() {
+    let test = "a_corrupt_state_file_is_renamed_and_ignored_unless_that_would_disconnect_containers";
     let Some(mut site) = Site::new(test, 1) else { return };
     let app = attach(&site, 0, "app", "-n web");
     let path = |site: &Site, name: &str| site.daemons[0].state_dir().join(name);

@@ -13,7 +13,7 @@ use netnode_plan::{
 
 use crate::lab::{Lab, by_hand, link, links};
 
-/// Adds a veth pair with our mark on its first end.
+/// Adds a veth pair whose first end is marked as belonging to netnode.
 fn add_marked(host: &Path, name: &str, group: u32) {
     let mark = Mark::network(NetworkId([1; 16]));
     by_hand(
@@ -28,11 +28,11 @@ fn removals(names: &[&str]) -> Vec<Action> {
 }
 
 #[test]
-fn only_the_named_links_are_removed() {
-    let Some(mut lab) = Lab::new("only_the_named_links_are_removed", 1) else { return };
+fn bulk_link_removal_deletes_only_the_requested_links() {
+    let Some(mut lab) = Lab::new("bulk_link_removal_deletes_only_the_requested_links", 1) else { return };
     let host = lab.hosts[0].namespace.clone();
     add_marked(&host, "stays", 0x6e6e);
-    // A link left by a netnode that was killed before it deleted the group.
+    // Simulate a link that an earlier netnode had moved into its deletion group, but was killed before deleting.
     add_marked(&host, "left", 1 << 30);
     by_hand(&host, "ip link add name foreign group 1073741825 type bridge");
     let before = links(&host);

@@ -63,8 +63,8 @@ fn lookups_report_the_state_and_location_of_a_backend() {
 }
 
 #[test]
-fn detach_selects_only_the_endpoint_that_was_named() {
-    let Some(lab) = Lab::new("detach_selects_only_the_endpoint_that_was_named", 1) else { return };
+fn endpoint_detach_does_not_confuse_names_with_ids_or_id_prefixes() {
+    let Some(lab) = Lab::new("endpoint_detach_does_not_confuse_names_with_ids_or_id_prefixes", 1) else { return };
     let daemons = cluster(&lab, 1);
     let (daemon, namespace) = (&daemons[0], lab.namespace("a"));
     let mut request = serving("web", "app.n0", &namespace);

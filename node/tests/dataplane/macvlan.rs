@@ -126,8 +126,8 @@ fn dockers_example(test: &str, parent: &str) {
 }
 
 #[test]
-fn dockers_example_works_on_a_link() {
-    dockers_example("dockers_example_works_on_a_link", "eth0");
+fn dockers_macvlan_example_works_on_a_plain_parent_interface() {
+    dockers_example("dockers_macvlan_example_works_on_a_plain_parent_interface", "eth0");
 }
 
 #[test]
@@ -144,7 +144,8 @@ fn has_vlans(lab: &Lab, test: &str) -> bool {
     has
 }
 
-/// Endpoints of two hosts reach each other over a parent, and leave nothing behind.
+/// Checks that macvlan endpoints on two hosts reach each other over the parent interface, and that removing them leaves
+/// nothing behind.
 fn come_reach_and_go(mut lab: Lab, record: &NetworkRecord, there: bool) {
     let boxes = [1, 2, 3].map(|n| lab.namespace(&format!("mac{n}")));
     let here = wanted(record, there, &[(3, &boxes[0]), (4, &boxes[1])]);
@@ -170,7 +171,7 @@ fn missing_kernel_features_are_detected_by_probing() {
     let Some(lab) = Lab::new("missing_kernel_features_are_detected_by_probing", 1) else { return };
     let told: Vec<&str> =
         missing_features().unwrap().iter().map(|feature| feature.option).collect();
-    // Where these tests run, no other feature may be missing.
+    // Only these features may be missing from the kernels on which the tests run.
     let may_miss = [
         (makes_vlans(&lab), "CONFIG_VLAN_8021Q"),
         (filters_frames(&lab), EGRESS.option),

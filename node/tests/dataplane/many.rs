@@ -20,13 +20,13 @@ use netnode_plan::{
 use crate::lab::{Lab, Net, link, settle, settle_one, wanted};
 
 const MANY: u32 = 10_000;
-/// The cost of one change is also printed for this smaller number.
+/// A smaller number of endpoints, for which the time of a single change is printed for comparison.
 const FEW: u32 = 100;
 
 #[test]
-fn ten_thousand_remote_endpoints() {
+fn a_host_installs_forwarding_entries_for_ten_thousand_remote_endpoints() {
     for count in [FEW, MANY] {
-        endpoints_elsewhere("ten_thousand_remote_endpoints", count);
+        endpoints_elsewhere("a_host_installs_forwarding_entries_for_ten_thousand_remote_endpoints", count);
     }
 }
 
@@ -51,7 +51,7 @@ fn endpoints_elsewhere(test: &str, count: u32) {
     let started = Instant::now();
     let plan = netnode_plan::host::reconcile::plan(&wanted, &seen);
     let planned = started.elapsed();
-    // Three entries for each endpoint, and a single announcement of all neighbours.
+    // Expect three kernel entries for each remote endpoint, plus one action that announces all neighbours.
     assert_eq!(plan.actions.len(), 3 * usize::try_from(count).unwrap() + 1);
     let started = Instant::now();
     let failures = kernel.act(&plan.actions);
@@ -76,8 +76,8 @@ fn endpoints_elsewhere(test: &str, count: u32) {
 }
 
 #[test]
-fn ten_thousand_published_ports() {
-    let Some(mut lab) = Lab::new("ten_thousand_published_ports", 1) else { return };
+fn a_host_installs_rules_for_ten_thousand_published_ports() {
+    let Some(mut lab) = Lab::new("a_host_installs_rules_for_ten_thousand_published_ports", 1) else { return };
     let kernel = &mut lab.hosts[0].kernel;
     let subnets = ["10.1.0.0/16".parse().unwrap()].into();
     let bridge = Bridge { subnets, egress: Egress::Masqueraded };

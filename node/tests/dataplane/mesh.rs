@@ -85,8 +85,8 @@ fn rules(host: &Path) -> String {
 }
 
 #[test]
-fn damage_to_the_mesh_is_repaired() {
-    let Some(mut site) = Site::new("damage_to_the_mesh_is_repaired") else { return };
+fn external_changes_to_the_routing_meshs_configuration_are_repaired() {
+    let Some(mut site) = Site::new("external_changes_to_the_routing_meshs_configuration_are_repaired") else { return };
     let host = site.host();
     let report = reconcile(&mut site.lab.hosts[0].kernel, &site.wanted).unwrap();
     assert!(report.is_settled() && report.failures.is_empty(), "{report:?}");
@@ -132,8 +132,8 @@ fn damage_to_the_mesh_is_repaired() {
 }
 
 #[test]
-fn foreign_link_with_the_mesh_name_gets_no_routes() {
-    let Some(mut site) = Site::new("foreign_link_with_the_mesh_name_gets_no_routes") else {
+fn no_routes_are_added_to_another_programs_link_that_is_also_named_mesh0() {
+    let Some(mut site) = Site::new("no_routes_are_added_to_another_programs_link_that_is_also_named_mesh0") else {
         return;
     };
     let host = site.host();
@@ -166,9 +166,9 @@ fn routing(host: &Path) -> String {
 }
 
 #[test]
-fn damage_to_the_meshs_routing_is_repaired() {
-    let Some(mut site) = Site::new("damage_to_the_meshs_routing_is_repaired") else { return };
-    // Only a large cluster has the `goto` rule.
+fn external_changes_to_the_routing_meshs_ip_rules_and_routes_are_repaired() {
+    let Some(mut site) = Site::new("external_changes_to_the_routing_meshs_ip_rules_and_routes_are_repaired") else { return };
+    // Use 17 nodes, because netnode adds its `goto` routing rule only in a large cluster.
     site.wanted.policy = Some(policy(&(2..=18).collect::<Vec<_>>()));
     let host = site.host();
     by_hand(&host, "ip rule add pref 99 fwmark 1 lookup 28270");
@@ -229,7 +229,8 @@ fn deleted_routing_rule_is_restored_immediately() {
         assert_eq!(reconciler.next_comparison(), Some(1));
         assert_eq!(routing(&host), before);
     }
-    // Neither our own changes nor unrelated ones of others trigger another comparison.
+    // Neither netnode's own routing changes nor another program's unrelated changes may trigger a further
+    // reconciliation.
     by_hand(&host, "ip rule add fwmark 7 lookup main");
     assert_eq!(reconciler.next_comparison(), None);
     reconciler.stop();

@@ -30,7 +30,8 @@ use crate::{
     talk::{ask, ask_udp, serve},
 };
 
-/// The hosts that clients connect to, and the one with the backend; one more has the clients.
+/// The indices of the hosts that clients connect to. `BACKEND` is the host with the backend, and `CLIENT` is the host
+/// that runs the clients.
 const INGRESS: [usize; 2] = [0, 1];
 const BACKEND: usize = 2;
 const CLIENT: usize = 3;
@@ -39,7 +40,7 @@ const PORT: u16 = 8080;
 const OWN: u16 = 9090;
 /// MTU of the mesh's links: that of an overlay over 1,500 bytes.
 const MESH_MTU: u32 = 1450;
-/// The longest time for an answer, and for a state.
+/// The timeout for a reply in loops that retry. `CLIENT_TIMEOUT` applies to requests that are made only once.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(300);
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -154,13 +155,14 @@ fn publish(firewall: &mut HostFirewall, port: u16, v4: &str, v6: &str) {
 fn forwards(host: &Path) {
     inside(host, || {
         for setting in ["ipv4/ip_forward", "ipv6/conf/all/forwarding"] {
-            // Fails for IPv6 on a kernel without it.
+            // Ignore errors, because the IPv6 setting doesn't exist on a kernel without IPv6.
             drop(fs::write(format!("/proc/sys/net/{setting}"), "1"));
         }
     });
 }
 
-/// Sends to both hosts from one port by UDP; returns the client's address as the backend saw it, by host.
+/// Sends a UDP datagram to each of the two ingress hosts from the same source port. Returns the client address that the
+/// backend saw for each.
 fn both_by_udp(from: &Path, fronts: [SocketAddr; 2]) -> [String; 2] {
     let any = if fronts[0].is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = inside(from, || UdpSocket::bind(any).unwrap());
@@ -243,7 +245,7 @@ fn mesh_preserves_client_addresses_and_replies_use_the_ingress_host() {
                 assert_eq!(both_by_udp(site.client(), fronts), [seen(*v6); 2]);
                 assert_eq!(both_by_tcp(site.client(), fronts), [seen(*v6); 2]);
             }
-            // From one of the hosts itself.
+            // The published port must also be reachable from an ingress host itself.
             assert!(ask(site.host(0), &fronts[0].to_string()).is_some());
             // The mesh doesn't forward an unpublished port, even if a process on the backend's host listens on it.
             let own = site.fronts(*v6, OWN)[0];
@@ -251,26 +253,29 @@ fn mesh_preserves_client_addresses_and_replies_use_the_ingress_host() {
             assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
         }
     }
-    // Without conntrack zones, the second connection would be taken for the first.
+    // Show that conntrack zones are needed: without them, a second connection from the same client port is mistaken for
+    // the first, and fails.
     by_hand(site.host(BACKEND), "nft flush chain inet netnode mesh-zone");
     let [first, second] = site.fronts(false, PORT);
     let stream = connected(site.client(), first, 0).unwrap();
     let port = stream.local_addr().unwrap().as_socket().unwrap().port();
     assert!(connected(site.client(), second, port).is_err());
-    // Without the routing rule, answers would follow the host's own routes.
+    // Show that the fwmark routing rule is needed: without it, replies follow the backend host's own routes and never
+    // reach the client.
     by_hand(site.host(BACKEND), "ip rule del fwmark 0x4d000001");
     let fate = Probe::connect(site.client(), &first.to_string()).fate();
     assert_eq!(fate, Fate::Delivered(vec![site.sandbox.clone()]));
     site.settle();
     assert!(ask(site.client(), &site.fronts(false, PORT)[0].to_string()).is_some());
-    // Without the routing rule at priority 30079, packets from the mesh would be refused.
+    // Show that the routing rule at priority 30079 is needed: without it, the backend's host drops packets from the
+    // mesh.
     by_hand(site.host(BACKEND), "ip rule del pref 30079");
     assert!(is_blocked(site.client(), &site.fronts(false, PORT)[0].to_string()));
 }
 
 #[test]
-fn backend_sees_the_address_of_a_masquerading_host() {
-    let test = "backend_sees_the_address_of_a_masquerading_host";
+fn backend_sees_the_ingress_hosts_address_if_that_host_masquerades_mesh_traffic() {
+    let test = "backend_sees_the_ingress_hosts_address_if_that_host_masquerades_mesh_traffic";
     let Some(mut site) = Site::new(test) else { return };
     let firewall = site.wanted[0].firewalls.host_mut().unwrap();
     firewall.mesh.as_mut().unwrap().masquerades = true;

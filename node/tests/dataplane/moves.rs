@@ -33,7 +33,7 @@ fn moved_endpoint_is_reachable_on_its_new_host() {
         move_here: true,
         ..AttachEndpoint::default()
     };
-    // The endpoint is on this host already.
+    // Moving the endpoint to the host that already has it must fail.
     assert!(daemons[0].ask(daemons[0].client.attach_endpoint(&moved)).is_err());
     let after = daemons[1].ask(daemons[1].client.attach_endpoint(&moved)).unwrap();
     assert_eq!(
@@ -45,7 +45,7 @@ fn moved_endpoint_is_reachable_on_its_new_host() {
         all.is_empty() && links(&old) == ["lo"]
     });
     assert!(answers(&watcher, to, 56));
-    // Its former host does not give its address to another endpoint.
+    // The endpoint's former host must not allocate the moved address to another endpoint.
     let third = lab.namespace("third");
     assert!(!addresses(&daemons[0].attach("web", "third", &third)).contains(&to));
     // The endpoint moves back while its current host is down. That host releases the endpoint when it
@@ -61,8 +61,8 @@ fn moved_endpoint_is_reachable_on_its_new_host() {
 }
 
 #[test]
-fn endpoint_taken_over_by_two_hosts_shows_a_conflict_on_the_loser() {
-    let test = "endpoint_taken_over_by_two_hosts_shows_a_conflict_on_the_loser";
+fn an_endpoint_moved_to_two_hosts_at_once_shows_a_conflict_on_the_losing_host() {
+    let test = "an_endpoint_moved_to_two_hosts_at_once_shows_a_conflict_on_the_losing_host";
     let Some(lab) = Lab::new(test, 3) else { return };
     let mut daemons = cluster(&lab, lab.hosts.len());
     let boxes: Vec<PathBuf> = (0..3).map(|nth| lab.namespace(&format!("box{nth}"))).collect();
@@ -101,9 +101,9 @@ fn endpoint_taken_over_by_two_hosts_shows_a_conflict_on_the_loser() {
 }
 
 #[test]
-fn endpoint_that_moves_back_is_kept_while_other_moved_endpoints_are_removed() {
+fn a_host_cleaning_up_endpoints_that_moved_away_keeps_an_endpoint_that_has_moved_back() {
     use_fast_detection();
-    let test = "endpoint_that_moves_back_is_kept_while_other_moved_endpoints_are_removed";
+    let test = "a_host_cleaning_up_endpoints_that_moved_away_keeps_an_endpoint_that_has_moved_back";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, lab.hosts.len());
     let names: Vec<String> = (0..24).map(|nth| format!("api{nth}")).collect();
@@ -124,7 +124,8 @@ fn endpoint_that_moves_back_is_kept_while_other_moved_endpoints_are_removed() {
     cut("up");
     let here = || daemons[0].ask(daemons[0].client.endpoints()).unwrap();
     until("some are given up", || here().len() + 4 < names.len());
-    // Endpoints are processed in ID order.
+    // Pick the endpoint with the highest ID, because the host releases moved endpoints in ID order and reaches that
+    // endpoint last.
     ids.sort();
     let last = ids.last().unwrap().1;
     // On a fast machine, the host may already have released the endpoint.

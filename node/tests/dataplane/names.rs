@@ -182,7 +182,7 @@ fn names_survive_a_daemon_restart_and_stop_resolving_for_a_dead_host() {
     let own = daemons[0].attach("web", "one", &boxes[0]);
     daemons[1].attach("web", "two", &boxes[1]);
     until("it is known", || !short(&boxes[0], "two A").is_empty());
-    // There are no answers while it is down, and all of them once it is back.
+    // Kill and restart the daemon. Both local and remote names must resolve again afterwards.
     daemons[0].kill();
     daemons[0].start();
     daemons[0].until_ready(&own);
@@ -203,7 +203,8 @@ fn ask_patiently(sandbox: &Path, name: &str) -> Child {
     let mut dig = Command::new("dig");
     dig.args(["@127.0.0.11", "+short", "+time=20", "+tries=1", name, "A"]).stdout(Stdio::piped());
     let asking = inside(sandbox, || dig.spawn().unwrap());
-    // The query waits in the socket: bytes received, in hexadecimal (proc_pid_net(5)).
+    // Wait until the query is queued in a UDP socket. The fifth column of `/proc/net/udp` ends with the receive queue's
+    // size in hexadecimal (proc_pid_net(5)).
     until("somebody asks", || {
         let sockets = by_hand(sandbox, "cat /proc/thread-self/net/udp");
         let mut queues = sockets.lines().filter_map(|line| line.split_whitespace().nth(4));
@@ -263,8 +264,8 @@ fn systemd_fd_store_keeps_dns_sockets_across_a_crash() {
 }
 
 #[test]
-fn kept_sockets_of_another_namespace_are_not_reused() {
-    let test = "kept_sockets_of_another_namespace_are_not_reused";
+fn dns_sockets_from_the_systemd_fd_store_are_not_reused_for_a_different_namespace() {
+    let test = "dns_sockets_from_the_systemd_fd_store_are_not_reused_for_a_different_namespace";
     let Some((lab, mut daemons)) = site(test, 1) else { return };
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("notify");
@@ -285,8 +286,8 @@ fn kept_sockets_of_another_namespace_are_not_reused() {
     assert_eq!(short(&one, "one A"), [own]);
 }
 
-/// Reads netnode's next `order` to the service manager, which stores or removes sockets. Returns the name and the
-/// sockets.
+/// Reads netnode's notifications to the service manager until one contains `order`, such as `FDSTORE=1`. Returns the
+/// name and the sockets that came with it.
 fn kept_by(manager: &UnixDatagram, order: &str) -> (String, Vec<OwnedFd>) {
     loop {
         let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(3))];
@@ -338,7 +339,8 @@ fn container_can_run_its_own_dns_server_on_port_53() {
     by_hand(&sandbox, "nft add rule ip own in ct state established accept");
     by_hand(&sandbox, "nft add rule ip own in ip daddr 127.0.0.11 th dport 53 accept");
     for words in ["one A", "+tcp one A"] {
-        // Before Linux 5.12, netnode has to restore its table first.
+        // Retry, because on kernels before Linux 5.12 the flush also removes netnode's DNS redirect, which netnode then
+        // has to restore.
         until(words, || short(&sandbox, words) == own);
     }
     // DNS also works if the container's server is already listening when netnode starts.
@@ -353,8 +355,8 @@ fn container_can_run_its_own_dns_server_on_port_53() {
 }
 
 #[test]
-fn a_resolver_address_in_use_is_reported() {
-    let test = "a_resolver_address_in_use_is_reported";
+fn an_endpoint_reports_an_error_while_another_process_holds_its_dns_listen_address() {
+    let test = "an_endpoint_reports_an_error_while_another_process_holds_its_dns_listen_address";
     let Some((lab, mut daemons)) = site(test, 1) else { return };
     daemons[0].kill();
     daemons[0].set("NETNODE_DNS_LISTEN", "127.0.0.11:5353");
@@ -400,9 +402,9 @@ fn serve(daemon: &Daemon, sandbox: &Path, name: &str) -> Endpoint {
 }
 
 #[test]
-fn service_name_resolves_to_its_vip_and_tasks_to_live_backends() {
+fn service_name_resolves_to_its_vip_and_the_tasks_dns_name_to_its_live_backends() {
     use_fast_detection();
-    let test = "service_name_resolves_to_its_vip_and_tasks_to_live_backends";
+    let test = "service_name_resolves_to_its_vip_and_the_tasks_dns_name_to_its_live_backends";
     let Some((lab, mut daemons)) = site(test, 3) else { return };
     let client = lab.namespace("client");
     daemons[0].attach("web", "client", &client);
@@ -413,7 +415,8 @@ fn service_name_resolves_to_its_vip_and_tasks_to_live_backends() {
     let v4 = |endpoint: &Endpoint| addresses(endpoint)[0].to_string();
     let mut all: Vec<String> = backends.iter().map(v4).collect();
     all.sort();
-    // A service that was not created yet resolves to its backends.
+    // Before the service is created, its name resolves to the addresses of the endpoints that declare themselves its
+    // backends.
     until("all are known", || short(&client, "shop A") == all);
     let wanted = CreateService {
         name: "shop".to_owned(),
@@ -480,7 +483,7 @@ fn external_names_are_forwarded_to_upstream_resolvers() {
     until("the upstream answers", || short(&open, "example.org A") == ["198.51.100.7"]);
     assert_eq!(status(&open, "nowhere.example A"), "NXDOMAIN");
     assert_eq!(status(&open, "nobody A"), "NXDOMAIN");
-    // Names of ours are never forwarded upstream, and an internal network forwards nothing.
+    // Queries for container names are never forwarded upstream, and no query from an internal network is forwarded.
     assert_eq!(status(&open, "open MX"), "NOERROR");
     assert_ne!(status(&shut, "example.org A"), "NOERROR");
     assert_eq!(short(&shut, "shut A").len(), 1);

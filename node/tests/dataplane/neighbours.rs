@@ -1,4 +1,5 @@
-//! An address that gets another MAC: neighbours that have cached the old one reach the new one at once.
+//! Tests that when an IP address is reused with a different MAC, neighbours that have cached the old MAC reach the new
+//! one immediately.
 
 use std::{net::IpAddr, path::Path};
 

@@ -38,13 +38,13 @@ fn check_way_out(test: &str, cases: &[(&str, &str, &str, &str)]) {
 }
 
 #[test]
-fn why_and_doctor_identify_a_broken_default_route() {
+fn the_why_and_doctor_commands_identify_a_broken_default_route() {
     let (restore, wrong) =
         ("ip route replace default via 192.0.2.3", "ip route replace default via 192.0.2.77");
     let shaper = "tc qdisc add dev eth0 root tbf rate 20mbit burst 32 latency 400ms";
     let outdated = "ip neighbour replace 192.0.2.3 lladdr 02:00:00:00:00:09 dev eth0";
     check_way_out(
-        "why_and_doctor_identify_a_broken_default_route",
+        "the_why_and_doctor_commands_identify_a_broken_default_route",
         &[
             (
                 shaper,
@@ -70,9 +70,9 @@ fn why_and_doctor_identify_a_broken_default_route() {
 }
 
 #[test]
-fn why_and_doctor_identify_firewall_rules_that_drop_one_port_or_only_replies() {
+fn the_why_and_doctor_commands_identify_firewall_rules_that_drop_one_port_or_only_replies() {
     check_way_out(
-        "why_and_doctor_identify_firewall_rules_that_drop_one_port_or_only_replies",
+        "the_why_and_doctor_commands_identify_firewall_rules_that_drop_one_port_or_only_replies",
         &[
             (
                 &chain("forward", "tcp dport 80 drop"),
@@ -152,8 +152,8 @@ fn a_dead_resolver_and_a_route_that_makes_a_peer_unreachable_are_diagnosed() {
 }
 
 #[test]
-fn a_leftover_nat_rule_for_a_published_port_is_named() {
-    let Some((site, _resolver)) = online_site("a_leftover_nat_rule_for_a_published_port_is_named")
+fn diagnostics_identify_a_leftover_nat_rule_that_captures_a_published_port() {
+    let Some((site, _resolver)) = online_site("diagnostics_identify_a_leftover_nat_rule_that_captures_a_published_port")
     else {
         return;
     };
@@ -166,8 +166,8 @@ fn a_leftover_nat_rule_for_a_published_port_is_named() {
 }
 
 #[test]
-fn faults_inside_either_container_are_named() {
-    let Some(site) = Site::new("faults_inside_either_container_are_named", 2) else { return };
+fn diagnostics_identify_faults_inside_either_container_of_a_connection() {
+    let Some(site) = Site::new("diagnostics_identify_faults_inside_either_container_of_a_connection", 2) else { return };
     let (app, db) = (attach(&site, 0, "app", "-n web"), attach(&site, 1, "db", "-n web"));
     let ([client, _], [server, _]) = (addresses_of(&site, 0, "app"), addresses_of(&site, 1, "db"));
     let (to, why) = (format!("{server}:80"), format!("why app {server}:80"));

@@ -59,7 +59,7 @@ fn same_port_on_two_addresses_forwards_to_different_services() {
     let Some(mut site) = Site::new(test, 3) else { return };
     publish(&site, "red", &[("192.0.2.1", 80)]);
     publish(&site, "blue", &[("192.0.2.2", 80)]);
-    // One service, and two ports of its backends.
+    // Publish one service on two addresses, each of which forwards to a different backend port.
     publish(&site, "both", &[("192.0.2.3", 80), ("2001:db8::3", 81)]);
     for service in ["red", "blue", "both"] {
         plug(&site, 2, service, &[80, 81]);
@@ -102,8 +102,8 @@ fn same_port_on_ipv4_and_ipv6_forwards_to_different_services() {
 }
 
 #[test]
-fn bound_port_opens_on_whichever_host_gets_its_address() {
-    let test = "bound_port_opens_on_whichever_host_gets_its_address";
+fn a_port_published_on_a_floating_ip_opens_on_whichever_host_has_that_ip() {
+    let test = "a_port_published_on_a_floating_ip_opens_on_whichever_host_has_that_ip";
     let Some(site) = Site::new(test, 2) else { return };
     publish(&site, "web", &[("192.0.2.100", 80)]);
     plug(&site, 1, "web", &[80]);
@@ -132,8 +132,8 @@ fn bound_port_opens_on_whichever_host_gets_its_address() {
 }
 
 #[test]
-fn bound_service_is_unreachable_through_internal_mesh_addresses() {
-    let test = "bound_service_is_unreachable_through_internal_mesh_addresses";
+fn a_port_published_on_one_ip_is_unreachable_via_the_routing_meshs_internal_addresses() {
+    let test = "a_port_published_on_one_ip_is_unreachable_via_the_routing_meshs_internal_addresses";
     let Some(site) = Site::new(test, 2) else { return };
     publish(&site, "inner", &[("192.0.2.1", 80)]);
     plug(&site, 1, "inner", &[80]);

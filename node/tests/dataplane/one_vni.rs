@@ -16,7 +16,8 @@ fn newer_network_with_a_duplicate_vni_works_only_after_the_older_is_removed() {
     let [here, there] = &daemons[..] else { panic!("two hosts") };
     let [first, one, two, blue, late] =
         ["first", "one", "two", "blue", "late"].map(|name| lab.namespace(name));
-    // After its first allocation, a host can allocate addresses while it is partitioned.
+    // Attach an endpoint before the partition, so that the host owns an address range and can keep allocating while it
+    // is cut off.
     there.attach_slowly("web", "first", &first);
     by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 down");
     for (daemon, name) in [(here, "red"), (there, "blue")] {

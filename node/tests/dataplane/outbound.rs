@@ -29,7 +29,8 @@ impl Site {
     pub(crate) fn new(test: &str, hosts: u8) -> Option<Self> {
         let lab = Lab::new(test, hosts + 1)?;
         for host in &lab.hosts {
-            // A new namespace inherits the machine's settings.
+            // Disable forwarding explicitly, because a new namespace inherits the setting from the machine that runs
+            // the test.
             inside(&host.namespace, || fs::write("/proc/sys/net/ipv4/ip_forward", "0").unwrap());
         }
         serve(&lab.hosts[usize::from(hosts)].namespace, "[::]:80");
@@ -104,8 +105,8 @@ fn bridge_allows_outbound_traffic_and_isolates_networks() {
 }
 
 #[test]
-fn published_ports_forward_to_exactly_one_endpoint() {
-    let test = "published_ports_forward_to_exactly_one_endpoint";
+fn a_published_port_forwards_to_its_endpoint_and_cannot_be_published_twice() {
+    let test = "a_published_port_forwards_to_its_endpoint_and_cannot_be_published_twice";
     let Some(site) = Site::new(test, 1) else { return };
     site.daemons[0].create("bridge", "one", false);
     let ports = ["8080:80", "8080:80/udp", "127.0.0.1:81:80", "eth0:82:80"];
@@ -121,7 +122,7 @@ fn published_ports_forward_to_exactly_one_endpoint() {
         assert!(ask(host, to).is_some() && ask_udp(host, to).is_some(), "{to}");
     }
     assert!(ask(host, "127.0.0.1:81").is_some() && is_refused(host, "[::1]:81"));
-    // From the endpoint itself, by the host's address.
+    // The endpoint can reach its own published port through the host's address.
     assert!(ask(&one, "192.0.2.1:8080").is_some());
     let refused = |ports: &[&str]| {
         let sandbox = site.lab.namespace(&ports.concat().replace('/', "-"));
@@ -199,7 +200,7 @@ fn overlay_egress_leaves_through_each_endpoints_own_host() {
     site.daemons[0].attach("more", "here", &here);
     site.daemons[0].ask(site.daemons[0].client.detach_endpoint("web", "here")).unwrap();
     assert_eq!(ask(&here, "192.0.2.3:80"), Some("::ffff:192.0.2.1".into()));
-    // An endpoint with a higher priority takes the default route over, one with the same does not.
+    // A new endpoint takes over the default route only if its gateway priority is strictly higher.
     let plug = |network: &str, gw_priority| {
         let (network, netns) = (network.to_owned(), here.to_str().unwrap().to_owned());
         let name = "second".to_owned();

@@ -1,4 +1,5 @@
-//! `doctor` sends real packets from containers, traces the host's own packets, and accepts an orderly shutdown.
+//! Tests that `doctor` probes with real packets from containers, traces the host's own packets, and doesn't report an
+//! orderly shutdown as a fault.
 
 use netdb_tests::blocking::use_fast_detection;
 use netnode_api::{doctor::Tested, node::MemberState};
@@ -72,8 +73,8 @@ fn doctor_says_what_it_tested_and_reports_packets_that_vanish() {
 }
 
 #[test]
-fn a_firewall_that_drops_outgoing_packets_is_named_and_opened() {
-    let test = "a_firewall_that_drops_outgoing_packets_is_named_and_opened";
+fn doctor_identifies_and_fixes_a_firewall_that_drops_outgoing_vxlan_packets() {
+    let test = "doctor_identifies_and_fixes_a_firewall_that_drops_outgoing_vxlan_packets";
     let Some(site) = Site::new(test, 2) else { return };
     attach(&site, 0, "app", "-n web");
     attach(&site, 1, "db", "-n web");
@@ -97,9 +98,9 @@ fn a_firewall_that_drops_outgoing_packets_is_named_and_opened() {
 }
 
 #[test]
-fn a_host_that_was_shut_down_is_a_note_and_a_host_that_vanished_is_a_fault() {
+fn doctor_reports_a_cleanly_shut_down_host_as_a_note_and_a_vanished_host_as_a_fault() {
     use_fast_detection();
-    let test = "a_host_that_was_shut_down_is_a_note_and_a_host_that_vanished_is_a_fault";
+    let test = "doctor_reports_a_cleanly_shut_down_host_as_a_note_and_a_vanished_host_as_a_fault";
     let Some(mut site) = Site::new(test, 2) else { return };
     let other = |site: &Site| {
         let all = site.daemons[0].ask(site.daemons[0].client.members()).unwrap();

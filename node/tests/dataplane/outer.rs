@@ -24,9 +24,9 @@ use crate::{
 const HOSTS: u8 = 3;
 /// The address of `HAProxy`, outside of the cluster.
 const FRONT: &str = "192.0.2.4:9000";
-/// `HAProxy` checks each host at the service's health port, and sends requests to hosts with backends. If the
-/// last host refuses a connection, `HAProxy` retries after its connect timeout, which is shorter than our
-/// clients' timeout.
+/// The `HAProxy` configuration. `HAProxy` checks each host at the service's health port, and sends requests only to
+/// hosts with backends. If the only remaining host refuses a connection, `HAProxy` retries after its connect timeout,
+/// which is shorter than the timeout of the test's clients.
 const CONFIG: &str = "\
 defaults
   mode http
@@ -94,7 +94,7 @@ fn external_haproxy_uses_only_hosts_with_backends() {
     until("both hosts with backends are used", || {
         answering(&by_front(&site)) == ["api-1", "api-2"]
     });
-    // A backend drains: `HAProxy` notices, and clients don't.
+    // Drain a backend under load. `HAProxy` must stop using its host, and no client request may fail.
     let load = Load::start(site.outside(), FRONT.parse().unwrap());
     thread::sleep(Duration::from_millis(300));
     let drain = ChangeBackend { state: Some("draining".into()), ..ChangeBackend::default() };
@@ -108,10 +108,10 @@ fn external_haproxy_uses_only_hosts_with_backends() {
         failed.len(),
         asked.len()
     );
-    // The host without a backend gets one.
+    // Add a backend on the host that had none. `HAProxy` must start using that host.
     serve(&site, 2);
     until("it is used", || answering(&by_front(&site)) == ["api-2", "api-3"]);
-    // A host dies, with its link.
+    // Simulate the failure of a host by taking its link down.
     by_hand(site.host(1), "ip link set eth0 down");
     until("the last one is left", || answering(&by_front(&site)) == ["api-3"]);
 }

@@ -69,14 +69,14 @@ fn all_endpoint_pairs_can_ping_over_ipv4_and_ipv6_underlays() {
         dual(&lab, &mut net);
         settle(&mut lab, &[&net]);
         all_reach_all(&net);
-        // A second comparison, as after a restart, finds nothing to do.
+        // Reconciling again, as after a restart, must change nothing.
         assert!(settle(&mut lab, &[&net]).iter().all(|report| report.steps == 0));
     }
 }
 
 #[test]
-fn a_full_packet_passes_without_fragments() {
-    let Some(mut lab) = Lab::new("a_full_packet_passes_without_fragments", 2) else { return };
+fn an_mtu_sized_packet_crosses_the_overlay_without_fragmentation() {
+    let Some(mut lab) = Lab::new("an_mtu_sized_packet_crosses_the_overlay_without_fragmentation", 2) else { return };
     let mut net = Net::new(1, DUAL);
     let boxes = dual(&lab, &mut net);
     let mtu = usize::try_from(net.desired(&lab, 0).mtu).unwrap();
@@ -141,8 +141,8 @@ fn a_moved_endpoint_is_reached_at_once() {
 }
 
 #[test]
-fn damage_by_other_programs_is_repaired() {
-    let Some(mut lab) = Lab::new("damage_by_other_programs_is_repaired", 2) else { return };
+fn overlay_configuration_that_other_programs_change_or_delete_is_repaired() {
+    let Some(mut lab) = Lab::new("overlay_configuration_that_other_programs_change_or_delete_is_repaired", 2) else { return };
     let mut net = Net::new(1, DUAL);
     let boxes = dual(&lab, &mut net);
     settle(&mut lab, &[&net]);
@@ -202,7 +202,7 @@ fn wrong_fdb_and_neighbour_entries_are_corrected() {
     });
     assert!(lab.hosts[0].kernel.act(&actions).is_empty());
     let steps: Vec<usize> = settle(&mut lab, &[&net]).iter().map(|report| report.steps).collect();
-    // Two corrections, and an announcement to all sandboxes.
+    // Expect three steps on the first host: two corrected entries, and one announcement to all sandboxes.
     assert_eq!(steps, [3, 0]);
     all_reach_all(&net);
 }

@@ -15,7 +15,7 @@ use crate::{
     resolver_files::attach_with,
 };
 
-/// The rows of a table that belong to a node, as another one sees them.
+/// Returns the rows of a table that the node `owner` has written, as the daemon `by` sees them.
 pub(crate) fn rows(by: &Daemon, table: &str, owner: &str) -> Vec<Row> {
     let query = RowQuery {
         network: Some(network(by)),
@@ -60,7 +60,7 @@ fn detach_that_fails_to_write_to_disk_changes_nothing() {
     daemons[1].attach("web", "there", &there);
     let own = daemons[0].ask(daemons[0].client.status()).unwrap().node;
     let before = rows(&daemons[0], "endpoints", &own);
-    // Where the next version of the file is written first.
+    // Make saving fail by creating a directory at the path of the state file's temporary copy.
     let unfinished = daemons[0].state("endpoints.json.new");
     fs::create_dir(&unfinished).unwrap();
     daemons[0].ask(daemons[0].client.detach_endpoint("web", "here")).unwrap_err();
@@ -76,8 +76,8 @@ fn detach_that_fails_to_write_to_disk_changes_nothing() {
 }
 
 #[test]
-fn missing_and_stale_own_rows_are_repaired() {
-    let test = "missing_and_stale_own_rows_are_repaired";
+fn a_host_republishes_its_missing_endpoint_rows_and_deletes_its_stale_rows() {
+    let test = "a_host_republishes_its_missing_endpoint_rows_and_deletes_its_stale_rows";
     let Some((lab, daemons)) = site(test, 2) else { return };
     let (here, there) = (lab.namespace("here"), lab.namespace("there"));
     let endpoint = daemons[0].attach("web", "here", &here);

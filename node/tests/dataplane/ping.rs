@@ -1,4 +1,4 @@
-//! Pings for tests that expect to be able to send them.
+//! Ping helpers for tests in which sending a ping is expected to succeed.
 
 use std::{net::IpAddr, path::Path};
 

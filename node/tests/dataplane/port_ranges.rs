@@ -46,7 +46,8 @@ fn hello(site: &Site, to: &str) -> String {
     Call::to(site.outside(), to.parse().unwrap()).map(|call| call.hello).unwrap_or_default()
 }
 
-/// Checks both ends of all ranges at a host, which lead to this backend, and the ports next to them.
+/// Checks that the first and last port of each range on `host` forward to `backend`, and also checks the ports just
+/// outside the ranges.
 fn check(site: &Site, host: usize, backend: &str) {
     let client = site.lab.hosts.len();
     let v4 = (format!("192.0.2.{}", host + 1), format!("::ffff:192.0.2.{client}"));
@@ -106,8 +107,8 @@ fn port_range_forwards_to_an_endpoint_with_one_rule() {
 }
 
 #[test]
-fn a_range_is_open_on_every_host_until_it_is_unpublished() {
-    let test = "a_range_is_open_on_every_host_until_it_is_unpublished";
+fn a_services_port_range_is_open_on_every_host_until_it_is_unpublished() {
+    let test = "a_services_port_range_is_open_on_every_host_until_it_is_unpublished";
     let Some(site) = Site::new(test, 2) else { return };
     create(&site, "api", &[TCP, UDP, SHIFTED]).unwrap();
     plug(&site, 1, "api-1");
@@ -116,7 +117,8 @@ fn a_range_is_open_on_every_host_until_it_is_unpublished() {
     }
     let refused = create(&site, "other", &["192.0.2.1:35000:80"]).unwrap_err().to_string();
     assert!(refused.contains("is already in use by service api"), "{refused}");
-    // Connections outlive draining, and UDP moves on when its backend is gone.
+    // TCP connections must survive the draining of their backend, and a UDP flow must move to another backend once its
+    // backend is gone.
     let to = "192.0.2.1:39999".parse().unwrap();
     let (mut call, flow) = (Call::to(site.outside(), to).unwrap(), Flow::to(site.outside(), to));
     assert!(flow.ask().unwrap().starts_with("api-1 "));

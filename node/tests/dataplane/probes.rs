@@ -1,4 +1,4 @@
-//! Probes for addresses on a wire with other traffic.
+//! Tests the probes that check whether an address is in use, on a LAN that carries unrelated traffic.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -16,8 +16,8 @@ const ADVERTISEMENT: [u8; 24] =
     [134, 0, 0, 0, 64, 0, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, 2, 0, 0, 0, 0, 1];
 
 #[test]
-fn router_advertisement_is_not_mistaken_for_a_probe_reply() {
-    let Some(lab) = Lab::new("router_advertisement_is_not_mistaken_for_a_probe_reply", 2) else {
+fn router_advertisement_is_not_mistaken_for_a_reply_to_a_duplicate_address_probe() {
+    let Some(lab) = Lab::new("router_advertisement_is_not_mistaken_for_a_reply_to_a_duplicate_address_probe", 2) else {
         return;
     };
     let (host, router) = (&lab.hosts[0].namespace, &lab.hosts[1].namespace);

@@ -92,8 +92,8 @@ fn network_can_be_removed_right_after_its_last_endpoint_detaches() {
 }
 
 #[test]
-fn network_with_a_missing_parent_does_not_affect_other_networks() {
-    let test = "network_with_a_missing_parent_does_not_affect_other_networks";
+fn macvlan_network_with_a_missing_parent_interface_does_not_affect_other_networks() {
+    let test = "macvlan_network_with_a_missing_parent_interface_does_not_affect_other_networks";
     let Some(lab) = Lab::new(test, 1) else { return };
     let daemons = cluster(&lab, 1);
     let daemon = &daemons[0];

@@ -22,8 +22,8 @@ use crate::{
 const OUTSIDE: &str = "192.0.2.2:80";
 
 #[test]
-fn a_command_whose_rules_are_rejected_fails_and_stores_nothing() {
-    let test = "a_command_whose_rules_are_rejected_fails_and_stores_nothing";
+fn a_policy_command_fails_and_stores_nothing_if_the_kernel_rejects_its_nftables_rules() {
+    let test = "a_policy_command_fails_and_stores_nothing_if_the_kernel_rejects_its_nftables_rules";
     let Some(lab) = Lab::new(test, 2) else { return };
     let (host, outside) = (&lab.hosts[0].namespace, &lab.hosts[1].namespace);
     serve(outside, OUTSIDE);

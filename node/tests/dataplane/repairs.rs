@@ -17,8 +17,8 @@ fn alarm(host: &Path) {
 }
 
 #[test]
-fn path_tests_resume_on_recreated_links() {
-    let Some(lab) = Lab::new("path_tests_resume_on_recreated_links", 2) else { return };
+fn tunnel_health_probes_resume_after_deleted_overlay_links_are_recreated() {
+    let Some(lab) = Lab::new("tunnel_health_probes_resume_after_deleted_overlay_links_are_recreated", 2) else { return };
     let daemons = cluster(&lab, 2);
     let here = lab.namespace("a");
     daemons[0].attach_slowly("web", "a", &here);

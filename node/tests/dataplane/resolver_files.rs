@@ -47,8 +47,8 @@ fn text(path: &Path) -> String {
 }
 
 #[test]
-fn a_resolv_conf_is_restored_after_detach_even_across_a_kill() {
-    let test = "a_resolv_conf_is_restored_after_detach_even_across_a_kill";
+fn the_original_resolv_conf_is_restored_on_detach_even_if_the_daemon_was_killed_meanwhile() {
+    let test = "the_original_resolv_conf_is_restored_on_detach_even_if_the_daemon_was_killed_meanwhile";
     let Some(lab) = Lab::new(test, 1) else { return };
     let mut daemons = cluster(&lab, 1);
     let folder = tempfile::tempdir().unwrap();
@@ -118,8 +118,8 @@ fn unwritable_resolv_conf_fails_the_attach_without_leftovers() {
 }
 
 #[test]
-fn resolv_conf_is_rejected_unless_dns_listens_on_port_53() {
-    let test = "resolv_conf_is_rejected_unless_dns_listens_on_port_53";
+fn a_request_to_write_resolv_conf_is_rejected_unless_dns_listens_on_port_53() {
+    let test = "a_request_to_write_resolv_conf_is_rejected_unless_dns_listens_on_port_53";
     let Some(lab) = Lab::new(test, 1) else { return };
     let mut daemons = cluster(&lab, 1);
     let folder = tempfile::tempdir().unwrap();

@@ -299,9 +299,9 @@ fn names_resolve_on_macvlan_and_internal_networks() {
 }
 
 #[test]
-fn name_on_a_failed_host_does_not_fall_through_to_a_search_wildcard() {
+fn a_container_name_on_a_failed_host_does_not_resolve_to_a_search_domains_wildcard() {
     use_fast_detection();
-    let test = "name_on_a_failed_host_does_not_fall_through_to_a_search_wildcard";
+    let test = "a_container_name_on_a_failed_host_does_not_resolve_to_a_search_domains_wildcard";
     let Some((lab, mut daemons)) = site(test, 2) else { return };
     let folder = tempfile::tempdir().unwrap();
     if !has("dnsmasq", "dnsmasq-base", test) {

@@ -27,7 +27,7 @@ pub(crate) fn unanswered(daemon: &mut Daemon, sandbox: &Path, names: &[String]) 
     let has_address = || {
         let mut answer = [0; 512];
         socket.recv(&mut answer).unwrap();
-        // The number of answer records (RFC 1035, 4.1.1).
+        // Bytes 6 and 7 of a DNS response hold the number of answer records (RFC 1035, 4.1.1).
         answer[6..8] != [0, 0]
     };
     names.iter().filter(|_| !has_address()).count()

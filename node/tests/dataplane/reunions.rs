@@ -33,7 +33,8 @@ fn join(lab: &Lab, number: usize, member: &Daemon) -> Daemon {
     joiner.once(&["join", &token(member), &address(member)]);
     joiner.start();
     until_alive(&joiner, 1 + alive_others(member, &joiner));
-    // This write also persists everything that the joiner has learnt.
+    // Create a network only to force a disk write, which also persists everything that the joining host has learnt
+    // about the cluster.
     joiner.create("overlay", &format!("of-{}", joiner.name), false);
     joiner
 }
@@ -111,8 +112,8 @@ fn offline_host_rejoins_after_its_only_known_peer_was_replaced() {
 }
 
 #[test]
-fn founder_restored_from_an_old_backup_suggests_the_join_command() {
-    let test = "founder_restored_from_an_old_backup_suggests_the_join_command";
+fn the_first_host_restored_from_an_old_backup_tells_the_user_how_to_rejoin_the_cluster() {
+    let test = "the_first_host_restored_from_an_old_backup_tells_the_user_how_to_rejoin_the_cluster";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut founder = found(&lab);
     founder.create("overlay", "web", false);

@@ -25,8 +25,8 @@ fn names(daemon: &Daemon) -> Vec<String> {
 }
 
 #[test]
-fn short_jobs_cycle_through_the_addresses_of_a_small_subnet() {
-    let Some(lab) = Lab::new("short_jobs_cycle_through_the_addresses_of_a_small_subnet", 2) else {
+fn short_lived_containers_reuse_the_addresses_of_a_small_subnet() {
+    let Some(lab) = Lab::new("short_lived_containers_reuse_the_addresses_of_a_small_subnet", 2) else {
         return;
     };
     let daemons = cluster(&lab, 2);
@@ -44,15 +44,15 @@ fn short_jobs_cycle_through_the_addresses_of_a_small_subnet() {
 }
 
 #[test]
-fn a_moved_address_stays_taken_while_its_host_is_cut_off_and_all_others_restart() {
-    let test = "a_moved_address_stays_taken_while_its_host_is_cut_off_and_all_others_restart";
+fn a_moved_endpoints_address_is_not_reused_while_its_host_is_cut_off_and_the_rest_restart() {
+    let test = "a_moved_endpoints_address_is_not_reused_while_its_host_is_cut_off_and_the_rest_restart";
     let Some(lab) = Lab::new(test, 3) else { return };
     let mut daemons = cluster(&lab, 3);
     let address = addresses(&daemons[0].attach("web", "db", &lab.namespace("old")))[0];
     let moved = AttachEndpoint { move_here: true, ..wanted(&lab, "db", "new") };
     daemons[1].ask(daemons[1].client.attach_endpoint(&moved)).unwrap();
     until("its old host has let go", || names(&daemons[0]).is_empty());
-    // This write also persists everything that the host has received.
+    // Create a network only to force a disk write, which also persists all rows that the host has received.
     daemons[0].create("overlay", "other", false);
     by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 down");
     daemons.iter_mut().step_by(2).for_each(|daemon| daemon.kill());
@@ -67,9 +67,9 @@ fn a_moved_address_stays_taken_while_its_host_is_cut_off_and_all_others_restart(
 }
 
 #[test]
-fn reclaimed_host_keeps_only_addresses_that_were_not_reallocated() {
+fn a_host_returning_after_being_declared_lost_keeps_only_addresses_not_reallocated_since() {
     use_fast_detection();
-    let test = "reclaimed_host_keeps_only_addresses_that_were_not_reallocated";
+    let test = "a_host_returning_after_being_declared_lost_keeps_only_addresses_not_reallocated_since";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, 2);
     let kept = lab.namespace("kept");

@@ -52,8 +52,8 @@ fn seen_by(to: impl Into<SocketAddr>, from: &Path) -> IpAddr {
 }
 
 #[test]
-fn a_pod_has_one_address_and_its_host_sees_all_traffic() {
-    let Some(mut site) = Site::new("a_pod_has_one_address_and_its_host_sees_all_traffic", 2) else {
+fn a_pod_on_a_routed_network_has_one_interface_and_all_its_traffic_passes_through_its_host() {
+    let Some(mut site) = Site::new("a_pod_on_a_routed_network_has_one_interface_and_all_its_traffic_passes_through_its_host", 2) else {
         return;
     };
     create(&site, "pods", false);
@@ -62,7 +62,7 @@ fn a_pod_has_one_address_and_its_host_sees_all_traffic() {
     }
     let near = pod(&site, 0, "pods", "near", &["8080:80", "8080:80/udp"]);
     assert_eq!(links(&near.netns), ["lo", "eth0"]);
-    // The second host has never had a pod.
+    // The pod must be reachable from both hosts, including the second host, which has never had a pod.
     for (address, host) in near.addresses.iter().flat_map(|at| [(at, 0), (at, 1)]) {
         seen_by((*address, 80), site.host(host));
     }
@@ -171,9 +171,9 @@ fn routed_networks_are_isolated_and_are_removed_completely() {
 }
 
 #[test]
-fn a_host_with_an_overlapping_bridge_attaches_once_the_bridge_is_removed() {
+fn a_host_joins_a_routed_network_once_a_bridge_with_an_overlapping_subnet_is_removed() {
     let Some(site) =
-        Site::new("a_host_with_an_overlapping_bridge_attaches_once_the_bridge_is_removed", 2)
+        Site::new("a_host_joins_a_routed_network_once_a_bridge_with_an_overlapping_subnet_is_removed", 2)
     else {
         return;
     };

@@ -153,8 +153,8 @@ fn attach_and_detach_preserve_a_sandboxs_existing_links_and_routes() {
 }
 
 #[test]
-fn attached_host_does_not_forward_other_traffic_into_its_networks() {
-    let test = "attached_host_does_not_forward_other_traffic_into_its_networks";
+fn a_host_attached_to_overlays_does_not_act_as_a_router_into_or_out_of_them() {
+    let test = "a_host_attached_to_overlays_does_not_act_as_a_router_into_or_out_of_them";
     let Some(site) = Site::new(test, 2) else { return };
     let [near, far] = &*site.daemons else { panic!("two hosts") };
     near.create("overlay", "inner", true);
@@ -166,7 +166,7 @@ fn attached_host_does_not_forward_other_traffic_into_its_networks() {
     });
     let other = site.sandbox("other");
     near.attach("own", "other", &other);
-    // As on every host with a container engine.
+    // Enable forwarding, as a container engine does on every host.
     by_hand(site.host(0), "sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1");
     let members = ["web", "inner"].map(|network| attached(near, network, "host-0", "host"));
     for (endpoint, _) in &boxes {

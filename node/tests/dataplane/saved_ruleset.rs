@@ -97,7 +97,7 @@ fn netnode_replaces_a_stale_copy_of_its_tables_and_keeps_the_administrators_rule
 
     let load = || in_shell(host, &format!("nft -f {}", file.display()));
     let is_replaced = || !by_hand(host, "nft list table inet netnode").contains("7070");
-    // A host that is attached to a network has a DNS server too.
+    // Attach the host itself to the network, so that netnode also runs a DNS server in the host's namespace.
     daemons[1].attach("web", "host", Path::new("host"));
     let query = || {
         inside(host, || {
@@ -124,8 +124,8 @@ fn netnode_replaces_a_stale_copy_of_its_tables_and_keeps_the_administrators_rule
     let rules = by_hand(host, "nft list ruleset");
     assert!(rules.contains("tcp dport 2222 drop") && !rules.contains("netnode-sent"), "{rules}");
 
-    // A table from an earlier release simulates a rollback. The inherited DNS sockets own that release's table, so
-    // netnode must replace the sockets.
+    // Simulate a rollback by adding the nftables table of an earlier release. After a real rollback, the inherited DNS
+    // sockets own that table, so netnode must replace the sockets.
     let header = || {
         by_hand(host, "nft -a list table ip netnode-host-names").lines().next().map(str::to_owned)
     };
@@ -139,8 +139,8 @@ fn netnode_replaces_a_stale_copy_of_its_tables_and_keeps_the_administrators_rule
 }
 
 #[test]
-fn a_ruleset_that_is_saved_during_a_firewall_test_loads() {
-    let Some(lab) = Lab::new("a_ruleset_that_is_saved_during_a_firewall_test_loads", 1) else {
+fn an_nftables_ruleset_saved_while_netnode_probes_the_firewall_can_be_loaded_again() {
+    let Some(lab) = Lab::new("an_nftables_ruleset_saved_while_netnode_probes_the_firewall_can_be_loaded_again", 1) else {
         return;
     };
     let mut packets = Vec::new();

@@ -14,7 +14,7 @@ use crate::{lab::inside, outbound::Site};
 /// Types of chunks (RFC 9260, section 3.2).
 const INIT: u8 = 1;
 const INIT_ACK: u8 = 2;
-/// The tag that both sides choose.
+/// The SCTP verification tag, which both the client and the server use in this test.
 const TAG: u32 = 7;
 
 /// Opens a raw SCTP socket, wrapped in a `UdpSocket` for its `send_to` and `recv_from` methods.
@@ -37,8 +37,8 @@ fn checksum(packet: &[u8]) -> [u8; 4] {
 fn send(socket: &UdpSocket, from: u16, to: SocketAddr, chunk: u8) {
     let tag = if chunk == INIT { 0 } else { TAG };
     let mut packet = [from.to_be_bytes(), to.port().to_be_bytes()].concat();
-    // The verification tag and checksum, followed by the chunk: its header, the sender's tag, the receive window, the
-    // stream counts and the first sequence number.
+    // Build the rest of the SCTP packet: the verification tag and checksum, followed by the chunk header, the sender's
+    // tag, the receive window, the stream counts and the first sequence number.
     let words = [tag, 0, u32::from_be_bytes([chunk, 0, 0, 20]), TAG, 1500, 0x0001_0001, 1];
     packet.extend(words.into_iter().flat_map(u32::to_be_bytes));
     let sum = checksum(&packet);

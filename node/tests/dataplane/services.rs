@@ -28,7 +28,7 @@ fn serving(daemon: &Daemon, network: &str, name: &str, at: &Path) -> AttachEndpo
     wanted
 }
 
-/// The state of a backend's node, and its own health and state, as a node sees them.
+/// Returns the state of a backend's node, and the backend's health and state, as the daemon `by` sees them.
 fn seen(by: &Daemon, task: &str) -> Option<(RowState, String)> {
     let ServiceDetail { backends, .. } = by.ask(by.client.service("api")).ok()?;
     let Backend { node_state, health, state, .. } =

@@ -82,10 +82,10 @@ fn names_differing_only_in_case_are_rejected_or_reported() {
 }
 
 #[test]
-fn case_conflict_created_during_a_partition_is_reported() {
-    let test = "case_conflict_created_during_a_partition_is_reported";
+fn names_differing_only_in_case_that_were_created_during_a_partition_show_a_conflict() {
+    let test = "names_differing_only_in_case_that_were_created_during_a_partition_show_a_conflict";
     let Some((_lab, mut daemons)) = site(test, 2) else { return };
-    // Neither host hears of what the other creates.
+    // Create each name while the other host's daemon is down, so that neither host can detect the conflict.
     for (host, name) in [(0, "shop"), (1, "Shop")] {
         daemons[1 - host].kill();
         if host == 1 {

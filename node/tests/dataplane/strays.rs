@@ -25,7 +25,7 @@ use crate::{
 
 const ACK: u8 = 0x10;
 const FIN_PSH_URG: u8 = 0x29;
-/// Sequence numbers beyond any window.
+/// The offset added to a TCP sequence number to put it outside any receive window.
 const SEQUENCE_OFFSET: u32 = 10_000_000;
 
 /// Captures the TCP segments that reach a namespace, and sends forged ones.

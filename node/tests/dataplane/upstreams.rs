@@ -22,7 +22,8 @@ use crate::{
 /// The address in honest answers, and that in forged ones.
 const REAL_ADDRESS: [u8; 4] = [198, 51, 100, 1];
 const FORGED_ADDRESS: [u8; 4] = [203, 0, 113, 66];
-/// The delay of a slow answer. The tests also pass if load stretches it until the daemon asks again.
+/// How long the fake resolver delays a slow answer. The tests still pass if a loaded machine makes the delay so long
+/// that the daemon repeats its query.
 const SLOW_DELAY: Duration = Duration::from_millis(600);
 /// The length of a DNS header, which is also the offset of the question's name. `NAME_POINTER` is a compression pointer
 /// to that name (RFC 1035, 4.1.4).
@@ -71,7 +72,7 @@ fn answer(query: &[u8], flags: [u8; 2], addresses: &[[u8; 4]]) -> Vec<u8> {
     let mut message = [&query[..2], &flags, &[0, 1], &count, &[0; 4], question(query)].concat();
     for address in addresses {
         message.extend(NAME_POINTER);
-        // A, IN, 60 s, four bytes.
+        // The record's type (A), class (IN), TTL (60 s) and data length (four bytes).
         message.extend([0, 1, 0, 1, 0, 0, 0, 60, 0, 4]);
         message.extend(address);
     }
@@ -184,7 +185,8 @@ fn ends(sandbox: &Path, labels: &[&str]) -> Vec<(String, BTreeSet<String>)> {
             scope.spawn(move || {
                 let lines = dig(sandbox, &words).join("\n");
                 let code = lines.split("status: ").nth(1).and_then(|rest| rest.split(',').next());
-                // Without a response code, the whole output helps to find out why.
+                // If `dig` printed no response code, use its whole output instead, so that a failing assertion shows
+                // the reason.
                 let code = code.unwrap_or(&lines).to_owned();
                 let found = lines.lines().filter(|line| line.contains("\tIN\tA\t"));
                 let found = found.filter_map(|line| line.split('\t').next_back());
@@ -245,14 +247,14 @@ fn truncated_upstream_answers_are_repeated_over_tcp() {
 fn query_fails_over_from_an_unresponsive_or_invalid_upstream() {
     let test = "query_fails_over_from_an_unresponsive_or_invalid_upstream";
     let Some((lab, mut daemons, sandbox)) = started(test) else { return };
-    // The second resolver knows all names and never forges.
+    // Start a second, well-behaved upstream resolver that answers for all names.
     let host = &lab.hosts[1].namespace;
     let _honest = Dnsmasq::at(host, "192.0.2.2", &["--address=/example/198.51.100.8"]);
     asking(&mut daemons[0], "192.0.2.1,192.0.2.2", &sandbox, "client");
     for label in ["silent", "late", "garbage", "wrongquestion"] {
         let found = short(&sandbox, &format!("+time=8 {label}.example A"));
         assert_eq!(found, ["198.51.100.8"], "{label}");
-        // The first resolver was asked as well.
+        // Check that the daemon really tried the faulty resolver first.
         assert_eq!(daemons[0].events("upstream_silent"), 1, "{label}");
         // The daemon prefers the resolver that answered last, so restart it to make it try the faulty resolver first
         // again.
@@ -261,9 +263,9 @@ fn query_fails_over_from_an_unresponsive_or_invalid_upstream() {
 }
 
 #[test]
-fn a_busy_container_gets_all_its_answers() {
+fn a_container_that_sends_a_burst_of_dns_queries_gets_an_answer_to_each() {
     const QUERIES: u16 = 600;
-    let test = "a_busy_container_gets_all_its_answers";
+    let test = "a_container_that_sends_a_burst_of_dns_queries_gets_an_answer_to_each";
     let Some((_lab, _daemons, sandbox)) = started(test) else { return };
     let has_address = |answer: &[u8]| answer[6..8] == [0, 1];
     let socket = socket(&sandbox);

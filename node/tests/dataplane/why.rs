@@ -92,9 +92,9 @@ fn deny_all_names(socket: &UdpSocket) {
 }
 
 #[test]
-fn names_backends_and_listeners_are_explained() {
+fn names_backends_and_listeners_that_break_a_connection_are_diagnosed_by_the_why_command() {
     let Some(Shop { site, resolv_conf, backend }) =
-        Shop::new("names_backends_and_listeners_are_explained", 1)
+        Shop::new("names_backends_and_listeners_that_break_a_connection_are_diagnosed_by_the_why_command", 1)
     else {
         return;
     };
@@ -132,7 +132,7 @@ fn names_backends_and_listeners_are_explained() {
     }
     expect(daemon, ("outside", "api:80"), "not-published", "8080:80");
 
-    // A server that listens for IPv4 only fails clients that prefer IPv6.
+    // `why` must detect a server that listens only on IPv4 while its client prefers IPv6.
     daemon.create("overlay", "dual", false);
     let server = site.lab.namespace("server");
     daemon.attach("dual", "server", &server);
@@ -159,9 +159,9 @@ fn names_backends_and_listeners_are_explained() {
 }
 
 #[test]
-fn firewalls_and_a_host_that_is_down_are_explained_from_any_host() {
+fn firewalls_and_failed_hosts_are_diagnosed_by_the_why_command_on_any_host() {
     use_fast_detection();
-    let test = "firewalls_and_a_host_that_is_down_are_explained_from_any_host";
+    let test = "firewalls_and_failed_hosts_are_diagnosed_by_the_why_command_on_any_host";
     let Some(Shop { mut site, backend, .. }) = Shop::new(test, 2) else { return };
     until_known(&site.daemons, "web");
     assert_eq!(failure(&site.daemons[1], "client", "api:80"), None);
@@ -186,8 +186,8 @@ fn firewalls_and_a_host_that_is_down_are_explained_from_any_host() {
 }
 
 #[test]
-fn loss_and_a_small_mtu_are_explained() {
-    let Some(Shop { site, .. }) = Shop::new("loss_and_a_small_mtu_are_explained", 2) else {
+fn the_why_command_diagnoses_packet_loss_and_a_path_mtu_that_is_too_small() {
+    let Some(Shop { site, .. }) = Shop::new("the_why_command_diagnoses_packet_loss_and_a_path_mtu_that_is_too_small", 2) else {
         return;
     };
     let (daemon, host) = (&site.daemons[0], site.host(1));
@@ -202,8 +202,8 @@ fn loss_and_a_small_mtu_are_explained() {
 }
 
 #[test]
-fn why_reports_a_failure_as_soon_as_the_target_host_goes_down() {
-    let test = "why_reports_a_failure_as_soon_as_the_target_host_goes_down";
+fn the_why_command_reports_a_failure_as_soon_as_the_target_host_goes_down() {
+    let test = "the_why_command_reports_a_failure_as_soon_as_the_target_host_goes_down";
     let Some(Shop { site, .. }) = Shop::new(test, 2) else { return };
     let why = || netdbctl(&site.lab, 0, &site.daemons[0], &["why", "client", "api-1:80"]);
     until("the path works", || why().1.contains("no loss"));
@@ -214,8 +214,8 @@ fn why_reports_a_failure_as_soon_as_the_target_host_goes_down() {
 }
 
 #[test]
-fn queries_that_reach_another_resolver_are_explained() {
-    let test = "queries_that_reach_another_resolver_are_explained";
+fn the_why_command_detects_dns_queries_that_are_diverted_to_another_resolver() {
+    let test = "the_why_command_detects_dns_queries_that_are_diverted_to_another_resolver";
     let Some(Shop { site, .. }) = Shop::new(test, 1) else { return };
     let daemon = &site.daemons[0];
     let client = site.lab.namespace("diverted");

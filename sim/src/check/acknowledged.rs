@@ -99,8 +99,8 @@ fn check_row(
     let Some(last) = history.last_acknowledged() else { return Ok(()) };
     let standing = rows.get(row);
     if row.lifetime == Lifetime::Owner {
-        // A restarted node writes the same value again with a dot of its new generation: compare
-        // values.
+        // Compare values instead of write IDs (dots), because a restarted node rewrites the same value with a new write
+        // ID.
         let (is, should) = (standing.and_then(|e| e.value.as_ref()), last.value.as_ref());
         return if is == should {
             Ok(())

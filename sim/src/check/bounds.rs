@@ -1,4 +1,4 @@
-//! Checks the limits on queues, tombstones, set-aside writes, datagram sizes and idle traffic.
+//! Checks the limits on queues, tombstones, quarantined writes, datagram sizes and idle traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +25,8 @@ pub fn quiet_limit(options: &Options) -> u64 {
 #[derive(Default)]
 pub struct Bounds {
     host_cursor: usize,
-    /// Each host's count of ignored packets at the end of the last disruption.
+    /// Each host's count of ignored packets when the last disruption ended. Packets ignored up to then are not a
+    /// violation.
     excused: BTreeMap<usize, u64>,
     /// The hosts that were slow or cut off at the last check.
     disrupted: BTreeSet<usize>,

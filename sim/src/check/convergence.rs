@@ -28,7 +28,7 @@ pub fn difference(world: &World) -> Option<String> {
     held.or_else(|| names.iter().find_map(|name| agreement::find_difference(world, name, false)))
 }
 
-/// All networks of a world, the built-in one first.
+/// Returns the names of all networks in the simulation, starting with the built-in cluster network.
 pub(super) fn networks(world: &World) -> Vec<Name> {
     let mut names: Vec<Name> = Name::new(CLUSTER_NETWORK).into_iter().collect();
     names.extend(world.networks());

@@ -37,7 +37,8 @@ impl Check for Membership {
             self.seen_alive.entry(host).or_insert_with(|| vec![false; world.hosts().len()]);
         let Some(seen_alive) = seen_alive.get_mut(subject) else { return Ok(()) };
         *seen_alive |= state == MemberState::Alive;
-        // An admitted node counts as failed until first contact, which is not a false positive.
+        // Only count a node that this host has already seen alive. A newly admitted node is reported as failed until
+        // first contact, which is not a false positive.
         let accused = *seen_alive && matches!(state, MemberState::Suspect | MemberState::Failed);
         if accused && world.is_calm() && world.is_healthy(host) && world.is_healthy(subject) {
             return Err(format!(

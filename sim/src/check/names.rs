@@ -220,7 +220,8 @@ fn check_answers(
     let live = live.flat_map(|row| addresses(&row.record));
     let vips = rows.services.values().flat_map(|service| service.vips.iter().copied());
     let may_answer: BTreeSet<_> = live.chain(vips).collect();
-    // Skips endpoints with two rows (only one takes effect) and names shared with a service.
+    // Check only unambiguous endpoints. Skip an endpoint that has two rows (only one takes effect), or whose name a
+    // service also has.
     let is_clear = |row: &&Endpoint| {
         row.state != OwnerState::Failed
             && rows.endpoints.iter().filter(|other| other.id == row.id).count() == 1

@@ -30,7 +30,8 @@ pub struct Numbers {
     users: BTreeMap<u128, usize>,
     /// Duplicate allocations, as (number, host).
     duplicates: BTreeSet<(u128, usize)>,
-    /// Numbers allocated by an outdated host before it was in sync, as (number, host).
+    /// The (number, host) allocations that a host in `outdated_hosts` made before it had caught up with the cluster.
+    /// These may legitimately be duplicates.
     unsynced_allocations: BTreeSet<(u128, usize)>,
     /// Hosts whose ranges were ever reclaimed, or whose disk was ever restored from a copy.
     pub(crate) outdated_hosts: BTreeSet<usize>,
@@ -109,7 +110,7 @@ impl Numbers {
         Ok(())
     }
 
-    /// Checks that the refusal of a request for any free number was justified.
+    /// Checks that a node which refused to allocate really had no unused number in its own ranges.
     pub(crate) fn check_refusal(&self, me: NodeId, ring: &Ring) -> Verdict {
         let is_unused = |n: &u128| {
             !self.users.contains_key(n)
@@ -149,7 +150,7 @@ impl Numbers {
         }
     }
 
-    /// Checks an "exhausted" response to a request made at `since`.
+    /// Checks that the address space really was exhausted, when a request made at `since` got that response.
     pub(crate) fn check_exhausted(&self, since: Time) -> Verdict {
         let long_ago = |n: &u128| {
             let released_at = self.released_at.get(n).copied().unwrap_or_default();

@@ -39,7 +39,7 @@ impl Default for HostPlanner {
 impl HostPlanner {
     fn new() -> Self {
         let host = Host {
-            // No service here prefers backends of the client's own node.
+            // The node ID doesn't matter, because no simulated service prefers backends on the client's own node.
             node: NodeId::default(),
             vxlan_port: DEFAULT_PORT,
             sealed_port: DEFAULT_PORT + 1,

@@ -199,8 +199,8 @@ impl Check for ReplayEqualsRows {
     fn at_rest(&mut self, world: &World) -> Verdict {
         let names = networks(world);
         let hosts = world.running();
-        // Pairs each host with the previous host that has the same filter. If they share their rows in
-        // memory, one comparison covers both.
+        // Pair each host with the previous host whose watch uses the same filter. If both hosts share the same rows in
+        // memory, checking one of them covers both.
         let (mut last, mut before) = (BTreeMap::new(), BTreeMap::new());
         for host in hosts.iter().filter(|host| world.view(**host).is_some()) {
             let sees_failed = world.host(*host).is_some_and(Host::sees_failed);

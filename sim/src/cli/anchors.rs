@@ -1,4 +1,5 @@
-//! `sweep --suite anchors`: measures the table of target figures.
+//! Implements `sweep --suite anchors`, which runs the benchmarks and compares their results with the performance
+//! targets.
 
 use std::{collections::BTreeMap, fs, path::Path, process::ExitCode};
 
@@ -41,7 +42,8 @@ pub(super) fn main(options: &Options) -> ExitCode {
     let benches = benches(chosen.iter().copied());
     let (jobs, of): (Vec<Job>, Vec<Bench>) =
         benches.iter().flat_map(|bench| jobs(options, bench)).unzip();
-    // A benchmark that this build can't run is left with empty results.
+    // Start every benchmark with empty results, so that a benchmark whose scenario is missing from this build still has
+    // an entry.
     let mut evidence: BTreeMap<Bench, Evidence> =
         benches.iter().map(|bench| (*bench, Evidence::default())).collect();
     let mut progress = Progress::new(jobs.len());

@@ -173,7 +173,7 @@ fn execute(
     let started = Instant::now();
     let seconds = Arc::clone(&settings.seconds);
     let run = || report::run(&scenario, settings, reader, command);
-    // The trace already shows the progress.
+    // Show no progress line while the trace is being printed, because the trace already shows the progress.
     let report = if matches!(to, To::Error) { run() } else { progress::show_during(&seconds, run) };
     if which.json {
         let text = serde_json::to_string_pretty(&report).unwrap_or_default();
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_filter_selects_events_by_host_and_time() {
+    fn a_trace_filter_selects_events_by_host_and_time() {
         let event = |at, host, other| Event {
             at: Time(at),
             what: "packet",
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_that_can_match_nothing_is_rejected() {
+    fn a_trace_filter_that_cannot_match_any_event_is_rejected() {
         let filter = |only, from, until| Filter { only, from, until };
         assert!(filter(Some(4), None, Some(Time(9))).validate(5).is_ok());
         assert!(filter(Some(5), None, None).validate(5).is_err());

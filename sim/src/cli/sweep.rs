@@ -192,7 +192,8 @@ impl Total {
     }
 }
 
-/// The rare states that no run has reached.
+/// Returns the rarely exercised situations, such as a takeover or a tombstone expiry, that occurred in none of the
+/// runs.
 fn unreached<'a>(totals: impl Iterator<Item = &'a Total>) -> Vec<&'static str> {
     let counted: Vec<_> = totals.flat_map(|it| it.figures.numbers().keys()).collect();
     RARE_STATES.into_iter().filter(|state| counted.iter().all(|it| it != state)).collect()
@@ -248,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sweep_lists_the_rare_states_that_no_run_reached() {
+    fn a_multi_seed_sweep_lists_the_rare_protocol_situations_that_no_run_exercised() {
         let [missed, reached @ ..] = RARE_STATES;
         let totals = reached.map(|state| {
             let mut total = Total::default();

@@ -42,7 +42,7 @@ pub(super) struct Packet {
     pub(super) sender: Mac,
     /// The firewall mark.
     pub(super) mark: u32,
-    /// The packet's `meta priority` field, which rules use as scratch space for a number.
+    /// The packet's `meta priority` field, in which netnode's nftables rules temporarily store a number.
     priority: u32,
     /// Whether DNAT was applied.
     pub(super) translated: bool,
@@ -71,7 +71,8 @@ impl Packet {
     }
 }
 
-/// One combination of values for all random numbers. [`Choices::advance`] advances to the next.
+/// One combination of results for the random numbers that the nftables rules draw. [`Choices::advance`] steps through
+/// all combinations, so that every possible outcome is traced.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Choices {
     /// Each value with its exclusive upper bound.
@@ -236,7 +237,8 @@ impl Evaluation<'_> {
                     Meta::Priority => packet.priority.to_ne_bytes().into(),
                     Meta::InType => ETHERNET.to_ne_bytes().into(),
                     Meta::Secured | Meta::PacketType => vec![0],
-                    // No simulated sender runs as a user that the rules match.
+                    // Rules that match on the socket's user never apply, because no simulated sender runs as such a
+                    // user.
                     Meta::SocketUser => return false,
                 };
                 registers.put(*into, &bytes);

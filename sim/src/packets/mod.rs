@@ -137,7 +137,8 @@ impl Site<'_> {
         hops: usize,
     ) -> Option<Fate> {
         let links = self.0.get(spot.host)?.kernel.seen.get(&spot.place)?;
-        // Each namespace tracks connections for itself.
+        // Reset the packet's NAT state and mark when it enters a namespace, because each namespace has its own
+        // connection tracking.
         (packet.translated, packet.mark) = (false, 0);
         packet.original = (packet.to, packet.port);
         // With `br_netfilter`, the bridge of an overlay passes its frames to the forward hook.
@@ -159,7 +160,7 @@ impl Site<'_> {
             let fate = if has_return_path { Fate::Answered } else { Fate::Unanswered };
             return Some(fate(spot, packet.port));
         }
-        // Sandboxes forward nothing.
+        // Only the host's namespace forwards packets. A sandbox drops packets that are not addressed to it.
         if spot.place == Netns::Host {
             self.route_out(&spot, Some(&link), packet, hops)
         } else {
@@ -175,7 +176,8 @@ impl Site<'_> {
             let port = Port { spot: from.clone(), link: route.link };
             links::receiving_port(self.0, &port, route.next)
         };
-        // The routing mesh steers replies by marks, not by routes.
+        // Assume that a reply always gets back to the host's namespace, because the routing mesh steers replies by
+        // firewall marks rather than by routes.
         from.place == Netns::Host || back().is_some_and(|port| port.spot == *last)
     }
 }

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_node_has_one_propagation_delay_and_the_writers_is_shortest() {
+    fn propagation_delay_is_measured_for_every_node_and_is_zero_on_the_writing_node() {
         let told = measure(Options::lan(3, 6)).unwrap();
         assert_eq!(told.len(), 6);
         assert_eq!(told[0], 0, "the writer sees its write at once");

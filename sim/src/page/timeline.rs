@@ -32,8 +32,8 @@ pub struct Recorder(Arc<Mutex<Timeline>>);
 struct Timeline {
     /// The spans by host and kind, which is also the drawing order. Network cuts have no host.
     spans: BTreeMap<(Option<usize>, Kind), Vec<Span>>,
-    /// The (observer, host) pairs where the host was last reported as not alive. Only these pairs get a mark
-    /// when the host is reported alive.
+    /// The (observer, host) pairs in which the observer last reported the host as not alive. An "alive" report is drawn
+    /// on the timeline only for these pairs, that is, only for a recovery.
     not_alive: BTreeSet<(usize, usize)>,
     /// Bytes received, by second.
     bytes: BTreeMap<u64, u64>,

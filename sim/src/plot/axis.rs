@@ -11,7 +11,8 @@ pub struct Axis {
 
 /// The maximum number of steps between the ticks of a linear axis.
 const STEPS: u8 = 6;
-/// Keeps rounding errors from adding a tick.
+/// A factor that shrinks the largest value slightly, so that a floating-point rounding error doesn't add an extra tick
+/// to the axis.
 const ALMOST_ONE: f64 = 1.0 - 1e-9;
 
 impl Axis {
@@ -48,7 +49,8 @@ fn range(values: impl IntoIterator<Item = f64>) -> Option<(f64, f64)> {
     positive.map(|value| (value, value)).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))
 }
 
-/// 1, 2 and 5 times the powers of ten that a run can measure, in ascending order.
+/// Returns the candidate tick values in ascending order: 1, 2 and 5 times each power of ten in the range that a run can
+/// measure.
 fn round_numbers() -> impl DoubleEndedIterator<Item = f64> {
     (-6..=15).flat_map(|power| [1.0, 2.0, 5.0].map(|digit| digit * 10.0_f64.powf(power.into())))
 }

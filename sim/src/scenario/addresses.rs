@@ -37,10 +37,10 @@ pub(super) const CROWD: Scenario = Scenario {
 };
 
 const FAULT_PHASE: Duration = Duration::from_mins(3);
-/// How long the faults last with many nodes: a thousand nodes take long to simulate.
+/// The length of the fault phase in a large cluster. It is short, because a thousand nodes are slow to simulate.
 const CROWD_FAULT_PHASE: Duration = Duration::from_secs(30);
-/// The cluster size from which the subnet has only one address per host, because every range change is
-/// replicated to every node.
+/// From this cluster size upwards, the subnet has only one address per host. This keeps the run affordable, because
+/// every change to an address range is replicated to every node.
 const LARGE_CLUSTER_HOSTS: usize = 400;
 /// The time allowed to allocate 99 % of the addresses.
 const FILL_TIMEOUT: Duration = Duration::from_mins(10);

@@ -48,7 +48,7 @@ fn prepare(world: &mut World) -> Outcome<(Table, usize)> {
     Ok((table, last))
 }
 
-/// Detaches a random host other than `joined`, so that it can attach next.
+/// Detaches a random host other than `joined`, and returns it as the next host to attach.
 fn detach_random_host(world: &mut World, joined: usize) -> Outcome<usize> {
     let others = world.hosts().len() - 1;
     let host = (joined + 1 + world.draws.index(others)) % world.hosts().len();
@@ -100,7 +100,7 @@ fn leave(world: &mut World) -> Outcome {
             world.time_gone_everywhere(&table, &row)?;
             world.await_timed("rows gone from all views", WAIT_TIMEOUT)?;
         } else {
-            // Write just before the detach, so that the writer still relies on the detaching node to forward the write.
+            // Write just before another host detaches, while the writer still relies on that host to forward the write.
             world.put(joined, &table, "endpoint-0000001", &value(n))?;
             world.detach(host, "net")?;
             let row = world.row_of(joined, &table, "endpoint-0000001")?;

@@ -64,8 +64,8 @@ fn run_roomy(world: &mut World) -> Outcome {
         return Err(world.broken("takeover", format!("n{admin} can't take over from n{away}")));
     }
     world.run_for(Duration::from_mins(3))?;
-    // The hosts that took over the ranges have merged them with their own. Even after a restart, they must allocate the
-    // taken-over addresses last.
+    // Restart the host that took over the absent host's ranges. Although it has merged them with its own ranges, it
+    // must still allocate the taken-over addresses last.
     world.stop(admin, Stop::Kill)?;
     world.restart(admin, Disk::Kept)?;
     world.partition(&[vec![away]]);
@@ -78,7 +78,8 @@ fn run_roomy(world: &mut World) -> Outcome {
     if used != 10 {
         return Err(world.broken("share", format!("n{away} got {used} of 10 addresses")));
     }
-    // Enough allocations to wrap around to the first address.
+    // Allocate often enough for the allocators to wrap around to the first address, and check that no address is given
+    // out twice.
     for host in world.running().into_iter().filter(|host| *host != away).cycle().take(400) {
         world.take_number(host, Requested::Any)?;
         world.run_for(Duration::from_secs(2))?;

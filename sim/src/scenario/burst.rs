@@ -1,4 +1,4 @@
-//! Ten thousand rows at once: from one node, and from all.
+//! Scenarios that write ten thousand rows at once, either from one node or from all nodes.
 
 use std::time::Duration;
 

@@ -19,8 +19,9 @@ pub(super) const SCENARIO: Scenario = Scenario {
 };
 
 const RUN_TIME: Duration = Duration::from_mins(10);
-/// How long a dead host may be seen as alive. The ring neighbour that must detect the failure may just have
-/// had a fault itself, in which case Lifeguard makes its probe interval up to nine times as long.
+/// How long a dead host may still be seen as alive. This is generous, because the node responsible for probing it may
+/// just have had a fault itself, in which case the Lifeguard extension of SWIM makes its probe interval up to nine
+/// times as long.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn run(world: &mut World) -> Outcome {

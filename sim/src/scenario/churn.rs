@@ -50,7 +50,7 @@ enum StepKind {
     Rolling,
 }
 
-/// Faults, each with the highest weight that it can have in the mix.
+/// The kinds of faults, each with the maximum weight that it can get when a run's random fault mix is drawn.
 const FAULTS: [(StepKind, u64); 16] = [
     (StepKind::Kill, 8),
     (StepKind::Split, 6),
@@ -80,7 +80,7 @@ fn tune(options: &mut Options) {
     options.config.key_retire_after = Duration::from_secs(10);
     pick_topology(options, &mut draws);
     if draws.chance(MILLION / 4) {
-        // The path has the MTU of a tunnel, and nodes send packets that fit.
+        // Simulate a tunnel: give the links a small MTU, and configure the nodes to send packets that fit it.
         options.link.mtu = draws.index(880) + 620;
         options.config.gossip.mtu = options.link.mtu - HEADERS;
     }
@@ -147,7 +147,8 @@ fn run(world: &mut World) -> Outcome {
         world.stall_disk(host, false);
         revive(world, host)?;
     }
-    // A host that lost its disk could not join while all others were down: start it now.
+    // Start the remaining hosts in a second pass, because a host that lost its disk can't join until another host is
+    // running.
     world.run_for(Duration::from_secs(10))?;
     for host in 0..world.hosts().len() {
         revive(world, host)?;

@@ -70,7 +70,7 @@ fn run_clock_ahead(world: &mut World) -> Outcome {
 
 fn run_clock_jumps(world: &mut World) -> Outcome {
     let table = Table::cluster("net", "services");
-    // With only two clocks, no majority can identify the wrong one.
+    // Start with only two hosts, so that no majority can decide which clock is wrong.
     world.start_some(2)?;
     world.on(0, |node, now| node.rotate_token(now, None))?;
     world.attach(0, "net")?;
@@ -103,7 +103,7 @@ fn run_clock_jumps(world: &mut World) -> Outcome {
         }
         world.settle(SETTLE_TIMEOUT)?;
     }
-    // The last clock jump may trigger a key rotation once the nodes detect it.
+    // Keep running, because the last clock jump may trigger a key rotation once the nodes detect it.
     world.run_for(SETTLE_TIMEOUT * 2)
 }
 

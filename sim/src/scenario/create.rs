@@ -1,4 +1,4 @@
-//! One write, seen by all: the latency of a push, and the number of copies that are sent.
+//! Measures how long a single write takes to reach all nodes, and how many copies of it are sent.
 
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ fn create(world: &mut World) -> Outcome {
         world.await_timed("one write seen by all", Duration::from_secs(10))?;
         pause(world)?;
     }
-    // Counts late copies as well.
+    // Let the cluster settle first, so that copies of the payload that are sent late are counted too.
     world.settle(Duration::from_secs(30))?;
     let needed = (SAMPLES * (world.hosts().len() - 1)).max(1) as u64;
     let copies = world.tapped() * 100 / needed;

@@ -34,8 +34,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
 const FOUNDER: usize = 0;
 const STEPS: u32 = 60;
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(3);
-/// How long malicious hosts are marked as disturbed. This outlasts any run, so that the checks never examine their view
-/// of the membership.
+/// How long the malicious hosts are marked as faulty for the invariant checks. This outlasts any run, so that the
+/// checks never examine those hosts' view of the membership.
 pub(super) const WHOLE_RUN: Duration = Duration::from_hours(24);
 
 pub(super) fn tune(options: &mut Options) {
@@ -155,7 +155,7 @@ pub(super) fn run_attacks(
             3 if world.is_running(other) => world.stop(other, Stop::Kill)?,
             3 | 4 if world.node(other).is_none() => world.restart(other, Disk::Kept)?,
             5 if world.is_running(other) => {
-                // It is fine if a rotation is under way.
+                // Ignore a refusal, which happens if a key rotation is already under way.
                 world.on(other, |node, now| node.rotate(now).is_ok())?;
             }
             _ => attack(world, liar)?,
@@ -205,7 +205,8 @@ fn attack(world: &mut World, liar: usize) -> Outcome {
     Ok(())
 }
 
-/// Claims that the newest key is in use everywhere, so that all other keys are retired.
+/// Attacks a key rotation by falsely claiming that every node uses the newest key, so that the other keys are retired
+/// early.
 fn end_rotation(node: &mut Node, now: netdb_gossip_core::time::Now) {
     let network = netdb_gossip_core::identity::Name::new(CLUSTER_NETWORK).ok();
     let filter = Filter { network, ..Filter::default() };

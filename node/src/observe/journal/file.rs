@@ -42,7 +42,8 @@ impl JournalFile {
             .filter(|noted| noted.event.host.id == node)
             .map(|noted| journal.restore(noted))
             .last();
-        // The last line may be truncated, so the first save must not append.
+        // Make the first save rewrite the file (`lines: None`), because appending after a truncated last line would
+        // corrupt the new event.
         Self { path, saved: saved.unwrap_or_default(), lines: None }
     }
 

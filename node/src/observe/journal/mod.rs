@@ -36,14 +36,16 @@ const SAVE: Fallback =
 
 /// Maximum number of events kept.
 const MAX_EVENTS: usize = 1024;
-/// The size of the range of event numbers reserved for each generation of the node.
+/// How many event sequence numbers are reserved for each run (generation) of the node, so that the numbers keep
+/// increasing across restarts.
 const NUMBERS_PER_GENERATION: u64 = 1 << 20;
-/// A rejection or row write is not logged again if it matches one of this many latest events.
+/// The number of recent events that are searched for a duplicate before a rejected request or a row write is logged.
+/// Duplicates are not logged again.
 const LOG_DEDUP_WINDOW: usize = 16;
 /// Equal events are coalesced if they occur within this time (one hour).
 const COALESCE_WINDOW_US: u64 = 3_600_000_000;
-/// These events are coalesced even if their texts differ. A container gets new addresses on every start, and a
-/// client may write thousands of rows.
+/// Events with these actions are coalesced even if their texts differ, because a container gets new addresses on every
+/// start, and a client may write thousands of rows.
 const COALESCED_BY_ACTION: [Action; 3] = [Action::Attached, Action::RowWritten, Action::RowDeleted];
 /// The minimum interval between file writes, and the retry delay after a failed write.
 const SAVE_INTERVAL: Duration = Duration::from_millis(10);
@@ -152,7 +154,7 @@ impl Journal {
         let host = Who { id: db.id().to_string(), name: Some(db.name().to_string()) };
         let (name, network) = (name.to_owned(), network.map(ToOwned::to_owned));
         let (action, what) = (Some(action), what.to_owned());
-        // This fails only if the node is stopping.
+        // `info` fails only if the node is stopping. The event then gets a clock offset and a generation of zero.
         let node = db.info().await.map(|info| info.node);
         let (offset, generation) =
             node.map_or((0, 0), |node| (node.clock_offset, node.member.generation.0));
@@ -184,8 +186,8 @@ impl Journal {
         SAVE.check(saved).is_some()
     }
 
-    /// Adds an event from the file, replacing any earlier event that was coalesced into it. Returns the
-    /// highest number so far.
+    /// Adds an event that was loaded from the journal file. If it is a coalesced repeat, it replaces its earlier
+    /// occurrence. Returns the highest sequence number in the journal.
     fn restore(&self, noted: JournalEntry) -> u64 {
         let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         let last = events.back().map_or(0, |last| last.number);

@@ -19,7 +19,7 @@ fn event(at_us: u64, name: &str, what: &str) -> HostEvent {
 }
 
 #[test]
-fn the_latest_events_are_kept_and_refusals_logged_once() {
+fn journal_keeps_the_latest_events_and_logs_a_repeated_refusal_only_once() {
     let journal = Journal::default();
     let created = |n: usize| event(n as u64, &n.to_string(), "created");
     assert!((0..MAX_EVENTS + 2).all(|n| journal.add(7, created(n))));
@@ -83,7 +83,7 @@ async fn journal_survives_a_restart_and_its_file_size_is_bounded() {
 }
 
 #[test]
-fn events_stored_by_an_older_release_coalesce_with_reworded_events() {
+fn an_event_from_an_older_release_coalesces_with_its_repeat_despite_different_wording() {
     let folder = tempfile::tempdir().unwrap();
     let old = HostEvent { action: None, ..event(1, "web", "attached, 10.0.0.2/20") };
     let line = serde_json::to_string(&JournalEntry { number: 1, event: old }).unwrap();

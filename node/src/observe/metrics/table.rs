@@ -1,7 +1,8 @@
-//! The table of metrics. Its texts are in every scrape and in `docs/reference/metrics.md`.
+//! The definitions of all metrics. Their help texts appear in every scrape and in `docs/reference/metrics.md`.
 //!
-//! Names end in their unit, and those of counters in `_total`. Label values come from small fixed sets, or are the
-//! names of networks, of which a node has few: never those of members, tables or keys.
+//! A metric's name ends in its unit, and a counter's name ends in `_total`. To limit cardinality, label values must
+//! come from small fixed sets or be network names, of which a node has few. Never use the names of members, tables or
+//! keys as label values.
 
 use netdb::{MemberState, RotationStep, StorageState, Tallies, Tally};
 use netnode_plan::numbers::usage::Level;
@@ -55,7 +56,7 @@ macro_rules! network {
 
 /// Every metric, in the order in which it is shown.
 pub(super) const METRICS: &[Metric] = &[
-    // The node.
+    // Metrics about the node itself.
     labelled(
         ("info", Kind::Gauge),
         &["version", "cluster", "node", "name"],
@@ -83,7 +84,7 @@ pub(super) const METRICS: &[Metric] = &[
         |s| s.info.node.isolated.into(),
         "1 if the cluster has other hosts and this host can't reach any of them",
     ),
-    // Members.
+    // Metrics about cluster members.
     labelled(("members", Kind::Gauge), &["state"], members, "Hosts by state, including this host"),
     gauge(
         "members_in_conflict",
@@ -104,7 +105,7 @@ pub(super) const METRICS: &[Metric] = &[
     counter!("membership_malformed_total" gossip.membership.malformed, "Malformed membership messages received"),
     counter!("membership_misdirected_total" gossip.membership.misdirected, "Membership messages that were addressed to an earlier instance of this host"),
     counter!("members_refused_total" gossip.membership.members_refused, "Announcements of new hosts dropped because the `max_members` limit was reached"),
-    // Packets.
+    // Metrics about gossip packets.
     counter!("packets_sent_total" gossip.packets_sent, "Packets encrypted and passed to the transport"),
     counter!("packets_sent_bytes_total" gossip.bytes_sent, "Bytes in packets encrypted and passed to the transport"),
     counter!("packets_received_total" gossip.packets_received, "Packets decrypted and accepted"),
@@ -119,7 +120,7 @@ pub(super) const METRICS: &[Metric] = &[
     counter!("packets_excluded_total" gossip.excluded, "Packets received from evicted hosts"),
     counter!("packets_from_down_total" gossip.from_down, "Packets received from hosts that this host considers down; the sender is notified"),
     counter!("frames_ignored_total" gossip.frames_ignored, "Unknown or malformed frames in otherwise valid packets"),
-    // Links.
+    // Metrics about the gossip links to other nodes.
     counter!("frames_sent_total" gossip.link.frames_sent, "Frames sent that require an acknowledgement, excluding retransmissions"),
     counter!("frames_acknowledged_total" gossip.link.frames_acked, "Frames that were acknowledged"),
     counter!("frames_repeated_total" gossip.link.frames_repeated, "Frames retransmitted"),
@@ -127,7 +128,7 @@ pub(super) const METRICS: &[Metric] = &[
     counter!("link_messages_dropped_total" gossip.link.messages_dropped, "Membership messages dropped because the queue for a peer was full"),
     counter!("round_trips_measured_total" gossip.link.rtt_samples, "Round-trip time measurements"),
     counter!("clock_offsets_measured_total" gossip.link.offset_samples, "Clock offset measurements"),
-    // Tables.
+    // Metrics about the replicated tables.
     network!("network_entries" entries, "Rows stored, including the rows of failed hosts"),
     network!("network_bytes" bytes, "Bytes in the keys and values of stored rows"),
     network!("network_tombstones" tombstones, "Tombstones, which are records of deleted rows"),
@@ -180,7 +181,7 @@ pub(super) const METRICS: &[Metric] = &[
     counter!("unproven_ignored_total" node.unproven_ignored, "Packets with an unknown key that did not trigger a keyring exchange, because recent exchanges had not helped"),
     counter!("rows_refused_total" node.rows_refused, "Rows from other hosts rejected because the network had reached its size limit"),
     counter!("admissions_restored_total" node.admissions_restored, "Admission records restored after another host deleted them"),
-    // Watches and queues.
+    // Metrics about table watches and internal queues.
     gauge("watches", |s| s.stats.watches.into(), "Open watches"),
     gauge(
         "watches_behind",
@@ -208,7 +209,7 @@ pub(super) const METRICS: &[Metric] = &[
         |s| s.stats.queues.link_bytes.into(),
         "Bytes of frames queued for peers or in flight to them",
     ),
-    // Disk.
+    // Metrics about disk storage.
     counter!("commits_total" storage.commits, "Disk commits requested"),
     Metric {
         name: "transaction_seconds",
@@ -223,7 +224,7 @@ pub(super) const METRICS: &[Metric] = &[
         |s| matches!(s.info.storage, StorageState::Failing { .. }).into(),
         "1 if changes currently can't be saved to disk",
     ),
-    // Keys.
+    // Metrics about the cluster's encryption keys.
     gauge("keys", |s| s.keys.keys.len().into(), "Cluster keys in this host's keyring"),
     gauge(
         "key_epoch",
@@ -241,7 +242,7 @@ pub(super) const METRICS: &[Metric] = &[
         |s| pending_node_count(&s.keys.rotation).into(),
         "Running hosts that have not yet completed the current step of a key rotation",
     ),
-    // Transport.
+    // Metrics about the transport sockets.
     counter!("socket_packets_sent_total" transport.packets_sent, "Packets sent on the UDP socket"),
     counter!("socket_packets_sent_bytes_total" transport.packet_bytes_sent, "Bytes sent on the UDP socket"),
     counter!("socket_packets_received_total" transport.packets_received, "Packets received on the UDP socket, including unauthenticated packets"),
@@ -263,7 +264,7 @@ pub(super) const METRICS: &[Metric] = &[
     counter!("stream_messages_delivered_total" transport.messages_delivered, "Stream messages that the peer acknowledged"),
     counter!("joins_answered_total" transport.joins_answered, "Join requests answered"),
     counter!("joins_refused_total" transport.joins_refused, "Join requests refused"),
-    // DNS and the data plane.
+    // Metrics about DNS and the data plane.
     labelled(
         ("dns_events_total", Kind::Counter),
         &["event"],

@@ -1,4 +1,4 @@
-//! The table is complete and consistent, and its text has the right form.
+//! Tests that the table of metrics is complete and consistent, and that the Prometheus output is well formed.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use netnode_plan::host::paths::Cause;
 
 use super::{table::METRICS, *};
 
-/// Gives each value of a snapshot a different number.
+/// A counter that supplies a distinct number for each field of a test snapshot.
 #[derive(Default)]
 struct Numbers(u64);
 
@@ -27,7 +27,8 @@ impl Numbers {
     }
 }
 
-/// Names every field, so that a new counter can't be forgotten in the table.
+/// Builds gossip statistics with every field listed explicitly. A new field then fails to compile here, so it can't be
+/// forgotten in the table of metrics.
 fn gossip(n: &mut Numbers) -> GossipStats {
     let mut drops = Drops::default();
     for reason in DropReason::ALL {
@@ -255,7 +256,7 @@ fn figure(samples: &[Sample], name: &str, values: &[&str]) -> f64 {
 }
 
 #[test]
-fn every_snapshot_value_is_exported_exactly_once() {
+fn every_statistic_is_exported_as_exactly_one_metric() {
     let mut numbers = Numbers::default();
     let snapshot = snapshot(&mut numbers);
     let parsed = samples(&snapshot);
@@ -341,7 +342,7 @@ fn label_values_are_escaped() {
 }
 
 #[test]
-fn names_follow_the_conventions() {
+fn metric_names_follow_the_prometheus_naming_conventions() {
     let names: BTreeSet<&str> = METRICS.iter().map(|metric| metric.name).collect();
     assert_eq!(names.len(), METRICS.len());
     for metric in METRICS {

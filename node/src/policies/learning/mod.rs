@@ -43,7 +43,7 @@ const RETENTION_US: u64 = 7 * 24 * 3_600_000_000;
 /// Capacity of the queue of requests to read the containers. Senders wait while it is full.
 const MAX_REQUESTS: usize = 16;
 
-/// The facts about each subject.
+/// The connections and other facts that were observed during learning, by service or container.
 pub(crate) type Observations = BTreeMap<Subject, BTreeSet<Fact>>;
 
 /// The period, in cluster time, during which a network's connections are recorded in order to suggest policies.
@@ -123,7 +123,8 @@ impl Learning {
     ) -> Result<Observations, Stopped> {
         let mut all = Observations::new();
         for row in self.observations.list(prefix(network, session)).await? {
-            // A later release may know more kinds of facts.
+            // Skip rows that can't be decoded, because a later release may write kinds of observations that this
+            // release doesn't know.
             if let Some((subject, fact)) = rpc::from_json(row.value()) {
                 all.entry(subject).or_default().insert(fact);
             }
@@ -135,7 +136,8 @@ impl Learning {
     pub(crate) async fn flush(&self, network: &str) -> Result<usize, Stopped> {
         let (done, is_done) = oneshot::channel();
         self.requests.send(done).await.map_err(|_| Stopped)?;
-        // The recorder drops the request if it restarts, and reports that itself.
+        // Ignore an error: it means that the recorder task restarted and dropped the request, and that failure is
+        // reported separately.
         let _ = is_done.await;
         self.count(network).await
     }

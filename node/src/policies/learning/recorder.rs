@@ -55,7 +55,8 @@ pub(super) struct Recorder {
     sessions: BTreeMap<String, Running>,
     /// The containers on those networks, by sandbox.
     watched: BTreeMap<String, Watched>,
-    /// The last owner of each address, which may have ended before its connection is read.
+    /// The service or container that most recently had each address. Entries outlive their containers, because a client
+    /// may exit before its connection is read.
     clients: BTreeMap<(NetworkId, IpAddr), Subject>,
     /// The rows from which `clients` was last updated.
     tables: Arc<Tables>,
@@ -64,7 +65,7 @@ pub(super) struct Recorder {
 struct Running {
     session: Session,
     known: Observations,
-    /// The facts in `known` that are not stored yet.
+    /// The observations in `known` that have not been written to the replicated table yet.
     unsaved: Vec<(Subject, Fact)>,
 }
 
@@ -97,7 +98,7 @@ impl Recorder {
                 }
                 request = self.requests.recv() => {
                     self.read_all().await.ok()?;
-                    // The requester may have been cancelled.
+                    // Ignore a send error, which only means that the requester was cancelled.
                     let _ = request?.send(());
                 }
                 _ = reads.tick(), if is_learning => self.read_all().await.ok()?,
@@ -113,7 +114,8 @@ impl Recorder {
         }
     }
 
-    /// Reads all watched containers, and then starts and ends sessions.
+    /// Records the new connections of all watched containers, and then updates the set of learning sessions that this
+    /// host takes part in.
     async fn read_all(&mut self) -> Result<(), Stopped> {
         let all = mem::take(&mut self.watched);
         self.watched = self.read(all).await;
@@ -230,7 +232,8 @@ impl Recorder {
 }
 
 impl Running {
-    /// Records that this host takes part, and whether it has missed some of the session.
+    /// Records that this host takes part in the learning session. Adds a note for the user if the host has missed part
+    /// of the session.
     fn join(&mut self, node: NodeId, host: &str, now_us: u64) {
         let (all, recorded) = (Subject::default(), Fact::Recorded(node.to_string()));
         let is_late =
@@ -292,7 +295,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn observations_beyond_the_limits_are_replaced_by_a_single_dropped_marker() {
+    fn exceeding_the_limits_on_learned_connections_records_one_truncation_marker() {
         let session = Session { started_us: 0, until_us: 0 };
         let mut running = Running { session, known: Observations::new(), unsaved: Vec::new() };
         let subject = |n: usize| Subject { project: None, name: format!("s{n}") };

@@ -41,14 +41,14 @@ pub(super) struct Watched {
     tracker: Option<ConnectionTracker>,
 }
 
-/// The state of the host that is the same for all containers.
+/// The host-wide information that is needed to classify the connections of any container.
 pub(super) struct Surroundings {
     members: LocalMembers,
     dns: Dns,
     docker_gateway: Result<Vec<IpNet>, String>,
 }
 
-/// The result of one read.
+/// The observations and client connections found by reading a container once.
 #[derive(Default)]
 pub(super) struct Reading {
     facts: BTreeSet<Fact>,
@@ -68,7 +68,7 @@ impl Surroundings {
 }
 
 impl Reading {
-    /// Completes the facts with the names of the clients.
+    /// Converts the reading to observations, using `client_at` to translate each client address to a name.
     pub(super) fn into_facts<'a>(
         mut self,
         server: &Subject,
@@ -131,7 +131,8 @@ impl Watched {
                 .facts
                 .insert(Fact::Dropped(format!("it had more than {MAX_PEERS} peers at once")));
         }
-        // A name is resolved before its connection, so the names are read last.
+        // Read the resolved DNS names after the connections. A container resolves a name before it connects, so this
+        // order finds the name for every connection that was read.
         let (resolved, workload) = (around.dns.lookups().resolved(path), container.workload());
         reading.facts.extend(resolved.keys().filter_map(|name| Fact::resolved(name)));
         for (peer, port) in peers {
@@ -157,7 +158,7 @@ impl Watched {
         let tracker = match (&mut self.tracker, &namespace) {
             (Some(tracker), _) => tracker,
             (none, Ok(namespace)) => none.insert(ConnectionTracker::start(namespace)?),
-            // The container has ended.
+            // The namespace can't be opened because the container has exited, so there are no connections to read.
             (None, Err(_)) => return Ok(peers),
         };
         // Read the container's listening TCP and UDP sockets lazily: at most once each, and only if a connection can't
@@ -169,8 +170,9 @@ impl Watched {
                     let servers = listeners_in(namespace, Protocol::Tcp).into_iter().flatten();
                     sandbox.listening = servers.map(|it| it.port()).collect();
                 }
-                // Connections to netnode's upstream resolvers are normally netnode's own, but not if the container runs
-                // a DNS server, which may use the same resolvers.
+                // Connections to the upstream resolvers are normally made by netnode's DNS server, not by the
+                // container. If the container runs its own DNS server, which may use the same resolvers, attribute them
+                // to the container.
                 if let Some(namespace) =
                     unasked.take_if(|_| sandbox.resolvers.contains(&connection.flow.front))
                 {
@@ -210,7 +212,7 @@ impl Watched {
     }
 }
 
-/// The facts that follow from a container's networks and published ports.
+/// Returns the observations that can be derived from a container's networks and published ports alone.
 fn describe(container: &Container) -> BTreeSet<Fact> {
     let (mut facts, Workload { ingress: rules, is_pending, .. }) =
         (BTreeSet::from([Fact::Running]), container.workload());

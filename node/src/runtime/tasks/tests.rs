@@ -9,7 +9,7 @@ fn is_reported(name: &str) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_task_restarts_with_its_state_and_with_backoff() {
+async fn a_panicked_task_is_restarted_with_backoff_and_keeps_its_state() {
     let (sender, mut starts) = mpsc::channel(8);
     let task = restartable("the flaky task", (0, sender), |(runs, sender)| {
         Box::pin(async move {

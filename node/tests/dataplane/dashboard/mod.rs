@@ -1,4 +1,4 @@
-//! The dashboard in a real browser: of real hosts, and of a made-up large cluster.
+//! Tests the dashboard in a real browser, against both real hosts and a mocked large cluster.
 
 use std::{
     fs,
@@ -98,7 +98,8 @@ fn dashboard_shows_containers_traffic_and_faults() {
     ] {
         by_hand(blocked, &format!("nft add {words}"));
     }
-    // Every tunnel peer then detects the fault, but the dashboard must show a single problem.
+    // Run `doctor` on every host, so that each detects the blocked tunnel. The dashboard must still show it as a single
+    // problem.
     for daemon in &daemons {
         daemon.ask(daemon.client.doctor()).unwrap();
     }
@@ -111,8 +112,8 @@ fn dashboard_shows_containers_traffic_and_faults() {
             "n1, unreachable",
         ],
     );
-    // Count three more polls of the dashboard. A host reruns its checks on every second poll, and reports the result on
-    // the poll after that.
+    // Wait for the dashboard to poll three more times. A host reruns its checks on every second poll, and reports the
+    // result on the poll after that.
     browser.run("performance.clearResourceTimings()");
     on_all_screens(&browser, "blocked");
     until("the page has fetched three more rounds", || {
@@ -156,8 +157,8 @@ fn dashboard_shows_containers_traffic_and_faults() {
 }
 
 #[test]
-fn a_browser_lists_services_without_netnodes_own_networks() {
-    let Some((lab, browser)) = start("a_browser_lists_services_without_netnodes_own_networks", 1)
+fn the_dashboard_lists_services_and_hides_netnodes_internal_networks() {
+    let Some((lab, browser)) = start("the_dashboard_lists_services_and_hides_netnodes_internal_networks", 1)
     else {
         return;
     };
@@ -199,8 +200,8 @@ fn two_stacks(lab: &Lab, daemon: &Daemon, browser: &Browser) {
     until("the focus is back", || browser.run("return document.activeElement.innerText") == "db");
 }
 
-/// A click filters the diagram and shows details. So do the keyboard, Back, a shared link and the filter
-/// field.
+/// Checks that clicking an item filters the diagram and shows its details, and that the keyboard, the Back button, a
+/// shared link and the filter field do the same.
 fn details(browser: &Browser, link: &str) {
     let containers = || {
         browser
@@ -390,9 +391,9 @@ fn denied_traffic(lab: &Lab, daemon: &Daemon, browser: &Browser) {
 }
 
 #[test]
-fn the_traffic_graph_flags_a_blocked_tunnel_but_a_clean_shutdown_is_not_a_problem() {
+fn the_dashboard_traffic_graph_flags_a_blocked_tunnel_but_not_a_cleanly_stopped_host() {
     use_fast_detection();
-    let test = "the_traffic_graph_flags_a_blocked_tunnel_but_a_clean_shutdown_is_not_a_problem";
+    let test = "the_dashboard_traffic_graph_flags_a_blocked_tunnel_but_not_a_cleanly_stopped_host";
     let Some((lab, browser)) = start(test, 2) else { return };
     let mut daemons = cluster(&lab, 2);
     let (job, db) = (lab.namespace("job"), lab.namespace("db"));

@@ -12,19 +12,21 @@ use super::{
 };
 use crate::{attacks, lab::inside, silence::queues::drain_backlogs};
 
-/// The number in forged datagrams. The invariant checks use other numbers.
+/// The identifier in the payload of forged datagrams. The datagrams of the invariant checks never use this value.
 const FORGED: u64 = u64::MAX;
 
-/// The address of a host that it advertises, and the one that no other host knows.
+/// Returns a host's two addresses: the address that it advertises, and a second address that the other hosts don't
+/// know.
 pub(super) fn host_addresses(host: usize) -> [Ipv4Addr; 2] {
     [1, 101].map(|first| Ipv4Addr::new(192, 0, 2, first + u8::try_from(host).unwrap()))
 }
 
-/// Attacks, and returns what has succeeded so far.
+/// Runs all attacks, and returns descriptions of those that have succeeded so far.
 pub(super) fn attack(site: &Site) -> Vec<String> {
     let containers = || Member::all().filter(|place| !place.is_host());
     let frames = frames(site);
-    // A container may have no route, or no link on the gateway, at this moment: errors are expected.
+    // The attacks ignore send errors, because at this moment a container may have no route, or no link on the gateway
+    // bridge.
     send_frames(site.outside(), &frames, false);
     let on_gateway = containers().filter_map(|it| Some((it, attacks::on_gateway(site.at(it))?)));
     let on_gateway: Vec<_> = on_gateway.collect();

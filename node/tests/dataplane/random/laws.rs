@@ -22,13 +22,13 @@ use crate::{
     talk::{Call, ask},
 };
 
-/// The port at which each member listens for datagrams.
+/// The UDP port on which each container and host listens for test datagrams.
 pub(super) const PORT: u16 = 7000;
 /// The number of requests to each service, which is enough to notice if some of them reach a container that is not a
 /// backend.
 const REQUESTS: usize = 4;
 
-/// The datagrams that reach a member, each known by its number.
+/// Collects the datagrams that reach a container or host. Each datagram is identified by the number in its payload.
 pub(super) struct Received {
     socket: UdpSocket,
     numbers: Mutex<BTreeSet<u64>>,
@@ -90,7 +90,8 @@ fn default_routes(site: &Site, attached: &[Attached]) -> Vec<String> {
     in_each(containers.map(look).collect()).into_iter().flatten().collect()
 }
 
-/// The source and the destination of a datagram; without a member it is from a neighbour on the LAN.
+/// The sender and destination address of a datagram. `None` stands for the machine on the LAN that is outside the
+/// cluster.
 type Way = (Option<Member>, IpAddr);
 
 /// Checks that a datagram arrives exactly if its sender and receiver share a network.
@@ -98,7 +99,8 @@ fn datagrams(site: &Site, attached: &[Attached]) -> Vec<String> {
     let vips = virtual_addresses(site);
     lead_outsiders_in(site, attached, &vips);
     let mut numbered = send_all(site, attached, &vips);
-    // Many of the addresses are unreachable by design, so this doesn't wait for neighbour resolution to fail.
+    // Wait only for the kernel's receive queues to empty. Many of the addresses are unreachable by design, so waiting
+    // for neighbour resolution to fail would be slow.
     drain_backlogs();
     // A datagram must reach every member that has its destination address on one of the sender's networks, and no other
     // member.
@@ -113,7 +115,8 @@ fn datagrams(site: &Site, attached: &[Attached]) -> Vec<String> {
         site.are_joined(from.host(), there.place.host())
             && (is_gateway || attached.iter().any(beside))
     };
-    // A host that is cut off keeps a removed service, whose address the other hosts may have reused.
+    // Collect the virtual IPs that the partitioned host knows. It may still have a removed service, whose address the
+    // other hosts have since reused.
     let services = site
         .cut_off
         .map(|host| &site.daemons[host])
@@ -130,8 +133,8 @@ fn datagrams(site: &Site, attached: &[Attached]) -> Vec<String> {
         for (place, (_, received)) in &site.places {
             match (received.has(number), wanted.contains(place)) {
                 (false, true) => broken.push(format!("{place:?} gets nothing from {from} at {to}")),
-                // A stray datagram is a violation only at a container, because a host accepts packets for its own
-                // services at all of its addresses.
+                // An unexpected datagram is a violation only if a container receives it. A host legitimately accepts
+                // packets for its own sockets at any of its addresses.
                 (true, false) if !place.is_host() => {
                     let stray = format!("{place:?} gets what {from} sends to {to}");
                     broken.push(format!("{stray}, which is on no network of it"));
@@ -181,7 +184,7 @@ fn send_all(
                     IpAddr::V4(to) => to.to_ipv6_mapped(),
                     IpAddr::V6(to) => to,
                 };
-                // Without a route there it is not sent.
+                // Ignore the error that occurs if the sender has no route to the destination.
                 drop(socket.send_to(&number.to_be_bytes(), (to, PORT)));
             }
         };
@@ -191,7 +194,8 @@ fn send_all(
     numbered
 }
 
-/// Routes each network from the LAN neighbour through an attached host, if any.
+/// Adds routes on the outside machine to every network, so that it can attempt to get in. Each route leads through a
+/// host that is itself attached to the network if there is one, and otherwise through the endpoint's host.
 fn lead_outsiders_in(site: &Site, attached: &[Attached], vips: &BTreeMap<IpAddr, Net>) {
     for there in attached {
         let on_it = attached.iter().find(|other| other.place.is_host() && other.net == there.net);
@@ -251,7 +255,7 @@ fn services(site: &Site, attached: &[Attached]) -> Vec<String> {
     in_each(requests.into_iter().map(work).collect()).into_iter().flatten().collect()
 }
 
-/// Ports of a host that lead to one container.
+/// Builds a request for each host port that a single container publishes, as opposed to a service.
 fn own_ports(site: &Site, attached: &[Attached]) -> Vec<Request> {
     let open = attached.iter().filter(|there| {
         site.are_joined(there.place.host(), HOSTS) && !there.endpoint.published.is_empty()

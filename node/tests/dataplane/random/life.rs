@@ -95,7 +95,8 @@ impl Life {
         self.site.daemons.iter().for_each(|it| until_alive(it, 2));
     }
 
-    /// Connects a host to another LAN, which includes the address that follows the word `after` in a container's routes.
+    /// Connects a host to an additional LAN that overlaps an address of its container. The address is the one after the
+    /// text `after` in the container's `ip route` output.
     fn visit_lan(&self, host: usize, after: &str) {
         let routes = by_hand(&self.containers[host].as_ref().unwrap().1, "ip -4 route");
         let line = routes.lines().find(|it| it.contains(after)).unwrap();
@@ -179,9 +180,9 @@ impl Life {
 }
 
 #[test]
-fn containers_reach_each_other_or_doctor_advises_after_random_events() {
+fn after_random_events_containers_reach_each_other_or_doctor_suggests_a_working_fix() {
     use_fast_detection();
-    let test = "containers_reach_each_other_or_doctor_advises_after_random_events";
+    let test = "after_random_events_containers_reach_each_other_or_doctor_suggests_a_working_fix";
     let Some(site) = Site::new(test, 2) else { return };
     let mut life = Life { site, containers: [None, None], has_daemon: [true; 2], started: 0 };
     (0..2).for_each(|host| life.replace_container(host));

@@ -58,14 +58,14 @@ fn first_seed() -> u64 {
 }
 
 #[test]
-fn connectivity_matches_the_model_after_random_operations() {
+fn packets_reach_only_intended_containers_after_random_attaches_crashes_and_partitions() {
     let count = number("NETDB_STEPS").and_then(|count| usize::try_from(count).ok());
     let count = count.unwrap_or_else(|| few_or_many(10, 60));
     let runs = if number("NETDB_SEED").is_some() { 1 } else { few_or_many(1, 20) };
     for seed in (first_seed()..).take(runs) {
         let told = format!("replay: NETDB_SEED={seed} NETDB_STEPS={count}");
         run(
-            "connectivity_matches_the_model_after_random_operations",
+            "packets_reach_only_intended_containers_after_random_attaches_crashes_and_partitions",
             &told,
             &drawn(seed, count),
             STEPS_PER_CHECK,
@@ -103,7 +103,7 @@ fn two_services_share_a_port_on_different_ip_versions() {
 }
 
 #[test]
-fn attaching_a_host_does_not_expose_the_network_to_others() {
+fn a_host_attached_to_a_network_does_not_forward_outside_traffic_into_it() {
     let steps = [
         Step::Toggle(ONE, Net::Red, PLAIN),
         Step::Toggle(TWO, Net::Blue, PLAIN),
@@ -111,7 +111,7 @@ fn attaching_a_host_does_not_expose_the_network_to_others() {
         Step::Toggle(Member(0), Net::Blue, PLAIN),
         Step::Toggle(Member(0), Net::Inner, PLAIN),
     ];
-    run("attaching_a_host_does_not_expose_the_network_to_others", "", &steps, 5);
+    run("a_host_attached_to_a_network_does_not_forward_outside_traffic_into_it", "", &steps, 5);
 }
 
 #[test]
@@ -126,14 +126,14 @@ fn attaching_a_host_exposes_the_networks_virtual_ips_only_to_that_host() {
 }
 
 #[test]
-fn a_port_stays_open_whatever_network_has_the_default_route() {
+fn a_published_port_stays_open_whichever_network_provides_the_default_route() {
     let steps = [
         Step::Service("blue-at"),
         Step::Toggle(TWO, Net::Red, How { publishes: true, ..serving("red-at") }),
         Step::Toggle(TWO, Net::Blue, How { gw_priority: 1, ..PLAIN }),
         Step::Toggle(TWO, Net::Side, How { gw_priority: 2, ..PLAIN }),
     ];
-    run("a_port_stays_open_whatever_network_has_the_default_route", "", &steps, 1);
+    run("a_published_port_stays_open_whichever_network_provides_the_default_route", "", &steps, 1);
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn container_keeps_egress_when_netnode_is_killed_mid_change() {
 }
 
 #[test]
-fn host_restarting_alone_balances_across_its_local_backends() {
+fn a_host_that_restarts_while_partitioned_load_balances_across_its_local_backends() {
     let steps = [
         Step::Toggle(ONE, Net::Red, serving("red-at")),
         Step::Toggle(Member(6), Net::Red, serving("red-at")),
@@ -168,5 +168,5 @@ fn host_restarting_alone_balances_across_its_local_backends() {
         Step::Restart(0),
         Step::Toggle(Member(6), Net::Red, PLAIN),
     ];
-    run("host_restarting_alone_balances_across_its_local_backends", "", &steps, 5);
+    run("a_host_that_restarts_while_partitioned_load_balances_across_its_local_backends", "", &steps, 5);
 }

@@ -1,4 +1,4 @@
-//! The hosts and containers of a random run, and how a step is taken.
+//! Sets up the hosts and containers of a randomised test, and executes its steps.
 
 use std::{
     collections::BTreeMap,
@@ -31,7 +31,7 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The test's own namespace, with the switch.
 const SWITCH: &str = "/proc/thread-self/ns/net";
 
-/// The services: the address of the hosts that each is published at, and the port.
+/// The test's services, as (name, host address on which the port is published, port).
 pub(super) const SERVICES: [(&str, &str, u16); 4] = [
     ("red-at", "192.0.2.1", 8080),
     ("blue-at", "192.0.2.2", 8080),
@@ -107,7 +107,7 @@ impl Site {
         for place in Member::all() {
             let namespace = if place.is_host() {
                 let namespace = lab.hosts[place.0].namespace.clone();
-                // As on each host with Docker.
+                // Enable forwarding, as Docker does on every host.
                 by_hand(&namespace, "sysctl -q -w net.ipv4.ip_forward=1");
                 let [_, second] = intruder::host_addresses(place.0);
                 by_hand(&namespace, &format!("ip address add {second}/24 dev eth0"));
@@ -255,7 +255,8 @@ impl Site {
         });
         for (request, ended) in requests.iter().zip(ended) {
             self.log(format!("  {}: {ended:?}", request.describe()));
-            // A partitioned host's addresses and unreplicated rows are unavailable.
+            // Requests may fail during a partition, because the isolated host's addresses and unreplicated rows are
+            // unavailable.
             let may_fail = self.cut_off.is_some();
             assert!(ended.is_ok() || may_fail, "a request was refused:\n{}", self.told.join("\n"));
         }

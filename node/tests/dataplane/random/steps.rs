@@ -37,7 +37,7 @@ impl Net {
         }
     }
 
-    /// The services on it.
+    /// The names of the services on this network.
     pub(super) fn services(self) -> &'static [&'static str] {
         match self {
             Self::Red => &["red-at", "red-v4"],
@@ -47,7 +47,7 @@ impl Net {
     }
 }
 
-/// A container or a host, which can be on networks itself.
+/// Identifies a container or a host. A host counts too, because it can be attached to networks like a container.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Member(pub(super) usize);
 
@@ -92,22 +92,23 @@ pub(super) struct How {
 /// One step.
 #[derive(Clone, Debug)]
 pub(super) enum Step {
-    /// Joins the network, or leaves it.
+    /// Attaches the container or host to the network, or detaches it if it is already attached.
     Toggle(Member, Net, How),
-    /// Joins the networks that it lacks and leaves all others, with this many milliseconds from one request to the next.
+    /// Attaches the container or host to exactly the listed networks, and detaches it from all others. The number is
+    /// the delay between requests, in milliseconds.
     MoveTo(Member, Vec<(Net, How)>, u64),
     /// netnode is killed while the member joins or leaves the network, and then restarted.
     KillDuring(Member, Net, How, u64),
     /// netnode stops as a service manager stops it, and starts again.
     Restart(usize),
-    /// Packets from and to the host are dropped, or get through again.
+    /// Disconnects the host from the other hosts by dropping its packets, or reconnects it.
     CutOff(usize),
     Join(usize),
-    /// Creates the service, or removes it.
+    /// Creates the service, or removes it if it exists.
     Service(&'static str),
 }
 
-/// The steps of a seed.
+/// Generates `count` random steps from a seed.
 pub(super) fn drawn(seed: u64, count: usize) -> Vec<Step> {
     let mut draws = ChaCha8Rng::seed_from_u64(seed);
     let mut cut_off = None;
@@ -147,7 +148,7 @@ fn step(draws: &mut ChaCha8Rng, cut_off: &mut Option<usize>) -> Step {
 }
 
 fn wish(draws: &mut ChaCha8Rng, place: Member) -> (Net, How) {
-    // A host is on its own bridges anyway.
+    // Never pick the bridge network for a host, because a host is already connected to its own bridges.
     let nets = if place.is_host() { &Net::ALL[..3] } else { &Net::ALL[..] };
     let net = *nets.choose(draws).unwrap();
     let service = net.services().choose(draws).copied().filter(|_| !place.is_host());

@@ -30,7 +30,8 @@ pub(crate) const PACKETS: usize = 3;
 /// The size of the token in the payload of a probe, and the payload of an ordinary ping.
 const TOKEN: usize = 16;
 const PAYLOAD: usize = 56;
-/// The daemons connect to this TCP port at any time, so SYNs for it are not taken for a probe.
+/// netnode's cluster port. A probe ignores SYNs to this port, because the daemons may connect to each other at any
+/// time.
 const CLUSTER_PORT: u16 = 7117;
 
 /// What happened to a probe.
@@ -127,7 +128,8 @@ impl Probe {
         let socket = flow.socket();
         let to = socket.peer_addr().unwrap().ip();
         Self::send(from, to, Protocol::UDP, |token| {
-            // An ICMP error for an earlier datagram would fail this call without sending.
+            // Clear any pending ICMP error from an earlier datagram, which would otherwise make `send` fail without
+            // sending.
             socket.take_error()?;
             socket.send(token).map(|_| None)
         })

@@ -33,16 +33,18 @@ use crate::{
     lab::{by_hand, inside},
 };
 
-/// The number of markers for each CPU. It exceeds the hops of a request, its reply and the neighbour resolution for both.
+/// The number of marker datagrams sent on each CPU. Each marker lets earlier packets advance by one hop, so this must
+/// exceed the total hops of a request, its reply and the neighbour resolution for both.
 const MAX_HOPS: usize = 64;
-/// A marker is never lost, so this only keeps a broken test from hanging.
+/// The timeout for receiving a marker datagram. Markers are never lost, so this only keeps a broken test from hanging.
 const MARKER_TIMEOUT: Duration = Duration::from_secs(30);
-/// The interval of the sender's three ARP requests. Together they outlast the 800 ms by which proxy ARP delays a reply.
+/// The shortened interval between the sender's three ARP requests. Three intervals must exceed the 800 ms by which
+/// proxy ARP can delay a reply.
 const ARP_INTERVAL_MS: &str = "300";
 
 /// Waits until no earlier packet is in a receive queue or in one of these neighbour tables.
 pub(super) fn drain(tables: &[&Neighbours]) {
-    // An entry is only awaited once, because other traffic can make it incomplete again and again.
+    // Wait for each neighbour entry only once, because other traffic can keep making it incomplete again.
     let mut awaited = BTreeSet::new();
     loop {
         // Read the neighbour tables both before and after draining the receive queues, so that a packet can't move

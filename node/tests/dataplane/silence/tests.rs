@@ -35,8 +35,8 @@ fn fates(from: &Path, (address, port): (&str, &str)) -> [Fate; 3] {
 }
 
 #[test]
-fn probe_distinguishes_blocked_one_way_and_answered() {
-    let Some(lab) = Lab::new("probe_distinguishes_blocked_one_way_and_answered", 2) else { return };
+fn a_packet_probe_distinguishes_a_blocked_request_a_lost_reply_and_an_answered_request() {
+    let Some(lab) = Lab::new("a_packet_probe_distinguishes_a_blocked_request_a_lost_reply_and_an_answered_request", 2) else { return };
     let [from, to] = [0, 1].map(|host| lab.hosts[host].namespace.as_path());
     let delivered = || Fate::Delivered(vec![to.to_owned()]);
     for (_, port) in TARGETS {
@@ -46,7 +46,7 @@ fn probe_distinguishes_blocked_one_way_and_answered() {
     for target in TARGETS {
         assert_eq!(fates(from, target), [Fate::Answered, Fate::Answered, delivered()]);
     }
-    // Neighbour discovery is not tracked, so it passes all of these rules.
+    // These rules match conntrack states, so they don't block IPv6 neighbour discovery, which is untracked.
     for (at, hook, rule, expected) in [
         (from, "input", "ct direction reply drop", delivered()),
         (to, "input", "ct state new drop", Fate::Blocked),

@@ -23,8 +23,8 @@ use crate::{
 };
 
 #[test]
-fn a_device_keeps_its_key_across_added_networks_and_network_or_host_replacement() {
-    let test = "a_device_keeps_its_key_across_added_networks_and_network_or_host_replacement";
+fn a_wireguard_client_keeps_its_key_when_networks_are_added_or_replaced_or_it_changes_host() {
+    let test = "a_wireguard_client_keeps_its_key_when_networks_are_added_or_replaced_or_it_changes_host";
     let Some(lab) = lab(test, 3) else { return };
     let mut site = Site::new(&lab);
     let [shop, blog] = ["shop", "blog"].map(|network| site.start_db(network));
@@ -39,7 +39,8 @@ fn a_device_keeps_its_key_across_added_networks_and_network_or_host_replacement(
     until("the laptop reaches both networks", || answers(&laptop.namespace, shop, 1200));
     laptop.until_db_is(blog);
     assert_eq!(laptop.dig("+short db.shop.netnode.internal"), shop.to_string());
-    // The phone shares the tunnel, but not the laptop's other network.
+    // The phone connects through the same host as the laptop, but must not resolve names on the laptop's additional
+    // network.
     assert!(phone.dig("db.blog.netnode.internal").contains("NXDOMAIN"));
     let probe = Probe::ping(&phone.namespace, blog, 56);
     until("the marker returns", || answers(&phone.namespace, shop, 56));
@@ -60,8 +61,8 @@ fn a_device_keeps_its_key_across_added_networks_and_network_or_host_replacement(
 }
 
 #[test]
-fn a_removed_device_stays_removed_after_a_restore() {
-    let Some(lab) = lab("a_removed_device_stays_removed_after_a_restore", 3) else { return };
+fn a_removed_wireguard_client_stays_removed_after_a_backup_is_restored() {
+    let Some(lab) = lab("a_removed_wireguard_client_stays_removed_after_a_backup_is_restored", 3) else { return };
     let mut site = Site::new(&lab);
     let db = site.start_db("shop");
     let [laptop, phone] =
@@ -152,7 +153,7 @@ impl<'a> Site<'a> {
 
 struct Device {
     namespace: PathBuf,
-    /// The `PrivateKey` line of the first file.
+    /// The `PrivateKey` line of the device's first WireGuard configuration file.
     key: String,
     /// The output of the latest `device add` or `device update`.
     json: String,

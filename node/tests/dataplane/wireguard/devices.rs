@@ -21,8 +21,8 @@ use crate::{
 };
 
 #[test]
-fn devices_reach_their_network_and_nothing_else() {
-    let Some(lab) = lab("devices_reach_their_network_and_nothing_else", 3) else { return };
+fn wireguard_client_devices_reach_only_the_network_that_they_were_added_to() {
+    let Some(lab) = lab("wireguard_client_devices_reach_only_the_network_that_they_were_added_to", 3) else { return };
     let mut site = Site::new(&lab);
     site.a_port_in_use_leaves_nothing_behind();
     let router = router(&lab, 2, Router::Strict);
@@ -42,7 +42,7 @@ fn devices_reach_their_network_and_nothing_else() {
 /// Two hosts with the network `web` and the internal network `vault`.
 struct Site<'a> {
     lab: &'a Lab,
-    /// The first host has the devices.
+    /// The daemons of the two hosts. The WireGuard devices connect to the first host.
     daemons: [Daemon; 2],
     /// The addresses of a container of `web` on the second host.
     server: Vec<IpAddr>,

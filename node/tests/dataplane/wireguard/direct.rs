@@ -61,7 +61,8 @@ struct Cloud {
 
 impl Cloud {
     fn found(lab: &Lab) -> Self {
-        // The test's thread has mounts of its own.
+        // Bind-mount a private `/etc/hosts`. This affects only the test, because its thread has its own mount
+        // namespace.
         let hosts_file = NamedTempFile::new().unwrap();
         fs::write(&hosts_file, format!("192.0.2.1 {CLOUD_NAME}\n")).unwrap();
         mount(Some(hosts_file.path()), "/etc/hosts", None::<&str>, MsFlags::MS_BIND, None::<&str>)

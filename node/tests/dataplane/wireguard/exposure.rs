@@ -11,8 +11,8 @@ use crate::{
 };
 
 #[test]
-fn a_member_does_not_reach_the_lan_address_of_another_host() {
-    let test = "a_member_does_not_reach_the_lan_address_of_another_host";
+fn a_cluster_member_cannot_reach_another_hosts_lan_address_through_wireguard() {
+    let test = "a_cluster_member_cannot_reach_another_hosts_lan_address_through_wireguard";
     let Some(lab) = lab(test, 2) else { return };
     let (at_cloud, strict) = (&lab.hosts[0].namespace, router(&lab, 1, Router::Strict));
     let at_home = behind(&lab, strict, "home", 2);
@@ -35,8 +35,8 @@ fn a_member_does_not_reach_the_lan_address_of_another_host() {
 }
 
 #[test]
-fn icmp_errors_from_a_router_in_the_wireguard_range_are_not_dropped() {
-    let Some(lab) = lab("icmp_errors_from_a_router_in_the_wireguard_range_are_not_dropped", 1) else { return };
+fn icmp_errors_from_a_router_whose_address_is_in_the_wireguard_subnet_are_not_dropped() {
+    let Some(lab) = lab("icmp_errors_from_a_router_whose_address_is_in_the_wireguard_subnet_are_not_dropped", 1) else { return };
     let hop = router(&lab, 0, Router::Open);
     let rules = "table ip as {
         chain out { type filter hook postrouting priority 200; icmp type destination-unreachable ip saddr set 244.5.0.1; }
@@ -53,8 +53,8 @@ fn icmp_errors_from_a_router_in_the_wireguard_range_are_not_dropped() {
 }
 
 #[test]
-fn ipv6_only_host_can_be_joined_at_its_printed_address() {
-    let test = "ipv6_only_host_can_be_joined_at_its_printed_address";
+fn a_new_host_can_join_an_ipv6_only_member_at_the_join_address_that_it_prints() {
+    let test = "a_new_host_can_join_an_ipv6_only_member_at_the_join_address_that_it_prints";
     let Some(lab) = lab(test, 2) else { return };
     let [mut cloud, mut home] = [(0, "cloud"), (1, "home")].map(|(host, name)| {
         by_hand(&lab.hosts[host].namespace, "ip -4 address flush dev eth0");

@@ -1,4 +1,4 @@
-//! Tests a home server whose line has a small MTU and drops ICMP errors, or has no IPv6.
+//! Tests a home server whose internet connection either has a small MTU and drops ICMP errors, or has no IPv6.
 
 use std::{
     io::{Read, Write},
@@ -83,6 +83,7 @@ fn an_ipv6_client_reaches_a_backend_on_an_ipv4_only_host() {
     let (visitor, port) = (&lab.hosts[1], format!("[{}]:8080", lab.hosts[0].v6));
     until_slowly("the visitor gets a reply", || ask(&visitor.namespace, &port).is_some());
     let setting = |name| by_hand(&at_home, &format!("sysctl -n net.ipv6.conf.eth0.{name}"));
-    // A link that forwards accepts router advertisements only with the value 2.
+    // The uplink must still accept router advertisements. If forwarding is enabled on it, that requires `accept_ra` to
+    // be 2.
     assert!(setting("forwarding").trim() == "0" || setting("accept_ra").trim() == "2");
 }

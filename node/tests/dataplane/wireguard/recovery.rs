@@ -85,8 +85,8 @@ fn public_hosts_use_their_private_network_whenever_it_works() {
 }
 
 #[test]
-fn port_forwarded_host_serves_its_lan_and_warns_when_leaving() {
-    let test = "port_forwarded_host_serves_its_lan_and_warns_when_leaving";
+fn a_port_forwarded_host_is_reached_directly_on_its_lan_and_leave_warns_of_losing_it() {
+    let test = "a_port_forwarded_host_is_reached_directly_on_its_lan_and_leave_warns_of_losing_it";
     let Some(lab) = lab(test, 2) else { return };
     let [home, office] = [0, 1].map(|host| router(&lab, host, Router::Strict));
     let forwarding = "add chain ip router pre { type nat hook prerouting priority -100; }

@@ -4,8 +4,8 @@ use super::site::{found, join, lab, renumber, until_path};
 use crate::{daemon::until, hosts_off::warnings, lab::by_hand};
 
 #[test]
-fn join_gives_a_member_the_new_address_of_the_public_host() {
-    let test = "join_gives_a_member_the_new_address_of_the_public_host";
+fn rerunning_join_reconnects_a_member_after_the_public_hosts_address_has_changed() {
+    let test = "rerunning_join_reconnects_a_member_after_the_public_hosts_address_has_changed";
     let Some(lab) = lab(test, 2) else { return };
     let (mut cloud, token) = found(&lab.hosts[0].namespace, "cloud");
     let mut laptop = join(&lab.hosts[1].namespace, "laptop", &token, "192.0.2.1");

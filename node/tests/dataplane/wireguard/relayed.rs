@@ -20,7 +20,8 @@ use crate::{
     talk::{Call, Flow, ask, serve, serve_as},
 };
 
-/// One UDP port and the port for joining are open. Forwarding is off, and IPv4 packets that leave in clear are counted.
+/// The firewall of a public cloud host. It allows only WireGuard's UDP port and the TCP port for joining, and counts
+/// IPv4 packets that leave unencrypted. The host has forwarding disabled.
 const CLOUD: &str = "table ip cloud {
   chain in { type filter hook input priority 0; iifname eth0 udp dport 7941 accept; iifname eth0 tcp dport 7117 accept; iifname eth0 drop; }
   chain out { type filter hook postrouting priority 300; udp sport 7941 accept; tcp sport 7117 accept; oifname eth0 counter; }
@@ -71,15 +72,16 @@ fn containers_behind_two_nats_stay_connected_through_a_relay() {
     }
     let relay = inside(&cloud);
     let probe = Probe::ping(&at_work, relay, 56);
-    // The evicted host can't send a ping after its probe to flush the tunnel. A member's ping serves instead, because
-    // it passes through the same WireGuard interface on the relay.
+    // A successful ping through the relay's WireGuard interface proves that the earlier probe has been processed. The
+    // evicted host can't get a reply, so a remaining member sends the ping.
     until("a member still reaches the relay", || answers(&at_home, relay, 56));
     assert_eq!(probe.fate(), Fate::Blocked);
     home.ask(home.client.leave()).unwrap();
     assert!(!links(&at_home).contains(&"nn-wg".to_owned()));
 }
 
-/// Containers answer by name, virtual address and published port. Returns the client, the server's address and a connection.
+/// Checks that a container reaches a server on the other host by name, by virtual IP and by published port. Returns the
+/// client's namespace, the server's address and an open connection.
 fn talk(lab: &Lab, home: &Daemon, work: &Daemon) -> (std::path::PathBuf, IpAddr, Call) {
     home.create("overlay", "web", false);
     until_known(std::slice::from_ref(work), "web");
@@ -158,12 +160,14 @@ fn guarded(lab: &Lab, cloud: &Daemon, home: &mut Daemon, at_home: &Path) {
     let spy = "table ip spy { chain in { type filter hook prerouting priority -400; udp dport 9 counter; }; }";
     batch(stranger, "nft", spy);
     batch(relay, "nft", spy);
-    // The member's administrator sends a packet for the relay's LAN into the link.
+    // Act as a malicious administrator of a member host, who routes a packet for the relay's LAN into the WireGuard
+    // interface.
     home.kill();
     by_hand(at_home, &format!("wg set nn-wg peer {} allowed-ips 0.0.0.0/0", key.trim()));
     by_hand(at_home, "ip route add 192.0.2.4 dev nn-wg");
     let probe = Probe::datagram(at_home, &Flow::to(at_home, "192.0.2.4:9".parse().unwrap()));
-    // WireGuard keeps the packets of a peer in order, so the relay has handled the probe when it answers this marker.
+    // Ping the relay after the probe. WireGuard keeps a peer's packets in order, so a reply proves that the relay has
+    // handled the probe.
     until("the marker is answered", || answers(at_home, inside(cloud), 56));
     assert_eq!(probe.fate(), Fate::Blocked);
     by_hand(at_home, "ip route del 192.0.2.4 dev nn-wg");

@@ -36,7 +36,8 @@ use netnode_plan::{
 
 use crate::{broken::Outcome, packets::WIRE, world::World};
 
-/// The number of polls without contact after which the other nodes count as failed.
+/// The number of polls after start-up without contact to any other node, after which the daemon treats all other nodes
+/// as failed.
 const ISOLATED_POLLS: u32 = 10;
 /// The maximum number of reconciliation rounds for the kernel to match the plan.
 const ROUNDS: usize = 5;
@@ -156,7 +157,8 @@ impl Daemon {
         self.published_rows.clear();
     }
 
-    /// The backends left in the containers' packet filters from before the restart.
+    /// Returns the load-balancer backends that are still in the containers' packet filters from before the daemon
+    /// restarted.
     fn previous_backends(&self) -> BTreeMap<NetworkId, Remembered> {
         let mut all = BTreeMap::new();
         for Local { network, netns: sandbox, .. } in self.locals.values() {
@@ -280,7 +282,8 @@ impl Daemon {
                 self.planner.handle_settled();
                 return Ok(());
             }
-            // Removing an object fails if it vanished with its link. The next round finds any leftovers.
+            // Carry on after a failed step: removing an object fails if it has already vanished with its link. The next
+            // round handles anything that is left.
             let refused = steps.iter().filter_map(|step| self.kernel.apply(step).err());
             last = refused.last();
         }
@@ -337,7 +340,8 @@ impl Daemon {
                 operation: if value.is_some() { Operation::Upsert } else { Operation::Delete },
                 value: Arc::from(value.map(Vec::as_slice).unwrap_or_default()),
             };
-            // A starting node briefly refuses writes.
+            // The write can fail, because a node refuses writes briefly after it starts. Record the row as published
+            // only if the write succeeded.
             let done = world.on(self.number, |node, now| node.write(now, &write).is_ok())?;
             all &= done;
             match value.filter(|_| done) {

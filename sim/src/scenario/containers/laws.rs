@@ -32,7 +32,7 @@ type Attachment<'a> = (&'a Workload, u8, &'a Local);
 pub(super) fn broken(hosts: &Hosts) -> Option<String> {
     let attached = attachments(hosts);
     let neighbour = hosts.daemons.len();
-    // An underlay neighbour routes traffic for the networks through each host in turn.
+    // Repeat the checks once for each host, with an outside machine that uses this host as its gateway to all networks.
     for by in 0..neighbour {
         let outside = external_host(neighbour, by);
         let mut machines: Vec<Machine<'_>> = Vec::new();
@@ -189,7 +189,8 @@ fn check_isolation(
                     && local.addresses.iter().any(|net| net.addr() == to)
                     && is_on(*on, at.host)
             };
-            // Hosts have services of their own, at all of their addresses.
+            // A packet that reaches a host's own namespace is not a violation, because a host accepts packets for its
+            // own sockets at any of its addresses.
             if at.place != Namespace::Host && !attached.iter().any(may) && at != from {
                 let from = if from.host == hosts.daemons.len() {
                     "a neighbour".into()

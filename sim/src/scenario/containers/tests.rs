@@ -47,7 +47,7 @@ fn the_checker_detects_missing_network_isolation() {
 }
 
 #[test]
-fn invariants_hold_after_a_restart_during_network_changes() {
+fn connectivity_invariants_hold_after_a_daemon_restart_during_network_changes() {
     let mut hosts = hosts();
     let daemon = &mut hosts.daemons[0];
     daemon.leave(BLUE, 0);
