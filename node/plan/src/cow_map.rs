@@ -1,5 +1,5 @@
-//! A copy-on-write map: a sorted map in chunks that copies share. A snapshot of thousands of entries costs a few
-//! microseconds, a change copies one chunk, and two snapshots are compared by the chunks that they don't share.
+//! A copy-on-write sorted map, stored in chunks that are shared between clones. Cloning thousands of entries takes a
+//! few microseconds, and a change copies only one chunk. Comparing two clones skips the chunks that they share.
 
 use alloc::{boxed::Box, sync::Arc, vec::Vec};
 use core::{borrow::Borrow, cmp::Ordering, fmt, ops::Index};
@@ -228,8 +228,8 @@ impl<'a, K, V> Cursor<'a, K, V> {
         Some(entry)
     }
 
-    /// Advances both cursors past a shared chunk. Its keys are the same in both maps, so the cursors reach it
-    /// together.
+    /// Advances both cursors if they are at the same shared chunk. Such a chunk has the same keys in both maps, so the
+    /// cursors always reach it at the same time.
     fn skip_shared(&mut self, other: &mut Self) -> bool {
         let both = self.chunks.first().zip(other.chunks.first());
         let is_shared = both.is_some_and(|(one, other)| Arc::ptr_eq(one, other));

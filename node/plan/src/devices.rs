@@ -29,7 +29,7 @@ pub const MAX_NETWORKS: usize = 16;
 /// The label on a network that has replaced another network and taken over its WireGuard devices. The value is the ID
 /// of the original network.
 const REPLACES_LABEL: &str = "netnode.replaces";
-/// The start of the names of a gateway's interfaces on overlays.
+/// The name prefix of the interfaces that connect a WireGuard device gateway to overlay networks.
 pub const OVERLAY_LINK: &str = "nn-devices";
 /// The tunnel's WireGuard interface, and also a gateway's interface towards the tunnel.
 pub const TUNNEL_LINK: &str = "nn-wg-devices";
@@ -42,18 +42,20 @@ const ADDRESSES_PER_HALF: u32 = 1 << 14;
 /// The /96 prefix that maps [`RANGE`] to unique local IPv6 addresses.
 pub const V6_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd6e, 0x6e64, 0x6576, 0, 0, 0, 0, 0);
 
-/// The name of a gateway's interface on the network at this position in its list.
+/// Returns the name of a device gateway's interface on an overlay. `rank` is that overlay's position in the gateway's
+/// list of networks.
 pub fn overlay_link(rank: u8) -> String {
     if rank == 0 { OVERLAY_LINK.into() } else { format!("{OVERLAY_LINK}{rank}") }
 }
 
-/// The name prefix of a host's device gateway endpoints. In release 0.2.0, the name lacked the final hyphen.
+/// The name prefix of the endpoints that attach a host's WireGuard device gateways to overlays. In release 0.2.0, the
+/// endpoint's name was this prefix without the final hyphen.
 pub fn endpoint_prefix(node: NodeId) -> String {
     format!("{POLICY_NAME}-{}-", node.short())
 }
 
-/// The ID by which devices refer to a network. If the network has replaced others, this is the ID of the original
-/// network.
+/// The network ID that WireGuard devices use to refer to a network. If the network was created to replace another, this
+/// is the ID of the first network in that line of replacements.
 pub fn original_id(id: NetworkId, record: &NetworkRecord) -> NetworkId {
     record.options.labels.get(REPLACES_LABEL).and_then(|text| text.parse().ok()).unwrap_or(id)
 }
@@ -64,16 +66,17 @@ pub fn find_network(catalog: &Catalog, original: NetworkId) -> Option<(NetworkId
     catalog.get(original).map(|listed| (original, listed)).or_else(successor)
 }
 
-/// The address at which the gateways of a tunnel serve DNS. It depends on the tunnel's ID, so that a device can have several
-/// tunnels.
+/// The DNS server address for the devices of a WireGuard tunnel. It is derived from the tunnel's ID, so that a device
+/// with several tunnels gets a different address for each.
 pub fn gateway_address(tunnel: NetworkId) -> Ipv4Addr {
     let NetworkId([a, b, ..]) = tunnel;
     let offset = u32::from(u16::from_be_bytes([a, b])) % ADDRESSES_PER_HALF;
     RANGE.network() | Ipv4Addr::from_bits(offset)
 }
 
-/// The candidates for a device's address. Their order depends on the public key, so that a device's tunnels are
-/// unlikely to share an address, and a new device is unlikely to inherit the connections of a removed device.
+/// Lists the addresses to try for a WireGuard device, starting at a position derived from its public key. This makes it
+/// unlikely that a device gets the same address in two tunnels, or that a new device gets the address, and so the
+/// connections, of a removed device.
 pub fn device_addresses(&[a, b, ..]: &[u8; 32]) -> impl Iterator<Item = Ipv4Addr> + use<> {
     let first = u32::from(u16::from_be_bytes([a, b]));
     (first..first + ADDRESSES_PER_HALF).map(|index| {
@@ -93,13 +96,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gateway_and_ipv6_address_derivation_is_stable() {
+    fn derived_gateway_and_ipv6_addresses_for_wireguard_devices_never_change() {
         assert_eq!(gateway_address(NetworkId([0x41; 16])).to_string(), "198.19.1.65");
         assert_eq!(to_v6(Ipv4Addr::new(198, 19, 64, 1)).to_string(), "fd6e:6e64:6576::c613:4001");
     }
 
     #[test]
-    fn device_addresses_cover_the_range_above_the_gateways() {
+    fn wireguard_device_addresses_fill_their_range_without_overlapping_gateway_addresses() {
         let all: BTreeSet<_> = device_addresses(&[0xff; 32]).collect();
         let last_gateway = gateway_address(NetworkId([0xff; 16]));
         assert_eq!(all.len(), 16_384);

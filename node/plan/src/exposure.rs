@@ -47,7 +47,7 @@ pub struct Container {
 pub struct Overlay {
     id: NetworkId,
     network: String,
-    /// The name that the container shares with its replicas.
+    /// The name by which a policy rule refers to this container and all of its replicas.
     subject: String,
     labels: PolicyLabels,
     workload: Workload,
@@ -101,7 +101,8 @@ pub struct Gap {
     pub container: usize,
     /// The direction of the affected rules.
     pub direction: Direction,
-    /// Whether the gap also affects the rules for a whole network.
+    /// Whether the bypass also defeats rules that apply to every container on a network, and not only the container's
+    /// own rules.
     pub affects_all_rules: bool,
     /// A short name for the kind of gap.
     pub kind: &'static str,
@@ -154,7 +155,8 @@ impl Overlay {
         Some(Self { id, network, subject, labels, workload, own, stored })
     }
 
-    /// The canonical rules of a label, or `None` if the label is missing.
+    /// Returns the rules in the container's ingress or egress policy label, in canonical spelling. Returns `None` if
+    /// the label is missing.
     fn label(&self, direction: Direction) -> Option<BTreeSet<String>> {
         let canonical = |rule: &str| normalise(direction, rule).unwrap_or_else(|_| rule.into());
         let rules = entries(self.labels.rules(direction)?).map(canonical);
@@ -215,7 +217,7 @@ impl Container {
         overlays.chain(others).chain(published).collect()
     }
 
-    /// The rules that decide the container's published ports and egress.
+    /// Merges the rules of all the container's overlays. The merged rules govern its published ports and its egress.
     pub fn workload(&self) -> Workload {
         let mut all = Workload::default();
         self.overlays.iter().for_each(|it| all.add_rules_of(&it.workload));
@@ -227,8 +229,8 @@ impl Container {
         self.published.iter().chain(&self.docker_ports)
     }
 
-    /// The network without policy rules through which Docker publishes this port, if any. Docker prefers a network that
-    /// has its own gateway, if the container is on one.
+    /// Returns the network through which Docker publishes this port, if policy rules don't apply on that network.
+    /// Docker publishes through a network that has its own gateway whenever the container is on such a network.
     fn unfiltered_network_of(&self, published: &Published) -> Option<&str> {
         let mut exits = self.other_networks.iter().filter(|it| it.exit == Some(Exit::Anywhere));
         exits.next().filter(|_| self.docker_ports.contains(published)).map(|it| &*it.name)
@@ -238,8 +240,9 @@ impl Container {
         self.overlays.iter().flat_map(|it| &it.own).flat_map(|it| &it.valid)
     }
 
-    /// Finds the paths on which everyone can reach a port that the container's own rules reserve for some clients.
-    /// The rules for a whole network, such as `isolate`, say nothing about a container's other paths.
+    /// Finds the networks and published ports through which any client can reach a port that the container's own rules
+    /// limit to specific clients. Network-wide rules, such as `isolate`, are ignored, because they aren't meant to
+    /// restrict the container's other networks or published ports.
     fn ingress_gaps(&self) -> Vec<(&'static str, String)> {
         if self.overlays.iter().all(|it| it.own.is_none()) {
             return Vec::new();
@@ -267,7 +270,8 @@ impl Container {
         gaps.into_iter().map(|(_, gap)| gap).collect()
     }
 
-    /// Returns one sample port from each range of ports that the rules and the published ports treat alike.
+    /// Splits the port space into ranges that all rules and published ports treat identically, and returns one port
+    /// from each range. Checking these ports covers every case.
     fn distinct_ports(&self) -> BTreeSet<Port> {
         let rules = self.overlays.iter().flat_map(|it| &it.workload.ingress);
         let ranges = rules.flat_map(|it| &it.valid).filter_map(|it| it.ports);
@@ -382,7 +386,8 @@ fn different_replicas(containers: &[Container]) -> Vec<Gap> {
     let mut gaps = Vec::new();
     for ((_, subject, direction), variants) in services {
         for (variant, replicas) in variants.iter().filter(|(it, _)| **it != (None, false)) {
-            // Compare with the first differing variant. The variant without rules sorts first, so it is preferred.
+            // Report these replicas against the first group of replicas that has different rules. A group without any
+            // rules sorts first, so it is chosen if it exists.
             let Some((other, there)) = variants.iter().find(|(other, _)| *other != variant) else {
                 continue;
             };

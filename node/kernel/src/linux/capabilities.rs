@@ -151,8 +151,9 @@ pub fn missing_features() -> io::Result<Vec<MissingFeature>> {
     in_temporary_namespace(probe_features)
 }
 
-/// Whether the kernel supports a capability. Its rules are tried once in a temporary namespace, and the result is
-/// cached. If the trial can't run, support is assumed until the next call, and the reconciler reports any rejection.
+/// Whether the kernel's packet filter supports a capability. The capability's rules are installed once in a temporary
+/// namespace, and the result is cached. If that trial can't run, this returns true and tries again at the next call;
+/// the reconciler then reports any rules that the kernel rejects.
 pub fn supports(capability: Capability) -> bool {
     static KNOWN: Mutex<BTreeMap<Capability, bool>> = Mutex::new(BTreeMap::new());
     let known = || KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -174,7 +175,8 @@ pub fn bridge_tracking() -> Option<BridgeTracking> {
     [BridgeTracking::Native, BridgeTracking::Netfilter].into_iter().find(is_available)
 }
 
-/// Whether the kernel accepts a transaction in an empty namespace, or `None` if the trial could not run.
+/// Whether the kernel accepts these nftables edits in a new, empty namespace. Returns `None` if the trial could not
+/// run.
 fn try_rules(edits: &Edits) -> Option<bool> {
     let install = || {
         let mut socket = Socket::netfilter()?;
@@ -184,7 +186,8 @@ fn try_rules(edits: &Edits) -> Option<bool> {
     verdict(in_temporary_namespace(|_| Ok(install())).ok()?)
 }
 
-/// Distinguishes the errors with which kernels report a missing feature from a lack of resources or privileges.
+/// Interprets the result of a feature trial: `Some(true)` on success, `Some(false)` if the error means that the kernel
+/// lacks the feature, and `None` if the trial lacked resources or privileges.
 fn verdict(result: io::Result<()>) -> Option<bool> {
     use Errno::{EAFNOSUPPORT, EINVAL, ENOENT, EOPNOTSUPP, EPROTO, EPROTONOSUPPORT};
     let Err(error) = result else { return Some(true) };
@@ -214,7 +217,7 @@ fn probe_features(netns: File) -> io::Result<Vec<MissingFeature>> {
     };
     let (bridge, peer) = (name("bridge")?, name("peer")?);
     let local = Ipv4Addr::LOCALHOST.into();
-    // The bridge comes first: it is the parent of the macvlan and the VLAN.
+    // Create the bridge first, because the macvlan and VLAN test links use it as their parent.
     let kinds = [
         (BRIDGES, bridge.clone(), Kind::Bridge),
         (VETH, name("veth")?, Kind::Veth { peer_at: Netns::Host, peer }),
@@ -260,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_trial_that_lacks_resources_or_privileges_has_no_result() {
+    fn a_kernel_feature_probe_is_inconclusive_if_it_lacks_resources_or_privileges() {
         let of = |code: Errno| verdict(Err(code.into()));
         assert_eq!([Errno::ENOMEM, Errno::EMFILE, Errno::EPERM, Errno::EAGAIN].map(of), [None; 4]);
         assert_eq!((of(Errno::EOPNOTSUPP), verdict(Ok(()))), (Some(false), Some(true)));

@@ -67,13 +67,13 @@ const TCP_FLAGS_ORIGINAL: u16 = 4;
 const TCP_FLAGS_REPLY: u16 = 5;
 /// `TCP_CONNTRACK_ESTABLISHED`.
 const ESTABLISHED: u8 = 3;
-/// The TCP flag of a connection that was open before it was tracked (`IP_CT_TCP_FLAG_BE_LIBERAL`).
+/// The conntrack flag of a TCP connection that was already open when tracking began (`IP_CT_TCP_FLAG_BE_LIBERAL`).
 const PICKED_UP: u8 = 1 << 3;
 /// The status bit of a connection that has completed its handshake (`IPS_ASSURED`).
 const ASSURED: u32 = 1 << 2;
 /// The status bit of a connection that has seen a reply (`IPS_SEEN_REPLY`).
 const SEEN_REPLY: u32 = 1 << 1;
-/// Timeout of an entry that is added for a test, in seconds.
+/// Timeout, in seconds, of a conntrack entry that is added for a firewall test packet.
 const TEST_TIMEOUT_S: u32 = 5;
 /// Maximum number of entries deleted per dump, which bounds memory use.
 const MAX_DELETES_PER_DUMP: usize = 100_000;
@@ -83,7 +83,8 @@ pub(super) fn delete_matching(
     socket: &mut Socket,
     should_delete: impl Fn(&Flow) -> bool,
 ) -> io::Result<()> {
-    // A dump walks the hash table that all namespaces share, which takes milliseconds even if this one has nothing in it.
+    // Skip the dump if this namespace has no entries. A dump walks the conntrack hash table that all namespaces share,
+    // which takes milliseconds even then.
     if count_entries(socket) == Some(0) {
         return Ok(());
     }
@@ -111,7 +112,8 @@ pub(super) fn delete_matching(
     }
 }
 
-/// Passes the namespace's connections to `take` with their IDs, except for those without a complete handshake.
+/// Calls `take` with each connection of the namespace and its conntrack ID. Skips TCP and SCTP connections that have
+/// not completed their handshake.
 pub(super) fn for_each_connection(
     socket: &mut Socket,
     mut take: impl FnMut(u32, Tracked),
@@ -128,8 +130,8 @@ pub(super) fn for_each_connection(
         let is_picked_up = flags.is_some_and(|it| it & PICKED_UP != 0);
         let has_handshake =
             [Protocol::Tcp, Protocol::Sctp].map(Protocol::number).contains(&flow.protocol);
-        // A connection that was open before tracking began counts as open once it has a reply, because a single
-        // exchange, such as a keepalive, doesn't set `ASSURED`.
+        // A connection that predates tracking has no tracked handshake, so count it as open once it has a reply. A
+        // single exchange, such as a keepalive, doesn't set `ASSURED`.
         let is_open = read.number(STATUS)? & ASSURED != 0 || (is_picked_up && flow.is_answered);
         (is_open || !has_handshake)
             .then_some((read.number(ID)?, Tracked { flow, source_port, is_picked_up }))
@@ -156,7 +158,8 @@ pub(super) fn find(
     Ok(found)
 }
 
-/// Adds an established connection, so that a test packet counts as its reply.
+/// Adds a conntrack entry for an established connection, so that firewalls treat the test packet `reply` as a reply on
+/// that connection.
 pub(super) fn add(socket: &mut Socket, reply: &TestPacket, from: SocketAddr) -> io::Result<()> {
     let (by, to) = (reply.transport, reply.server);
     let tuples = Attributes::default().nest(TUPLE_ORIG, encode_tuple(by, from, to));
@@ -230,7 +233,8 @@ fn delete_request(bytes: &[u8], should_delete: impl Fn(&Flow) -> bool) -> Option
     if !should_delete(&decode_flow(read)?) {
         return None;
     }
-    // Include the ID, because a new connection may have reused the tuple.
+    // Include the entry's ID in the request, so that a newer connection with the same addresses and ports is not
+    // deleted.
     let which = Attributes::default().bytes_nested(TUPLE_ORIG, read.get(TUPLE_ORIG)?);
     let which = which.bytes(ID, read.get(ID)?).end();
     let family = *bytes.first()?;

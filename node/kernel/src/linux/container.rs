@@ -21,8 +21,8 @@ const MAX_COMPONENTS: usize = 64;
 pub struct ProcessRoot(File);
 
 impl ProcessRoot {
-    /// Opens the root of a process in the network namespace. With `is_contained`, the process must belong to a
-    /// container.
+    /// Opens the root directory of any process that runs in the network namespace. If `is_contained` is set, only
+    /// processes that belong to a container are considered.
     pub fn find(namespace: &Namespace, is_contained: bool) -> Option<Self> {
         let process = Processes::default().find_in(namespace, is_contained)?;
         File::open(format!("/proc/{}/root", process.pid)).ok().map(Self)
@@ -72,7 +72,7 @@ impl ProcessRoot {
     }
 }
 
-/// The environment of a container's process in the namespace, as entries that end with a zero byte.
+/// Reads the environment variables of a container process in the network namespace. Each variable ends with a NUL byte.
 pub fn environment_in(namespace: &Namespace) -> Option<String> {
     let (process, mut bytes) = (Processes::default().find_in(namespace, true)?, Vec::new());
     File::open(format!("/proc/{}/environ", process.pid))
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn symbolic_links_stay_inside_of_the_root() {
+    fn reading_a_container_file_never_follows_symlinks_out_of_its_root_directory() {
         let outer = tempfile::tempdir().unwrap();
         let root = outer.path().join("root");
         fs::create_dir_all(root.join("etc")).unwrap();

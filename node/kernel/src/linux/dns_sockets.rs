@@ -27,7 +27,8 @@ pub struct DnsSockets {
     /// The netlink socket that manages the `nf_tables` rules which redirect port 53 to the server's port. Closing it
     /// together with `udp` and `tcp` ends the redirect.
     pub redirect: Option<OwnedFd>,
-    /// The kernel's error if it rejected the port 53 redirect, or else if it rejected the rules for nested containers.
+    /// The kernel's error if it rejected the rules that redirect port 53. If those rules were accepted, the error for
+    /// the additional rules that handle queries from nested containers.
     pub rejection: Option<io::Error>,
 }
 
@@ -44,9 +45,9 @@ impl DnsSockets {
         self.redirect.is_some() && at == filter::ENGINE
     }
 
-    /// Opens sockets for queries to `at`, in the namespace of this thread.
+    /// Opens the sockets that receive DNS queries sent to `at`, in the calling thread's namespace.
     ///
-    /// Port 53 itself is taken only where the kernel can't redirect it.
+    /// The sockets bind port 53 itself only if the kernel can't redirect that port to another port.
     pub(super) fn open(at: SocketAddr, is_host: bool) -> io::Result<Self> {
         let mut rejection = None;
         if at.port() == PORT {
@@ -55,13 +56,13 @@ impl DnsSockets {
                 opened => return opened,
             }
         }
-        // TCP first: its bind fails if another server listens there.
+        // Bind TCP before UDP, because the TCP bind fails if another server already listens at this address.
         let tcp = TcpListener::bind(at)?;
         Ok(Self { udp: UdpSocket::bind(at)?, tcp, redirect: None, rejection })
     }
 
-    /// Reuses sockets that an earlier process left open, if all of them are in the namespace with this cookie and answer
-    /// queries to `at`.
+    /// Reuses the DNS sockets inherited from the previous netnode process. All of them must belong to the network
+    /// namespace that `cookie` identifies, and must receive the queries sent to `at`.
     pub(super) fn reuse(
         (cookie, is_host): (Option<u64>, bool),
         at: SocketAddr,
@@ -69,8 +70,9 @@ impl DnsSockets {
     ) -> io::Result<Option<Self>> {
         let (mut udp, mut tcp, mut redirect) = (None, None, None);
         let netfilter = (Domain::from(AF_NETLINK), Some(Protocol::from(NETLINK_NETFILTER)));
-        // Before Linux 5.14 all cookies are `None`, so we rely on the name under which the sockets were
-        // stored. It contains the namespace's inode, which is not reused while they are open.
+        // Keep only the sockets that belong to this namespace. Before Linux 5.14, all namespace cookies are `None` and
+        // every socket passes. That is safe because the sockets were stored under a name that contains the namespace's
+        // inode, which the kernel doesn't reuse while they are open.
         for socket in inherited.into_iter().filter(|socket| namespace_cookie(socket) == cookie) {
             let asked = SockRef::from(&socket);
             let kind = (asked.domain()?, asked.protocol()?);
@@ -94,7 +96,8 @@ impl DnsSockets {
             _ if own != of_tcp => None,
             // Add the rules of `moved_resolver`, which a table created by an earlier release lacks.
             Some(owner) => Some(Self::with_moved_resolver((udp, tcp), owner, at, own.port())),
-            // Don't reuse sockets on port 53 itself, because redirecting that port may have become possible.
+            // Don't reuse sockets that are bound directly to port 53. That binding is only a fallback, and the kernel
+            // may be able to redirect the port this time.
             None => (own == at && at.port() != PORT).then_some(Self {
                 udp,
                 tcp,

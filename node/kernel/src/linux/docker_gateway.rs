@@ -35,8 +35,9 @@ const HEADER_LEN: usize = 4;
 /// Maximum number of addresses per port. Docker assigns one for each IP version.
 const MAX_ADDRESSES: usize = 8;
 
-/// Reads the ports of Docker's gateway bridge, and assigns them to the sandboxes at `paths`. The addresses of a port in
-/// `before` are not read again, because a container with `NET_ADMIN` can change them.
+/// Reads the ports of Docker's gateway bridge, and finds which of the sandboxes at `paths` each port leads to. A port
+/// that is already in `before` keeps its recorded addresses, because a container with `NET_ADMIN` could have changed
+/// the addresses on its interface.
 ///
 /// # Errors
 /// The host's links can't be read.
@@ -82,8 +83,8 @@ pub fn docker_gateway(
     Ok(found)
 }
 
-/// Removes from each new bridge port the addresses that another port also has, because an address determines which
-/// container's policy rules apply.
+/// Discards each address of a new bridge port that another port also has. Addresses select which container's policy
+/// rules apply, so a port must not claim another container's address.
 fn remove_disputed(found: &mut DockerGateway, new: &[&str]) {
     let claims: Vec<IpAddr> =
         found.sandboxes.values().flatten().flat_map(|port| port.addresses.clone()).collect();
@@ -94,8 +95,8 @@ fn remove_disputed(found: &mut DockerGateway, new: &[&str]) {
     }
 }
 
-/// The number by which the host's links refer to a namespace. Unlike interface indexes, a container can't
-/// choose it.
+/// Returns the ID (`nsid`) by which the host's links refer to a network namespace. A container can choose its interface
+/// indexes, but can't choose this ID.
 fn namespace_id(socket: &mut Socket, namespace: &Namespace) -> io::Result<u32> {
     let which = Attributes::default().bytes(NETNSA_FD, &namespace.file.as_raw_fd().to_ne_bytes());
     let body = [vec![0; HEADER_LEN], which.end()].concat();
@@ -107,8 +108,8 @@ fn namespace_id(socket: &mut Socket, namespace: &Namespace) -> io::Result<u32> {
     id.map(u32::from_ne_bytes).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// Reads the addresses of the container's end of a bridge port's veth pair. Returns `None` until that end is up, which
-/// is Docker's last step.
+/// Reads the addresses on the container's end of a bridge port's veth pair. Returns `None` while that end is down,
+/// because Docker brings it up only after it has configured it.
 fn read_peer(port: &RawLink, sandbox: &Namespace, subnets: &[IpNet]) -> Option<(Mac, Vec<IpAddr>)> {
     let mut socket = inside(&sandbox.file, Socket::route).ok()?.ok()?;
     let index = port.number(IFLA_LINK)?;

@@ -20,10 +20,10 @@ use super::{
     socket::Socket, write::family_of,
 };
 
-/// The priority of the routing rules for replies. It precedes the rules of VPN clients, whose fixed priorities are 98
-/// and above.
+/// The priority of the routing rules that send replies back through the link that received the request. These rules run
+/// before those of VPN clients, which use fixed priorities of 98 and above.
 const REPLY_PRIORITY: u32 = 77;
-/// A priority after that of the main table, which is 32766.
+/// A routing rule priority that applies only if the main table (priority 32766) has no matching route.
 const LAST_RESORT_PRIORITY: u32 = 32_777;
 /// The smallest MTU of an IPv6 route (RFC 8200, section 5).
 const MIN_MTU_V6: u32 = 1_280;
@@ -39,8 +39,9 @@ pub(super) fn reply_rule(from: Option<IpAddr>) -> RuleMessage {
         RuleAttribute::Priority(if from.is_some() { REPLY_PRIORITY } else { LAST_RESORT_PRIORITY }),
         RuleAttribute::Table(REPLY_TABLE),
     ];
-    // For IPv6, match only packets that have a source port, which excludes new outbound connections. Without any IPv6
-    // route, the kernel gives such a connection the link's address and repeats the lookup, which must fail at once.
+    // For IPv6, match only packets that already have a source port, so that the rule routes replies but not new
+    // outbound connections. If a container has no IPv6 route, the kernel assigns the link's address to a new connection
+    // and repeats the route lookup, and that lookup must fail at once too.
     let bound = RuleAttribute::SourcePortRange(RulePortRange { start: 1, end: u16::MAX - 1 });
     message.attributes.extend(from.filter(IpAddr::is_ipv6).map(|_| bound));
     message
@@ -79,8 +80,8 @@ pub fn limit_default_routes(sandbox: &Namespace, mtu: u32) -> io::Result<bool> {
         let (is_ours, table) =
             (found.header.protocol == RouteProtocol::Other(PROTOCOL), read::table_of(&found));
         let is_default = read::is_in_main_table(&found) && route.to.prefix_len() == 0;
-        // Handle only the first route with each table, destination and metric, because a replacement always affects
-        // that route.
+        // If several routes have the same table, destination and metric, handle only the first, because a request to
+        // replace any of them always replaces the first.
         let key = (table, route.to, route.metric);
         if route.via.is_none() || !(is_default || table == REPLY_TABLE) || seen.contains(&key) {
             continue;
@@ -114,13 +115,14 @@ pub fn limit_default_routes(sandbox: &Namespace, mtu: u32) -> io::Result<bool> {
     Ok(has_foreign)
 }
 
-/// Whether a sandbox's own datagram to `to` would arrive at the host. It would not if the sandbox's firewall drops it,
-/// or if the route leads into a tunnel or stays on one of the sandbox's networks.
+/// Whether a datagram that the sandbox sends to `to` reaches the host. Returns false if the sandbox's firewall drops
+/// it, or if its route leads into a tunnel or stays on one of the sandbox's networks.
 ///
 /// # Errors
 /// The namespace can't be entered, or has no route to the address.
 pub fn is_routed_to_host(sandbox: &Namespace, to: SocketAddr) -> io::Result<bool> {
-    // Send no test datagram to one of the host's own addresses, where it would be counted as a denied connection.
+    // If `to` is one of the host's own addresses, return without sending a test datagram, which the host's policy rules
+    // would count as a denied connection.
     if !to.ip().is_loopback() && UdpSocket::bind((to.ip(), 0)).is_ok() {
         return Ok(true);
     }

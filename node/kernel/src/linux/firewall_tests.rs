@@ -22,8 +22,9 @@ use netnode_plan::{
 
 use super::{filter, hops, identity::Namespace, namespace::inside, nets, socket::Socket};
 
-/// Addresses of AS112, the internet's sink for stray traffic (RFC 7534). They stand for the internet, because firewalls often
-/// drop the ranges that are reserved for documentation. No packet is sent there.
+/// The addresses that represent the internet in test packets. They belong to AS112, the internet's sink for stray
+/// traffic (RFC 7534). The ranges reserved for documentation would not work, because firewalls often drop them. No test
+/// packet leaves the host.
 const INTERNET: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 175, 48, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 4, 0x112, 0, 0, 0, 0, 1)),
@@ -31,7 +32,8 @@ const INTERNET: [IpAddr; 2] = [
 /// Maximum number of cached outcomes.
 const MAX_CACHED: usize = 4096;
 
-/// The outcomes since the last ruleset change. The lock also serialises tests.
+/// Caches the outcomes of test packets until the ruleset changes. The lock also ensures that only one test runs at a
+/// time.
 static CACHE: Mutex<OutcomeCache> =
     Mutex::new(OutcomeCache { generation: 0, outcomes: BTreeMap::new() });
 
@@ -40,8 +42,8 @@ struct OutcomeCache {
     outcomes: BTreeMap<TestPacket, (Instant, Outcome)>,
 }
 
-/// The maximum age of a cached outcome. An nftables change always invalidates the cache, but other changes
-/// can't be detected.
+/// How old a cached test outcome may be. A change to nftables always invalidates the cache. The age limit covers the
+/// other changes, which can't be detected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
     /// Ignores the cache, for a diagnosis that the user requested.
@@ -119,8 +121,8 @@ pub fn trace_inside(namespace: &Namespace, packets: &[TestPacket]) -> io::Result
 impl OutcomeCache {
     fn trace(&mut self, packets: &[TestPacket]) -> io::Result<Vec<Outcome>> {
         let outcomes = filter::trace(packets)?;
-        // Adding and removing the test table took two generations. Any other increment comes from another
-        // program.
+        // Adding and removing the test table advanced the ruleset's generation by two. Expect that generation, so that
+        // the cache is invalidated only by other changes.
         self.generation = next_generation(next_generation(self.generation));
         Ok(outcomes)
     }
@@ -130,8 +132,8 @@ fn lock_cache() -> MutexGuard<'static, OutcomeCache> {
     CACHE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns sample external senders for each routable IP version: an internet address and its gateway, or else
-/// a LAN neighbour.
+/// Returns external addresses to use in firewall test packets. For each IP version with a default route, these are an
+/// internet address and the default gateway. Without a default route, an address on a LAN is used instead.
 pub fn outside_peers() -> Vec<Peer> {
     let Ok(mut socket) = Socket::route() else { return Vec::new() };
     let mut peers = Vec::new();
@@ -155,8 +157,8 @@ pub fn outside_peers() -> Vec<Peer> {
     peers
 }
 
-/// For each IP version with a default route, an address that stands for the internet, and the router unless its address
-/// is link-local.
+/// Returns one entry for each IP version that has a default route: the route to a sample internet address, and the
+/// router's address unless it is link-local.
 pub fn default_routes() -> Vec<(Peer, Option<IpAddr>)> {
     let Ok(mut socket) = Socket::route() else { return Vec::new() };
     INTERNET.into_iter().filter_map(|it| route(&mut socket, it)).collect()

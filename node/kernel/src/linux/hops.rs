@@ -30,7 +30,7 @@ pub struct Hop {
     pub gateway: Option<IpAddr>,
     /// Whether the destination is one of the namespace's own addresses.
     pub is_local: bool,
-    /// The size of the largest packet.
+    /// The size in bytes of the largest packet that the route can carry.
     pub mtu: u32,
 }
 
@@ -61,7 +61,8 @@ pub enum Neighbour {
     Silent,
     /// The entry is static, so the kernel sends no ARP or neighbour discovery requests.
     Static(Mac),
-    /// The machine has answered at some time, or the link needs no addresses.
+    /// The neighbour has answered an ARP or neighbour discovery request at some time, or the link doesn't use MAC
+    /// addresses.
     Resolved,
 }
 
@@ -95,7 +96,8 @@ pub fn neighbour(
     })
 }
 
-/// Finds a container's interface by its MAC address, or else by its name. The outer `None` is a failure to read.
+/// Finds a container's interface by its MAC address, or else by its name. Returns `None` if the links can't be read,
+/// and `Some(None)` if there is no such interface.
 pub fn link_in(namespace: &Namespace, mac: Mac, name: &LinkName) -> Option<Option<HopLink>> {
     let all = route_socket(Some(namespace))?
         .dump(&RouteNetlinkMessage::GetLink(LinkMessage::default()))
@@ -148,7 +150,8 @@ fn route_socket(namespace: Option<&Namespace>) -> Option<Socket> {
     namespace.map_or_else(Socket::route, |it| inside(&it.file, Socket::route)?).ok()
 }
 
-/// `origin` is the source and the input interface of a forwarded packet.
+/// Looks up the route to an address. For a forwarded packet, `origin` holds its source address and the index of its
+/// input interface.
 pub(super) fn look_up(
     socket: &mut Socket,
     to: IpAddr,

@@ -27,7 +27,8 @@ impl Sandboxes {
                 let (process, namespace) = self.process_of(&sandbox)?;
                 let uts = File::open(format!("/proc/{}/ns/uts", process.pid)).ok()?;
                 let is_hosts = hosts == Some(NamespaceId::of(&uts.metadata().ok()?));
-                // The PID may have been reused.
+                // Skip a process that shares the host's UTS namespace, or that is not in the sandbox because its PID
+                // has been reused.
                 if is_hosts || !process.is_in(&namespace) {
                     return None;
                 }

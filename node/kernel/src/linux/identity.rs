@@ -77,7 +77,8 @@ pub struct Namespace {
     id: NamespaceId,
     /// Cached, because reading the cookie spawns a thread.
     cookie: OnceLock<Option<u64>>,
-    /// Whether the sandbox's path refers to the namespace only in another process's mount namespace.
+    /// Whether the sandbox's path is mounted only in another process's mount namespace, so that netnode sees just an
+    /// empty mount point there.
     pub(super) is_mounted_elsewhere: bool,
 }
 
@@ -106,8 +107,8 @@ impl Namespace {
         NamespaceId::at(HOST_NETNS).is_ok_and(|own| own == self.id)
     }
 
-    /// An identity that remains valid across daemon restarts, or `None` if the kernel has no namespace
-    /// cookies.
+    /// Returns an identifier for the namespace that stays valid across daemon restarts, or `None` if the kernel has no
+    /// namespace cookies.
     pub fn identity(&self) -> Option<Identity> {
         let boot = fs::read_to_string(BOOT_ID_PATH).ok()?.trim().to_owned();
         Some(Identity { boot, cookie: self.cookie().ok()?? })

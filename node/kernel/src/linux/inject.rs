@@ -52,7 +52,7 @@ pub(super) struct Injector {
     netlink: Socket,
     packet_socket: OwnedFd,
     loopback: LinkAddr,
-    /// The links that have a filter, and their indexes.
+    /// The names and indexes of the links for which a redirect filter has been installed on `lo`.
     links: Vec<(LinkName, u32)>,
     has_created_qdisc: bool,
 }
@@ -67,7 +67,7 @@ impl Injector {
         let mut netlink = Socket::route()?;
         let has_created_qdisc = match netlink.request_raw(qdisc_request(libc::RTM_NEWQDISC)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                // A process that was killed during a test may have left filters.
+                // Remove any redirect filters left on `lo` by a netnode process that was killed during a test.
                 let _ = netlink
                     .request_raw(filter_request(libc::RTM_DELTFILTER, Attributes::default()));
                 false
@@ -116,7 +116,7 @@ pub(super) fn send_from_host(to: IpAddr, packet: &[u8]) -> io::Result<()> {
     let to = SocketAddr::new(to, 0);
     let socket =
         socket2::Socket::new(Domain::for_address(to), Type::RAW, Some(libc::IPPROTO_RAW.into()))?;
-    // A dropped packet makes the call fail, and the trace tells why.
+    // Ignore errors. Sending fails if a firewall drops the packet, and the packet trace already reports that.
     let _ = socket.send_to(packet, &to.into());
     Ok(())
 }

@@ -33,8 +33,8 @@ pub(super) fn remove(
     let random = getrandom::u32().map_err(|error| io::Error::other(error.to_string()))?;
     let group = unused_group(random, &all.iter().map(RawLink::group).collect());
     let group = group.ok_or(io::ErrorKind::AddrNotAvailable)?;
-    // Skip links that have no alias yet. Their original group is the only sign that they are ours, so it must not
-    // change.
+    // Skip links that don't have our alias yet. Only their current link group marks them as netnode's, so they must not
+    // be moved to the temporary group.
     let members: Vec<(u32, LinkName)> = all
         .iter()
         .filter_map(|link| {
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_in_use_is_never_chosen() {
+    fn batch_link_deletion_never_picks_a_link_group_id_that_is_in_use() {
         let used = [0, FIRST_GROUP, FIRST_GROUP + 1, LAST_GROUP].into();
         assert_eq!(unused_group(0, &used), Some(FIRST_GROUP + 2));
         assert_eq!(unused_group(7, &used), Some(FIRST_GROUP + 7));

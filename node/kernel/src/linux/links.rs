@@ -78,8 +78,8 @@ impl RawLink {
         self.attributes().text(IFLA_IFALIAS)?.parse().ok()
     }
 
-    /// The ownership mark, if the link is ours. A link has our group but no alias if netnode was killed while
-    /// creating it.
+    /// Returns the ownership mark if netnode created the link. If netnode was killed while creating it, the link has
+    /// netnode's link group but no alias yet.
     pub(super) fn mark(&self) -> Option<Mark> {
         self.alias_mark().or_else(|| (self.group() == GROUP).then_some(Mark::UNFINISHED))
     }

@@ -26,8 +26,8 @@ pub fn listening_ports(protocol: Protocol) -> BTreeSet<u16> {
     ports(protocol, |_, _| true)
 }
 
-/// Like [`listening_ports`], but without connected UDP sockets. These are clients, which get their replies
-/// even within a published port range.
+/// Like [`listening_ports`], but omits connected UDP sockets. Such a socket belongs to a client, which receives its
+/// replies even if its port lies within a published port range.
 pub fn server_ports(protocol: Protocol, with_loopback: bool) -> BTreeSet<u16> {
     ports(protocol, |at, is_connected| !is_connected && (with_loopback || !at.is_loopback()))
 }
@@ -44,7 +44,8 @@ pub fn listeners_in(namespace: &Namespace, protocol: Protocol) -> io::Result<BTr
     })
 }
 
-/// The clients of the TCP connections to a port that the kernel has established, but no process has accepted yet.
+/// Returns the client addresses of the TCP connections to `port` that the kernel has established, but that no process
+/// has accepted yet.
 pub fn unaccepted_connections(namespace: &Namespace, port: u16) -> BTreeSet<SocketAddr> {
     let client = |line: String| {
         let columns: Vec<_> = line.split_ascii_whitespace().take(10).collect();
@@ -78,7 +79,7 @@ fn ports(protocol: Protocol, is_selected: impl Fn(IpAddr, bool) -> bool) -> BTre
 
 /// The listening TCP sockets or all UDP sockets, each with whether it is connected.
 fn sockets(folder: &str, protocol: Protocol) -> impl Iterator<Item = (SocketAddr, bool)> {
-    // The kernel may lack an IP version.
+    // Skip a file that can't be opened, because the kernel may have been built without that IP version.
     let tables = ["", "6"].map(|version| File::open(format!("{folder}/{protocol}{version}")).ok());
     tables.into_iter().flatten().flat_map(move |table| {
         BufReader::new(table).lines().skip(1).map_while(move |line| {

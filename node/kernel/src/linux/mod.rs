@@ -119,12 +119,12 @@ use super::{Failure, Kernel, KernelError, Underlay};
 /// Marks our routes and addresses (`RTPROT_*`, `IFA_PROTO`): a number that neither Linux's `rtnetlink.h` nor
 /// iproute2's `rt_protos` uses.
 const PROTOCOL: u8 = 110;
-/// The link group (`IFLA_GROUP`, ASCII "nn") that marks our links at creation. The more detailed alias can
-/// only be set afterwards.
+/// The link group (`IFLA_GROUP`, ASCII "nn") that marks a link as netnode's from the moment of its creation. The alias,
+/// which also names the link's network and endpoint, can only be set afterwards.
 const GROUP: u32 = 0x6e6e;
 
-/// Notifications are muted during ruleset edits with more elements than this, because they would only echo
-/// the edit.
+/// If a ruleset edit changes more set elements than this, netnode unsubscribes from nftables notifications during the
+/// edit, because they would only repeat its own changes.
 const MAX_NOTIFIED_EDIT: usize = 1000;
 
 /// The index of `lo` in every namespace (`LOOPBACK_IFINDEX`).
@@ -148,14 +148,16 @@ impl Linux {
     /// # Errors
     /// The folder can't be created, or `/proc` is missing.
     pub fn new(folder: &Path, sandboxes: Sandboxes) -> io::Result<Self> {
-        // `self`, not `thread-self`: the process's main thread never leaves its namespace.
+        // Use `/proc/self` rather than `/proc/thread-self`, because the main thread always stays in the host's network
+        // namespace.
         let host = File::open("/proc/self/ns/net")?;
         let watches = Watches::new(&host)?;
         let namespaces = Namespaces::persistent(host, folder, sandboxes)?;
         Ok(Self { namespaces, filter: None, watches, writers: BTreeMap::new() })
     }
 
-    /// Notifies the waiters of `progress` at each step of a read or change, which shows that long work is advancing.
+    /// Sets a `Notify` that is signalled at each step of reading or changing the kernel's state, so that the caller can
+    /// tell slow work from stalled work.
     #[must_use]
     pub fn with_progress(mut self, progress: Arc<Notify>) -> Self {
         self.namespaces.progress = progress;
@@ -205,7 +207,8 @@ pub struct Uplinks {
 /// # Errors
 /// The kernel can't be read.
 pub fn uplinks(to: &[IpAddr]) -> Result<Uplinks, KernelError> {
-    // `self`, not `thread-self`: the process's main thread never leaves its namespace.
+    // Use `/proc/self` rather than `/proc/thread-self`, because the main thread always stays in the host's network
+    // namespace.
     let host = File::open("/proc/self/ns/net").and_then(|host| {
         let mut socket = namespace::inside(&host, Socket::route)??;
         let links = links::dump(&mut socket)?;
@@ -375,7 +378,8 @@ impl Kernel for Linux {
 
     async fn changed_by_others(&mut self) {
         if self.watches.changed_by_others(&self.namespaces).await.is_err() {
-            // Without notifications, rely on the periodic comparison.
+            // Notifications have failed, so never report a change. The reconciler's periodic comparison with the kernel
+            // still finds changes by other programs.
             std::future::pending::<()>().await;
         }
     }
@@ -395,13 +399,14 @@ impl Kernel for Linux {
             // otherwise be reused while the generation is unchanged.
             self.filter = None;
         }
-        // Notifications about our own edits are discarded.
+        // Subscribe again to each edited namespace. This also discards the pending notifications about our own edits.
         watched_edits().for_each(|(at, _)| self.watches.add(at, &self.namespaces));
         failures
     }
 }
 
-/// The watched namespace whose packet filter an action edits, and the number of elements in the edit.
+/// If an action edits the packet filter of a namespace other than the host's, returns that namespace and the number of
+/// set elements in the edit.
 fn watched_edits(action: &Action) -> Option<(&Netns, usize)> {
     match action {
         Action::Filter { at, edits, .. } if *at != Netns::Host => {

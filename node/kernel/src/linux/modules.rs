@@ -13,7 +13,8 @@ pub fn bridge_tracking_advice() -> String {
     Modules::read().bridge_tracking_advice()
 }
 
-/// How to get the modules that the running kernel lacks, if the reason for their absence is known.
+/// Advises how to install the modules that the running kernel lacks. Returns `None` if it is unknown why they are
+/// missing.
 pub fn missing_modules_advice() -> Option<String> {
     Modules::read().missing_advice()
 }
@@ -66,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn advice_names_only_installed_modules() {
+    fn kernel_module_advice_names_only_modules_that_are_installed() {
         let advice = |release: &str, list: Option<&str>| {
             Modules { release: release.into(), dependencies: list.map(str::to_owned) }
                 .bridge_tracking_advice()

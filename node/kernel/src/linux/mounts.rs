@@ -25,7 +25,8 @@ const MAX_ANCESTORS: usize = 64;
 pub(super) struct Mounts {
     /// The host's mount namespace, if it differs from ours.
     host: Option<HostMounts>,
-    /// Whether the mounts disappear with this process, although they should outlive it.
+    /// Whether the network namespace mounts will be lost when this process exits, because netnode found no mount
+    /// namespace that outlives it.
     pub(super) is_transient: bool,
 }
 
@@ -38,13 +39,14 @@ struct HostMounts {
 }
 
 impl Mounts {
-    /// Finds the mount namespace that outlives this process and has this folder, which must exist.
+    /// Chooses a mount namespace that outlives this process, and in which `folder` is the same directory. The folder
+    /// must exist.
     pub(super) fn persistent(folder: &Path) -> Self {
         if !is_only_process_in_namespace().unwrap_or(false) {
             return Self::default();
         }
-        // Try PID 1 before our ancestors, because a process that entered a container from outside can't see its parent
-        // there.
+        // Try the mount namespace of PID 1 before those of our ancestors. If netnode was started in a container from
+        // outside, its parent process is not visible there.
         let mut all = iter::once(INIT_PID).chain(ancestors().into_iter().rev());
         let host = all.find_map(|process| HostMounts::for_process(process, folder));
         Self { is_transient: host.is_none() && !is_shared(folder), host }
@@ -67,7 +69,7 @@ impl Mounts {
 }
 
 impl HostMounts {
-    /// The mount namespace of a process, if it isn't ours and has the same folder at the same path.
+    /// Opens the mount namespace of a process, if it differs from ours and if `folder` is the same directory in both.
     fn for_process(process: u32, folder: &Path) -> Option<Self> {
         let at = mount_namespace_path(&process.to_string());
         if file_id(&at).ok()? == file_id(&mount_namespace_path("self")).ok()? {
@@ -135,7 +137,8 @@ fn is_shared(folder: &Path) -> bool {
         Some((fields.next()?, fields.skip(1).collect::<Vec<_>>()))
     });
     let above = mounts.filter(|(at, _)| folder.starts_with(at));
-    // The last mount at a path hides the others.
+    // Use the mount with the longest path that contains the folder. Of several mounts at one path, the last hides the
+    // others.
     let nearest = above.max_by_key(|(at, _)| at.len());
     nearest.is_some_and(|(_, propagation)| {
         let has = |kind: &str| propagation.iter().any(|field| field.starts_with(kind));

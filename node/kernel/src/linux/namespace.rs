@@ -34,7 +34,8 @@ pub(super) struct Namespaces {
     mounts: Mounts,
     /// The open sandbox handles. If `None`, sandboxes are opened by path on each use.
     sandboxes: Option<Sandboxes>,
-    /// Notified at each step of a read or change in these namespaces, to show that long work is advancing.
+    /// Signalled at each step of reading or changing these namespaces, so that the caller can tell slow work from
+    /// stalled work.
     pub(super) progress: Arc<Notify>,
 }
 
@@ -54,7 +55,7 @@ impl Namespaces {
         let (Some(parent), Some(name)) = (folder.parent(), folder.file_name()) else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
-        // Absolute, because a thread that enters another mount namespace has another working directory.
+        // Make the path absolute, because a thread's working directory changes when it enters another mount namespace.
         let parent = parent.canonicalize()?;
         let (folder, mounts) = (parent.join(name), Mounts::persistent(&parent));
         Ok(Self { mounts, sandboxes: Some(sandboxes), ..Self::new(host, folder) })
@@ -64,7 +65,7 @@ impl Namespaces {
         self.mounts.is_transient
     }
 
-    /// Selects a separate set of namespaces in the same folder.
+    /// Appends `suffix` to the names of the namespace files, so that a separate set of namespaces can share the folder.
     pub(super) fn with_suffix(self, suffix: &'static str) -> Self {
         Self { suffix, ..self }
     }
@@ -103,7 +104,8 @@ impl Namespaces {
         }
     }
 
-    /// Opens a namespace. An ordinary file is refused here, because entering it would fail only later.
+    /// Opens the namespace that is bind-mounted at `path`. Rejects an ordinary file immediately, because the error
+    /// would otherwise appear only on entering the namespace.
     fn open_bound(&self, path: &Path) -> io::Result<File> {
         let file = File::open(path)?;
         let bound = file.metadata()?.dev() == self.host.metadata()?.dev();

@@ -104,8 +104,8 @@ fn is_ours(link: &LinkMessage) -> bool {
     })
 }
 
-/// The networks outside the private ranges that are directly connected through a link with neighbour discovery.
-/// The routes of a tunnel have no gateway either, but lead to the internet.
+/// Returns the host's directly connected LANs that use public addresses. Only links with ARP or neighbour discovery
+/// count, because a tunnel also has routes without a gateway, but those routes lead to the internet.
 pub(super) fn public_lans(socket: &mut Socket) -> io::Result<Vec<IpNet>> {
     let mut links = BTreeMap::<u32, Vec<IpNet>>::new();
     for found in foreign_routes(socket)?.filter(|it| next_hops(&it.attributes).is_empty()) {

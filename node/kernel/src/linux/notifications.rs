@@ -126,17 +126,20 @@ impl Watches {
         })
     }
 
-    /// Discards notifications about the host's packet filter, which is read next.
+    /// Discards pending notifications about the host's packet filter. Call this just before reading the filter, because
+    /// the read includes those changes.
     pub(super) fn discard_filter_events(&self) {
         self.host.iter().for_each(Subscription::discard);
     }
 
-    /// Discards notifications about the host's routing rules, which are read next.
+    /// Discards pending notifications about the host's routing rules. Call this just before reading the rules, because
+    /// the read includes those changes.
     pub(super) fn discard_rule_events(&self) {
         self.rules.iter().for_each(Subscription::discard);
     }
 
-    /// Discards notifications about the host's links, which are read next.
+    /// Discards pending notifications about the host's links. Call this just before reading the links, because the read
+    /// includes those changes.
     pub(super) fn discard_link_events(&self) {
         self.links.iter().for_each(Subscription::discard);
     }
@@ -183,7 +186,8 @@ impl Watches {
         }
     }
 
-    /// The socket that edits a namespace's packet filter, if its path still leads to the same namespace.
+    /// Returns the open socket for editing the packet filter of `at`. Returns `None` if there is none, or if it belongs
+    /// to a namespace other than `netns`, which happens when a path is reused.
     pub(super) fn socket(&mut self, at: &Netns, netns: &File) -> Option<&mut Socket> {
         let watched = self.watched.get_mut(at).filter(|watched| watched.is_in_namespace(netns))?;
         Some(&mut watched.socket)
@@ -239,8 +243,8 @@ impl Watches {
                     self.subscription(event.data()).is_some_and(Subscription::drain_relevant);
             }
             if let Some(links) = &self.links {
-                // If the kernel dropped notifications, leave any missed change to the periodic comparison, because a
-                // router produces floods of them.
+                // Ignore overflows of the socket buffer, which are frequent on a router with many route changes. The
+                // reconciler's periodic comparison finds any change that was missed.
                 links.drain_with(|received| self.removals.handle(received.unwrap_or_default()));
                 is_ours |= self.removals.take_damaged();
             }
@@ -270,7 +274,8 @@ impl HostChanges {
     /// # Errors
     /// The netlink socket can't be opened.
     pub fn new() -> io::Result<Self> {
-        // `self`, not `thread-self`: the process's main thread never leaves its namespace.
+        // Use `/proc/self` rather than `/proc/thread-self`, because the main thread always stays in the host's network
+        // namespace.
         let host = File::open("/proc/self/ns/net")?;
         let open = || {
             Subscription::open(
@@ -352,7 +357,8 @@ impl Subscription {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let fd = socket::socket(AddressFamily::Netlink, SockType::Raw, flags, protocol)?;
         bind(fd.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
-        // Exceeding the system limit requires privileges. Without them, the default size applies.
+        // Ignore errors: a buffer above the system limit requires privileges, and without them the socket keeps its
+        // default size.
         let _ = setsockopt(&fd, sockopt::RcvBufForce, &SOCKET_BUFFER_BYTES);
         Ok(Self { fd, is_ours })
     }

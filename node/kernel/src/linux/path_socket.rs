@@ -61,8 +61,8 @@ pub struct PathSockets(Namespaces);
 pub struct PathSocket {
     fd: AsyncFd<OwnedFd>,
     tunnel: LinkAddr,
-    /// A socket on the tunnel, which reports an error when the tunnel is deleted. It receives no frames, because they
-    /// all go to the bridge.
+    /// A packet socket on the VXLAN device, which exists only to report an error when that device is deleted. It
+    /// receives no frames, because the bridge takes them all.
     sentinel: AsyncFd<OwnedFd>,
 }
 

@@ -66,8 +66,8 @@ pub(super) fn read_policy(
     Ok(seen)
 }
 
-/// Records a dumped rule. Must be called in dump order, to detect our rules that precede a foreign rule of
-/// equal priority.
+/// Records a routing rule from a dump. Call this in dump order, so that it can detect when one of our rules precedes
+/// another program's rule of the same priority.
 fn record_rule(seen: &mut Seen, family: Family, found: &RuleMessage) {
     if let Some(ours) = rule(family, found) {
         return seen.rules.push(ours);

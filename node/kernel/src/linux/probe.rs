@@ -130,7 +130,8 @@ fn execute_all(socket: &mut Socket, requests: impl IntoIterator<Item = Request>)
     }
 }
 
-/// `ip neighbour add ADDRESS dev LINK use`: the kernel resolves the address as if it had a packet to send.
+/// Builds the equivalent of `ip neighbour add ADDRESS dev LINK use`, which makes the kernel send ARP requests or
+/// neighbour solicitations for the address.
 fn probe_request(index: u32, address: IpAddr) -> Request {
     let mut message = NeighbourMessage::default();
     message.header.family = family_of(address).0;

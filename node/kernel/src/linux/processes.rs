@@ -11,15 +11,17 @@ const OWN_PID_NAMESPACE: &str = "/proc/self/ns/pid";
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Process {
     pub(super) pid: i32,
-    /// Whether the process is in a separate PID namespace, or in a Docker container's root directory. An administrator's
-    /// `nsenter --net … tcpdump` is in neither, and so doesn't keep the container alive.
+    /// Whether the process belongs to a container, because it has a separate PID namespace or a Docker container's root
+    /// directory. An administrator's `nsenter --net … tcpdump` has neither, so it doesn't count as a sign that the
+    /// container is running.
     pub(super) is_contained: bool,
 }
 
 impl Process {
     pub(super) fn new(pid: i32) -> Self {
         let differ = |paths: [&str; 2]| matches!(paths.map(NamespaceId::at), [Ok(there), Ok(own)] if there != own);
-        // With `--pid=host`, only its root directory identifies a Docker container.
+        // A container started with `--pid=host` shares our PID namespace, so also check for a separate root directory
+        // that contains `.dockerenv`.
         let root = format!("/proc/{pid}/root");
         let is_contained = differ([&format!("/proc/{pid}/ns/pid"), OWN_PID_NAMESPACE])
             || (differ([&root, "/"]) && Path::new(&root).join(".dockerenv").exists());
@@ -66,9 +68,11 @@ impl Processes {
 /// Opens a network namespace that a service of this host has mounted at `path` in its own mount namespace, as
 /// Docker from a snap does. Other processes see only the empty mount point.
 pub(super) fn open_in_other_mounts(path: &str) -> Option<Namespace> {
-    // An absolute symbolic link, such as `/var/run`, would lead back into netnode's mounts.
+    // Resolve symbolic links first. Under `/proc/PID/root`, an absolute link such as `/var/run` would lead back into
+    // netnode's own mount namespace.
     let path = fs::canonicalize(path).ok()?;
-    // Containers and unprivileged users control their own mounts, so they must not supply a sandbox.
+    // Search only the mounts of processes that share our network, PID and user namespaces. Containers and unprivileged
+    // users control their own mounts, and could put any namespace at this path.
     let is_service = |pid: &i32| {
         ["net", "pid", "user"].iter().all(|kind| {
             let ids = [format!("/proc/{pid}/ns/{kind}"), format!("/proc/self/ns/{kind}")];

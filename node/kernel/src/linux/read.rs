@@ -1,4 +1,5 @@
-//! Reads the links of a namespace, and for ours also their addresses, routes, entries and settings.
+//! Reads the links of a namespace. For the links that netnode manages, it also reads their addresses, routes, neighbour
+//! and forwarding entries, and sysctls.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -50,7 +51,8 @@ pub(super) fn read_links(
         let mut socket = Socket::route()?;
         let found = links::dump(&mut socket)?;
         let names = names_by_index(&found);
-        // A link's parent is in the host's namespace, wherever the link itself is.
+        // A link's parent is always in the host's namespace. Without `parent_name`, this is the host's namespace, so
+        // look up parents among the links that were just dumped.
         let here = |index| names.get(&index).cloned();
         let parent_name = parent_name.unwrap_or(&here);
         let mut links: Links = found
@@ -145,7 +147,7 @@ fn decode_link(raw: &RawLink, names: &Parents, parent_name: ParentLookup<'_>) ->
         let has_carrier = found.attributes.contains(&LinkAttribute::OperState(State::Up));
         let is = |setting, value| link.settings.get(&setting) == Some(&value);
         if has_carrier && is(Setting::DisableV6, 0) && !is(Setting::AddrGenMode, 1) {
-            // Assume that the link-local address is missing until the address dump shows it.
+            // Mark the link-local address as missing. The address dump later clears the mark if it finds the address.
             link.lost.extend(link.mac.map(Implied::LinkLocal));
         }
     }
@@ -263,8 +265,8 @@ fn read_addresses(socket: &mut Socket, names: &Parents, links: &mut Links) -> io
             continue;
         };
         if link.up && !flags.intersects(AddressFlags::Tentative | AddressFlags::Noprefixroute) {
-            // Assume that the routes which the kernel adds for this address are missing until the route dump shows
-            // them.
+            // Mark the routes that the kernel adds automatically for this address as missing. The route dump later
+            // clears the mark for each route that it finds.
             link.lost.extend(Implied::by(net));
         }
         // The kernel adds link-local addresses automatically.
@@ -282,7 +284,8 @@ fn read_routes(socket: &mut Socket, names: &Parents, links: &mut Links) {
         let mut message = RouteMessage::default();
         message.header.address_family = family;
         let Ok(found) = socket.dump(&RouteNetlinkMessage::GetRoute(message)) else {
-            // The kernel may lack IPv6. Routes that can't be read must not be reported as lost.
+            // The dump fails if the kernel lacks IPv6. Don't report any route of this IP version as missing, because
+            // none could be read.
             let is_other =
                 |lost: &Implied| lost.net().addr().is_ipv4() != (family == AddressFamily::Inet);
             for link in links.values_mut() {

@@ -72,8 +72,8 @@ pub struct Hold {
     sandbox: String,
 }
 
-/// The path is already registered for another sandbox, which still exists although the process with the PID in that
-/// path has exited.
+/// The error for a path that is already registered for another sandbox. This happens when a PID is reused: the old
+/// process in a `/proc/PID` path has exited, but its sandbox still exists.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the path is already registered for a different network namespace")]
 pub struct Taken;
@@ -84,16 +84,16 @@ impl Sandboxes {
     /// # Errors
     /// The process has no file descriptors left.
     pub fn new() -> io::Result<Self> {
-        // Each sandbox takes half a dozen files, and services start with a limit of 1024, which is meant for programs
-        // that use select(2).
+        // Raise the limit on open files. Each sandbox needs about six file descriptors, and system services start with
+        // a limit of only 1024, for the sake of programs that use select(2).
         let limit = getrlimit(Resource::Nofile);
         let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
         let exits = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
         Ok(Self(Arc::new(Inner { held: Mutex::default(), exits })))
     }
 
-    /// Registers a namespace under a path and holds it open. The host's namespace and already registered namespaces
-    /// stay under their existing paths, so that their endpoints are not split between two sandboxes.
+    /// Registers a namespace under a path and holds it open. If the namespace is the host's or is already registered,
+    /// it keeps its existing path, so that all of its endpoints belong to one sandbox.
     ///
     /// # Errors
     /// The path is registered for another sandbox.
@@ -134,7 +134,8 @@ impl Sandboxes {
         self.lock_registry().is_empty()
     }
 
-    /// Returns the selected sandboxes that still exist. This may examine every process on the host.
+    /// Returns the paths of the sandboxes that pass `is_selected` and have not terminated. This may examine every
+    /// process on the host.
     pub fn look(&self, is_selected: impl Fn(&str) -> bool) -> Vec<String> {
         let of = |(path, held): (&String, &OpenSandbox)| {
             let known = held.process.as_ref().map(|followed| followed.process);
@@ -152,11 +153,12 @@ impl Sandboxes {
                 Some(process) => processes.find_in(namespace, process.is_contained),
                 None if !is_dockers_mount(path) => return true,
                 None => match processes.find_in(namespace, true) {
-                    // Keep a new sandbox that has no process. During startup, Docker's helper processes enter and leave
-                    // the namespace.
+                    // Treat a recently opened sandbox as alive even if it has no container process yet. While a
+                    // container starts, only Docker's helper processes briefly enter the namespace.
                     None if opened_at.elapsed() < STARTUP_GRACE => return true,
-                    // Fall back to any process in the namespace. A container that shares the host's PID namespace is
-                    // recognised only by `/.dockerenv`, which it may have removed.
+                    // If no process is recognisable as a container's, accept any process in the namespace. A container
+                    // that shares the host's PID namespace can be recognised only by `/.dockerenv`, which it may have
+                    // removed.
                     found => found.or_else(|| processes.find_in(namespace, false)),
                 },
             };

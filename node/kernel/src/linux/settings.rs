@@ -54,7 +54,8 @@ type SysctlValues = BTreeMap<Setting, u32>;
 /// Extracts the sysctls from a link message. This is much faster than `/proc/sys`, where lookups slow down
 /// with the number of namespaces. With `ipv6.disable=1`, the IPv6 values are missing.
 pub(super) fn link_sysctls(attributes: &[LinkAttribute]) -> SysctlValues {
-    // Older kernels lack `force_forwarding`, but the missing value would read as 0, so check whether the sysctl exists.
+    // Check whether the `force_forwarding` sysctl exists. Older kernels lack it, and their link messages would make it
+    // appear as 0.
     static HAS_FORCE_FORWARDING: LazyLock<bool> =
         LazyLock::new(|| Path::new("/proc/sys/net/ipv6/conf/all/force_forwarding").exists());
     let mut values = SysctlValues::new();
@@ -131,7 +132,7 @@ pub(super) fn neighbour_sysctls(socket: &mut Socket) -> io::Result<BTreeMap<u32,
                 _ => {}
             }
         }
-        // Parameters without a link are the defaults for new ones.
+        // Skip parameters that have no link index, which are the defaults for new links.
         if let Some(index) = index {
             links.entry(index).or_default().extend(values);
         }
@@ -184,7 +185,8 @@ impl Writer {
         setting: Setting,
         value: u32,
     ) -> io::Result<()> {
-        // A directory is replaced if its kernel module is loaded again.
+        // If opening fails, drop the cached directory handles and retry, because reloading a kernel module replaces its
+        // sysctl directory.
         let opened = self.open(link, setting).or_else(|_| {
             self.directories.clear();
             self.open(link, setting)

@@ -51,7 +51,8 @@ pub fn host_setup() -> Result<HostSetup, KernelError> {
     read().map_err(|error| KernelError::new("read the host's addresses and routing rules", error))
 }
 
-/// Whether a link uses strict reverse path filtering that ignores packet marks.
+/// Whether a link's reverse path filter is strict (`rp_filter=1`) and ignores packet marks (`src_valid_mark=0`), so
+/// that it drops packets whose return route depends on a mark.
 pub fn rejects_marked(link: &LinkName) -> bool {
     let setting = |name| {
         let of = |link: &str| read_number(&format!("/proc/sys/net/ipv4/conf/{link}/{name}"));

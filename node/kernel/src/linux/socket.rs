@@ -24,7 +24,7 @@ use socket2::{Domain, Protocol, Type};
 /// Maximum number of messages per `send`. This amortises the system call, and all errors still fit in the
 /// receive buffer.
 pub(super) const MAX_BATCH: usize = 400;
-/// Receive timeout in seconds. It expires only if the kernel will never respond.
+/// Receive timeout in seconds. It is long enough to expire only when the kernel sends no response at all.
 const RECEIVE_TIMEOUT_S: i64 = 10;
 /// Buffer size for one datagram. Dump datagrams are at most 32 KiB (`NLMSG_GOODSIZE` and `netlink_dump`).
 const READ_BUFFER_BYTES: usize = 64 * 1024;
@@ -36,7 +36,8 @@ pub(super) const HEADER_LEN: usize = 16;
 const MAX_DUMP_BYTES: usize = 64 * 1024 * 1024;
 /// Size of the send and the receive buffer, in bytes.
 const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
-/// The lowest random port ID. Automatic IDs are either a process ID (below 2^22) or at least 2^31.
+/// The lowest netlink port ID that is chosen at random. The range avoids the IDs that the kernel assigns, which are
+/// either a process ID (below 2^22) or at least 2^31.
 const FIRST_PORT_ID: u32 = 1 << 30;
 /// Attempts to find a free port ID.
 const MAX_BIND_ATTEMPTS: usize = 4;
@@ -110,7 +111,8 @@ impl Socket {
         let fd = OwnedFd::from(socket2::Socket::new(family, Type::RAW, Some(protocol))?);
         bind_random_port(&fd, groups)?;
         setsockopt(&fd, sockopt::ReceiveTimeout, &TimeVal::new(RECEIVE_TIMEOUT_S, 0))?;
-        // Exceeding the system limit requires privileges. Without them, the default size applies.
+        // Ignore errors: a buffer above the system limit requires privileges, and without them the socket keeps its
+        // default size.
         let _ = setsockopt(&fd, sockopt::RcvBufForce, &SOCKET_BUFFER_BYTES);
         let _ = setsockopt(&fd, sockopt::SndBufForce, &SOCKET_BUFFER_BYTES);
         Ok(Self { fd, sequence: 0 })
@@ -151,7 +153,8 @@ impl Socket {
         let last = requests.len().saturating_sub(1);
         let mut bytes = Vec::new();
         for (index, (message, flags)) in requests.into_iter().enumerate() {
-            // Errors are always reported; the acknowledgement of the last one marks the end.
+            // Request an acknowledgement only for the last message, to mark the end of the batch. The kernel reports
+            // errors for all messages regardless.
             let ack = if index == last { NLM_F_ACK } else { 0 };
             bytes.extend(self.encode(message, flags | NLM_F_REQUEST | ack));
         }
@@ -301,7 +304,8 @@ impl Socket {
                 return ControlFlow::Continue(());
             };
             let error = decode_error(message);
-            // The first message is only answered if the whole transaction failed.
+            // Stop at the response to the last change. Also stop at an error for the opening batch delimiter, which the
+            // kernel sends only if the whole transaction failed.
             let end = index == last || (index == 0 && error.is_some());
             if let (Ok(()), Some(error)) = (&result, error) {
                 result = Err(error);
@@ -335,7 +339,7 @@ impl Socket {
         bytes.extend(kind.to_ne_bytes());
         bytes.extend(flags.to_ne_bytes());
         bytes.extend(self.sequence.to_ne_bytes());
-        // `nlmsg_pid` may stay 0.
+        // Leave the sender's port ID (`nlmsg_pid`) at 0, because the kernel doesn't need it.
         bytes.extend([0; 4]);
         bytes.extend(body);
         bytes.resize(bytes.len().next_multiple_of(4), 0);
@@ -351,7 +355,7 @@ impl Socket {
         message.finalize();
         let mut bytes = vec![0; message.buffer_len()];
         message.serialize(&mut bytes);
-        // Messages in one send start at multiples of 4.
+        // Pad the buffer, because each netlink message must start at a multiple of 4 bytes.
         bytes.resize(bytes.len().next_multiple_of(4), 0);
         bytes
     }

@@ -12,7 +12,7 @@ pub fn is_roots_port(port: u16) -> io::Result<bool> {
     for file in ["/proc/net/udp", "/proc/net/udp6"] {
         match fs::read_to_string(file) {
             Ok(table) => owners.extend(owners_of(&table, port)),
-            // No IPv6 in this kernel.
+            // The file for IPv6 is missing if the kernel has no IPv6.
             Err(error) if error.kind() == io::ErrorKind::NotFound && file.ends_with('6') => {}
             Err(error) => return Err(error),
         }

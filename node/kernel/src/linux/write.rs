@@ -1,4 +1,4 @@
-//! Encodes changes as requests of rtnetlink(7).
+//! Encodes changes to links, addresses, routes and neighbour entries as rtnetlink(7) requests.
 
 use std::{
     fs::File,
@@ -171,9 +171,9 @@ pub(super) fn change(index: u32, change: &LinkChange, bridge: Option<u32>) -> Op
         LinkChange::RemoveAddress(net) => {
             (RouteNetlinkMessage::DelAddress(address(index, net.addr(), net.prefix_len())), 0)
         }
-        // Another program may have a route to the same destination. For IPv4, ours is inserted before it,
-        // because replacing would overwrite a route with the same metric. For IPv6, inserting would create a
-        // multipath route, so our routes use a distinct metric instead.
+        // Don't overwrite another program's route to the same destination. For IPv4, insert our route before it,
+        // because a replace request would overwrite a route with the same metric. For IPv6, inserting would merge both
+        // into a multipath route, so our routes use a distinct metric instead.
         LinkChange::PutRoute(spec) => {
             let flags = if spec.to.addr().is_ipv4() { NLM_F_CREATE } else { replace };
             (RouteNetlinkMessage::NewRoute(route(index, spec)), flags)
@@ -229,7 +229,7 @@ fn set_port_flags(index: u32, port: Port) -> Request {
     else {
         return set_link(index, []);
     };
-    // Only RTM_NEWLINK accepts link information, for existing links too.
+    // Use `RTM_NEWLINK` although the link exists, because only that message type accepts `IFLA_LINKINFO`.
     (RouteNetlinkMessage::NewLink(message), 0)
 }
 
@@ -282,8 +282,9 @@ pub(super) fn table_route(index: u32, table: u32, spec: &Route) -> RouteMessage 
     message
 }
 
-/// Restores a route or address that the kernel had added automatically. If another program has added a route with a
-/// higher metric, that route stays but is not used.
+/// Builds the request that restores a missing route or address which the kernel had added automatically, such as a
+/// subnet route. If another program has added the same route with a higher metric, that route stays, but the restored
+/// route takes precedence.
 fn restore_implied(index: u32, lost: Implied) -> Request {
     const LOCAL: u8 = nix::libc::RT_TABLE_LOCAL;
     let to = lost.net();

@@ -53,7 +53,8 @@ impl Xfrm {
     /// # Errors
     /// `/proc` is not mounted.
     pub fn new() -> io::Result<Self> {
-        // `self`, not `thread-self`: the process's main thread never leaves its namespace.
+        // Use `/proc/self` rather than `/proc/thread-self`, because the main thread always stays in the host's network
+        // namespace.
         Ok(Self { host: Arc::new(File::open("/proc/self/ns/net")?) })
     }
 
@@ -124,7 +125,8 @@ pub(super) fn can_encrypt(namespace: File, underlay: Family) -> bool {
 
 fn request(change: &IpsecChange) -> RawMessage {
     let (message, flags) = match change {
-        // Use an update instead of an add, which also works if another program removed only one of the two policies.
+        // Send an update, which creates or replaces the policy. An add would fail if the policy still exists, as when
+        // another program has removed only one of the two policies.
         IpsecChange::AddPolicy(policy) => (XfrmMessage::UpdatePolicy(policy_message(*policy)), 0),
         IpsecChange::RemovePolicy(policy) => {
             let user_policy_id = UserPolicyId {
@@ -155,8 +157,8 @@ fn request(change: &IpsecChange) -> RawMessage {
     RawMessage { kind: message.message_type(), flags: flags | NLM_F_REQUEST, body }
 }
 
-/// Builds a policy that requires ESP in transport mode, or that blocks packets which don't come from a
-/// tunnel.
+/// Builds an IPsec policy. For `Senders::Others`, it blocks the packets, which were not sent by a VXLAN tunnel. For all
+/// other senders, it requires ESP in transport mode.
 fn policy_message(policy: Policy) -> policy::ModifyMessage {
     let user_policy_info = UserPolicyInfo {
         selector: selector(policy),

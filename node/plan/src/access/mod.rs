@@ -25,7 +25,7 @@ use crate::{
     tables::catalog::Catalog,
 };
 
-/// The subject of a stored rule that applies to all containers on a network.
+/// The name with which a stored policy rule targets all containers on a network, instead of one service or endpoint.
 pub const ANY_SUBJECT: &str = "any";
 
 /// A set of endpoints that a rule can refer to. Names are in lower case.
@@ -37,14 +37,15 @@ pub enum Group {
     Project(String),
 }
 
-/// The groups that an endpoint belongs to. Aliases don't count, because any container can have any alias.
+/// The policy groups (service, endpoint name, Compose project) that an endpoint belongs to. DNS aliases are excluded,
+/// because any container can give itself any alias.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Identity(pub BTreeSet<Group>);
 
 /// The ingress or egress rules of an endpoint that is restricted in that direction.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rules<P> {
-    /// The permissions.
+    /// The rules that were parsed successfully. Each allows some connections.
     pub valid: BTreeSet<Rule<P>>,
     /// The entries that can't be parsed, and therefore allow nothing.
     pub invalid: Vec<RuleError>,
@@ -106,13 +107,14 @@ impl Workload {
         }
     }
 
-    /// Whether the workload needs rules in the kernel.
+    /// Whether the endpoint's traffic must be filtered, because it has ingress or egress rules, or because its labels
+    /// are still unknown.
     pub fn is_guarded(&self) -> bool {
         self.is_pending || self.ingress.is_some() || self.egress.is_some()
     }
 
-    /// Decides a connection. `port` is the server's port, or `None` for protocols such as ICMP. For an inbound
-    /// connection, that is the container's port rather than a published port.
+    /// Whether the endpoint's rules allow a connection. `port` is the server's port, or `None` for protocols such as
+    /// ICMP. For an inbound connection, pass the container's port rather than the published host port.
     pub fn allows(&self, connection: Connection<'_>, port: Option<(Protocol, u16)>) -> bool {
         match connection {
             _ if self.is_pending => false,
@@ -141,8 +143,9 @@ impl Workload {
         }
     }
 
-    /// Whether the container's DNS query for an external name may be forwarded. Queries can carry data to
-    /// any name server, so that requires a rule for the name, for the internet, or for DNS on the host or LAN.
+    /// Whether the container's DNS query for an external name may be forwarded upstream. A query can leak data to any
+    /// name server. With restricted egress, it therefore needs a rule that allows that domain, the internet, or UDP
+    /// port 53 on the host or LAN.
     pub fn may_resolve(&self, name: &str) -> bool {
         let permits = |rule: &Rule<Target>| match &rule.peer {
             Target::Any | Target::Internet => true,
@@ -153,8 +156,8 @@ impl Workload {
         !self.is_pending && self.egress.as_ref().is_none_or(|rules| rules.valid.iter().any(permits))
     }
 
-    /// The groups that an ingress rule of this workload refers to. In the project `shop`, the name `web` also
-    /// means the service `shop_web`.
+    /// Returns the groups of clients that the source of an ingress rule matches. Names are also resolved within the
+    /// workload's Compose project: in the project `shop`, `web` matches both `web` and `shop_web`.
     pub fn groups(&self, source: &Source) -> Vec<Group> {
         let project = self.identity.project();
         match source {
@@ -167,8 +170,8 @@ impl Workload {
         }
     }
 
-    /// Adds the rules of another endpoint of the same container. A container has one path to and from external
-    /// addresses, which is restricted if any of its endpoints is.
+    /// Merges in the rules of another endpoint of the same container. All endpoints of a container share one path to
+    /// and from external addresses, so that path is restricted if any endpoint is restricted.
     pub fn add_rules_of(&mut self, other: &Self) {
         fn add<P: Clone + Ord>(own: &mut Option<Rules<P>>, more: Option<&Rules<P>>) {
             if let (Some(own), Some(more)) = (&mut *own, more) {
@@ -230,15 +233,15 @@ impl<P: Ord + FromStr<Err = &'static str>> Rules<P> {
         Some(rules)
     }
 
-    /// The peers of the rules that apply to a port.
+    /// Returns the sources or targets of all rules that cover this port.
     pub(crate) fn peers(&self, port: Option<(Protocol, u16)>) -> impl Iterator<Item = &P> {
         self.valid.iter().filter(move |rule| rule.covers(port)).map(|rule| &rule.peer)
     }
 }
 
 impl Rules<Source> {
-    /// Whether a published port is open to all clients. It is, unless a rule limits it to address blocks, or there is
-    /// an invalid rule, which may have been meant to.
+    /// Whether a published port is open to all clients. Returns false if a rule limits the port to address blocks, or
+    /// if any rule is invalid, because that rule may have been intended as such a limit.
     pub(crate) fn is_public(&self, port: Option<(Protocol, u16)>) -> bool {
         self.invalid.is_empty() && !self.peers(port).any(|it| matches!(it, Source::Block(_)))
     }

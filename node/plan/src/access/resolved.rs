@@ -12,13 +12,14 @@ use core::time::Duration;
 pub const MAX_RESOLVED: usize = 1_024;
 /// Minimum time for which an address stays allowed after its TTL, because many clients ignore TTLs.
 const GRACE_PERIOD: Duration = Duration::from_hours(1);
-/// Additional lifetime, so that repeated queries rarely change the set.
+/// Extra time added to each address's timeout, so that repeated DNS queries renew an address at most this often.
 const RENEWAL_INTERVAL: Duration = Duration::from_mins(10);
 
 /// An atomic change to a set of resolved addresses.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Admission<A> {
-    /// The addresses to remove first. Renewed addresses are included, as older kernels can't update a timeout.
+    /// The addresses to remove before `add` is applied. An address that is being renewed is removed and added again,
+    /// because older kernels can't update an element's timeout.
     pub remove: Vec<A>,
     /// The addresses to add.
     pub add: Vec<A>,
@@ -52,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_set_renews_resolved_addresses_and_evicts_the_oldest_other_address() {
+    fn a_full_domain_allowlist_admits_a_dns_answer_by_evicting_the_address_nearest_expiry() {
         let present = (0..).take(MAX_RESOLVED).map(|n| (n, Duration::from_mins(n))).collect();
         let change = Admission::plan(&present, &[0, 64, 65, 5_000].into(), Duration::from_mins(5));
         let timeout = Duration::from_mins(75);

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 
 use crate::records::{Direction, Protocol};
 
-/// The entry that restricts a direction without allowing anything.
+/// The keyword that restricts ingress or egress without allowing any connection.
 pub const NONE: &str = "none";
 /// Maximum length of a domain name (RFC 1035, section 2.3.4).
 const MAX_NAME_LEN: usize = 253;
@@ -160,8 +160,8 @@ impl FromStr for Source {
         match text {
             "any" => Ok(Self::Any),
             "project" => Ok(Self::Project),
-            // Reject the egress keywords in ingress rules. They would look like a restriction on a published port, but
-            // match nothing.
+            // Reject the egress keywords `internet`, `lan` and `host` in an ingress rule. Parsed as service names, they
+            // would match no client, although the user would expect them to limit access to a published port.
             "internet" | "lan" | "host" => {
                 Err("an address block; internet, lan and host are only for egress")
             }

@@ -30,7 +30,8 @@ fn workload(
 #[test]
 fn ingress_rules_match_services_projects_and_addresses() {
     let (catalog, address) = (Catalog::default(), "10.0.0.9".parse().unwrap());
-    // The rules, and whether they admit shop_web, blog_web and a client of a published port.
+    // Each case gives the ingress rules, and whether they allow each of three clients: `shop_web`, `blog_web` and an
+    // external client of a published port.
     for (rules, expected) in [
         ("", [false, false, true]),
         ("Web:80", [true, false, true]),
@@ -78,7 +79,7 @@ fn host_lan_and_internet_egress_rules_match_disjoint_addresses() {
 }
 
 #[test]
-fn stored_egress_rules_combine_with_label_rules_to_limit_dns_lookups() {
+fn dns_lookups_are_limited_to_domains_allowed_by_labels_or_stored_egress_rules() {
     let mut catalog = Catalog::default();
     for (subject, rule) in [("job", "*.example.org:443"), ("job2", "internet")] {
         let rule = StoredRule {
@@ -99,7 +100,7 @@ fn stored_egress_rules_combine_with_label_rules_to_limit_dns_lookups() {
 
 proptest! {
     #[test]
-    fn a_parsed_rule_is_printed_in_a_form_that_parses(
+    fn egress_rules_round_trip_through_printing_and_parsing(
         text in r"(lan|\*\.a\.b|\[?fd00::1(/8)?\]?|10\.1\.1\.1(/9)?|\PC{0,4})(:[0-9]{1,5}(-[0-9]{1,5})?(/udp)?)?"
     ) {
         if let Ok(rule) = text.parse::<Rule<Target>>() {

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 pub enum Zone {
     /// One of the host's own addresses.
     Host,
-    /// An address in [`RESERVED`], which only an address block or `any` allows.
+    /// An address in [`RESERVED`]. Egress to it is allowed only by a rule with an explicit address block, or by `any`.
     Reserved,
     /// An address in [`PRIVATE`] or on a directly connected network.
     Lan,

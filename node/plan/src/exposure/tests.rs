@@ -49,7 +49,7 @@ fn kinds(containers: &[Container]) -> Vec<&'static str> {
 }
 
 #[test]
-fn a_published_port_is_reported_as_exposed_only_if_a_rule_restricts_that_port() {
+fn a_published_port_is_reported_as_a_policy_bypass_only_if_it_defeats_an_ingress_rule() {
     for (allow, ports, expected) in [
         ("web:5432", "5432:5432", Some("published-port")),
         ("web", "15432:5432/udp", Some("published-port")),
@@ -82,7 +82,8 @@ fn a_public_proxy_on_an_isolated_network_is_not_reported_as_a_policy_bypass() {
 fn a_server_restricted_on_one_overlay_is_reported_as_exposed_on_its_other_overlay() {
     let catalog = catalog(&[("db", "web:5432")]);
     let [mut shop, back] = [SHOP, BACK].map(|id| overlay((id, &catalog), None, None));
-    // On each additional network, a Compose service's name has the network's name as a suffix.
+    // On every network after its first, a Compose service is named with that network as a suffix, so `db` is `db.shop`
+    // here.
     shop.subject = "db.shop".into();
     let overlays = vec![shop, back];
     let [Gap { text, .. }] = &gaps(&[Container { overlays, ..Container::default() }])[..] else {
@@ -92,7 +93,7 @@ fn a_server_restricted_on_one_overlay_is_reported_as_exposed_on_its_other_overla
 }
 
 #[test]
-fn a_docker_network_is_reported_for_each_direction_in_which_it_bypasses_rules() {
+fn a_docker_network_that_bypasses_policies_is_reported_separately_for_ingress_and_egress() {
     let (host, anywhere) = (Some(Exit::Host), Some(Exit::Anywhere));
     for (allow, egress, exit, expected) in [
         (Some("web"), Some("none"), anywhere, &[Direction::Ingress, Direction::Egress][..]),
@@ -114,7 +115,7 @@ fn a_docker_network_is_reported_for_each_direction_in_which_it_bypasses_rules() 
 }
 
 #[test]
-fn an_address_block_does_not_limit_a_port_that_docker_publishes_through_its_own_network() {
+fn a_port_published_via_a_docker_bridge_is_reported_as_bypassing_a_source_address_rule() {
     let mut container = db(Some("192.168.1.0/24:80"), "8080:80");
     container.docker_ports.push("8081:80".parse().unwrap());
     assert_eq!(kinds(&[container.clone()]), [""; 0]);
@@ -126,7 +127,7 @@ fn an_address_block_does_not_limit_a_port_that_docker_publishes_through_its_own_
 }
 
 #[test]
-fn replicas_are_reported_if_their_rules_differ_in_meaning_rather_than_spelling() {
+fn replicas_with_different_policy_rules_are_reported_unless_only_the_spelling_differs() {
     let on = |host: &str, allow| Container { host: host.into(), ..db(allow, "") };
     assert_eq!(kinds(&[on("a", Some("web:80,api")), on("b", Some("API web:80/tcp"))]), [""; 0]);
     let found = gaps(&[on("a", Some("web:80")), on("b", None)]);
@@ -135,7 +136,7 @@ fn replicas_are_reported_if_their_rules_differ_in_meaning_rather_than_spelling()
 }
 
 #[test]
-fn a_rule_for_one_replica_leaves_the_others_open() {
+fn a_policy_rule_that_restricts_only_one_replica_of_a_service_is_reported() {
     let catalog = catalog(&[("db-1.a", "none")]);
     let replica = |name: &str| {
         let identity = Identity([Group::Name(name.into())].into());

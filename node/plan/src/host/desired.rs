@@ -23,8 +23,8 @@ pub struct Desired {
     pub firewalls: firewall::Wanted,
     /// Policy routing of the host's own namespace.
     pub policy: Option<Policy>,
-    /// Routing rules needed to coexist with the rules of other software. They are planned last, for the whole
-    /// host.
+    /// The routing rules that netnode needs in order to coexist with other programs' routing rules. They are planned
+    /// once for the whole host, after all drivers have contributed their state.
     pub routing: Routing,
 }
 

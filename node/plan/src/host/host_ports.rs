@@ -42,7 +42,8 @@ pub enum NoRoute {
     /// The endpoint's network is internal.
     #[error("the endpoint's network is internal")]
     Internal,
-    /// Replies would leave the container through another of its endpoints.
+    /// The container's outbound traffic uses another of its endpoints, so replies would not return through this
+    /// endpoint.
     #[error("the container's default route uses a different endpoint")]
     Elsewhere,
 }
@@ -115,7 +116,8 @@ impl HostPorts {
         ports
     }
 
-    /// Assigns an endpoint its previous ports if `had` is true, and its remaining ports otherwise.
+    /// Assigns a service's `host` mode ports to one endpoint. If `had` is true, considers only the ports that the
+    /// endpoint had in `before`. Otherwise, considers only its other ports.
     fn assign(
         &mut self,
         services: &Services,
@@ -241,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoint_ports_take_precedence_over_service_ports() {
+    fn a_host_port_published_directly_by_an_endpoint_takes_precedence_over_a_service_port() {
         let services = services(&ports());
         let mut all = [one("web-1"), one("web-2")];
         all[1].2.push("192.0.2.1:8080:90".parse().unwrap());

@@ -15,7 +15,7 @@ use crate::linux::{
 
 /// The only chain of a counting table.
 pub(super) const CHAIN: &str = "counting";
-/// Maximum number of keys per set. Packets with additional keys are not counted.
+/// Maximum number of keys per set. Once a set is full, packets that would need a new key are not counted.
 const MAX_KEYS: u32 = 65_535;
 /// Idle time after which a key expires, in milliseconds.
 const KEY_TIMEOUT_MS: u64 = 60_000;

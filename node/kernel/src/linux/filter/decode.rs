@@ -16,7 +16,7 @@ use super::{
 };
 use crate::linux::attributes::AttributeReader;
 
-/// Maximum number of fields in a key, as limited by the 32-bit type number.
+/// Maximum number of fields in a set's key. The key's type is a 32-bit number with 6 bits per field.
 const MAX_KEY_FIELDS: usize = 5;
 
 /// A chain's name, and its hook if it is a base chain.
@@ -101,8 +101,8 @@ pub(super) fn elements(read: AttributeReader<'_>) -> Elements {
         let element = AttributeReader(bytes);
         let key = element.nested(set::ELEM_KEY)?.get(data::VALUE)?.to_vec();
         let value = element.nested(set::ELEM_DATA).and_then(element_value);
-        // We never create catch-all elements or interval ends. A placeholder value makes them compare as
-        // different.
+        // netnode never creates set elements with flags (catch-all elements or interval ends). Give such an element a
+        // placeholder value, so that it differs from every desired element.
         let plain = element.number(set::ELEM_FLAGS).unwrap_or(0) == 0;
         Some((key, if plain { value.unwrap_or_default() } else { b"other".to_vec() }))
     };

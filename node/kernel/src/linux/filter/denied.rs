@@ -23,12 +23,12 @@ use crate::linux::{
     socket::{RawMessage, Socket},
 };
 
-/// Our log group: "nn".
+/// The `nfnetlink_log` group number to which our rules log denied packets: "nn" in ASCII.
 const GROUP: [u8; 2] = *b"nn";
 /// The number of packets that one rule may log per second, and in a burst.
 const PACKETS_PER_SECOND: u64 = 20;
 const BURST: u32 = 200;
-/// The length of the largest IPv4 header and the ports that follow it.
+/// The number of bytes copied from each logged packet, which is enough for the largest IPv4 header and both ports.
 const HEADERS_LEN: u32 = 64;
 /// The message that configures a group (`NFNL_SUBSYS_ULOG`, `NFULNL_MSG_CONFIG`), and its attributes.
 const CONFIGURE: u16 = 4 << 8 | 1;
@@ -41,7 +41,7 @@ const COPY_PACKET: u8 = 2;
 const PAYLOAD: u16 = 9;
 const PREFIX: u16 = 10;
 
-/// Receives the packets that policies deny in one namespace, which it keeps alive.
+/// Receives the log of packets that network policies deny in one namespace. Its socket keeps that namespace alive.
 #[derive(Debug)]
 pub struct DenialLog {
     socket: AsyncFd<Socket>,
@@ -53,7 +53,7 @@ pub struct DenialLog {
 pub struct DeniedPacket {
     /// The endpoint whose rules denied the packet.
     pub endpoint: EndpointId,
-    /// The kind of connection.
+    /// The path of the denied connection: over an overlay, through a published port, or outbound.
     pub path: DeniedPath,
     /// The client's address.
     pub from: IpAddr,

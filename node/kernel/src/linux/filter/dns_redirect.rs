@@ -39,19 +39,21 @@ use super::{
 use crate::linux::{attributes::Attributes, conntrack, socket::Socket};
 
 const TABLE: &str = "netnode-names";
-/// The name of the unowned table on the host. It differs from [`TABLE`], so that an earlier release can still create
-/// that table after a rollback.
+/// The name of the redirect table in the host's namespace, where the table is not owned by a socket. It differs from
+/// [`TABLE`], so that an earlier release can still create its own table under that name after a rollback.
 const HOST_TABLE: &str = "netnode-host-names";
-/// The input chain, which runs after all other chains.
+/// Our chain at the input hook. Its priority makes it run after all other chains at that hook.
 pub(super) const INPUT_CHAIN: &str = "in";
 pub(super) const INPUT_PRIORITY: i32 = 305;
 /// The output chain that runs before all other chains.
 pub(super) const OUTPUT_CHAIN: &str = "out";
 /// The output chain that runs after NAT and before filtering.
 const AFTER_NAT: &str = "after-nat";
-/// The NAT chain that runs before Docker's, in a table that can't rewrite packets.
+/// The NAT chain that redirects port 53 where the kernel forbids rewriting packets directly. It runs before Docker's
+/// NAT chain.
 pub(super) const NAT_CHAIN: &str = "translate";
-/// In a table without an owner, the set that contains the server's address once its sockets are closed.
+/// The set that disables the redirect after our DNS server has closed its sockets, by holding the server's address.
+/// Only a table that is not owned by a socket needs it, because such a table outlives the server.
 pub(super) const CLOSED_SET: &str = "closed";
 /// The hooks `NF_INET_LOCAL_IN` and `NF_INET_LOCAL_OUT`.
 pub(super) const LOCAL_IN: u32 = 1;
@@ -62,7 +64,7 @@ pub(super) const DESTINATION_PORT: u32 = 2;
 /// Offsets of the addresses in an IPv4 header.
 pub(super) const SOURCE_OFFSET: u32 = 12;
 pub(super) const DESTINATION_OFFSET: u32 = 16;
-/// The type by which `nft` prints IPv4 addresses.
+/// The `nft` data type number for IPv4 addresses, which tells `nft` how to print set elements.
 pub(super) const ADDRESS_TYPE: u32 = 7;
 /// The first byte of IPv4 loopback addresses.
 pub(super) const LOOPBACK_PREFIX: u8 = 127;
@@ -112,7 +114,8 @@ pub(in super::super) fn redirect(
     result
 }
 
-/// Whether port 53 is redirected by the current rules of [`redirect`]. An earlier release's rules don't count.
+/// Whether the rules that [`redirect`] installs are present. Returns false if port 53 is redirected only by the rules
+/// of an earlier netnode release.
 pub(in super::super) fn is_redirected(socket: &mut Socket, at: SocketAddr) -> bool {
     let name = if at == ENGINE { AFTER_NAT } else { INPUT_CHAIN };
     let table = table_name(socket, at);
@@ -125,7 +128,7 @@ pub(super) fn table_name(socket: &mut Socket, at: SocketAddr) -> &'static str {
     if has_table(socket, family(at), HOST_TABLE) { HOST_TABLE } else { TABLE }
 }
 
-/// Whether the host's namespace has the owned table of an earlier release.
+/// Whether the host's namespace has the socket-owned redirect table that earlier netnode releases created.
 pub(in super::super) fn has_owned_host_table(socket: &mut Socket, at: SocketAddr) -> bool {
     at.is_ipv4() && has_table(socket, IP, TABLE)
 }
@@ -135,13 +138,14 @@ pub(super) fn has_chain(socket: &mut Socket, at: SocketAddr, table: &str, name: 
     socket.request_raw(message(GETCHAIN, 0, family(at), &named.end())).is_ok()
 }
 
-/// Whether a table without an owner has switched itself off. Returns `None` if there is no such table.
+/// Whether a redirect table without an owning socket has disabled itself because our DNS server's sockets were closed.
+/// Returns `None` if there is no such table.
 pub(super) fn is_closed(socket: &mut Socket, at: SocketAddr, table: &str) -> Option<bool> {
     let parts = elements(socket, family(at), table, CLOSED_SET).ok()?;
     Some(parts.iter().filter_map(|part| body(part)).flat_map(decode::elements).next().is_some())
 }
 
-/// Removes a table that would outlive its socket.
+/// Removes the redirect table if no socket owns it, because the kernel doesn't remove such a table automatically.
 pub(in super::super) fn remove_unowned(socket: &mut Socket, at: SocketAddr) -> io::Result<()> {
     let table = table_name(socket, at);
     if is_closed(socket, at, table).is_none() {
@@ -200,8 +204,9 @@ fn install(socket: &mut Socket, at: SocketAddr, port: u16, method: Method) -> io
     Ok(())
 }
 
-/// Adds the rules that fill [`CLOSED_SET`] when the kernel refuses a query because our port is closed. The client's
-/// next attempt then reaches Docker's resolver, or an earlier release that listens on port 53.
+/// Adds the rules that disable the redirect, by filling [`CLOSED_SET`], when the kernel refuses a query because our DNS
+/// server's port is closed. The client's next attempt then reaches Docker's resolver, or an earlier netnode release
+/// that listens on port 53.
 fn add_closing(transaction: &mut Transaction, at: SocketAddrV4, port: u16, method: Method) {
     /// The offset of the original packet in an ICMP error, and of its ports if it has no IP options.
     const QUOTED: u32 = 8;
@@ -235,7 +240,8 @@ fn add_closing(transaction: &mut Transaction, at: SocketAddrV4, port: u16, metho
         // and would wait for its timeout.
         udp = udp.set_quoted_port(QUOTED_PORTS + DESTINATION_PORT, at.port());
     }
-    // Only the reset for a closed port has the sequence number 0 and the flags RST and ACK.
+    // Match the TCP reset that the kernel sends when our port is closed. No other segment has sequence number 0
+    // together with the flags RST and ACK.
     let tcp = from_server(Protocol::Tcp.number()).match_port(SOURCE_PORT, true, port);
     let tcp = close(tcp.match_transport(4, &[0; 4]).match_transport(13, &[0x14]));
     transaction.append_rule(OUTPUT_CHAIN, udp);
@@ -265,8 +271,9 @@ fn family(at: SocketAddr) -> u8 {
     if at.is_ipv4() { IP } else { IP6 }
 }
 
-/// Adds the rules that rewrite the port of queries to `at` and of their responses. At the address of Docker's
-/// resolver, the port stays hidden until the packet has passed Docker's NAT rules.
+/// Adds the rules that rewrite port 53 to our server's `port` in queries to `at`, and back to 53 in responses. If `at`
+/// is the address of Docker's resolver, queries carry our port while they pass Docker's NAT rules, so that those rules
+/// don't match them.
 fn add_rewrites(transaction: &mut Transaction, at: SocketAddr, port: u16) {
     let (address, source, destination) = match at {
         SocketAddr::V4(at) => (at.ip().octets().to_vec(), SOURCE_OFFSET, DESTINATION_OFFSET),
@@ -293,8 +300,10 @@ fn add_rewrites(transaction: &mut Transaction, at: SocketAddr, port: u16) {
     rewrite(OUTPUT_CHAIN, query, outer, inner, &match_own_query(false));
     rewrite(AFTER_NAT, query, inner, outer, &always);
     rewrite(INPUT_CHAIN, query, outer, inner, &always);
-    // Conntrack sees our server's real port (`inner`) in both directions, except for queries that were translated from
-    // a gateway address. Their responses have a non-loopback destination, and need port 53 (`outer`) before NAT.
+    // Rewrite the source port of each response from our real port (`inner`) to port 53 (`outer`), at the point where it
+    // still matches its conntrack entry. For ordinary queries, conntrack recorded the real port, so rewrite after NAT.
+    // For queries that were translated from a gateway address, whose responses have a non-loopback destination,
+    // conntrack recorded port 53, so rewrite before NAT.
     let to_loopback =
         |equal| RuleBuilder::default().match_address(destination, equal, &[LOOPBACK_PREFIX]);
     rewrite(OUTPUT_CHAIN, response, inner, outer, &to_loopback(false));

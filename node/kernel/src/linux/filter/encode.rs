@@ -135,7 +135,8 @@ fn add_timeout_policy() -> Attributes {
 fn add_set(name: &str, set: &Set) -> Attributes {
     let map = !set.value.is_empty();
     let timed = if set.is_timed { set::TIMED } else { 0 };
-    // The kernel wants an id, for rules of the same transaction that refer to an anonymous set.
+    // The kernel requires a set ID, although it uses the ID only for rules in the same transaction that refer to an
+    // anonymous set.
     let attributes = in_table(set::TABLE)
         .text(set::NAME, name)
         .number(set::FLAGS, timed | if map { set::MAP } else { 0 })
@@ -157,8 +158,8 @@ fn add_set(name: &str, set: &Set) -> Attributes {
         .number(set::DATA_LEN, concat_len(&set.value))
 }
 
-/// Encodes the byte order in which `nft` prints keys (`which` = 0) or values (1). In its `enum byteorder`, 1
-/// is host order and 2 is network order. The value is opaque to the kernel.
+/// Encodes the user data that tells `nft` in which byte order to print a set's keys (`which` = 0) or values (`which` =
+/// 1). In the `enum byteorder` of `nft`, 1 is host order and 2 is network order. The kernel only stores this data.
 fn byte_order_hint(which: u8, fields: &[Field]) -> Vec<u8> {
     let order: u32 = match fields {
         [Field::Mark | Field::Number | Field::Link] => 1,
@@ -318,7 +319,8 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
         }
         Expr::ToNetwork(at) => ("byteorder", to_network_order(*at)),
         Expr::WriteSegment(from) => ("exthdr", set_tcp_mss(*from)),
-        // The only expression of these kinds in our tables is `counter`, which needs no attributes.
+        // These variants stand for expressions that are known only by name. The only such expression that netnode
+        // writes is `counter`, which needs no attributes.
         Expr::Aside(name) | Expr::Other(name) => (name, new()),
     }
 }
@@ -506,7 +508,8 @@ fn reject(how: Refusal) -> Attributes {
         Refusal::Prohibited => new()
             .number(expr::REJECT_TYPE, expr::ICMPX_UNREACH)
             .bytes(expr::REJECT_CODE, &[expr::ICMPX_ADMIN_PROHIBITED]),
-        // Our tables never use another reject type. The kernel would refuse this empty expression.
+        // `Other` only describes rules that were read from the kernel, and netnode never writes it. The kernel would
+        // refuse this empty expression.
         Refusal::Other => new(),
     }
 }

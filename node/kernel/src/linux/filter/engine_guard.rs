@@ -1,8 +1,9 @@
 //! Blocks Docker's embedded resolver in a sandbox whose egress rules limit DNS.
 //!
-//! That resolver can forward queries from the host's namespace, where the rules don't apply. A container reaches
-//! it on its real port, or on port 53 while netnode is not running. The table has no owner, so that it outlives
-//! netnode. It makes no exception for our packet mark, which `CAP_NET_RAW` is enough to set.
+//! That resolver can forward queries from the host's namespace, where the egress rules don't apply. A container could
+//! reach the resolver on its real port, or on port 53 while netnode is not running. The blocking table is not owned by
+//! a socket, so it stays when netnode stops. It doesn't exempt packets with netnode's own mark, because any process
+//! with `CAP_NET_RAW` can set that mark.
 
 use std::io;
 

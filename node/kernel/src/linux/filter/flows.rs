@@ -119,7 +119,8 @@ impl FlowCounters {
         super::denied::read(&namespace)
     }
 
-    /// Subscribes to the packets that policies deny in a namespace. Returns `before` if the namespace is the same.
+    /// Subscribes to the log of packets that policies deny in a namespace. Reuses the existing subscription `before` if
+    /// it belongs to the same namespace.
     ///
     /// # Errors
     /// The namespace doesn't exist, or another program uses netnode's log group.
@@ -184,7 +185,7 @@ impl FlowCounter {
 fn rule(version: &IpVersion, name: &str) -> RuleBuilder {
     let scratch = register(SCRATCH);
     let ethertype = Attributes::default().number(expr::META_KEY, expr::PROTOCOL);
-    // Frames from the tunnel are counted by the host that sent them.
+    // Skip frames that arrive through the VXLAN tunnel, because the sending host has already counted them.
     let mut rule = RuleBuilder::default()
         .match_meta(Meta::InLink, false, &encode_link_name(VXLAN))
         .raw(("meta", ethertype.number(expr::META_DREG, scratch)))

@@ -79,9 +79,13 @@ const MAX_READ_ATTEMPTS: usize = 5;
 /// Size of `struct nfgenmsg`.
 const HEADER_LEN: usize = 4;
 
-/// Reads the ruleset of a namespace, reusing `before` if the generation is unchanged. The `netdev` table is always
-/// reread: before Linux 6.16, its chains disappear with their link without a new generation. `admissions` counts the
-/// transactions that only added DNS results to sets, and is subtracted from the generation; see `resolved`.
+/// Reads the ruleset of a namespace, or reuses `before` if the ruleset's generation number is unchanged.
+///
+/// The `netdev` table is always read again, because before Linux 6.16 its chains disappear with their link without
+/// changing the generation.
+///
+/// `admissions` is the number of transactions that only added resolved DNS addresses to sets. It is subtracted from the
+/// generation, so that those transactions don't count as changes; see `resolved`.
 pub(super) fn read_ruleset(
     namespace: &File,
     before: Option<&SeenFirewall>,
@@ -149,8 +153,8 @@ pub fn remove_temporary_tables() -> io::Result<()> {
 pub(super) fn is_relevant(kind: u16, message: &[u8]) -> bool {
     let read = message.get(super::socket::HEADER_LEN..).and_then(body);
     let named = read.and_then(|read| read.text(table::NAME));
-    // Extract the chain's name, because other programs create and flush `DOCKER-USER` and `FORWARD`. A change of a
-    // chain's policy is reported as a new chain.
+    // Extract the chain's name, to detect when another program creates or flushes `DOCKER-USER` or `FORWARD`. The
+    // kernel reports a change of a chain's policy as `NEWCHAIN` too.
     let chain = read.and_then(|read| match kind & 0xff {
         NEWCHAIN => read.text(chain::NAME),
         NEWRULE | DELRULE => read.text(rule::CHAIN),
@@ -227,9 +231,9 @@ fn read_rules(socket: &mut Socket, family: u8, name: &str, into: &mut Table) -> 
     Ok(())
 }
 
-/// Reads a set's elements. A large set is dumped in parts, and the kernel finds the beginning of the next part by
-/// position only: while its hash table is resized, shortly after a change, elements are silently left out
-/// (`nf_tables_dump_set`). So the set is read until two dumps agree.
+/// Reads a set's elements, repeating the dump until two dumps agree. The kernel dumps a large set in parts and resumes
+/// each part by position (`nf_tables_dump_set`). It therefore silently skips elements if it resizes the set's hash
+/// table during the dump, which happens shortly after a change.
 fn read_elements(
     set: &mut Set,
     mut dump: impl FnMut() -> io::Result<Vec<Vec<u8>>>,

@@ -31,15 +31,15 @@ const QUERY_CHAIN: &str = "queries";
 const RESPONSE_CHAIN: &str = "answers";
 /// Maps a protocol to the port of Docker's resolver.
 const ENGINE_PORTS: &str = "engine-ports";
-/// Maps a client's protocol, address and port to the original destination port. Beyond the kernel's limit of
-/// 65,535 entries, clients are left to Docker's resolver.
+/// The map from a client's protocol, address and port to the port that its query was originally sent to. Once the map
+/// reaches the kernel's limit of 65,535 entries, queries from further clients go to Docker's resolver unchanged.
 const ORIGINAL_PORTS: &str = "asked-ports";
 /// Idle timeout of a map entry. It exceeds the query timeout and the idle timeout of TCP connections.
 const ENTRY_TIMEOUT_MS: u64 = 15_000;
-/// The types by which `nft` prints elements, six bits for each part of a key.
+/// The data type numbers that tell `nft` how to print set elements. A concatenated key's type has six bits per field.
 const PROTOCOL_TYPE: u32 = 12;
 pub(super) const PORT_TYPE: u32 = 13;
-/// The first of the three registers of a key, and the register of a value.
+/// `KEY` is the first of the three registers that hold a map key, and `VALUE` is the register that holds the map value.
 const KEY: Register = Register(4);
 const VALUE: Register = Register(8);
 
@@ -94,7 +94,8 @@ pub(in super::super) fn follow_moved_resolver(socket: &mut Socket, port: u16) ->
     transaction.commit(socket)
 }
 
-/// Redirects translated queries to our port, and our own queries to the learnt port of Docker's resolver.
+/// Builds the rules that redirect queries for the real port of Docker's resolver to our server, and record that real
+/// port. Our own queries to Docker's resolver are sent to the recorded port.
 fn query_rules(protocol: Protocol, own_port: u16) -> [RuleBuilder; 3] {
     let client = load_client_key(protocol, SOURCE_OFFSET, SOURCE_PORT);
     let client = client.load(Header::Transport, DESTINATION_PORT, 2, VALUE);
@@ -107,7 +108,8 @@ fn query_rules(protocol: Protocol, own_port: u16) -> [RuleBuilder; 3] {
         .raw(modify_map(ENGINE_PORTS, dynset::UPDATE))
         .raw(modify_map(ORIGINAL_PORTS, dynset::UPDATE))
         .set_port(protocol, DESTINATION_PORT, own_port);
-    // A client that reuses a source port may query port 53, which makes the old entry stale.
+    // Delete the client's entry in `ORIGINAL_PORTS` when it queries port 53 directly. If the client has reused a source
+    // port, the stale entry would give the response the wrong source port.
     let plain = non_loopback()
         .match_port(DESTINATION_PORT, true, ENGINE.port())
         .then(&client)
@@ -132,7 +134,8 @@ fn response_rules(protocol: Protocol, own_port: u16) -> [RuleBuilder; 3] {
             .expr(&look_up(ORIGINAL_PORTS))
             .write_port(protocol, SOURCE_PORT)
     };
-    // Conntrack records the queries of nested containers with port 53, although their source is a loopback address.
+    // Give responses to nested containers the source port 53. Their queries reach us from a loopback address, but
+    // conntrack has recorded them with port 53.
     let routed = RuleBuilder::default()
         .match_address(DESTINATION_OFFSET, true, &ROUTED_QUERIES.octets())
         .then(&client)

@@ -36,8 +36,8 @@ pub(in super::super) fn redirect_podman(
     if resolvers.is_empty() {
         return remove_table(socket, INET, TABLE);
     }
-    // If `dns_redirect` uses NAT, translate straight to our server's real port, because a packet is translated only
-    // once.
+    // Normally, translate queries to port 53, which `dns_redirect` then rewrites. If `dns_redirect` uses NAT instead,
+    // translate directly to our server's real port, because the kernel applies DNAT to a packet only once.
     let redirect_table = table_name(socket, at);
     let port = if has_chain(socket, at, redirect_table, NAT_CHAIN) { port } else { at.port() };
     let mut transaction = Transaction::new(INET, TABLE);
@@ -58,7 +58,8 @@ pub(in super::super) fn redirect_podman(
                 Expr::Immediate(port.to_be_bytes().into(), Register(4)),
                 Expr::Dnat { family: Family::V4, address: SCRATCH, port: Some(Register(4)) },
             ]),
-            // After an immediate error, the client asks its next resolver.
+            // Queries can be translated only between IPv4 addresses. Reject the others, so that the client tries its
+            // next resolver without waiting for a timeout.
             _ => RuleBuilder::from_exprs(&[Expr::Reject(Refusal::Unreachable)]),
         };
         for protocol in [Protocol::Udp, Protocol::Tcp] {

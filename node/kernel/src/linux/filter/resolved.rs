@@ -29,7 +29,7 @@ use crate::linux::{
     socket::Socket,
 };
 
-/// The number of transactions that [`DomainSets`] has committed.
+/// The number of transactions with which [`DomainSets`] has added resolved addresses to the kernel's sets.
 static ADMISSIONS: Mutex<u32> = Mutex::new(0);
 
 /// Access to the sets for domain rules. The socket is opened on first use, and kept because closing it is slow.
@@ -37,7 +37,8 @@ static ADMISSIONS: Mutex<u32> = Mutex::new(0);
 pub struct DomainSets(Option<Socket>);
 
 impl DomainSets {
-    /// Ensures that a set contains these addresses for longer than their TTL.
+    /// Adds resolved addresses to a domain rule's set, or renews them, so that they stay in the set for longer than
+    /// their DNS TTL.
     ///
     /// # Errors
     /// The set doesn't exist or has changed concurrently. Nothing was added.
@@ -72,8 +73,8 @@ impl DomainSets {
     }
 }
 
-/// Calls `work` with the number of transactions that have added resolved addresses in a namespace, and blocks further
-/// such transactions until it returns.
+/// Runs `work` while no resolved addresses can be added to the sets for domain rules. `work` receives the number of
+/// transactions that have added such addresses in the namespace `at` so far.
 pub(in super::super) fn between_admissions<T>(at: &Netns, work: impl FnOnce(u32) -> T) -> T {
     let count = (*at == Netns::Host).then(lock_admissions);
     work(count.as_deref().copied().unwrap_or(0))
@@ -96,7 +97,7 @@ fn lifetimes(socket: &mut Socket, name: &str) -> io::Result<BTreeMap<Vec<u8>, Du
     Ok(lists.flat_map(AttributeReader::all).filter_map(decode).collect())
 }
 
-/// Encodes elements that all have the attributes in `shared`.
+/// Encodes a list of set elements with these keys. The attributes in `shared` are added to every element.
 fn encode(name: &str, keys: &[Vec<u8>], shared: &Attributes) -> Attributes {
     let element = |list: Attributes, key: &Vec<u8>| {
         list.nest_with(LIST_ELEM, |element| {

@@ -21,7 +21,8 @@ use crate::linux::socket::Socket;
 
 pub(super) const TABLE: &str = "netnode-sent";
 const SET: &str = "hosts";
-/// `NF_INET_LOCAL_OUT`, which excludes relayed packets.
+/// The output hook (`NF_INET_LOCAL_OUT`). It sees only this host's own packets, and not those that it relays for other
+/// hosts.
 const OUTPUT_HOOK: u32 = 3;
 /// Offset of the destination address in an IPv4 header.
 const DESTINATION_OFFSET: u32 = 16;

@@ -137,7 +137,7 @@ fn decoding_truncated_messages_never_panics() {
     }
 }
 
-/// The messages of a dump of these elements, with `each` of them in a message.
+/// Builds the netlink messages of a set dump, with `each` elements per message.
 fn dump_messages(elements: &Elements, each: usize) -> Vec<Vec<u8>> {
     let elements: Vec<_> = elements.iter().collect();
     let parts = elements.chunks(each).flat_map(|part| {
@@ -148,7 +148,7 @@ fn dump_messages(elements: &Elements, each: usize) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn set_dump_is_repeated_until_two_dumps_agree() {
+fn an_nftables_set_is_read_again_until_two_dumps_have_the_same_elements() {
     let all: Elements = (0_u32..900).map(|n| (vec_of(n, 8), vec_of(n, 8))).collect();
     let mut looks = [300..400, 0..0, 0..0].into_iter().map(|lost| {
         let is_told = |(key, _): &(&Vec<u8>, &Vec<u8>)| {
@@ -160,7 +160,8 @@ fn set_dump_is_repeated_until_two_dumps_agree() {
     let mut set = Set::default();
     read_elements(&mut set, || looks.next().unwrap()).unwrap();
     assert_eq!((set.elements == all, looks.next().is_some()), (true, false));
-    // A single-message dump is accepted immediately. Longer dumps that never agree are an error.
+    // A dump that fits in one message is accepted without a second dump. If a dump needs several messages and differs
+    // every time, reading fails.
     let mut set = Set::default();
     let mut times = 0;
     let mut look = |each| {

@@ -145,7 +145,8 @@ impl Drop for TestTable {
 /// Collects the events of test packets.
 struct TraceReader {
     socket: Socket,
-    /// The packet that each trace id belongs to. Only the first event at a base chain has the packet's header.
+    /// Maps the kernel's trace IDs to test packet numbers. The mapping is stored because only the first event at a base
+    /// chain includes the packet's header, which holds the number.
     numbers: BTreeMap<u32, u16>,
     events: BTreeMap<u16, Vec<TraceEvent>>,
     /// The most recent destination address that the trace has shown for each test packet.

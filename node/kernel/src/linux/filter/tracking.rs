@@ -25,12 +25,13 @@ const CHAIN: &str = "track";
 #[derive(Debug)]
 pub struct ConnectionTracker {
     socket: Socket,
-    /// The IDs of the entries that have been returned and still exist.
+    /// The conntrack IDs of the connections that `read_new` has already reported, and that still exist.
     reported: BTreeSet<u32>,
 }
 
 impl ConnectionTracker {
-    /// Turns connection tracking on, with a rule that needs it and has no verdict.
+    /// Enables connection tracking in the namespace, by installing a rule that reads conntrack state but doesn't affect
+    /// any packet.
     ///
     /// # Errors
     /// The namespace can't be entered, or the kernel rejects the rule.
@@ -42,7 +43,8 @@ impl ConnectionTracker {
             transaction.append_rule(CHAIN, rule.compare(true, &[0; 4]));
             transaction.commit(&mut socket)
         };
-        // An owned table disappears even if netnode is killed, but needs Linux 5.12.
+        // Prefer a table that is owned by our socket, because the kernel removes it even if netnode is killed. That
+        // needs Linux 5.12, so fall back to an ordinary table.
         install(Transaction::with_owned_table(INET, TABLE))
             .or_else(|_| install(Transaction::replacing_table(INET, TABLE)))?;
         Ok(Self { socket, reported: BTreeSet::new() })

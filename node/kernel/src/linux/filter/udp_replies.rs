@@ -24,7 +24,8 @@ use super::{
 use crate::linux::{attributes::Attributes, socket::Socket};
 
 const TABLE: &str = "netnode-replies";
-/// Holds the port of each client, the server's port and the client's address. The kernel limits it to 65,535 entries.
+/// The set of recent UDP clients, keyed by client port, server port and client address. The kernel limits it to 65,535
+/// entries.
 const CLIENTS: &str = "clients";
 const OUTPUT_CHAIN: &str = "out";
 /// How long a client is remembered after its last request. Conntrack's timeout for UDP streams is shorter.
@@ -33,7 +34,7 @@ const CLIENT_TIMEOUT_MS: u64 = 180_000;
 const PRIORITY: i32 = -310;
 /// The first register of a key.
 const KEY: Register = Register(4);
-/// The type by which `nft` prints IPv6 addresses.
+/// The `nft` data type number for IPv6 addresses, which tells `nft` how to print set elements.
 const ADDRESS_TYPE_V6: u32 = 8;
 
 /// Installs the rules for requests to `address`, unless the socket's namespace has them.
@@ -59,7 +60,8 @@ pub(in super::super) fn install(socket: &mut Socket, address: IpAddr) -> io::Res
         .bytes(set::TIMEOUT, &CLIENT_TIMEOUT_MS.to_be_bytes());
     transaction.push(NEWSET, NLM_F_CREATE, clients);
     transaction.add_base_chain(&input_chain, LOCAL_IN, PRIORITY, NLM_F_CREATE);
-    // This type of chain routes a packet again after its source has changed.
+    // Use a chain of type `route`, so that the kernel routes a reply again after the chain has changed its source
+    // address.
     transaction.add_chain("route", OUTPUT_CHAIN, LOCAL_OUT, PRIORITY, NLM_F_CREATE);
     // Remember the clients that send to `address`. Forget a client when it sends to another of the container's
     // addresses, for example through a port that Docker publishes.

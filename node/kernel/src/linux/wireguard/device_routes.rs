@@ -30,7 +30,8 @@ use crate::linux::{forwarding::enable_sysctl, has_v6, namespace::inside, socket:
 const DEVICE_PRIORITY: u32 = 100;
 const RETURN_PRIORITY: u32 = 200;
 const RETURN_TABLE: u32 = 200;
-/// Both ends of a veth pair have this address. Without neighbour discovery, a link sends its frames to its own address.
+/// The MAC address of both ends of each veth pair between a tunnel and a gateway. The links don't use neighbour
+/// discovery, so each end addresses frames to its own MAC address, which must therefore equal its peer's.
 const VETH_MAC: [u8; 6] = [0x02, 0x6e, 0x6e, 0x64, 0x65, 0x76];
 
 /// A netlink socket in the namespace of a tunnel or a gateway.
@@ -184,7 +185,8 @@ fn device_rules(devices: &BTreeMap<Ipv4Addr, NetworkId>) -> BTreeSet<(IpAddr, u3
         .collect()
 }
 
-/// The routing table of a gateway. The top bit keeps it apart from the kernel's own tables.
+/// Derives the number of a device gateway's routing table from the gateway's ID. The top bit is set, so that the number
+/// never collides with the kernel's built-in tables.
 fn table_of(NetworkId([a, b, c, d, ..]): NetworkId) -> u32 {
     u32::from_be_bytes([a | 0x80, b, c, d])
 }

@@ -73,7 +73,8 @@ impl DeviceGateways {
         set_peers(&mut link, &seen.unwrap_or_default(), &setup.peers)?;
         let devices: BTreeMap<Ipv4Addr, NetworkId> = setup.peers.values().copied().collect();
         router.remove_other_rules(&devices)?;
-        // The kernel keeps the sessions if these values are unchanged.
+        // Setting the key and port again is harmless, because the kernel keeps existing WireGuard sessions if both are
+        // unchanged.
         link.set_device(vec![
             Attribute::PrivateKey(setup.private_key),
             Attribute::ListenPort(setup.port),

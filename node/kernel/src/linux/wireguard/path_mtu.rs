@@ -80,7 +80,7 @@ impl MtuProber {
     }
 }
 
-/// Reads the MTU of each host that has a route of its own. Blocks the thread.
+/// Reads the path MTUs that are stored in the WireGuard link's per-host routes. Blocks the thread.
 ///
 /// # Errors
 /// The link doesn't exist, or the routes can't be read.
@@ -107,7 +107,8 @@ pub fn path_mtus() -> io::Result<BTreeMap<Ipv4Addr, u32>> {
     Ok(routes.collect())
 }
 
-/// Gives exactly these hosts a route with an MTU. Blocks the thread.
+/// Adds or updates a route with the given MTU for each host in `wanted`, and removes such routes for all other hosts.
+/// Blocks the thread.
 ///
 /// # Errors
 /// The link doesn't exist, or the kernel rejected a route.

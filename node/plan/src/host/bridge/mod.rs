@@ -52,7 +52,8 @@ pub struct Endpoint {
     pub reached: Vec<IpNet>,
     /// Whether the endpoint is also a backend of host ports that have several backends.
     pub shares_ports: bool,
-    /// The connections through published ports that survive a conntrack flush. With `None`, all are flushed.
+    /// Which of the endpoint's connections through published ports are kept when conntrack entries are flushed. `None`
+    /// keeps none of them.
     pub kept: Option<Kept>,
     /// The outbound traffic that the interface carries, if it provides the default route.
     pub exit: Exit,
@@ -120,14 +121,14 @@ pub fn plug(network: &Network<'_>, endpoint: &Endpoint) -> Desired {
 }
 
 impl Network<'_> {
-    /// Whether endpoints must be isolated from each other. Sandboxes of different overlays share the gateway
-    /// network.
+    /// Whether the bridge must block traffic between its endpoints. That is true only for the gateway network, which
+    /// containers of different overlays share for outbound access.
     fn isolates_endpoints(&self) -> bool {
         self.record.name.as_str() == GATEWAY
     }
 
-    /// Whether the packet filter isolates this endpoint instead of the bridge. With `br_netfilter`, the
-    /// bridge would drop connections from neighbouring endpoints to this endpoint's published ports.
+    /// Whether nftables rules must isolate this endpoint, instead of the bridge port's `isolated` flag. With
+    /// `br_netfilter`, that flag would also block neighbouring endpoints from this endpoint's published ports.
     fn isolates_by_filter(&self, endpoint: &Endpoint) -> bool {
         self.filters_bridges && endpoint.has_published_ports() && self.isolates_endpoints()
     }

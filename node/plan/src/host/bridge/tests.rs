@@ -29,7 +29,7 @@ fn record(prefixes: &[(&str, &str)], internal: bool) -> NetworkRecord {
     }
 }
 
-/// Endpoints whose addresses end in these numbers.
+/// Plans a bridge network with one endpoint for each number, which is used as the last part of the endpoint's address.
 fn wanted(record: &NetworkRecord, numbers: &[u8]) -> Desired {
     let endpoint = |n: &u8| {
         let interface = LinkName::new("eth0").unwrap();
@@ -62,7 +62,7 @@ fn wanted(record: &NetworkRecord, numbers: &[u8]) -> Desired {
 }
 
 #[test]
-fn bridge_plan_has_gateway_addresses_nat_and_static_ports() {
+fn a_bridge_network_gets_gateway_addresses_nat_and_ports_without_mac_learning() {
     let record = record(&[("172.18.0.0/20", "172.18.0.1"), ("fd00::/64", "fd00::1")], false);
     let Desired { links: wanted, firewalls, .. } = wanted(&record, &[2, 3]);
     let host = &wanted[&Netns::Host];
@@ -99,7 +99,7 @@ fn internal_network_has_no_routes_or_forwarding() {
 }
 
 #[test]
-fn gateway_bridge_ports_are_isolated() {
+fn containers_on_the_shared_gateway_bridge_are_isolated_from_each_other() {
     let mut record = record(&[("172.18.0.0/20", "172.18.0.1")], false);
     record.name = Name::new(GATEWAY).unwrap();
     let wanted = wanted(&record, &[2]).links;

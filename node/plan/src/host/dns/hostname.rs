@@ -21,8 +21,8 @@ impl Hostname {
         name == self.name || strip_domain(name, domain) == Some(&self.name)
     }
 
-    /// Like [`View::addresses`], but the host name takes precedence over all other names. Its first label
-    /// (`hostname -s`) resolves only if nothing else has that name.
+    /// Like [`View::addresses`], but the container's full host name takes precedence over all other names. The short
+    /// host name (`hostname -s`) resolves only if no service or endpoint has that name.
     pub fn addresses(
         &self,
         view: &View<'_>,

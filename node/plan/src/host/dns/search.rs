@@ -1,14 +1,15 @@
 //! Prevents a resolver's search list from resolving an internal name to an external host.
 //!
-//! After an empty response for `db`, glibc queries `db.corp.example` regardless of the response code, and a
-//! wildcard record there would match. Such a query therefore gets no address either if it follows
-//! immediately. External names must stay resolvable unless the sandbox has just queried the internal name.
+//! After an empty response for the internal name `db`, glibc tries `db.corp.example` regardless of the response code,
+//! and a wildcard record in that domain would match. If such an expanded query immediately follows the internal one, it
+//! therefore gets no address either. At any other time, the expanded name is forwarded like any external name.
 
 use alloc::{collections::BTreeMap, string::String};
 
 use super::{Family, Verdict, view::strip_domain};
 
-/// Maximum delay between two queries of the same search.
+/// Maximum delay between a query for an internal name and the follow-up query with a search domain appended. A later
+/// query is treated as unrelated.
 const SEARCH_TIMEOUT_MS: u64 = 2_000;
 /// Maximum number of searches tracked per sandbox and address family. The oldest is evicted first.
 const MAX_SEARCHES: usize = 256;
@@ -31,8 +32,8 @@ pub struct SearchList<'a> {
 }
 
 impl Searches {
-    /// Records the verdict of a [`View`](super::View) for a name, and returns the verdict to send to the
-    /// sandbox.
+    /// Takes the lookup result of a [`View`](super::View), and returns the result to send to the sandbox. The result is
+    /// replaced if the name is a search list expansion of an internal name that has just returned no address.
     pub fn handle(
         &mut self,
         now_ms: u64,
@@ -76,7 +77,7 @@ mod tests {
     };
 
     #[test]
-    fn search_list_expansion_of_a_local_name_is_not_forwarded() {
+    fn an_internal_name_retried_with_a_search_domain_is_not_forwarded_upstream() {
         let list = SearchList { own: "our.internal", others: &["corp.example".into()] };
         let mut searches = Searches::default();
         for (now_ms, name, family, of_view, expected) in [

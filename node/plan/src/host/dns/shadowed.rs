@@ -14,11 +14,11 @@ use crate::{
     tables::services::Listed,
 };
 
-/// Maps a service to its shadowed names and aliases, each with the service that it resolves to instead.
+/// For each service, lists the names and aliases that resolve to a different service, together with that other service.
 pub type Shadowed = BTreeMap<ServiceId, Vec<(String, ServiceId)>>;
 
-/// Finds the shadowed names among the services of one or more networks. Identical service names are excluded,
-/// because they are handled as conflicting claims.
+/// Finds the service names and aliases that resolve to a different service, on one or more networks. Services with
+/// exactly the same name are not reported here, because they are reported as a name conflict instead.
 pub fn shadowed<'a>(
     services: impl IntoIterator<Item = (ServiceId, &'a Listed)>,
     is_empty: impl Fn(&ServiceRecord) -> bool,
@@ -54,7 +54,7 @@ mod tests {
     };
 
     #[test]
-    fn service_name_shadows_an_alias_and_older_shadows_newer() {
+    fn a_contested_dns_name_prefers_a_service_name_to_an_alias_and_then_the_older_service() {
         let id = |n| ServiceId([n; 16]);
         let service = |n: u8, name: &str, network, aliases: &str| {
             let plain = ServiceRecord::new(
@@ -79,7 +79,7 @@ mod tests {
         );
         let without_web = shadowed(all.iter(), |record| record.name.as_str() == "web");
         assert_eq!(without_web[&id(1)], [("db".into(), id(3)), ("www".into(), id(3))]);
-        // Both services keep working, each with its own backends and ports.
+        // Names that differ only in case are not a conflict, so both services keep their own backends and ports.
         let younger = all.named(&"Web".parse().unwrap()).unwrap();
         assert!(younger.0 == id(2) && younger.1.conflicts.is_empty());
     }

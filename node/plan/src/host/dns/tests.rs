@@ -113,7 +113,7 @@ fn endpoint_resolves_by_short_and_qualified_names() {
 }
 
 #[test]
-fn name_without_an_address_of_the_family_returns_nodata() {
+fn a_name_without_an_address_of_the_queried_ip_version_returns_nodata() {
     let mut site = Site::new();
     put(&mut site.zone, A, 1, &endpoint("api", &["10.0.0.2/24"]), OwnerStatus::Up);
     assert_eq!(site.ask("api", Family::V6), (Verdict::NoData, vec![]));
@@ -189,7 +189,7 @@ fn service_name_resolves_only_to_backends_that_accept_connections() {
 }
 
 #[test]
-fn backends_on_suspected_hosts_sort_last_and_on_failed_hosts_are_omitted() {
+fn dns_answers_list_backends_on_suspected_hosts_last_and_omit_those_on_failed_hosts() {
     let mut site = Site::new();
     for id in 2..10 {
         let record = backend(&format!("web.{id}"), &format!("10.0.0.{id}/24"));
@@ -203,14 +203,14 @@ fn backends_on_suspected_hosts_sort_last_and_on_failed_hosts_are_omitted() {
     let record = backend("web.2", "10.0.0.2/24");
     put(&mut site.zone, A, 2, &record, OwnerStatus::Failed);
     assert_eq!(site.v4("web").len(), 7);
-    // The name is still ours: upstream resolvers are not asked.
+    // The name of an endpoint on a failed node gets an empty answer, and is not forwarded to upstream resolvers.
     assert_eq!(site.verdict("web.2"), Verdict::NoData);
     put(&mut site.zone, A, 2, &record, OwnerStatus::Up);
     assert_eq!(site.v4("web.2"), ["10.0.0.2"]);
 }
 
 #[test]
-fn lookup_explanation_matches_the_dns_answer() {
+fn the_diagnostic_explanation_of_a_lookup_agrees_with_the_dns_answer() {
     let mut site = Site::new();
     for (id, standing) in
         [(2, OwnerStatus::Up), (3, OwnerStatus::Suspected), (4, OwnerStatus::Failed)]
@@ -425,7 +425,7 @@ fn service_resolves_by_its_aliases() {
 }
 
 #[test]
-fn name_resolves_only_in_the_first_network_that_has_the_name() {
+fn a_name_on_several_of_a_containers_networks_resolves_only_on_the_first_network() {
     let zone = |addresses: &[&str], standing| {
         let mut zone = Zone::default();
         put(&mut zone, A, 1, &endpoint("db", addresses), standing);
@@ -455,7 +455,7 @@ fn name_resolves_only_in_the_first_network_that_has_the_name() {
 }
 
 #[test]
-fn shared_service_alias_prefers_the_service_with_backends() {
+fn an_alias_shared_by_two_services_resolves_to_the_service_that_has_backends() {
     let mut site = Site::new();
     let labels: alloc::collections::BTreeMap<_, _> = [(ALIASES.into(), "www".into())].into();
     let old = ServiceRecord { name: name("old"), ..service(ServiceMode::Vip, &["10.0.0.8"], 1) };
@@ -466,8 +466,8 @@ fn shared_service_alias_prefers_the_service_with_backends() {
     assert_eq!(site.v4("www"), ["10.0.0.8"]);
     put(&mut site.zone, A, 1, &backend("one", "10.0.0.1/24"), OwnerStatus::Up);
     assert_eq!(site.v4("www"), ["10.0.0.9"]);
-    // A service keeps a shared alias even if its backend is unhealthy, so that its clients don't reach another
-    // application.
+    // An unhealthy backend counts as a backend, so the older service owns the alias, and its clients are not sent to
+    // the other service.
     let sick = Backend { health: Health::Unhealthy, ..Backend::new(name("old"), name("two")) };
     let sick = EndpointRecord { backend: Some(sick), ..endpoint("two", &["10.0.0.2/24"]) };
     put(&mut site.zone, A, 2, &sick, OwnerStatus::Up);
@@ -475,7 +475,7 @@ fn shared_service_alias_prefers_the_service_with_backends() {
 }
 
 #[test]
-fn shared_backend_alias_prefers_ready_backends() {
+fn an_alias_of_several_backends_resolves_to_unhealthy_ones_only_if_none_is_healthy() {
     let mut site = Site::new();
     let with = |task: &str, address: &str, health| {
         let backend = Some(Backend { health, ..Backend::new(name("web"), name(task)) });
@@ -491,7 +491,7 @@ fn shared_backend_alias_prefers_ready_backends() {
 }
 
 #[test]
-fn running_containers_take_over_the_names_of_a_stopped_service() {
+fn a_name_resolves_to_a_running_container_rather_than_a_docker_service_without_backends() {
     let mut site = Site::new();
     let labels = [(ALIASES.into(), "db".into()), ("netnode.docker".into(), "yes".into())].into();
     let stopped = ServiceRecord { labels, ..service(ServiceMode::Vip, &["10.0.0.9"], 1) };

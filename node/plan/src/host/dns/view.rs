@@ -135,9 +135,8 @@ impl View<'_> {
         }
     }
 
-    /// The networks that may answer for a name. On a shared network, several services may have the name as an
-    /// alias. That network is skipped if the name is unambiguous on another one, such as the network of the
-    /// sandbox's own Compose project.
+    /// Returns the networks to search for a name. A network on which several services share the name as an alias is
+    /// skipped if the name is unambiguous on another network, such as that of the sandbox's own Compose project.
     fn candidate_networks(&self, name: &str) -> impl Iterator<Item = &Seat<'_>> {
         let is_plain =
             move |seat: &Seat<'_>| seat.zone.has_name(name) && !seat.zone.is_shared_alias(name);
@@ -152,8 +151,8 @@ impl View<'_> {
         if name == self.domain { Some("") } else { strip_domain(name, self.domain) }
     }
 
-    /// Whether the network `seat` is still synchronising, and may yet receive a name that another network already has.
-    /// In that case, the other network must not answer for the name.
+    /// Whether the network `seat` is still synchronising while another network of the sandbox has the name. The name
+    /// may yet appear on `seat`, so a network later in the lookup order must not answer for it.
     fn may_still_receive_name(&self, seat: &Seat<'_>, name: &str) -> bool {
         !seat.synced && self.seats.iter().any(|other| other.zone.has_name(name))
     }

@@ -24,7 +24,7 @@ use crate::{
 
 /// Prefix of the name that resolves to the backends of a service, as in Docker's swarm mode.
 pub(super) const TASKS_PREFIX: &str = "tasks.";
-/// The label of services that Docker's plugin keeps while their containers are stopped.
+/// The label that marks a service which netnode's Docker plugin keeps even while the service's containers are stopped.
 const DOCKER_LABEL: &str = "netnode.docker";
 
 /// The state of an endpoint's node.
@@ -49,7 +49,7 @@ pub enum Part {
         id: ServiceId,
         /// The virtual addresses. Empty if the name resolves to the backends.
         vips: Vec<IpAddr>,
-        /// False if an older service owns the name.
+        /// Whether the name resolves to this service. It doesn't if an older service has the same name.
         has_name: bool,
     },
     /// A matching endpoint.
@@ -103,8 +103,8 @@ struct NameEntry {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Zone {
     endpoints: BTreeMap<EndpointId, BTreeMap<NodeId, Arc<EndpointNames>>>,
-    /// Aliases stored outside the endpoint rows, by part number. They apply while the same node's endpoint
-    /// row is current.
+    /// The aliases that are stored in separate rows from their endpoint, keyed by endpoint, node and part number. They
+    /// apply only while the endpoint's current row comes from the same node.
     alias_parts: BTreeMap<(EndpointId, NodeId, u8), Arc<AliasesRecord>>,
     services: BTreeMap<ServiceId, Arc<ServiceRecord>>,
     names: BTreeMap<String, NameEntry>,
@@ -208,7 +208,8 @@ impl Zone {
         self.services.insert(id, record);
     }
 
-    /// The authoritative row of an endpoint, chosen by the same rule as for the overlay's forwarding entries.
+    /// Returns an endpoint's current row. An endpoint that is moving has a row from each node, and the row of its
+    /// latest move wins, as it does for the overlay's forwarding entries.
     fn current_row(&self, id: EndpointId) -> Option<&Arc<EndpointNames>> {
         latest(self.endpoints.get(&id)?, |held| held.moves).map(|(_, held)| held)
     }
@@ -320,8 +321,8 @@ impl Zone {
         self.names.get(&to_lowercase(&service.name)).is_some_and(NameEntry::has_backends)
     }
 
-    /// Whether an endpoint owns an address that it claims. In a conflict, packets reach only the winner, so
-    /// the loser's clients would connect to the wrong endpoint.
+    /// Whether an endpoint has won any conflict over this address. Packets for the address reach only the winner, so
+    /// resolving the loser's name to it would send clients to the wrong endpoint.
     fn owns_address(&self, id: EndpointId, held: &EndpointNames, address: &IpAddr) -> bool {
         let rank = |id: EndpointId, held: &EndpointNames| {
             precedence((held.node, id), held.standing != OwnerStatus::Failed, held.moves)
@@ -426,8 +427,8 @@ impl NameEntry {
     }
 }
 
-/// Whether a service may exist for a long time without backends. While it has none, running containers take
-/// precedence for its names.
+/// Whether netnode's Docker plugin keeps the service while its containers are stopped. While such a service has no
+/// backends, a running container with the same name or alias takes precedence in DNS.
 fn outlasts_backends(service: &ServiceRecord) -> bool {
     service.labels.contains_key(DOCKER_LABEL)
 }
@@ -466,8 +467,8 @@ impl EndpointNames {
 
     /// All names of the endpoint, including the additional `aliases`.
     fn names<'a>(&self, aliases: impl Iterator<Item = &'a Alias>) -> BTreeSet<(String, MatchKind)> {
-        // Omit own names that equal the service's name, which must resolve to this endpoint only while it accepts new
-        // connections.
+        // Drop the endpoint's name or alias if it equals the name of its service. An endpoint's own names resolve even
+        // while it is not ready, but the service name must resolve only to ready backends.
         let is_services = |name: &String| {
             self.serves.as_ref().is_some_and(|(service, ..)| *name == to_lowercase(service))
         };

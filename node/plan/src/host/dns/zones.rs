@@ -10,8 +10,8 @@ use crate::records::{
     AliasesRecord, EndpointId, EndpointRecord, NetworkId, ServiceId, ServiceRecord,
 };
 
-/// A zone for each network, updated row by row. Rows of endpoints come from the network itself, rows of services from
-/// the cluster's network; the latter name the network that they are on.
+/// The DNS zones of all networks, updated row by row. Endpoint rows arrive from each network's own tables. Service rows
+/// arrive from the cluster-wide tables, and each specifies the network that it belongs to.
 #[derive(Clone, Debug, Default)]
 pub struct Zones {
     zones: BTreeMap<NetworkId, Zone>,

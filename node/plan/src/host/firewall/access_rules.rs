@@ -18,7 +18,8 @@ pub enum DeniedPath {
     Published,
     /// A connection to an external destination.
     Outbound,
-    /// A connection to a published port of the host. The packet already has the address of that port's container.
+    /// An outbound connection from the container to a port that its own host publishes. DNAT has already changed the
+    /// logged packet's destination to the container behind that port.
     Translated,
 }
 
@@ -44,7 +45,7 @@ impl DeniedPath {
 /// Matches connections whose `port` is among `ports`. `None` matches all connections.
 pub(super) fn match_ports(ports: Option<Ports>, port: Ct) -> Vec<Expr> {
     let Some(Ports { protocol: of, first, last }) = ports else { return Vec::new() };
-    // The kernel evaluates a comparison inline, but a range by a function call.
+    // Use a plain comparison for a single port, because the kernel evaluates it faster than a range expression.
     let in_range = if first == last {
         equals(first.to_be_bytes().into())
     } else {

@@ -107,8 +107,8 @@ pub(super) fn render(firewall: &SandboxFirewall, is_host: bool, table: &mut Tabl
         ("balance-in", chain(Kind::Nat, Hook::Prerouting, DSTNAT, balance)),
         ("refuse-through", chain(Kind::Filter, Hook::Forward, FILTER, reject_rules)),
     ];
-    // On the host, don't balance forwarded connections. Their clients aren't on the network, and the host would accept
-    // their translated packets as connections to published ports.
+    // In the host's namespace, omit the chains that balance forwarded connections. Those clients are not members of the
+    // network, and after DNAT the host's firewall would accept their packets as connections to published ports.
     let chains = own.into_iter().chain(forwarded.into_iter().filter(|_| !is_host));
     table.chains.extend(chains.map(|(name, chain)| (name.into(), chain)));
     table.chains.extend([invalid::resets_chain()]);
@@ -144,7 +144,8 @@ pub(super) fn rebalance(before: &SandboxFirewall, now: &SandboxFirewall) -> Opti
     for (network, balance) in &now.balances {
         let others = || now.balances.iter().chain(&before.balances).filter(|(n, _)| *n != network);
         for (vip, old, new) in balance.moved(before.balances.get(network)?) {
-            // If the subnets of two networks overlap, only a full comparison tells which of them has the address.
+            // Fall back to a full comparison if another network also has this virtual address, which can happen when
+            // subnets overlap. Only the full comparison determines which network's backends are used.
             if others().any(|(_, other)| other.get(vip).is_some()) {
                 return None;
             }
@@ -167,7 +168,7 @@ pub(super) fn rebalance(before: &SandboxFirewall, now: &SandboxFirewall) -> Opti
         edits.push(Edit::AddSet(kind.name(family), kind.empty_set(family)));
     }
     for ((kind, family), (gone, added)) in changes {
-        // Removals first: a key must be free before it can get another value.
+        // Remove elements before adding any, because a map key must be deleted before it can be added with a new value.
         edits.push(Edit::RemoveElements(kind.name(family), gone));
         edits.push(Edit::AddElements(kind.name(family), added));
     }
@@ -191,7 +192,7 @@ pub fn slots(there: &SeenFirewall) -> Vec<(IpAddr, IpAddr)> {
         let names = [SetKind::Backends.name(family), set_name("backends", family)];
         let maps = names.into_iter().filter_map(|name| table.sets.get(&name));
         maps.flat_map(|map| &map.elements).filter_map(move |(key, to)| {
-            // The number of the slot comes after the address.
+            // The key is the virtual address followed by the slot number, so decode only its leading bytes.
             Some((decode_address(family, key.get(..to.len())?)?, decode_address(family, to)?))
         })
     };
@@ -215,7 +216,8 @@ pub fn balanced(there: &SeenFirewall) -> BTreeSet<IpAddr> {
     sets.flat_map(|(_, set)| set.elements.keys().filter_map(address)).collect()
 }
 
-/// The distinct slot counts in use, per address family.
+/// Returns the distinct numbers of backend slots that the virtual addresses have, per address family. Each number needs
+/// its own set and DNAT rule.
 fn tiers(firewall: &SandboxFirewall) -> BTreeSet<(Family, usize)> {
     firewall.balances.values().flat_map(Balance::tiers).collect_small()
 }
@@ -244,12 +246,14 @@ fn dnat_rules(tiers: &BTreeSet<(Family, usize)>, of: Family) -> Vec<Rule> {
     tiers.map(|(_, slots)| dnat_rule(of, *slots)).collect()
 }
 
-/// `ip daddr @services-v4-N meta priority set numgen random mod N dnat ip to ip daddr . meta priority map @slots-v4`
+/// Builds the rule that sends connections for virtual addresses with N backend slots to a random slot: `ip daddr
+/// @services-v4-N meta priority set numgen random mod N dnat ip to ip daddr . meta priority map @slots-v4`.
 fn dnat_rule(of: Family, slots: usize) -> Rule {
     let at = address_field(of);
     let slot: Register = register_after(FIRST, at);
     let modulus = u32::try_from(slots).unwrap_or(u32::MAX);
-    // The chain sees only this IP version, but `nft` needs the match to recognise the address.
+    // Match the IP version although the chain only receives packets of that version, because `nft` needs the match to
+    // print the following field as an address.
     let mut rule = family(of);
     rule.extend([
         load(at, FIRST),

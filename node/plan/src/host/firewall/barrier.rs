@@ -48,7 +48,7 @@ impl Barrier {
         Dropper::from(self).name()
     }
 
-    /// The command that accepts these packets: see [`Dropper::open_port`].
+    /// Returns the shell command that makes this firewall accept the traffic in `opening`; see [`Dropper::open_port`].
     pub fn command(&self, opening: Opening, is_inside: bool) -> String {
         Dropper::from(self)
             .open_port(opening, is_inside)
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tunnelled_ports_are_opened_only_on_the_wireguard_interface() {
+    fn suggested_firewall_commands_for_traffic_inside_wireguard_open_only_that_interface() {
         let nft = Barrier::Nft { table: "inet fw".into(), chain: "input".into() };
         let commands = [Barrier::Ufw, Barrier::Iptables { v4: true }, nft]
             .map(|by| by.command(Opening::Udp(4789), true));

@@ -44,7 +44,8 @@ pub enum Capability {
 }
 
 impl Capability {
-    /// The transaction that installs the rules in an empty namespace.
+    /// Builds a transaction with sample rules that use this capability. The kernel supports the capability if it
+    /// accepts the transaction in an empty namespace.
     pub fn trial(self) -> Edits {
         // Use `lo`, the only interface of a new namespace, wherever the rules need an interface.
         let Ok(link) = LinkName::new(LOOPBACK) else { return Edits::new() };

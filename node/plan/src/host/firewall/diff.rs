@@ -20,7 +20,8 @@ use super::{
 };
 use crate::{collect::CollectSmall, host::links::SeenLink, records::LinkName};
 
-/// The name prefix of the sets and chains that are written inside a rule. The kernel removes them with that rule.
+/// The name prefix of anonymous sets and chains, which are defined inline in a rule. The kernel removes them together
+/// with that rule.
 const ANONYMOUS_PREFIX: &str = "__";
 
 /// A transaction: the edits of each of our tables, in this order.
@@ -153,7 +154,8 @@ fn table_edits(wanted: Option<Table>, there: Option<&Table>) -> Vec<Edit> {
     }
 }
 
-/// Whether the table can be changed in place. A table without chains may be dormant, and is recreated.
+/// Whether the installed table can be edited instead of recreated. It must be recreated if a set's types differ, or if
+/// it has no chains, because a dormant (disabled) table is read as empty.
 fn is_compatible(wanted: &Table, there: &Table) -> bool {
     let like = |(name, set): (&String, &Set)| {
         there.sets.get(name).is_none_or(|there| set.is_compatible(there))
@@ -165,7 +167,8 @@ fn is_compatible(wanted: &Table, there: &Table) -> bool {
 pub(super) fn in_place_edits(wanted: Table, there: &Table) -> Vec<Edit> {
     let Table { sets, chains } = wanted;
     let mut edits = Vec::new();
-    // A chain can't move to another hook: it is created again.
+    // Find the chains whose hook or other base chain settings have changed, and delete and recreate them, because the
+    // kernel can't move a chain to another hook.
     let moved = |name: &&String| {
         let bases = [&chains, &there.chains].map(|of| of.get(*name).map(|chain| &chain.base));
         matches!(bases, [Some(one), Some(other)] if one != other) && *name != USER
@@ -200,8 +203,8 @@ pub(super) fn in_place_edits(wanted: Table, there: &Table) -> Vec<Edit> {
         stale.filter(|name| *name != USER && is_removable(name, Object::Chain)).collect();
     edits.extend(stale.iter().map(|name| Edit::SetRules((*name).clone(), Vec::new())));
     for (name, set) in stale_sets {
-        // Empty a verdict map before removing it, because older kernels release a removed map's chains only after the
-        // transaction.
+        // Empty a verdict map before removing it. Otherwise older kernels count its chains as in use until the
+        // transaction ends, and refuse to remove them.
         if set.value == [Field::Chain] && !set.elements.is_empty() {
             edits.push(Edit::RemoveElements(name.clone(), set.elements.clone()));
         }
@@ -222,7 +225,7 @@ fn add_set_edits(edits: &mut Vec<Edit>, wanted: BTreeMap<String, Set>, there: &T
         } else {
             edits.push(Edit::AddSet(name.clone(), Set { is_timed, ..Set::new(&key, &value) }));
         }
-        // Removals first: a key must be free before it can get another value.
+        // Remove elements before adding any, because a map key must be deleted before it can be added with a new value.
         if !gone.is_empty() {
             edits.push(Edit::RemoveElements(name.clone(), gone));
         }

@@ -112,7 +112,8 @@ pub enum Expr {
     KeepHalfClosed,
     /// Issues a verdict for the packet.
     Verdict(Verdict),
-    /// A counter, or the log expression of another program, which doesn't affect the verdict.
+    /// An expression that doesn't affect the verdict, identified by its kernel name: a counter, or another program's
+    /// log expression.
     Aside(String),
     /// Drops the packet and notifies its sender.
     Reject(Refusal),
@@ -181,7 +182,8 @@ pub enum Target {
     ConnectionMark,
     /// The connection's labels, 128 bits. Labels that are already set stay.
     ConnectionLabels,
-    /// The conntrack zone of the original direction, 16 bits. Replies have none.
+    /// The conntrack zone, 16 bits. It is set only for the connection's original direction, so replies are looked up in
+    /// the default zone.
     OriginalZone,
     /// Whether the kernel reports the rules that the packet matches, one byte.
     Trace,
@@ -221,7 +223,8 @@ pub enum Meta {
     InType,
     /// Whether the packet came in by IPsec, one byte.
     Secured,
-    /// User ID of the socket that sent the packet, 32 bits. Nothing matches without a socket of the same namespace.
+    /// The user ID of the socket that sent the packet, 32 bits. The rule doesn't match if the packet has no socket, or
+    /// if its socket is in another namespace.
     SocketUser,
     /// The kind of MAC address that the frame was sent to (`PACKET_*`), one byte.
     PacketType,

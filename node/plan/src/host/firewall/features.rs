@@ -61,7 +61,7 @@ impl FilterFeature {
         Self::NestedDns,
     ];
 
-    /// The feature that a chain belongs to by its name.
+    /// Determines from a chain's name which feature the chain belongs to.
     fn of_chain(name: &str) -> Option<Self> {
         Some(match name.split_once('-').unwrap_or((name, "")) {
             ("access" | "hold" | "from" | "to", _) => Self::Policies,
@@ -109,7 +109,8 @@ pub(super) enum Object {
     Set(String),
 }
 
-/// Replaces the objects of the `frozen` features in `wanted` with those in `there`.
+/// For each `frozen` feature, whose new rules the kernel has rejected, replaces its chains and sets in `wanted` with
+/// the installed versions from `there`.
 pub(super) fn freeze(frozen: &BTreeSet<FilterFeature>, wanted: &mut Tables, there: &Tables) {
     if frozen.is_empty() {
         return;
@@ -142,7 +143,7 @@ fn freeze_table(wanted: &mut Table, there: &Table, is_frozen: &impl Fn(&str) -> 
     };
     for object in own(wanted) {
         match &object {
-            // A chain of a feature that isn't frozen jumps to this chain, so keep it as an empty chain.
+            // Keep this chain, but empty it, because a rule of another feature that is still being updated jumps to it.
             Object::Chain(name) if live.contains(&object) => {
                 drop(wanted.chains.insert(name.clone(), Chain::default()));
             }
@@ -162,9 +163,9 @@ fn freeze_table(wanted: &mut Table, there: &Table, is_frozen: &impl Fn(&str) -> 
     }
 }
 
-/// The chains and sets that the administrator's rules in [`USER`] may depend on. Not every reference can be decoded, so
-/// this includes all chains that our own rules don't use. If one of the administrator's rules updates a set, it also
-/// includes all sets that our own rules don't use.
+/// Returns the chains and sets to keep because the administrator's rules in [`USER`] may use them. netnode can't decode
+/// every reference in those rules, so it keeps every chain that its own rules don't use. If an administrator's rule
+/// updates a set, it also keeps every set that its own rules don't use.
 pub(super) fn user_objects(table: &Table) -> BTreeSet<Object> {
     if table.chains.get(USER).is_none_or(|chain| chain.rules.is_empty()) {
         return BTreeSet::new();
@@ -183,8 +184,8 @@ pub(super) fn user_objects(table: &Table) -> BTreeSet<Object> {
     theirs
 }
 
-/// The selected chains, and all objects that they refer to. References are followed only through the chains that
-/// `is_entered` accepts.
+/// Returns the selected chains, and all chains and sets that they refer to directly or indirectly. The search descends
+/// only into chains for which `is_entered` returns true.
 fn reachable(
     table: &Table,
     is_selected: impl Fn(&str, &Chain) -> bool,

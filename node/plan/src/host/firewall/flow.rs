@@ -31,14 +31,14 @@ impl Flow {
             && self.is_answered
     }
 
-    /// Whether the entry is still valid under `balances`. `gone` holds the virtual addresses that were
-    /// removed.
+    /// Whether this conntrack entry may stay, given the current load balancer backends in `balances`. `gone` holds the
+    /// virtual addresses that have been removed.
     pub fn is_kept_by(&self, balances: &[Balance], gone: &BTreeSet<IpAddr>) -> bool {
         let (front, to) = (self.front.ip(), self.to.ip());
         let is_tcp = self.protocol == Protocol::Tcp.number();
         if front == to {
-            // The flow is untranslated. If its destination is a virtual address, it predates that address, and is kept
-            // only if it is an established connection.
+            // The flow has no DNAT. If its destination is a virtual address, the flow began before that address was
+            // load balanced, so keep it only if it is an established connection.
             let is_balanced = balances.iter().any(|balance| balance.get(front).is_some());
             return self.is_established() || !is_balanced;
         }

@@ -21,8 +21,8 @@ pub type PortBackend = (u8, u16, Option<IpAddr>, SocketAddr, u16);
 pub struct RemoteBackends {
     /// The subnets that contain these backends.
     pub subnets: BTreeSet<IpNet>,
-    /// Backends that keep their existing connections, even if they get no new ones. For other destinations in
-    /// `subnets`, [`HostFirewall::endpoints`] decides which connections are kept.
+    /// The remote backends whose existing connections are kept, even if they get no new connections. For any other
+    /// destination in `subnets`, [`HostFirewall::endpoints`] determines which connections are kept.
     pub leads: BTreeSet<PortBackend>,
 }
 
@@ -33,7 +33,8 @@ pub struct ConntrackFlush {
     subnets: BTreeSet<IpNet>,
     endpoints: BTreeMap<IpAddr, Kept>,
     leads: BTreeSet<PortBackend>,
-    /// The mappings in `leads` that are ranges, and so can't be looked up by port.
+    /// The subset of the port mappings in `leads` that cover a port range. They are stored separately, because a lookup
+    /// by port number can't find them.
     ranges: BTreeSet<PortBackend>,
     /// Subnets whose outbound traffic is masqueraded.
     masqueraded: BTreeSet<IpNet>,
@@ -73,17 +74,18 @@ impl ConntrackFlush {
         }
     }
 
-    /// Returns the conntrack flush to run after our nftables rules have been missing. It removes only the connections
-    /// that should have been translated but were not.
+    /// Returns the conntrack flush to run after netnode has restored its missing nftables rules. It removes only the
+    /// connections that escaped NAT while the rules were missing.
     pub fn untranslated(&self) -> Option<Self> {
         let is_needed = !self.leads.is_empty() || !self.masqueraded.is_empty();
         is_needed.then(|| Self { subnets: BTreeSet::new(), ..self.clone() })
     }
 
-    /// Returns the flush to run after a change from `before`, or `None` if none is needed. It also covers
-    /// previous subnets, and connections that started before their port had a backend.
+    /// Returns the conntrack flush that is needed after the published ports have changed from `before`, or `None` if no
+    /// flush is needed. The flush also covers subnets that have been removed, and connections that started before their
+    /// port had a backend.
     pub fn ends_of(&self, before: &Self) -> Option<Self> {
-        // Both maps are sorted, so one pass over each is enough.
+        // Both endpoint maps are sorted by address, so one iterator over the current map can serve all lookups.
         let mut present = self.endpoints.iter();
         let keeps_less = |(at, kept): (&IpAddr, &Kept)| {
             present.find(|(address, _)| *address == at).is_none_or(|(_, now)| now < kept)
@@ -111,8 +113,9 @@ impl ConntrackFlush {
         flow.is_established() || !(self.lacks_snat(flow, &is_own) || is_forwarded())
     }
 
-    /// Whether a translated connection is kept. A connection to an endpoint is kept while the port forwards
-    /// there, or while the endpoint retains its connections. All other connections are kept.
+    /// Whether to keep a connection with DNAT. A connection to one of our endpoints is kept if the published port still
+    /// forwards to that endpoint, or if `endpoints` says that the endpoint keeps its existing connections. Connections
+    /// to any other destination are always kept.
     fn keeps_translated(&self, flow: &Flow, is_own: impl Fn(IpAddr) -> bool) -> bool {
         let to = flow.to;
         let is_forwarded = || self.backends_for(flow).any(|lead| lead == to);
@@ -138,7 +141,8 @@ impl ConntrackFlush {
         }
     }
 
-    /// Whether this is a UDP flow to a port that a host process has taken over.
+    /// Whether this is a UDP flow to a service port that netnode has stopped forwarding, because a process on the host
+    /// listens on that port.
     fn targets_host_process(&self, flow: &Flow) -> bool {
         let at = flow.front.ip();
         let has_address = |front: &Front| match front.bind {
@@ -224,7 +228,7 @@ mod tests {
     const TWO: &str = "10.1.0.3:5353";
 
     #[test]
-    fn only_connections_to_an_endpoint_that_is_gone_are_flushed() {
+    fn published_port_flows_are_flushed_only_if_their_backend_is_removed_or_replaced() {
         let udp = |to| flow(Protocol::Udp, FRONT, to);
         let tcp = |to| flow(Protocol::Tcp, FRONT, to);
         let both = |kept| host(&[("10.1.0.2", kept), ("10.1.0.3", Kept::All)], ONE);
@@ -245,7 +249,8 @@ mod tests {
         let passed = host(&[("10.1.0.2", Kept::Connections), ("10.1.0.3", Kept::All)], TWO);
         let ends = passed.ends_of(&silent).unwrap();
         assert!(keeps(&ends, &tcp(ONE)) && !keeps(&ends, &udp(ONE)));
-        // Another service has the port now.
+        // The port has passed to another service's backend, so the old backend keeps TCP connections but loses UDP
+        // flows.
         let mut other = host(&[("10.1.0.2", Kept::All), ("10.1.0.3", Kept::All)], TWO);
         let ends = other.ends_of(&before).unwrap();
         assert!(keeps(&ends, &tcp(ONE)) && !keeps(&ends, &udp(ONE)));
@@ -260,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn flows_to_a_port_range_are_kept_only_for_the_matching_backend_port() {
+    fn a_flow_to_a_published_port_range_is_flushed_unless_it_reaches_the_mapped_backend_port() {
         let mut firewall = HostFirewall::default();
         firewall.away.subnets = ["10.1.0.0/24".parse().unwrap()].into();
         let front = Front { bind: Bind::Any, protocol: Protocol::Udp, port: 50, count: 10 };
@@ -281,13 +286,13 @@ mod tests {
         let out = flow(Protocol::Udp, "203.0.113.1:514", "203.0.113.1:514");
         let from = |last| Flow { from: [10, 1, 0, last].into(), ..out };
         assert!(!keeps(&ends, &from(2)) && keeps(&ends, &from(3)));
-        // A disabled backend loses only its inbound connections.
+        // Disabling a backend flushes only its inbound connections, so its outbound flow is kept.
         let disabled = ConntrackFlush { endpoints: BTreeMap::new(), ..before.clone() };
         assert!(keeps(&disabled.ends_of(&before).unwrap(), &from(2)));
     }
 
     #[test]
-    fn flush_distinguishes_the_same_port_on_different_addresses() {
+    fn conntrack_flush_treats_one_port_number_on_two_host_addresses_as_separate_ports() {
         let at = |first: &str, second: &str| {
             let mut firewall = HostFirewall::default();
             for (n, to) in [(1, first), (2, second)] {
@@ -307,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_from_before_the_port_had_a_backend_are_flushed() {
+    fn flows_opened_before_a_published_port_had_a_backend_are_flushed_from_conntrack() {
         let now = host(&[("10.1.0.2", Kept::All)], ONE);
         let nothing = host(&[("10.1.0.2", Kept::All)], "10.1.0.9:1");
         let nothing = ConntrackFlush { leads: BTreeSet::new(), ..nothing };
@@ -319,8 +324,8 @@ mod tests {
             assert!(keeps(&ends, &flow(Protocol::Tcp, FRONT, FRONT)));
             assert!(flow(Protocol::Sctp, FRONT, FRONT).is_established());
         }
-        // The flush of untranslated flows keeps a flow to an unknown endpoint, because that endpoint's state may not
-        // have arrived yet.
+        // The flush that follows a loss of our rules keeps a translated flow to an unknown endpoint, because that
+        // endpoint's row may not have arrived yet.
         assert!(keeps(&now.untranslated().unwrap(), &flow(Protocol::Udp, FRONT, "10.1.0.7:53")));
         assert_eq!(ConntrackFlush::default().untranslated(), None);
     }

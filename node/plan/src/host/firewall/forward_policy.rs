@@ -26,10 +26,10 @@ pub struct ForwardChain {
 }
 
 impl ForwardChain {
-    /// The edits that append, move or remove our rules.
+    /// Returns the edits that append, move or remove our accept rules in `FORWARD`.
     ///
-    /// Our rules move only if a later rule may drop packets. Other programs keep their own accept rules last,
-    /// and would otherwise compete with us for that position.
+    /// Our rules are moved to the end only if a later rule may drop packets. Some programs keep moving their own accept
+    /// rules to the end, and netnode would otherwise compete with them for that position forever.
     pub(super) fn edits(&self, has_routed_network: bool) -> Vec<Edit> {
         let matches = interface_matches();
         let is_ours = |(_, has_comment, rule): &(u64, bool, Rule)| {
@@ -49,7 +49,8 @@ impl ForwardChain {
     }
 }
 
-/// `-i nn-r+` and `-o nn-r+`. A name without its terminating NUL matches as a prefix.
+/// Builds the equivalents of iptables' `-i nn-r+` and `-o nn-r+`, which match the interfaces of routed networks. An
+/// interface name without its terminating NUL matches as a prefix.
 fn interface_matches() -> [Rule; 2] {
     [Meta::InLink, Meta::OutLink]
         .map(|link| vec![Expr::Meta(link, FIRST), equals(ROUTED_PREFIX.into())])
@@ -76,7 +77,8 @@ mod tests {
             (Expr::Verdict(Verdict::Jump("POLICIES".into())), true),
         ] {
             let [from, to] = interface_matches();
-            // The third rule is not ours, although it has the same comment.
+            // The third rule has netnode's comment but different expressions, so it must be treated as another
+            // program's rule.
             let rules = vec![(1, true, from), (2, true, to), (3, true, vec![later])];
             let chain = ForwardChain { scope: Scope::Ip, drops: true, rules };
             let remove = [1, 2].map(|handle| Edit::RemoveForward(Scope::Ip, handle));

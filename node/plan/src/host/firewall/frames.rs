@@ -87,9 +87,10 @@ pub(super) fn match_forged_source() -> [Expr; 2] {
     [Expr::ReversePath(FIRST), equals(vec![0; 4])]
 }
 
-/// Drops VXLAN packets from the container links in the set `links` if they carry a cluster VNI or fail the
-/// reverse path check. The rules that accept hosts go between these two checks, because an engine's bridge
-/// may also be the uplink.
+/// Adds two rules that drop VXLAN packets from the container links in the set `links`. The first drops packets that
+/// fail the reverse path check, and goes at the start of the chain. The second drops packets with one of the cluster's
+/// VNIs. It goes after the rules that accept packets from cluster hosts, because a container engine's bridge may also
+/// be the host's uplink.
 pub(super) fn guard_links(firewall: &HostFirewall, links: &str, table: &mut Table) {
     let Some(port) = firewall.vxlan_port else { return };
     table.sets.insert(CLUSTER_VNIS_SET.into(), vni_set(&firewall.vnis));
@@ -102,8 +103,8 @@ pub(super) fn guard_links(firewall: &HostFirewall, links: &str, table: &mut Tabl
     rules.push(drop(match_vni_in(CLUSTER_VNIS_SET)));
 }
 
-/// Copies the hosts that the kernel already accepts into the desired table, because their rows may not have
-/// arrived yet.
+/// Copies the installed sets of hosts that may send VXLAN packets into the desired table. This keeps those hosts
+/// allowed while their rows have not arrived yet.
 pub(super) fn keep_hosts(there: &Table, wanted: &mut Table) {
     for name in Family::BOTH.map(hosts_set_name) {
         if let (Some(there), Some(wanted)) = (there.sets.get(&name), wanted.sets.get_mut(&name))
@@ -115,8 +116,9 @@ pub(super) fn keep_hosts(there: &Table, wanted: &mut Table) {
 }
 
 impl Firewall {
-    /// While the host list is incomplete, returns this firewall extended with the destinations of the
-    /// kernel's tunnels. The table that accepted those hosts may have been flushed.
+    /// If the list of hosts that may send VXLAN packets is still incomplete, returns a copy of this firewall that also
+    /// allows the hosts in the VXLAN devices' forwarding entries. Those entries survive even if the nftables table that
+    /// allowed the hosts was flushed.
     pub fn with_tunnel_hosts(&self, seen: &links::Seen) -> Cow<'_, Self> {
         let mut firewall = Cow::Borrowed(self);
         let lacks_hosts = self.host().is_some_and(|host| host.lacks_hosts);
@@ -137,16 +139,16 @@ fn hosts_set_name(family: Family) -> String {
     set_name("vni-hosts", family)
 }
 
-/// Encodes a VNI as a field of a key, which is the value that [`load_vni`] computes for the VNI's packets.
+/// Encodes a VNI for use in a set key. The result is the hash that [`load_vni`] computes from packets with this VNI.
 fn encode_vni(vni: u32) -> Vec<u8> {
     let in_header = (vni << 8).to_be_bytes();
     let hash = u64::from(jhash(in_header)) * u64::from(HASH_MODULUS);
     u32::try_from(hash >> u32::BITS).unwrap_or_default().to_ne_bytes().into()
 }
 
-/// Loads a 32-bit hash of the VNI and the reserved byte after it. Using the raw bytes would keep a saved ruleset from
-/// loading: newer versions of `nft` can't assign them to `meta priority` (see `as_number_field`), and older versions
-/// don't allow them in a key.
+/// Loads a 32-bit hash of the packet's VNI and the reserved byte after it. The hash is used instead of the raw bytes so
+/// that `nft` can load a saved ruleset. Older versions of `nft` don't allow raw bytes in a set key, and newer versions
+/// reject the workaround of passing them through `meta priority` (see `as_number_field`).
 fn load_vni(into: Register) -> Vec<Expr> {
     let mut rule = vec![
         Expr::Payload { base: Header::Transport, offset: VNI_OFFSET, length: 4, into },
@@ -220,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_hosts_stay_allowed_until_the_host_list_is_complete() {
+    fn vxlan_from_previously_allowed_hosts_is_accepted_until_the_host_list_is_complete() {
         let mut kernel = SeenFirewall::default();
         let mut apply = |hosts, lacks_hosts| {
             let edits = edits(
@@ -240,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn source_port_mask_matches_exactly_the_source_port_range() {
+    fn the_vxlan_source_port_bitmask_matches_exactly_the_ports_that_tunnels_use() {
         let (first, end) = SOURCE_PORTS;
         assert!((first..=end).all(|port| port & SOURCE_MASK == first));
         assert!([first - 1, end + 1].iter().all(|port| port & SOURCE_MASK != first));

@@ -24,7 +24,7 @@ pub const HALF_CLOSED_TIMEOUT_S: u32 = 24 * 60 * 60;
 /// The chain's priority, just before `srcnat`, at which other programs masquerade.
 const BEFORE_SRCNAT: i32 = 95;
 
-/// Adds the chain if the table translates destinations.
+/// Adds the chain that extends the conntrack timeout of half-closed TCP connections, if the table has DNAT rules.
 pub(super) fn render(sandbox: &SandboxFirewall, host: Option<&HostFirewall>, table: &mut Table) {
     let ours = if host.is_some_and(HostFirewall::needs_guards) {
         // Match only connections to our own bridges, because other programs publish ports on the host too.

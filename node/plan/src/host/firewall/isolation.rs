@@ -18,7 +18,7 @@ use super::{
 use crate::records::LinkName;
 
 const PORTS_SET: &str = "ports";
-/// Just after the priority that `nft` calls `filter` in a `bridge` table.
+/// The priority of the isolation chain, which runs just after the standard `filter` priority of `bridge` tables.
 const FILTER_PRIORITY: i32 = -195;
 /// The packet type of a frame sent to the bridge's own MAC address. A bridge forwards such a frame only after
 /// DNAT.
@@ -37,7 +37,8 @@ pub(super) fn table(ports: &BTreeSet<LinkName>) -> Option<Table> {
     })
 }
 
-/// Drops the frames between the ports in a set and other ports, except after DNAT.
+/// Builds the rules that drop bridged frames from or to the ports in `set`. Frames that are bridged as a result of DNAT
+/// to a published port are exempt.
 pub(super) fn drop_bridged(set: &str) -> Vec<Rule> {
     let rule = |end| {
         let direct = Expr::Compare { from: FIRST, equal: false, value: vec![PACKET_HOST] };

@@ -61,12 +61,13 @@ pub mod mark {
     pub const KIND: u32 = 0xff00_0000;
     /// A reply that returns through the mesh. The remaining bits hold the number of the entry node.
     pub const BACK: u32 = 0x4d00_0000;
-    /// A packet received from the mesh, whose source address is routed over another link.
+    /// Marks a packet that arrived on the mesh link. The mark lets the packet pass `rp_filter`, although the route to
+    /// its source address uses another link.
     pub const CAME: u32 = 0x4e00_0000;
-    /// A packet of a connection to an address that the host routes by source.
+    /// Marks a packet of a connection to a host address for which the host has source-based routing rules.
     pub const UPLINK: u32 = 0x8000_0000;
-    /// The bits of an [`UPLINK`] mark that select the routing rules. Lower bits would match the rules of
-    /// other software.
+    /// The bits of an [`UPLINK`] mark that identify the host address, and so select its routing rules. The lower bits
+    /// are not used, because other software's routing rules match on them.
     pub const UPLINK_NUMBER: u32 = 0x1f00_0000;
 
     /// The mark of the replies that return through the node with this number.
@@ -80,16 +81,18 @@ pub mod mark {
 pub struct Mesh {
     /// The link that connects the nodes.
     pub link: LinkName,
-    /// This node's addresses on the link. Only mesh peers may use them, because their ports forward to
-    /// backends regardless of a service's bind address.
+    /// This node's addresses on the mesh link. Packets to them are accepted only from that link, because their ports
+    /// reach a service's backends even if the service is published only on a specific host address.
     pub addresses: BTreeSet<IpAddr>,
-    /// Maps the MAC address of each other node to its number, from 1 to 0xffffff.
+    /// Maps the MAC address of each other node to the number that identifies it in packet marks, from 1 to 0xffffff. It
+    /// is empty if connections are masqueraded.
     ///
-    /// Nodes whose numbers share the lower 16 bits share a conntrack zone, so connections through both from
-    /// the same client port collide. Empty if connections are masqueraded.
+    /// The lower 16 bits of the number are the node's conntrack zone. If two nodes get the same zone, connections that
+    /// enter through them from the same client address and port collide.
     pub nodes: BTreeMap<Mac, u32>,
-    /// Pairs of (host address, mesh address) of the other nodes. A host drops packets with its own source
-    /// address, so a request that is forwarded back to its source host is masqueraded.
+    /// The (host address, mesh address) pairs of the other nodes. They identify connections that a host opens and that
+    /// the mesh forwards back to the same host. Those are masqueraded, because a host drops incoming packets with its
+    /// own source address.
     pub hosts: BTreeSet<(IpAddr, IpAddr)>,
     /// Whether connections to other nodes are masqueraded, in which case replies need no mark.
     pub masquerades: bool,
@@ -104,13 +107,15 @@ impl Mesh {
         match_link(Meta::OutLink, self.link.as_str())
     }
 
-    /// Loads the source MAC address. The type of the link is checked first, as `nft` does.
+    /// Loads the frame's source MAC address, after checking that the input link is Ethernet, as `nft` does for `ether
+    /// saddr`.
     fn load_sender() -> [Expr; 3] {
         let is_ethernet = equals(ARPHRD_ETHER.to_ne_bytes().into());
         [Expr::Meta(Meta::InType, FIRST), is_ethernet, load(Field::Mac, FIRST)]
     }
 
-    /// `iifname != { link, lo } ip daddr ADDRESS drop`
+    /// Builds the rule that drops packets for this node's mesh address unless they arrive on the mesh link or `lo`:
+    /// `iifname != { link, lo } ip daddr ADDRESS drop`.
     fn guard_address(&self, at: IpAddr) -> Rule {
         let of = Family::of(at);
         let not = |name| Expr::Compare { from: FIRST, equal: false, value: encode_link_name(name) };
@@ -124,8 +129,9 @@ impl Mesh {
         rule(&[self.match_input(), ct_has(Ct::State, state::NEW)], Verdict::Drop)
     }
 
-    /// Gives the packets of each entry node a conntrack zone. Replies need no zone: they come in by links that set
-    /// none. Each zone has a chain, because `nft` has no type name for a map whose values are zones.
+    /// Assigns a separate conntrack zone to the connections that each other node forwards to this node. Only the
+    /// original direction is zoned, because replies arrive on links that set no zone. Each zone is set by its own
+    /// chain, because `nft` has no type for a map whose values are zones.
     fn render_zones(&self, table: &mut Table) {
         let mut senders = Set::new(&[Field::Mac], &[Field::Chain]);
         for (mac, number) in &self.nodes {
@@ -187,7 +193,8 @@ impl Mesh {
         [refuse(Protocol::Tcp, Refusal::Reset), refuse(Protocol::Udp, Refusal::Unreachable)]
     }
 
-    /// `ip saddr . ip daddr @mesh-hosts masquerade`
+    /// Builds the rule that masquerades connections which the mesh forwards back to the host that opened them: `ip
+    /// saddr . ip daddr @mesh-hosts masquerade`.
     fn masquerade_hairpin(&self, of: Family) -> Rule {
         [self.match_output(), masquerade_pairs(HOSTS_SET, of)].concat()
     }
@@ -207,8 +214,8 @@ impl Mesh {
     }
 }
 
-/// Whether the host's rules accept connections on its mesh ingress ports. False after a reboot, or if an
-/// earlier release wrote the rules.
+/// Whether the installed rules already accept connections that other nodes forward to this host's ingress ports.
+/// Returns false after a reboot, or if an earlier netnode release installed the rules.
 pub fn has_entrances(host: &SeenFirewall) -> bool {
     host.ours.get(&Layer::Packets).is_some_and(|table| table.chains.contains_key(PUBLISH_CHAIN))
 }
@@ -259,7 +266,8 @@ pub(super) fn match_direction(which: u8) -> [Expr; 2] {
     [Expr::Ct(Ct::Direction, FIRST), equals(vec![which])]
 }
 
-/// `ct direction reply ct mark & KIND == BACK meta mark set ct mark`
+/// Builds the rule that copies a mesh connection's mark to its replies, so that they are routed back to the entry node:
+/// `ct direction reply ct mark & KIND == BACK meta mark set ct mark`.
 fn mark_replies() -> Rule {
     let mut rule: Rule = match_direction(1).into();
     rule.push(Expr::Ct(Ct::Mark, FIRST));

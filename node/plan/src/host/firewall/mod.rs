@@ -112,7 +112,7 @@ pub const TABLE: &str = "netnode";
 /// The administrator's chain in the host's table. Forwarded packets traverse it first.
 pub const USER: &str = "user";
 
-/// The largest port range that is reachable on loopback when it is published on all addresses: see
+/// The size limit above which a port range that is published on all addresses excludes loopback; see
 /// [`Front::skips_loopback`].
 const MAX_LOOPBACK_RANGE: u16 = 256;
 
@@ -130,8 +130,8 @@ pub enum Firewall {
 /// The desired packet filter of the host's namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostFirewall {
-    /// The sandbox rules for the host's own endpoints, for which the host namespace is the sandbox. The fields
-    /// `lacks_timeouts` and `frozen` in it apply to all rules of the host.
+    /// The rules for endpoints that attach the host itself to a network, which are the same as a container's. Its
+    /// fields `lacks_timeouts` and `frozen` also apply to all other rules of the host.
     pub sandbox: SandboxFirewall,
     /// The network policies in the host's namespace.
     pub host_access: Option<Arc<HostAccess>>,
@@ -148,19 +148,23 @@ pub struct HostFirewall {
     pub attached: BTreeSet<IpAddr>,
     /// The addresses in `attached` that may only send replies, and can't open connections.
     pub replies_only: BTreeSet<IpAddr>,
-    /// Marks for replies from addresses that the host routes by source.
+    /// The settings for marking replies from published ports, so that they follow the host's source-based routing
+    /// rules.
     pub uplinks: Uplinks,
-    /// Links that attach the host itself to a network, each with that network's egress mode. They are
-    /// protected like bridges, because the host is a member of the network and not a router.
+    /// The links that attach the host itself to a network, each with that network's egress mode. As with bridges,
+    /// outside traffic is not forwarded into them, because the host joins the network as a member and not as its
+    /// router.
     pub own_links: BTreeMap<LinkName, Egress>,
     /// Published ports of this host, and their backends.
     pub published: BTreeMap<Front, Backs>,
-    /// Service ports that a host process is listening on. UDP flows are flushed, so that clients reach that
-    /// process.
+    /// Service ports that are not forwarded because a host process listens on them. Their existing UDP flows are
+    /// flushed, so that clients reach that process.
     pub yielded: BTreeSet<Front>,
-    /// A host address used to deliver replies to `::1`. `None` if no published port has an IPv6 backend.
+    /// A host address to which IPv6 replies for `::1` are temporarily sent, because Linux drops packets for `::1` that
+    /// arrive on a link. `None` if no published port has an IPv6 backend.
     pub localhost_via: Option<Ipv6Addr>,
-    /// Addresses of endpoints behind bridges, and which connections through published ports each keeps.
+    /// For the address of each endpoint behind a bridge, which of its connections through published ports survive a
+    /// conntrack flush.
     pub endpoints: BTreeMap<IpAddr, Kept>,
     /// Backends of published ports on other nodes, and the connections to them that are kept.
     pub away: RemoteBackends,
@@ -169,8 +173,8 @@ pub struct HostFirewall {
     pub tunnels: BTreeSet<u16>,
     /// The overlays of this host, by VNI, and the tunnel addresses of the other hosts on them.
     pub frames: BTreeMap<u32, BTreeSet<IpAddr>>,
-    /// Whether `frames` may be incomplete, as after a start. If so, the hosts whose VXLAN packets the kernel already
-    /// accepts are not removed.
+    /// Whether the host lists in `frames` may be incomplete, as just after netnode starts. If so, the kernel keeps
+    /// accepting VXLAN packets from the hosts that it already accepts.
     pub lacks_hosts: bool,
     /// The cluster's UDP port for VXLAN. Containers can't send to it from a forged address.
     pub vxlan_port: Option<u16>,
@@ -242,8 +246,8 @@ impl Front {
         self.count > 1
     }
 
-    /// Whether this is a large range on all addresses, which excludes loopback. Processes such as containerd
-    /// and netnode's resolver listen on random loopback ports, and would otherwise lose their clients.
+    /// Whether this is a large port range on all addresses, which is not published on loopback. Processes such as
+    /// containerd and netnode's resolver listen on random loopback ports, and the range would capture their traffic.
     pub fn skips_loopback(&self) -> bool {
         self.count > MAX_LOOPBACK_RANGE
             && match self.bind {
@@ -342,8 +346,8 @@ impl Firewall {
             && self.host().is_none_or(|host| host.frames.is_empty())
     }
 
-    /// Whether networking still works if this filter can't be installed. The resolver is reachable without
-    /// redirection, and overlays work without the anti-spoofing rules.
+    /// Whether networking still works if this filter can't be installed. For example, the resolver is reachable without
+    /// the redirect of DNS queries, and overlays work without the VXLAN anti-spoofing rules.
     pub fn is_optional(&self) -> bool {
         match self {
             Self::Host(host) => host.is_optional(),
@@ -352,8 +356,9 @@ impl Firewall {
         }
     }
 
-    /// Computes the edits from `before` without reading the kernel's tables. `generation` is that of the ruleset.
-    /// Returns `None` if a full comparison is required, which is always the case for the host.
+    /// Computes the edits that turn the filter `before` into this filter, without reading the kernel's tables.
+    /// `generation` is the ruleset's current generation. Returns `None` if a full comparison is required, as it always
+    /// is for the host.
     pub fn edits_since(&self, before: &Self, generation: u32) -> Option<Edits> {
         match (before, self) {
             (Self::Overlay(Some(before)), Self::Overlay(Some(now))) => {
@@ -382,7 +387,7 @@ impl From<HostFirewall> for Firewall {
 }
 
 impl HostFirewall {
-    /// Whether a port is on the mesh link, where it receives connections forwarded by other nodes.
+    /// Whether a published port is bound to this node's mesh address, where other nodes forward connections to it.
     pub fn is_entrance(&self, front: &Front) -> bool {
         match (&front.bind, &self.mesh) {
             (Bind::Address(at), Some(mesh)) => mesh.addresses.contains(at),
@@ -412,7 +417,7 @@ impl HostFirewall {
             && self.sandbox.is_optional()
     }
 
-    /// If both filters define a bridge or port, the first definition wins.
+    /// Merges in another host filter. If both filters define a bridge or port, the definition in `self` wins.
     fn absorb(&mut self, other: Self) {
         let Self {
             sandbox,

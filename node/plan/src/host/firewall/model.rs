@@ -1,4 +1,4 @@
-//! Transactions on tables, for the simulated kernel.
+//! Applies nftables transactions to in-memory tables, so that the simulated kernel behaves like Linux.
 
 use super::{
     Chain, Edit, Edits, Expr, Field, Layer, SeenFirewall, Table, Verdict, next_generation,

@@ -42,10 +42,10 @@ const ROUTED_MARK: u32 = 0x6e6e_0135;
 const SOURCE_OFFSET: u32 = 12;
 const DESTINATION_OFFSET: u32 = 16;
 
-/// Maps a network's gateways to `at`, the resolver in a sandbox. Includes only gateways that netnode provides
-/// and that have the resolver's IP version.
+/// Maps each gateway address of a network to `at`, the sandbox's resolver, so that DNS queries to a gateway can be
+/// redirected there. Includes only gateways that netnode provides and that have the resolver's IP version.
 pub fn routers(record: &NetworkRecord, at: SocketAddr) -> BTreeMap<IpAddr, SocketAddr> {
-    // A macvlan gateway is a real machine, which may run its own DNS server.
+    // Don't redirect queries to a macvlan network's gateway, which is a real router and may run its own DNS server.
     if record.driver.is_on_wire() {
         return BTreeMap::new();
     }
@@ -94,8 +94,8 @@ fn render_nested_queries(firewall: &SandboxFirewall, table: &mut Table) {
     let constant = |ip: IpAddr| Expr::Immediate(address(ip), FIRST);
     let write = |offset, ip| vec![constant(ip), Expr::WriteV4 { offset, from: FIRST }];
     let (mark, routed) = (ROUTED_MARK.to_ne_bytes(), IpAddr::V4(ROUTED_QUERIES));
-    // Don't redirect queries from the sandbox's own subnets, because a neighbour must not see the names of the
-    // sandbox's other networks.
+    // Don't redirect queries whose source is in the sandbox's own subnets. They come from neighbours rather than nested
+    // containers, and a neighbour must not resolve names on the sandbox's other networks.
     let pass = |net| [family(of), match_source(net), vec![Expr::Verdict(Verdict::Accept)]].concat();
     let [look_up, translate] = dnat_by_map(set_name(NAMES_MAP, of), of);
     let (mut lead, _) = load_key(of, &key_fields(of));

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::host::links::HOST_ACCESS_PREFIX;
 
-/// After conntrack, and before DNAT.
+/// The chain's priority, which runs it after connection tracking and before DNAT.
 const PRIORITY: i32 = -145;
 const ICMP_V6: u8 = 58;
 /// Neighbour solicitation and advertisement (RFC 4861).

@@ -1,10 +1,11 @@
-//! Ranges of published ports in our table.
+//! The nftables rules for published port ranges.
 //!
-//! A range that keeps its port numbers is one rule for each IP version, whatever its length: it translates the address
-//! alone. With several slots it has a map of its own from slots to addresses, such as `ports-v4-slots-range-0`.
+//! A range with the same port numbers on the host and the backend needs one rule per IP version, whatever its length,
+//! because only the address is translated. If the range has several backend slots, it also gets its own map from slots
+//! to addresses, such as `ports-v4-slots-range-0`.
 //!
-//! nftables can't add to a port number. So a shifted range, such as `8000-8009:9000-9009`, becomes single ports, of which
-//! there are [`MAX_SHIFTED`](crate::records::MAX_SHIFTED) at most for a service or an endpoint.
+//! nftables can't add an offset to a port number. A shifted range, such as `8000-8009:9000-9009`, is therefore expanded
+//! to single ports. A service or an endpoint may have at most [`MAX_SHIFTED`](crate::records::MAX_SHIFTED) such ports.
 
 use alloc::{collections::BTreeMap, vec};
 use core::net::{Ipv6Addr, SocketAddr};
@@ -15,7 +16,8 @@ use super::{
     render::{FIRST, address, address_field, equals, family, link, load, number, protocol},
 };
 
-/// `udp dport 30000-39999 dnat ip to SLOT map @NAME`, and that map if the rule needs it.
+/// Builds the DNAT rule for a port range, such as `udp dport 30000-39999 dnat ip to SLOT map @NAME`. Also returns the
+/// map from slots to backend addresses, if the rule needs it.
 pub(super) fn rule(
     front: &Front,
     of: Family,
@@ -52,7 +54,7 @@ pub(super) fn rule(
     (rule, None)
 }
 
-/// `ip daddr != 127.0.0.0/8`, or `ip6 daddr != ::1`.
+/// Matches destinations other than loopback: `ip daddr != 127.0.0.0/8`, or `ip6 daddr != ::1`.
 fn match_non_loopback(of: Family) -> Rule {
     let to = load(address_field(of), FIRST);
     let differs = |value| Expr::Compare { from: FIRST, equal: false, value };
@@ -80,8 +82,8 @@ pub(super) fn expand_shifted(published: &BTreeMap<Front, Backs>) -> BTreeMap<Fro
             singles.entry(single).or_default().absorb(backs);
         }
     }
-    // If a port is also published individually, keep the range's backends only for the IP versions that the individual
-    // port lacks.
+    // An individually published port takes precedence over the same port in a range. Use the range's backends only for
+    // an IP version in which the individual port has none.
     for (front, backs) in &mut singles {
         if let Some(own) = published.get(front) {
             backs.v4.retain(|_| own.v4.is_empty());
@@ -105,7 +107,7 @@ mod tests {
         [(front, Backs { v4, ..Backs::default() })].into()
     }
 
-    /// The number of rules, and of elements.
+    /// Returns the number of nftables rules and set elements that these published ports need.
     fn size(published: &BTreeMap<Front, Backs>) -> (usize, usize) {
         let (rules, sets) = render(published);
         (rules.len(), sets.values().map(|set| set.elements.len()).sum())

@@ -168,8 +168,8 @@ fn kinds_and_families() -> impl Iterator<Item = (BindKind, Family)> {
     BIND_KINDS.into_iter().flat_map(|kind| Family::BOTH.map(|family| (kind, family)))
 }
 
-/// `meta l4proto . th dport @ports-v4-N meta priority set numgen random mod N dnat ip to … . meta priority map
-/// @ports-v4-slots`
+/// Builds the DNAT rule for all published ports with N backend slots: `meta l4proto . th dport @ports-v4-N meta
+/// priority set numgen random mod N dnat ip to … . meta priority map @ports-v4-slots`.
 fn rule(kind: BindKind, of: Family, choice: SlotSelector) -> Rule {
     let (mut rule, at) = load_key(of, &kind.key_fields(of));
     rule.push(Expr::Lookup { set: kind.set_name(of, choice), key: FIRST, into: None });

@@ -72,7 +72,8 @@ impl Firewall {
 }
 
 impl SandboxFirewall {
-    /// Renders the `inet` and `netdev` tables. If the sandbox is the `host`, its rules share the `inet` table.
+    /// Renders the `inet` and `netdev` tables of a sandbox. `host` is set if the sandbox is the host's namespace, in
+    /// which case the host's rules go into the same `inet` table.
     fn tables(&self, host: Option<&HostFirewall>, links: &BTreeMap<LinkName, SeenLink>) -> Tables {
         let mut packets = host.map(HostFirewall::inet_table).unwrap_or_default();
         if self.has_virtual_addresses() {
@@ -177,8 +178,9 @@ impl HostFirewall {
         sets.map(|(name, set)| (name.into(), set))
     }
 
-    /// Builds the rules for the host's own connections to published ports. If a pod has `hostPort: 53`, queries to
-    /// systemd-resolved are exempt, because the node needs its resolver to pull that pod's image.
+    /// Builds the rules that let the host itself connect to published ports. DNS queries to systemd-resolved are
+    /// exempt. Otherwise a pod with `hostPort: 53` would capture the queries that the node needs to pull that pod's
+    /// image.
     fn output_rules(&self) -> Vec<Rule> {
         let is_dns = |front: &Front| front.bind == Bind::Any && front.port == 53;
         let keeps_stub = !self.routed.is_empty() && self.published.keys().any(is_dns);
@@ -354,12 +356,12 @@ pub(super) fn load_key(of: Family, key: &[Field]) -> (Rule, Register) {
     (rule, at)
 }
 
-/// Makes the number in a register usable as a [`Field::Number`] of a key, by storing it in the packet's priority
-/// and loading it again.
+/// Makes the number in a register usable as a [`Field::Number`] in a set key, by storing it in `meta priority` and
+/// loading it again.
 ///
-/// The kernel doesn't need this step, but a saved ruleset does. `nft` rejects a lookup unless the key's type matches
-/// the set, and before version 1.0.3 it has no set type for a plain integer within a key. The priority has a type, and
-/// is reset when the packet enters another namespace.
+/// This step only lets `nft` load a saved ruleset; the kernel doesn't need it. `nft` requires a key's type to match its
+/// set, and before version 1.0.3 it has no type for a plain integer within a key, whereas `meta priority` has a type.
+/// The kernel resets the priority when the packet enters another namespace.
 pub(super) fn as_number_field(at: Register) -> [Expr; 2] {
     [Expr::Put(Target::Priority, at), load(Field::Number, at)]
 }

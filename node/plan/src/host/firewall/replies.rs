@@ -1,7 +1,7 @@
-//! Rejects new connections from the gateway links that may carry only replies.
+//! Rejects connections that a container opens through a gateway link which is meant to carry only replies.
 //!
-//! Routes alone don't prevent those connections. Applications such as torrent clients bind a socket to each address of
-//! their container, and would then get past its VPN.
+//! Omitting the default route is not enough. Applications such as torrent clients bind a socket to each address of
+//! their container, and would then bypass the container's VPN.
 
 use alloc::vec;
 

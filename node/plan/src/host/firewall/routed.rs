@@ -57,7 +57,8 @@ pub(super) fn forward_rules(firewall: &HostFirewall) -> Vec<Rule> {
     rules
 }
 
-/// Masquerades the connections whose replies would otherwise bypass this host.
+/// Builds the rules that masquerade traffic which leaves or enters a routed network, and connections from a container
+/// to its own published port. Their replies would otherwise bypass this host.
 pub(super) fn postrouting_rules(firewall: &HostFirewall) -> Vec<Rule> {
     let mut rules: Vec<Rule> =
         families(firewall).map(|of| masquerade_pairs(HAIRPIN_SET, of)).collect();
@@ -70,14 +71,15 @@ pub(super) fn postrouting_rules(firewall: &HostFirewall) -> Vec<Rule> {
             );
             rules.push(rule(&[from(), to_overlay()], Verdict::Accept));
         }
-        // Masquerade all other traffic to the overlay, because other hosts accept only the network's own addresses from
-        // it.
+        // Masquerade traffic that enters the overlay from any other source, because other hosts accept overlay packets
+        // only if their source address is in the network's subnets.
         rules.push([to_overlay(), vec![Expr::Masquerade]].concat());
     }
     rules
 }
 
-/// Sets of `(address, address)` pairs, because nftables can't compare two fields of a packet.
+/// Builds the sets that detect a container connecting to its own published port. They hold `(address, address)` pairs,
+/// because nftables can't compare a packet's source with its destination directly.
 pub(super) fn hairpin_sets(firewall: &HostFirewall) -> impl Iterator<Item = (String, Set)> {
     families(firewall).map(|of| {
         let all = firewall.routed.values().flat_map(|routed| &routed.hairpins);

@@ -127,8 +127,8 @@ pub enum Field {
     Mac,
     /// A packet's or a connection's mark.
     Mark,
-    /// Any other 32-bit number, such as a slot or a hash. Rules pass it through the packet's priority: see
-    /// `render::as_number_field`.
+    /// Any other 32-bit number, such as a backend slot or a hash. Rules copy it through `meta priority` before a
+    /// lookup, so that `nft` knows its type; see `render::as_number_field`.
     Number,
     /// A jump, as the only value of a verdict map. The bytes are the name of the chain.
     Chain,

@@ -53,7 +53,7 @@ fn model() -> Model {
     model
 }
 
-/// Carries out the plan, and checks that nothing is left to do.
+/// Applies the edits for `firewall` to the simulated kernel, and asserts that planning again yields no further edits.
 fn settle(model: &mut Model, firewall: &HostFirewall) -> Vec<Edit> {
     let wanted = [(Netns::Host, firewall.clone().into())].into();
     let actions = plan_filters(&wanted, &model.firewalls, &model.seen);
@@ -79,7 +79,7 @@ fn rules_are_installed_once_and_removed_when_unused() {
 }
 
 #[test]
-fn tunnel_ports_add_rules_to_two_chains_but_create_no_table() {
+fn vxlan_ports_are_exempted_from_conntrack_only_if_other_rules_need_an_nftables_table() {
     let tunnels = [4789].into();
     assert_eq!(HostFirewall { tunnels, ..HostFirewall::default() }.table(), None);
     let rules =
@@ -90,7 +90,7 @@ fn tunnel_ports_add_rules_to_two_chains_but_create_no_table() {
 }
 
 #[test]
-fn ipsec_ports_require_a_table_with_cleartext_filters() {
+fn ipsec_ports_get_mandatory_rules_that_drop_cleartext_in_both_directions() {
     let sealed = HostFirewall { sealed: [4790].into(), ..HostFirewall::default() };
     let table = sealed.table().unwrap();
     let rules = |chain: &str| table.chains[chain].rules.len();
@@ -100,7 +100,7 @@ fn ipsec_ports_require_a_table_with_cleartext_filters() {
 }
 
 #[test]
-fn publishing_a_port_adds_one_port_element_and_one_slot_element() {
+fn publishing_another_port_only_adds_an_element_to_the_port_set_and_the_backend_map() {
     let mut model = model();
     settle(&mut model, &firewall());
     let mut more = firewall();
@@ -118,7 +118,7 @@ fn publishing_a_port_adds_one_port_element_and_one_slot_element() {
 }
 
 #[test]
-fn ports_with_the_same_slot_count_share_a_rule() {
+fn published_ports_with_the_same_number_of_backend_slots_share_one_dnat_rule() {
     let mut model = model();
     settle(&mut model, &firewall());
     let rules = |more: &HostFirewall| more.table().unwrap().chains["publish"].rules.len();
@@ -141,7 +141,7 @@ fn ports_with_the_same_slot_count_share_a_rule() {
 }
 
 #[test]
-fn changing_a_ports_backend_replaces_only_its_elements() {
+fn changing_the_backend_of_a_published_port_edits_only_that_ports_map_elements() {
     let mut model = model();
     settle(&mut model, &firewall());
     let mut moved = firewall();
@@ -151,7 +151,7 @@ fn changing_a_ports_backend_replaces_only_its_elements() {
 }
 
 #[test]
-fn adding_a_bridge_edits_only_its_sets_and_one_chain() {
+fn adding_a_bridge_edits_only_the_bridge_sets_and_the_postrouting_chain() {
     let mut model = model();
     settle(&mut model, &firewall());
     let mut more = firewall();
@@ -171,7 +171,7 @@ fn adding_a_bridge_edits_only_its_sets_and_one_chain() {
 }
 
 #[test]
-fn user_chain_is_evaluated_first_and_never_modified() {
+fn the_administrators_nftables_chain_is_evaluated_first_and_never_modified() {
     let mut model = model();
     settle(&mut model, &firewall());
     let jump = Expr::Verdict(Verdict::Jump(USER.into()));
@@ -209,7 +209,7 @@ fn user_chain_is_evaluated_first_and_never_modified() {
 }
 
 #[test]
-fn port_without_backends_skips_the_remaining_publish_rules() {
+fn a_published_port_without_backends_does_not_fall_through_to_other_dnat_rules() {
     let mut closed = firewall();
     closed
         .published
@@ -298,7 +298,7 @@ fn ipv4_ports_are_absent_from_ipv6_maps() {
 }
 
 #[test]
-fn set_elements_match_their_declared_widths() {
+fn set_keys_and_values_have_the_byte_lengths_of_their_nftables_types() {
     for set in firewall().table().unwrap().sets.values() {
         for (key, value) in &set.elements {
             let bytes = (Field::width(&set.key), Field::width(&set.value));
@@ -319,7 +319,7 @@ fn dns_queries_to_netnode_gateways_are_redirected_to_the_resolver() {
     };
     record.subnets[0].gateway = Some("10.1.0.1".parse().unwrap());
     record.subnets[1].gateway = Some("fd01::1".parse().unwrap());
-    // Queries by IPv6 can't be translated to an IPv4 address.
+    // The IPv6 gateway is not redirected, because an IPv6 query can't be translated to the resolver's IPv4 address.
     let names = routers(&record, at);
     assert_eq!(names, [("10.1.0.1".parse().unwrap(), at)].into());
     record.driver = Driver::Macvlan;
@@ -389,7 +389,7 @@ fn accept_rule_in_dockers_chain_is_added_last_and_removed_when_unused() {
 }
 
 #[test]
-fn only_our_own_traffic_is_marked_for_dockers_chain() {
+fn only_netnode_traffic_gets_the_mark_that_lets_it_through_dockers_firewall() {
     let there = SeenFirewall { others: vec![engine(&[])], ..SeenFirewall::default() };
     let after = there.edited(0, &edits(&firewall().into(), &there, &[].into())).unwrap();
     let table = &after.ours[&Layer::Packets];
@@ -398,7 +398,7 @@ fn only_our_own_traffic_is_marked_for_dockers_chain() {
         table.sets[set].elements.keys().map(name).collect()
     };
     assert_eq!(names("engine-links")[0].trim_end_matches('\0'), "docker0");
-    // Only `br1` is marked, because the second bridge belongs to an internal network.
+    // Only `br1` is allowed through Docker's firewall, because the second bridge belongs to an internal network.
     assert_eq!((names("engine-ours").len(), names("engine-ours")[0].starts_with("br1")), (1, true));
     let without = edits(&firewall().into(), &SeenFirewall::default(), &[].into());
     let has_mark = |edit: &Edit| matches!(edit, Edit::AddChain(name, _) if name == "engine-mark");

@@ -41,7 +41,8 @@ pub struct Uplinks {
     pub marks: BTreeMap<IpAddr, u32>,
     /// The subnets of our links on the host.
     pub ours: BTreeSet<IpNet>,
-    /// Host subnets without a marked address, such as Docker's. Replies to clients there are routed normally.
+    /// The host's subnets in which it has no address with source-based routing, such as Docker's subnets. Replies to
+    /// clients in them use the normal routes, and are not marked.
     pub direct: BTreeSet<IpNet>,
 }
 

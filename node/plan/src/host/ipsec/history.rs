@@ -12,8 +12,8 @@ use netdb_gossip_core::identity::NodeId;
 use super::{Association, Members, Seen};
 use crate::collect::CollectSmall;
 
-/// Seconds after which a move reported only by third parties is accepted. A node refutes a false report in
-/// half that time.
+/// Seconds for which gossip must report that a node has changed its address before netnode accepts that without the
+/// node's own confirmation. A node refutes a false report within half that time.
 pub const HEARSAY_S: u64 = 60;
 
 /// The owners of tunnel addresses, and the keys that need early renewal. Not persisted across restarts.
@@ -26,8 +26,8 @@ pub struct History {
 #[derive(Clone, Copy, Debug)]
 struct Owner {
     node: NodeId,
-    /// Whether the current owner took the address over from another node, which it may have falsely reported as down or
-    /// moved.
+    /// Whether the owner took this tunnel address over from another node. Such an owner is trusted less, because it may
+    /// have falsely reported the previous owner as down or moved.
     took_over: bool,
     /// The last time at which gossip listed the node at this address.
     confirmed_s: u64,
@@ -35,13 +35,14 @@ struct Owner {
 }
 
 impl History {
-    /// Records that keys for an address were sent to or received from a node.
+    /// Records `node` as the owner of the tunnel address `at`, after IPsec keys for that address were exchanged with
+    /// it.
     pub fn note_keys(&mut self, node: NodeId, at: IpAddr, now_s: u64) {
         let took_over = self.owners.get(&at).is_some_and(|old| old.node != node || old.took_over);
         self.owners.insert(at, Owner { node, took_over, confirmed_s: now_s, is_present: true });
     }
 
-    /// Records the address that a node reports for itself, and releases its other addresses.
+    /// Handles a node's own report that its address is `at`, by ending its ownership of any other tunnel address.
     pub fn note_own_word(&mut self, node: NodeId, at: IpAddr) {
         self.owners.retain(|address, owner| owner.node != node || *address == at);
     }
@@ -67,7 +68,8 @@ impl History {
         }
     }
 
-    /// The original owner of an address, which keeps it despite competing claims.
+    /// Returns the first node that got keys for this tunnel address, if it is still up and has not moved. That node
+    /// keeps the address even if other nodes claim it.
     pub(super) fn first_owner(&self, at: IpAddr) -> Option<NodeId> {
         self.owners.get(&at).filter(|owner| owner.is_present && !owner.took_over).map(|o| o.node)
     }

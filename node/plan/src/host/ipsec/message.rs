@@ -20,7 +20,7 @@ pub struct Question {
     pub from: IpAddr,
     /// The SPI that the requester currently sends with.
     pub uses: Option<u32>,
-    /// The requester's inbound SPIs for packets from the responder.
+    /// The SPIs of the keys with which the requester can decrypt packets from the responder.
     pub knows: Vec<u32>,
 }
 

@@ -33,12 +33,14 @@ use crate::{
 
 /// The request ID that identifies our policies and security associations: "nn" in ASCII.
 pub const REQUEST_ID: u32 = 0x6e6e;
-/// Age in seconds at which keys are renewed, with jitter so that hosts don't renew simultaneously. Keys stay
-/// in use while their receiver is unreachable.
+/// The age in seconds at which IPsec keys are renewed. Jitter shortens it, so that hosts don't all renew at once. If
+/// the receiving host is unreachable, the old key stays in use.
 pub const RENEW_S: u64 = 60 * 60;
-/// Grace period in seconds for keys without a matching row, which may still be propagating.
+/// Seconds for which IPsec keys are kept for a host that is not listed as a peer, because its peer row may still be
+/// propagating.
 pub const GRACE_S: u64 = 60;
-/// Seconds during which a request can't delete new keys, because requests may be reordered.
+/// Seconds for which a new inbound key is kept even if a key request doesn't name it as in use. That request may be an
+/// older one that arrived out of order.
 const NEW_KEY_GRACE_S: u64 = 10;
 /// Maximum number of keys, in use or new, that a receiver holds for one sender.
 const MAX_KEYS: usize = 8;
@@ -62,16 +64,17 @@ pub struct Wanted {
     pub tunnels: Tunnels,
     /// The other nodes on encrypted overlays.
     pub peers: Peers,
-    /// Whether unused state may be removed, because all peers have announced themselves and no other tunnel
-    /// remains on this host.
+    /// Whether unused keys and policies may be removed. That is safe once the rows of all peers have arrived, and no
+    /// other tunnel that may use them remains on this host.
     pub settled: bool,
 }
 
-/// The tunnel addresses that nodes claim, and whether each node is up. A host may keep forwarding while its
-/// daemon is down.
+/// Maps each (tunnel address, node) claim to whether the node is up. Nodes that are down are included, because a host
+/// may keep forwarding while its daemon is down.
 pub type Peers = BTreeMap<(IpAddr, NodeId), bool>;
 
-/// The address at which each member responds. No node gets keys for another host's address.
+/// The address at which each cluster member answers gossip. A node gets IPsec keys only for that address, so that it
+/// can't get keys for another host.
 pub type Members = BTreeMap<NodeId, IpAddr>;
 
 /// The senders that a policy matches, identified by source port.
@@ -149,7 +152,8 @@ pub struct Plan {
     pub changes: Vec<IpsecChange>,
     /// Nodes to ask for keys, by address.
     pub ask: BTreeMap<IpAddr, NodeId>,
-    /// The tunnel addresses of live peers that lack keys in at least one direction.
+    /// The tunnel addresses of live peers with which this host can't yet exchange encrypted traffic, because a key is
+    /// missing in at least one direction.
     pub apart: BTreeSet<IpAddr>,
 }
 
@@ -201,8 +205,8 @@ pub fn plan(
     for ((at, node), _) in peers.iter().filter(|(claim, live)| **live && is_there(claim)) {
         let local = tunnels.from(*at);
         if wanted.is_disputed(*node, *at, members) && history.first_owner(*at).is_none() {
-            // Two live nodes claim this address, so its keys may be shared with the wrong node. Remove them, once per
-            // address.
+            // Two live nodes claim this tunnel address, so its keys may have been exchanged with the wrong node. Remove
+            // the keys when the loop reaches the first claimant.
             if plan.apart.insert(*at) {
                 let both = seen.keys_between(local, *at).chain(seen.keys_between(*at, local));
                 plan.changes.extend(both.map(|(association, _)| IpsecChange::Remove(*association)));
@@ -231,9 +235,9 @@ pub fn plan(
 }
 
 impl Wanted {
-    /// Whether a member may hold keys for an address, as sender or receiver. It must respond at that address,
-    /// and be either the original owner or the only live peer there. A second claimant may be trying to
-    /// intercept traffic.
+    /// Whether IPsec keys for the tunnel address `at` may be exchanged with `node`. The node must respond at that
+    /// address, and must be either its first owner or the only live peer that claims it. A second claimant may be
+    /// trying to intercept traffic.
     pub fn is_owner(&self, node: NodeId, at: IpAddr, members: &Members, history: &History) -> bool {
         at != self.tunnels.local
             && members.get(&node) == Some(&at)
@@ -256,8 +260,8 @@ impl Wanted {
     fn policies(&self) -> BTreeSet<Policy> {
         let (family, port) = (Family::of(self.tunnels.local), self.port);
         let policy = |senders, out| Policy { senders, out, family, port };
-        // The last policy blocks packets that no tunnel sent. Without it, frames forged by a local user would leave in
-        // cleartext after a flush of the packet filter.
+        // The third policy blocks outbound packets to the tunnel port that don't come from a tunnel's source ports.
+        // Without it, VXLAN packets forged by a local user would leave in cleartext if the packet filter were flushed.
         [(Senders::All, false), (Senders::Tunnels, true), (Senders::Others, true)]
             .map(|(senders, out)| policy(senders, out))
             .into()
@@ -272,7 +276,8 @@ impl Wanted {
 }
 
 impl Association {
-    /// Whether the key is due for renewal. Setting the clock back also ages keys.
+    /// Whether the key is due for renewal. A creation time that lies far in the future also counts, so that setting the
+    /// clock back can't postpone renewal indefinitely.
     fn needs_renewal(&self, made: Made, now_s: u64) -> bool {
         made.at_s.abs_diff(now_s) >= RENEW_S - u64::from(self.spi) % (RENEW_S / 4)
     }
@@ -312,8 +317,8 @@ impl Seen {
         }
     }
 
-    /// Whether `local` may generate another key for a requester. A node that sends repeated requests must
-    /// wait until its earlier keys are deleted.
+    /// Whether this host, at address `local`, may generate another inbound key for the requester. The number of keys
+    /// per requester is limited, so a node that repeats its request must wait until its earlier keys are deleted.
     pub fn has_room(&self, local: IpAddr, question: &Question, now_s: u64) -> bool {
         let kept = self.keys_between(question.from, local).count();
         kept.saturating_sub(self.forgotten(local, question, now_s).len()) < MAX_KEYS
@@ -353,8 +358,8 @@ impl Seen {
         core::iter::once(self.add(new, answer.key)).chain(old).collect()
     }
 
-    /// Removes older inbound keys once the sender uses the latest key, so that a loss of the latest key is
-    /// detected.
+    /// Returns the changes that remove older inbound keys once the sender has used the newest key. If the newest key is
+    /// then lost, no old key remains to hide the loss.
     fn superseded_key_removals(&self, from: IpAddr, to: IpAddr) -> Vec<IpsecChange> {
         let latest = self.newest_key(from, to).filter(|(_, latest)| latest.used);
         let is_older = |made: Made| latest.is_some_and(|(_, latest)| made.nth < latest.nth);

@@ -31,7 +31,8 @@ fn made(at_s: u64, nth: u32, used: bool) -> Made {
 
 #[test]
 fn ipsec_mtu_is_the_largest_that_fits_the_underlay() {
-    // As Linux reckons it (`xfrm_state_mtu`) for an underlay of 1,500 bytes, IPv4 and IPv6.
+    // The expected values are those that Linux computes (`xfrm_state_mtu`) for an IPv4 and an IPv6 underlay with an MTU
+    // of 1,500 bytes.
     assert_eq!((mtu_of(1450), mtu_of(1430)), (1416, 1396));
     for plain in 1_300..1_460 {
         let sealed = (mtu_of(plain) + INNER_HEADERS_LEN + ESP_TRAILER_LEN).next_multiple_of(4);
@@ -60,7 +61,7 @@ fn ipsec_policies_are_installed_before_keys_are_exchanged() {
     assert!(last.changes.len() == 3 && last.changes.iter().all(removed));
 }
 
-/// Both directions have keys, added at this second.
+/// Returns a kernel state with a key in each direction, both created at time `at_s`.
 fn keyed(at_s: u64) -> Seen {
     let both = [(A, B), (B, A)].map(|(from, to)| Association { from, to, spi: 900 });
     let mut seen =
@@ -70,18 +71,18 @@ fn keyed(at_s: u64) -> Seen {
 }
 
 #[test]
-fn keys_are_renewed_and_removed_with_their_peer() {
+fn ipsec_keys_are_renewed_when_old_and_removed_after_their_peer_leaves() {
     let seen = keyed(1_000);
     let at = |wanted: &Wanted, now_s| plan(Some(wanted), &members(), &seen, now_s);
     assert_eq!(at(&wanted(true), 1_000 + RENEW_S - 901), Plan::default());
     let due = at(&wanted(true), 1_000 + RENEW_S);
     assert_eq!((due.ask.len(), due.apart.len(), due.changes.len()), (1, 0, 0));
-    // A host may keep forwarding while its daemon is down.
+    // The keys of a peer that is down are neither renewed nor removed, because its host may still be forwarding.
     assert_eq!(at(&wanted(false), 1_000 + 2 * RENEW_S), Plan::default());
     let nobody = |settled| Wanted { peers: [].into(), settled, ..wanted(true) };
     assert_eq!(at(&nobody(true), 1_000 + GRACE_S - 1), Plan::default());
     assert_eq!(at(&nobody(true), 1_000 + GRACE_S).changes.len(), 2);
-    // After a restart, the rows of other nodes have not arrived yet.
+    // The keys are kept while the list of peers may be incomplete, as just after a restart.
     assert_eq!(at(&nobody(false), 1_000 + GRACE_S), Plan::default());
 }
 
@@ -97,7 +98,7 @@ fn old_keys_are_removed_once_the_sender_uses_newer_keys() {
 }
 
 #[test]
-fn keys_are_requested_only_from_the_member_at_the_tunnel_address() {
+fn ipsec_keys_are_requested_only_from_a_node_that_responds_at_its_claimed_address() {
     let peer = |last: u8| PeerRecord { tunnels: vec![[192, 0, 2, last].into()], mtu: 1450 };
     let (own, theirs) = (peer(1), peer(2));
     let row = |owner, record| Row { owner, live: true, record };
@@ -112,7 +113,7 @@ fn keys_are_requested_only_from_the_member_at_the_tunnel_address() {
 }
 
 #[test]
-fn address_claimed_by_two_live_nodes_gets_no_keys() {
+fn no_ipsec_keys_are_exchanged_for_a_tunnel_address_that_two_live_nodes_claim() {
     let other = NodeId([3; 16]);
     let wanted =
         |live| Wanted { peers: [((B, ON_B), live), ((B, other), true)].into(), ..wanted(true) };
@@ -128,7 +129,7 @@ fn address_claimed_by_two_live_nodes_gets_no_keys() {
 }
 
 #[test]
-fn address_keeps_its_first_owner_despite_conflicting_claims() {
+fn the_first_node_with_ipsec_keys_for_an_address_keeps_them_if_another_node_claims_it() {
     let (liar, seen) = (NodeId([3; 16]), keyed(1_000));
     let both = Wanted { peers: [((B, ON_B), true), ((B, liar), true)].into(), ..wanted(true) };
     let (up, mut history) = ([ON_B, liar].into(), History::default());
@@ -141,7 +142,8 @@ fn address_keeps_its_first_owner_despite_conflicting_claims() {
         assert_eq!(super::plan(Some(&both), members, &history, &seen, 1_100), Plan::default());
     }
     assert!(both.is_owner(ON_B, B, &disputed, &history));
-    // A move is accepted immediately if the node reports it, and otherwise after a delay.
+    // The second claimant gets the address immediately if the first owner itself reports that it has moved. If only
+    // gossip reports the move, the second claimant gets the address after a delay.
     let mut said = history.clone();
     said.note_own_word(ON_B, moved[&ON_B]);
     assert!(both.is_owner(liar, B, &moved, &said));
@@ -179,7 +181,7 @@ fn key_messages_round_trip_and_invalid_messages_are_rejected() {
     assert!(!alloc::format!("{answer:?}").contains('7'));
 }
 
-/// The fate of a key request.
+/// What happens to a key request in the simulated exchange, such as delivery or loss.
 #[derive(Clone, Copy, Debug)]
 enum Fate {
     Done,
@@ -225,7 +227,8 @@ impl Pair {
         }
     }
 
-    /// Whether the other end accepts what one end sends; `None` if it sends nothing.
+    /// Whether the receiving host has the key that host `from` encrypts with. Returns `None` if host `from` has no
+    /// outbound key.
     fn is_taken(&self, from: usize) -> Option<bool> {
         let (to, at) = (1 - from, [A, B]);
         let (used, _) = self.ends[from].newest_key(at[from], at[to])?;
@@ -242,8 +245,8 @@ proptest! {
         for (me, fate) in steps {
             let fate = [Fate::Done, Fate::QuestionLost, Fate::AnswerLost, Fate::Forgot][fate];
             pair.ask(me, fate);
-            // The sender always has a key that the receiver accepts, or none. The only exception is a host that has
-            // just lost its keys.
+            // Whenever a host has an outbound key, the other host must be able to decrypt with it. Skip this check just
+            // after a host has lost its keys in a restart.
             if !matches!(fate, Fate::Forgot) {
                 prop_assert!(pair.is_taken(me) != Some(false));
             }

@@ -13,19 +13,20 @@ pub struct Spread {
     keeps: BTreeMap<IpAddr, Kept>,
 }
 
-/// The existing flows that stay pinned to a backend.
+/// Which of a backend's existing flows are kept in conntrack, and so continue to reach that backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kept {
-    /// Only TCP connections, because an unresponsive backend may recover. UDP flows would stay pinned to it
-    /// indefinitely.
+    /// Only TCP connections are kept, because the unresponsive backend may recover. UDP flows are flushed, because they
+    /// would otherwise keep going to that backend indefinitely.
     Connections,
     /// All flows.
     All,
 }
 
 impl Spread {
-    /// Assigns slots by weight. A backend keeps as many of its slots from `before` as its weight allows.
-    /// `keeps` selects the existing flows to preserve.
+    /// Distributes the load balancing slots among the backends in proportion to their weights. Each backend keeps as
+    /// many of its slots from `before` as its weight allows. `keeps` says which existing flows of each backend stay in
+    /// conntrack.
     pub fn new(
         before: Option<&Self>,
         weights: &BTreeMap<IpAddr, u16>,
@@ -55,7 +56,8 @@ impl Spread {
         }
     }
 
-    /// Whether any flows that `before` preserved must now be flushed.
+    /// Whether the change from `before` requires a conntrack flush, because some backend keeps fewer of its existing
+    /// flows.
     fn ends_of(&self, before: &Self) -> bool {
         before.keeps.iter().any(|(at, kept)| self.keeps.get(at).is_none_or(|now| now < kept))
     }
@@ -65,7 +67,8 @@ impl Spread {
 #[derive(Clone, Default)]
 pub struct Balance {
     spreads: CowMap<IpAddr, Spread>,
-    /// The number of addresses per family and slot count. Addresses without a backend have 0 slots.
+    /// For each address family and number of backend slots, how many virtual addresses have that number of slots. An
+    /// address without backends has 0 slots.
     tiers: BTreeMap<(Family, usize), usize>,
 }
 
@@ -108,7 +111,7 @@ impl Balance {
         self.spreads.iter().map(|(address, spread)| (*address, spread))
     }
 
-    /// The distinct non-zero slot counts, per address family.
+    /// Returns the distinct numbers of backend slots that the virtual addresses have, per address family, excluding 0.
     pub fn tiers(&self) -> impl Iterator<Item = (Family, usize)> {
         self.tiers.keys().copied().filter(|(_, slots)| *slots > 0)
     }

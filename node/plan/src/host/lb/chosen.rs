@@ -21,9 +21,9 @@ pub enum Idle {
     NoWeight,
     /// The backend's node has failed.
     Failed,
-    /// The backend's node may have failed, and other nodes have backends.
+    /// The backend's node is suspected to have failed, and backends on other nodes are available instead.
     Suspected,
-    /// The service prefers backends of the client's own node, and there are some.
+    /// The backend is on another node, while the service prefers local backends and the client's node has one.
     Elsewhere,
     /// The backend has no address of the required family.
     NoAddress,
@@ -55,7 +55,7 @@ impl fmt::Display for Idle {
     }
 }
 
-/// A summary of all backends of a service, which a node needs to decide each backend's eligibility.
+/// The facts about a service's backends as a whole that affect whether an individual backend gets new connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Choice {
     /// Whether an eligible backend is on a node that is not suspected.
@@ -65,7 +65,8 @@ pub struct Choice {
 }
 
 impl Choice {
-    /// Summarises the backends of a service. `here` is the local node if the service prefers local backends.
+    /// Summarises the backends of a service. Pass this node as `here` if the service prefers local backends, and `None`
+    /// otherwise.
     pub(super) fn from_backends<'a>(
         all: impl Iterator<Item = (NodeId, OwnerState, &'a Backend)>,
         here: Option<NodeId>,
@@ -111,8 +112,8 @@ fn intrinsic_idle_reason(state: OwnerState, backend: &Backend) -> Option<Idle> {
     }
 }
 
-/// The existing flows that a backend keeps. Only a disabled backend loses all of them, because a failed node
-/// or an unhealthy backend may recover.
+/// Returns which of a backend's existing flows stay in conntrack. Only a disabled backend loses all of its flows,
+/// because an unhealthy backend, or a backend on a failed node, may recover.
 pub fn kept(state: OwnerState, backend: &Backend) -> Option<Kept> {
     match (backend.state, backend.health) {
         (BackendState::Disabled, _) => None,

@@ -41,8 +41,9 @@ impl Remembered {
         self.failed = true;
     }
 
-    /// Adds the recovered backends of `vip` that have no row, with their previous shares. If `is_local_only` is
-    /// set, they only keep their existing flows.
+    /// Adds to `weights` and `keeps` the backends of `vip` that were recovered from the kernel and whose rows have not
+    /// arrived yet. Each gets its previous share of new connections. If `is_local_only` is set, they keep their
+    /// existing flows but get no new connections.
     pub(super) fn add_backends(
         &self,
         (vip, is_local_only): (IpAddr, bool),
@@ -51,7 +52,8 @@ impl Remembered {
         keeps: &mut BTreeMap<IpAddr, Kept>,
     ) {
         let Some(slots) = self.slots.get(&vip) else { return };
-        // Convert slots back to weights: derive the weight of one slot from any backend whose weight is known.
+        // The kernel stores only slot counts. To convert them to weights, compute the weight per slot from any backend
+        // whose current weight is known.
         let known = slots.iter().find_map(|(to, count)| {
             Some(usize::from(*weights.get(to)?).checked_div(*count)?.max(1))
         });

@@ -2,8 +2,9 @@
 
 use alloc::{collections::BTreeMap, vec, vec::Vec};
 
-/// Maximum number of slots used to represent weights exactly. Beyond it, weights are approximated to within
-/// one slot, using this many slots or twice the number of backends.
+/// The largest total number of slots with which backend weights are represented exactly. If exact weights need more,
+/// each backend's share is rounded to within one slot. The total is then this number or twice the number of backends,
+/// whichever is greater.
 pub const MAX_EXACT: usize = 256;
 
 /// Returns the slot count of each backend. A weight of 0 gets no slots.
@@ -28,7 +29,7 @@ fn largest_remainder<T: Copy + Ord>(weights: &[(T, usize)]) -> BTreeMap<T, usize
     let mut counts = BTreeMap::new();
     let mut given = 0;
     for (at, weight) in weights {
-        // Compute the part of the share beyond the reserved slot.
+        // Compute how many slots the backend's weight entitles it to, beyond the one slot that every backend gets.
         let share = weight.saturating_mul(total);
         let over = share.saturating_sub(sum);
         let whole = (over / sum).min(rest);

@@ -279,8 +279,8 @@ impl Balances {
     }
 }
 
-/// Extracts the fields needed for balancing. Returns `None` if the service has no virtual address, or lost
-/// all of them to older services.
+/// Extracts the fields that load balancing needs. Returns `None` if the service has no virtual address, or if older
+/// services own all of its virtual addresses.
 fn vip_service(listed: &Listed) -> Option<VipService> {
     let record = &listed.record;
     let lost = |vip: &IpAddr| {
@@ -317,8 +317,8 @@ impl Network {
         self.current_row(id).map(|(node, member)| (node, member.clone()))
     }
 
-    /// Updates an endpoint's address claims. Returns the services of other endpoints that claim an affected
-    /// address.
+    /// Updates the index of which endpoints claim which addresses. Returns the services to rebalance, because one of
+    /// their backends claims an address whose claimants changed.
     fn update_claims(&mut self, id: EndpointId, before: &[IpAddr], after: &[IpAddr]) -> Vec<Name> {
         for address in before {
             if let Some(claimants) = self.claimants.get_mut(address) {
@@ -339,8 +339,8 @@ impl Network {
         others.filter_map(service).collect()
     }
 
-    /// The address at which a backend receives traffic. An address lost in a conflict is skipped, because
-    /// packets would reach the winner instead.
+    /// Returns the address to which connections for a backend are forwarded. Skips an address that the backend has lost
+    /// in a conflict, because packets for it would reach the other endpoint.
     fn backend_address(
         &self,
         place: Holder,

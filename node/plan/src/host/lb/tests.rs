@@ -71,7 +71,7 @@ fn ready(number: u8) -> EndpointRecord {
 }
 
 #[test]
-fn empty_network_leaves_no_balancer_state() {
+fn removing_all_services_and_endpoints_leaves_no_load_balancer_state() {
     for services_go_first in [false, true] {
         let (mut all, id) = (balances(&[], false), EndpointId([2; 16]));
         all.put_endpoint(NETWORK, HERE, id, Some((&ready(2), OwnerState::Alive)));
@@ -113,7 +113,8 @@ fn served(balances: &Balances) -> Vec<u8> {
     all
 }
 
-/// Packets for the lost address would reach the other endpoint.
+/// A backend that loses an address conflict must get no traffic, because packets for its address would reach the
+/// endpoint that won.
 #[test]
 fn backend_that_loses_an_address_conflict_gets_no_traffic() {
     let (one, two) = (ready(1), ready(2));
@@ -167,7 +168,7 @@ fn prefer_local_uses_local_backends_while_any_is_ready() {
 }
 
 #[test]
-fn moved_backend_is_balanced_by_its_latest_row() {
+fn load_balancing_uses_the_newest_record_of_a_backend_that_moved_between_nodes() {
     use OwnerState::{Alive, Failed};
     let (old, new) = (ready(1), endpoint(1, Some(backend(1, 1)), 1));
     assert_eq!(served(&balances(&[(2, &old, Alive), (1, &new, Alive)], false)), [1]);
@@ -177,7 +178,7 @@ fn moved_backend_is_balanced_by_its_latest_row() {
 }
 
 #[test]
-fn explain_shows_each_backends_share_and_why_it_is_idle() {
+fn diagnostics_show_each_backends_share_of_connections_or_why_it_gets_none() {
     use OwnerState::{Alive, Suspect};
     let heavy = endpoint(3, Some(backend(1, 3)), 0);
     let (one, two) = (ready(1), ready(2));
@@ -223,7 +224,8 @@ proptest! {
         let expected: Vec<u8> = described.iter().copied().collect();
         let with_others: BTreeSet<u8> = described.iter().chain(&others).copied().collect();
         prop_assert_eq!(served(&all), with_others.into_iter().collect::<Vec<_>>());
-        // As on any failed node, the backends keep their connections but get no new ones.
+        // Once the recovered backends are marked as failed, they keep their connections but get no new connections,
+        // like any backend on a failed node.
         all.fail_remembered();
         prop_assert_eq!(&served(&all), &expected);
         let balance = all.of(NETWORK);
@@ -240,7 +242,7 @@ proptest! {
 }
 
 #[test]
-fn backends_recovered_after_a_restart_keep_their_slots_unless_prefer_local_is_set() {
+fn remote_backends_keep_their_traffic_share_after_a_restart_unless_prefer_local_is_set() {
     let [vip, _] = service(1, false).1.vips[..] else { panic!("two addresses") };
     let slots = [1, 2, 2].map(|last| (vip, IpAddr::from([10, 0, 0, last])));
     let heavy = endpoint(1, Some(backend(1, 5)), 0);
@@ -254,7 +256,7 @@ fn backends_recovered_after_a_restart_keep_their_slots_unless_prefer_local_is_se
 }
 
 #[test]
-fn conntrack_is_flushed_when_a_backend_stops_keeping_its_existing_flows() {
+fn conntrack_is_flushed_when_a_backend_is_removed_or_must_lose_its_udp_flows() {
     let (a, b) = (at(1), at(2));
     let spread = |keeps: &[(IpAddr, Kept)]| {
         Spread::new(None, &BTreeMap::new(), keeps.iter().copied().collect())
@@ -275,7 +277,8 @@ fn conntrack_is_flushed_when_a_backend_stops_keeping_its_existing_flows() {
     };
     assert!(!then(&[(a, Kept::All), (b, Kept::All)]));
     assert!(then(&[(a, Kept::Connections), (b, Kept::Connections)]) && then(&[(a, Kept::All)]));
-    // Flows to other addresses are ignored. Flows to an added or removed virtual address are checked.
+    // A flow to an address that isn't load balanced is always kept. Adding or removing a virtual address triggers a
+    // conntrack flush.
     let none_at_all = Balance::default();
     assert_eq!(keeps(&none_at_all, a), both);
     assert!(none_at_all.ends_of(&before) && before.ends_of(&none_at_all));
@@ -283,7 +286,7 @@ fn conntrack_is_flushed_when_a_backend_stops_keeping_its_existing_flows() {
 }
 
 #[test]
-fn adding_or_removing_a_backend_moves_few_slots() {
+fn adding_or_removing_a_backend_reassigns_few_load_balancer_slots() {
     let weights = |many: usize| (0..many).map(|n| (at(n), 1)).collect::<BTreeMap<_, _>>();
     let ten = Spread::new(None, &weights(10), BTreeMap::new());
     let mut less = weights(10);
@@ -296,7 +299,7 @@ fn adding_or_removing_a_backend_moves_few_slots() {
 }
 
 #[test]
-fn weights_are_exact_until_there_are_too_many_slots() {
+fn backend_weights_are_approximated_only_if_exact_weights_exceed_the_slot_limit() {
     let counts = |weights: &[u16]| -> Vec<usize> {
         let weights = weights.iter().map(|weight| usize::from(*weight));
         let weights = weights.enumerate().map(|(n, weight)| (at(n), weight)).collect();
@@ -325,7 +328,8 @@ proptest! {
         prop_assert_eq!(counts.len(), some);
         prop_assert!(total <= MAX_EXACT.max(2 * some));
         for (at, count) in counts {
-            // The exact share. Each backend gets at least one slot, at the expense of the others.
+            // Compute the backend's proportional number of slots. The actual count may differ, because every backend
+            // gets at least one slot at the expense of the others.
             let right = all[&at] * total / sum;
             prop_assert!(count >= 1);
             prop_assert!(count <= right + 1, "{} for {}", count, right);

@@ -12,13 +12,14 @@ use crate::{collect::CollectSmall, records::NetworkRecord};
 /// whenever the container joins a Docker network, and fails if such a route exists. With this metric,
 /// Docker's route takes precedence and ours is the fallback.
 const METRIC_V4_IN_DOCKER: u32 = 512;
-/// The metric of our IPv6 default route. IPv6 routes with equal metrics share traffic, so this is below 1024,
-/// the default metric of the sandbox's own routes. In IPv4, the newest route with a given metric gets all
-/// traffic.
+/// The metric of our IPv6 default route. It is below 1024, the default metric of the sandbox's own routes, because IPv6
+/// splits traffic between routes with equal metrics. IPv4 needs no lower metric, because the newest of its equal routes
+/// gets all traffic.
 const METRIC_V6: u32 = 512;
 
 impl Route {
-    /// A route with the kernel's default metric, which makes it equal to the route that is read back.
+    /// Creates a route with the kernel's default metric set explicitly, so that it compares equal to the same route
+    /// read from the kernel.
     pub fn new(to: IpNet, via: Option<IpAddr>) -> Self {
         Self { to, via, metric: if to.addr().is_ipv4() { 0 } else { 1024 } }
     }
@@ -34,7 +35,7 @@ impl Route {
     }
 }
 
-/// Default routes over the gateways of an endpoint's subnets, the first of each family.
+/// Returns one default route per IP version, through the gateway of the endpoint's first subnet of that version.
 pub fn default_routes(
     network: &NetworkRecord,
     addresses: &[IpNet],

@@ -14,11 +14,13 @@ use super::{Link, Route};
 
 /// The table for replies from the addresses of a gateway link.
 pub const REPLY_TABLE: u32 = 0x6e70;
-/// The table with a record of each default route that netnode has installed in a Docker container. No rule selects
-/// it. The record shows that a missing route was removed by the container, even after a restart of netnode.
+/// The routing table that holds a marker route for each default route that netnode has installed in a Docker container.
+/// It is never used for routing. A marker without its default route tells netnode, even after a restart, that the
+/// container removed the route.
 pub const RECORD_TABLE: u32 = 0x6e71;
 
-/// The metric of the IPv6 default route next to Docker's gateway. Routes that Docker or a VPN adds have 1024.
+/// The metric of our IPv6 default route in a container that also has Docker's gateway. It is above the 1024 of routes
+/// that Docker or a VPN adds, so those routes take precedence.
 const METRIC_V6_BESIDE_GATEWAY: u32 = 2048;
 
 /// The outbound traffic that a link carries.
@@ -27,7 +29,7 @@ const METRIC_V6_BESIDE_GATEWAY: u32 = 2048;
 pub enum Exit {
     /// Only replies, because the container has another gateway.
     Replies,
-    /// IPv6 traffic, which the container's other gateway lacks, and IPv4 replies.
+    /// All IPv6 traffic, because the container's other gateway has no IPv6. For IPv4, only replies.
     Ipv6,
     /// All traffic.
     #[default]
@@ -45,7 +47,8 @@ impl Exit {
         self == Self::All || (self == Self::Ipv6 && from.is_ipv6())
     }
 
-    /// Adds the routes over a link's gateways. `defaults` are the routes of a link that carries all traffic.
+    /// Adds the routes that the link needs for this kind of outbound traffic. `defaults` are the default routes that
+    /// the link would have if it carried all traffic.
     pub fn add_routes(self, link: &mut Link, defaults: impl IntoIterator<Item = Route>) {
         for route in defaults {
             if self == Self::All {
@@ -61,14 +64,15 @@ impl Exit {
 }
 
 impl Link {
-    /// Makes the reconciler install the default routes only once, so that the container can remove them.
+    /// Adds a marker route for each default route of the link. The reconciler then installs each default route only
+    /// once, and doesn't restore it if the container removes it.
     pub fn record_default_routes(&mut self) {
         self.table_routes.extend(self.routes.iter().filter_map(Route::record));
     }
 }
 
 impl Route {
-    /// The entry in [`RECORD_TABLE`] that stands for this route, if it is a default route.
+    /// If this is a default route, returns the marker route in [`RECORD_TABLE`] that records its installation.
     pub fn record(&self) -> Option<(u32, Self)> {
         let to = self.to.addr().into();
         (self.to.prefix_len() == 0).then_some((RECORD_TABLE, Self { to, ..*self }))

@@ -25,7 +25,8 @@ pub enum Implied {
     Broadcast(IpNet),
     /// The IPv6 multicast route in the local table, which is needed to receive neighbour solicitations.
     Multicast,
-    /// The link-local address for a MAC address. Without one, no neighbour is solicited for forwarded packets.
+    /// The IPv6 link-local address derived from a MAC address. Without it, the kernel sends no neighbour solicitations
+    /// for forwarded packets.
     LinkLocal(Mac),
 }
 
@@ -49,7 +50,7 @@ impl Implied {
             Self::Local(address) => address.addr().into(),
             Self::Broadcast(address) => address.broadcast().into(),
             Self::Multicast => MULTICAST.into(),
-            // RFC 4291, appendix A.
+            // Derive the link-local address from the MAC address in the modified EUI-64 format (RFC 4291, appendix A).
             Self::LinkLocal(Mac([m0, m1, m2, m3, m4, m5])) => {
                 let octets = [0xfe, 0x80, 0, 0, 0, 0, 0, 0, m0 ^ 2, m1, m2, 0xff, 0xfe, m3, m4, m5];
                 Ipv6Net::new_assert(octets.into(), 64).into()
@@ -65,7 +66,8 @@ impl Implied {
         }
     }
 
-    /// Whether a desired link needs this entry. Entries for addresses added by other software are ignored.
+    /// Whether this automatic route or address must exist on the desired link. Returns false for routes that belong to
+    /// an address which other software added.
     pub(crate) fn is_needed_by(self, link: &Link) -> bool {
         let is_link_local =
             |net: IpNet| matches!(net.addr(), IpAddr::V6(at) if at.is_unicast_link_local());

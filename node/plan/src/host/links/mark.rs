@@ -23,8 +23,8 @@ pub struct Mark {
 pub struct NotAMark;
 
 impl Mark {
-    /// The mark that a link has from its creation until its alias is set. If netnode was killed in between, the link
-    /// belongs to no network and is removed.
+    /// The placeholder mark of a link that netnode has created, but whose alias it has not set yet. A link left in this
+    /// state by a killed netnode process belongs to no network, and is removed.
     pub const UNFINISHED: Self = Self { network: NetworkId([0; 16]), endpoint: None };
 
     /// The mark of a link that belongs to the network as a whole.

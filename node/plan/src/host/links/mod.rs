@@ -130,8 +130,8 @@ pub enum Kind {
         port: u16,
         /// This host's tunnel address.
         local: IpAddr,
-        /// Whether the tunnel must use privileged source ports. New tunnels do, but those created by earlier
-        /// releases don't.
+        /// Whether the tunnel must use privileged UDP source ports. If false, an existing tunnel that an earlier
+        /// release created with unprivileged ports is acceptable. New tunnels always use privileged ports.
         low_ports: bool,
     },
     /// The end of a veth pair that we create.
@@ -178,8 +178,8 @@ impl Port {
     /// The kernel's default flags, with learning and flooding enabled.
     pub const LEARNING: Self =
         Self { learning: true, flood: true, isolated: false, hairpin: false };
-    /// Disables learning and flooding. Static forwarding entries are correct after one update, without
-    /// waiting for ageing.
+    /// The flags of a port without MAC learning or flooding. Its static forwarding entries take effect as soon as they
+    /// are updated, whereas stale learnt entries would have to age out.
     pub const STATIC: Self =
         Self { learning: false, flood: false, isolated: false, hairpin: false };
 }
@@ -275,8 +275,8 @@ pub struct Link {
     /// Whether the forwarding and neighbour entries are still incomplete. If so, unlisted entries in the
     /// kernel are kept.
     pub partial: bool,
-    /// Whether a container runtime moves and configures this end of a veth pair. While the other end exists,
-    /// this end is neither recreated nor removed.
+    /// Whether a container runtime, rather than netnode, moves this end of a veth pair into the sandbox and configures
+    /// it. netnode neither recreates nor removes this end while the other end exists.
     pub handed_over: bool,
     /// Whether the link must not be brought up yet.
     pub stays_down: bool,

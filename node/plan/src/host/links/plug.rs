@@ -46,8 +46,8 @@ pub fn port_name(endpoint: EndpointId) -> Option<LinkName> {
     LinkName::new(format!("p{endpoint}").get(..LinkName::MAX_LEN)?).ok()
 }
 
-/// The name of an interface while it is in the host namespace, before a container runtime takes it and after
-/// the runtime returns it.
+/// The temporary name of an endpoint's interface while it is in the host's namespace: before a container runtime moves
+/// it into the container, and after the runtime moves it back.
 pub fn waiting_name(endpoint: EndpointId) -> Option<LinkName> {
     LinkName::new(format!("n{endpoint}").get(..LinkName::MAX_LEN)?).ok()
 }

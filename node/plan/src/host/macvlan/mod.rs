@@ -67,8 +67,8 @@ pub fn plug(
 ) -> Desired {
     let mut desired = Desired::default();
     let (Interface { id, attached, mac, addresses }, options) = (interface, &record.options);
-    // Unlike a veth, a macvlan link isn't created on the host for the runtime to move. It is created directly in the
-    // sandbox, once that exists.
+    // Plan no link while the endpoint is waiting for its container. Unlike a veth, a macvlan link is not created on the
+    // host for the runtime to move, but directly in the sandbox.
     let Some(parent) = options.parent.as_ref().filter(|_| !attached.is_waiting()) else {
         return desired;
     };

@@ -58,7 +58,7 @@ fn vlan_interface_is_created_only_if_missing() {
 }
 
 #[test]
-fn an_endpoint_whose_sandbox_is_not_there_yet_has_no_link() {
+fn no_macvlan_link_is_created_until_the_endpoints_container_exists() {
     let mut waiting = interface(1);
     (waiting.attached.netns, waiting.attached.handed_over) = (HOST.into(), true);
     assert_eq!(plug((ID, &record(Some("eth0"))), 1500, &waiting), Desired::default());

@@ -47,8 +47,8 @@ use crate::{
 pub use numbers::{ByNumber, IngressPorts, Target, choose, shares_number};
 pub use peers::{peers, published_by};
 
-/// Seeds for hashing the client's address on the entry node and on the backend's node. With equal seeds, the
-/// clients sent to a node would hash to only some of its backends.
+/// The seeds for hashing the client's address, first to choose a node and then to choose a backend on that node. They
+/// must differ, or the clients sent to a node would all hash to a subset of its backends.
 const ENTRY_SEED: u32 = 1;
 const BACKEND_SEED: u32 = 2;
 
@@ -81,11 +81,11 @@ pub struct Peer<'a> {
     pub endpoint: &'a EndpointRecord,
     /// The addresses of the node's host. Empty if the node runs an earlier release.
     pub host: &'a [IpAddr],
-    /// The node's backend weights by service, for connections that are forwarded to the service's published port, as
-    /// earlier releases do.
+    /// The total weight of the node's backends for each service, in the format of earlier releases. It applies to
+    /// connections that are forwarded to the node's published port instead of an ingress port.
     pub shares: BTreeMap<ServiceId, MeshRecord>,
-    /// The node's backend weights and ingress ports by service. Earlier releases don't announce these; see
-    /// [`ANNOUNCES`].
+    /// For each service, the total weight of the node's backends, and the ingress ports on which the node accepts
+    /// forwarded connections. Nodes of earlier releases don't announce these; see [`ANNOUNCES`].
     pub announced: BTreeMap<ServiceId, &'a IngressRecord>,
 }
 
@@ -103,7 +103,8 @@ impl Peer<'_> {
         numbers: &ByNumber,
     ) -> Option<(MeshRecord, u16)> {
         if port.is_range() {
-            // Earlier releases announce no ports, and accept only the first port of a range.
+            // Forward a port range only to peers that announce it. Peers of earlier releases announce nothing, and
+            // would accept only the first port of the range.
             let announced = self.announced.get(&service)?;
             let (protocol, target) = (port.protocol, port.target);
             let takes =
@@ -116,8 +117,9 @@ impl Peer<'_> {
             if let Some(entrance) = announced.ports.iter().find(leads) {
                 return Some((announced.share, entrance.port));
             }
-            // If the peer announces a port that the service doesn't have, it hasn't seen the latest change of the
-            // service's ports. Fall back to the published port, which works both before and after that change.
+            // The peer announces no ingress port for this target port. If it announces a target port that the service
+            // doesn't have, it has missed the latest change to the service. In that case, fall back to the published
+            // port, which works both before and after the peer sees that change.
             let is_past = |of: &IngressPort| {
                 let mut now = record.ports.iter();
                 !now.any(|now| (now.protocol, now.target) == (of.protocol, of.target))
@@ -146,13 +148,13 @@ pub struct Mesh {
     pub hosts: BTreeSet<(IpAddr, IpAddr)>,
     /// Backends on other nodes whose connections are kept.
     pub leads: BTreeSet<PortBackend>,
-    /// For each peer, the connections to keep whose destination is not in `leads`. The peer itself decides when to end
-    /// them.
+    /// For each peer's address, which existing connections to keep if their destination is not listed in `leads`. The
+    /// peer itself decides when to end those connections.
     pub kept: BTreeMap<IpAddr, Kept>,
 }
 
-/// The ports to open on every node, each with its service. A contested port is listed only for the winning
-/// service.
+/// Lists the published ports that the routing mesh opens on every node, each with its service. If several services
+/// publish the same port, only the service that wins the conflict is listed.
 pub fn open(
     services: &Services,
 ) -> impl Iterator<Item = (ServiceId, &ServiceRecord, PublishedPort)> {
@@ -182,10 +184,10 @@ pub fn is_for(record: &ServiceRecord, labels: &BTreeMap<String, String>) -> bool
 /// The rows in which this node advertises its backends and addresses to the routing mesh.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rows {
-    /// The backend weights for nodes that run earlier releases. A service is omitted if their connections to one of its
-    /// published ports would reach a different service.
+    /// The backend weights by service, advertised to nodes of earlier releases. Those nodes forward by published port
+    /// number, so a service is omitted if one of its port numbers leads to a different service on this node.
     pub shares: BTreeMap<ServiceId, MeshRecord>,
-    /// Weights and ingress ports, for nodes that support announcements.
+    /// The backend weights and ingress ports by service, advertised to nodes of current releases.
     pub announced: BTreeMap<ServiceId, IngressRecord>,
     /// The addresses of this host.
     pub host: AddressesRecord,
@@ -243,8 +245,9 @@ fn enabled_backends<'a>(
     own.iter().filter(of).filter_map(|own| Some((own.backend, own.reached.ok()?)))
 }
 
-/// Computes the backends of all mesh ports. Ports in `closed` are not opened on this node, because another
-/// process uses them. Other nodes can still reach the local backends through the ports in `entrances`.
+/// Computes this node's backends for all ports of the routing mesh. The published ports in `closed` are not opened,
+/// because another process uses them. `entrances` are the ingress ports on which other nodes forward connections to the
+/// local backends, and these work even for closed ports.
 pub fn settle(
     node: NodeId,
     services: &Services,
@@ -275,8 +278,9 @@ pub fn settle(
         let entrance = entrances.get(&Target::new(id, &port)).copied();
         for net in peers.get(&node).iter().flat_map(|peer| &peer.endpoint.addresses) {
             let fits = |(to, _): &(SocketAddr, usize)| to.is_ipv4() == net.addr().is_ipv4();
-            // A node has an ingress port only if it has had backends. If none is left, peers may still send
-            // connections to that port, so forward them to other nodes.
+            // If this node still has an ingress port for the service but no local backend, forward that port's
+            // connections to other nodes. Peers keep sending connections to the port until they learn that the last
+            // backend is gone.
             let passes_on = entrance.is_some() && !to_own.iter().any(fits);
             let to = if passes_on { &others } else { &to_own };
             let seed = by_client.then_some(BACKEND_SEED);
@@ -297,8 +301,8 @@ pub fn settle(
         mesh.leads.extend(kept_remote_backends(node, (id, record), port, peers, &numbers));
         let all = to_own.into_iter().chain(others).filter(|(to, _)| fits(to));
         let backs = weights_to_slots(all, by_client.then_some(ENTRY_SEED));
-        // Omit a port without backends, so that it is refused like any closed port. Merge the others, because two
-        // services can share a port if each uses a different IP version.
+        // Omit a port that has no backends, so that connections to it are refused. Otherwise, merge its backends into
+        // any existing entry, because two services can share a port if they use different IP versions.
         if backs != Backs::default() {
             let there = mesh.published.entry(front(bind, &port, port.published));
             there.or_default().absorb(backs);
@@ -347,8 +351,9 @@ fn kept_remote_backends<'a>(
     })
 }
 
-/// The local backends that keep their existing connections, even if they get no new ones. Only backends of
-/// the service that owns the port qualify. `addresses` are this node's addresses on the ingress network.
+/// Returns the port mappings to local backends whose existing connections must be kept, including backends that get no
+/// new connections. Only backends of the service that owns the port are included. `addresses` are this node's addresses
+/// on the ingress network.
 pub fn going_on_here(
     services: &Services,
     own: &[Own<'_>],
@@ -430,8 +435,8 @@ fn weights_to_slots(
     Backs { v4, v6, hash_seed }
 }
 
-/// A node's number: the last 24 bits of its ingress network address. The number is unique, and stable for as
-/// long as connections may be marked with it.
+/// Returns the number that identifies a node in packet marks: the last 24 bits of its address on the ingress network.
+/// The number is unique, and doesn't change while connections may still be marked with it.
 fn node_number(endpoint: &EndpointRecord) -> u32 {
     let last = |octets: &[u8]| match octets.last_chunk() {
         Some([high, middle, low]) => u32::from_be_bytes([0, *high, *middle, *low]),

@@ -47,7 +47,7 @@ pub struct Target {
     pub protocol: Protocol,
     /// The port of the backends.
     pub port: u16,
-    /// The first published port, if `port` begins a range.
+    /// If the target is a port range starting at `port`, the first port of the published range.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub range: Option<u16>,
 }
@@ -71,8 +71,9 @@ impl Target {
 /// The port that a node has allocated on the ingress network for each target.
 pub type IngressPorts = BTreeMap<Target, u16>;
 
-/// Allocates ingress ports for all local backends. Ports from `before` are kept while their service publishes
-/// them, because a new backend may start soon. A released port is not reused immediately.
+/// Allocates an ingress port for each target port of the local backends. An allocation in `before` is kept while its
+/// service still publishes that port, even without backends, because a new backend may start soon. A released port is
+/// not reused immediately.
 pub fn choose(services: &Services, own: &[Own<'_>], before: &IngressPorts) -> IngressPorts {
     let (mut wanted, mut taken) = (BTreeSet::new(), BTreeSet::new());
     let (mut serves, mut ranges) = (BTreeMap::new(), Vec::new());
@@ -112,8 +113,8 @@ pub fn choose(services: &Services, own: &[Own<'_>], before: &IngressPorts) -> In
         let begin = target.search_start();
         let (mut port, mut wraps) =
             (FIRST_DYNAMIC_PORT + begin, [FIRST_DYNAMIC_PORT, LOWEST_PORT].into_iter());
-        // Search upwards, then wrap to the first dynamic port, then to the lowest port. Skip each range in
-        // one step.
+        // Search upwards for a free port, skipping over published ranges. At the end of the port space, restart from
+        // `FIRST_DYNAMIC_PORT`, and finally from `LOWEST_PORT`.
         loop {
             let range = range_of(target.protocol, port);
             if range.is_none() && taken.insert((target.protocol, port)) {
@@ -140,8 +141,9 @@ pub(super) fn service_ports(ports: &IngressPorts, service: ServiceId) -> Vec<Ing
     of.map(row).collect()
 }
 
-/// Finds the first new port of a service that another service publishes on different addresses, and returns
-/// it with that service. `before` holds the service's existing ports.
+/// Checks whether a port that is being added to a service has the same number as a port that another service publishes
+/// on different addresses. Returns the first such port and the other service. `before` holds the service's existing
+/// ports, which are not checked.
 pub fn shares_number(
     services: &Services,
     id: ServiceId,
@@ -162,9 +164,11 @@ pub fn shares_number(
 /// Maps published port numbers to their targets on the ingress network, ignoring bind addresses.
 #[derive(Clone, Debug, Default)]
 pub struct ByNumber {
-    /// The mapping on current nodes, where the oldest service wins.
+    /// The target of each port number on nodes of current releases. If several services publish a number, the oldest
+    /// gets it.
     current_targets: BTreeMap<(Protocol, u16), (u64, Target)>,
-    /// The mapping on nodes of earlier releases, where the highest service ID wins.
+    /// The target of each port number on nodes of earlier releases. If several services publish a number, the service
+    /// with the highest ID gets it.
     legacy_targets: BTreeMap<(Protocol, u16), Target>,
 }
 
@@ -187,8 +191,9 @@ impl ByNumber {
         self.current_targets.get(&(port.protocol, port.published)).map(|(_, target)| *target)
     }
 
-    /// Whether a published port reaches `service` on a node that has announced no ingress port for it. A node
-    /// that `announces` other ports has just been upgraded, so its kernel may still have the old mapping.
+    /// Whether a connection forwarded to a peer's published port reaches `service`, if the peer has announced no
+    /// ingress port for it. If the peer `announces` other ports, it has just been upgraded and its kernel may have
+    /// either release's mapping, so both mappings must lead to `service`.
     pub(super) fn maps_to_on_peer(
         &self,
         service: ServiceId,
@@ -205,7 +210,8 @@ impl ByNumber {
         self.target(port) == Some(Target::new(service, port))
     }
 
-    /// The services with a published port that maps to another service.
+    /// Returns the services that have a published port whose number leads to a different service when it is forwarded
+    /// between nodes.
     pub(super) fn shadowed_services(&self, services: &Services) -> BTreeSet<ServiceId> {
         let elsewhere = open(services)
             .filter(|(id, _, port)| self.target(port).is_some_and(|target| target.service != *id));

@@ -7,7 +7,7 @@ use netdb_gossip_core::identity::NodeId;
 use super::{Peer, Rows};
 use crate::tables;
 
-/// A node's rows about its backends in the routing mesh.
+/// Collects the rows in which a node advertises its routing mesh backends.
 pub fn published_by(rows: &tables::Rows, node: NodeId) -> Rows {
     Rows {
         shares: rows.shares(node),
@@ -16,7 +16,8 @@ pub fn published_by(rows: &tables::Rows, node: NodeId) -> Rows {
     }
 }
 
-/// All mesh nodes except `own`, whose local state is more current than its rows.
+/// Reads the state of all routing mesh nodes from their rows. The local node (`own`) is omitted, because its in-memory
+/// state is more recent than its rows.
 pub fn peers(rows: &tables::Rows, own: NodeId) -> BTreeMap<NodeId, Peer<'_>> {
     let mut peers = BTreeMap::new();
     for ((node, _), endpoint, state) in rows.with_states().filter(|((node, _), ..)| *node != own) {

@@ -1,4 +1,4 @@
-//! A node forwards connections to nodes with backends, and none is forwarded twice.
+//! Tests that a mesh node forwards connections only to nodes with backends, and that no connection is forwarded twice.
 
 use alloc::{string::ToString, vec};
 
@@ -107,7 +107,7 @@ fn shown(mesh: &Mesh) -> Vec<(String, Vec<String>)> {
     shown.collect()
 }
 
-/// The IPv4 backends of a port that is not bound.
+/// Returns the IPv4 backends of the port that is published on all addresses.
 fn anywhere(mesh: &Mesh) -> Vec<String> {
     let mut all = shown(mesh).into_iter();
     all.find(|(at, _)| at == "any").map(|(_, to)| to).unwrap_or_default()
@@ -179,7 +179,7 @@ fn local_external_traffic_policy_uses_only_local_backends() {
 }
 
 #[test]
-fn connections_forwarded_to_another_node_are_kept_while_that_node_has_backends() {
+fn mesh_connections_to_another_node_are_not_flushed_while_that_node_has_backends() {
     let endpoints = [endpoint(2), endpoint(3), endpoint(4)];
     let mut peers: BTreeMap<NodeId, Peer<'_>> = BTreeMap::new();
     // One node is draining, one has failed, and one has no backends.
@@ -195,7 +195,7 @@ fn connections_forwarded_to_another_node_are_kept_while_that_node_has_backends()
 }
 
 #[test]
-fn draining_backends_advertise_weight_0_and_disabled_backends_no_row() {
+fn a_node_advertises_weight_0_for_draining_backends_and_nothing_for_disabled_backends() {
     let services = services(None);
     let mut backends = Backends::new(&["172.18.0.2/16"]);
     let share = |backends: &Backends| shares(&services, &backends.own()).get(&WEB).copied();
@@ -221,7 +221,7 @@ fn published_port_respects_its_bind_address() {
 }
 
 #[test]
-fn publish_on_selects_nodes_by_label() {
+fn the_publish_on_option_opens_service_ports_only_on_nodes_with_matching_labels() {
     let mut record = record("web", port(None), 1);
     let labels = |text: &[(&str, &str)]| -> BTreeMap<_, _> {
         text.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect()
@@ -246,7 +246,7 @@ fn older_service_wins_a_port_conflict() {
 }
 
 #[test]
-fn draining_backend_keeps_connections_on_all_ingress_ports() {
+fn a_draining_backend_keeps_both_direct_connections_and_those_forwarded_by_other_nodes() {
     let services = services(None);
     let mut backends = Backends::new(&["172.18.0.2/16"]);
     backends.0[0].0.state = BackendState::Draining;
@@ -266,7 +266,7 @@ fn draining_backend_keeps_connections_on_all_ingress_ports() {
     assert!(leads(&backends.own()).is_empty());
 }
 
-/// A service with port 8080, and all dynamic ports as a range.
+/// Returns a service that publishes port 8080, and also the whole dynamic port range (49152 to 65535).
 fn with_range() -> Services {
     let range = PublishedPort { published: 49_152, target: 49_152, count: 16_384, ..port(None) };
     let mut record = record("web", port(None), 1);
@@ -275,7 +275,7 @@ fn with_range() -> Services {
 }
 
 #[test]
-fn range_is_announced_by_its_first_port_and_excludes_other_ingress_ports() {
+fn a_published_port_range_keeps_its_numbers_between_nodes_and_displaces_ingress_ports() {
     let (services, backends) = (with_range(), Backends::new(&["172.18.0.2/16"]));
     let before = choose(&self::services(None), &backends.own(), &IngressPorts::new());
     let rows = rows(&services, &backends.own(), &choose(&services, &backends.own(), &before));
@@ -284,7 +284,7 @@ fn range_is_announced_by_its_first_port_and_excludes_other_ingress_ports() {
 }
 
 #[test]
-fn range_is_balanced_by_client_hash_across_nodes_that_announce_it() {
+fn a_published_port_range_is_balanced_by_client_address_across_nodes_that_support_ranges() {
     let (services, backends) = (with_range(), Backends::new(&["172.18.0.2/16", "172.18.0.3/16"]));
     let entrances = choose(&services, &backends.own(), &IngressPorts::new());
     let rows = rows(&services, &backends.own(), &entrances);

@@ -29,7 +29,7 @@ pub enum Claim {
     Address(IpAddr),
     /// A MAC address.
     Mac(Mac),
-    /// The endpoint itself, which two nodes took over at the same moment.
+    /// The endpoint's ID, if two nodes both moved the endpoint to themselves at the same time.
     Endpoint,
     /// A name. Both endpoints keep working, and lookups return the addresses of both.
     Name,
@@ -57,8 +57,8 @@ pub struct Settled {
     pub clashes: Vec<Clash>,
 }
 
-/// Addresses and MAC addresses that endpoints have lost to others. An endpoint must not use them, or neighbours on
-/// its own host would reach it in place of the winner (RFC 5227, section 2.4: cease using the address).
+/// The IP and MAC addresses that endpoints have lost in conflicts. An endpoint must stop using a lost address (RFC
+/// 5227, section 2.4). Otherwise, other endpoints on its host would reach it instead of the winner.
 pub type Lost = BTreeSet<(EndpointId, Claim)>;
 
 /// Removes the IP addresses that the interface's endpoint has lost in conflicts.
@@ -140,8 +140,8 @@ pub(super) fn rank(place: Holder, row: &Row<'_, EndpointRecord>) -> Precedence {
     precedence(place, row.live, row.record.moves)
 }
 
-/// Assigns an address to a claimant, unless the current holder outranks it. Returns the winner and the loser
-/// if both are live.
+/// Assigns an address to an endpoint that claims it, unless the current holder has precedence. Returns the winner and
+/// the loser if both are on live nodes, so that the conflict can be reported.
 fn resolve_claim<K: Ord>(
     rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>,
     holders: &mut BTreeMap<K, Holder>,

@@ -145,7 +145,8 @@ pub fn desired(network: &Network<'_>) -> Outcome {
         return outcome;
     };
     if network.attached.is_empty() {
-        // Without local endpoints, the namespace and our interfaces in sandboxes are removed.
+        // Plan nothing if the network has no local endpoints. The reconciler then removes its namespace and our
+        // interfaces in sandboxes.
         return outcome;
     }
     let mark = Mark::network(network.id);
@@ -153,9 +154,9 @@ pub fn desired(network: &Network<'_>) -> Outcome {
     links.insert(bridge.clone(), inner_bridge(mark, outcome.mtu, network.node));
     let encrypted = network.record.options.encrypted;
     let port = if encrypted { network.sealed_port } else { network.port };
-    // Tunnel packets must be distinguishable from packets forged by local users. In two cases only a
-    // privileged source port can do that: in IPsec policies, and when the host itself is attached, because
-    // its traffic then comes from a host socket too.
+    // Require privileged source ports where nothing else distinguishes the tunnel's packets from VXLAN packets forged
+    // by a local user. That applies to encrypted networks, whose IPsec policies match only on ports. It also applies if
+    // the host itself is attached, because its genuine traffic then comes from a host socket too.
     let low_ports = encrypted || network.attached.values().any(|attached| attached.netns == HOST);
     let kind = Kind::Vxlan { vni, port, local: network.tunnels.source(), low_ports };
     // Keep IPv6 enabled on the tunnel if the network has IPv6. Otherwise the kernel keeps no IPv6 neighbours for the
@@ -273,8 +274,8 @@ fn without_ipv6(link: Link) -> Link {
     link.with(Setting::DisableV6, 1).with(Setting::AcceptRa, 0)
 }
 
-/// Builds the bridge with netfilter calls disabled. Only network policies need the calls, which
-/// slow down every frame.
+/// Builds the overlay's bridge with the `bridge-nf-call-*` sysctls disabled. They slow down every frame, and only
+/// network policies need them.
 fn inner_bridge(mark: Mark, mtu: u32, node: NodeId) -> Link {
     // Give the bridge this node's MAC address, to which other hosts send their path test packets.
     let link = Link { mac: Some(mac_of(node)), ..Link::new(mark, Kind::Bridge, mtu) };
@@ -290,7 +291,7 @@ fn mtu(network: &Network<'_>) -> u32 {
     let plain = network.peers.iter().map(|row| row.record.mtu).fold(own, Ord::min);
     let through = if network.record.options.encrypted { ipsec::mtu_of(plain) } else { plain };
     let least = network.record.options.mtu.map_or(through, |set| set.min(through));
-    // A faulty peer can't lower the MTU below what IP needs.
+    // Enforce the minimum MTU for IP, in case a faulty peer advertises a lower value.
     least.max(min_mtu(network.record))
 }
 
@@ -298,7 +299,8 @@ fn min_mtu(record: &NetworkRecord) -> u32 {
     if record.has_v6() { MIN_MTU_V6 } else { MIN_MTU }
 }
 
-/// Adds forwarding and neighbour entries for endpoints on other nodes, and for the bridges there, which get test packets.
+/// Adds forwarding and neighbour entries for the endpoints on other nodes. Also adds entries for those nodes' bridges,
+/// which receive path test packets.
 fn add_remote_entries(
     network: &Network<'_>,
     settled: &Settled,

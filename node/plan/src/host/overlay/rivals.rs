@@ -66,13 +66,14 @@ pub fn unnamed_host(node: NodeId) -> String {
     format!("host {node}")
 }
 
-/// The endpoints of `node` that lost a conflict, each with one of the winners.
+/// Maps each endpoint of `node` that lost an address or ownership conflict to an endpoint that won against it.
 pub fn winners(
     node: NodeId,
     clashes: &[Clash],
     rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>,
 ) -> BTreeMap<EndpointId, Rival> {
-    // If both addresses conflict, the IP address is reported.
+    // Iterate in reverse, so that an endpoint with both an IP and a MAC address conflict is reported with the IP
+    // conflict.
     let lost = clashes.iter().rev().filter(|clash| clash.loser.0 == node);
     let rivals = lost.filter_map(|Clash { claim, winner, loser }| {
         let name = rows.get(winner)?.record.name.clone();
@@ -81,8 +82,8 @@ pub fn winners(
     rivals.collect_small()
 }
 
-/// The endpoints of `node` that share their name with other live endpoints on the network, each with the
-/// oldest such endpoint. Aliases, and names shared by replicas of a service, are not conflicts.
+/// Finds the endpoints of `node` that have the same name as another live endpoint on the network, and maps each to the
+/// oldest such endpoint. Shared aliases, and names shared by replicas of one service, are not conflicts.
 pub fn namesakes(
     node: NodeId,
     rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>,

@@ -100,7 +100,8 @@ fn remote_endpoints_get_fdb_entries_and_local_endpoints_get_links() {
     let rows = [
         (ME, 1, true, endpoint(1, "192.0.2.1", 0)),
         (OTHER, 2, true, endpoint(2, "192.0.2.2", 0)),
-        // A host may keep forwarding while its daemon is down.
+        // This node is down, but its endpoint still gets entries, because a host may keep forwarding while its daemon
+        // is down.
         (THIRD, 3, false, endpoint(3, "192.0.2.3", 0)),
     ];
     let record = record();
@@ -157,12 +158,12 @@ fn fdb_entry_follows_a_moved_endpoint() {
 }
 
 #[test]
-fn moves_are_detected_by_a_higher_move_counter() {
+fn an_endpoint_counts_as_moved_away_if_another_node_lists_it_with_a_higher_move_counter() {
     let rows = [
         ((ME, id(1)), endpoint(1, "192.0.2.1", 0)),
         ((OTHER, id(1)), endpoint(1, "192.0.2.2", 1)),
         ((THIRD, id(1)), endpoint(1, "192.0.2.3", 2)),
-        // With equal counters it is a conflict, and not a move.
+        // Endpoint 2 has the same move counter on both nodes, which is a conflict rather than a move.
         ((OTHER, id(2)), endpoint(2, "192.0.2.2", 0)),
         ((OTHER, id(3)), endpoint(3, "192.0.2.2", 9)),
     ];
@@ -172,7 +173,7 @@ fn moves_are_detected_by_a_higher_move_counter() {
 }
 
 #[test]
-fn live_endpoint_wins_an_address_over_a_stale_endpoint() {
+fn an_endpoint_on_a_live_node_wins_an_address_conflict_with_one_on_a_failed_node() {
     let mut given_again = endpoint(3, "192.0.2.3", 0);
     given_again.addresses = endpoint(2, "192.0.2.2", 0).addresses;
     let mine = (ME, 1, true, endpoint(1, "192.0.2.1", 0));
@@ -222,7 +223,7 @@ fn overlay_mtu_is_the_minimum_across_all_hosts() {
 }
 
 #[test]
-fn missing_vni_or_unusable_tunnel_address_is_a_fault() {
+fn an_overlay_reports_a_fault_if_it_has_no_vni_or_a_peer_has_no_usable_tunnel_address() {
     let mut record = record();
     let rows = [
         (ME, 1, true, endpoint(1, "192.0.2.1", 0)),
@@ -252,7 +253,7 @@ fn encrypted_network_uses_the_ipsec_port_and_a_smaller_mtu() {
 }
 
 #[test]
-fn overlay_without_local_endpoints_plans_nothing() {
+fn an_overlay_without_local_endpoints_needs_no_kernel_state_on_the_host() {
     let record = record();
     let rows = [(OTHER, 2, true, endpoint(2, "192.0.2.2", 0))];
     assert_eq!(desired(&network(&record, &rows)).wanted, Desired::default());
@@ -283,7 +284,7 @@ fn remote_fdb_entries_are_kept_until_the_first_sync() {
 }
 
 #[test]
-fn duplicate_endpoint_names_conflict_unless_shared_intentionally() {
+fn duplicate_endpoint_names_conflict_unless_they_are_aliases_or_replicas_of_one_service() {
     let called = |name: &str, service: Option<&str>, alias: &str| {
         let backend =
             service.map(|of| Backend::new(Name::new(of).unwrap(), Name::new(name).unwrap()));
@@ -384,7 +385,9 @@ proptest! {
 
     /// Every node that has the same rows sends packets for an address to the same endpoint.
     #[test]
-    fn every_address_is_assigned_to_an_endpoint_that_claims_it(rows in prop::collection::vec((1u8..5, 1u8..6, 1u8..6, 0u32..3, any::<bool>()), 0..20)) {
+    fn conflict_resolution_assigns_every_address_to_one_of_the_endpoints_that_claim_it(
+        rows in prop::collection::vec((1u8..5, 1u8..6, 1u8..6, 0u32..3, any::<bool>()), 0..20)
+    ) {
         let mut map = BTreeMap::new();
         let records: Vec<_> = rows.iter().map(|(node, n, address, moves, live)| {
             let mut record = endpoint(*n, "192.0.2.9", *moves);

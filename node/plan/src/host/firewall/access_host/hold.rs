@@ -24,18 +24,18 @@ use crate::{
 /// The bridge through which Docker connects the containers of network plugins to external networks.
 pub const DOCKER_GATEWAY_BRIDGE: &str = "docker_gwbridge";
 const RELEASED_SET: &str = "released-ports";
-/// The mark bit that the `bridge` and `inet` tables exchange. It can reuse `ENGINE_PASS`, which has a meaning only
-/// within the forward hook.
+/// The packet mark bit with which the `bridge` and `inet` tables pass results to each other. Reusing the bit of
+/// `ENGINE_PASS` is safe, because that mark is used only within the forward hook.
 const MARK_BIT: u32 = ENGINE_PASS;
 
-/// The ports of Docker's gateway bridge that carry traffic while all others are blocked.
+/// The exceptions to the rule that blocks every port of Docker's gateway bridge until its container is identified.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortHold {
     /// The ports that may carry traffic, because their containers have been identified or are known to have no policy
     /// rules.
     pub released: BTreeSet<LinkName>,
-    /// The ports whose containers have not been identified. They carry traffic only if the kernel already lets them do
-    /// so without policy rules, so the distinction between old and new ports survives a restart.
+    /// The bridge ports whose containers have not been identified. Each stays open only if the installed rules already
+    /// leave it open and unfiltered. A restart of netnode therefore neither blocks old ports nor opens new ports.
     pub undecided: BTreeSet<LinkName>,
 }
 
@@ -70,7 +70,8 @@ impl PortHold {
         packets.add_chain("hold-to", filter(Hook::Postrouting, SRCNAT, to));
     }
 
-    /// Keeps an unidentified port open if the kernel currently neither blocks it nor applies policy rules to it.
+    /// Adds each unidentified bridge port to the set of unblocked ports in `wanted`, if the installed rules neither
+    /// block that port nor apply policy rules to it.
     pub(in super::super) fn keep_open_ports(&self, there: &SeenFirewall, wanted: &mut Tables) {
         for port in &self.undecided {
             if is_listed(&there.ours, RELEASED_SET, port) != Some(false) && !there.guards_port(port)

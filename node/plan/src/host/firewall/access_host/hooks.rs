@@ -89,8 +89,8 @@ fn render_chains(firewall: &HostFirewall, table: &mut Table) {
     input.push(check_untracked());
     input.extend(egress.clone());
 
-    // Also check the host's own connections to containers on Docker's bridge. They may come from Docker's userland
-    // proxy, which hides its client's address, so they don't count as local.
+    // Also apply ingress rules to the host's own connections to containers on Docker's bridge. Such a connection may
+    // come from Docker's userland proxy on behalf of a remote client, so it can't be trusted as local.
     let mut output = egress;
     output.extend(
         dispatch(PROXIED_MAP, Ct::ReplySource).map(|jump| [match_untranslated(), jump].concat()),
@@ -114,13 +114,14 @@ fn bypass_rules(firewall: &HostFirewall) -> Vec<Rule> {
     let from = |name| vec![Expr::Meta(Meta::InLink, FIRST), equals(name)];
     let mut rules = Vec::new();
     if firewall.bridges.keys().any(|name| !firewall.isolating.contains(name)) {
-        // With `br_netfilter`, the traffic within a bridge network passes this hook.
+        // Accept traffic between members of the same bridge network, which passes the forward hook if `br_netfilter` is
+        // loaded.
         for direct in [match_untranslated(), ct_has(Ct::State, state::UNTRACKED)] {
             rules.push(rule(&[match_same_bridge(), direct], Verdict::Accept));
         }
     }
-    // Drop new untranslated connections from the host's own overlay endpoints, which a container could otherwise use as
-    // its router.
+    // Drop new forwarded connections that arrive on the host's own overlay interfaces, unless they go to a published
+    // port. Otherwise a container could use the host's overlay address as a router.
     for name in firewall.own_links.keys() {
         let is_first = ct_has(Ct::State, state::NEW);
         rules.push(rule(&[is_first, from(link(name)), match_untranslated()], Verdict::Drop));

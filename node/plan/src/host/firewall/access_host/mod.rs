@@ -32,16 +32,17 @@ use crate::{
 /// The policies that a host enforces on the traffic that it routes for containers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostAccess {
-    /// The restricted and pending containers, by sandbox path.
+    /// The containers that have policy rules, or whose rules are still unknown, keyed by sandbox path.
     pub containers: CowMap<String, GuardedContainer>,
-    /// The bridge ports of all other containers, which must not use the addresses of `containers`.
+    /// The bridge ports of containers without policy rules. Rules prevent these ports from spoofing the addresses of
+    /// the restricted `containers`.
     pub other_ports: BTreeSet<LinkName>,
     /// The host's addresses with their prefix lengths, which define the zones `host` and `lan`.
     pub host_addresses: BTreeSet<IpNet>,
     /// Further directly connected networks, which belong to the zone `lan`.
     pub lans: Vec<IpNet>,
-    /// The blocking of new ports on Docker's gateway bridge. It is set while a container with policy rules may get such
-    /// a port.
+    /// If set, new ports on Docker's gateway bridge are blocked until their containers are identified. It is set while
+    /// Docker may be about to add the port of a container with policy rules.
     pub hold: Option<PortHold>,
     /// Whether denied packets are only counted, because the kernel can't log them.
     pub lacks_log: bool,
@@ -52,11 +53,13 @@ pub struct HostAccess {
 pub struct GuardedContainer {
     /// The container's ports on the host's bridges.
     pub ports: Vec<HostPort>,
-    /// The ingress rules of all its endpoints, and the endpoint for which denied connections are counted.
+    /// The ID of the endpoint to which denied inbound connections are attributed, and the combined ingress rules of all
+    /// the container's endpoints.
     pub ingress: Option<(EndpointId, Rules<Source>)>,
-    /// The egress rules of all its endpoints, and the endpoint for which denied connections are counted.
+    /// The ID of the endpoint to which denied outbound connections are attributed, and the combined egress rules of all
+    /// the container's endpoints.
     pub egress: Option<(EndpointId, Rules<Target>)>,
-    /// Whether all traffic is dropped.
+    /// Whether all of the container's traffic is dropped, because its policy rules are still unknown.
     pub is_pending: bool,
 }
 
@@ -106,7 +109,7 @@ impl HostAccess {
 }
 
 impl HostFirewall {
-    /// Whether network policies may deny a client of the ports that are published to an address.
+    /// Whether the ingress rules of the container with this address may deny some clients of its published ports.
     pub(super) fn limits_clients(&self, address: IpAddr) -> bool {
         let all = self.host_access.iter().flat_map(|access| access.containers.values());
         let owners = all.filter(|container| container.addresses().any(|at| at == address));

@@ -85,7 +85,7 @@ pub(super) fn render_addresses(access: &HostAccess, table: &mut Table) {
     }
 }
 
-/// Drops frames that claim an address of a guarded container.
+/// Builds the rules that drop frames which spoof the address of a container with policy rules.
 fn drop_impersonation() -> Vec<Rule> {
     let claims = |of, loaded| in_set(loaded, &set_name(ADDRESSES_SET, of));
     let drop = |matches: &[Vec<Expr>]| rule(matches, Verdict::Drop);
@@ -103,8 +103,9 @@ fn drop_impersonation() -> Vec<Rule> {
     ]
 }
 
-/// Matches neighbour advertisements for each of the IPv6 addresses. A set lookup would keep a saved ruleset from
-/// loading, because older versions of `nft` don't know that this field is an address.
+/// Builds one match per IPv6 address, for neighbour advertisements with that target. A single set lookup would be
+/// shorter, but older versions of `nft` don't know that the target field is an address, and would fail to load a saved
+/// ruleset that contains the lookup.
 fn match_targets(addresses: &[IpAddr]) -> impl Iterator<Item = Vec<Expr>> {
     let v6 = addresses.iter().filter(|at| at.is_ipv6());
     v6.map(|at| vec![load_target(FIRST), equals(address(*at))])

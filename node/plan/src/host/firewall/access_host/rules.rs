@@ -1,5 +1,5 @@
-//! Translates one container's rules into chains, which return to allow a packet. They must agree with
-//! [`Workload::allows`](crate::access::Workload::allows).
+//! Translates one container's policy rules into nftables chains. A chain allows a packet by returning to its caller.
+//! The chains must agree with [`Workload::allows`](crate::access::Workload::allows).
 //!
 //! | chain | purpose |
 //! | --- | --- |
@@ -120,8 +120,8 @@ fn reject_attempts(id: EndpointId, lacks_log: bool) -> Vec<firewall::Rule> {
         reject.push([translated, log_attempts(id, DeniedPath::Translated)].concat());
     }
     reject.extend([
-        // Drop the server's packets instead of rejecting them. A reset to the server would close the conntrack entry
-        // before the container gets its own reset.
+        // On a denied connection, silently drop packets from the server. Rejecting them would reset the server and
+        // close the conntrack entry before the container has received its own reset.
         rule(&[match_direction(1).into()], Verdict::Drop),
         vec![protocol(FIRST), equals(vec![Protocol::Tcp.number()]), Expr::Reject(Refusal::Reset)],
         vec![Expr::Reject(Refusal::Prohibited)],
@@ -174,11 +174,11 @@ pub(super) fn match_untranslated() -> Vec<Expr> {
     ]
 }
 
-/// The conntrack labels of the connections that a domain's rule has allowed. They keep a connection open after
-/// its address has expired from the set, for as long as the rule exists.
+/// Returns the conntrack label bits that mark connections allowed by one domain rule. A marked connection stays allowed
+/// after its address has expired from the domain's set, for as long as the rule exists.
 ///
-/// nftables can only add labels. All domains have the same number of bits, so that no pattern contains
-/// another. The first 32 labels are left to the administrator.
+/// nftables can set label bits but not clear them. Every domain therefore uses the same number of bits, so that one
+/// domain's bits are never a proper subset of another's. The first 32 bits are left for the administrator's use.
 fn domain_label(sandbox: &str, domain: &Domain) -> Vec<u8> {
     let bits = domain_hash(sandbox, domain).take(12).map(|byte| 1 << (byte % 8));
     [0; 4].into_iter().chain(bits).collect()

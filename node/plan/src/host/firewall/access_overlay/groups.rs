@@ -14,16 +14,18 @@ use crate::{
     host::firewall::{LINK_NAME, render::encode_link_name},
 };
 
-/// The groups of clients that an endpoint's rules allow on the same ports. The nftables `members` set pairs the list's
-/// key with every address in these groups, so one lookup decides a connection however long the list is.
+/// The client groups (services, endpoints or Compose projects) that an endpoint's ingress rules allow on the same
+/// ports. The nftables `members` set pairs the list's key with the address of every member, so checking a client takes
+/// one lookup, however many groups the list has.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GroupList {
-    /// Depends only on the groups. A list of one group has the key of that group.
+    /// The list's key in the nftables `members` sets, derived only from its groups. A list with a single group uses
+    /// that group's own key.
     pub(super) key: Vec<u8>,
     groups: Arc<BTreeSet<Vec<u8>>>,
 }
 
-/// Lists by their keys.
+/// Lists of policy groups, indexed by their keys in the nftables `members` sets.
 pub(super) type Lists<'a> = BTreeMap<&'a [u8], &'a GroupList>;
 
 impl GroupList {
@@ -49,7 +51,8 @@ impl GroupList {
     }
 }
 
-/// Encodes a group like an interface name, the only kind of text that a set can hold.
+/// Encodes a policy group as a set key in the format of an interface name, because nftables sets have no other string
+/// type. A name that doesn't fit is hashed.
 pub(super) fn encode_group(group: &Group) -> Vec<u8> {
     let text = match group {
         Group::Name(name) => format!("={name}"),
@@ -61,7 +64,7 @@ pub(super) fn encode_group(group: &Group) -> Vec<u8> {
     hashed_key(b'#', text.as_bytes())
 }
 
-/// A key with 84 bits of the content's hash.
+/// Builds a printable set key from `prefix` and 84 bits of the SHA-256 hash of `content`.
 fn hashed_key(prefix: u8, content: &[u8]) -> Vec<u8> {
     let hash = Sha256::digest(content).into_iter().take(LINK_NAME - 2).map(|byte| b'0' + byte % 64);
     core::iter::once(prefix).chain(hash).chain([0]).collect()

@@ -106,8 +106,8 @@ pub(super) fn render_chains(layer: Layer, table: &mut Table) {
     table.add_regular_chain(UNTRACKED_CHAIN, untracked);
 }
 
-/// Copies the elements of the kernel's `members` sets into `wanted`, except for addresses whose identity is already
-/// known.
+/// Copies the group memberships in the kernel's `members` sets into `wanted`, for the addresses that `access` doesn't
+/// list. This keeps clients allowed after a restart, until their rows arrive.
 pub(super) fn keep_unlisted_members(access: &OverlayAccess, there: &Table, wanted: &mut Table) {
     let known: BTreeSet<Vec<u8>> = access.members.keys().copied().map(address).collect();
     let lists = access.lists();
@@ -124,7 +124,8 @@ pub(super) fn keep_unlisted_members(access: &OverlayAccess, there: &Table, wante
     }
 }
 
-/// Adds an address to a group, and to the lists that have this group.
+/// Records in the `members` set that an address belongs to a policy group, and to every group list that contains that
+/// group.
 fn add_member(members: &mut Set, at: &[u8], group: &[u8], lists: &Lists<'_>) {
     let lists = lists.iter().filter(|(_, list)| list.contains(group)).map(|(key, _)| *key);
     members.elements.extend(lists.chain([group]).map(|key| ([at, key].concat(), Vec::new())));
@@ -144,8 +145,9 @@ fn allow_rule(allowed: &access::Rule<Clients>, of: Family) -> Option<Rule> {
     Some(rule(&[match_ports(allowed.ports, Ct::ReplySourcePort), client], Verdict::Return))
 }
 
-/// Matches a server's segment on a TCP connection that was opened before the first policy rule enabled tracking.
-/// Conntrack would mistake the server for the client, and the connection would escape the server's rules.
+/// Matches a server's TCP segment on a connection that was opened before connection tracking was enabled by the first
+/// policy rule. If conntrack saw that segment first, it would record the server as the client, and the server's ingress
+/// rules would not apply to the connection.
 fn match_untracked_reply() -> Vec<Expr> {
     let field =
         |offset, length| Expr::Payload { base: Header::Transport, offset, length, into: FIRST };

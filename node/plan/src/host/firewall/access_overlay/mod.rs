@@ -50,10 +50,10 @@ pub struct OverlayAccess {
     pub tracking: Option<BridgeTracking>,
     /// The bridge ports of the local endpoints.
     pub ports: CowMap<EndpointId, OverlayPort>,
-    /// The identity of each address on the network. Empty without `tracking`.
+    /// The policy groups of each address on the network. It is empty if `tracking` is `None`.
     pub members: CowMap<IpAddr, Identity>,
-    /// Whether rows of other hosts may be missing, as after a start. The kernel's rules against address spoofing are
-    /// then kept, and so are its group memberships for addresses that are not in `members`.
+    /// Whether the rows of other hosts may still be missing, as just after netnode starts. If so, the installed
+    /// anti-spoofing rules are kept, and so are the installed group memberships of addresses that are not in `members`.
     pub is_partial: bool,
     /// Whether denied packets are only counted, because the kernel can't log them.
     pub lacks_log: bool,
@@ -97,7 +97,7 @@ pub enum Clients {
 }
 
 impl OverlayPort {
-    /// Whether the port must not carry traffic without its rules.
+    /// Whether the port is restricted or blocked, and so must not carry traffic until its rules are installed.
     pub fn is_guarded(&self) -> bool {
         matches!(self.mode, PortMode::Restricted(_) | PortMode::Blocked)
     }
@@ -109,8 +109,9 @@ impl OverlayAccess {
         self.binds_addresses || self.ports.values().any(OverlayPort::is_guarded)
     }
 
-    /// Computes the edits from `before` without the kernel's tables, visiting only the ports and members that
-    /// changed. `generation` is that of the ruleset. Returns `None` if a full comparison is required.
+    /// Computes the nftables edits that turn the state `before` into this state, without reading the kernel's tables.
+    /// It visits only the ports and members that changed. `generation` is the ruleset's current generation. Returns
+    /// `None` if a full comparison is required.
     pub fn edits_since(&self, before: &Self, generation: u32) -> Option<Edits> {
         let shape = |it: &Self| {
             (it.binds_addresses, it.tracking, it.is_partial, it.is_enforced(), it.lacks_log)
@@ -149,7 +150,7 @@ impl OverlayAccess {
         Some(edits)
     }
 
-    /// Computes the edits from the kernel's tables.
+    /// Computes the edits that turn the installed tables (`there`) into the desired tables.
     pub(super) fn edits(&self, there: &SeenFirewall) -> Edits {
         let was_bound = there.ours.get(&Layer::Bridges).is_some_and(ports::binds_addresses);
         let binds_addresses = self.binds_addresses || (self.is_partial && was_bound);

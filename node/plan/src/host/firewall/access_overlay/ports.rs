@@ -1,4 +1,5 @@
-//! The stateless rules of an overlay's `bridge` table, which make a source address proof of identity.
+//! The stateless anti-spoofing rules of an overlay's `bridge` table. They ensure that a packet's source address
+//! reliably identifies the endpoint that sent it.
 //!
 //! | chain | hook | purpose |
 //! | --- | --- | --- |
@@ -34,7 +35,7 @@ pub(in super::super) const SOURCE_CHAIN: &str = "check-source";
 const TARGET_CHAIN: &str = "check-target";
 pub(in super::super) const DISCOVERY_CHAIN: &str = "discovery-only";
 
-/// The register after an interface name.
+/// The register for the second field of a set key whose first field is an interface name, which takes four registers.
 const SECOND: Register = Register(4);
 pub(in super::super) const ETHER_TYPE_ARP: u16 = 0x0806;
 const ICMP_V6: u8 = 58;
@@ -44,7 +45,7 @@ const SOLICITATION: u8 = 135;
 pub(in super::super) const ADVERTISEMENT: u8 = 136;
 const REDIRECT: u8 = 137;
 
-/// Whether a table binds ports to their addresses.
+/// Whether a table has the anti-spoofing rules that limit each bridge port to its own addresses.
 pub(super) fn binds_addresses(table: &Table) -> bool {
     table.chains.contains_key(SOURCE_CHAIN)
 }
@@ -84,7 +85,7 @@ pub(in super::super) fn render_endpoints<'a>(
     }
 }
 
-/// Matches a neighbour advertisement for an address of the port that it came from.
+/// Matches a neighbour advertisement whose target address belongs to the bridge port that sent it.
 pub(super) fn match_own_target() -> Vec<Expr> {
     port_has(Meta::InLink, load_target(SECOND), &set_name(ADDRESSES_SET, Family::V6))
 }
@@ -155,7 +156,8 @@ fn source_rules() -> Vec<Rule> {
     ]
 }
 
-/// Matches a link-local source of an IPv6 packet, or a link-local target of an advertisement. Both are at offset 8.
+/// Matches a link-local address at offset 8 of the header `base`. That is the source address in an IPv6 header, and the
+/// target address in a neighbour advertisement.
 fn is_link_local(base: Header) -> Vec<Expr> {
     vec![Expr::Payload { base, offset: 8, length: 2, into: FIRST }, equals(vec![0xfe, 0x80])]
 }
@@ -166,7 +168,8 @@ pub(in super::super) fn pass_discovery(match_v6: &[Expr]) -> [Rule; 2] {
         .map(|kind| rule(&[match_v6.into(), match_icmp_v6(kind)], Verdict::Return))
 }
 
-/// Matches if a set has the pair of a port and the value that is loaded into [`SECOND`].
+/// Matches if `set` contains the pair of the packet's bridge port and the value that the expression `loaded` puts into
+/// [`SECOND`].
 fn port_has(port: Meta, loaded: Expr, set: &str) -> Vec<Expr> {
     vec![Expr::Meta(port, FIRST), loaded, Expr::Lookup { set: set.into(), key: FIRST, into: None }]
 }
@@ -175,8 +178,9 @@ pub(in super::super) fn match_ip(of: Family) -> Vec<Expr> {
     match_ether_type(if of == Family::V4 { 0x0800 } else { 0x86dd })
 }
 
-/// Matches the Ethernet type in the frame's header. Unlike `meta protocol`, this doesn't match VLAN-tagged frames. They
-/// bypass connection tracking, and receivers accept those tagged with VLAN 0.
+/// Matches the Ethernet type in the frame's header. `meta protocol` would also match VLAN-tagged frames, which must not
+/// be allowed: they bypass connection tracking, and a receiver accepts frames tagged with VLAN 0 as if they were
+/// untagged.
 pub(in super::super) fn match_ether_type(kind: u16) -> Vec<Expr> {
     let loaded = Expr::Payload { base: Header::Link, offset: 12, length: 2, into: FIRST };
     vec![loaded, equals(kind.to_be_bytes().into())]

@@ -12,7 +12,8 @@ fn groups(count: usize) -> Vec<Group> {
     (0..count).map(|nth| Group::Name(format!("service{nth}"))).collect()
 }
 
-/// A server that allows these groups, and a client that belongs to the group `of`.
+/// Builds the policies of an overlay with one server that allows the groups in `allowed`, and one client that belongs
+/// to the group `of`.
 fn access(allowed: &[Group], of: &str) -> OverlayAccess {
     let rule = Rule { peer: Clients::Groups(GroupList::new(allowed)), ports: None };
     let port = OverlayPort {
@@ -35,7 +36,7 @@ fn client_element(allowed: &[Group]) -> Vec<u8> {
 }
 
 #[test]
-fn a_policy_group_list_matches_only_the_members_of_its_groups() {
+fn an_ingress_rule_that_lists_many_services_matches_only_clients_of_those_services() {
     let allowed = groups(50);
     for (group, is_member) in [("service0", true), ("service49", true), ("service50", false)] {
         let members = &access(&allowed, group).tables()[&Layer::Packets].sets["members-v4"];
@@ -44,7 +45,7 @@ fn a_policy_group_list_matches_only_the_members_of_its_groups() {
 }
 
 #[test]
-fn a_new_policy_group_list_covers_clients_known_only_from_the_kernels_sets() {
+fn ingress_rules_changed_after_a_restart_match_clients_whose_rows_have_not_arrived_yet() {
     let (before, allowed) = (access(&groups(1), "service1"), groups(3));
     let kernel = SeenFirewall { ours: before.tables(), ..SeenFirewall::default() };
     let restarted =

@@ -18,12 +18,13 @@ use crate::host::firewall::{
     state,
 };
 
-/// The set whose only element is the epoch.
+/// The set that holds the current epoch, which is the connection mark that means "already allowed under the current
+/// policy rules".
 const VALID_SET: &str = "valid-mark";
-/// The map from [`UNDECIDED`] to the epoch.
+/// The map that translates the packet mark [`UNDECIDED`] to the current epoch (the version of the policy rules).
 const EPOCH_MAP: &str = "epoch";
-/// The packet mark that requests a policy decision. The epoch normally replaces it, but it still works if the epoch map
-/// is empty.
+/// The mark of a packet whose connection must be checked against the policy rules. The chain `cached` normally replaces
+/// this mark with the current epoch. If the epoch map is empty, the mark stays and the packet is still checked.
 const UNDECIDED: [u8; 4] = [u8::MAX; 4];
 
 pub(super) fn render(table: &mut Table) {
@@ -41,8 +42,8 @@ pub(super) fn render(table: &mut Table) {
     // mark the connection that it refers to as allowed.
     let is_decided = ct_has(Ct::State, state::NEW | state::ESTABLISHED);
     let uncached = vec![
-        // A mark of 0 means that the cached verdict is valid. It can't be forged, because the kernel clears the mark of
-        // a packet that enters the namespace.
+        // Accept packets without a mark, because the chain `cached` marks every packet that needs a policy check. A
+        // container can't forge the mark, because the kernel clears it when a packet enters the namespace.
         rule(&[vec![load_mark(), equals(vec![0; 4])]], Verdict::Accept),
         rule(&[], Verdict::Jump(DECIDE_CHAIN.into())),
         [is_decided, vec![load_mark(), Expr::Put(Target::ConnectionMark, FIRST)]].concat(),
@@ -53,7 +54,8 @@ pub(super) fn render(table: &mut Table) {
     table.add_chain("uncached", chain(Kind::Filter, Hook::Forward, FILTER + 1, uncached));
 }
 
-/// Copies the kernel's epoch into `wanted`. Returns false if the kernel has no intact epoch.
+/// Copies the installed epoch (the connection mark of cached verdicts) into `wanted`, so that cached verdicts stay
+/// valid. Returns false if the installed epoch is missing or damaged.
 pub(super) fn keep_epoch(there: &Table, wanted: &mut Table) -> bool {
     let epoch = there.sets.get(EPOCH_MAP).and_then(|map| map.elements.get(&UNDECIDED[..]));
     let Some(epoch) = epoch.and_then(|epoch| epoch.as_slice().try_into().ok()) else {
@@ -65,7 +67,8 @@ pub(super) fn keep_epoch(there: &Table, wanted: &mut Table) -> bool {
     true
 }
 
-/// The edits that start a new epoch, in the transaction that is planned for `generation`.
+/// Returns the edits that invalidate all cached verdicts by starting a new epoch. `generation` is the ruleset
+/// generation to which the transaction will be applied.
 pub(super) fn start_epoch(generation: u32) -> impl Iterator<Item = Edit> {
     elements(next_generation(generation).to_ne_bytes()).into_iter().flat_map(|(set, element)| {
         [Edit::ClearElements(set.into()), Edit::AddElements(set.into(), [element].into())]

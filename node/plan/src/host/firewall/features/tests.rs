@@ -117,7 +117,7 @@ fn chains(there: &SeenFirewall, of: Option<FilterFeature>) -> Vec<(&String, &Cha
 }
 
 #[test]
-fn a_frozen_feature_keeps_its_rules_while_the_others_change() {
+fn a_feature_whose_update_the_kernel_rejects_keeps_its_old_rules_while_others_are_updated() {
     let old = apply(&firewall(1), &SeenFirewall::default());
     let new = apply(&firewall(2), &old);
     for frozen in FilterFeature::ALL {
@@ -132,7 +132,7 @@ fn a_frozen_feature_keeps_its_rules_while_the_others_change() {
 }
 
 #[test]
-fn frozen_policies_keep_their_sets_even_if_no_policy_is_wanted() {
+fn installed_policy_sets_are_kept_if_the_kernel_rejects_the_removal_of_all_policies() {
     let old = apply(&firewall(1), &SeenFirewall::default());
     let wanted =
         with_frozen(HostFirewall { host_access: None, ..firewall(2) }, &[FilterFeature::Policies]);

@@ -25,7 +25,7 @@ fn firewall(nodes: &[u8]) -> HostFirewall {
     HostFirewall { mesh: Some(mesh), ..HostFirewall::default() }
 }
 
-/// A host without the link.
+/// Returns a simulated kernel in which the mesh link doesn't exist.
 fn model() -> Model {
     let mut model = Model::default();
     model.firewalls.insert(Netns::Host, SeenFirewall::default());
@@ -33,7 +33,7 @@ fn model() -> Model {
     model
 }
 
-/// Carries out the plan, and checks that nothing is left to do.
+/// Applies the edits for `firewall` to the simulated kernel, and asserts that planning again yields no further edits.
 fn settle(model: &mut Model, firewall: &HostFirewall) -> Vec<(Layer, Edit)> {
     let wanted = [(Netns::Host, firewall.clone().into())].into();
     let actions = plan_filters(&wanted, &model.firewalls, &model.seen);
@@ -82,7 +82,7 @@ fn adding_a_mesh_node_adds_one_chain_and_one_element_per_map() {
 }
 
 #[test]
-fn mesh_map_elements_match_their_declared_widths() {
+fn mesh_map_keys_and_values_have_the_byte_lengths_of_their_nftables_types() {
     let mut firewall = firewall(&[1, 2]);
     let hosts = [("192.0.2.1", "10.255.0.1"), ("2001:db8::1", "fd00::1"), ("192.0.2.2", "fd00::2")];
     firewall.mesh.as_mut().unwrap().hosts =
@@ -99,7 +99,7 @@ fn mesh_map_elements_match_their_declared_widths() {
 }
 
 #[test]
-fn mesh_without_peers_has_no_marking_rules() {
+fn a_masquerading_routing_mesh_has_no_rules_that_mark_replies() {
     let mut model = model();
     let mut wanted = firewall(&[]);
     wanted.mesh.as_mut().unwrap().masquerades = true;
@@ -111,7 +111,7 @@ fn mesh_without_peers_has_no_marking_rules() {
 }
 
 #[test]
-fn mesh_rules_preserve_bridge_rules() {
+fn enabling_the_routing_mesh_keeps_all_firewall_rules_of_bridge_networks() {
     let bridge = Bridge { subnets: [].into(), egress: Egress::Masqueraded };
     let bridges: BTreeMap<_, _> = [(name("br1"), bridge)].into();
     let alone = HostFirewall { bridges: bridges.clone(), ..HostFirewall::default() };

@@ -79,8 +79,9 @@ impl From<&Barrier> for Dropper {
 }
 
 impl Dropper {
-    /// Converts to the form that is sent to other hosts. Returns `None` for netnode's and the administrator's
-    /// chains, and for names that are not shell-safe.
+    /// Converts this to the summary that is sent to other hosts for diagnostics. Returns `None` if the packet was
+    /// dropped by netnode's own rules or by an administrator's deliberate restriction, or if the table or chain name is
+    /// unsafe in a shell command.
     pub fn barrier(&self) -> Option<Barrier> {
         let barrier = match self.tool.clone() {
             Tool::Firewalld { .. } => Barrier::Firewalld,
@@ -114,20 +115,21 @@ impl Dropper {
         matches!(self.tool, Tool::Firewalld { .. } | Tool::Ufw)
     }
 
-    /// Allows inbound traffic, or outbound traffic if that was dropped. With `is_inside`, the rule is limited to the
-    /// WireGuard link.
+    /// Suggests the firewall change that opens a port: for outbound traffic if an outbound test packet was dropped, and
+    /// otherwise for inbound traffic. If `is_inside` is set, the change applies only to the WireGuard link.
     pub fn open_port(&self, opening: Opening, is_inside: bool) -> Option<Fix> {
         let (is_outgoing, interface) = (self.hook == Hook::Output, is_inside.then(|| LINK.into()));
         self.fix(Allow::Port { opening, is_outgoing, interface })
     }
 
-    /// Allows forwarding on all our current and future links. Our own table still restricts that traffic. Each of the
-    /// current `links` that an earlier release created without our name prefix gets separate rules.
+    /// Suggests the firewall change that allows forwarding on all current and future netnode links, matched by name
+    /// prefix. netnode's own table still restricts that traffic. Any of `links` that an earlier release created without
+    /// the prefix gets separate rules.
     pub fn open_forwarding(&self, links: &BTreeSet<LinkName>) -> Option<Fix> {
         let earlier = links.iter().map(LinkName::as_str);
         let earlier = earlier.filter(|name| !name.starts_with(LINK_PREFIX) && is_plain_word(name));
-        // With firewalld, match only our bridges and routed links. An interface can be in only one zone, and our links
-        // to other hosts must stay in their current zone.
+        // With firewalld, cover only our bridges and the links of routed networks. An interface can be in only one
+        // firewalld zone, and our links to other hosts must stay in their current zone.
         let prefixes: &[_] = match self.tool {
             Tool::Firewalld { .. } => &[BRIDGE_PREFIX, ROUTED_PREFIX],
             _ => &[LINK_PREFIX],

@@ -18,7 +18,8 @@ use crate::{
     wireguard,
 };
 
-/// Maximum number of published ports tested per link, and maximum number scanned to find them.
+/// `MAX_PORTS_PER_LINK` limits the published ports that are tested on each link. `MAX_SCANNED_PORTS` limits the
+/// published ports that are examined to choose them.
 const MAX_PORTS_PER_LINK: usize = 4;
 const MAX_SCANNED_PORTS: usize = 4096;
 /// Ports that nearly every container connects to.
@@ -60,7 +61,8 @@ pub struct Blocked {
     pub traffic: Traffic,
     /// A bridge, the link of the routing mesh, or the WireGuard link.
     pub link: LinkName,
-    /// Whether the same traffic passes with IPv4. Many people switch IPv6 off in their firewall.
+    /// Whether only IPv6 is blocked, while the same traffic passes over IPv4. This is reported separately, because many
+    /// administrators block IPv6 deliberately.
     pub is_ipv6_only: bool,
 }
 
@@ -79,7 +81,8 @@ struct Group {
 pub struct ForwardingTests(BTreeMap<Group, Vec<TestPacket>>);
 
 impl ForwardingTests {
-    /// The tests of bridges and the routing mesh. An IP version without `peers` has no traffic to test.
+    /// Builds the test packets for traffic through our bridges and the routing mesh. `peers` are the external addresses
+    /// to test with, and traffic to or from the outside is tested only for their IP versions.
     pub fn new(firewall: &HostFirewall, peers: &[Peer]) -> Self {
         let mut tests = Self::default();
         for peer in peers {
@@ -111,7 +114,7 @@ impl ForwardingTests {
         tests
     }
 
-    /// The test of connections to the outside from an address on another program's bridge.
+    /// Builds the test packets for outbound connections from `client`, an address on another program's bridge.
     pub fn of_foreign_bridge(link: &LinkName, client: IpAddr, peers: &[Peer]) -> Self {
         let mut tests = Self::default();
         for peer in peers.iter().filter(|peer| Family::of(client).has(&peer.address)) {
@@ -139,8 +142,8 @@ impl ForwardingTests {
             }
             let dropper = results.iter().find_map(|(packet, outcome)| {
                 let dropper = outcome.foreign_dropper()?;
-                // Count a dropped test reply only at the forward hook. A real reply is addressed to the host until
-                // routing, so earlier rules treat it differently.
+                // If the test packet is a reply, ignore drops before the forward hook. A real reply is still addressed
+                // to the host at those hooks, so their rules would treat it differently from the test packet.
                 let counts = packet.kind != PacketKind::Reply || dropper.hook == Hook::Forward;
                 (counts && !matches!(dropper.tool, Tool::User { .. })).then_some(dropper)
             })?;
@@ -196,8 +199,8 @@ impl ForwardingTests {
         }
     }
 
-    /// Tests only IPv4: the packets leave on the link where they arrived, and the test table can't suppress
-    /// the redirect that IPv6 then sends.
+    /// Adds test packets for traffic between containers on routed networks. Only IPv4 is tested. The packets leave on
+    /// the link where they arrived, which in IPv6 triggers an ICMP redirect that the test table can't suppress.
     fn add_routed(&mut self, firewall: &HostFirewall) {
         for (link, routed) in &firewall.routed {
             let subnets = routed.subnets.iter().filter(|it| it.addr().is_ipv4());
@@ -264,8 +267,9 @@ impl ForwardingTests {
     }
 }
 
-/// Addresses of a routed network that belong to no local container. A network policy may isolate any container,
-/// which must not count as a firewall fault. The last address is skipped, because it is often the gateway.
+/// Returns addresses in a routed network's subnet for test packets. Addresses of local containers are skipped, because
+/// a drop by their network policy would be mistaken for a firewall fault. The last address is skipped too, because it
+/// is often the gateway.
 fn remote_addresses(firewall: &HostFirewall, subnet: &IpNet) -> impl Iterator<Item = IpAddr> {
     subnet.hosts().rev().skip(1).filter(|address| !firewall.attached.contains(address))
 }

@@ -48,15 +48,16 @@ pub(super) const FORWARDED: &str = "forwarded";
 
 /// The source port of the first packet. It is above the ports that Linux allocates, so no real connection matches.
 const FIRST_PORT: u16 = 61_440;
-/// The destination port of a [`PacketKind::Decrypted`] packet until the chain `decrypt` gives it its real port. This is
-/// the discard port (RFC 863).
+/// The temporary destination port of a [`PacketKind::Decrypted`] test packet: the discard port (RFC 863). It gets the
+/// packet past our rule against cleartext, after which the chain `decrypt` sets the real port.
 const DISCARD_PORT: u16 = 9;
 /// The offset of the nonce in the transport header, and the length of that header.
 const NONCE_OFFSET: u32 = 24;
 const SEGMENT_LEN: u8 = 32;
 /// The TTL. If the table disappears during a test, the next router discards the packet.
 const HOP_LIMIT: u8 = 2;
-/// Priorities outside of those that firewalls use. Connection tracking confirms connections at `i32::MAX`.
+/// The priorities of the test table's first and last chains, which run before and after those of any firewall.
+/// `i32::MAX` itself is taken by the hook that confirms conntrack entries.
 const FIRST_PRIORITY: i32 = i32::MIN + 1;
 const LAST_PRIORITY: i32 = i32::MAX - 1;
 
@@ -93,7 +94,8 @@ pub enum PacketKind {
     First,
     /// The first packet to a published port, translated to this backend.
     Published(SocketAddr),
-    /// The first packet after IPsec decryption. Our own table would drop it if it arrived in cleartext.
+    /// A connection's first packet as it appears after IPsec decryption. It needs special handling, because netnode's
+    /// own table would drop it as cleartext.
     Decrypted,
     /// The server's reply. The connection has to be entered into connection tracking first.
     Reply,
@@ -136,7 +138,8 @@ impl TestPacket {
         let segment = |port: u16, sum: [u8; 2]| {
             let ports = [from.port().to_be_bytes(), port.to_be_bytes()].concat();
             let rest = match self.transport {
-                // A SYN or an ACK with 8 words of header, and the start of the timestamp option.
+                // Build a TCP SYN, or an ACK for a reply, with a 32-byte header that ends in the start of a timestamp
+                // option.
                 Transport::Tcp => {
                     let sequence = sequence_number(nonce);
                     let (acknowledged, flag) =
@@ -178,8 +181,8 @@ impl TestPacket {
     }
 }
 
-/// The TCP sequence number of test packets, which also identifies their resets. A reset that answers a SYN acknowledges
-/// this number plus one, and a reset that answers an ACK has this number itself.
+/// Derives the TCP sequence number of test packets from the nonce, so that a firewall's resets can be recognised too. A
+/// reset for a SYN acknowledges this number plus one, and a reset for an ACK uses it as its sequence number.
 fn sequence_number([a, b, c, d, ..]: [u8; 8]) -> u32 {
     u32::from_be_bytes([a, b, c, d])
 }
@@ -206,7 +209,8 @@ pub fn test_chains(packets: &[TestPacket], nonce: [u8; 8]) -> Vec<(&'static str,
     }
     let trace = [is_test(), vec![Expr::Immediate(vec![1], FIRST), Expr::Put(Target::Trace, FIRST)]]
         .concat();
-    // An ICMP error has 8 bytes of header, and then the packet with its IPv4 or IPv6 header.
+    // Drop ICMP errors about test packets. Such an error quotes the packet after an 8-byte ICMP header, so the nonce
+    // follows that header and the quoted IPv4 (20 bytes) or IPv6 (40 bytes) header.
     let errors = [20, 40].map(|header| drop(has(8 + header + NONCE_OFFSET, &nonce)));
     let reset = drop(has(8, &sequence_number(nonce).wrapping_add(1).to_be_bytes()));
     // Also match the header length: a reset has a 20-byte TCP header, which distinguishes it from the test packets

@@ -14,7 +14,8 @@ use crate::{
     records::{Family, LinkName},
 };
 
-/// Events from lines such as `ip filter FORWARD ufw-user-forward`; `drop` in place of the target drops the packet.
+/// Returns the outcome of a packet trace that is written as lines of `FAMILY TABLE CHAIN [TARGET]`, such as `ip filter
+/// FORWARD ufw-user-forward`. The target `drop` means that the rule dropped the packet.
 fn outcome(lines: &[&str], legacy: &LegacyTables) -> Outcome {
     let event = |line: &&str| {
         let words: Vec<&str> = line.split(' ').collect();
@@ -64,7 +65,7 @@ fn suggested_command_matches_the_firewall_that_dropped_the_packet() {
 }
 
 #[test]
-fn incomplete_trace_is_attributed_to_legacy_iptables_if_present() {
+fn a_packet_that_vanishes_from_the_trace_is_blamed_on_iptables_legacy_if_that_is_in_use() {
     let mut legacy = LegacyTables::default();
     assert_eq!(outcome(&[FORWARD], &legacy), Outcome::Unknown);
     legacy.tables.insert((Family::V4, "filter".into()));
@@ -77,7 +78,7 @@ fn incomplete_trace_is_attributed_to_legacy_iptables_if_present() {
 }
 
 #[test]
-fn forwarding_rules_cover_future_links_and_those_of_earlier_releases() {
+fn suggested_forwarding_rules_match_our_link_prefix_and_list_older_links_that_lack_it() {
     let links = BTreeSet::from(["br-0123456789ab", "nn-br0123456789", "nn-ingress"].map(link));
     let command = Dropper { tool: Tool::Ufw, hook: Hook::Forward }.open_forwarding(&links).unwrap();
     let rules = command.to_string().replace("ufw route allow ", "").replace(" comment netnode", "");
@@ -86,7 +87,7 @@ fn forwarding_rules_cover_future_links_and_those_of_earlier_releases() {
 }
 
 #[test]
-fn traffic_is_blocked_only_if_none_of_its_packets_pass() {
+fn traffic_is_reported_as_blocked_only_if_the_firewall_drops_all_of_its_test_packets() {
     let subnets = ["10.1.0.0/24", "fd00::/64"].map(|text| text.parse().unwrap()).into();
     let firewall = HostFirewall {
         bridges: [(link("nn-br1"), Bridge { subnets, egress: Egress::Masqueraded })].into(),

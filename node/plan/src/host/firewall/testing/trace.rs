@@ -27,7 +27,7 @@ pub struct TraceEvent {
     pub drops: bool,
 }
 
-/// The rules of `iptables-legacy`, which leave no trace.
+/// What is known about `iptables-legacy` on this host. Its rules don't appear in nftables packet traces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LegacyTables {
     /// The tables that are in use.
@@ -100,7 +100,8 @@ impl Outcome {
 fn identify_tool(drop: &TraceEvent, events: &[TraceEvent]) -> Tool {
     let TraceEvent { scope, table, chain, .. } = drop;
     let is_iptables = *scope != Scope::Inet && ["filter", "mangle", "raw"].contains(&&**table);
-    // The chains of iptables are upper case, and those of hand-written nft tables with the same name are not.
+    // Distinguish iptables from a hand-written nftables table of the same name by the chain names, which are upper case
+    // only in iptables.
     let has_iptables_chain = |event: &TraceEvent| {
         event.table == *table
             && ["INPUT", "FORWARD", "OUTPUT", "PREROUTING"].contains(&event.chain.as_str())
@@ -123,7 +124,8 @@ fn chain_names(events: &[TraceEvent]) -> impl Iterator<Item = &str> {
     events.iter().flat_map(|event| [Some(&*event.chain), event.target.as_deref()]).flatten()
 }
 
-/// Whether a packet went through ufw's rules. A disabled ufw leaves its other chains behind.
+/// Whether a packet passed through one of ufw's `ufw-user-` chains. Only these show that ufw is enabled, because
+/// disabling ufw leaves its other chains in place.
 fn is_after_ufw(events: &[TraceEvent]) -> bool {
     chain_names(events)
         .any(|chain| chain.starts_with("ufw-user-") || chain.starts_with("ufw6-user-"))

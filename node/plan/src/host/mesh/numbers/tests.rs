@@ -34,7 +34,7 @@ fn name(n: u8) -> Name {
     Name::new(&format!("s{n}")).unwrap()
 }
 
-/// Published ports of a service: binding, number, port of the backends.
+/// A service's published ports, each as (index of the bind address, published port, backend port).
 type Ports = Vec<(usize, u16, u16)>;
 
 fn service(n: u8, created_us: u64, ports: Ports) -> ServiceRecord {
@@ -53,7 +53,7 @@ fn service(n: u8, created_us: u64, ports: Ports) -> ServiceRecord {
     record
 }
 
-/// A host with backends of these services.
+/// A simulated mesh host that runs backends for some of the services.
 struct Host {
     n: u8,
     /// Whether the host runs an earlier release, which forwards only to published ports.
@@ -117,7 +117,8 @@ impl Host {
         let mut mesh =
             settle(node(self.n), services, &own, &peers, &BTreeSet::new(), &self.entrances);
         if self.is_earlier {
-            // Earlier releases map a number to the last service that uses it, and have no ingress ports.
+            // Imitate an earlier release, which has no ingress ports, and forwards each published port number to the
+            // last service that uses it.
             let addresses = || self.endpoint.addresses.iter().map(IpNet::addr);
             let is_own = |front: &Front| addresses().any(|at| front.bind == Bind::Address(at));
             mesh.published.retain(|front, _| !is_own(front));
@@ -143,7 +144,7 @@ impl Host {
     }
 }
 
-/// Where a new connection to a service's port on this host may go, for one IP version.
+/// Returns the possible next hops of a new connection to a published port of this mesh node, for one IP version.
 fn first(mesh: &Mesh, port: &PublishedPort, v4: bool) -> Vec<SocketAddr> {
     let bind = match port.bind.filter(|bind| !bind.is_unspecified()) {
         Some(bind) => Bind::Address(bind),
@@ -199,7 +200,7 @@ fn cluster(hosts: &[(bool, BTreeSet<u8>)], services: &Services) -> Vec<Host> {
 }
 
 proptest! {
-    /// The cluster may include hosts of earlier releases.
+    /// A connection must reach only the service that published the port, even if some hosts run an earlier release.
     #[test]
     fn mesh_connections_reach_only_the_published_service(ports in ports(), hosts in hosts()) {
         let services = all_services(&ports);
@@ -236,7 +237,7 @@ proptest! {
 
     /// Nodes that have not seen a change yet forward connections to the right service, or to none.
     #[test]
-    fn node_with_stale_state_never_forwards_to_the_wrong_service(
+    fn a_mesh_node_that_missed_a_port_change_never_forwards_to_the_wrong_service(
         before in ports(), now in ports(), there in hosts(), then in hosts(),
     ) {
         let [before, now] = [before, now].map(|ports| all_services(&ports));
@@ -253,8 +254,8 @@ proptest! {
         let meshes: Vec<Mesh> = new.iter().map(|host| host.settle(&now, &new)).collect();
         for (service, _, port) in open(&before) {
             for to in late.iter().flat_map(|mesh| first(mesh, &port, true)) {
-                // Check only connections to ingress ports, which lead to another node. A node always has current state
-                // for its own backends.
+                // Check only connections that are forwarded to another node's ingress port. Connections to local
+                // backends can't be affected, because a node's state for its own backends is never stale.
                 if to.ip().is_ipv4() && to.port() >= FIRST_DYNAMIC_PORT && port.bind.is_none_or(|b| b.is_ipv4()) {
                     let own = (service.0[0], port.target);
                     prop_assert!(reached(&meshes, to).iter().all(|end| *end == own));
@@ -301,7 +302,7 @@ fn port_number_shared_with_another_service_is_detected() {
 }
 
 #[test]
-fn port_stays_reachable_while_a_target_change_propagates() {
+fn a_published_port_stays_reachable_while_a_change_of_its_backend_port_propagates() {
     let serves = [(false, BTreeSet::new()), (false, BTreeSet::from([1]))];
     let [before, now] = [8000, 8001].map(|target| all_services(&[vec![(0, 80, target)]]));
     let mut hosts = cluster(&serves, &before);
@@ -312,7 +313,7 @@ fn port_stays_reachable_while_a_target_change_propagates() {
         to.into_iter().flat_map(|to| reached(&meshes, to)).collect::<Vec<_>>()
     };
     assert_eq!(reached_by(&hosts, &before), [(1, 8000)]);
-    // The host updates its kernel before it announces the change.
+    // The backend's host has installed its new ingress port, but has not announced it yet.
     let entrances = choose(&now, &hosts[1].own(), &hosts[1].entrances);
     hosts[1].entrances = entrances;
     assert_eq!(reached_by(&hosts, &now), [(1, 8001)]);
