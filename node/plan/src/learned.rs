@@ -1,4 +1,5 @@
-//! Turns the connections of containers into observations, and observations into the labels that allow them.
+//! Suggests network policy labels. A container's tracked connections are turned into observations, from which the
+//! labels that would allow those connections are derived.
 
 #[cfg(test)]
 mod tests;
@@ -53,7 +54,7 @@ pub struct Sandbox {
     pub listening: BTreeSet<u16>,
 }
 
-/// The other end of a connection that rules apply to.
+/// The remote end of a container's connection, if network policy rules apply to that connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Peer {
     /// A client on one of the container's overlays.
@@ -71,7 +72,7 @@ pub struct Subject {
     pub name: String,
 }
 
-/// Something that a host has observed about a subject.
+/// One observation about a group of containers, such as a connection, from which policy labels are suggested.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fact {
@@ -89,7 +90,7 @@ pub enum Fact {
     /// A client whose name is unknown has connected. Holds the client's address and the port, in the syntax of an
     /// ingress rule.
     Stranger(String),
-    /// The host with this ID has recorded connections.
+    /// The host with this ID has recorded connections for the suggestion.
     Recorded(String),
     /// This ingress rule is needed to keep a published port reachable by the clients that can reach it now.
     Published(String),
@@ -103,7 +104,7 @@ pub enum Fact {
     Dropped(String),
 }
 
-/// The labels for one subject.
+/// The suggested network policy labels for one container, or for one group of replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Labels {
     /// The value of `netnode.allow`.
@@ -145,7 +146,8 @@ impl Sandbox {
         Some((peer, Protocol::from_number(flow.protocol).map(|it| (it, server.port()))))
     }
 
-    /// Whether an address belongs to a container on a gateway bridge.
+    /// Whether an address belongs to this container on netnode's gateway bridge, or to any container on Docker's
+    /// gateway bridge.
     fn is_exit(&self, at: IpAddr) -> bool {
         self.gateway.contains(&at)
             || self.docker_gateway.iter().any(|host| host.contains(&at) && host.addr() != at)
@@ -153,7 +155,8 @@ impl Sandbox {
 }
 
 impl Subject {
-    /// The name by which the rules of `server` refer to this subject, unless that name is a keyword.
+    /// The name for this client to use in the ingress rules of `server`. It includes the Compose project if the
+    /// projects differ or the plain name is a rule keyword. Returns `None` if no valid name exists.
     pub fn name_for(&self, server: &Self) -> Option<String> {
         let qualified = self.project.as_ref().map(|project| format!("{project}_{}", self.name));
         let short =
@@ -164,7 +167,7 @@ impl Subject {
 }
 
 impl Fact {
-    /// The fact for a connection from a client with this name or address.
+    /// Builds the observation that records an inbound connection. `client` is the client's name or address.
     pub fn inbound(client: &str, port: Option<(Protocol, u16)>) -> Self {
         match port {
             Some(_) => Self::Allow(Rule::on(client, port).to_string()),
@@ -172,8 +175,8 @@ impl Fact {
         }
     }
 
-    /// The facts for a connection to an address that these names resolved to. Names come from containers, so only
-    /// a plain domain name becomes a rule.
+    /// Builds the observations that record an outbound connection, given the DNS names that resolved to its
+    /// destination. The names come from containers and are untrusted, so only a plain domain name becomes a rule.
     pub fn outbound(
         (address, zone): (IpAddr, Zone),
         names: &[&str],
@@ -203,7 +206,8 @@ impl Fact {
         facts
     }
 
-    /// The fact for a successful DNS query, if a rule can contain the name.
+    /// Builds the observation that records a successful DNS query. Returns `None` if the name can't appear in an egress
+    /// rule.
     pub fn resolved(name: &str) -> Option<Self> {
         domain(name).filter(|it| it.rsplit('.').next() != Some("arpa")).map(Self::Resolved)
     }
@@ -217,7 +221,8 @@ impl Fact {
 }
 
 impl Labels {
-    /// The labels that allow exactly these facts. The facts come from other hosts, so invalid rules are ignored.
+    /// Builds the policy labels that allow exactly the connections recorded in `facts`. The facts come from other
+    /// hosts, so any invalid rules in them are ignored.
     pub fn new(facts: &BTreeSet<Fact>) -> Self {
         let (mut allow, mut egress, mut notes) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
         let (mut has_egress, is_named) =
@@ -262,8 +267,8 @@ impl Labels {
     }
 }
 
-/// Builds a note for each unnamed client of a port that no rule opens. Such a client gets no rule, because its address
-/// may later be assigned to any container.
+/// Builds a warning for each client whose name is unknown, unless a suggested rule already opens the port that it
+/// connected to. Such a client gets no rule, because its address may later be assigned to any container.
 fn strangers<'a>(
     facts: &'a BTreeSet<Fact>,
     allow: &'a BTreeSet<String>,
@@ -304,7 +309,8 @@ fn missing_names(
     unused.into_iter().chain(unnamed)
 }
 
-/// Spells a name as in an egress rule, if the rule would match only that name.
+/// Formats a DNS name for use in an egress rule. Returns `None` if it is not a plain domain name, so that the rule
+/// can't match other destinations.
 fn domain(name: &str) -> Option<String> {
     let target = name.to_ascii_lowercase().parse().ok();
     target

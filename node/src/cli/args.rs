@@ -398,7 +398,8 @@ fn help_flags() -> [Arg; 2] {
     ]
 }
 
-/// Names the flags that `--help` does not describe, so that a search of the help still finds them.
+/// Builds the help text that lists the advanced flags by name only, so that searching the output of `--help` still
+/// finds them.
 fn advanced_flags() -> String {
     let names = SETTINGS.iter().flat_map(Setting::names);
     let flags: Vec<_> =
@@ -406,8 +407,8 @@ fn advanced_flags() -> String {
     format!("Advanced settings (described by --help-all):\n{}", flags.join(" "))
 }
 
-/// Builds a separate flag for a setting's name and for its alias. With a clap alias, passing both names would silently
-/// discard one value.
+/// Builds one flag for a setting's name and a separate flag for its alias. clap's own alias feature is not used,
+/// because it would silently discard one value if the user passed both names.
 fn setting_flags(setting: &'static Setting) -> impl Iterator<Item = Arg> {
     let reloadable = if setting.live { " (reloadable)" } else { "" };
     setting.names().map(move |name| {
@@ -454,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn joining_takes_a_token_and_addresses() {
+    fn join_command_requires_a_token_and_at_least_one_peer_address() {
         let parsed_join = parsed("netnode join ndb1-x 10.0.0.1 host:7941 --name a").unwrap();
         let peers = vec!["10.0.0.1".to_owned(), "host:7941".to_owned()];
         let (token, replaces) = ("ndb1-x".to_owned(), None);
@@ -467,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn only_help_all_lists_advanced_settings() {
+    fn advanced_settings_are_described_only_by_the_help_all_flag() {
         for command in ["netnode", "netnode init", "netnode join", "netnode run"] {
             for flag in ["-h", "--help", "--help-all"] {
                 let help = parsed(&format!("{command} {flag}")).unwrap_err();
@@ -478,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn flag_and_its_alias_are_both_passed_on_to_the_settings_parser() {
+    fn giving_both_a_flag_and_its_alias_passes_both_values_to_the_settings_parser() {
         let parsed = parsed("netnode --host-expiry 1d run --give-up-after 2d").unwrap();
         let expected = [("host_expiry", "1d".to_owned()), ("give_up_after", "2d".to_owned())];
         assert_eq!(parsed.sources.flags, expected);

@@ -1,4 +1,5 @@
-//! Cluster time, which is the same on all hosts, for callers that can't fail or can't wait for the node.
+//! Reads cluster time, the clock that is the same on all hosts, for callers that can't handle an error or can't wait
+//! for the local `netdb` node to respond.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -55,7 +55,8 @@ pub(crate) struct Contacts {
 }
 
 impl Contacts {
-    /// Loads the contacts, and tries them every `period` while this node is isolated.
+    /// Loads the stored `netnode join` addresses, and tries to reach the cluster at them every `period` while this node
+    /// is isolated.
     pub(crate) fn start(db: &NetDb, state_dir: &Path, period: Duration) -> Self {
         let ContactsFile { peers } = LOAD
             .check(StateFile::new(state_dir, FILE, Recovery::Rebuild).load())
@@ -70,7 +71,7 @@ impl Contacts {
         contacts
     }
 
-    /// Adds contacts, and stores all of them.
+    /// Adds `latest` to the known join addresses, and writes the whole list to disk.
     pub(crate) async fn remember(&self, mut latest: Vec<String>) -> io::Result<()> {
         let mut peers = self.peers.lock().await;
         peers.retain(|old| !latest.contains(old));
@@ -82,7 +83,8 @@ impl Contacts {
 
     async fn search_if_isolated(&self, db: &NetDb) -> Option<()> {
         let node = db.info().await.ok()?.node;
-        // Skip this with WireGuard, which resolves the stored names to peer endpoints instead.
+        // Don't search for the cluster at the stored join addresses if this host uses WireGuard. In that case, the
+        // WireGuard component resolves them and uses them as peer endpoints.
         if node.isolated && !is_inside(node.member.addr.ip()) {
             let peers = self.peers.lock().await.clone();
             let (resolved, _) = resolve_all(&peers).await.unwrap_or_default();

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_lists_are_joined_with_and_and_abbreviated() {
+    fn host_names_are_formatted_as_an_english_list_and_long_lists_are_shortened() {
         let list = |names: &[&str]| short_list(names.iter().map(ToString::to_string));
         assert_eq!(list(&[]), "");
         assert_eq!(list(&["a"]), "a");

@@ -1,5 +1,5 @@
-//! Persistent tables in which each host lists some networks. A list outlasts restarts, and counts until its host leaves
-//! or expires.
+//! Persistent tables in which each host publishes a list of network IDs. A host's list survives restarts, and stays
+//! valid until the host leaves the cluster or expires.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,8 @@ use super::tables::delete_if_present;
 
 /// The table in which each host lists the networks on which a local container uses the read-only Docker API.
 pub(crate) const READERS: &str = "docker-readers";
-/// The table in which each host lists the networks on which its only endpoints are for `host_access` and devices.
+/// The table in which each host lists the networks on which it has no containers, but only endpoints for the
+/// `host_access` setting or for devices such as laptops and phones.
 pub(crate) const HOST_ONLY: &str = "host-only";
 /// The number of IDs that fit into a row.
 const MAX_NETWORKS: usize = 4096;

@@ -53,7 +53,8 @@ impl Reply {
     }
 }
 
-/// Registers a topic that the daemon can run without. `purpose` names it in the report of a failure.
+/// Starts receiving other hosts' requests on `topic`. A failure is reported but is not fatal, and returns `None`.
+/// `purpose` describes the topic in that report.
 pub(crate) async fn listen(db: &NetDb, topic: &str, purpose: &str) -> Option<Requests> {
     let requests = db.serve(topic).await;
     requests.inspect_err(|error| LISTEN.fail(format!("{purpose}: {error}"))).ok()
@@ -82,7 +83,8 @@ pub(crate) fn ask_all<T: Copy, F: Future>(
     limit: usize,
     ask: impl Fn(T) -> F,
 ) -> impl Future<Output = Vec<(T, F::Output)>> {
-    // Built outside the future: rustc cannot prove it `Send` if it holds the caller's iterator closures.
+    // Collect the calls before the `async` block, because rustc cannot prove that the block is `Send` if it captures
+    // the caller's iterator and its closures.
     let mut calls = Vec::new();
     for (index, target) in targets.into_iter().enumerate() {
         calls.push(with_tag((index, target), ask(target)));
@@ -117,7 +119,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn ask_all_keeps_its_concurrency_limit_and_order_with_a_slow_target() {
+    async fn querying_many_hosts_keeps_the_concurrency_limit_and_result_order_if_one_host_is_slow() {
         let (running, peak, last_started) = (Cell::new(0), Cell::new(0), Notify::new());
         let ask = async |target: u8| {
             running.set(running.get() + 1);

@@ -21,7 +21,7 @@ use super::{
 };
 
 const TABLE: &str = "host-shutdowns";
-/// How long a stopping host waits for its disk.
+/// How long a host that is shutting down waits for the record of its shutdown to be written to disk.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The upper limit for a shutdown time: the start of the year 10,000, which RFC 3339 can't express.
 const MAX_TIME_US: u64 = 253_402_300_800_000_000;
@@ -33,14 +33,15 @@ static IS_STOPPING: AtomicBool = AtomicBool::new(false);
 /// The last shutdown of a host that is down.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Shutdown {
-    /// The name of the host that shut down. A reader that has restarted since has no other way to know it.
+    /// The name of the host that shut down. It is stored here because a node that has restarted since the shutdown has
+    /// no other way to learn it.
     pub(crate) name: netdb::Name,
     /// The time of the shutdown, in microseconds since the Unix epoch by cluster time.
     pub(crate) at_us: u64,
 }
 
 impl Shutdown {
-    /// Describes the shutdown as the end of a sentence about its host.
+    /// Formats the shutdown as "was shut down at TIME on DATE", to follow the host's name in a message.
     pub(crate) fn describe(&self) -> String {
         let time =
             humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_micros(self.at_us))
@@ -63,8 +64,8 @@ pub(crate) async fn record(db: &NetDb) {
     }
 }
 
-/// Deletes this host's shutdown row whenever it appears, until the node stops. After this host's disk is restored from
-/// a backup, the row may arrive later from another host.
+/// Deletes the row that marks this host as shut down, and keeps watching for that row until the node stops. If this
+/// host's disk was restored from a backup, the row may arrive later from another host.
 pub(crate) async fn withdraw(db: NetDb) -> Option<()> {
     let table = cluster_table(&db, TABLE).await.ok()?;
     let mut changes = table.watch().await.ok()?;

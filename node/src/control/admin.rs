@@ -194,8 +194,8 @@ impl Control {
     async fn token_response(&self, token: TokenInfo) -> Result<Json<Token>, ApiError> {
         let advertised = self.db.info().await?.node.member.addr;
         let address = self.wireguard.join_address().unwrap_or_else(|| {
-            // A host that listens on all addresses advertises the loopback address only while it is offline, so show a
-            // placeholder instead.
+            // If the host listens on all addresses but advertises the loopback address, it has no network connection at
+            // the moment. Other hosts can't join at that address, so show a placeholder instead.
             let is_offline =
                 advertised.ip().is_loopback() && self.db.local_addr().ip().is_unspecified();
             if is_offline {

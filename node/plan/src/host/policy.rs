@@ -37,23 +37,24 @@ use crate::{
     records::{Family, LinkName, Mac},
 };
 
-/// Number of our routing table: "nn".
+/// The number of netnode's routing table, which is "nn" in ASCII.
 pub const TABLE: u32 = 0x6e6e;
 /// The default priority of our first rule. It precedes the main table (32766), and rules that other software
 /// puts just before that table. A lower value is used if foreign rules come earlier.
 pub const PRIORITY: u32 = 30_077;
 
-/// With up to this many entry nodes, unmarked packets traverse every node's rule. With more nodes, a `goto` rule skips
-/// those rules.
+/// The routing mesh has one `ip rule` for each peer node. With up to this many nodes, unmarked packets traverse all
+/// those rules. With more nodes, a `goto` rule skips them.
 const MAX_UNSKIPPED_NODES: usize = 16;
 
 /// The main table (`RT_TABLE_MAIN`).
 const MAIN_TABLE: u32 = 254;
 
-/// Gateways of our routes. Link-local addresses exist on every link, and are never forwarded.
+/// The dummy next hops of the routes in netnode's own routing table. They are link-local addresses, which are valid on
+/// every link and are never forwarded.
 const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 1);
 const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0x4d, 1);
-/// MAC address of the gateways, locally administered.
+/// The locally administered MAC address that the dummy next hops resolve to.
 const GATEWAY_MAC: Mac = Mac([0x02, 0x4e, 0x4e, 0, 0, 0x4d]);
 
 /// The desired policy routing.
@@ -86,7 +87,8 @@ pub struct Rule {
     pub to: Option<IpNet>,
     /// Ignores routes with a prefix of up to this length (`suppress_prefixlength`).
     pub suppress: Option<u8>,
-    /// If set, no table is looked up. Packets that don't match continue at the rule with this priority.
+    /// If set, this is a `goto` rule, which looks up no table. Packets that don't match the rule jump to the rule with
+    /// this priority.
     pub others_go_to: Option<u32>,
 }
 
@@ -118,12 +120,12 @@ pub struct TableRoute {
     pub route: Route,
 }
 
-/// Our observed rules and routes.
+/// The routing rules and routes of netnode that were read from the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seen {
     /// The installed rules. The kernel allows duplicates.
     pub rules: Vec<Rule>,
-    /// Our rules that precede a foreign rule of the same priority.
+    /// netnode's rules that the kernel lists before another program's rule of the same priority.
     pub ahead: BTreeSet<Rule>,
     /// The installed routes.
     pub routes: BTreeSet<TableRoute>,
@@ -143,7 +145,7 @@ pub enum PolicyChange {
 }
 
 impl Policy {
-    /// Neighbour entries that the link needs: the MAC address of the gateways.
+    /// The static neighbour entries that the mesh link needs, which resolve the dummy next hops to a MAC address.
     pub fn neighbours(&self) -> BTreeMap<IpAddr, Mac> {
         self.families.iter().map(|family| (gateway(*family), GATEWAY_MAC)).collect_small()
     }
@@ -175,8 +177,9 @@ impl Policy {
             rules.push(unknown);
         }
         if self.families.contains(&Family::V4) {
-            // The route lookup for a packet and its `rp_filter` lookup have the same mark. These two rules tell them
-            // apart by the input interface, which is the mesh link only in the former lookup.
+            // For a packet that arrives over the routing mesh, the kernel does a route lookup and an `rp_filter`
+            // lookup, both with the same mark. These two rules send the lookups to different tables. They match on the
+            // input interface, which is the mesh link only in the route lookup.
             let link = Some(self.link.clone());
             rules.push(rule(Family::V4, 1, mark::CAME, link, MAIN_TABLE));
             rules.push(rule(Family::V4, 2, mark::CAME, None, TABLE));
@@ -229,8 +232,8 @@ pub fn plan(
         routes.difference(&seen.routes).cloned().map(PolicyChange::PutRoute).collect();
     changes.extend(left.into_iter().map(PolicyChange::AddRule));
     changes.extend(stale.into_iter().map(PolicyChange::RemoveRule));
-    // Our copy of a foreign rule must follow the original, because `ip rule del` removes the first match. To
-    // move the copy, add it again and then remove its first instance.
+    // If netnode has copied another program's rule, the copy must come after the original, because that program's `ip
+    // rule del` removes the first match. To move the copy back, add it again and then remove its first instance.
     for copy in
         seen.ahead.iter().filter(|rule| rule.mask == u32::MAX && routing.rules.contains(rule))
     {

@@ -135,7 +135,7 @@ impl From<Published> for String {
 }
 
 impl From<PublishedPort> for Published {
-    /// A service's port, as one host publishes it.
+    /// Converts a service's published port to a port mapping on one host.
     fn from(port: PublishedPort) -> Self {
         let bind = port.bind.map_or(Bind::Any, Bind::Address);
         let front =

@@ -35,8 +35,8 @@ pub fn link_name(endpoint: EndpointId) -> Option<LinkName> {
     LinkName::new(format!("{ROUTED_PREFIX}{endpoint}").get(..LinkName::MAX_LEN)?).ok()
 }
 
-/// Makes the host a router between its `endpoints` and the remote addresses in `next_hops`. `heard` is whether the rows
-/// of the other nodes have arrived; until then, `next_hops` may be incomplete.
+/// Makes the host route between its local `endpoints` and the remote addresses in `next_hops`. `heard` is whether the
+/// other nodes' table rows have arrived since startup. Until they have, `next_hops` may be incomplete.
 pub fn add_router(
     desired: &mut Desired,
     network: &Network<'_>,
@@ -47,7 +47,8 @@ pub fn add_router(
     let Some(name) = router_name(network.id) else { return };
     if let Some(router) = desired.link_mut(&Netns::Host, &name) {
         enable_forwarding(router, network.record);
-        // Permanent entries can't go stale when an address moves, and are exempt from the table's size limit.
+        // Use permanent neighbour entries. Unlike learnt entries, they don't go stale when an address moves, and they
+        // are exempt from the size limit of the kernel's neighbour table.
         router.neighbours.clone_from(next_hops);
         router.partial = !heard;
     }
@@ -83,7 +84,8 @@ pub fn plug(network: &Network<'_>, mtu: u32, endpoint: &Endpoint) -> Desired {
         end.routes.extend(defaults);
     }
 
-    // udev would replace a MAC address that the kernel chose, possibly after the container has cached it.
+    // Set the MAC address explicitly. Otherwise udev would replace the address that the kernel chose, possibly after
+    // the container has cached it.
     host_end.mac = interface.id.0.first_chunk().copied().map(Mac::random);
     host_end.routes =
         end.addresses.iter().map(|address| Route::new(*address, None)).collect_small();

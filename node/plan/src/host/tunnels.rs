@@ -39,15 +39,15 @@ impl Tunnels {
         mut sources: BTreeMap<IpAddr, IpAddr>,
     ) -> Self {
         let mut moved = Self { local, routes, sources: BTreeMap::new(), ..self };
-        // Drop routes whose source address is not advertised. Peers then send to the primary address, and
-        // this host must reply from it, because tunnels and their keys use the same address pair in both
-        // directions.
+        // Don't use a peer's secondary address if packets to it would have a source address that this host doesn't
+        // advertise. The peer then sends to this host's primary address, and tunnels and their keys must use the same
+        // pair of addresses in both directions.
         moved.routes.retain(|_, at| {
             let is_advertised = |from: &IpAddr| *from == local || moved.further.contains(from);
             sources.get(at).is_none_or(is_advertised)
         });
-        // Keep per-destination source addresses only if the tunnel has no fixed source address, which would apply to
-        // all destinations.
+        // Keep the per-destination source addresses only if the tunnel device has no fixed source address, because a
+        // fixed address applies to all destinations.
         sources.retain(|_, from| moved.source().is_unspecified() && moved.further.contains(from));
         Self { sources, ..moved }
     }
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tunnel_addresses_follow_the_working_route_to_each_node() {
+    fn tunnel_to_a_node_with_several_addresses_uses_the_address_at_which_it_is_reachable() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let (near, far, v6) = (ip("10.0.0.2"), ip("192.0.2.2"), ip("fd00::2"));
         let node = NodeId([2; 16]);

@@ -28,7 +28,7 @@ fn classify(from: &str, to: &str, is_picked_up: bool) -> Option<String> {
 }
 
 #[test]
-fn only_connections_subject_to_policy_labels_are_recorded() {
+fn policy_learning_records_only_connections_that_policy_rules_would_filter() {
     for (from, to, expected) in [
         ("10.0.0.3:900", "10.0.0.2:50000", Some("from 10.0.0.3:50000")),
         ("172.18.0.2:40000", "203.0.113.1:443", Some("to 203.0.113.1:443")),
@@ -47,7 +47,7 @@ fn only_connections_subject_to_policy_labels_are_recorded() {
 }
 
 #[test]
-fn connection_that_predates_tracking_gets_its_direction_from_the_listening_port() {
+fn direction_of_a_connection_tracked_mid_stream_is_inferred_from_the_listening_port() {
     for (client, server, expected) in [
         ("10.0.0.3:900", "10.0.0.2:50000", Some("from 10.0.0.3:50000")),
         ("172.18.0.2:900", "203.0.113.1:443", Some("to 203.0.113.1:443")),
@@ -60,7 +60,7 @@ fn connection_that_predates_tracking_gets_its_direction_from_the_listening_port(
 }
 
 #[test]
-fn client_name_gets_a_project_prefix_if_in_another_project_or_equal_to_a_keyword() {
+fn suggested_rule_adds_the_compose_project_to_cross_project_or_reserved_client_names() {
     let of =
         |project: &str, name: &str| Subject { project: Some(project.into()), name: name.into() };
     for (client, expected) in [
@@ -97,7 +97,7 @@ fn suggested_rules_cover_observed_connections_and_notes_list_what_to_check() {
 }
 
 #[test]
-fn domain_rule_replaces_the_ip_rule_and_an_unnamed_client_gets_no_rule() {
+fn policy_suggestion_prefers_domains_to_ips_and_never_allows_a_client_by_its_ip() {
     let to = ("203.0.113.1".parse().unwrap(), Zone::Internet);
     let mut facts: BTreeSet<_> = Fact::outbound(to, &[], HTTPS).into_iter().collect();
     facts.insert(Fact::Stranger("10.0.0.9:443".into()));
@@ -111,7 +111,7 @@ fn domain_rule_replaces_the_ip_rule_and_an_unnamed_client_gets_no_rule() {
 
 proptest! {
     #[test]
-    fn untrusted_dns_name_never_yields_a_rule_for_more_than_one_destination_and_port(
+    fn crafted_dns_name_cannot_widen_a_suggested_egress_rule(
         name in r"(any|internet|none|\*|a|example|org|1|::|/0|[.,: \n\x22\\]|\PC){1,6}"
     ) {
         let address = "203.0.113.1".parse().unwrap();

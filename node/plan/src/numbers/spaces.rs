@@ -66,9 +66,11 @@ pub fn vnis() -> Result<Space, SpaceError> {
     Space::new(size, u128::from(FIRST_VNI)..size, [0])
 }
 
-/// The address space of a subnet, with its IP range as the dynamic window. The network, broadcast, gateway
-/// and auxiliary addresses are reserved. So is the first address of the range, which looks like a network
-/// address to users and to Docker.
+/// Builds the allocation space for the addresses of a subnet. Dynamic allocation uses only the subnet's `--ip-range`,
+/// if it has one.
+///
+/// The network, broadcast, gateway and auxiliary addresses are reserved. The first address of the IP range is reserved
+/// too, because it looks like a network address to users and to Docker.
 ///
 /// # Errors
 /// The subnet is all of IPv6.
@@ -174,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn space_ids_round_trip_through_bytes() {
+    fn allocation_pool_ids_round_trip_through_bytes() {
         let subnet = SpaceId::Subnet(NetworkId([7; 16]), 3);
         for id in [SpaceId::Pool4, SpaceId::Pool6, SpaceId::Vni, subnet] {
             assert_eq!(SpaceId::from_bytes(&id.to_bytes()), Some(id));
@@ -186,7 +188,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn numbers_and_addresses_are_one_to_one(
+        fn subnet_offsets_and_ip_addresses_map_one_to_one(
             address in any::<u128>(), len in 1_u8..=127, number in any::<u128>(), v4 in any::<bool>(),
         ) {
             let prefix = if v4 {

@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_reports_from_nodes_override_table_counts() {
+    fn pool_usage_prefers_each_nodes_own_report_to_counts_from_the_local_tables() {
         let share = |numbers| Share { numbers, ranges: 1 };
         let known = Usage {
             total: Figures { size: 100, ..Figures::default() },
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_alarm_fires_once_per_level_with_hysteresis() {
+    fn pool_usage_warning_is_raised_once_per_threshold_with_hysteresis() {
         let mut alarm = Alarm::default();
         let mut see = |used| alarm.see(used, 100);
         assert_eq!(see(74), None);
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn percents_are_rounded_down_and_bounded() {
+    fn pool_usage_percentage_is_rounded_down_and_at_most_100() {
         assert_eq!(percent(3, 4), 75);
         assert_eq!(percent(899, 1000), 89);
         assert_eq!(percent(0, 0), 100);

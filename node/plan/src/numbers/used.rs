@@ -10,14 +10,16 @@ use netdb_gossip_core::identity::NodeId;
 
 use crate::numbers::spaces::SpaceId;
 
-/// The changed numbers of each space with their new users. `None` means that no row uses the number any more.
+/// For each allocation space, the numbers whose use has changed, each with the node that now uses it. `None` means that
+/// no row uses the number any more.
 pub type Changes = BTreeMap<SpaceId, Vec<(u128, Option<NodeId>)>>;
 
 /// The numbers in use, and the rows that use them, which have keys of type `K`.
 #[derive(Clone, Debug)]
 pub struct UsedNumbers<K> {
     rows: BTreeMap<K, (NodeId, BTreeSet<(SpaceId, u128)>)>,
-    /// Several rows use a number if partitioned nodes both allocated it, or if two subnets overlap.
+    /// The keys of the rows that use each number. A number has several rows if partitioned nodes both allocated it, or
+    /// if two subnets overlap.
     users: BTreeMap<(SpaceId, u128), BTreeSet<K>>,
 }
 
@@ -28,8 +30,8 @@ impl<K> Default for UsedNumbers<K> {
 }
 
 impl<K: Copy + Ord> UsedNumbers<K> {
-    /// Records a row's writer and numbers, or `None` for a deleted row. Appends the updates for the allocator
-    /// to `changes`.
+    /// Updates the index for one changed row. `row` holds the node that wrote it and the numbers that it uses, or is
+    /// `None` if it was deleted. Appends the resulting updates for the allocator to `changes`.
     pub fn handle_row(
         &mut self,
         key: K,
@@ -75,7 +77,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn incremental_changes_track_the_user_of_every_number(
+        fn incremental_updates_tell_the_allocator_which_node_uses_each_address(
             steps in proptest::collection::vec(
                 (0_u8..5, proptest::option::weighted(0.8, (0_u8..3, proptest::collection::btree_set(0_u128..6, 0..3)))),
                 1..30,

@@ -14,7 +14,7 @@ use super::{EndpointId, MAX_ALIASES, Record};
 pub const MAX_ALIAS_LEN: usize = 253;
 /// Maximum number of aliases of an endpoint.
 pub const MAX_ALL_ALIASES: usize = 1024;
-/// Maximum number of aliases in one row. At maximum length, they fill half of the row.
+/// Maximum number of aliases in one row. If all have the maximum length, they take up half of a row's size limit.
 const ALIASES_PER_PART: usize = 128;
 /// Maximum number of alias rows per endpoint.
 pub const MAX_ALIAS_PARTS: u8 = 8;
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoint_row_holds_only_the_first_short_aliases() {
+    fn long_or_excess_dns_aliases_are_left_out_of_the_main_endpoint_row() {
         let few = Aliases::new(numbered(MAX_ALIASES, Name::MAX_LEN)).unwrap();
         assert_eq!((few.iter().count(), few.records().count()), (MAX_ALIASES, 0));
         let all = [numbered(1, Name::MAX_LEN + 1), numbered(40, 2)].concat();

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 /// The largest weight of a backend.
 pub const MAX_WEIGHT: u16 = 256;
 
-/// The role of an endpoint as a backend. The service is known by its name alone, so endpoints may be started before
-/// it is created.
+/// An endpoint's membership of a service as a backend. It refers to the service by name rather than by ID, so endpoints
+/// may be started before the service is created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backend {
     /// The service's name.

@@ -86,14 +86,15 @@ pub enum EndpointError {
     Tunnel(#[from] PeerError),
 }
 
-/// The name of the endpoints that netnode creates for a host itself: routers, and the endpoints of `host_access`.
+/// The name of the endpoints that attach a host itself to a network, either as the router of a routed overlay or
+/// because of the `host_access` setting.
 pub fn host_endpoint_name(node: NodeId) -> String {
     format!("host-{}", node.short())
 }
 
 impl EndpointRecord {
-    /// Whether netnode has created the endpoint for its `owner` or that host's devices. Such an endpoint is removed with its
-    /// network.
+    /// Whether netnode created this endpoint automatically, to connect the host `owner` or that host's devices (laptops
+    /// and phones) to the network. Such an endpoint is removed together with its network.
     pub fn is_for_host(&self, owner: NodeId) -> bool {
         (self.netns == "host" && self.name.as_str() == host_endpoint_name(owner))
             || self.name.as_str().starts_with(&format!("devices-{}-", owner.short()))

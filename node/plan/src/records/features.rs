@@ -1,7 +1,7 @@
 //! Data plane features that work only if every host supports them.
 //!
-//! They change no message format, so they need no protocol version, which would exclude older hosts from
-//! the cluster even if nobody used the feature.
+//! These features change no message format, so they are advertised separately instead of raising the protocol version.
+//! A higher protocol version would exclude older hosts from the cluster even if nobody used the feature.
 
 use core::fmt;
 

@@ -50,8 +50,8 @@ random_id! {
     NetworkId
 }
 random_id! {
-    /// The permanent identifier of an endpoint, even across moves to other nodes. The last bytes are the
-    /// attach time. As part of the row key, this time is the same on every node and after every restart.
+    /// The permanent identifier of an endpoint, which stays the same when it moves to another node. Its last bytes
+    /// encode the time at which the endpoint was attached, so all nodes agree on that time, even after restarts.
     EndpointId
 }
 random_id! {
@@ -59,9 +59,10 @@ random_id! {
     ServiceId
 }
 
-/// The last bytes of the ID of an encrypted network.
+/// The suffix that marks a network ID as belonging to an encrypted network.
 const ENCRYPTED_SUFFIX: [u8; 4] = *b"nesp";
-/// The last bytes of the ID of a bridge network. IDs of earlier releases are random throughout.
+/// The suffix that marks a network ID as belonging to a bridge network. IDs created by earlier releases are entirely
+/// random, and have no suffix.
 const BRIDGE_SUFFIX: [u8; 4] = *b"nnbr";
 
 impl NetworkId {
@@ -97,8 +98,8 @@ impl NetworkId {
     }
 }
 
-/// Precedes the timestamp in an endpoint ID. IDs from earlier releases are fully random, so 1 in 65,536
-/// matches by chance.
+/// The bytes that precede the timestamp in an endpoint ID, and show that the ID has a timestamp. IDs from earlier
+/// releases are entirely random, so 1 in 65,536 of them has these bytes by chance.
 const TIMESTAMP_MARKER: u128 = 0x6174;
 /// The width of the timestamp at the end of an endpoint ID.
 const TIMESTAMP_BITS: u32 = 48;

@@ -11,8 +11,8 @@ use super::{MAX_PORTS, Protocol, Record};
 /// The highest total weight of one node's backends.
 pub const MAX_MESH_WEIGHT: u32 = 1 << 20;
 
-/// The total weight of a node's backends of one service, for each IP version in which its host reaches them. Only
-/// backends that accept new connections count: a node whose backends all drain publishes weights of 0.
+/// The total load balancing weight of one node's backends for one service, separately for IPv4 and IPv6. Only backends
+/// that accept new connections count, so a node whose backends are all draining publishes weights of 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshRecord {
     /// The total weight of the backends reachable over IPv4.
@@ -44,8 +44,8 @@ pub struct IngressPort {
 /// Maximum number of host addresses that a node publishes.
 pub const MAX_HOST_ADDRESSES: usize = 256;
 
-/// The addresses of a node's host. A connection from such an address needs SNAT if it is forwarded back to
-/// that host.
+/// The IP addresses of a host in the routing mesh. Other nodes need them because a connection that comes from such an
+/// address needs SNAT if it is forwarded back to the same host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressesRecord {
     /// The host's addresses, in ascending order.
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn weights_and_ports_are_bounded() {
+    fn routing_mesh_record_with_excessive_weights_or_invalid_ports_is_rejected() {
         let most = MeshRecord { v4: MAX_MESH_WEIGHT, v6: 0 };
         let port = IngressPort { protocol: Protocol::Tcp, target: 80, port: 50_000 };
         let full = IngressRecord { share: most, ports: vec![port; MAX_PORTS] };

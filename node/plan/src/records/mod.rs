@@ -109,8 +109,8 @@ pub const MESH: &str = "mesh";
 pub const INGRESS_PORTS: &str = "ingress-ports";
 /// Table of [`AddressesRecord`]s. Nodes of earlier releases replicate it without decoding it.
 pub const INGRESS_HOSTS: &str = "ingress-hosts";
-/// The key of an empty row in [`INGRESS_PORTS`], which marks a node as advertising its ports in that table.
-/// No service has this ID.
+/// The key of an empty marker row in [`INGRESS_PORTS`]. A node writes this row to show that its release advertises
+/// ingress ports in that table, even if it has none. No real service has this ID.
 pub const ANNOUNCES: ServiceId = ServiceId([0; 16]);
 /// Table of [`ServiceRecord`]s.
 pub const SERVICES: &str = "services";

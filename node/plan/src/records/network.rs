@@ -235,8 +235,8 @@ impl NetworkRecord {
         self.driver.is_tunnelled() && !self.is_routed()
     }
 
-    /// The network's `mtu` option, if it also applies to traffic that leaves the network through another link. That
-    /// excludes internal networks and networks that are directly on the LAN.
+    /// The MTU for traffic that leaves this network through the gateway, which is the network's `mtu` option if that is
+    /// set. Returns `None` for internal networks, and for networks that are directly on the LAN.
     pub fn exit_mtu(&self) -> Option<u32> {
         self.options.mtu.filter(|_| !self.options.internal && !self.driver.is_on_wire())
     }

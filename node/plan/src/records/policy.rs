@@ -15,8 +15,8 @@ use super::{NetworkId, Record};
 pub const ENDPOINT_POLICIES: &str = "endpoint-policies";
 /// Table whose keys are [`StoredRule`]s. Earlier releases replicate it without decoding it.
 pub const POLICY_RULES: &str = "policy-rules";
-/// Table of the rules of networks that Docker has removed. The keys are [`StoredRule`]s with the ID of such a network,
-/// and each value is its name. Earlier releases replicate it without decoding it.
+/// The table that preserves the policy rules of networks that Docker has removed. Each key is a [`StoredRule`], and
+/// each value is the name of the removed network. Earlier releases replicate the table without decoding it.
 pub const KEPT_RULES: &str = "kept-policy-rules";
 /// Maximum length of a list of rules, in bytes.
 pub const MAX_RULES_LEN: usize = 4096;
@@ -34,7 +34,8 @@ pub enum Direction {
     Egress,
 }
 
-/// An endpoint's identity and its own rules. An endpoint with the default value has no row.
+/// An endpoint's network policy labels: the project and services that identify it, and its own rules. No row is stored
+/// for an endpoint that has none of these.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PolicyLabels {
@@ -90,7 +91,8 @@ impl PolicyLabels {
             .filter_map(|it| Some((it, self.rules(it)?)))
     }
 
-    /// Makes the record fit its limits. An overlong list becomes one invalid rule, which allows nothing.
+    /// Shortens the record to fit its size limits. A list of rules that is too long is replaced by a single invalid
+    /// rule, so that it allows no traffic.
     pub fn truncate(&mut self) {
         let services = core::mem::take(&mut self.services).into_iter();
         self.services.extend(services.filter(|it| it.len() <= MAX_NAME_LEN).take(MAX_SERVICES));

@@ -141,9 +141,11 @@ impl Pool {
         self.base.contains(&subnet).then_some(subnet)
     }
 
-    /// The numbers of the best candidate subnets, which never overlap `taken`. Subnets outside all `routes`
-    /// are preferred. Failing that, subnets under the widest routes are chosen, because a narrow route is
-    /// stronger evidence of use.
+    /// Returns the indices of the pool's subnets that are best for a new network. They never overlap `taken`, and
+    /// preferably overlap none of the host `routes`.
+    ///
+    /// If routes cover every subnet, the subnets under the widest routes are chosen, because a narrow route is stronger
+    /// evidence that its addresses are in use.
     pub fn choices(
         &self,
         taken: impl IntoIterator<Item = IpNet>,

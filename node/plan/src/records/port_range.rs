@@ -18,8 +18,8 @@ use super::{PublishMode, PublishedPort, ServiceError, ServiceRecord};
 /// Maximum number of ports in a range: as many as there are dynamic ports (RFC 6335), which TURN servers use by default.
 pub const MAX_RANGE: u16 = 16_384;
 
-/// Maximum number of ports in shifted ranges, such as `8000-8009:9000-9009`, of one service or endpoint. nftables can't add to a
-/// port number, so each of them is an element of a map.
+/// Maximum total number of ports, per service or endpoint, in ranges that map to different port numbers, such as
+/// `8000-8009:9000-9009`. nftables can't add an offset to a port number, so each such port needs its own map element.
 pub const MAX_SHIFTED: usize = 1024;
 
 /// The prefix of the labels that store range lengths.
@@ -114,9 +114,9 @@ impl PublishedPort {
         PortRange { first: self.target, count: self.count }
     }
 
-    /// Whether two ingress ports overlap and at least one is a range, regardless of bind addresses. The
-    /// routing mesh forwards a range between nodes on its published port numbers, so these can have only one
-    /// destination.
+    /// Whether both ports are published in ingress mode and overlap, and at least one of them is a range. Bind
+    /// addresses are ignored, because the routing mesh forwards a range between nodes by port number alone, so each
+    /// number can have only one destination.
     pub fn shares_range(&self, other: &Self) -> bool {
         (self.is_range() || other.is_range())
             && (self.mode, other.mode) == (PublishMode::Ingress, PublishMode::Ingress)
@@ -124,7 +124,7 @@ impl PublishedPort {
             && self.numbers().overlaps(other.numbers())
     }
 
-    /// This mapping reduced to its first port, as releases without port ranges decode it.
+    /// Returns this mapping with only the first port of its range, which is how releases without port ranges decode it.
     pub(super) fn first(&self) -> Self {
         Self { count: 1, ..*self }
     }
@@ -135,9 +135,9 @@ impl PublishedPort {
 }
 
 impl ServiceRecord {
-    /// Runs the checks that apply only before a write, in addition to
-    /// [`Record::check`](super::Record::check). Received rows may fail them, because an earlier release can
-    /// add a port inside a range.
+    /// Validates port ranges before this node writes a service. These checks are separate from
+    /// [`Record::check`](super::Record::check) because rows received from other nodes may fail them: an earlier release
+    /// can add a port inside a range.
     ///
     /// # Errors
     /// A range overlaps another port of the service, or a label is reserved.
@@ -171,7 +171,8 @@ impl ServiceRecord {
 
 impl Serialize for ServiceRecord {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        // Calls the derived function, which `serde(remote = "Self")` turns into an inherent method.
+        // This is not recursion. It calls the derived serialiser, which `serde(remote = "Self")` turns into an inherent
+        // method.
         Self::serialize(&Self { labels: self.stored_labels(), ..self.clone() }, serializer)
     }
 }
@@ -250,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn port_range_rejects_conflicting_ports_on_any_bind_address() {
+    fn port_inside_a_published_range_is_rejected_even_on_a_different_bind_address() {
         let at = |n: u8, port| PublishedPort { bind: Some([192, 0, 2, n].into()), ..port };
         let is_fine = |ports: Vec<_>| service(&ports).check_ranges().is_ok();
         assert!(is_fine(vec![at(1, range(80, 80, 10)), at(2, range(80, 80, 10))]));

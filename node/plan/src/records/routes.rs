@@ -12,12 +12,13 @@ use crate::collect::CollectSmall;
 
 /// Maximum number of routes that a node publishes. Beyond it, the largest networks are kept.
 pub const MAX_ROUTES: usize = 256;
-/// One host's advertised routes may cover at most a quarter of a pool (its size shifted right by this value), because
-/// some nodes treat covered subnets as unavailable.
+/// Limits the routes that one host advertises to a quarter of a subnet pool, which is the pool's size shifted right by
+/// this value. Some nodes never allocate a subnet that an advertised route covers, so one host could otherwise exhaust
+/// the pool.
 const MAX_POOL_COVERAGE_SHIFT: u32 = 2;
 
-/// The networks that a host has its own routes to. Other nodes avoid overlapping subnets where possible,
-/// because the host's containers on such a subnet could not reach these networks.
+/// The destinations in one host's routing table. Other nodes avoid allocating subnets that overlap them, because
+/// containers on such a subnet could not reach those destinations from that host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoutesRecord {
     /// Non-overlapping route destinations.
@@ -33,8 +34,9 @@ pub enum RoutesError {
 }
 
 impl RoutesRecord {
-    /// Selects the narrowest routes that overlap each pool, up to a quarter of the pool. Wide routes, such as
-    /// those of VPNs, don't show which subnets are in use.
+    /// Selects the host routes to advertise. For each subnet pool, the routes that overlap it are taken narrowest
+    /// first, until they cover a quarter of the pool. Wide routes, such as those of VPNs, don't show which subnets are
+    /// in use.
     pub fn new(routes: impl IntoIterator<Item = IpNet>, pools: &[Pool]) -> Self {
         let routes = routes.into_iter().map(|route| (Reverse(route.prefix_len()), route));
         let routes: BTreeSet<(Reverse<u8>, IpNet)> = routes.collect_small();
@@ -77,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn only_routes_that_overlap_a_pool_are_advertised() {
+    fn only_host_routes_that_overlap_a_subnet_pool_are_advertised() {
         let pools = ["10.0.0.0/8/20".parse().unwrap(), "fd00:1::/48/64".parse().unwrap()];
         let all = ["192.0.2.0/24", "10.1.2.0/24", "10.1.0.0/16", "fd00:1:0:7::/64", "fe80::/64"];
         let record = RoutesRecord::new(all.map(net), &pools);
@@ -101,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn largest_routes_are_advertised_when_over_the_limit() {
+    fn host_with_too_many_routes_advertises_only_the_widest() {
         let pools = ["10.0.0.0/8/20".parse().unwrap()];
         // Every second subnet, so that no two can be aggregated.
         let many = (0..=MAX_ROUTES).map(|n| net(&format!("10.{}.{}.0/24", n / 128, n % 128 * 2)));

@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn vip_mode_requires_at_most_one_vip_per_family_and_dnsrr_allows_none() {
+    fn vip_service_needs_a_vip_but_at_most_one_per_ip_version_and_dnsrr_service_allows_none() {
         assert_eq!(decode(&encode(&service())), Ok(service()));
         let rr = ServiceRecord {
             mode: ServiceMode::DnsRr,
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_are_bounded() {
+    fn service_labels_beyond_the_limits_are_rejected() {
         let labels = |count: usize| (0..count).map(|n| (format!("{n}"), String::new())).collect();
         let full = ServiceRecord { labels: labels(MAX_LABELS), ..service() };
         assert_eq!(full.check(), Ok(()));

@@ -170,7 +170,7 @@ fn mac_addresses_round_trip_through_text() {
     }
 }
 
-/// A decoded record is the same after another round trip.
+/// Asserts that, if `bytes` decode to a record, encoding and decoding that record again yields the same record.
 fn stable<T: Record + PartialEq + core::fmt::Debug>(bytes: &[u8]) {
     if let Ok(record) = decode::<T>(bytes) {
         assert!(record.check().is_ok());

@@ -75,7 +75,8 @@ impl Serving {
     }
 }
 
-/// Deduplicates by endpoint. A moving endpoint briefly has two rows, of which the new node's row wins.
+/// Keeps one entry per endpoint. An endpoint that moves between nodes briefly has a row on both, and the new node's row
+/// is kept.
 pub fn settle(all: impl IntoIterator<Item = Serving>) -> Vec<Serving> {
     let mut by_endpoint: BTreeMap<EndpointId, Serving> = BTreeMap::new();
     for serving in all {

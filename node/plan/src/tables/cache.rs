@@ -27,16 +27,17 @@ use crate::{
     },
 };
 
-/// An update for the allocator. Deliver updates in order and before publishing the corresponding snapshot, so
-/// that the allocator knows the numbers of every visible record.
+/// An update that tells the address allocator about networks or used numbers. Deliver updates in order, and before
+/// publishing the snapshot of records that caused them, so that the allocator knows the numbers used by every record
+/// that readers can see.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// A network was added, so the address spaces of its subnets must be opened.
     Open(NetworkId, Listed),
     /// A network was removed.
     Close(NetworkId, Listed),
-    /// Addresses, subnets or VNIs changed their user. Each is paired with the node that now uses it, or with
-    /// `None` if no row of this source uses it any more.
+    /// The use of some addresses, subnets or VNIs has changed. Each number is paired with the node that now uses it, or
+    /// with `None` if no row of the kind given by `Source` uses it any more.
     Users(SpaceId, Source, Vec<(u128, Option<NodeId>)>),
 }
 

@@ -63,8 +63,8 @@ pub enum Claim {
     Name(Name),
     /// The VXLAN network identifier, by which hosts tell the packets of networks apart.
     Vni(u32),
-    /// The addresses of a macvlan's subnet. Parent names don't identify physical LANs, so all macvlans count
-    /// as sharing one LAN.
+    /// The subnet of a macvlan network. All macvlans are assumed to share one physical LAN, because the name of a
+    /// parent interface doesn't show which LAN it is on.
     Subnet(IpNet),
 }
 
@@ -97,7 +97,7 @@ impl claims::Claim for Claim {
     }
 }
 
-/// A claim that an older network holds.
+/// A name, VNI or subnet that a network can't use because an older network already has it.
 pub type Conflict = claims::Conflict<Claim, NetworkId>;
 
 /// A network in the catalogue, with its conflicts.
@@ -107,12 +107,13 @@ pub struct Listed {
     pub scope: Scope,
     /// The network's definition.
     pub record: NetworkRecord,
-    /// The claims that this network has lost to older networks.
+    /// The names, VNIs and subnets that this network can't use, because older networks already have them.
     pub conflicts: Vec<Conflict>,
 }
 
 impl Listed {
-    /// Converts addresses to the allocator's numbers, skipping addresses outside the network's subnets.
+    /// Converts IP addresses to the allocator's representation, which is a subnet and an offset within it. Addresses
+    /// outside the network's subnets are skipped.
     pub fn numbers(
         &self,
         id: NetworkId,
@@ -141,8 +142,8 @@ pub struct Overlap {
     pub name: Name,
 }
 
-/// A network that has lost its VNI or subnet to another network. Using both would mix their packets or
-/// addresses.
+/// The error for a network whose VNI or subnet already belongs to an older network. Using both networks would mix their
+/// packets or addresses.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("network {name} conflicts with network {holder}, which already uses {claim}; {}", self.remedy())]
 pub struct Displaced {
@@ -157,8 +158,9 @@ pub struct Displaced {
 }
 
 impl Claim {
-    /// Whether losing this claim is repaired automatically by allocating a new VNI. VNIs below the automatic
-    /// range were chosen by the user and are kept, and subnets are never renumbered.
+    /// Whether a conflict over this resource is resolved automatically, which is true only for automatically allocated
+    /// VNIs: the newer network gets another VNI. A VNI below the automatic range was chosen by the user and is kept,
+    /// and subnets are never renumbered.
     pub fn is_replaceable(&self) -> bool {
         matches!(self, Self::Vni(vni) if *vni >= FIRST_VNI)
     }
@@ -182,7 +184,8 @@ impl Displaced {
 pub struct Catalog {
     networks: CowMap<NetworkId, Listed>,
     rules: CowMap<StoredRule, ()>,
-    /// Claims are ranked by scope, then by creation time.
+    /// The index of the names, VNIs and subnets that networks use. In a conflict, a cluster network wins over a
+    /// host-local network, and otherwise the older network wins.
     claims: Claims<Claim, (Scope, u64), NetworkId>,
 }
 
@@ -248,8 +251,8 @@ impl Catalog {
         self.claims.holder(claim)
     }
 
-    /// The networks whose names match case-insensitively, oldest first. Each can still be found by its exact
-    /// name.
+    /// The networks whose name equals `name` when case is ignored, oldest first. Each of them can still be looked up by
+    /// its exact name.
     pub fn called_like(&self, name: &Name) -> impl Iterator<Item = (NetworkId, &Listed)> + use<'_> {
         let all = self.claims.claimants_with_same_key(&Claim::Name(name.clone()));
         all.filter_map(|id| Some((id, self.get(id)?)))

@@ -52,7 +52,7 @@ struct ClaimEntry<C, A, I> {
     age: A,
     id: I,
     claim: C,
-    /// The winning claimant, or `None` if this claim has no conflict.
+    /// The ID of the object whose older claim wins against this claim, or `None` if this claim has no conflict.
     with: Option<I>,
 }
 
@@ -69,8 +69,9 @@ impl<C: Claim, A, I> Clone for Claims<C, A, I> {
 }
 
 impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
-    /// Replaces the claims of claimant `id`. `before` holds its previous claims, and `now` its age and new claims, or
-    /// `None` to remove it. Returns the other claimants whose conflicts changed.
+    /// Replaces the resources that the object `id` claims. `before` lists its previous claims. `now` holds its age and
+    /// its new claims, or is `None` to remove the object. Returns the other objects whose conflicts changed as a
+    /// result.
     pub(crate) fn replace(&mut self, id: I, before: &[C], now: Option<(A, Vec<C>)>) -> BTreeSet<I> {
         let (age, now) = now.unzip();
         let now = now.unwrap_or_default();
@@ -84,8 +85,8 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
                 entries.extend(age.clone().map(|age| ClaimEntry { age, id, claim, with: None }));
             }
             entries.sort_by(|one, other| (&one.age, one.id).cmp(&(&other.age, other.id)));
-            // Resolve conflicts only if a changed claim clashes with another claimant's. Resolution takes quadratic
-            // time, and thousands of subnets share one key.
+            // Recompute the conflicts only if a changed claim clashes with a claim of another object. Recomputing takes
+            // quadratic time in the number of claims with the same key, and thousands of subnets share one key.
             let is_rival = |entry: &ClaimEntry<C, A, I>| {
                 let mut own = before.iter().chain(&now).filter(|claim| claim.place() == place);
                 entry.id != id && own.any(|claim| claim.clashes(&entry.claim))
@@ -128,7 +129,7 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
         claims.into_iter().filter_map(conflict).collect()
     }
 
-    /// The claimants of this key and all greater keys, including losers.
+    /// The IDs of all objects that have a claim whose key is `place` or greater, including claims that lost a conflict.
     pub(crate) fn claimants_from(&self, place: &C::Key) -> BTreeSet<I> {
         self.by_key
             .from_key(place)
@@ -227,7 +228,8 @@ mod tests {
 
     use super::*;
 
-    /// A key and a number. The number 0 conflicts with all numbers.
+    /// A claim for tests, made of a key and a number. Among claims with the same key, the number 0 is a wildcard that
+    /// conflicts with every number.
     #[derive(Clone, Debug, PartialEq, Eq)]
     struct TestClaim(u8, u8);
 
@@ -244,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn losing_claim_does_not_block_other_claims() {
+    fn resource_claim_that_lost_a_conflict_does_not_block_newer_claims() {
         let mut all = Claims::default();
         // Claim `b` conflicts with both `a` and `c`, which don't conflict with each other.
         for (age, id, claim) in
@@ -262,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn widened_claim_conflicts_with_newer_claims() {
+    fn extending_an_old_claim_to_a_resource_held_by_a_newer_object_is_reported_as_a_conflict() {
         let mut all = Claims::default();
         all.replace('a', &[], Some((1, [TestClaim(7, 1)].into())));
         all.replace('b', &[], Some((2, [TestClaim(7, 2)].into())));
@@ -272,7 +274,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn older_claim_wins_every_conflict(
+        fn oldest_claim_to_an_exclusive_resource_always_wins(
             steps in proptest::collection::vec((0_u8..9, 0_u8..4, 0_u8..2, 0_u8..3, any::<bool>()), 1..30),
         ) {
             let (mut all, mut rows) = (Claims::default(), BTreeMap::<u8, (u8, Vec<TestClaim>)>::new());

@@ -21,8 +21,8 @@ use crate::{
 const PARENT_OPTION: &str = "parent";
 const MTU_OPTION: &str = "mtu";
 
-/// Rewrites a request for an external driver. Options other than the MTU are opaque, and are stored as
-/// labels.
+/// Rewrites a request to create a network with an external driver, as a request for the macvlan record that stores such
+/// a network. Options other than the MTU are opaque to netnode, and are stored as labels.
 pub fn request(wanted: NetworkRequest, driver: &LinkName) -> NetworkRequest {
     let (own, theirs): (Vec<_>, Vec<_>) =
         wanted.options.into_iter().partition(|(name, _)| name == MTU_OPTION);

@@ -11,7 +11,8 @@ use crate::records::EndpointId;
 pub struct Row<'a, T> {
     /// The node that wrote the row.
     pub owner: NodeId,
-    /// False if the owner failed. Its host may still be up.
+    /// False if the node that wrote the row has been declared failed. Its host may still be up, if only the daemon has
+    /// failed.
     pub live: bool,
     /// The decoded value.
     pub record: &'a T,
@@ -23,8 +24,8 @@ pub type Holder = (NodeId, EndpointId);
 /// The sort key that resolves conflicts between endpoints. The greatest key wins.
 pub(crate) type Precedence = (bool, Reverse<Option<u64>>, u32, Holder);
 
-/// Ranks an endpoint among conflicting endpoints. Endpoints without an attach time come from an earlier
-/// release, so they count as oldest and keep that release's order among themselves.
+/// The sort key that decides which of several conflicting endpoints wins. Endpoints created by an earlier release have
+/// no attach time, so they count as the oldest. Among themselves, they rank as they did in that release.
 pub(crate) fn precedence(holder: Holder, live: bool, moves: u32) -> Precedence {
     (live, Reverse(holder.1.attached_ms()), moves, holder)
 }

@@ -12,7 +12,8 @@ use ipnet::{IpNet, Ipv4Net};
 
 use crate::records::{LinkName, NetworkRecord};
 
-/// The default subnets of common routers, VPNs and hypervisors, which a host may meet later. New networks avoid them.
+/// The default subnets of common routers, VPNs and hypervisors. New networks avoid them, because a host may later be
+/// connected to such a subnet.
 pub const COMMON_SUBNETS: [IpNet; 9] = {
     const fn subnet(a: u8, b: u8, c: u8) -> IpNet {
         IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(a, b, c, 0), 24))
@@ -76,8 +77,8 @@ impl HostNets {
     /// Returns the first subnet that would break connectivity.
     pub fn check(&self, record: &NetworkRecord, plugs_host: bool) -> Result<(), OwnLan> {
         let conflicts = |subnet: &IpNet, address: &IpNet| {
-            // An overlay has its own namespace and does not affect the host's routes, but its containers need
-            // the host's uplink.
+            // An overlay has its own namespace, so its subnet may overlap the host's LAN. But it must not contain the
+            // host's uplink address or gateway, which its containers need to reach.
             if record.needs_gateway_link() && !plugs_host {
                 return self.uplink_addresses(address).any(|needed| subnet.contains(&needed));
             }
@@ -109,7 +110,8 @@ impl HostNets {
     /// Finds a LAN or host route that overlaps `subnet`. If the host `is_attached` to the network, its own route to
     /// `subnet` is ignored.
     pub fn rival_of(&self, subnet: IpNet, is_attached: bool) -> Option<IpNet> {
-        // A VPN may route all addresses as two halves, which mean the same as a default route.
+        // Ignore /1 routes. VPNs install a pair of them in place of a default route, so they don't show that a subnet
+        // is in use.
         let routes = self.routes.iter().copied().filter(|route| route.prefix_len() > 1);
         let own_routes = usize::from(is_attached);
         let (same, others): (Vec<_>, Vec<_>) = routes.partition(|route| *route == subnet);
@@ -128,7 +130,8 @@ impl HostNets {
         self.addresses.iter().flat_map(|(_, net)| self.uplink_addresses(net)).map(IpNet::from)
     }
 
-    /// The host's address and the gateways on one link, if the link is used to reach other hosts.
+    /// If the host's interface with `address` is used to reach other hosts, returns that address and the gateways in
+    /// its subnet. Otherwise returns nothing.
     fn uplink_addresses(&self, address: &IpNet) -> impl Iterator<Item = IpAddr> {
         let gateways = self.gateways.iter().copied().filter(|hop| address.contains(hop));
         let gateways: Vec<IpAddr> = gateways.collect();
@@ -173,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn subnet_overlap_with_host_networks_is_checked_per_driver() {
+    fn whether_a_subnet_may_overlap_the_hosts_lan_depends_on_the_network_driver() {
         let outcome = |driver, subnet, plugs_host| {
             let checked = host().check(&network(driver, subnet), plugs_host);
             checked.map_err(|lan| lan.link.to_string())
@@ -185,7 +188,8 @@ mod tests {
         }
         assert_eq!(outcome(Driver::Bridge, "172.17.0.0/24", false), Err("docker0".into()));
         assert_eq!(outcome(Driver::Bridge, "10.79.0.0/16", false), Ok(()));
-        // An overlay is isolated from the host, but its containers need the host's gateways and tunnels.
+        // An overlay may overlap the host's LAN, but must not contain the host's gateway or tunnel address, which its
+        // containers need to reach.
         assert_eq!(outcome(Driver::Overlay, "10.78.0.0/24", false), Err("eth0".into()));
         assert_eq!(outcome(Driver::Overlay, "10.78.0.128/25", false), Err("eth0".into()));
         assert_eq!(outcome(Driver::Overlay, "10.99.0.0/24", false), Err("eth1".into()));
@@ -194,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn subnet_overlap_check_reports_lans_and_routes_but_ignores_the_subnets_own_route() {
+    fn subnet_conflicts_with_host_lans_and_routes_but_not_with_the_route_to_itself() {
         let net = |text: &str| text.parse::<IpNet>().unwrap();
         let routes = ["0.0.0.0/1", "10.200.0.0/16", "10.0.16.0/20"].map(net).into();
         let host = HostNets { routes, ..host() };
@@ -214,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn host_gateway_and_tunnel_addresses_are_listed_for_overlay_subnets_to_avoid() {
+    fn overlay_subnets_must_avoid_the_hosts_gateway_and_tunnel_addresses() {
         let host = host();
         let outcome: Vec<_> = host.needed().map(|needed| needed.to_string()).collect();
         assert_eq!(outcome, ["10.78.0.2/32", "10.78.0.254/32", "10.99.0.2/32"]);

@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_shown_as_they_were_requested() {
+    fn driver_options_are_displayed_with_the_names_and_values_that_were_requested() {
         let asked = [
             ("encrypted", "true"),
             ("macvlan_mode", "vepa"),

@@ -215,8 +215,9 @@ impl Tables {
         changed
     }
 
-    /// Treats the failed nodes of these endpoints as only suspected. This applies to the endpoints' rows, and to those
-    /// nodes' other rows on the network.
+    /// Changes the state of these endpoints' rows from failed to suspected, because their containers still answer
+    /// probes although their nodes have failed. The same applies to those nodes' rows on the network that belong to no
+    /// endpoint, such as their tunnel addresses.
     pub(super) fn revive(&mut self, network: NetworkId, holders: &BTreeSet<Holder>) {
         fn of<K: Copy + Ord, T>(rows: &mut CowMap<K, OwnedRow<T>>, is_kept: impl Fn(K) -> bool) {
             let kept =
@@ -243,7 +244,8 @@ impl Tables {
         });
     }
 
-    /// The failed nodes whose rows on a network are only used because their containers still answer.
+    /// The failed nodes that stay in service because their containers still answer probes, each with the network on
+    /// which that applies.
     pub fn revived(&self) -> impl Iterator<Item = (NetworkId, NodeId)> {
         self.iter().flat_map(|(network, rows)| rows.revived.iter().map(move |it| (network, *it)))
     }

@@ -36,7 +36,7 @@ pub enum Key {
     Name(Name),
     /// One virtual IP on one network.
     Vip(NetworkId, IpAddr),
-    /// The ports of one protocol: a range may overlap with any of them.
+    /// All ports of one protocol. They share a key because a port range may overlap any of them.
     Ports(Protocol),
 }
 
@@ -69,7 +69,7 @@ impl fmt::Display for Claim {
     }
 }
 
-/// A claim that an older service holds.
+/// A name, virtual IP or port that a service can't use because an older service already has it.
 pub type Conflict = claims::Conflict<Claim, ServiceId>;
 
 /// A service in the catalogue, with its conflicts.
@@ -77,7 +77,7 @@ pub type Conflict = claims::Conflict<Claim, ServiceId>;
 pub struct Listed {
     /// The service's definition.
     pub record: ServiceRecord,
-    /// The claims that this service has lost to older services.
+    /// The names, virtual IPs and ports that this service can't use, because older services already have them.
     pub conflicts: Vec<Conflict>,
 }
 
@@ -87,7 +87,7 @@ pub struct Services {
     entries: CowMap<ServiceId, Listed>,
     /// An index of `entries` by network.
     by_network: CowMap<(NetworkId, ServiceId), Listed>,
-    /// Claims are ranked by creation time.
+    /// The index of the names, virtual IPs and ports that services use. In a conflict, the older service wins.
     claims: Claims<Claim, u64, ServiceId>,
 }
 
@@ -233,7 +233,7 @@ pub enum State {
     Ready,
     /// The service can't accept connections, for the stated reason.
     Pending(&'static str),
-    /// The service has lost a claim to an older service.
+    /// An older service already has this service's name, or one of its virtual IPs or ports.
     Conflict(Conflict),
 }
 
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn service_update_conflicts_only_with_other_services() {
+    fn updated_service_does_not_conflict_with_its_own_name_vip_or_ports() {
         let all = Services::new([(id(1), service("web", 1, vec![port(80, "any")], 1))]);
         let clash = |id, record: &ServiceRecord| Some(all.taken(id, record).first()?.with);
         let own = service("web", 1, vec![port(80, "::"), port(81, "any")], 1);
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn port_range_claims_its_ports_on_all_addresses() {
+    fn published_port_range_conflicts_with_other_services_regardless_of_bind_address() {
         let range = |first, count| PublishedPort { count, ..port(first, "192.0.2.1") };
         let all = Services::new([
             (id(1), service("ftp", 1, vec![range(100, 100)], 1)),

@@ -13,8 +13,11 @@ use crate::records::{EndpointRecord, NetworkId};
 /// The endpoints that have answered their latest probe.
 pub type Answering = BTreeSet<(NetworkId, Holder)>;
 
-/// The endpoints that need a probe: those of nodes that have failed or may be about to, unless a node that is up has taken
-/// over their ID, name or address. An answer would then come from that node's endpoint.
+/// The endpoints to probe to find out whether their containers are still running. These are the endpoints on nodes that
+/// have failed, are suspected or are restarting.
+///
+/// An endpoint of a failed node is skipped if an endpoint on a running node has taken over its ID, name or address,
+/// because the replacement would answer the probe.
 pub fn candidates(rows: &Rows) -> Vec<(Holder, &EndpointRecord, OwnerState)> {
     let mut all: Vec<_> =
         rows.with_states().filter(|(.., state)| *state != OwnerState::Alive).collect();
@@ -95,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_nodes_endpoint_stays_in_service_only_if_it_answers_and_is_not_replaced() {
+    fn endpoint_on_a_failed_node_stays_in_service_only_if_it_answers_probes_and_is_not_replaced() {
         let mut tables = Tables::default();
         let db = put(&mut tables, (1, 1), "db", 1, OwnerState::Failed);
         let silent = put(&mut tables, (1, 2), "job", 2, OwnerState::Failed);

@@ -16,13 +16,15 @@ pub const CLUSTER_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(244, 0, 0, 
 /// The range that contains every host's [link address](Addresses::link).
 pub const LINK_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(246, 0, 0, 0), 7);
 
-/// The number of candidate addresses per node. It is small, because with many candidates a malicious node could pick
-/// another node's address without generating a new identity.
+/// The number of candidate WireGuard addresses that are derived from each node ID. It is kept small, because with many
+/// candidates a malicious node could find one that equals another node's address without generating a new identity.
 pub(super) const ADDRESS_CANDIDATES: u8 = 8;
-/// Addresses in each range, without its first and last.
+/// The number of usable addresses in each of `CLUSTER_RANGE` and `LINK_RANGE`, which excludes the first and the last
+/// address.
 const ADDRESSES_PER_RANGE: u32 = (1 << 25) - 2;
 
-/// A host's cluster address and link address.
+/// A host's two addresses on the WireGuard interface: the cluster address, which carries all normal traffic and may be
+/// relayed, and the link address, which is only used to negotiate direct paths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Addresses(u32);
 
@@ -46,13 +48,15 @@ impl Addresses {
         CLUSTER_RANGE.network() | Ipv4Addr::from_bits(self.0)
     }
 
-    /// The address for path messages, which is never routed through a relay.
+    /// The address for the messages that negotiate a direct path between two hosts. Packets to it are never routed
+    /// through a relay.
     pub fn link(self) -> Ipv4Addr {
         LINK_RANGE.network() | Ipv4Addr::from_bits(self.0)
     }
 
-    /// An alternative port for a host that shares its router with another host. If both used the same port,
-    /// the router would map the second host to a different port per destination, which defeats hole punching.
+    /// An alternative WireGuard listening port, for a host that is behind the same NAT router as another host. If both
+    /// listened on the same port, the router would map the second host to a different external port per destination,
+    /// which defeats hole punching.
     pub fn spare_port(self) -> u16 {
         const FIRST_SPARE_PORT: u16 = 20_000;
         FIRST_SPARE_PORT + u16::try_from(self.0 % 10_000).unwrap_or_default()
@@ -78,7 +82,8 @@ pub fn is_public(address: IpAddr) -> bool {
     }
 }
 
-/// Whether an address is inside WireGuard. Using it as a peer's endpoint would create a routing loop.
+/// Whether an address is in the range that netnode uses inside the WireGuard tunnel. Using such an address as a peer's
+/// endpoint would create a routing loop.
 pub fn is_inside(address: IpAddr) -> bool {
     matches!(address.to_canonical(), IpAddr::V4(v4) if RANGE.contains(&v4))
 }
@@ -88,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cluster_and_link_addresses_map_to_each_other() {
+    fn either_wireguard_address_of_a_host_can_be_derived_from_the_other() {
         let all = (0..=255).map(|id| Addresses::of(NodeId([id; 16]), id % ADDRESS_CANDIDATES));
         for addresses in all.chain([Addresses(1), Addresses(ADDRESSES_PER_RANGE)]) {
             let (cluster, link) = (addresses.cluster(), addresses.link());

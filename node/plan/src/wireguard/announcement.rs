@@ -54,8 +54,8 @@ pub struct Announcement {
     key: [u8; 32],
     /// Increases with each change. The announcement with the highest serial wins.
     pub serial: u64,
-    /// When the host first had a WireGuard interface, in Unix seconds. Older hosts are preferred as relays,
-    /// so a new host changes no paths.
+    /// When the host first had a WireGuard interface, in Unix seconds. Older hosts are preferred as relays, so that
+    /// adding a host doesn't change which relay other hosts use.
     pub since: u64,
     /// The index of the candidate [addresses](Addresses::of) that the host uses.
     pub draw: u8,
@@ -77,14 +77,15 @@ pub struct Announcement {
     pub is_public: bool,
     /// Whether the host acts as a relay.
     pub forwards: bool,
-    /// Whether the host's firewall drops forwarded packets. The host can still relay path messages.
+    /// Whether the host's firewall drops forwarded packets. Such a host can't relay traffic, but can still pass on the
+    /// messages that negotiate direct paths.
     pub is_filtered: bool,
     /// The best relays to which the host has a direct path.
     pub relays: Vec<NodeId>,
-    /// Additional relays, shared with hosts that use none of `relays`.
+    /// Additional relays, which this host uses to reach the hosts that are connected to none of `relays`.
     pub more_relays: Vec<NodeId>,
-    /// Whether the host spreads its relayed paths over all equally good relays. Encoded in a flags byte after
-    /// the record.
+    /// Whether the host distributes its relayed peers over all equally good relays, instead of always using the best
+    /// one. This is encoded in a flags byte after the record.
     #[serde(skip)]
     pub(super) spreads: bool,
 }
@@ -212,7 +213,8 @@ impl Announcement {
         Key(key.unwrap_or_default())
     }
 
-    /// Switches to the next candidate addresses that satisfy `is_free`. Returns `false` if there are none.
+    /// After an address collision, switches this host to the next of its candidate WireGuard addresses that `is_free`
+    /// accepts. Returns `false` if no candidate is accepted.
     pub fn redraw(&mut self, is_free: impl Fn(Addresses) -> bool) -> bool {
         let (node, mut later) = (
             self.node(),
@@ -275,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn relay_spreading_flag_is_appended_so_that_older_releases_can_still_decode() {
+    fn announcement_with_the_relay_load_spreading_flag_can_still_be_decoded_by_older_releases() {
         let (keys, plain) = (keys(1), keys(1).announcement(5, 7941));
         let spreading = Announcement { spreads: true, ..plain.clone() };
         let (record, row) = (codec::encode(&plain), keys.sign(&spreading));

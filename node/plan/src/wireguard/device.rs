@@ -105,8 +105,8 @@ impl Device {
         for (key, DesiredPeer { keepalive, allowed, reset }) in wanted {
             let mut seen = self.0.get(key);
             let is_removed = |seen: &mut &Peer| match reset {
-                // Remove even a peer without an endpoint: its keepalive may have started a handshake that
-                // would block the new handshake.
+                // Remove and recreate the peer even if it has no endpoint yet. Its keepalive may have started a
+                // handshake, whose retry timer would delay the handshake with the new endpoint.
                 Some(Reset::Dial(_)) => true,
                 Some(Reset::Listen) => seen.endpoint.is_some(),
                 Some(Reset::Move(_)) | None => false,
@@ -161,7 +161,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn wireguard_device_converges_in_one_round_of_changes(
+        fn wireguard_peers_reach_the_desired_configuration_in_one_round_of_changes(
             states in prop::collection::vec(prop::collection::vec(0..4_u8, 6), 1..6),
         ) {
             let mut device = Device::default();
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn moving_an_allowed_ip_does_not_disturb_the_relays_other_ips() {
+    fn moving_an_allowed_ip_between_wireguard_peers_leaves_all_other_allowed_ips_untouched() {
         let mut device = Device::default();
         reach(&mut device, &wanted(&[1, 1, 1, 2]));
         let [DeviceChange::Set(only)] = &reach(&mut device, &wanted(&[1, 1, 2, 2]))[..] else {

@@ -22,11 +22,12 @@ pub(super) struct Dial {
     round: u8,
     /// When the next attempt is due.
     next_attempt_at: Time,
-    /// Set when the other host asks this host to dial. The value is whether the other host has already
-    /// dialled.
+    /// Set when the remote host has asked this host to send handshakes next, as part of hole punching. The value is
+    /// whether the remote host has already sent its own handshakes in this round.
     turn: Option<bool>,
     attempt: Option<Attempt>,
-    /// Whether the hosts could coordinate through a relay at the last check.
+    /// Whether, at the last check, the two hosts had a common relay through which to agree on who sends handshakes
+    /// next.
     could_coordinate: bool,
     /// Whether this host had a direct path to a public host at the last check.
     had_public_path: bool,
@@ -40,9 +41,10 @@ struct Attempt {
     next_step_at: Time,
     /// Whether to ask the other host to dial when this attempt ends.
     passes_turn: bool,
-    /// A restart was requested after the endpoints were chosen.
+    /// Whether hole punching was restarted after this attempt chose its endpoints, which may therefore be out of date.
     is_outdated: bool,
-    /// The address of the other host's router, while the response to a probe is awaited.
+    /// The address of the remote host's NAT router, while this host waits to see whether the router rejects a UDP
+    /// probe.
     probed_router: Option<SocketAddr>,
     /// The router has answered the probe with "port unreachable".
     is_refused: bool,
@@ -65,8 +67,8 @@ impl Dial {
         }
     }
 
-    /// Restarts if the pair has gained or lost its relay, or if this host has lost its last path to a public
-    /// host.
+    /// Restarts hole punching, without backoff, if the two hosts have gained or lost their common relay, or if this
+    /// host has lost its last direct path to a public host.
     fn restart_if_changed(&mut self, now: Time, pair: &Pair<'_>) {
         let has_public_path = pair.isolated_for.is_none();
         // After losing its last direct path to a public host, this host has no public relay, so most other hosts may be
@@ -90,8 +92,8 @@ impl Dial {
         self.round > 0 && self.attempt.is_none()
     }
 
-    /// The time since which an attempt has been due. An attempt that the other host requested returns time
-    /// zero, so it sorts first.
+    /// The time at which the next hole punching attempt became due, or `None` if no attempt is due. If the remote host
+    /// has requested the attempt, returns time zero, so that the caller starts it before all others.
     pub(super) fn waiting_since(
         &mut self,
         now: Time,
@@ -136,7 +138,8 @@ impl Dial {
         let mut remaining = pair.endpoints(last);
         remaining.reverse();
         let passes_turn = turn.map_or(pair.can_coordinate(), |is_last| !is_last);
-        // Only one of the two hosts sends a probe in each round, so they can't keep asking each other to dial first.
+        // Probe the remote router only if it is this host's turn to dial first. A rejected probe passes the turn to the
+        // other host, so if both hosts probed, they could pass it back and forth forever.
         let probed_router = pair.router().filter(|_| passes_turn && pair.dials_first(self.round));
         let next_step_at =
             if probed_router.is_some() { now + pair.options.handshake_timeout } else { now };
@@ -173,13 +176,14 @@ impl Dial {
             return DialStep { reset: Some(Reset::Dial(at)), ..DialStep::default() };
         }
         if attempt.is_outdated {
-            // The endpoints are outdated, so don't ask the other host to dial yet: this host's router may not be open
-            // for its handshakes.
+            // This attempt dialled outdated endpoints, so it may not have opened this host's NAT router to the remote
+            // host. Start a new attempt instead of asking the remote host to dial.
             self.attempt = None;
             return DialStep { reset: Some(Reset::Listen), ..DialStep::default() };
         }
-        // If the other host's router is still unknown, don't ask that host to dial, because its handshakes would arrive
-        // before this host's router is open. Its next announcement restarts the attempt.
+        // If the remote host's public address is still unknown, this host can't have opened its own NAT router to that
+        // address. Don't ask the remote host to dial yet, because its handshakes would arrive too early. Its next
+        // announcement restarts the attempt.
         let is_early = self.round == 0 && pair.is_router_unknown();
         let passes_turn = attempt.passes_turn && !is_early;
         let outgoing = passes_turn.then_some(Relayed::Turn { round: self.round, is_last: true });
@@ -190,7 +194,8 @@ impl Dial {
     fn finish_attempt(&mut self, now: Time, pair: &Pair<'_>) {
         self.attempt = None;
         self.next_attempt_at = now + pair.backoff(self.round);
-        // On overflow, keep alternating between odd and even rounds.
+        // When the round counter overflows, keep alternating between odd and even values, because the parity decides
+        // which host dials first.
         self.round = self.round.checked_add(1).unwrap_or(u8::MAX - 1);
     }
 }

@@ -62,7 +62,7 @@ mod tests {
     use crate::wireguard::Keys;
 
     #[test]
-    fn replayed_older_announcement_is_ignored() {
+    fn replayed_older_wireguard_announcement_is_ignored() {
         let cluster = ClusterId([7; 16]);
         let keys = Keys::new(cluster, &Identity::from_bytes(&[1; Identity::LEN]));
         let first = keys.announcement(5, 7941);

@@ -24,13 +24,13 @@ const SILENCE_TIMEOUT: Duration = Duration::from_millis(2_400);
 /// The number of ticks to wait for a pong. Elapsed time would be misleading, because a pong stays unread
 /// while this host stalls.
 const PONG_TIMEOUT_TICKS: u8 = 3;
-/// How long the other end may take to close a path.
+/// How long the remote host may take to close its end of a direct path.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(1_400);
 /// The size of a keepalive, which gets no response.
 const KEEPALIVE_BYTES: u64 = 32;
 /// How long a direct path is kept after it was last needed.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
-/// Maximum number of times that a lost path is reported to a host that is not alive.
+/// Maximum number of times to tell a host that the direct path to it is lost, if gossip reports that host as down.
 const MAX_LOSS_REPORTS: u32 = 4;
 
 /// The state of a direct path.
@@ -57,7 +57,7 @@ pub(super) enum Outgoing {
 #[derive(Clone, Copy, Debug, Default)]
 struct PingCheck {
     ticks: u8,
-    /// The other end has reported the path as lost.
+    /// Whether the check was started because the remote host reported the direct path as lost.
     is_disputed: bool,
 }
 
@@ -68,8 +68,8 @@ pub(super) struct Link {
     upgrade: Upgrade,
     /// This host's endpoint, as observed by the other host.
     pub(super) observed: Option<SocketAddr>,
-    /// The peer's current endpoint in the kernel. The next fields hold its value at the last ping, at the
-    /// last answered ping, and when the path last worked.
+    /// The peer's current endpoint in the kernel's WireGuard device. The next three fields hold the endpoint that the
+    /// peer had at the last ping, at the last answered ping, and when the path last worked.
     endpoint: Option<SocketAddr>,
     pinged_endpoint: Option<SocketAddr>,
     confirmed_endpoint: Option<SocketAddr>,
@@ -79,12 +79,13 @@ pub(super) struct Link {
     /// The time since which sent traffic has been unanswered.
     unanswered_since: Option<Time>,
     check: Option<PingCheck>,
-    /// The time of the next loss report and the number sent so far. Set while the other end may still use the
-    /// path.
+    /// When to next tell the remote host, through a relay, that the direct path is lost, and how many times it has been
+    /// told. Set while the remote host may still be using the path.
     loss_report: Option<(Time, u32)>,
     /// The earliest time at which the path may be closed as idle.
     idle_deadline: Time,
-    /// Whether to reset the peer at the next tick. The delay lets the final message be sent.
+    /// Whether to reset the WireGuard peer at the next tick, to close the direct path. Waiting for the tick lets the
+    /// closing message be sent first.
     is_closing: bool,
     pub(super) reset: Option<Reset>,
     pub(super) outbox: Vec<Outgoing>,
@@ -166,7 +167,8 @@ impl Link {
                 self.switch_to_relay(now);
                 self.outbox.push(Outgoing::Relayed(Relayed::Agreed));
             } else if self.state == State::Relayed {
-                // The other end may have received a pong and activated the path, so report the loss.
+                // The ping check timed out here, but the remote host may have received a pong and switched to the
+                // direct path. Tell it that the path is lost.
                 self.loss_report = self.loss_report.or(Some((now, 0)));
                 self.reset = Some(Reset::Listen);
             }
@@ -175,8 +177,9 @@ impl Link {
             check.ticks = check.ticks.saturating_add(1);
         }
         let unanswered = self.unanswered_since.map(|since| now.since(since));
-        // A path without an endpoint is lost too. That happens if a pong is read after its session has ended. The
-        // kernel then counts nothing as sent, so the silence timeout would never fire.
+        // Also treat the direct path as lost if the WireGuard peer has no endpoint, which happens if a pong is read
+        // from the socket after its session has ended. The kernel then counts no bytes as sent, so the timeout for
+        // unanswered traffic would never fire.
         let is_lost =
             self.endpoint.is_none() || unanswered.is_some_and(|span| span >= SILENCE_TIMEOUT);
         if self.state == State::Up && is_lost {
@@ -188,7 +191,8 @@ impl Link {
             (self.reset, self.endpoint, self.confirmed_endpoint) =
                 (Some(Reset::Move(next)), Some(next), None);
         }
-        // A ping and its pong report to each end the endpoint at which it is observed.
+        // Ping again if the peer's endpoint has changed or this host doesn't know its own external endpoint. The ping
+        // and its pong tell each host the source address and port that the other host sees.
         let has_changes = self.confirmed_endpoint != self.endpoint || self.observed.is_none();
         let is_in_doubt = has_changes || unanswered.is_some_and(|span| span >= PING_DELAY);
         if self.check.is_some() || (self.state == State::Up && is_in_doubt) {
@@ -257,8 +261,8 @@ impl Link {
             self.dial.handle_turn(round, is_last);
         }
         match self.state {
-            // The message may be stale, or forged by a relay that wants to eavesdrop. Keep the path if a pong
-            // arrives.
+            // A relayed message implies that the sender has no direct path, but it may be stale, or forged by a relay
+            // that wants to eavesdrop. Ping the direct path, and keep it if a pong arrives.
             State::Up => return self.begin_check(true),
             State::Silent => self.switch_to_relay(now),
             State::Relayed => self.loss_report = None,
@@ -301,7 +305,8 @@ impl Link {
         }
     }
 
-    /// Takes the pending reset. Every reset except `Move` zeroes the kernel's counters.
+    /// Takes the pending change to the WireGuard peer's endpoint or session, for the caller to apply. Every change
+    /// except `Move` recreates the peer, which zeroes the kernel's byte counters.
     pub(super) fn take_reset(&mut self) -> Option<Reset> {
         let reset = self.reset.take()?;
         if !matches!(reset, Reset::Move(_)) {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub(super) enum Message {
     /// A message about the direct path on which it arrived.
     Direct(Direct),
-    /// Asks the receiving relay to forward a message to the specified node.
+    /// Asks the relay that receives this datagram to forward the message to the specified node.
     To(NodeId, Relayed),
     /// A message that a relay forwards from the specified node. The origin is not authenticated.
     From(NodeId, Relayed),

@@ -59,12 +59,13 @@ pub const OVERHEAD: u32 = 80;
 /// The first protocol version with WireGuard. Older releases can't join a cluster that uses this version.
 pub const SINCE_VERSION: u8 = 5;
 
-/// The minimum interval between a host's announcements, which gives the paths to its relays time to come up.
+/// The minimum interval between updates of a host's WireGuard announcement. It gives the host time to connect to its
+/// relays before it announces them.
 pub const SPACING: core::time::Duration = core::time::Duration::from_millis(250);
 
-/// Table of the cluster network with an [`Announcement`] under each node's ID, and [`SWITCH_KEY`]. Its lifetime is `Cluster`:
-/// a host that returns after weeks has to be known.
+/// The cluster-wide table that holds an [`Announcement`] under each node's ID, and the row [`SWITCH_KEY`]. Its rows
+/// persist while their host is down, because other hosts need the key of a host that returns after weeks.
 pub const TABLE: &str = "wireguard";
-/// Key of the row that enables (byte 1) or disables (byte 0) WireGuard for the cluster. Without the row, each
-/// host keeps its stage.
+/// The key of the row that enables (byte 1) or disables (byte 0) WireGuard for the cluster. If the row is missing, each
+/// host stays in its current stage of the migration to or from WireGuard.
 pub const SWITCH_KEY: &[u8] = b"switch";

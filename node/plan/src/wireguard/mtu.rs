@@ -1,7 +1,7 @@
-//! Finds the MTU of the path to each host with padded probes, as in RFC 8899, so that no ICMP error has to arrive.
+//! Finds the MTU of the path to each host with padded probes, as in RFC 8899, without relying on ICMP errors.
 //!
-//! A probe is a ping inside the tunnel. Every release answers it, and the reply has the same size. Each round also has a
-//! small probe, and only a round in which something is answered counts as evidence against the sizes that are not.
+//! A probe is a ping inside the tunnel. Every release answers it, and the reply has the same size. Each round also has
+//! a small probe. An unanswered probe counts as too large only if another probe of the same round was answered.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::{net::Ipv4Addr, time::Duration};
@@ -10,11 +10,13 @@ use netdb_gossip_core::time::Time;
 
 use super::{MIN_MTU, PeerPath};
 
-/// The time that the probes of one round have for their replies.
+/// How long each round of MTU probes waits for replies.
 pub const MTU_ROUND: Duration = Duration::from_secs(1);
-/// The interval between routine searches. Each covers one host, so the cost doesn't grow with the cluster.
+/// The interval between routine MTU checks. Each check probes the path to one host, so the cost doesn't grow with the
+/// cluster.
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
-/// The number of rounds after which a size counts as too large, and a host as silent.
+/// The number of probe rounds without a reply after which a probe size counts as too large. If no probe at all is
+/// answered for this many rounds, the host counts as unresponsive.
 const MAX_ROUNDS: u8 = 4;
 const MAX_SEARCHES: usize = 4;
 const SMALL_PROBE: u32 = 64;
@@ -30,9 +32,9 @@ pub struct PathMtus {
     /// The MTU of each path that is narrower than the link.
     limits: BTreeMap<Ipv4Addr, u32>,
     paths: BTreeMap<Ipv4Addr, PeerPath>,
-    /// The hosts that wait for a search, or are being searched.
+    /// The hosts whose path MTU is being probed, or is waiting to be probed.
     searches: BTreeMap<Ipv4Addr, Search>,
-    /// The time of the next routine search, and the host that the previous routine search covered.
+    /// The time of the next routine MTU check, and the host that the previous routine check probed.
     routine: (Time, Ipv4Addr),
 }
 
@@ -48,13 +50,14 @@ struct Search {
 }
 
 impl PathMtus {
-    /// Starts with the limits that an earlier process has left in the kernel.
+    /// Creates the state from the per-host MTU limits that the previous run of the daemon left in the kernel.
     pub fn new(limits: BTreeMap<Ipv4Addr, u32>) -> Self {
         let routine = (Time(0) + CHECK_INTERVAL, Ipv4Addr::UNSPECIFIED);
         Self { link_mtu: 0, limits, paths: BTreeMap::new(), searches: BTreeMap::new(), routine }
     }
 
-    /// Updates the link's MTU and the paths to all members. A path that has changed is searched again.
+    /// Updates the MTU of the WireGuard link and the current path to each member. The MTU of a path that has changed is
+    /// probed again.
     pub fn handle_paths(&mut self, link_mtu: u32, paths: BTreeMap<Ipv4Addr, PeerPath>) {
         let is_same = |before: &PeerPath, now: &PeerPath| match (before, now) {
             (PeerPath::By(one, _), PeerPath::By(other, _)) => one == other,
@@ -183,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn packet_loss_and_filtered_pings_do_not_lower_the_path_mtu() {
+    fn random_packet_loss_and_firewalls_that_drop_pings_do_not_lower_the_path_mtu() {
         let (mut mtus, mut count) = (started(), 0);
         run(&mut mtus, 0, |_| false);
         run(&mut mtus, 1, |size| size < 100);

@@ -17,8 +17,9 @@ use super::{
 
 /// Maximum number of endpoints in one attempt.
 const MAX_ENDPOINTS: usize = 8;
-/// The shortest pause between two attempts of hosts behind NAT. A Linux router that has changed a port reuses that port for
-/// new flows until the old flow has expired (30 s) and has been collected (up to 60 s later).
+/// The shortest pause between two hole punching attempts of hosts behind NAT. Once a Linux router has remapped a source
+/// port, it reuses that mapping for new flows until the old flow has expired (30 s) and has been garbage-collected (up
+/// to 60 s later).
 const NAT_MAPPING_EXPIRY_S: u64 = 100;
 
 /// The settings of this host that affect dialling.
@@ -64,8 +65,8 @@ impl Pair<'_> {
         self.other.is_public || !self.named.is_empty()
     }
 
-    /// Whether the other host can't be dialled yet, because it may be behind a router that it has not
-    /// announced.
+    /// Whether hole punching to the remote host must wait, because that host may be behind NAT and has not yet
+    /// announced its public address.
     pub(super) fn is_router_unknown(&self) -> bool {
         self.own.is_behind_nat() && self.other.observed.is_empty() && !self.is_dialable()
     }
@@ -86,8 +87,8 @@ impl Pair<'_> {
         other.observed.iter().copied().find(|at| is_other_site && self.may_dial(*at))
     }
 
-    /// The endpoints to prefer over all others: in a private network from this host's settings, or in a LAN
-    /// shared with a public host.
+    /// The remote host's endpoints to prefer over all others. These are its addresses in a private network that this
+    /// host's `advertise_further` setting names, and its LAN addresses if it is a public host behind the same router.
     pub(super) fn preferred_endpoints(&self) -> impl Iterator<Item = SocketAddr> {
         let is_in_lan = self.other.is_public && self.own.shares_router(self.other);
         let is_preferred = move |at: &&IpAddr| {
@@ -98,8 +99,8 @@ impl Pair<'_> {
         local.map(|at| SocketAddr::new(*at, self.other.port)).filter(|at| self.may_dial(*at))
     }
 
-    /// The LAN's broadcast address, as a fallback when no host can report the other host's endpoint. Only the
-    /// host with the right key answers the handshake.
+    /// The LAN's broadcast address, as a last-resort endpoint for the WireGuard handshake when no relay can report the
+    /// remote host's address. Only the host with the right key answers the handshake.
     fn broadcast_endpoint(&self) -> Option<SocketAddr> {
         let is_in_lan = |host: &Announcement| {
             !host.is_public && host.local.iter().any(|at| at.is_ipv4() && !is_public(*at))
@@ -111,7 +112,8 @@ impl Pair<'_> {
 
     /// The endpoints to try, most promising first. `last` is the endpoint that worked before.
     pub(super) fn endpoints(&self, last: Option<SocketAddr>) -> Vec<SocketAddr> {
-        /// How long a host waits for a relay before it dials routers without coordination.
+        /// How long an isolated host waits for a relay before it dials other hosts' NAT addresses without agreeing on
+        /// who dials first.
         const RELAY_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
         let Self { own, other, .. } = self;
         let is_other_site = !own.shares_router(other) && !other.observed.is_empty();
@@ -120,8 +122,9 @@ impl Pair<'_> {
         let (far, near): (Vec<_>, Vec<_>) = local.partition(is_far);
         let is_alone = self.isolated_for.is_some_and(|span| span >= RELAY_WAIT_TIMEOUT);
         let dials_router = self.can_coordinate() || self.is_dialable() || is_alone;
-        // Also try the listening port: a router that remapped it for a relay may still preserve or forward it
-        // for this host.
+        // Try the remote host's public IP address with its listening port too, and not only with the port that a relay
+        // observed. Its router may have remapped the port towards the relay, but still preserve or forward it for this
+        // host.
         let observed = other.observed.iter().filter(|_| dials_router);
         let observed = observed.flat_map(|at| [*at, SocketAddr::new(at.ip(), other.port)]);
         let named = self.named.iter().copied();
@@ -152,8 +155,8 @@ impl Pair<'_> {
         let has_open_end = self.is_dialable() || self.own.is_public;
         let (first, most) = match (self.can_coordinate(), self.isolated_for.is_some()) {
             (true, _) if has_open_end => (2, 300),
-            // Start below the minimum `least`, so that the backoff grows only after four attempts. A single lost packet
-            // is enough to make an attempt fail.
+            // Start at a quarter of the minimum delay, `least`, so that the doubling takes effect only after four
+            // attempts. Early failures mean little, because a single lost packet makes an attempt fail.
             (true, _) => (NAT_MAPPING_EXPIRY_S / 4, 600),
             (false, true) if self.is_dialable() => (1, 1),
             (false, true) => (2, 16),
@@ -173,7 +176,8 @@ impl Pair<'_> {
     }
 }
 
-/// Whether two addresses are likely to be in one private network. The other host's prefix length is not announced.
+/// Whether two addresses are likely to be in the same private network. This assumes a /16 for IPv4 and a /48 for IPv6,
+/// because hosts don't announce their prefix lengths.
 fn is_same_site(own: IpAddr, other: IpAddr) -> bool {
     IpNet::new(own, if own.is_ipv4() { 16 } else { 48 }).is_ok_and(|site| site.contains(&other))
 }

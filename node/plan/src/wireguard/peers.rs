@@ -39,11 +39,11 @@ const MAX_CONCURRENT_DIALS: usize = 8;
 const MAX_LOSS_REPORTS_PER_TICK: usize = 16;
 /// Maximum interval between reconciliations of the kernel's peers, which another process may have changed.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
-/// A host counts as busy, and needs a direct path, after traffic in this many consecutive periods or after
-/// `BUSY_PACKETS` in one period.
+/// A peer counts as busy, and therefore needs a direct path, once traffic was sent to it in this many consecutive
+/// sampling periods, or `BUSY_PACKETS` packets were sent in one period.
 const BUSY_PERIODS: u8 = 3;
 const BUSY_PACKETS: u64 = 100;
-/// How long a host continues to count as busy.
+/// How long a direct path to a peer stays needed after the peer last had significant traffic.
 const BUSY_DURATION: Duration = Duration::from_mins(1);
 
 /// Another member with a WireGuard link.
@@ -112,7 +112,7 @@ pub struct Peers {
     options: Options,
     hosts: BTreeMap<NodeId, Host>,
     by_address: BTreeMap<Addresses, NodeId>,
-    /// All hosts in the order of their ranks as relays.
+    /// All hosts, sorted by their suitability as a relay, best first.
     ranked: Vec<NodeId>,
     relays: Relays,
     /// The time since which there has been no direct path to a public host.
@@ -153,7 +153,8 @@ impl Peers {
         let before = self.own.clone();
         change(&mut self.own);
         if before.local != self.own.local {
-            // Earlier observations may refer to the previous address.
+            // This host's local addresses have changed, so forget the external endpoints at which peers have observed
+            // it.
             self.hosts.values_mut().for_each(|host| host.link.observed = None);
         }
         if dial_parameters(&before) != dial_parameters(&self.own) {
@@ -192,8 +193,9 @@ impl Peers {
     fn add_host(&mut self, now: Time, node: NodeId, member: Member) {
         let (key, addresses) = (member.announcement.key(), member.announcement.addresses());
         if addresses == self.own.addresses() {
-            // In an address collision, the node with the higher ID picks new addresses. It does so now, while it can
-            // still reach the hosts that learnt its addresses first.
+            // The new member has the same WireGuard addresses as this host. The node with the higher ID must pick new
+            // addresses. If that is this host, it does so immediately, while it can still reach the hosts that
+            // associate the old addresses with it.
             let is_free = |addresses| !self.by_address.contains_key(&addresses);
             if node > self.node || !self.own.redraw(is_free) {
                 return;
@@ -358,8 +360,8 @@ impl Peers {
             && (self.own.observed.iter().any(|at| at.port() != self.own.port) || is_taken())
     }
 
-    /// The external endpoints of public hosts that observe this host at a private address. They are behind
-    /// the same router, so they can't observe this host's external address.
+    /// The external endpoints of the public hosts that are behind the same router as this host. Such a host is
+    /// recognised because it sees this host at a private address, so it can't report this host's external address.
     fn shared_router_endpoints(&self) -> impl Iterator<Item = SocketAddr> {
         let is_neighbour = |Host { member, link, .. }: &&Host| {
             let is_near = link.observed.is_some_and(|at| !is_public(at.ip()));
@@ -370,8 +372,8 @@ impl Peers {
         outside.copied().filter(|at| is_public(at.ip()))
     }
 
-    /// The endpoints at which other hosts observe this host, each with whether the observer is public, in
-    /// relay rank order.
+    /// The source endpoints from which other hosts see this host's packets arrive, each with whether the observing host
+    /// is public. Observations from better relays come first.
     fn observations(&self) -> impl Iterator<Item = (SocketAddr, bool)> {
         let hosts = self.ranked.iter().filter_map(|node| self.hosts.get(node));
         let up = hosts.filter(|host| host.link.state == State::Up);
@@ -392,8 +394,9 @@ impl Peers {
         let has_public_path =
             self.relays.has_public || self.own.is_public && !self.relays.preferred.is_empty();
         self.isolated_since = (!has_public_path).then(|| self.isolated_since.unwrap_or(now));
-        // Relay spreading stays enabled when the cluster shrinks, so that pairs of hosts keep their relays. After a
-        // restart, the flag is recovered from other hosts' announcements.
+        // Once the cluster is large, distribute relayed peers over several relays. This stays enabled if the cluster
+        // shrinks, so that pairs of hosts keep their relays. After a restart, the flag is recovered from other hosts'
+        // announcements.
         self.own.spreads |= self.hosts.len() >= FULL_MESH_LIMIT
             || self.hosts.values().any(|host| host.member.announcement.spreads);
         self.own.relays.clone_from(&self.relays.preferred);
@@ -482,7 +485,7 @@ fn dial_parameters(host: &Announcement) -> impl PartialEq + '_ {
     (host.port, &host.local, &host.observed, host.is_public)
 }
 
-/// The local state from which each `Pair` is built.
+/// This host's state that is needed to build a `Pair`, which holds the inputs for dialling one other host.
 struct PairContext<'a> {
     node: NodeId,
     own: &'a Announcement,
@@ -506,7 +509,8 @@ impl<'a> PairContext<'a> {
         }
     }
 
-    /// Whether a large cluster needs this direct path even without container traffic.
+    /// Whether to keep a direct path to this peer even without container traffic, in a cluster that is too large for a
+    /// full mesh.
     fn needs_direct_path(&self, pair: &Pair<'_>) -> bool {
         let Pair { nodes: (_, node), own, other, .. } = pair;
         let is_relay = self.relays.wanted.contains(node) || other.lists_relay(self.node);

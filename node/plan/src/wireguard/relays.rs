@@ -54,7 +54,8 @@ pub(super) struct Relays {
     pub(super) more: Vec<NodeId>,
     /// The union of `preferred` and `more`, best first.
     ranked: Vec<(NodeId, Class)>,
-    /// The current relays, and the hosts that would be relays if their direct paths worked.
+    /// The hosts to which a direct path is needed for relaying: the current relays, and the hosts that would be chosen
+    /// as relays if they were directly reachable.
     pub(super) wanted: BTreeSet<NodeId>,
     /// Whether the direct path to a public host works.
     pub(super) has_public: bool,
@@ -66,7 +67,8 @@ impl Relays {
         let forwarding = || hosts.iter().filter(|host| host.announcement.forwards);
         let has_public = forwarding().any(|host| host.is_up && host.announcement.is_public);
         let mut relays = Self { has_public, ..Self::default() };
-        // Don't burden a host behind NAT with hundreds of direct paths while a public host is available.
+        // In a large cluster, choose only public hosts as relays while one is reachable, because a relay behind NAT
+        // would have to keep hundreds of direct paths.
         let takes_any = hosts.len() < FULL_MESH_LIMIT || !has_public;
         for host in forwarding().filter(|host| takes_any || host.announcement.is_public) {
             relays.wanted.insert(host.node);
@@ -97,8 +99,8 @@ impl Relays {
         relays
     }
 
-    /// The relay between this host and another host. A host that announces no relays is new, and is assumed
-    /// to reach the best relay soon.
+    /// Chooses the relay for traffic between this host and `node`. If `node` announces no relays, it has just joined,
+    /// and is assumed to connect to the best relay soon.
     pub(super) fn between(
         &self,
         (own_node, own): (NodeId, &Announcement),
@@ -122,8 +124,8 @@ mod tests {
 
     use super::{super::tests::host, *};
 
-    /// Selects the relay for each pair of 40 hosts, and asserts that both ends agree. The first `spreading`
-    /// hosts set `spreads`.
+    /// Selects the relay for each pair among 40 hosts, and asserts that both hosts of a pair choose the same relay.
+    /// Only the first `spreading` hosts support distributing pairs over equally good relays.
     fn relays_of_pairs(relays: &[Announcement], spreading: u16) -> Vec<NodeId> {
         fn up(announcement: &Announcement) -> Host<'_> {
             Host { node: announcement.node(), announcement, is_up: true, is_live: true }
@@ -170,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pair_with_a_host_of_an_earlier_release_uses_the_oldest_relay() {
+    fn two_hosts_use_the_oldest_relay_if_either_runs_a_release_without_relay_load_spreading() {
         let relays = public();
         assert!(relays_of_pairs(&relays, 1).iter().all(|relay| *relay == relays[0].node()));
     }

@@ -29,8 +29,8 @@ pub struct Other {
 }
 
 impl Stage {
-    /// The next stage towards enabling (`is_on`) or disabling WireGuard, or `None` if the migration is
-    /// complete.
+    /// The stage that follows this one while WireGuard is being enabled (`is_on`) or disabled. Returns `None` if the
+    /// migration is complete.
     pub fn towards(self, is_on: bool) -> Option<Self> {
         match (self, is_on) {
             (Self::Off, true) | (Self::Both, false) => Some(Self::Ready),
@@ -69,7 +69,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn hosts_always_share_underlay_or_wireguard_addresses_while_wireguard_is_toggled(
+        fn all_hosts_stay_reachable_by_underlay_or_wireguard_while_wireguard_is_switched_on_or_off(
             steps in prop::collection::vec((0..4_usize, prop::bool::weighted(0.1)), 0..200),
         ) {
             let (mut hosts, mut is_on) = ([Stage::Off; 4], true);

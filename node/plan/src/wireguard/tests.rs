@@ -84,7 +84,8 @@ impl Rig {
         self.read(from, message);
     }
 
-    /// Delivers a message that was queued in the socket, without setting an endpoint.
+    /// Delivers a message without updating the sender's WireGuard endpoint, as if the message had been waiting in the
+    /// socket's buffer.
     fn read(&mut self, from: &Announcement, message: Message) {
         self.peers.handle_message(self.now, from.addresses().link(), &message.encode());
         self.apply_outputs();
@@ -127,7 +128,8 @@ impl Rig {
         }
     }
 
-    /// Whether a host's cluster address is among the allowed IPs of its own peer.
+    /// Whether traffic to `host` takes the direct path, meaning that its cluster address is an allowed IP of its own
+    /// WireGuard peer rather than of a relay.
     fn is_direct(&self, host: &Announcement) -> bool {
         self.device.0[&host.key()].allowed.contains(&host.addresses().cluster())
     }
@@ -159,7 +161,7 @@ fn forged_relay_messages_cannot_end_a_working_direct_path() {
 }
 
 #[test]
-fn unresponsive_peer_keeps_its_direct_path_until_it_agrees_to_relay() {
+fn traffic_to_an_unresponsive_peer_moves_to_a_relay_only_after_that_peer_agrees() {
     let other = host(2);
     let mut rig = Rig::new(core::slice::from_ref(&other));
     rig.receive(&other, Message::Direct(Direct::Pong(None)));
@@ -251,7 +253,7 @@ fn address_collision_makes_the_higher_node_id_choose_a_new_address() {
 }
 
 #[test]
-fn removed_member_loses_its_wireguard_peer_and_its_allowed_ip_on_the_relay_peer() {
+fn removing_a_member_deletes_its_wireguard_peer_and_its_route_through_the_relay() {
     let other = host(2);
     let mut rig = Rig::new(core::slice::from_ref(&other));
     rig.members(&[]);
@@ -269,7 +271,7 @@ fn behind_router(dials_first: bool) -> Announcement {
     other
 }
 
-/// A host's announcement before any public host has observed it.
+/// Returns the announcement without its external endpoints, as it is before any public host has reported them.
 fn unobserved(mut host: Announcement) -> Announcement {
     host.observed.clear();
     host
@@ -291,7 +293,7 @@ fn hole_punching_dials_the_peers_router_before_asking_the_peer_to_dial() {
 }
 
 #[test]
-fn endpoint_announced_during_the_second_turn_restarts_hole_punching() {
+fn hole_punching_restarts_if_the_peer_announces_its_public_address_mid_attempt() {
     let other = behind_router(true);
     let mut rig = Rig::new(&[unobserved(other.clone())]);
     rig.until_turn(&other);
@@ -305,7 +307,7 @@ fn endpoint_announced_during_the_second_turn_restarts_hole_punching() {
 }
 
 #[test]
-fn hole_punching_backs_off_after_each_host_has_dialled_first_twice() {
+fn hole_punching_backs_off_after_four_failed_attempts_with_alternating_initiators() {
     let other = behind_router(false);
     let mut rig = Rig::new(core::slice::from_ref(&other));
     let times = [(); 5].map(|()| {
@@ -318,7 +320,7 @@ fn hole_punching_backs_off_after_each_host_has_dialled_first_twice() {
 }
 
 #[test]
-fn pong_delayed_by_a_local_stall_does_not_time_out() {
+fn direct_path_check_does_not_time_out_while_the_local_process_is_stalled() {
     let other = behind_router(true);
     let mut rig = Rig::new(core::slice::from_ref(&other));
     rig.until_turn(&other);
@@ -329,9 +331,10 @@ fn pong_delayed_by_a_local_stall_does_not_time_out() {
     assert_eq!(rig.paths()[&other.node()], PeerPath::Direct(Some(other.observed[0])));
 }
 
-/// The kernel counts no traffic for a peer without an endpoint, so the silence timeout would never fire.
+/// The kernel counts no traffic for a WireGuard peer without an endpoint, so the timeout for unanswered traffic can't
+/// detect that this path is lost.
 #[test]
-fn messages_from_an_ended_session_do_not_keep_a_path_up() {
+fn pong_read_after_the_wireguard_session_ended_does_not_keep_the_direct_path_in_use() {
     let mut other = host(2);
     other.is_public = true;
     let mut rig = Rig::new(core::slice::from_ref(&other));
@@ -349,7 +352,7 @@ fn messages_from_an_ended_session_do_not_keep_a_path_up() {
 }
 
 #[test]
-fn peer_dials_first_if_its_router_answers_a_probe_with_port_unreachable() {
+fn peer_starts_hole_punching_if_its_nat_router_rejects_a_probe_with_port_unreachable() {
     let other = behind_router(false);
     let mut rig = Rig::new(core::slice::from_ref(&other));
     rig.ticks(1);
@@ -377,7 +380,7 @@ fn configured_handshake_timeout_delays_the_next_dial() {
 }
 
 #[test]
-fn path_switches_to_the_private_address_only_if_it_responds() {
+fn direct_path_moves_to_a_peers_private_address_only_if_that_address_answers_a_ping() {
     let [private, public]: [SocketAddr; 2] =
         [[10, 9, 0, 2], [203, 0, 113, 2]].map(|at| (at, DEFAULT_PORT).into());
     let mut other = host(2);
@@ -400,7 +403,7 @@ fn path_switches_to_the_private_address_only_if_it_responds() {
 }
 
 #[test]
-fn host_on_a_public_hosts_lan_announces_the_shared_router_address() {
+fn host_behind_the_same_router_as_its_relay_announces_the_relays_external_address() {
     let mut rig = Rig::new(&[]);
     rig.relay.observed.push(([203, 0, 113, 9], DEFAULT_PORT).into());
     rig.members(&[]);
@@ -413,7 +416,7 @@ fn host_on_a_public_hosts_lan_announces_the_shared_router_address() {
 }
 
 #[test]
-fn relay_mtu_limit_is_lifted_when_no_public_host_remains() {
+fn wireguard_mtu_is_not_limited_by_public_relays_once_none_is_left_in_the_cluster() {
     let mut rig = Rig::new(&[]);
     rig.relay.mtu = 1300;
     rig.members(&[]);
@@ -424,7 +427,7 @@ fn relay_mtu_limit_is_lifted_when_no_public_host_remains() {
 }
 
 #[test]
-fn restarted_host_enables_relay_spreading_if_a_peer_uses_it() {
+fn restarted_host_spreads_traffic_over_several_relays_if_a_peer_announces_that_it_does() {
     let mut other = host(2);
     assert!(!Rig::new(core::slice::from_ref(&other)).peers.own().spreads);
     other.spreads = true;

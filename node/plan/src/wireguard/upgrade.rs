@@ -10,12 +10,13 @@ use netdb_gossip_core::time::Time;
 
 use super::pair::Pair;
 
-/// The initial retry delay. An attempt can fail merely because an incoming packet crosses the ping.
+/// The initial delay before trying a preferred endpoint again. It is short, because an attempt can fail by chance: any
+/// packet that arrives before the pong makes WireGuard switch back to the old endpoint.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(2);
 /// The upper limit for the delay, which doubles after every second attempt.
 const MAX_BACKOFF: Duration = Duration::from_mins(15);
 
-/// The state of the upgrade attempts for one host.
+/// The state of the attempts to move the direct path to one host to a preferred endpoint, such as a private address.
 #[derive(Debug, Default)]
 pub(super) struct Upgrade {
     attempts: u16,

@@ -1,4 +1,5 @@
-//! Generates the reference pages of both command lines, and checks that the pages under `docs/` are current.
+//! Generates the command reference pages for `netnode` and `netdbctl`, and checks that the copies under `docs/` are up
+//! to date.
 //!
 //! This is test code because only tests can depend on both programs.
 
@@ -11,13 +12,13 @@ use crate::settings::table;
 const REGENERATE: &str = "NETDB_UPDATE_DOCS=1 cargo test -p netnode --lib command_reference";
 
 #[test]
-fn the_netdbctl_page_is_current() {
+fn netdbctl_command_reference_in_docs_is_up_to_date() {
     let see_also = "For the daemon's commands, see the [netnode reference](netnode.md).";
     check("cli.md", netnode_cli::args::Args::command(), see_also);
 }
 
 #[test]
-fn the_netnode_page_is_current() {
+fn netnode_command_reference_in_docs_is_up_to_date() {
     let see_also = "The flags for settings are listed in [Configuration](configuration.md).\n\
                     For the client's commands, see the [netdbctl reference](cli.md).";
     check("netnode.md", crate::cli::args::command(), see_also);
@@ -45,7 +46,8 @@ fn check(file: &str, command: Command, see_also: &str) {
 
 struct Page {
     blocks: Vec<String>,
-    /// Related commands share their long help text, which the page includes only once.
+    /// The long help texts that the page already contains. Related commands share the same text, which is printed only
+    /// once.
     printed_details: BTreeSet<String>,
 }
 

@@ -41,7 +41,8 @@ const MIN_PORT_RANGE_PROTOCOL: u8 = 4;
 /// How long to wait for the row of a host that has just started.
 const ADVERTISEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the write of the `Owner` feature row waits for the `Cluster` feature row to be stored.
+/// How long to wait for this host's persistent feature row to reach the disk, before writing the feature row that lasts
+/// only while the host is running.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -56,7 +57,8 @@ pub(crate) struct Unsupported {
     hosts: String,
 }
 
-/// The outcome of a check. The outer error means that this node has stopped.
+/// The result of checking that other hosts support a feature. The inner error names the hosts that don't, and the outer
+/// error means that this node has stopped.
 type Checked<E = Unsupported> = Result<Result<(), E>, Stopped>;
 
 /// Writes the rows that advertise this host's features. Retries until that succeeds or the node stops.
@@ -64,8 +66,10 @@ pub(crate) async fn advertise(db: NetDb) {
     write_in_order(write_row(&db, Lifetime::Cluster), write_row(&db, Lifetime::Owner)).await;
 }
 
-/// Writes the `Cluster` feature row before the `Owner` row, so that a host that has passed a feature check still passes
-/// after it is switched off. The `Cluster` row needs disk space, so the `Owner` row waits for it only until a timeout.
+/// Writes this host's persistent (`Cluster`) feature row before the row that lasts only while it runs (`Owner`). A host
+/// that has passed a feature check then still passes after it is switched off.
+///
+/// The persistent write can fail on a full disk, so the second write waits for it only until a timeout.
 async fn write_in_order(cluster: impl Future<Output = ()>, owner: impl Future<Output = ()>) {
     let mut cluster = pin!(cluster);
     let is_stored = timeout(STORE_TIMEOUT, &mut cluster).await.is_ok();
@@ -170,7 +174,8 @@ pub(crate) async fn hosts_without_ranges(db: &NetDb) -> Result<Option<String>, S
     Ok((!members.is_empty()).then(|| host_list(members.iter().map(host_name))))
 }
 
-/// The running hosts that tell services in the routing mesh apart only by port number.
+/// The running hosts whose release predates per-service ingress ports. In the routing mesh, they tell services apart
+/// only by published port number.
 pub(crate) fn hosts_without_ingress_ports(ingress: &Rows, own: NodeId) -> Vec<NodeId> {
     let peers = mesh::peers(ingress, own).into_iter();
     peers.filter(|(_, peer)| peer.is_earlier()).map(|(node, _)| node).collect()
@@ -183,7 +188,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn persistent_feature_row_is_written_first_unless_the_disk_write_times_out() {
+    async fn supported_features_are_persisted_before_being_advertised_unless_the_disk_is_too_slow() {
         use Lifetime::{Cluster, Owner};
         for (delay, order) in
             [(STORE_TIMEOUT / 2, [Cluster, Owner]), (STORE_TIMEOUT * 2, [Owner, Cluster])]

@@ -4,7 +4,8 @@
 
 use netnode_api::doctor::Finding;
 
-/// The phrases before the container's name in a finding about a published port, up to release 0.2.0.
+/// The phrases that directly precede the container's name in a diagnostic message about a published port, as worded by
+/// releases up to 0.2.0.
 const BEFORE_CONTAINER: [&str; 2] = ["forwards to container", "leads to container"];
 
 /// Returns [`Finding::container`], which older hosts send only as a part of the text.
@@ -15,8 +16,8 @@ pub(crate) fn container_of(finding: &Finding) -> Option<&str> {
     })
 }
 
-/// Strips the remedy from an endpoint's error, which the `doctor` topic carries as one string. The remedy applies
-/// only to the sender, and its command may be truncated.
+/// Strips the suggested fix from an endpoint error that another host sent in its `doctor` response, where the error and
+/// the fix form one string. The fix applies only to that host, and its command may be truncated.
 pub(crate) fn without_remedy(text: &str) -> &str {
     text.split_once("; ").map_or(text, |(cause, _)| cause)
 }
@@ -31,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_container_is_read_from_the_field_or_from_the_text_of_older_hosts() {
+    fn container_name_in_a_doctor_finding_is_parsed_from_the_message_if_the_field_is_missing() {
         let finding = |what: &str, container: Option<&str>| -> Finding {
             let json = serde_json::json!({
                 "cause": "port", "is_fault": true, "what": what, "container": container,

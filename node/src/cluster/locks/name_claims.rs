@@ -23,18 +23,20 @@ use crate::{
     runtime::{tasks, timers::Retry},
 };
 
-/// Only the highest-ranked live node is asked. Older releases rely on this rule.
+/// The coordinator for a name is the live node with the highest rendezvous hash, and no other node is tried. Older
+/// releases rely on this rule.
 const COORDINATOR_SELECTION: Selection =
     Selection { eligible: &[MemberState::Alive], max_candidates: 1 };
 /// Opcode that claims a name for an ID.
 const OP_CLAIM: u8 = 1;
 /// Opcode that drops a claim because the object was not created or was removed.
 const OP_FORGET: u8 = 2;
-/// How long to wait for rows in transit when the coordinator and the local rows disagree.
+/// How long to wait for replication to catch up when the coordinator and the local table disagree on which object has a
+/// name.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Delay before retrying a claim on which the coordinator and the local rows disagree.
+/// The delay before claiming a name again when the coordinator and the local table disagree on which object has it.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// How long a coordinator keeps a claim whose row does not arrive.
+/// How long a coordinator keeps a name reserved if the row of the object that claimed it never arrives.
 const CLAIM_LIFETIME: Duration = Duration::from_secs(10);
 /// Maximum number of pending claims. Additional claims are granted without being recorded.
 const MAX_CLAIMS: usize = 4096;
@@ -79,8 +81,8 @@ pub(crate) struct NameClaims<N = Name> {
 }
 
 impl<N: Unique> NameClaims<N> {
-    /// Spawns this node's coordinator task. `holder` looks up a name in `local`, which is derived from the
-    /// rows.
+    /// Spawns the task that grants name claims when this node is their coordinator. `local` is a snapshot of the
+    /// replicated rows, and `holder` finds the object that has a given name in that snapshot.
     pub(crate) async fn serve<T: Send + Sync + 'static>(
         db: &NetDb,
         topic: &'static str,
@@ -149,8 +151,8 @@ impl<N: Unique> NameClaims<N> {
 }
 
 impl NameClaims {
-    /// Claims a name both in lower case, because DNS ignores case, and as written, which is the only form
-    /// that older releases claim.
+    /// Claims a name in two spellings: in lower case, because DNS ignores case, and exactly as written, because older
+    /// releases claim only that spelling.
     pub(crate) async fn claim_name(
         &self,
         name: &Name,
@@ -214,13 +216,14 @@ impl<T, N: Unique> Claims<T, N> {
         self.claims.entry(name).or_insert((id, now)).0
     }
 
-    /// Drops claims whose rows have arrived. From then on, the rows determine whether the name is free.
+    /// Drops each temporary name reservation whose object has appeared in the replicated rows. From then on, the rows
+    /// determine whether the name is free.
     fn drop_confirmed(&mut self, rows: &T) {
         self.claims.retain(|name, (id, _)| (self.holder)(rows, name) != Some(*id));
     }
 
-    /// Drops a claim explicitly, because its row may have been created and deleted without this node seeing
-    /// it.
+    /// Drops the reservation of `name` for the object `id`. Waiting for the object's row is not enough, because the row
+    /// may have been created and deleted without this node seeing it.
     fn forget(&mut self, name: &N, id: Id) {
         if self.claims.get(name).is_some_and(|(holder, _)| *holder == id) {
             self.claims.remove(name);
@@ -248,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_highest_ranked_live_node_coordinates() {
+    fn name_claims_go_only_to_the_live_node_with_the_highest_rendezvous_hash() {
         use MemberState::{Alive, Failed, Left, Restarting, Suspect};
         let nodes = (0..30).map(|n| NodeId([n; 16]));
         let members =
@@ -260,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn first_claim_wins_until_it_is_released_or_expires() {
+    fn name_is_reserved_for_its_first_claimant_until_the_claim_is_released_or_expires() {
         let (old, of_old) = (Name::new("old").unwrap(), [9; 16]);
         let rows = Rows::from([(old.clone(), of_old)]);
         let mut claims = no_claims();

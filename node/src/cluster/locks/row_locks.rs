@@ -23,8 +23,8 @@ use crate::{
     runtime::{tasks, timers::Retry},
 };
 
-/// Suspected nodes are eligible: they usually respond, and hosts that disagree about a suspicion would
-/// otherwise choose different coordinators. Older releases rely on this rule.
+/// Nodes that are suspected of having failed can still coordinate locks. They usually respond, and excluding them would
+/// make hosts that disagree about a suspicion choose different coordinators. Older releases rely on this rule.
 const COORDINATOR_SELECTION: Selection =
     Selection { eligible: &[MemberState::Alive, MemberState::Suspect], max_candidates: 8 };
 /// Opcode that acquires or renews a lock.
@@ -81,7 +81,8 @@ pub(crate) struct RowLock {
     ticket: Ticket,
     /// The node that granted the lock, or `None` if no coordinator responded.
     coordinator: Option<NodeId>,
-    /// The last write before the lock was acquired. The row must not be read until that write has arrived.
+    /// Identifies the last write to the row before the lock was acquired. The row must not be read until that write has
+    /// been replicated to this host.
     pub(crate) last: Stamp,
     /// The write made under this lock, if any.
     written: Option<Stamp>,
@@ -309,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn coordinator_candidates_are_the_eight_highest_ranked_live_or_suspected_nodes() {
+    fn lock_coordinators_are_the_eight_live_or_suspected_nodes_with_the_top_rendezvous_hashes() {
         use MemberState::{Alive, Failed, Left, Restarting, Suspect};
         let nodes = (0..30).map(|n| NodeId([n; 16]));
         let members =
@@ -335,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn locks_are_granted_in_fifo_order_with_the_last_write_stamp() {
+    fn row_locks_are_granted_in_fifo_order_with_the_timestamp_of_the_rows_last_write() {
         let (mut locks, now) = (LockTable::default(), Instant::now());
         assert_eq!(locks.acquire(ROW, ticket(1), now), Some(Stamp::default()));
         assert_eq!(locks.acquire(ROW, ticket(2), now), None);
@@ -345,8 +346,8 @@ mod tests {
         locks.release(&ROW, ticket(1), written(5));
         assert_eq!(locks.acquire(ROW, ticket(3), now), None, "the other one has waited for longer");
         assert_eq!(locks.acquire(ROW, ticket(2), now), Some(written(5)));
-        // Neither releasing a lock that was never granted nor releasing a lock without a write may lose the stamp of
-        // the last write.
+        // The stamp of the row's last write must survive both the release of a lock that was never granted, and the
+        // release of a lock whose holder wrote nothing.
         locks.release(&ROW, ticket(3), Stamp::default());
         assert_eq!(locks.acquire(ROW, ticket(4), now), None);
         locks.release(&ROW, ticket(2), Stamp::default());
@@ -354,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn leases_and_waiters_expire_and_a_late_holder_sees_the_new_stamp() {
+    fn locks_and_waiters_time_out_and_an_expired_holder_learns_that_the_row_has_changed() {
         let (mut locks, now) = (LockTable::default(), Instant::now());
         let first = locks.acquire(ROW, ticket(1), now);
         assert_eq!(locks.acquire(ROW, ticket(2), now), None);

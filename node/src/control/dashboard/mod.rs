@@ -121,7 +121,8 @@ fn router(control: Arc<Control>, secret: &str) -> Router {
         .filter(|route| route.method == "get" && !EXCLUDED_ROUTES.contains(&route.path));
     let expected: Arc<str> = format!("Bearer {secret}").into();
     let survey = Arc::new(Mutex::new(Survey::default()));
-    // These two routes are private to the page and may change with it.
+    // These two routes serve only the dashboard page. They are not part of the public API, and may change together with
+    // the page.
     let own = Router::new()
         .route("/overview", get(move |control, since| overview(control, since, survey)))
         .route("/ways", get(host_paths));

@@ -28,7 +28,7 @@ const REFRESH_AFTER: Duration = Duration::from_secs(3);
 const DISCARD_AFTER: Duration = Duration::from_secs(40);
 /// How long a successful inbound TCP test is cached.
 const TCP_TEST_TTL: Duration = Duration::from_secs(20);
-/// Maximum number each of findings, flows and blocked hosts in one report.
+/// The limit on each list in a report: diagnostic findings, traffic flows and blocked hosts.
 const MAX_LISTED: usize = 64;
 
 /// Describes the data that a dashboard already has from a host, so that the report can omit it.
@@ -36,8 +36,8 @@ const MAX_LISTED: usize = 64;
 pub(in crate::control) struct ReportCursor {
     /// The hash of the host's endpoints.
     pub(super) endpoints: Option<u64>,
-    /// The number of the last event received. The report contains up to `most` later events, none older than
-    /// `since_us`.
+    /// The sequence number of the last event that the dashboard has received from the host. The report contains at most
+    /// `most` events after that one, and omits events older than `since_us`.
     pub(super) event: u64,
     pub(super) since_us: u64,
     pub(super) most: usize,
@@ -187,7 +187,8 @@ impl Control {
         let mut found = doctor::own_findings(&self.components).await.ok();
         let mut tcp_verified_at =
             self.cached_diagnosis().tcp_verified_at.filter(|at| at.elapsed() < TCP_TEST_TTL);
-        // Skip the inbound TCP test if a missing firewall rule would already explain a failure.
+        // Test inbound TCP connectivity only if no other finding reports a missing firewall rule, because such a
+        // finding would already explain a failed test.
         let unexplained = found.as_mut().filter(|all| all.iter().all(|it| it.rule.is_none()));
         if let Some(findings) = unexplained.filter(|_| tcp_verified_at.is_none()) {
             let closed = doctor::back::check_inbound_tcp(&self.db).await;

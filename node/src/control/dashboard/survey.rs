@@ -32,14 +32,15 @@ use crate::{
     observe::journal::is_provisional,
 };
 
-/// The poll interval grows by this much per host, to keep the load constant. It is capped, because with a longer
-/// interval hosts would stop counting traffic between polls.
+/// The interval between polls of the cluster grows by this much per host, to keep the request rate constant. It is
+/// capped at `MAX_POLL_INTERVAL`, because a host stops counting traffic if it is not polled for too long.
 const INTERVAL_PER_HOST: Duration = Duration::from_millis(40);
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(12);
 /// The poll interval is divided by this factor while hosts are still running their diagnosis.
 const FAST_POLL_DIVISOR: u32 = 4;
-/// Event limits: the history fetched initially, the number kept, and the minimum quota per host and poll.
+/// How far back the first poll fetches events. The next two constants are the number of events that are kept, and the
+/// minimum number that each host may send per poll.
 const HISTORY_US: u64 = 24 * 3600 * 1_000_000;
 const MAX_EVENTS: usize = 500;
 const MIN_EVENTS_PER_HOST: usize = 20;
@@ -47,7 +48,8 @@ const MIN_EVENTS_PER_HOST: usize = 20;
 const MAX_FLOWS: usize = 1_000;
 /// Maximum number of policies sent to a page. Those with the most denied connections are kept.
 const MAX_POLICIES: usize = 200;
-/// How long a denied connection is shown. Clients wait up to 64 seconds between retransmissions.
+/// How long the dashboard shows a connection that a policy denied. This is longer than the 64 seconds that a client may
+/// wait between retransmissions, so a connection that is still being retried stays visible.
 const DENIALS_US: u64 = 70_000_000;
 
 #[derive(Debug, Default)]
@@ -90,7 +92,7 @@ struct RoundSummary {
     policies: Vec<Policy>,
     denials: Vec<Denial>,
     uncounted: Vec<Line>,
-    /// The names of containers that don't listen on a published port.
+    /// The containers that publish a port on which no process listens, each with its host.
     closed: Vec<Line>,
 }
 
@@ -200,7 +202,8 @@ impl Survey {
         for (node, parts) in items {
             let parts = parts.into_iter().filter_map(|(_, mut part)| {
                 if let ReportPart::Event(noted) = &mut part {
-                    // Attribute each event to its sender, and take membership events only from this host.
+                    // Label each event with the host that reported it. Keep events about hosts joining, leaving or
+                    // failing only if this host reported them, because every host reports the same ones.
                     noted.event.host = names.who(node);
                     return (node == own || noted.event.kind != Kind::Host).then_some(part);
                 }
@@ -242,7 +245,7 @@ impl Survey {
         }
     }
 
-    /// Uses the endpoints from replicated rows for hosts that have never sent a report.
+    /// For hosts that have never sent a report, fills in their endpoints from this host's replicated tables.
     fn merge_row_endpoints(
         &mut self,
         silent: &[NodeId],
@@ -297,8 +300,8 @@ impl Survey {
                 ReportPart::Endpoint(endpoint) => host.endpoints.push(endpoint),
             }
         }
-        // Hash the endpoints as received. If the list changed between two pages of the response, the hash won't match
-        // the host's, and the next round fetches the list again.
+        // Compute the hash from the endpoints that were received. If the host's list changed between two pages of its
+        // response, this hash won't match the host's own, and the next poll fetches the list again.
         if host.changed == self.version {
             host.have.endpoints = Some(hash_endpoints(&host.endpoints));
         }

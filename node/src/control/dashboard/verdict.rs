@@ -78,7 +78,8 @@ pub(super) fn problems(
     {
         causes.remove(&(false, Cause::Blocked));
     }
-    // An isolated host sees all other hosts as failed.
+    // If this host is isolated, it sees all other hosts as failed. In that case, report the isolation instead of
+    // reporting those hosts as down.
     let is_cut_off =
         |it: &ReportedFinding| it.finding.cause == Cause::CutOff && it.finding.is_fault;
     let is_alone =
@@ -135,7 +136,7 @@ pub(super) fn excuse<T>(
     problems
 }
 
-/// Returns the hosts that most of the faulty paths have in common.
+/// Returns the hosts that are involved in the most faulty host-to-host paths, and are therefore the likely cause.
 fn common_hosts(
     found: &BTreeMap<String, HostFindings>,
     others: fn(&HostFindings) -> &BTreeSet<String>,
@@ -151,8 +152,8 @@ fn common_hosts(
     counts.into_iter().filter(|(_, count)| count * 2 > most).map(|(host, _)| host.clone()).collect()
 }
 
-/// Keeps the reports from the hosts closest to the cause. Both ends report a path fault, and every host
-/// reports a fault of a member.
+/// Several hosts may report the same problem: both ends report a faulty path, and all hosts report a faulty member.
+/// Keeps only the reports from the hosts that are most likely to be the cause.
 fn closest_to_cause<'a>(mut reports: Reports<'a>, common_hosts: &BTreeSet<String>) -> Reports<'a> {
     let mut prefer = |is_near: &dyn Fn(&(&String, &ReportedFinding)) -> bool| {
         if reports.iter().any(is_near) {
@@ -239,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn blocked_host_is_reported_once_with_only_the_doctor_command() {
+    fn host_with_blocked_traffic_is_shown_as_one_problem_that_suggests_only_running_doctor() {
         let others =
             ["a", "c", "d"].map(|host| (host, found(Cause::Blocked, "nothing gets to b", &["b"])));
         let blocked = ("b", found(Cause::Blocked, "nothing comes", &["a", "c", "d"]));
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn verdict_blames_the_faulty_host_and_not_its_observers() {
+    fn problem_is_attributed_to_the_faulty_host_and_not_to_the_hosts_that_report_it() {
         let there = |cause| {
             let mut found = found(cause, "b is wrong", &[]);
             found.findings[0].finding.place = Some(Place::There);
@@ -272,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn verdict_distinguishes_down_hosts_from_blocked_or_isolated_hosts() {
+    fn dashboard_distinguishes_down_hosts_from_blocked_or_isolated_hosts() {
         let others =
             ["a", "own"].map(|host| (host, found(Cause::Blocked, "nothing gets to b", &["b"])));
         let causes = |reports: serde_json::Value| {

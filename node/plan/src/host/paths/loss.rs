@@ -14,7 +14,7 @@ use netdb_gossip_core::{identity::NodeId, time::Time};
 use super::{Frame, Packet, Path, PathParams, packet::MIN_SIZE};
 use crate::records::NetworkId;
 
-/// The number of batches per series, and of packets per batch.
+/// A loss measurement sends a series of test packets, in `BATCHES_PER_SERIES` batches of `BATCH_SIZE` packets each.
 const BATCHES_PER_SERIES: u16 = 10;
 const BATCH_SIZE: u16 = 10;
 /// The interval between batches, and the time to wait for the echoes of the last batch.
@@ -22,7 +22,7 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(100);
 const ECHO_TIMEOUT: Duration = Duration::from_secs(1);
 /// The lowest loss that is reported.
 const MIN_LOSS_PERCENT: u16 = 5;
-/// Maximum number of concurrent series.
+/// Maximum number of loss measurements that run concurrently.
 const MAX_SERIES: usize = 16;
 
 /// The packet loss measurements that this host runs.
@@ -47,7 +47,8 @@ struct Series {
 }
 
 impl LossTests {
-    /// Starts without measurements.
+    /// Creates the state for the local node `me`, with no measurement running. `period` is the interval at which lossy
+    /// paths are measured again.
     pub fn new(me: NodeId, period: Duration) -> Self {
         Self { me, period, series: BTreeMap::new(), losses: BTreeMap::new(), changed: false }
     }
@@ -62,7 +63,8 @@ impl LossTests {
         }
     }
 
-    /// Drops the paths that no longer exist, or that are now tested over a different network.
+    /// Discards the loss measurements of the paths that are missing from `paths`, or that `paths` assigns to a
+    /// different overlay network.
     pub fn handle_paths(&mut self, paths: &BTreeMap<Path, PathParams>) {
         self.series
             .retain(|path, it| paths.get(path).is_some_and(|params| params.network == it.network));
@@ -127,8 +129,8 @@ impl LossTests {
     fn finish_series(&mut self, now: Time, path: Path) {
         let Some(series) = self.series.remove(&path) else { return };
         let (loss, before) = (series.loss_percent(), self.losses.get(&path).copied());
-        // Apply hysteresis, because measurements are noisy and each change causes an event for every
-        // endpoint.
+        // Apply hysteresis to the reported packet loss, because measurements are noisy and each change of the reported
+        // value causes an event for every endpoint.
         if loss < before.map_or(MIN_LOSS_PERCENT, |_| MIN_LOSS_PERCENT / 2) {
             self.changed |= self.losses.remove(&path).is_some();
             return;
@@ -147,7 +149,8 @@ impl Series {
         Self { network, nonce, next_step_at, sent: 0, echoed_packets: BTreeSet::new() }
     }
 
-    /// Ignores batches that were lost entirely, because the peer's daemon may have been restarting.
+    /// The percentage of test packets that were not echoed. Batches that were lost entirely are ignored, because the
+    /// peer's daemon may have been restarting.
     fn loss_percent(&self) -> u16 {
         let batches: BTreeSet<u16> =
             self.echoed_packets.iter().map(|number| number / BATCH_SIZE).collect();
@@ -184,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lossy_path_is_measured_until_it_recovers() {
+    fn packet_loss_to_a_peer_is_measured_repeatedly_until_the_loss_stops() {
         let mut tests = started();
         assert_eq!(run(&mut tests, |number| number % 4 == 0), Some(25));
         assert_eq!(run(&mut tests, |number| number % 5 == 0), Some(25), "a similar figure");

@@ -30,32 +30,32 @@ pub use trouble::{Advice, Arrived, Cause, End, Remedy, Side, Trouble, Troubles};
 
 use crate::{host::firewall::Barrier, records::NetworkId};
 
-/// The interval between the starts of tests that are due simultaneously.
+/// The delay between the starts of path tests that are due at the same time, so that they don't all start at once.
 const TEST_SPACING: Duration = Duration::from_millis(50);
-/// The time allowed for both hosts to create their tunnels.
+/// The delay before a new path is first tested, which gives the hosts at both ends time to create their tunnels.
 const TUNNEL_SETUP_DELAY: Duration = Duration::from_secs(1);
 /// The time to wait for echoes.
 const ECHO_TIMEOUT: Duration = Duration::from_millis(200);
-/// The number of times that packets are sent before the peer is asked for a report.
+/// The number of times that unanswered test packets are sent before the peer is asked which of them arrived.
 const MAX_ROUNDS: u32 = 3;
-/// The time to wait for the peer's report.
+/// The time to wait for the peer to report which test packets it received.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The interval between routine tests. Each interval tests one working path and one faulty path.
 pub const PERIOD: Duration = Duration::from_secs(10);
 /// The number of other paths that are tested early when a path fails, because they may have the same fault.
 const EXPEDITED_PATHS: usize = 4;
-/// Maximum number of peers' tests for which arrivals are recorded.
+/// Maximum number of path tests run by other hosts for which this host remembers the packets that it received.
 const MAX_PEER_TESTS: usize = 1024;
 /// Rate limit for echoing test packets.
 const MAX_ECHOES_PER_SECOND: u32 = 500;
-/// Maximum number of packet sizes in a report request.
+/// Maximum number of packet sizes that a peer may list when it asks which of its test packets arrived.
 const MAX_SIZES: usize = 32;
 /// Common underlay MTUs, which are probed to find the largest size that passes.
 const COMMON_MTUS: [u16; 16] = [
     8951, 4000, 1492, 1480, 1476, 1460, 1450, 1440, 1430, 1420, 1412, 1400, 1380, 1350, 1300, 1280,
 ];
 
-/// The tunnels to one host. Plain and encrypted overlays use separate paths.
+/// The route of overlay traffic from this host to one other host. Plain and encrypted overlays count as separate paths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Path {
     /// The remote node.
@@ -82,7 +82,8 @@ pub struct PathParams {
 pub enum Output {
     /// Send a frame through the tunnels of a network.
     Send(NetworkId, Frame),
-    /// Send a request to the path's node, and pass the response to [`Paths::handle_answer`].
+    /// Ask the node at the far end of the path which test packets it received, by sending it these bytes. Pass the
+    /// response to [`Paths::handle_answer`].
     Ask(Path, Vec<u8>),
 }
 
@@ -91,7 +92,7 @@ pub enum Output {
 pub struct Fault {
     /// The faults of both directions.
     pub troubles: Troubles,
-    /// The remote end of the path, as reported by that host.
+    /// The remote host's description of its own end of the path: its firewalls, tunnel port and underlay interface.
     pub there: End,
 }
 
@@ -104,8 +105,8 @@ struct ReportRequest {
     sizes: Vec<u16>,
 }
 
-/// The packets that arrived, and the firewall that blocks the rest. On the wire an [`End`] follows, which
-/// earlier releases ignore.
+/// A peer's response that lists which test packets it received, and which of its firewalls blocks the others. The
+/// encoded response continues with an [`End`], which earlier releases ignore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Report {
     arrived: Arrived,
@@ -115,7 +116,8 @@ struct Report {
 #[derive(Clone, Debug)]
 struct PathState {
     params: PathParams,
-    /// The time of the next step or, for an idle path, the end of its last test.
+    /// While a test of this path is running or scheduled, the time of its next step. Otherwise, the time at which the
+    /// last test ended.
     due: Time,
     running: Option<RunningTest>,
     /// The faults found by the last test. They are reported only after a second test confirms them.
@@ -149,9 +151,9 @@ pub struct Paths {
     next_routine_test: Time,
     /// The interval between routine tests.
     period: Duration,
-    /// The earliest start time for the next expedited test.
+    /// The earliest time at which the next path test may start ahead of its routine schedule.
     next_expedited_test: Time,
-    /// Packets that arrived in tests of other hosts.
+    /// The test packets that this host received from other hosts, by sender and test nonce.
     peer_tests: BTreeMap<(NodeId, u64), Arrived>,
     /// The keys of `peer_tests` in insertion order, for eviction.
     peer_test_order: VecDeque<(NodeId, u64)>,
@@ -229,7 +231,8 @@ impl Paths {
                 self.changed |= tested.fault.is_some();
             }
         }
-        // Each host starts with its successor by ID, so that not all hosts test the same host simultaneously.
+        // Schedule the tests starting with the next node ID after this host's, so that not all hosts test the same host
+        // simultaneously.
         let me = Path { node: self.me, encrypted: false };
         for (path, params) in paths.range(me..).chain(paths.range(..me)) {
             match self.tested.get_mut(path) {
@@ -260,7 +263,8 @@ impl Paths {
         }
     }
 
-    /// Clears outbound checksum faults and retests those paths, after this host has applied a fix.
+    /// Clears the faults that report bad checksums on outbound packets, and retests those paths. Call this after a fix
+    /// for the checksums has been applied on this host.
     pub fn handle_mended(&mut self, now: Time) {
         let is_damaged = |fault: &Fault| fault.troubles.to == Some(Trouble::Damaged);
         let damaged: Vec<Path> =
@@ -273,7 +277,8 @@ impl Paths {
         }
     }
 
-    /// Runs the steps that are due. `random` must be unpredictable, so that containers can't forge echoes.
+    /// Advances the path tests that are due. `random` seeds the nonces of test packets, and must be unpredictable so
+    /// that containers can't forge echoes.
     pub fn handle_timeout(&mut self, now: Time, random: u64) {
         if self.next_routine_test <= now {
             self.next_routine_test = now + self.period;
@@ -352,7 +357,7 @@ impl Paths {
         }
     }
 
-    /// Expedites the tests of a few working paths, which may have the same fault.
+    /// After a path has failed, tests a few working paths ahead of schedule, because they may have the same fault.
     fn expedite_others(&mut self, now: Time) {
         let [working, _] = &self.idle;
         for (_, path) in working.iter().take(EXPEDITED_PATHS).copied().collect::<Vec<_>>() {
@@ -421,7 +426,8 @@ impl Paths {
             self.handle_echo(now, packet, is_intact);
             return;
         }
-        // Containers on the network could forge such packets with any sender ID.
+        // Ignore test packets from unknown senders, because containers on the network could forge test packets with any
+        // sender ID.
         if !self.is_peer(from) {
             return;
         }
@@ -450,8 +456,8 @@ impl Paths {
                 continue;
             };
             running.echoes.record_packet(packet.size, is_intact);
-            // A full set of echoes proves that the path works only before a report is requested. After that request,
-            // the peer also echoes packets that it never received.
+            // If every test packet was echoed, the path works, unless the peer has already been asked which packets it
+            // received. After that request, the peer also echoes packets that it never received.
             let is_whole = running.sizes.iter().all(|size| running.echoes.intact.contains(size));
             if is_whole && !running.report_requested {
                 self.needed_retries.extend((running.rounds > 1).then_some(path));
@@ -475,8 +481,8 @@ impl Paths {
         self.peer_tests.entry(test).or_default()
     }
 
-    /// The network that a report request refers to. This host can respond only if it has a tunnel on that
-    /// network.
+    /// Decodes a peer's request to report which test packets arrived, and returns the network that the peer tested.
+    /// This host can respond only if it has a tunnel on that network.
     pub fn network_asked(question: &[u8]) -> Option<NetworkId> {
         records::decode::<ReportRequest>(question).ok().map(|question| question.network)
     }
@@ -503,7 +509,7 @@ impl Paths {
         self.send_packets(question.network, from, question.nonce, &sizes, true);
         let arrived = self.peer_test_arrivals(from, question.nonce);
         let is_missing = question.sizes.iter().any(|size| !arrived.intact.contains(size));
-        // The peer suspects a fault, so test the path from this side too.
+        // A peer asks for a report only when it suspects a fault, so test the path from this host too.
         let is_news =
             |tested: &PathState| tested.fault.is_none() && tested.unconfirmed_faults.is_none();
         if self.tested.get(&path).is_some_and(is_news) {
@@ -512,15 +518,15 @@ impl Paths {
         Some((question.encrypted, is_missing))
     }
 
-    /// Builds the response to a report request. Call this after a short delay, because packets may still be
-    /// in flight.
+    /// Builds the response that tells a peer which of its test packets arrived. Call this a short time after the
+    /// request, because test packets may still be in flight.
     pub fn answer(&mut self, from: NodeId, question: &[u8], end: &End) -> Vec<u8> {
         let Ok(question) = records::decode::<ReportRequest>(question) else { return Vec::new() };
         let arrived = self.peer_test_arrivals(from, question.nonce).clone();
         records::encode_with(&Report { arrived, barrier: end.barriers.first().cloned() }, end)
     }
 
-    /// Handles a peer's report, or `None` if the peer didn't respond.
+    /// Handles a peer's report of which test packets it received. `answer` is `None` if the peer didn't respond.
     pub fn handle_answer(&mut self, now: Time, path: Path, answer: Option<&[u8]>) {
         let answer = answer.and_then(|bytes| records::decode_with::<Report, End>(bytes).ok());
         let answer = answer.map(|(Report { arrived, barrier }, end)| {

@@ -123,7 +123,7 @@ impl Net {
 }
 
 #[test]
-fn one_way_path_fault_is_reported_on_both_hosts() {
+fn tunnel_that_fails_in_one_direction_is_reported_on_both_hosts() {
     let cases: [(Underlay, Trouble); 4] = [
         (
             |from, to, _| if (from, to) == (0, 1) { Fate::Lost } else { Fate::Arrives },
@@ -209,7 +209,7 @@ fn host_with_all_inbound_traffic_blocked_reports_every_path() {
 }
 
 #[test]
-fn state_and_replies_for_incoming_probes_are_bounded() {
+fn incoming_test_packets_cause_only_bounded_memory_use_and_replies() {
     let mut paths = Paths::new(id(0));
     let tunnel = IpAddr::from([192, 0, 2, 1]);
     let params = PathParams { network: NETWORK, tunnel, mtu: MTU, overhead: OVERHEAD };

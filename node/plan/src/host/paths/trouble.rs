@@ -27,8 +27,8 @@ pub struct Arrived {
     pub damaged: bool,
 }
 
-/// A host's description of its own end of a path. Earlier releases report only the first firewall that blocks the
-/// packets.
+/// One host's description of its own end of the tunnel path between two hosts. A host on an earlier release fills in
+/// only the first firewall that blocks the test packets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct End {
     /// The firewalls that block the packets.
@@ -43,7 +43,8 @@ pub struct End {
 }
 
 impl End {
-    /// Whether this untrusted description is safe to include in a suggested command.
+    /// Whether these details, which come from another host and are untrusted, are safe to include in a suggested shell
+    /// command.
     pub(super) fn is_sound(&self) -> bool {
         self.barriers.len() <= MAX_BARRIERS && self.barriers.iter().all(Barrier::is_sound)
     }
@@ -87,7 +88,8 @@ impl Trouble {
         match arrived.intact.last() {
             Some(most) if most >= largest => None,
             _ if arrived.damaged => Some(Self::Damaged),
-            // Only the packet without checksum offload arrived. Most receivers silently drop bad checksums.
+            // Only the smallest test packet arrived, which is the only one sent without checksum offload. The others
+            // probably had bad checksums, which most receivers drop silently.
             Some(&MIN_SIZE) => Some(Self::Damaged),
             Some(most) => Some(Self::Narrow(most.saturating_add(overhead))),
             None => Some(Self::Silent),
@@ -115,7 +117,7 @@ impl Troubles {
         self.iter_faults().any(|trouble| matches!(trouble, Trouble::Narrow(_)))
     }
 
-    /// Whether both have the same kinds of fault, ignoring the measured sizes.
+    /// Whether `self` and `other` have the same kind of fault in each direction, ignoring the measured packet sizes.
     pub(super) fn are_same_kind(self, other: Self) -> bool {
         let alike = |one: Option<Trouble>, other: Option<Trouble>| match (one, other) {
             (Some(one), Some(other)) => one.is_same_kind(other),
@@ -128,8 +130,9 @@ impl Troubles {
         [self.from, self.to].into_iter().flatten()
     }
 
-    /// Describes the faults and their fixes. `host` names the remote host or hosts, `by` is the traffic that
-    /// the path needs, and `here` and `there` are its ends.
+    /// Describes the faults of a path to the user, with their fixes. `host` names the remote host or hosts, and `by`
+    /// lists the traffic that firewalls must allow. `here` and `there` describe the local and the remote end of the
+    /// path.
     pub fn advice(self, host: &str, by: &[Opening], here: &End, there: &End) -> Vec<Advice> {
         if let Some((own, other)) = here.port.zip(there.port).filter(|(own, other)| own != other) {
             let setting =
@@ -200,7 +203,8 @@ impl Troubles {
     }
 }
 
-/// The advice for traffic that never reaches `end`, with one command line that opens all its firewalls.
+/// Builds the advice for traffic that never reaches the host described by `end`. If that host's firewalls block the
+/// traffic, the advice has one command line that allows it in all of them.
 fn blocked_advice(what: &str, by: &[Opening], end: &End, (at, host): (Side, &str)) -> Advice {
     if end.barriers.is_empty() {
         let what = format!(

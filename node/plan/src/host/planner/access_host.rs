@@ -24,13 +24,13 @@ use crate::{
 /// The ports of Docker's gateway bridge whose other end is in a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DockerGateway {
-    /// The port, if any, of each sandbox that could be inspected.
+    /// For each container namespace that could be inspected, its port on Docker's gateway bridge, if it has one.
     pub sandboxes: BTreeMap<String, Option<HostPort>>,
     /// The bridge ports that could not be matched to any entry of `sandboxes`.
     pub other_ports: BTreeSet<LinkName>,
 }
 
-/// The inputs and the cached result of planning the host's policies.
+/// The inputs and the cached result of planning the network policies that are enforced in the host's namespace.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HostAccessPlan {
     docker: DockerGateway,
@@ -39,9 +39,9 @@ pub(super) struct HostAccessPlan {
     containers: CowMap<String, GuardedContainer>,
     /// The last result. `None` if policies restrict no container, or if an input has changed.
     cached: Option<Arc<HostAccess>>,
-    /// The endpoints that are not yet in their containers, and whose sandboxes can't be found. Each has its error, and
-    /// the ports of Docker's gateway bridge that were unidentified at the time of the failure, one of which may be its
-    /// container's port.
+    /// The endpoints that are not yet in their containers, and whose sandboxes can't be found. The value holds the
+    /// lookup error and the ports on Docker's gateway bridge that matched no known sandbox at that time. One of those
+    /// ports may belong to the endpoint's container.
     failed: BTreeMap<EndpointId, (State, BTreeSet<LinkName>)>,
     has_docker: bool,
     has_domains: bool,
@@ -76,9 +76,10 @@ impl Planner {
         (self.host_access.docker, self.host_access.cached, self.stale) = (now, None, true);
     }
 
-    /// Records that an endpoint's container has started, but its sandbox can't be found. The container already has its
-    /// port on Docker's gateway bridge, so ports that appear later belong to other containers, and need not be blocked
-    /// for this endpoint.
+    /// Records that an endpoint's container has started, but its network namespace can't be found.
+    ///
+    /// Also records the unidentified ports that Docker's gateway bridge has at this time. The container's port must be
+    /// among them, so ports that appear later need not be blocked on behalf of this endpoint.
     pub fn handle_failed_hand_over(&mut self, id: EndpointId, error: State) {
         let access = &mut self.host_access;
         access.failed.insert(id, (error, access.docker.other_ports.clone()));
@@ -187,7 +188,8 @@ impl Planner {
 
     fn port_hold(&self) -> Option<PortHold> {
         let docker = &self.host_access.docker;
-        // Docker adds no gateway port for an internal network.
+        // Skip endpoints on internal networks, because Docker doesn't connect a container to its gateway bridge for an
+        // internal network.
         let leads_out = |(_, local): &(&EndpointId, &Local)| {
             self.catalog.get(local.network).is_none_or(|it| !it.record.options.internal)
         };

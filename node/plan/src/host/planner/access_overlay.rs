@@ -29,8 +29,8 @@ const UNSUPPORTED: &str = "the endpoint's traffic is blocked, because this host'
     rules; run `netdbctl doctor` to see what the kernel needs, or remove the rules";
 
 impl Planner {
-    /// Marks for replanning the addresses whose policy identity a row change affects. Must run before the change is
-    /// applied.
+    /// If a row change affects an endpoint or its policy labels, marks the endpoint's old and new addresses so that the
+    /// next plan recomputes their policy identity. Must run before the change is applied.
     pub(super) fn mark_members(&mut self, change: &RowChange) {
         let (network, holder, new) = match change {
             RowChange::Endpoint(network, holder, row) => {
@@ -70,7 +70,8 @@ impl Planner {
                     plan.faults.insert(*endpoint, State::Error(UNSUPPORTED.into()));
                 }
             }
-            // The namespace is listed even without policies, so that stale rules are removed.
+            // List the overlay's namespace in the plan even if it has no policies, so that stale firewall rules are
+            // removed from it.
             let needed = (access.is_partial || access.is_enforced()).then(|| access.clone());
             wanted.firewalls.insert(place, Firewall::Overlay(needed));
             self.overlay_access.insert(id, access);
@@ -119,8 +120,8 @@ impl Planner {
         }
     }
 
-    /// Whether other hosts may have ingress rules on this network, and therefore rely on the source addresses of this
-    /// host's containers.
+    /// Whether containers on other hosts may have ingress rules on this network. Those rules identify clients by source
+    /// address, so they rely on this host's containers not spoofing addresses.
     fn has_remote_ingress_rules(&self, network: NetworkId) -> bool {
         let mut labels = self.tables.of(network).into_iter().flat_map(Rows::all_labels);
         self.catalog.rules(network).any(|rule| rule.direction == Direction::Ingress)
@@ -141,7 +142,8 @@ impl Planner {
         Some(OverlayPort { name: port_name(id)?, mac: local.mac, addresses, mode })
     }
 
-    /// The identities of the selected addresses. An address in conflict has the identity of the winner.
+    /// The network policy identity of each address on `network` that `is_selected` accepts. If several endpoints claim
+    /// an address, it gets the identity of the endpoint that wins the conflict.
     fn identities(
         &self,
         network: NetworkId,
@@ -180,8 +182,8 @@ impl Planner {
     }
 }
 
-/// Replaces the names in a workload's ingress rules with the groups that they refer to, and merges the groups that have
-/// the same ports into one rule.
+/// Resolves the client names in a workload's ingress rules to groups of clients. Named clients that are allowed the
+/// same ports are merged into one rule.
 fn resolve(workload: &Workload, rules: &Rules<Source>) -> BTreeSet<Rule<Clients>> {
     let (mut resolved, mut groups) = (BTreeSet::new(), BTreeMap::<_, Vec<_>>::new());
     for Rule { peer, ports } in &rules.valid {

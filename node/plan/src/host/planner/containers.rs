@@ -20,7 +20,8 @@ use crate::{
     records::{Driver, EndpointId, LinkName, NetworkId},
 };
 
-/// Additional addresses that are balanced like virtual IPs, but only in the containers of these endpoints.
+/// For each endpoint, additional addresses that are load-balanced like virtual IPs, but only inside that endpoint's
+/// container.
 pub type Forwards = BTreeMap<EndpointId, BTreeMap<IpAddr, Spread>>;
 
 /// The plans of all containers.
@@ -30,11 +31,11 @@ pub(super) struct Containers {
     pub(super) desired: Desired,
     /// Each container's contribution, by sandbox path.
     parts: BTreeMap<String, ContainerPlan>,
-    /// The load balancing state of each network that the packet filters currently contain.
+    /// Each network's virtual IPs and backends, as last copied into the containers' packet filters.
     balances: BTreeMap<NetworkId, Balance>,
 }
 
-/// One container's contribution to the plan.
+/// The part of the host's desired state that belongs to one container.
 #[derive(Clone, Debug, Default)]
 struct ContainerPlan {
     links: Vec<(Netns, LinkName)>,
@@ -92,7 +93,7 @@ impl Planner {
         balance
     }
 
-    /// Replans the containers that are outdated, or whose ports differ from the previous plan.
+    /// Replans the containers whose inputs have changed, or whose published ports differ from the previous plan.
     pub(super) fn update_containers(&mut self, plan: &Plan) {
         let (before, now) = (&self.plan.ports.given, &plan.ports.given);
         let given = before.keys().chain(now.keys()).filter(|id| before.get(id) != now.get(id));
@@ -104,7 +105,8 @@ impl Planner {
         if all {
             containers = Containers::default();
         }
-        // Remove all of them first, because a link may have moved between containers.
+        // Remove all outdated containers from the plan before replanning any of them, because a link may have moved
+        // between containers.
         for sandbox in outdated {
             containers.remove(sandbox);
         }
@@ -142,7 +144,8 @@ impl Planner {
         }
     }
 
-    /// The plan of a container with these endpoints, and its endpoints on bridges.
+    /// Plans the container that has the endpoints `locals`. Returns its desired state, and its attachments to bridge
+    /// networks.
     fn plan_container(
         &self,
         locals: &Locals,
@@ -178,8 +181,8 @@ impl Planner {
         (desired, bridge_endpoints)
     }
 
-    /// The links that connect an endpoint to its own network. Returns `None` if the host is the endpoint's gateway on
-    /// that network.
+    /// Plans the links that connect an endpoint to its network. Returns `None` on networks where the host acts as the
+    /// gateway, whose links are planned separately.
     fn plug(&self, id: EndpointId, local: &Local) -> Option<Desired> {
         let plan = self.networks.get(&local.network)?;
         let (record, mtu) = (&self.catalog.get(local.network)?.record, plan.link_mtu()?);
@@ -217,7 +220,8 @@ impl Planner {
             firewall.own_addresses.insert(address.into());
             return firewall;
         }
-        // Don't redirect the host's queries, because it may run its own resolver on its bridges.
+        // Redirect DNS queries only in containers, and not in the host's namespace, because the host may run its own
+        // resolver on its bridge addresses.
         if let Some(at) = self.host.names_at.filter(|_| local.netns != HOST) {
             let networks = local.networks().filter_map(|network| self.catalog.get(network));
             firewall.names.extend(networks.flat_map(|listed| routers(&listed.record, at)));

@@ -32,11 +32,12 @@ use crate::{
     tables::catalog::Catalog,
 };
 
-/// Assigns a container's default route and gateway link to its endpoints. `spare` holds unassigned links,
-/// each with its previous endpoint. Returns the unused links, whose addresses can be released.
+/// Decides which of a container's endpoints holds the default route, and which holds the link to the gateway bridge.
+/// `spare` lists gateway links that are available for reuse, each with the endpoint that had it. Returns the links that
+/// remain unused, whose addresses can be released.
 ///
-/// Among the endpoints with external connectivity, the highest priority gets the default route. Ties go to
-/// the current holder, and then to the first interface name.
+/// Among the endpoints with external connectivity, the highest priority gets the default route. Ties go to the endpoint
+/// that already has the route, and then to the first interface name.
 pub fn settle(
     locals: &mut Locals,
     sandbox: &str,
@@ -62,7 +63,8 @@ pub fn settle(
     let mut links: Vec<(bool, EndpointId, EgressLink)> = Vec::new();
     for id in there {
         let Some(local) = locals.get_mut(&id) else { continue };
-        // Prefer the link of the current default route, because connections are using it.
+        // If the container has several gateway links, prefer to keep the link that carries the current default route,
+        // because open connections are using it.
         links.extend(local.egress_link.take().map(|link| (!local.default_route, id, link)));
         local.default_route = leading.is_some_and(|(leading, _)| leading == id);
     }
@@ -77,7 +79,8 @@ pub fn settle(
     links.map(|(_, link)| link).collect()
 }
 
-/// Takes the IPv6 default route from a container that has left its last IPv6 network with external connectivity.
+/// Removes the IPv6 default route from a container's gateway link once the container has left its last IPv6 network
+/// with external connectivity.
 pub fn withdraw_ipv6_exit(locals: &mut Locals, sandbox: &str, catalog: &Catalog) {
     let has_v6 = |local: &Local| local.addresses.iter().any(|net| net.addr().is_ipv6());
     if sandbox == HOST
@@ -93,13 +96,15 @@ pub fn withdraw_ipv6_exit(locals: &mut Locals, sandbox: &str, catalog: &Catalog)
     }
 }
 
-/// Whether this overlay endpoint provides the default route but has no gateway link yet.
+/// Whether this overlay endpoint provides its container's default route, but still needs a link to the host's gateway
+/// bridge to carry that route.
 pub fn lacks_link(local: &Local, catalog: &Catalog) -> bool {
     local.default_route && local.egress_link.is_none() && needs_gateway_link(local, catalog)
 }
 
-/// Finds a port that an endpoint publishes directly but that can't be forwarded to its container. The reason
-/// is `None` if the container has no address of the port's family.
+/// Finds a port that is published by an endpoint itself, rather than by its service, but can't be forwarded to the
+/// container. Returns the endpoint, the port and the reason. The reason is `None` if the container has no address of
+/// the port's IP version.
 pub fn unreached(
     locals: &Locals,
     catalog: &Catalog,
@@ -139,8 +144,8 @@ fn default_route_rank(
     catalog: &Catalog,
 ) -> Option<(bool, Reverse<i32>, bool, LinkName)> {
     let record = catalog.get(local.network).map(|listed| &listed.record);
-    // A container runtime configures the routes of an interface that is handed over to it, so netnode adds no default
-    // route there. Macvlan interfaces are the exception.
+    // If a container runtime moves the interface into the container, the runtime also configures its routes, so netnode
+    // adds no default route there. netnode still adds the default route on macvlan interfaces.
     let is_ours = !local.handed_over || record.is_some_and(|on| on.driver.is_on_wire());
     let leads_out = match record {
         Some(record) => is_ours && !record.options.internal && !local.is_device_gateway(),
@@ -153,8 +158,8 @@ fn default_route_rank(
     })
 }
 
-/// Whether the endpoint needs a gateway link for external connectivity. If its network is unknown, the
-/// endpoint keeps its current state.
+/// Whether the endpoint needs a link to the host's gateway bridge for external connectivity. If its network is unknown,
+/// returns whether the endpoint already has such a link.
 fn needs_gateway_link(local: &Local, catalog: &Catalog) -> bool {
     match catalog.get(local.network).map(|listed| &listed.record) {
         Some(record) => record.needs_gateway_link() && !record.options.internal,
@@ -169,7 +174,8 @@ struct EgressInterface {
     endpoint: EndpointId,
     network: NetworkId,
     addresses: Vec<IpNet>,
-    /// The endpoint that provides the default route for the IP version that this interface lacks.
+    /// If this interface has only IPv4 or only IPv6, the endpoint that provides the default route for the other IP
+    /// version.
     secondary: Option<EndpointId>,
 }
 
@@ -239,8 +245,9 @@ impl<'a> EgressInterfaces<'a> {
         }
     }
 
-    /// Describes an endpoint's attachment to a bridge network, which is either its own network or the
-    /// gateway. `ports` holds the assigned service ports, and `is_mesh_backend` identifies routing mesh backends.
+    /// Builds the input for planning an endpoint's port on the bridge of `network`, which is either the endpoint's own
+    /// network or the host's gateway network. `ports` holds the host ports assigned to service backends, and
+    /// `is_mesh_backend` identifies the backends of the routing mesh.
     pub(super) fn on_bridge(
         &self,
         network: NetworkId,
@@ -259,8 +266,8 @@ impl<'a> EgressInterfaces<'a> {
                     interface,
                     default_route: true,
                     handed_over: false,
-                    // Treat every container of a runtime like a Docker container, because the runtime may add its own
-                    // default route at any time.
+                    // Also set this flag if any other container runtime manages the interface, because such a runtime,
+                    // like Docker, may add its own default route at any time.
                     beside_docker: local.beside_docker || local.handed_over,
                 };
                 (out.id.unwrap_or(id), attached, out.mac, &out.addresses)
@@ -289,7 +296,8 @@ impl<'a> EgressInterfaces<'a> {
         })
     }
 
-    /// The ports that endpoints publish directly but that can't be forwarded to their containers.
+    /// The ports that are published by endpoints themselves, rather than by services, but can't be forwarded to the
+    /// containers.
     fn unreachable_ports(&self) -> impl Iterator<Item = (EndpointId, &'a Published)> {
         let all =
             self.containers.iter().filter_map(|(path, of)| Some((of, self.by_sandbox.get(path)?)));
@@ -329,7 +337,8 @@ impl Planner {
         }
     }
 
-    /// Adapts the links of these endpoints to their containers, which control their own sysctls and routes.
+    /// Adjusts the desired links of these endpoints so that they respect the sysctls and routes that each container has
+    /// set for itself.
     pub(super) fn adapt_to_containers(&self, locals: &Locals, wanted: &mut Desired) {
         for (id, local) in locals.iter().filter(|(_, local)| local.link_sandbox() != HOST) {
             let place = Netns::of_sandbox(local.link_sandbox());
@@ -344,8 +353,8 @@ impl Planner {
             if let Some(link) = wanted.link_mut(&place, &out.interface).filter(|_| out.lacks_v6) {
                 link.settings.insert(Setting::DisableV6, 1);
             }
-            // Keep a restricted container's gateway port down until its endpoint has been handed over, because the
-            // host's policy rules don't cover the container before then.
+            // If network policies restrict the container, keep its port on the gateway bridge down until the runtime
+            // has moved the endpoint into the container. The host's policy rules don't cover the container before then.
             if local.is_waiting()
                 && local.workload(&self.catalog).is_guarded()
                 && let Some(name) = port_name(out.id.unwrap_or(*id))
@@ -386,8 +395,8 @@ fn has_host_gateway(local: &Local, catalog: &Catalog) -> bool {
     catalog.get(local.network).is_some_and(|listed| listed.record.has_host_gateway())
 }
 
-/// If the default route's `addresses` cover only one IP version, returns the endpoint to use for the other
-/// version, and whether that version is IPv4.
+/// Finds a second endpoint to carry the default route for the IP version that `addresses`, the addresses of the default
+/// route's interface, lack. Returns that endpoint, and whether the missing version is IPv4.
 fn other_family_egress<'a>(
     there: &[(EndpointId, &'a Local)],
     addresses: &[IpNet],
@@ -410,8 +419,8 @@ fn other_family_egress<'a>(
     first.map(|(_, id, local)| (id, local, is_v4))
 }
 
-/// Selects which existing connections a container keeps, from the state of its service backends. A container without
-/// backends keeps all its connections.
+/// Decides which of a container's existing connections may stay open, from the state of the service backends in that
+/// container. A container without backends keeps all its connections.
 fn kept_connections(endpoints: &[(EndpointId, &Local)]) -> Option<Kept> {
     let backends = endpoints.iter().filter_map(|(_, local)| local.backend.as_ref());
     let publishes = endpoints.iter().any(|(_, l)| l.backend.is_none() && !l.published.is_empty());

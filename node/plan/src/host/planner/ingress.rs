@@ -100,10 +100,10 @@ impl Planner {
             let firewall = HostFirewall { published, away, ..HostFirewall::default() };
             return wanted.add_host_firewall(firewall);
         };
-        // Masqueraded connections carry the entry node's address, so their replies need no policy routing.
+        // Replies to masqueraded connections are addressed to the forwarding node, so they need no policy routing.
         let masquerades = network.is_some_and(|listed| listed.record.options.masquerade);
         let families = local.addresses.iter().map(|net| Family::of(net.addr())).collect_small();
-        // The kernel rejects a route whose gateway is a local address, as after an address conflict.
+        // Skip peers that use one of this host's addresses, because the kernel rejects a route via a local address.
         let is_own = |at: &IpAddr| {
             local.addresses.iter().chain(&self.setup.addresses).any(|net| net.addr() == *at)
         };
@@ -138,7 +138,8 @@ impl Planner {
         wanted.add_host_firewall(firewall);
     }
 
-    /// Records the ports that nodes of earlier releases forward to the wrong service.
+    /// Records the published ports whose connections would reach the wrong service through a node on an earlier
+    /// release, because such nodes tell services apart only by port number.
     fn record_misrouted_ports(&self, peers: &BTreeMap<NodeId, Peer<'_>>, plan: &mut Plan) {
         let earlier = peers.iter().filter(|(_, peer)| peer.is_earlier());
         plan.mesh.earlier = earlier.map(|(node, _)| *node).collect_small();
@@ -154,14 +155,14 @@ impl Planner {
     }
 }
 
-/// The sysctls of the mesh link, which carries traffic from arbitrary client addresses and replies to local
-/// clients on 127.0.0.1.
+/// The sysctls of the host's link on the ingress network. That link carries traffic from arbitrary client addresses,
+/// and replies to local clients on 127.0.0.1.
 fn mesh_link_sysctls(local: &Local) -> impl Iterator<Item = (Setting, u32)> {
     let v6 = local.addresses.iter().any(|net| net.addr().is_ipv6());
     let v4 = [
         (Setting::Forwarding, 1),
-        // Loose reverse path filtering overrides a strict host setting. It is needed because a connection that is
-        // forwarded again leaves on the link on which it arrived.
+        // Use loose reverse path filtering, which overrides a strict host-wide setting. Strict filtering would drop a
+        // connection that this node forwards back out of the link on which it arrived.
         (Setting::RpFilter, 2),
         (Setting::SrcValidMark, 1),
         (Setting::RouteLocalnet, 1),

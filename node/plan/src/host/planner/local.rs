@@ -120,7 +120,8 @@ pub struct EgressLink {
     /// Whether the container has disabled IPv6, so that the link's IPv6 address is unused.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub lacks_v6: bool,
-    /// The link's sandbox, while the endpoint's own interface is still waiting for the container runtime.
+    /// The container namespace that already has this gateway link. Set only while the container runtime has yet to move
+    /// the endpoint's own interface there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub early_sandbox: Option<String>,
 }
@@ -246,18 +247,20 @@ impl Local {
         is_waiting(self.handed_over, &self.netns)
     }
 
-    /// The sandbox of the endpoint's gateway link, which may get there before the endpoint's own interface.
+    /// The sandbox that contains the endpoint's gateway link. The link may be in the container before the runtime has
+    /// moved the endpoint's own interface there.
     pub fn link_sandbox(&self) -> &str {
         let early = self.egress_link.as_ref().and_then(|link| link.early_sandbox.as_deref());
         early.filter(|_| self.is_waiting()).unwrap_or(&self.netns)
     }
 
-    /// Whether this is the host's own endpoint on a routed network.
+    /// Whether this is the endpoint that attaches the host itself to a routed overlay, on which the host routes its
+    /// containers' traffic.
     pub fn is_router(&self) -> bool {
         self.netns == HOST && router_name(self.network).as_ref() == Some(&self.interface)
     }
 
-    /// Whether this is the endpoint that the `host_access` setting gives the host.
+    /// Whether this is an endpoint that attaches the host itself to a network because of the `host_access` setting.
     pub fn is_host_access(&self) -> bool {
         self.netns == HOST && self.interface.as_str().starts_with(HOST_ACCESS_PREFIX)
     }
@@ -274,8 +277,8 @@ impl Local {
     pub fn workload(&self, catalog: &Catalog) -> Workload {
         let identity = access::Identity::new(&self.name, self.backend.as_ref(), Some(&self.policy));
         let mut workload = Workload::new(identity, Some(&self.policy), self.network, catalog);
-        // Device gateways and `host_access` endpoints get no egress rules. Devices reach the internet outside the
-        // tunnel, and the host through its uplink, so the rules would only break their DNS.
+        // Drop the egress rules of `host_access` endpoints and of gateways for devices (laptops and phones). The host
+        // and the devices don't reach the internet through these endpoints, so the rules would only break their DNS.
         workload.egress.take_if(|_| self.is_device_gateway() || self.is_host_access());
         workload
     }
@@ -306,7 +309,8 @@ impl Local {
         own.chain(self.egress_link.iter().flat_map(EgressLink::all_addresses))
     }
 
-    /// Checks for conflicts with another endpoint, whose assigned service ports are `given`.
+    /// Checks that this endpoint doesn't conflict with `other` over a key, name, interface or host port. `given` lists
+    /// the host ports that `other` has been assigned as a service backend.
     pub(super) fn check_conflicts(
         &self,
         (id, other): (EndpointId, &Self),
@@ -334,8 +338,8 @@ impl Local {
         Ok(())
     }
 
-    /// Instructions for the user to get this endpoint a new address on `network`. With `is_attached`, they
-    /// include detaching it first.
+    /// Builds the message that tells the user how to reattach this endpoint to `network`, so that it gets a new
+    /// address. If `is_attached`, the suggested command first detaches the endpoint.
     pub fn how_to_reattach(&self, network: &Name, is_attached: bool) -> String {
         let name = &self.name;
         if self.handed_over {

@@ -79,8 +79,8 @@ use crate::{
     tables::{RowChange, Tables, catalog::Catalog, services::Services},
 };
 
-/// If more endpoints change in one update, replanning their networks is faster than checking each endpoint
-/// for conflicts.
+/// Maximum number of changed endpoints that are checked for conflicts one by one. If more change in one update,
+/// replanning their networks is faster.
 const MAX_CONFLICT_CHECKS: usize = 64;
 
 /// The host's configuration, excluding anything created for endpoints.
@@ -92,8 +92,8 @@ pub struct Host {
     pub vxlan_port: u16,
     /// UDP port of encrypted overlays.
     pub sealed_port: u16,
-    /// The in-sandbox resolver address to which DNS queries sent to a gateway address are redirected. `None` if
-    /// redirection is disabled.
+    /// The resolver address, inside each sandbox, that receives the DNS queries that the container sends to its
+    /// gateway. `None` if such queries are not redirected.
     pub names_at: Option<SocketAddr>,
     /// The resolver address in each sandbox, unless DNS is off.
     pub resolver: Option<SocketAddr>,
@@ -103,7 +103,7 @@ pub struct Host {
     pub tunnels: Tunnels,
     /// The MTU of the path to other nodes, in bytes.
     pub uplink_mtu: u32,
-    /// Links of the host that are not ours, each with its MTU in bytes.
+    /// The host's links that netnode doesn't manage, each with its MTU in bytes.
     pub links: BTreeMap<LinkName, u32>,
     /// The names of the other hosts.
     pub names: BTreeMap<NodeId, String>,
@@ -140,7 +140,7 @@ pub struct Plan {
     pub mtus: BTreeMap<NetworkId, u32>,
     /// Local endpoints that have moved away, each with its new node.
     pub moved: BTreeMap<EndpointId, NodeId>,
-    /// The remote endpoints that conflict with each local endpoint, including by name.
+    /// For each local endpoint, the remote endpoints that have the same IP address, MAC address, ID or name.
     pub rivals: BTreeMap<EndpointId, Vec<Rival>>,
     /// The service ports assigned to local endpoints.
     pub ports: HostPorts,
@@ -150,7 +150,7 @@ pub struct Plan {
     pub sealed: BTreeMap<NetworkId, ipsec::Peers>,
     /// The parameters for testing the tunnel to each other host.
     pub path_params: BTreeMap<Path, PathParams>,
-    /// The routing rules and marks needed to coexist with foreign routing rules.
+    /// The routing rules and packet marks that netnode needs to coexist with the `ip rule` entries of other software.
     pub fit: Arc<Fit>,
 }
 
@@ -166,7 +166,8 @@ pub struct Planner {
     services: Arc<Services>,
     balances: Balances,
     forwards: Forwards,
-    /// Whether the rows of the other nodes have arrived, so that kernel entries without a row are stale.
+    /// Whether the other nodes' table rows have arrived since startup. Only then can a kernel entry that matches no row
+    /// be removed as stale.
     heard: bool,
     /// Sandboxes that an endpoint has left, and that may still need cleanup.
     left: BTreeSet<String>,
@@ -230,7 +231,7 @@ impl Planner {
         Ok(())
     }
 
-    /// Whether the rows of the other nodes have arrived.
+    /// Whether this node has received the other nodes' table rows since it started.
     pub fn is_heard(&self) -> bool {
         self.heard
     }
@@ -241,7 +242,8 @@ impl Planner {
             self.handle_change(change);
         }
         self.stale |= !tables.revived().eq(self.tables.revived());
-        // The tables are now equal, but sharing their storage makes the next comparison cheap.
+        // The contents are already equal. Cloning makes both copies share their storage, so that the next comparison is
+        // cheap.
         self.tables = tables.clone();
     }
 
@@ -252,8 +254,8 @@ impl Planner {
             let row = row.as_ref().map(|held| (&*held.record, held.state));
             let seen = row.map(|(record, state)| (record, seen_as(&self.cut_off, place.0, state)));
             self.balances.put_endpoint(*network, place.0, place.1, seen);
-            // Local endpoints are planned from local state, so a change to this host's own row needs a new plan only if
-            // the endpoint is a backend.
+            // Local endpoints are planned from local state, and not from the rows that this host publishes. A change to
+            // such a row therefore needs a new plan only if the endpoint is a service backend.
             let before = self.tables.of(*network).and_then(|rows| rows.endpoint(*place));
             let serves = [before, row].into_iter().flatten().any(|(row, _)| row.backend.is_some());
             matters = place.0 != self.host.node || serves;
@@ -304,8 +306,8 @@ impl Planner {
             if listed != self.catalog.get(network) {
                 self.outdated.mark_containers_on(network, &self.locals);
             }
-            // Also replan a network that has lost its VNI or subnet, because its conflict message contains the name of
-            // the winning network.
+            // Also replan a network whose VNI or subnet belongs to an older network, because its error message contains
+            // that network's name, which may have changed.
             if listed != self.catalog.get(network) || catalog.displaced(network).is_some() {
                 self.outdated.networks.insert(network);
             }
@@ -358,7 +360,8 @@ impl Planner {
         self.host = host;
     }
 
-    /// Restores the mesh ingress ports of the previous run. Call this before the first plan.
+    /// Restores the ports on which this node accepted routing mesh traffic from other nodes before the daemon
+    /// restarted. Call this before the first plan.
     pub fn handle_entrances(&mut self, entrances: IngressPorts) {
         self.plan.mesh.entrances = entrances;
     }
@@ -372,19 +375,22 @@ impl Planner {
         }
     }
 
-    /// Treats the restored remote backends as failed, because no other node responds.
+    /// Call this if no other node responds after startup. The remote load balancer backends that were found in the
+    /// kernel at startup are then treated as failed.
     pub fn handle_alone(&mut self) {
         self.balances.fail_remembered();
         self.stale = true;
     }
 
-    /// Discards the restored backends, once another node's rows have arrived or there is no other node.
+    /// Discards the load balancer backends that were found in the kernel at startup. Call this once another node's rows
+    /// have arrived, or if the cluster has no other node.
     pub fn handle_met(&mut self) {
         self.balances.forget();
         self.stale = true;
     }
 
-    /// Records that the rows of the other nodes have arrived.
+    /// Records that this node has received the other nodes' table rows, so that kernel entries that match no row can be
+    /// removed.
     pub fn handle_heard(&mut self) {
         if !self.heard {
             self.outdated.networks.extend(self.networks.keys());
@@ -393,8 +399,8 @@ impl Planner {
         self.heard = true;
     }
 
-    /// Records that the kernel matches the last plan, so sandboxes without endpoints in that plan are now
-    /// clean.
+    /// Records that the last plan has been fully applied to the kernel. Sandboxes that had no endpoints in that plan
+    /// need no further cleanup.
     pub fn handle_settled(&mut self) {
         self.stale |= !self.left.is_empty();
         self.left.retain(|sandbox| self.outdated.containers.contains(sandbox));
@@ -487,7 +493,8 @@ impl Planner {
     }
 }
 
-/// A node's effective state for backend selection. A live node in `cut_off` is treated as suspected.
+/// The state of `node` to use when selecting load balancer backends. A live node counts as suspected if it is in
+/// `cut_off`, the set of nodes whose tunnel traffic is blocked.
 pub fn seen_as(cut_off: &BTreeSet<NodeId>, node: NodeId, state: OwnerState) -> OwnerState {
     let is_sound = matches!(state, OwnerState::Alive | OwnerState::Restarting);
     if is_sound && cut_off.contains(&node) { OwnerState::Suspect } else { state }

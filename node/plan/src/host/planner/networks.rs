@@ -105,7 +105,8 @@ impl Planner {
             }
             plan.rivals.extend(network.rivals.clone());
             plan.moved.extend(&network.moved);
-            // If two hosts share several networks, testing the first is enough.
+            // If this host shares several networks with another host, test the tunnel to that host only on the first
+            // network.
             for (path, params) in &network.path_params {
                 plan.path_params.entry(*path).or_insert(*params);
             }
@@ -172,8 +173,8 @@ impl Planner {
         own.map(|(id, local)| (id, local.record(&tunnels, mtu))).collect()
     }
 
-    /// The endpoint rows of a network. Local endpoints are taken from `own`, because their published rows lag
-    /// behind.
+    /// All endpoint rows of a network. This host's endpoints are taken from `own`, because the rows that it has
+    /// published may be out of date.
     fn endpoints_on<'a>(
         &'a self,
         network: NetworkId,
@@ -300,8 +301,8 @@ impl Planner {
     }
 }
 
-/// Removes the tunnel of a network that lost its VNI to another network. Containers keep their interfaces,
-/// and can still reach local containers.
+/// Removes the VXLAN tunnel of a network whose VNI belongs to an older network. Containers keep their interfaces, and
+/// can still reach containers on the same host.
 fn remove_tunnel(network: NetworkId, wanted: &mut Desired) {
     if let Some(links) = wanted.links.get_mut(&Netns::Network(network)) {
         *links = links.filtered(|_, link| !matches!(link.kind, Kind::Vxlan { .. }));

@@ -12,7 +12,7 @@ use crate::{
     tables::{Rows, catalog::Scope},
 };
 
-/// Identifies rows that this host publishes.
+/// Identifies a table row, or a group of related rows, that this host publishes to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OwnRow {
     /// An endpoint's row, and the rows with its aliases and policy labels.

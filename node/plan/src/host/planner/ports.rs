@@ -29,7 +29,7 @@ pub enum Hindrance {
     /// The host lacks the port's bind address. The address may be on another host, and may move here at any
     /// time.
     NoAddress {
-        /// Whether the port would be free if the address moved here.
+        /// Whether the port would be free if this host acquired the bind address.
         is_free: bool,
     },
     /// Another process listens on the port. Holds the error from the attempt to bind it.
@@ -49,17 +49,20 @@ pub struct MeshPorts {
     pub elsewhere: BTreeSet<PublishedPort>,
     /// The local endpoints that routing mesh ports forward to.
     pub led_to: BTreeSet<EndpointId>,
-    /// The ingress ports on which other nodes reach the local backends.
+    /// The ports on this node's ingress network address to which other nodes forward connections for the local
+    /// backends.
     pub entrances: IngressPorts,
-    /// Nodes of earlier releases, which forward only to published ports.
+    /// The nodes that run an earlier release. They forward routing mesh connections to other nodes only on the
+    /// published port number.
     pub earlier: BTreeSet<NodeId>,
-    /// The ports that `earlier` nodes forward to the wrong service, each with that service.
+    /// The published ports that the nodes in `earlier` forward to the wrong service, each with the service that
+    /// receives the connections instead.
     pub misled: BTreeMap<PublishedPort, ServiceId>,
 }
 
 impl Planner {
-    /// The ports that the next plan needs and the last plan lacked. The caller must first check whether
-    /// another process uses them.
+    /// The host ports that the next plan would newly publish. Before planning, the caller must check whether another
+    /// process uses them.
     pub fn ports_to_try(&self) -> BTreeSet<Published> {
         let given = &self.plan.ports.given;
         let serving = self.locals.values().filter_map(|local| local.backend.as_ref());
@@ -76,15 +79,15 @@ impl Planner {
         of_host.chain(of_mesh.map(|(.., port)| port.into())).collect_small()
     }
 
-    /// Records that another process listens on a port of the last plan. The port, or the range that contains
-    /// it, will be checked again.
+    /// Records that another process listens on a port that the last plan publishes. The availability of that port, or
+    /// of the range that contains it, will be checked again.
     pub fn handle_port_in_use(&mut self, port: &Published) {
         let has = |had: &Published| had.single(port.front.port).as_ref() == Some(port);
         self.plan.mesh.open.retain(|open| !has(&Published::from(*open)));
         for (id, given) in &mut self.plan.ports.given {
             if given.extract_if(.., |had| has(had)).count() > 0 {
-                // Mark the container now: with the port removed from the last plan, comparing plans won't
-                // reveal the change.
+                // Mark the container for replanning here. The port has just been removed from the stored plan, so
+                // comparing that plan with the next one won't reveal the change.
                 self.outdated.mark_container_of(*id, &self.locals);
             }
         }

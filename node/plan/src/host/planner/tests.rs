@@ -154,7 +154,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 impl Step {
-    /// The object that this step changes. A later step with the same key replaces this step.
+    /// A key that identifies the endpoint or peer that this step changes. A later step with the same key overwrites the
+    /// effect of this step.
     fn place(&self) -> (u8, NetworkId, u8, u8) {
         match self {
             Self::Endpoint { network, node, n, .. } => (0, *network, *node, *n),
@@ -197,8 +198,9 @@ impl Step {
 /// For each virtual IP in each namespace, the number of load balancer slots of each backend.
 type Shares = BTreeMap<(Netns, IpAddr), BTreeMap<IpAddr, usize>>;
 
-/// A plan without its history-dependent parts: the order of slots, and ingress ports that are reserved for
-/// future backends.
+/// Computes a plan, and strips the parts that depend on earlier plans so that two plans can be compared: the order of
+/// load balancer slots, and the ingress ports reserved for future backends. Also returns each backend's number of
+/// slots.
 fn comparable(planner: &mut Planner) -> (Plan, Shares) {
     let mut plan = planner.plan(&Busy::new()).clone();
     let mut shares = Shares::new();
@@ -222,7 +224,7 @@ fn comparable(planner: &mut Planner) -> (Plan, Shares) {
 proptest! {
     /// Compares planning after every step with planning once after applying the steps in another order.
     #[test]
-    fn plan_depends_only_on_the_current_state(steps in steps()) {
+    fn host_plan_is_the_same_regardless_of_the_order_of_input_changes(steps in steps()) {
         let mut slow = planner();
         let mut last = BTreeMap::new();
         for step in &steps {
@@ -304,7 +306,7 @@ fn port_used_by_another_process_is_published_only_once_free() {
 }
 
 #[test]
-fn detached_sandbox_stays_in_the_plan_until_cleanup_completes() {
+fn container_without_endpoints_stays_in_the_plan_until_its_links_are_removed() {
     let mut planner = planner();
     planner.handle_locals(Arc::new([(id(1), local(WEB, 1))].into()));
     planner.plan(&Busy::new());
@@ -316,7 +318,7 @@ fn detached_sandbox_stays_in_the_plan_until_cleanup_completes() {
 }
 
 #[test]
-fn stale_reconcile_report_does_not_end_sandbox_cleanup() {
+fn detached_sandbox_is_still_cleaned_up_if_a_plan_from_before_the_detach_completes() {
     let mut planner = planner();
     planner.handle_locals(Arc::new([(id(1), local(WEB, 1))].into()));
     planner.plan(&Busy::new());
@@ -409,7 +411,7 @@ fn publish(planner: &mut Planner, row: OwnRow) {
 proptest! {
     /// Rewriting the differing rows repairs all missing and orphaned rows.
     #[test]
-    fn own_rows_converge_to_local_state_after_lost_writes(
+    fn published_rows_are_repaired_to_match_local_endpoints_after_lost_writes(
         steps in steps(),
         lost in proptest::collection::vec(any::<bool>(), 20),
     ) {
@@ -429,7 +431,7 @@ proptest! {
 }
 
 #[test]
-fn own_row_check_includes_mesh_weights_on_the_ingress_network() {
+fn unpublished_backend_weights_of_the_routing_mesh_are_detected() {
     let ingress = NetworkId([4; 16]);
     let mut planner = planner();
     let all = catalog();
@@ -452,7 +454,7 @@ fn own_row_check_includes_mesh_weights_on_the_ingress_network() {
 }
 
 #[test]
-fn without_conntrack_labels_only_domain_rules_are_omitted() {
+fn kernel_without_conntrack_labels_gets_all_egress_rules_except_those_for_domain_names() {
     let with_egress = |egress: &str| {
         let mut job = local(WEB, 3);
         job.policy.egress = Some(egress.into());

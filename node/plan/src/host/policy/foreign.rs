@@ -70,8 +70,8 @@ impl ForeignRule {
         }
     }
 
-    /// Whether this rejecting rule blocks clients from reaching containers. Any other rejecting rule is a kill switch
-    /// for the host's own packets.
+    /// Whether this `prohibit`, `unreachable` or `blackhole` rule blocks clients from reaching containers. If not, the
+    /// rule is assumed to be a kill switch for the host's own packets, as VPNs install.
     fn bans_clients(&self, setup: &HostSetup, ours: &BTreeSet<IpNet>) -> bool {
         let is_ours = |net: IpNet| ours.iter().any(|own| own.contains(&net) || net.contains(own));
         let is_hosts = |net| setup.addresses.iter().any(|own| IpNet::from(own.addr()) == net);
@@ -89,26 +89,28 @@ impl ForeignRule {
 pub struct Routing {
     /// Priority of the first rule of the routing mesh, in place of [`PRIORITY`].
     pub mesh: BTreeMap<Family, u32>,
-    /// The IP versions in which a foreign rule has the same priority as the mesh rules. A jump over the mesh rules
-    /// would also skip that foreign rule.
+    /// The IP versions in which another program's rule has the same priority as the routing mesh's rules. No `goto`
+    /// rule may then skip the mesh rules, because it would skip the other program's rule too.
     pub shares_priority: BTreeSet<Family>,
     /// The rules for our subnets, followed by the rules for packet marks.
     pub rules: Vec<Rule>,
 }
 
-/// The rules and marks that adapt our links to a host's routing rules, and the cases that can't be handled.
+/// The routing rules and packet marks that keep netnode's networks working alongside other programs' routing rules, and
+/// the conflicts with those rules that netnode can't resolve.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fit {
     /// The routing rules to install.
     pub routing: Routing,
     /// The packet marks that those rules match.
     pub uplinks: Uplinks,
-    /// Foreign catch-all rules whose priority leaves no room for netnode's rules before them, each with the
-    /// minimum priority that it should have.
+    /// Other programs' catch-all rules whose priority number is too low for netnode's rules to fit before them. Each is
+    /// paired with the lowest priority that would leave enough room.
     pub too_early: Vec<(ForeignRule, u32)>,
-    /// Rules that ban clients, and that our rules would bypass. No rules are added for their IP version.
+    /// Other programs' rules that block clients from reaching containers, and that netnode's rules would bypass.
+    /// netnode adds no rules for the IP version of such a rule.
     pub bans: Vec<ForeignRule>,
-    /// Source-routed addresses that got no mark, because all marks are in use.
+    /// Host addresses that have source-based routing rules but got no packet mark, because all marks are in use.
     pub unmarked: Vec<IpAddr>,
 }
 
@@ -140,7 +142,8 @@ impl Fit {
 
     fn add_family_rules(&mut self, setup: &HostSetup, ours: &BTreeSet<IpNet>, family: Family) {
         let all = || setup.rules.iter().filter(|rule| rule.family == family);
-        // Our rules must follow the local table, which holds the gateway addresses.
+        // Place netnode's rules after the rule for the kernel's `local` table, because that table delivers packets for
+        // the gateway addresses on netnode's bridges.
         let local = all().find(|rule| rule.table == LOCAL_TABLE && rule.is_catch_all());
         let local = local.map_or(0, |rule| rule.priority);
         let lowest = local.saturating_add(1);
@@ -166,7 +169,8 @@ impl Fit {
         self.too_early.extend(early.map(|rule| ((*rule).clone(), free)));
         self.duplicate_source_rules(setup, &theirs, priority.saturating_add(1));
         if self.uplinks.marks.keys().any(|at| Family::of(*at) == family) {
-            // Use specific routes of the main table, but not the two /1 routes that emulate a default route.
+            // Let marked replies use the main table's specific routes first. Ignore its default route, and the two /1
+            // routes with which VPNs emulate a default route.
             let main = Rule { suppress: Some(1), ..Rule::new(family, priority, MAIN_TABLE) };
             self.routing.rules.push(Rule {
                 mark: mark::UPLINK,
@@ -176,8 +180,9 @@ impl Fit {
         }
     }
 
-    /// Duplicates the source rules of the host's addresses as mark rules, at priority `lowest` or later.
-    /// Addresses with equal rules share a mark.
+    /// For each host address that other programs' `ip rule from` rules match, allocates a packet mark and copies those
+    /// rules to match the mark instead. The copies have priority `lowest` or later. Addresses that match the same rules
+    /// share a mark.
     fn duplicate_source_rules(&mut self, setup: &HostSetup, theirs: &[&ForeignRule], lowest: u32) {
         let mut known: BTreeMap<Vec<Rule>, u32> = BTreeMap::new();
         let mut free =
@@ -226,12 +231,13 @@ mod tests {
     }
 
     #[test]
-    fn our_rules_are_placed_between_the_local_table_and_foreign_rules() {
+    fn netnode_ip_rules_come_after_the_local_table_and_before_other_programs_rules() {
         assert_eq!(
             fit(1, vec![all(0, LOCAL_TABLE), all(MAIN_PRIORITY, MAIN_TABLE)]),
             Fit::default()
         );
-        // On a host with VRFs, the rule for the local table comes after the foreign rules.
+        // On a host with VRFs, the rule for the `local` table comes after other programs' rules, so netnode needs no
+        // extra rules.
         assert_eq!(fit(1, vec![all(1000, 0), all(32_765, LOCAL_TABLE)]), Fit::default());
         for (local, theirs, expected) in [
             (0, 5270, (5267, 5269, 0)),
@@ -250,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn our_rules_never_bypass_a_foreign_reject_rule() {
+    fn netnode_ip_rules_never_bypass_another_programs_reject_rule() {
         for (priority, from, bans) in
             [(200, "10.81.0.0/24", 1), (50, "10.81.0.0/24", 0), (200, "192.0.2.1/32", 0)]
         {
@@ -261,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn uplink_marks_are_shared_and_limited_to_32() {
+    fn host_addresses_with_the_same_source_routing_rules_share_one_of_at_most_32_fwmarks() {
         let from = |net: &str, table| ForeignRule { from: net.parse().ok(), ..all(100, table) };
         let shared = fit(40, vec![from("192.0.2.0/24", 7), from("10.1.0.0/24", 8)]);
         assert_eq!((shared.uplinks.marks.len(), shared.routing.rules.len()), (40, 3));

@@ -13,14 +13,14 @@ use crate::{
 /// The host's network settings that netnode doesn't manage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostSetup {
-    /// Addresses of links that are not ours, each with its prefix length.
+    /// The addresses of the links that netnode doesn't manage, each with its prefix length.
     pub addresses: BTreeSet<IpNet>,
     /// The public networks to which the host has on-link routes. They can't be derived from `addresses` if an address
     /// is a /32 or /128, as with DHCPv6.
     pub lans: Vec<IpNet>,
-    /// Routing rules that are not ours, in the kernel's order.
+    /// The routing rules of other programs, in the kernel's order.
     pub rules: Vec<ForeignRule>,
-    /// Whether `br_netfilter` is on, in a kernel that has tables of the family `bridge`.
+    /// Whether `br_netfilter` is enabled and the kernel supports nftables tables of the `bridge` family.
     pub filters_bridges: bool,
     /// How the kernel tracks bridged connections, or `None` if it can't.
     pub bridge_tracking: Option<BridgeTracking>,

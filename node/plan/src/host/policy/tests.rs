@@ -37,7 +37,7 @@ fn settle(model: &mut Model, wanted: Option<&Policy>) -> Vec<PolicyChange> {
 }
 
 #[test]
-fn rules_are_installed_once_and_removed_when_unused() {
+fn policy_routing_rules_are_installed_once_and_removed_when_unused() {
     let mut model = model();
     assert_eq!(settle(&mut model, Some(&policy())).len(), 6);
     assert_eq!(settle(&mut model, Some(&policy())), []);
@@ -48,7 +48,7 @@ fn rules_are_installed_once_and_removed_when_unused() {
 }
 
 #[test]
-fn non_mesh_packets_skip_long_lists_of_per_node_rules_but_never_a_foreign_rule() {
+fn goto_rule_skips_many_per_node_ip_rules_unless_it_would_skip_another_programs_rule() {
     let rules = |count: u8, routing: &Routing| {
         let nodes = (1..=count).map(|it| ((it.into(), Family::V4), IpAddr::from([10, 9, 0, it])));
         let rules = Policy { nodes: nodes.collect(), ..policy() }.rules(routing).into_iter();
@@ -73,7 +73,7 @@ fn non_mesh_packets_skip_long_lists_of_per_node_rules_but_never_a_foreign_rule()
 }
 
 #[test]
-fn routes_are_added_before_rules_and_removed_after_rules() {
+fn routes_are_added_before_the_ip_rules_that_select_them_and_removed_after_those_rules() {
     let mut model = model();
     let changes = settle(&mut model, Some(&policy()));
     let rules = changes.iter().skip_while(|change| matches!(change, PolicyChange::PutRoute(_)));
@@ -106,7 +106,7 @@ fn missing_routing_rules_are_restored_and_extra_rules_are_removed() {
 }
 
 #[test]
-fn policy_routes_wait_for_their_link_and_are_removed_with_the_link() {
+fn policy_routes_are_added_only_once_the_mesh_link_is_up_and_are_removed_with_that_link() {
     let mut model = model();
     let link = |model: &mut Model, change: fn(&mut SeenLink)| {
         change(model.seen.get_mut(&Netns::Host).unwrap().get_mut(&name("mesh0")).unwrap());
@@ -134,7 +134,7 @@ fn mesh_link_has_neighbour_entries_for_the_policy_route_gateways() {
 }
 
 #[test]
-fn our_duplicate_of_a_foreign_routing_rule_is_reordered_after_the_original() {
+fn netnode_copy_of_another_programs_ip_rule_is_moved_after_the_original() {
     let copy = Rule { mark: mark::UPLINK, mask: u32::MAX, ..Rule::new(Family::V4, 100, 7) };
     let routing = Routing { rules: [copy.clone()].into(), ..Routing::default() };
     let seen =

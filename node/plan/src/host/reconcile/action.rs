@@ -59,17 +59,17 @@ pub enum Action {
     },
     /// Changes the host's policy routing.
     Policy(policy::PolicyChange),
-    /// Flushes the conntrack entries of connections to virtual IPs that were never translated to a backend, or whose
-    /// backend must not keep its existing connections.
+    /// Flushes the stale conntrack entries of connections to virtual IPs. An entry is stale if it was never translated
+    /// to a backend, or if its backend's existing connections must be closed.
     EndFlows {
         /// The namespace whose entries are flushed.
         at: Netns,
         /// The load balancing state of each network.
         balances: Vec<Balance>,
-        /// Addresses that are no longer balanced.
+        /// The virtual IPs that have been removed from the load balancer.
         gone: BTreeSet<IpAddr>,
     },
-    /// Flushes conntrack entries that contradict the host's published ports.
+    /// Flushes the conntrack entries whose NAT translation doesn't match the host's current published ports.
     FlushConntrack {
         /// The namespace whose entries are flushed.
         at: Netns,
@@ -100,7 +100,8 @@ impl Action {
         )
     }
 
-    /// Whether the action affects a forwarding or neighbour entry, locally or in the caches of neighbours.
+    /// Whether the action changes a forwarding database entry or a neighbour entry, either on this host or, through an
+    /// announcement, in the caches of neighbours.
     pub fn is_entry(&self) -> bool {
         let Self::Change { change, .. } = self else { return false };
         matches!(
@@ -141,7 +142,7 @@ impl fmt::Display for Action {
 /// A change to a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LinkChange {
-    /// Sets the alias, which holds the ownership mark.
+    /// Sets the interface alias (`ifalias`), in which netnode records that it manages the link.
     Mark(Mark),
     /// Sets a sysctl. Skipped if the kernel does not support it.
     Setting(Setting, u32),
@@ -169,8 +170,9 @@ pub enum LinkChange {
     PutTableRoute(u32, Route),
     /// Removes a route from the table with this number.
     RemoveTableRoute(u32, Route),
-    /// Adds the rule that selects the reply table for packets from an address. `None` stands for the IPv6 datagrams
-    /// that have no other route, because a UDP server that listens on all addresses replies without a source address.
+    /// Adds an `ip rule` that sends packets from this source address to the routing table for replies. With `None`, the
+    /// rule instead catches IPv6 datagrams that have no other route, because a UDP server that listens on all addresses
+    /// replies without setting a source address.
     ///
     /// The rules outlive the link, but have no effect once the table is empty.
     AddReplyRule(Option<IpAddr>),

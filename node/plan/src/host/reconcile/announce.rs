@@ -34,9 +34,10 @@ pub type Neighbour = (IpAddr, Mac);
 /// The two forms of gratuitous ARP (RFC 5227, section 3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ArpForm {
-    /// For physical networks, where some devices ignore unsolicited replies.
+    /// An ARP request, which is used on physical networks because some devices ignore unsolicited replies.
     Request,
-    /// For our own bridges. Linux accepts both forms, but a request costs a route lookup in every container.
+    /// An ARP reply, which is used on netnode's own bridges. Linux accepts both forms, but a request costs a route
+    /// lookup in every container.
     Reply,
 }
 
@@ -56,8 +57,8 @@ pub(super) fn plan(kept: &[LinkStates<'_>], changes: &[Action]) -> Vec<Action> {
     if by_link.is_empty() {
         return actions;
     }
-    // Consider only bridges that already existed. No sandbox is attached before its bridge is created, so on a new
-    // bridge no neighbour has stale entries.
+    // Announce only on bridges that existed before this plan. A new bridge has had no containers attached, so none can
+    // have stale neighbour entries.
     let bridges =
         kept.iter().filter(|(_, _, link, there)| link.kind == Kind::Bridge && there.mark.is_some());
     let bridges: BTreeMap<_, _> =
@@ -117,8 +118,10 @@ fn may_need_announcement(change: &LinkChange) -> bool {
     matches!(change, Mac(_) | AddAddress(_) | PutNeighbour(..) | Setting(..))
 }
 
-/// The link's own addresses that are new, or all of them if its MAC address is new or a container runtime has just moved
-/// it. The runtime sets the addresses itself, but the move resets the link's settings.
+/// The link's addresses that must be announced to neighbours. These are the newly added addresses, or all addresses if
+/// the MAC address has changed or a container runtime has just moved the link.
+///
+/// A runtime adds the addresses itself, so its move is detected from the link's sysctls, which the move resets.
 fn new_addresses(link: &Link, changes: &[&LinkChange]) -> Vec<Neighbour> {
     let Some(mac) = link.mac else { return Vec::new() };
     let all = changes.iter().any(|change| match change {

@@ -1,6 +1,6 @@
-//! Adapts the desired state of a link to the choices that its container has made.
+//! Adapts the desired state of a link so that netnode doesn't undo sysctl changes made inside the container.
 //!
-//! netnode sets the sysctls of a link when it creates the link. From then on, they belong to the container.
+//! netnode sets the sysctls of a link when it creates the link. From then on, the container may change them.
 
 use alloc::borrow::Cow;
 
@@ -10,8 +10,8 @@ use crate::host::links::{Link, SeenLink, Setting};
 pub(super) fn adapt<'a>(link: &'a Link, there: &SeenLink) -> Cow<'a, Link> {
     let mut link = Cow::Borrowed(link);
     let exists = there.mark == Some(link.mark);
-    // netnode still controls a sysctl that has the desired value. It also controls a sysctl that has the kernel's
-    // default on a link that a container runtime has moved, because the move resets sysctls.
+    // Keep enforcing a sysctl only if the container has not changed it. That is the case if it has the desired value,
+    // or if it has the kernel's default and a container runtime has moved the link, because the move resets sysctls.
     let is_ours = |setting: &Setting, wanted: &u32| {
         let seen = there.settings.get(setting).copied();
         seen == Some(*wanted) || (link.handed_over && seen == setting.container_default())

@@ -100,7 +100,8 @@ pub fn plan(wanted: &Wanted, seen: &Seen) -> Plan {
         let change = |change| Action::Change { at: (*at).clone(), name: (*name).clone(), change };
         plan.actions.extend(entry_changes(link, there).into_iter().map(change));
     }
-    // Announce last, so that the entries for the neighbours' traffic already exist.
+    // Send gratuitous ARP and neighbour advertisements last, so that the forwarding entries already exist when
+    // neighbours react to them.
     plan.actions.extend(announce::plan(&kept, &plan.actions));
     bring_up_loopbacks(&mut plan.actions, wanted, seen);
     for place in seen.keys().filter(|place| !wanted.contains_key(*place)) {
@@ -136,7 +137,8 @@ struct Comparison<'a> {
     seen: &'a Seen,
     /// Maps the peer end of each veth pair to the end that creates the pair.
     veth_creators: BTreeMap<LinkRef<'a>, LinkRef<'a>>,
-    /// Marks of links that a container runtime moves: they may be in any namespace.
+    /// The ownership marks (interface aliases) of the links that a container runtime moves into containers. Such a link
+    /// may be in any namespace.
     handed_over: BTreeSet<Mark>,
 }
 
@@ -187,8 +189,8 @@ impl<'a> Comparison<'a> {
                     self.veth_creators.get(&end).and_then(|creator| self.observed_link(*creator));
                 creator.is_some_and(is_veth)
             }
-            // Keep an existing tunnel that uses privileged source ports even if they aren't required, because
-            // recreating a tunnel loses packets.
+            // If privileged source ports are not required, keep the existing VXLAN device whether or not it uses them,
+            // because recreating the device loses packets.
             (
                 Kind::Vxlan { vni, port, local, low_ports: false },
                 Some(Kind::Vxlan { vni: v, port: p, local: l, .. }),
@@ -334,7 +336,9 @@ fn route_changes(link: &Link, there: &SeenLink, changes: &mut Vec<LinkChange>) {
     for has_gateway in [false, true] {
         let new =
             link.routes.difference(&there.routes).filter(|it| it.via.is_some() == has_gateway);
-        // After a rollback, an earlier release may have replaced the route with its own.
+        // If a default route that netnode added earlier is missing, the container has removed it, so don't add it
+        // again. The exception is when another route to the same destination exists, which an earlier release may have
+        // put there after a rollback.
         let is_replaced = |it: &Route| there.routes.iter().any(|other| other.to == it.to);
         let was_removed = |it: &Route| {
             it.record().is_some_and(|record| there.table_routes.contains(&record))
@@ -344,8 +348,8 @@ fn route_changes(link: &Link, there: &SeenLink, changes: &mut Vec<LinkChange>) {
         changes.extend(new.map(LinkChange::PutRoute));
     }
     changes.extend(there.routes.difference(&link.routes).cloned().map(LinkChange::RemoveRoute));
-    // Routes in other tables are added last, because a later plan takes their presence as proof that the preceding
-    // changes were applied.
+    // Add the routes in tables other than the main table last, because a later plan takes their presence as proof that
+    // all preceding changes to this link were applied.
     for (table, route) in link.table_routes.difference(&there.table_routes) {
         if *table == REPLY_TABLE && route.to.addr().is_unspecified() {
             let is_v6 = route.to.addr().is_ipv6();

@@ -136,8 +136,8 @@ impl Model {
         }
     }
 
-    /// Removes the state that the kernel deletes with a link: its routes and, before Linux 6.16, its `netdev`
-    /// chains.
+    /// Removes the state that the kernel deletes together with a link: the link's routes and, before Linux 6.16, its
+    /// nftables `netdev` chains.
     fn remove_dependents(&mut self, at: &Netns, name: &LinkName) {
         if *at == Netns::Host {
             self.policy.routes.retain(|route| route.link != *name);

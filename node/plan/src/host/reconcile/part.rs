@@ -57,8 +57,9 @@ impl Part {
             if !matches!(at, Netns::Sandbox(_)) {
                 return Some((at.clone(), select_links(links, names)));
             }
-            // In a sandbox, compare the unmarked links and the links of the affected endpoints. If the sandbox was
-            // reread, it may contain other links of ours that a container runtime moved there.
+            // In a sandbox, compare only the links of the affected endpoints and the links that netnode doesn't manage.
+            // Skip netnode's other links, which a container runtime may have moved into the sandbox since it was last
+            // read.
             let is_of = |link: &SeenLink| link.mark.is_none_or(|mark| self.marks.contains(&mark));
             let links = links.iter().filter(|(_, link)| is_of(link));
             Some((at.clone(), links.map(|(name, link)| (name.clone(), link.clone())).collect()))
@@ -67,8 +68,9 @@ impl Part {
     }
 }
 
-/// Collects the changed links with their marks, the namespaces of their veth peers, and any added or removed
-/// namespaces.
+/// Returns the names of the links that differ between `before` and `now`, by namespace, and the ownership marks of
+/// those links. The map also has an entry for each namespace that was added or removed, or that holds the veth peer of
+/// a changed link.
 fn changed_links(
     before: &Wanted,
     now: &Wanted,

@@ -109,7 +109,7 @@ fn one_changed_fdb_entry_yields_one_action() {
 }
 
 #[test]
-fn lost_links_are_created_again() {
+fn externally_deleted_links_are_recreated() {
     let whole = {
         let mut model = model();
         settle(&mut model, &wanted());
@@ -138,7 +138,8 @@ fn interface_moved_by_a_runtime_is_neither_recreated_nor_removed() {
     on_host.insert(Netns::Host, Links::from([(waiting.clone(), end)]));
     let mut model = model();
     settle(&mut model, &on_host);
-    // The runtime takes the link and renames it. Nothing changes until the runtime reports that.
+    // Simulate a container runtime that moves the link into the sandbox and renames it. Reconciliation must change
+    // nothing until the runtime reports the move.
     let mut link = model.seen.get_mut(&Netns::Host).unwrap().remove(&waiting).unwrap();
     (link.up, link.settings) = (true, BTreeMap::new());
     link.addresses.insert("10.0.0.3/24".parse().unwrap(), false);
@@ -147,7 +148,7 @@ fn interface_moved_by_a_runtime_is_neither_recreated_nor_removed() {
     let mut in_sandbox = wanted();
     let end = in_sandbox.get_mut(&sandbox()).unwrap().get_mut(&name("eth0")).unwrap();
     (end.handed_over, end.routes) = (true, BTreeSet::new());
-    // Meanwhile, another endpoint joins that sandbox.
+    // Before the runtime has reported the move, another endpoint joins the same sandbox.
     let mut more = on_host.clone();
     let mark = Mark::endpoint(NETWORK, EndpointId([4; 16]));
     let kind = Kind::Veth { peer_at: sandbox(), peer: name("eth1") };
@@ -159,7 +160,8 @@ fn interface_moved_by_a_runtime_is_neither_recreated_nor_removed() {
     assert!(!steps.actions.iter().any(|step| matches!(step, Action::RemoveLink { .. })));
     let changes = settle(&mut model, &in_sandbox);
     assert!(changes.iter().all(|step| matches!(step, Action::Change { .. })), "{changes:?}");
-    // The sandbox is cleaned up while the runtime moves the link back.
+    // Remove all desired links from the sandbox, as happens while the runtime is moving the link back to the host.
+    // Reconciliation must leave the link alone.
     on_host.insert(sandbox(), Links::new());
     assert_eq!(settle(&mut model, &on_host), []);
     on_host.remove(&network);
@@ -200,7 +202,7 @@ fn links_and_entries_not_managed_by_netnode_are_left_unchanged() {
 }
 
 #[test]
-fn conflicting_foreign_link_is_reported_and_other_links_are_created() {
+fn name_clash_with_an_unmanaged_interface_is_reported_and_other_links_are_still_created() {
     let mut model = model();
     let links = model.seen.get_mut(&sandbox()).unwrap();
     links.insert(name("eth0"), SeenLink { up: true, ..SeenLink::default() });
@@ -215,7 +217,7 @@ fn conflicting_foreign_link_is_reported_and_other_links_are_created() {
 }
 
 #[test]
-fn missing_sandbox_is_reported() {
+fn missing_container_namespace_is_reported() {
     let mut model = model();
     model.seen.remove(&sandbox());
     let plan = plan(&wanted(), &model.seen);
@@ -223,7 +225,7 @@ fn missing_sandbox_is_reported() {
 }
 
 #[test]
-fn ownership_marks_round_trip_through_text() {
+fn link_ownership_marks_round_trip_through_the_interface_alias_text() {
     for endpoint in [None, Some(EndpointId([5; 16]))] {
         let mark = Mark { network: NETWORK, endpoint };
         assert_eq!(mark.to_string().parse(), Ok(mark));

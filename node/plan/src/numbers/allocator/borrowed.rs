@@ -14,14 +14,15 @@ use netdb_gossip_core::{identity::NodeId, time::Time};
 use super::{Allocator, Output, Source};
 use crate::numbers::{ring, spaces::SpaceId};
 
-/// The table of borrowed numbers in the cluster network. A key is the space, the number and its user; values
-/// are empty.
+/// The cluster-wide table of numbers (addresses, subnets and VNIs) that a node uses although another node holds their
+/// range. A key consists of the allocation space, the number and the node that uses it. Values are empty.
 pub const BORROWED: &str = "borrowed";
-/// Interval for reconciling the rows with the numbers in use. Allocations are restored within this time after
-/// a start.
+/// The interval for updating the table of borrowed numbers to match the numbers that this node uses. After startup, the
+/// daemon restores its allocations within this time.
 pub(super) const RECONCILE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The decoded key of a row: space, number and user.
+/// The decoded key of a row in the table of borrowed numbers: the allocation space, the number, and the node that uses
+/// the number.
 pub(super) type Loan = (SpaceId, u128, NodeId);
 
 impl<Q, T> Allocator<Q, T> {
@@ -34,13 +35,14 @@ impl<Q, T> Allocator<Q, T> {
         self.report_borrowers(now, changed);
     }
 
-    /// Whether this node has used numbers from other nodes' ranges since the last reconciliation.
+    /// Whether this node has used an address or other number from another node's range since the table of borrowed
+    /// numbers was last reconciled.
     pub fn borrows(&self) -> bool {
         !self.spaces_with_loans.is_empty()
     }
 
-    /// Reports the current users of these numbers to the rings, which already track this node's own
-    /// allocations.
+    /// For each of these borrowed numbers, tells the allocator of its space which other node uses it, if any. This node
+    /// is excluded, because its own allocations are already tracked.
     pub(super) fn report_borrowers(&mut self, now: Time, loans: Vec<Loan>) {
         for (id, number, _) in loans {
             let all = self.loans.range((id, number, NodeId([0; 16]))..=(id, number, MAX_NODE_ID));
@@ -77,7 +79,7 @@ impl<Q, T> Allocator<Q, T> {
         self.prune_inheritances();
     }
 
-    /// Whether a space has no ranges, because its network was removed.
+    /// Whether an allocation space has no ranges left in the table, which means that its network was removed.
     pub(super) fn is_removed(&self, id: SpaceId) -> bool {
         self.rows.range((id, 0)..=(id, u128::MAX)).next().is_none()
     }

@@ -11,7 +11,8 @@ use crate::numbers::{
 };
 
 impl<Q, T> Allocator<Q, T> {
-    /// Opens a space, with `called` as its display name. Returns `false` if it is already open.
+    /// Starts managing an allocation space, such as the addresses of one subnet. `called` is its name in messages.
+    /// Returns `false` if the space is already open.
     pub fn open(
         &mut self,
         now: Time,
@@ -52,7 +53,8 @@ impl<Q, T> Allocator<Q, T> {
         true
     }
 
-    /// Closes a space. Set `erase` if the space was removed, to also delete the rows of its ranges.
+    /// Stops managing an allocation space. Set `erase` if the space was removed from the cluster, to also delete the
+    /// rows of its ranges.
     pub fn close(&mut self, id: SpaceId, erase: bool) {
         if let Some(open) = self.spaces.remove(&id) {
             self.due.remove(&(open.due, id));
@@ -66,7 +68,8 @@ impl<Q, T> Allocator<Q, T> {
         }));
     }
 
-    /// Requests a number. `taker` is the caller's token, which is returned in the output with the result.
+    /// Requests the allocation of a number (an address, subnet or VNI) from the space `id`. The result arrives as an
+    /// output that carries the caller's token, `taker`.
     ///
     /// # Errors
     /// The space is not open.
@@ -97,14 +100,14 @@ impl<Q, T> Allocator<Q, T> {
         }
     }
 
-    /// Keeps an explicitly requested number in this node's ranges even after its release, so that its user can get it
-    /// again.
+    /// Pins a number that a user requested explicitly, such as a static IP address. It stays in this node's ranges even
+    /// after its release, so that the same user can get it again.
     pub fn keep_fixed(&mut self, now: Time, id: SpaceId, number: u128) {
         self.with_space(now, id, |open| open.ring.keep_fixed(now, number));
     }
 
-    /// Updates which node uses each number, according to the rows of kind `by`. `None` means that no row of that kind
-    /// uses the number any more.
+    /// Records which node uses each number, as reported by one kind of table row, `by`. A user of `None` means that no
+    /// row of that kind uses the number any more.
     pub fn change_users(
         &mut self,
         now: Time,

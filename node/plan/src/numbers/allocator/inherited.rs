@@ -18,8 +18,8 @@ use crate::numbers::{
     spaces::SpaceId,
 };
 
-/// The table of inherited ranges in the cluster network. A key is the space, the first number and the former
-/// holder. The value is the end of the range.
+/// The cluster-wide table of allocation ranges that were taken over from lost nodes. A key consists of the allocation
+/// space, the range's first number and its former holder. The value is the end of the range.
 pub const INHERITED: &str = "inherited";
 /// Maximum number of rows per space. A limit is needed because some former holders, such as spot instances, never
 /// return to delete their rows. The oldest rows are deleted first.
@@ -71,8 +71,11 @@ impl<Q, T> Allocator<Q, T> {
         }
     }
 
-    /// Deletes obsolete rows. A node that has returned deletes the rows for its former ranges, after
-    /// recording the numbers that it still uses as borrowed. The holder of a range deletes all other rows.
+    /// Deletes the obsolete rows that record ranges taken over from lost nodes.
+    ///
+    /// If the lost node returns, it deletes the rows about its former ranges itself, after recording the numbers that
+    /// it still uses as borrowed. Otherwise the range's current holder deletes the row, once the lost node can't return
+    /// or the space has too many rows.
     pub(super) fn prune_inheritances(&mut self) {
         let mut expired = Vec::new();
         for key @ (id, start, from) in self.inheritances.keys() {

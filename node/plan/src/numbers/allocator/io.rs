@@ -20,7 +20,7 @@ pub enum Output<Q, T> {
         /// The new value; `None` deletes the row.
         value: Option<Vec<u8>>,
     },
-    /// Write or delete a row of a `Cluster` table. Nothing waits for the result.
+    /// Write or delete a row of a persistent, cluster-wide table. The caller doesn't report the result of this write.
     Annotate {
         /// [`BORROWED`](super::BORROWED) or [`INHERITED`](super::INHERITED).
         table: &'static str,
@@ -61,7 +61,7 @@ pub enum Output<Q, T> {
         /// The cause of the failure.
         why: Refusal,
     },
-    /// This node has durably bootstrapped a new space, and holds all its numbers.
+    /// This node has stored the first row of a new allocation space on disk, and holds the whole space as one range.
     Founded(SpaceId),
     /// A space is filling up. Emitted once for each warning level.
     Warn {
@@ -76,11 +76,13 @@ pub enum Output<Q, T> {
     ReadRanges,
 }
 
-/// Matches the result of a write or request to the ring that issued it.
+/// Identifies a table write or a request to a peer, so that its result can be passed back to the allocation space that
+/// issued it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket {
     pub(super) space: SpaceId,
-    /// Distinguishes reopenings of a space, so that results for a closed ring are ignored.
+    /// A counter that differs each time the allocation space is opened, so that results from before it was closed and
+    /// reopened are ignored.
     pub(super) opening: u64,
     pub(super) id: u64,
 }

@@ -1,4 +1,4 @@
-//! Frames a ring's request with its space ID, so that all rings can share one request topic.
+//! Prefixes each request to a peer with the ID of its allocation space, so that all spaces can share one request topic.
 
 use alloc::vec::Vec;
 
@@ -23,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn request_frame_carries_its_space_id() {
+    fn allocator_request_round_trips_with_the_id_of_its_allocation_space() {
         let body = frame_request(SpaceId::Vni, b"question");
         assert_eq!(question_in(&body), Some((SpaceId::Vni, &b"question"[..])));
         assert_eq!(question_in(&[9, b'v']), None);

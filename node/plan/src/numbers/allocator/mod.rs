@@ -56,8 +56,8 @@ pub const RANGES: &str = "ranges";
 /// How often to call [`Allocator::handle_cluster`] without an event, because the roster also changes with
 /// time.
 pub const ROSTER_PERIOD: core::time::Duration = core::time::Duration::from_secs(5);
-/// How long a starting node waits for its peers before it allocates from the ranges on its disk. A live peer
-/// responds sooner, and reveals which of these ranges the node has lost.
+/// How long a starting node waits for its peers before it allocates from the ranges stored on its disk. A live peer
+/// responds within this time, and reveals whether other nodes have taken over any of those ranges.
 pub const STARTUP_WAIT: core::time::Duration = core::time::Duration::from_secs(3);
 /// Maximum number of peer requests awaiting a response. Beyond it, the oldest is dropped and its sender
 /// retries.
@@ -83,23 +83,25 @@ pub struct Allocator<Q, T> {
     due: BTreeSet<(Time, SpaceId)>,
     /// The local copy of [`RANGES`], including spaces that are not open.
     rows: BTreeMap<(SpaceId, u128), Row>,
-    /// The table of borrowed numbers.
+    /// The local copy of the table of borrowed numbers, which nodes use although other nodes hold their ranges.
     loans: BTreeSet<borrowed::Loan>,
-    /// The spaces in which this node has borrowed numbers, whether or not their rows could be written.
+    /// The allocation spaces in which this node uses numbers from other nodes' ranges, even if it has failed to record
+    /// them in the table of borrowed numbers.
     spaces_with_loans: BTreeSet<SpaceId>,
     /// When to reconcile `loans` with the numbers in use.
     next_reconcile: Time,
-    /// The table [`INHERITED`].
+    /// The local copy of the table [`INHERITED`], which lists the ranges that were taken over from lost nodes.
     inheritances: BTreeMap<borrowed::Loan, inherited::Inheritance>,
     /// The deadline of the startup wait for peers, or `None` after it has passed.
     startup_deadline: Option<Time>,
-    /// The cluster snapshot last passed to the rings.
+    /// The cluster membership and sync state that was last passed to the allocator of each space.
     peers: Peers,
     /// Nodes that are about to leave the cluster.
     departing: BTreeSet<NodeId>,
-    /// A newer snapshot, held back until [`RANGES`] has been read.
+    /// A newer value for `peers`, which takes effect only after the table [`RANGES`] has been reread.
     next_peers: Option<Peers>,
-    /// When to check for low reserves next.
+    /// When to next check whether this node is running low on free numbers in any space, and should prefetch more from
+    /// its peers.
     next_prefetch: Time,
     /// Restored allocations for spaces that are not open yet.
     restored: BTreeMap<SpaceId, Vec<u128>>,
@@ -109,8 +111,8 @@ pub struct Allocator<Q, T> {
 }
 
 impl<Q, T> Allocator<Q, T> {
-    /// Creates an allocator with no spaces. Supply the stored rows of [`RANGES`] before opening a space, or
-    /// its ring will treat its own ranges as unverified.
+    /// Creates an allocator with no open spaces. Supply the stored rows of [`RANGES`] before opening a space. Otherwise
+    /// this node has no record of having written its own ranges, and can't use them until it has verified them.
     pub fn new(me: NodeId, config: Config, now: Time) -> Self {
         Self {
             me,
@@ -171,7 +173,7 @@ impl<Q, T> Allocator<Q, T> {
         self.peers.is_trusted()
     }
 
-    /// The ring of a space that is open.
+    /// The allocator of one space, or `None` if that space is not open.
     pub fn ring(&self, id: SpaceId) -> Option<&Ring> {
         self.spaces.get(&id).map(|open| &open.ring)
     }
@@ -282,8 +284,8 @@ impl<Q, T> Allocator<Q, T> {
         }
     }
 
-    /// Handles the result of a write, which is durable if `taken` and was refused otherwise. `shown` is the
-    /// row's current value in the table.
+    /// Handles the result of a table write. `taken` is `true` if the write is durable, and `false` if the table refused
+    /// it. `shown` is the row's current value in the table.
     pub fn handle_write(&mut self, now: Time, write: Ticket, taken: bool, shown: Option<&Entry>) {
         let shown = shown.and_then(decode_row);
         let open = self.spaces.get_mut(&write.space);

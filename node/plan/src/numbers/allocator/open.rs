@@ -6,7 +6,8 @@ use netdb_gossip_core::{identity::NodeId, time::Time};
 
 use crate::numbers::{ring::Ring, usage::Alarm};
 
-/// A kind of row that can use numbers. A number is in use as long as any source uses it.
+/// A kind of table row that can mark addresses, subnets or VNIs as used. A number is in use as long as a row of any
+/// kind uses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {
     /// Networks, which use pool subnets and VNIs, and the routes of hosts.
@@ -19,7 +20,7 @@ pub enum Source {
     Borrowed,
 }
 
-/// This node's role in bootstrapping a space.
+/// Whether and when this node initialises an allocation space, by writing its first range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Another node bootstraps the space, or has done so.
@@ -34,7 +35,7 @@ pub enum Role {
     Owner,
 }
 
-/// An open space. `T` is the token of a pending allocation.
+/// The state of one allocation space that this node is managing. `T` is the caller's token for a pending allocation.
 #[derive(Debug)]
 pub(super) struct OpenSpace<T> {
     pub(super) ring: Ring,
@@ -43,7 +44,7 @@ pub(super) struct OpenSpace<T> {
     pub(super) is_local: bool,
     /// A sequence number that distinguishes reopenings of the same space.
     pub(super) opening: u64,
-    /// The ring's entry in the allocator's timeout queue.
+    /// The time under which this space is listed in the allocator's timeout queue.
     pub(super) due: Time,
     /// The tokens of pending allocations, by the ring's request ID.
     pub(super) requesters: BTreeMap<u64, T>,
@@ -73,8 +74,8 @@ impl<T> OpenSpace<T> {
         open
     }
 
-    /// Bootstraps the space if necessary. This waits until the ring is in sync, because another node may have
-    /// done it.
+    /// Writes the first range of the allocation space, if that is this node's task. This waits until the node is in
+    /// sync with its peers, because another node may already have written it.
     pub(super) fn bootstrap_if_ready(&mut self) {
         if self.needs_bootstrap && self.ring.is_synced() {
             (self.needs_bootstrap, self.is_bootstrapping) = (false, true);

@@ -10,14 +10,15 @@ use super::Allocator;
 
 /// The base interval between checks for a space whose reserve is low.
 pub(super) const RESERVE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Limits the whole cluster to about 100 searches per second, however many nodes join simultaneously.
+/// The delay between one node's requests for spare ranges, per node in the cluster. It limits the whole cluster to
+/// about 100 such searches per second, however many nodes join simultaneously.
 const SEARCH_SPACING_PER_NODE: Duration = Duration::from_millis(10);
 /// Prefetching stops at this total number of ranges, because every node stores a row for each range.
 const MAX_RANGES_FOR_PREFETCH: usize = 131_072;
 
 impl<Q, T> Allocator<Q, T> {
-    /// Schedules the next reserve check early, so that this node obtains numbers of a new space while its creator,
-    /// which holds all of them, is still running.
+    /// Brings the next prefetch forward after an allocation space has been created. The creator initially holds the
+    /// whole space, so this node should obtain a range while the creator is still running.
     pub(super) fn prefetch_soon(&mut self, now: Time) {
         self.next_prefetch = self.next_prefetch.min(now + self.search_spacing());
     }
@@ -27,7 +28,8 @@ impl<Q, T> Allocator<Q, T> {
             .saturating_mul(u32::try_from(self.peers.others() + 1).unwrap_or(u32::MAX))
     }
 
-    /// If a check is due, starts a prefetch in the first ring whose reserve is low.
+    /// If a check is due, finds the first allocation space in which this node is low on free numbers, and asks peers
+    /// for more.
     pub(super) fn prefetch_if_due(&mut self, now: Time) {
         if now < self.next_prefetch {
             return;

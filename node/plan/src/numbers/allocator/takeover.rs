@@ -1,5 +1,5 @@
-//! Applies a takeover from lost nodes, or the handover before this node leaves, to the rings of all shared
-//! spaces.
+//! Reassigns allocation ranges in all cluster-wide spaces at once, either to take them over from permanently failed
+//! nodes or to hand them over before this node leaves.
 
 use alloc::{collections::BTreeSet, vec::Vec};
 
@@ -57,7 +57,8 @@ impl<Q, T> Allocator<Q, T> {
         done
     }
 
-    /// The absent members that block a takeover from the `lost` nodes.
+    /// The unreachable members that prevent taking over the ranges of the `lost` nodes, because they may have received
+    /// some of those ranges.
     pub fn awaited_for(&self, lost: &[NodeId]) -> Vec<NodeId> {
         self.shared_rings().take(1).flat_map(|(_, ring)| ring.awaited_for(lost)).collect()
     }
@@ -82,8 +83,8 @@ impl<Q, T> Allocator<Q, T> {
         self.shared_rings().map(|(_, ring)| ring.holdings()).sum()
     }
 
-    /// Whether a live node has begun to transfer a range to this node. Leaving before declining the transfer
-    /// would delay the range's reassignment.
+    /// Whether a live node has begun to transfer an allocation range to this node. If so, this node should decline the
+    /// transfer before it leaves the cluster, or the range's reassignment is delayed.
     pub fn is_promised_ranges(&self) -> bool {
         self.shared_rings().any(|(_, ring)| ring.is_promised_ranges())
     }

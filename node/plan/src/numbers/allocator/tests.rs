@@ -88,7 +88,7 @@ impl Host {
 }
 
 #[test]
-fn space_is_initialized_only_after_its_table_is_synced() {
+fn allocation_pool_is_initialised_only_after_the_range_table_has_synced_with_peers() {
     let mut host = Host::new();
     assert!(host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Founder));
     assert!(!host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Founder));
@@ -105,7 +105,7 @@ fn space_is_initialized_only_after_its_table_is_synced() {
 }
 
 #[test]
-fn space_initialized_by_another_node_is_loaded_before_allocating() {
+fn ranges_of_a_pool_initialised_by_another_node_are_loaded_before_allocating() {
     let mut host = Host::new();
     host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Founder);
     // The row is in the table, but its event has not been delivered.
@@ -123,7 +123,7 @@ fn space_initialized_by_another_node_is_loaded_before_allocating() {
 }
 
 #[test]
-fn closing_a_space_erases_its_rows_and_pending_requests() {
+fn removing_an_allocation_pool_deletes_its_ranges_and_ignores_late_peer_responses() {
     let mut host = Host::new();
     host.table.extend([held_by(OTHER, 8)]);
     host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Member);
@@ -146,7 +146,7 @@ fn closing_a_space_erases_its_rows_and_pending_requests() {
 }
 
 #[test]
-fn host_local_space_allocates_without_writing_rows() {
+fn host_local_pool_allocates_without_writing_to_the_replicated_table() {
     let mut host = Host::new();
     host.allocator.keep(host.now, ID, vec![0]);
     host.allocator.open(host.now, ID, "VNIs".into(), space(4), Role::Owner);

@@ -1,5 +1,6 @@
-//! The holder's side of a range transfer (rule 2): choosing the numbers to promise, on request or before leaving,
-//! and confirming each promise once it is durable.
+//! The sending side of an allocation range transfer (rule 2 in `mod.rs`). The holder chooses free numbers, on request
+//! or before it leaves the cluster, and writes a row that promises them to the recipient. Once that row is durable, it
+//! confirms the promise to the recipient.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::{
@@ -19,26 +20,27 @@ use super::{
 
 /// The number of ranges in a space at which splitting stops. Whole ranges can still be transferred.
 pub const MAX_ROWS: usize = 65_536;
-/// Maximum number of requests that wait for one promise to become durable.
+/// Maximum number of peer requests whose replies wait for the row of one range transfer to reach the disk.
 const MAX_WAITING_PER_PROMISE: usize = 16;
-/// Maximum number of offers sent in one tick.
+/// Maximum number of range transfers that are confirmed to their recipients in one timer tick.
 const MAX_OFFERS: usize = 64;
-/// A handover splits off a free run only if its length is at least `small_range_len` divided by this value. A
-/// shorter run is not worth its own row.
+/// When a leaving node hands over a range, it splits off a run of free numbers only if the run is at least
+/// `small_range_len` divided by this value. A shorter run is not worth its own table row.
 const HANDOVER_SPLIT_DIVISOR: u128 = 8;
 
 /// The start of the promised range, or the reply that declines the request.
 type GrantResult = Result<u128, Reply>;
 
-/// Holds back the replies to granted requests until their promises are durable.
+/// Delays the replies to peers that were granted a range until the row that records the transfer is on disk.
 #[derive(Debug, Default)]
 pub(super) struct Grants {
-    /// Request handles, by the first number of the promised range.
+    /// The reply handles of the waiting peer requests, by the first number of the range that is being transferred.
     waiting: BTreeMap<u128, Vec<u64>>,
 }
 
 impl Grants {
-    /// Replies to a request now, or queues it if its promise is not yet durable.
+    /// Replies to a peer's request for a range. If the request was granted but the transfer is not yet on disk, queues
+    /// the reply instead.
     pub(super) fn respond(
         &mut self,
         handle: u64,
@@ -61,7 +63,8 @@ impl Grants {
         }
     }
 
-    /// Replies to the requests that wait for a promise, unless the promise has yet to be written.
+    /// Replies to the peers that are waiting for the transfer of the range at `start`. Does nothing if the row that
+    /// records the transfer has yet to be written.
     pub(super) fn reply_to_waiting(
         &mut self,
         start: u128,
@@ -76,7 +79,8 @@ impl Grants {
         }
     }
 
-    /// Asks the waiting nodes to retry, because the promise could not be written.
+    /// Tells the peers that are waiting for the range at `start` to retry, because the row that records its transfer
+    /// could not be written.
     pub(super) fn defer_waiting(&mut self, start: u128, outbox: &mut Outbox) {
         for handle in self.waiting.remove(&start).unwrap_or_default() {
             outbox.reply(handle, Reply::later(TICK_INTERVAL));
@@ -102,13 +106,14 @@ pub(super) fn promise_share(
     outbox: &mut Outbox,
 ) -> GrantResult {
     let (min_len, max_len) = wanted.into_inner();
-    // A node that asks again has missed the reply, or has not yet accepted the promised range.
+    // If a range is already promised to the requester, return that range instead of granting another. The requester has
+    // missed the reply, or has not yet accepted the range.
     let overlaps_window = |span: &Range<u128>| !ledger.space().clip_to_window(span).is_empty();
     if let Some(span) = promised_to(to, ledger).find(overlaps_window) {
         return Ok(span.start);
     }
-    // The holder limits the size too, because a requester that has just joined may not know about the absent members,
-    // and may ask for too much.
+    // Cap the size of the granted range here, and not only on the requester. A requester that has just joined may not
+    // know about the unreachable members, and may ask for too much.
     let max_len = share_limit(to, ledger, members).map_or(max_len, |limit| limit.min(max_len));
     let spare = choose_range_to_grant(max_len, ledger)
         .filter(|(_, piece)| piece.end - piece.start >= min_len);
@@ -149,9 +154,10 @@ pub(super) fn promise_number(
     Ok(n)
 }
 
-/// The maximum size of a grant while members are absent. It is a fair share of only the live nodes' ranges, because the
-/// absent nodes' ranges may be unavailable for days. A recipient that already holds many numbers may instead get a
-/// quarter of that count.
+/// The largest range to grant to node `to` while some members are unreachable, or `None` if all are reachable.
+///
+/// The limit is a fair share of the numbers that live nodes hold, because the ranges of unreachable nodes may be
+/// unavailable for days. It is raised to a quarter of the numbers that `to` already holds, if that is more.
 pub(super) fn share_limit(to: NodeId, ledger: &Ledger, members: &Members) -> Option<u128> {
     members.any_absent().then(|| {
         let live = ledger.ranges().holders().filter(|node| members.is_me_or_alive(*node));
@@ -166,8 +172,9 @@ fn promised_to(to: NodeId, ledger: &Ledger) -> impl Iterator<Item = Range<u128>>
     planned.map(|(piece, _)| piece).chain(ledger.ranges().spans(written))
 }
 
-/// Chooses the upper half of the longest free run, up to `max_len`, and returns it with the start of its range.
-/// The piece contains no used numbers, so the recipient never has to be notified of a release.
+/// Chooses the numbers to grant to a peer: the upper half of this node's longest run of free numbers, limited to
+/// `max_len`. Returns the start of the range that contains them, and the numbers. None of them is in use, so the
+/// recipient never has to be notified of a release.
 fn choose_range_to_grant(max_len: u128, ledger: &Ledger) -> Option<(u128, Range<u128>)> {
     let whole = ledger.ranges().len() >= MAX_ROWS;
     let gaps = ledger.writable_ranges().flat_map(|span| {
@@ -199,7 +206,8 @@ fn time_until_free(now: Time, ledger: &Ledger) -> Option<Duration> {
     due.chain(incoming).min().map(|at| at.since(now))
 }
 
-/// Confirms durable promises to their recipients, which may have missed the reply or never have asked.
+/// Sends a confirmation to the recipient of each range transfer that is on disk but not yet accepted. The recipient may
+/// have missed the original reply, or may never have asked for the range.
 pub(super) fn send_offers(ledger: &mut Ledger, members: &Members, outbox: &mut Outbox) {
     let due: Vec<(u128, NodeId, u64)> = ledger
         .own_rows()
@@ -226,7 +234,8 @@ pub(super) fn send_offers(ledger: &mut Ledger, members: &Members, outbox: &mut O
     }
 }
 
-/// Promises each own range to a remaining node, chosen by rendezvous hashing. This node must be in sync.
+/// Before this node leaves the cluster, starts transferring each of its ranges to a remaining node, chosen by
+/// rendezvous hashing. This node must be in sync with its peers.
 pub(super) fn hand_over(ledger: &mut Ledger, members: &Members, outbox: &mut Outbox) {
     let recipients: Vec<NodeId> = members.recipients().collect();
     // Hand over quarantined ranges too, without waiting, because the recipient restarts their quarantine.
@@ -241,8 +250,8 @@ pub(super) fn hand_over(ledger: &mut Ledger, members: &Members, outbox: &mut Out
     }
 }
 
-/// The longest free run in a range that needs a quarantine. The run is handed over separately, so that its
-/// recipient can allocate from it immediately.
+/// Finds the longest run of free numbers in a range that also has used or quarantined numbers. The recipient must
+/// quarantine such a range, so the free run is handed over separately and can be allocated from immediately.
 fn free_run_to_hand_over(
     span: &Range<u128>,
     ledger: &Ledger,

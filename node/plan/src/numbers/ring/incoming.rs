@@ -1,7 +1,7 @@
-//! The recipient's side of a range transfer (rule 2).
+//! The receiving side of an allocation range transfer (rule 2 in `mod.rs`).
 //!
-//! The promise arrives as a row and the confirmation as a message, in either order. The range is accepted once
-//! both have arrived.
+//! The holder writes a table row that promises the range to this node, and sends a message that confirms that the row
+//! is durable. They may arrive in either order, and this node accepts the range once it has both.
 
 use alloc::collections::BTreeMap;
 
@@ -12,7 +12,8 @@ use super::{Reply, ledger::Ledger, members::Members, outbox::Outbox};
 /// Maximum number of stored confirmations. Additional confirmations are dropped, and their holders resend them.
 const MAX_CONFIRMATIONS: usize = 256;
 
-/// A holder's confirmation that a promise is durable.
+/// A message from a range's holder, which confirms that the row that transfers the range to this node is on the
+/// holder's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Confirmation {
     pub(super) from: NodeId,
@@ -28,8 +29,9 @@ pub(super) struct Incoming {
 }
 
 impl Incoming {
-    /// Handles an unsolicited confirmation. A leaving node declines a range that it has not yet accepted. It never
-    /// accepts the range later, so the holder may promise it to another node.
+    /// Handles a range transfer that the holder confirms without this node having asked for it. If this node is leaving
+    /// the cluster and has not yet accepted the range, it declines. That decision is final, so the holder may transfer
+    /// the range to another node.
     pub(super) fn handle_offer(
         &mut self,
         start: u128,
@@ -45,7 +47,8 @@ impl Incoming {
     }
 
     pub(super) fn insert(&mut self, start: u128, confirmation: Confirmation, ledger: &Ledger) {
-        // Ignore a confirmation that is older than the row, because its transfer is already complete.
+        // Ignore a confirmation whose version is older than the range's current row, because the transfer that it
+        // confirms is already complete.
         let is_current = confirmation.version >= ledger.ranges().version(start);
         let has_room = self.len() < MAX_CONFIRMATIONS || self.confirmations.contains_key(&start);
         if is_current && start < ledger.space().size() && has_room {
@@ -57,8 +60,10 @@ impl Incoming {
         self.confirmations.len()
     }
 
-    /// Accepts the ranges that are both promised and confirmed. Only a holder that is in sync confirms, so it is
-    /// enough that this node's tables match those of its live peers.
+    /// Accepts each incoming range for which both the holder's row and its confirmation have arrived.
+    ///
+    /// This node need not be fully in sync, as long as its tables match those of its live peers, because a holder
+    /// confirms a transfer only while it is in sync itself.
     pub(super) fn accept(
         &mut self,
         now: Time,
@@ -78,7 +83,8 @@ impl Incoming {
                 if !is_ready {
                     return row.version <= version;
                 }
-                // Rows inside the range are left over from before the holder merged them.
+                // Delete any rows that start inside the accepted range. They belong to smaller ranges that the previous
+                // holder merged into this range.
                 for inner in ledger.ranges().starts_within(start..row.end) {
                     ledger.write(inner, None, outbox);
                 }

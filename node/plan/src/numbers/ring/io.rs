@@ -10,9 +10,10 @@ use serde::{Deserialize, Serialize};
 /// The number that a caller asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Requested {
-    /// Any number in the window: the lowest free number or, for addresses, the least recently used.
+    /// Any number that is available for dynamic allocation: the lowest free number or, for addresses, the least
+    /// recently used.
     Any,
-    /// A specific number, which may be outside the window.
+    /// A specific number, which may be outside the range used for dynamic allocation.
     Exact(u128),
 }
 
@@ -65,7 +66,7 @@ pub enum Output {
 /// The reason why an allocation failed. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The dynamic window is fully allocated on all nodes.
+    /// Every number that is available for dynamic allocation is in use, on this node or another.
     #[error("the pool is exhausted ({0})")]
     Full(Figures),
     /// This node's ranges are exhausted, and other holders do not respond.
@@ -137,9 +138,10 @@ pub struct Usage {
     pub total: Figures,
     /// The number and total length of the ranges that each node holds.
     pub holders: BTreeMap<NodeId, Share>,
-    /// How many numbers of the dynamic window each node uses.
+    /// How many numbers each node uses, counting only the range that is available for dynamic allocation.
     pub users: BTreeMap<NodeId, u128>,
-    /// The count of numbers whose row is missing, because it has not been replicated yet.
+    /// The count of numbers that belong to no known range, because the range's row has not been replicated to this node
+    /// yet.
     pub holes: u128,
 }
 
@@ -173,7 +175,7 @@ pub enum TakeoverError {
 /// One node's used and free counts for an allocation space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// How many numbers of the dynamic window the node uses.
+    /// How many numbers the node uses, counting only the range that is available for dynamic allocation.
     pub used: u128,
     /// How many numbers the node could allocate now.
     pub free: u128,

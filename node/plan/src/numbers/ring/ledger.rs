@@ -21,7 +21,7 @@ use super::{
 };
 use crate::collect::CollectSmall;
 
-/// The conditions that limit how this node may use its ranges (rule 4).
+/// Whether this node is in sync enough to allocate from its ranges and to change them (rule 4 in `mod.rs`).
 #[derive(Clone, Copy, Debug, Default)]
 #[allow(clippy::struct_excessive_bools, reason = "independent facts, not one state")]
 pub(super) struct Mode {
@@ -29,9 +29,9 @@ pub(super) struct Mode {
     pub(super) synced: bool,
     /// This node allocates from its ranges, whether or not it may change them.
     pub(super) allocates: bool,
-    /// The tables match those of all live nodes, even if these are a minority.
+    /// This node's tables match those of all live nodes, even if the live nodes are a minority of the cluster.
     pub(super) agrees_with_peers: bool,
-    /// This node created the space while it was not in sync, so no other node can have newer rows.
+    /// This node created the space while out of sync. Its rows are still current, as no peer can have newer rows.
     pub(super) is_new: bool,
     pub(super) leaving: bool,
 }
@@ -62,8 +62,7 @@ pub(super) struct Ledger {
     quarantined: BTreeMap<u128, Time>,
     /// The time at which each small, unused range was first seen idle.
     idle_since: BTreeMap<u128, Time>,
-    /// Caches that this node has enough free numbers in reserve. Cleared whenever the reserve may have
-    /// shrunk.
+    /// Caches that this node has enough free numbers to need no prefetch. Cleared when that count may have dropped.
     reserve_is_sufficient: bool,
 }
 
@@ -81,8 +80,8 @@ impl Ledger {
                 ranges.set(start, Some(row));
             }
         }
-        // Treat an own range that another node's row overlaps as unverified, because it may have been unverified before
-        // the restart.
+        // If another node's row overlaps one of this node's ranges, mark that range as unverified. It may have been
+        // unverified before the restart, and that state is not stored.
         let is_disputed = |start: &u128| ranges.covered_by(*start).is_some_and(|by| by != me);
         let unverified =
             ranges.held_by(me).map(|(start, _)| start).filter(is_disputed).collect_small();
@@ -152,9 +151,9 @@ impl Ledger {
             && !self.writes.has_follow_up(start)
     }
 
-    /// Whether this node may allocate from an unverified range. After a power cut, a peer may have a row that this
-    /// node's disk lost, and this node can rewrite the row only once it is in sync. Until then, allocation is allowed
-    /// if no other node's range overlaps the range.
+    /// Whether this node may allocate from an own range whose row reached a peer, but was lost from this node's disk in
+    /// a power cut. This node can rewrite the row only once it is in sync. Until then, it may allocate from the range
+    /// if no other node's range overlaps it.
     fn is_undisputed(&self, start: u128) -> bool {
         let before = self.ranges.iter().take_while(|(other, _)| *other < start);
         let mut covering = before.filter(|(_, row)| row.end > start);
@@ -197,7 +196,7 @@ impl Ledger {
         !self.unverified.is_empty() || !self.quarantined.is_empty()
     }
 
-    /// Whether a transfer, write, quarantine or missing row may yield free numbers soon.
+    /// Whether numbers may become free soon, once a transfer, write or quarantine ends or a missing row arrives.
     pub(super) fn is_unsettled(&self) -> bool {
         self.ranges.has_transfers()
             || !self.writes.is_empty()
@@ -234,7 +233,7 @@ impl Ledger {
         self.ranges.spans(kept.chain(self.incoming_rows())).map(|span| self.free_in(&span)).sum()
     }
 
-    /// Counts the numbers of the window that a node holds, whether free or not.
+    /// Counts the numbers in a node's ranges that are eligible for dynamic allocation, whether they are free or in use.
     pub(super) fn count_held_by(&self, node: NodeId) -> u128 {
         let spans = self.ranges.spans(self.ranges.held_by(node));
         spans
@@ -253,8 +252,8 @@ impl Ledger {
         }
     }
 
-    /// Finds a number of `holder` that has no known user. If the holder reports no free numbers, then this number
-    /// is quarantined there.
+    /// Finds a number in the ranges of node `holder` that no known endpoint uses. If that node reports that it has no
+    /// free numbers, it must be keeping this number in quarantine.
     pub(super) fn find_unused_held_by(&self, holder: NodeId) -> Option<u128> {
         let held = self.ranges.held_by(holder).filter(|(_, row)| row.state == State::Held);
         let spans: Vec<_> =
@@ -302,7 +301,7 @@ impl Ledger {
         }
     }
 
-    /// Records the order of release, which each node tracks only for its own ranges.
+    /// Queues a released address for least-recently-used reuse, if it is in one of this node's ranges.
     fn record_release(&mut self, n: u128) {
         if self.space.recycles() && self.holder_of(n) == Some(self.me) {
             self.numbers.record_release(n);
@@ -329,7 +328,7 @@ impl Ledger {
         self.quarantined.retain(|_, until| *until > now);
     }
 
-    /// Whether the reserve reaches `target`. Success is cached until [`Self::invalidate_reserve_cache`].
+    /// Whether this node has `target` free numbers. A `true` is cached until [`Self::invalidate_reserve_cache`].
     pub(super) fn has_reserve(&mut self, target: impl FnOnce(&Space) -> u128) -> bool {
         if !self.reserve_is_sufficient {
             self.reserve_is_sufficient = self.reserve_size() >= target(&self.space);
@@ -445,8 +444,8 @@ impl Ledger {
         self.writes.schedule_after(id, FollowUp::Delete { left, right: right.start });
     }
 
-    /// Promises a piece of an own range. The remainder after the piece gets its own row first, so that every number
-    /// has a holder even if this node is lost between the writes.
+    /// Starts transferring `piece`, a part of one of this node's ranges, to node `to`. The numbers after `piece` get
+    /// their own row first, so that every number has a holder even if this node fails between the two writes.
     pub(super) fn promise(
         &mut self,
         start: u128,
@@ -481,11 +480,11 @@ impl Ledger {
         }
     }
 
-    /// Checks whether a promise may be confirmed, which is irrevocable, and marks it unverified otherwise. This node
-    /// must have made the promise or loaded it from disk, and must not have allocated from the range since.
+    /// Checks whether a range's transfer may be confirmed, which is irrevocable, and otherwise marks it unverified.
+    /// This node must have written the transfer or loaded it from disk, and not have allocated from the range since.
     ///
     /// The recipient takes everything up to the row's `end`. If that overlaps a later range, this node created the
-    /// later range after losing the promise, and may have allocated from it.
+    /// later range after a crash lost the transfer from its disk, and may have allocated from it.
     pub(super) fn verify_promise(&mut self, start: u128) -> bool {
         let Some((row, span)) = self.ranges.get_with_span(start) else { return false };
         if row.end != span.end || self.numbers.allocated_in(span).next().is_some() {
@@ -494,8 +493,8 @@ impl Ledger {
         !self.unverified.contains(&start)
     }
 
-    /// Takes the step that follows a durable write to the row `written`. Returns `false` if the step was a promise
-    /// that is no longer possible.
+    /// Performs the second step of a change to two rows, once the write to the first row, at `written`, is durable.
+    /// Returns `false` if the step was a range transfer that is no longer possible.
     pub(super) fn follow_up(
         &mut self,
         written: u128,
@@ -511,7 +510,7 @@ impl Ledger {
                 }
                 self.promise(start, piece.clone(), to, outbox);
             }
-            // Store the new end, so that later rows are not mistaken for parts of this range.
+            // Store the shortened range's new end, so that the following rows are not mistaken for parts of it.
             FollowUp::Shrink { start } if start != written => self.rewrite(start, outbox),
             FollowUp::Shrink { .. } => {}
             FollowUp::Delete { left, right } => {
@@ -537,10 +536,10 @@ impl Ledger {
         }
     }
 
-    /// Rewrites a row that this node wrote and then lost from its disk. Returns `false` if that has to wait.
+    /// Rewrites a row that this node replicated but lost from its disk in a crash. Returns `false` if that must wait.
     ///
-    /// A promise in such a row was never confirmed, so it is repeated, or revoked if one of its numbers has been
-    /// allocated since. If another node claims the numbers, that node resolves the overlap first.
+    /// A transfer in such a row was never confirmed, so it is repeated, or revoked if one of its numbers has been
+    /// allocated since. If another node's row overlaps the range, that node must resolve the overlap first.
     fn recover_row(&mut self, now: Time, start: u128, outbox: &mut Outbox) -> bool {
         if self.fill_claimed_holes(start, outbox) {
             return false;
@@ -550,8 +549,8 @@ impl Ledger {
             return false;
         }
         let version = row.version + 1;
-        // This row truncates the preceding row. Numbers that the preceding row claims beyond this range would have no
-        // holder, so give them a row first.
+        // The preceding row may extend over this range and beyond it, but its range ends where this row starts. The
+        // numbers beyond this range would then have no holder, so give them their own row first.
         if let Some(hole) = self.hole_after(&span) {
             if !self.writes.is_pending(hole.start) {
                 self.write_held(hole, version, outbox);
@@ -565,8 +564,8 @@ impl Ledger {
         true
     }
 
-    /// An own row may claim numbers beyond the next row. Creates rows for the claimed numbers that no row covers, which
-    /// must be durable before the claim is shortened. Returns `true` while such a write is pending.
+    /// If an own row's stored `end` lies beyond the next row's start, creates rows for any uncovered numbers up to that
+    /// `end`. They must be durable before `end` is lowered, so this returns `true` while such a write is pending.
     fn fill_claimed_holes(&mut self, start: u128, outbox: &mut Outbox) -> bool {
         let Some((row, span)) = self.ranges.get_with_span(start) else { return false };
         let mut at = span.end;
@@ -584,7 +583,7 @@ impl Ledger {
         false
     }
 
-    /// The numbers after a range that the preceding row claims, and that have no durable row.
+    /// The numbers directly after `span` that have no durable row, but lie below the `end` of the row before `span`.
     fn hole_after(&self, span: &Range<u128>) -> Option<Range<u128>> {
         let end = span.end;
         let cover = self.ranges.covered_until(span.start).filter(|cover| *cover > end)?;

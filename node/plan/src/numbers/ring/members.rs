@@ -1,4 +1,5 @@
-//! A ring's view of the other nodes: which can receive ranges, which block a takeover, and how large a share is.
+//! The cluster membership as the allocator of one space sees it: which nodes can receive ranges, which nodes prevent
+//! taking over a lost node's ranges, and how many numbers make up one node's fair share.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -14,8 +15,8 @@ use netdb_gossip_core::{
 
 use super::{Peers, Space};
 
-/// An upper bound on the time to detect a failure. A node that was detected as failed at least this long after a row
-/// was written was still running at the time of the write, and has received that row.
+/// An upper bound on the time to detect that a node has failed. If the failure was detected at least this long after
+/// some row was written, the node was still running at the time of that write, and so has received the row.
 const MAX_DETECTION_DELAY: Duration = Duration::from_secs(15);
 /// A range is small if it is no longer than a fair share divided by this value.
 const SMALL_RANGE_DIVISOR: u128 = 4;
@@ -104,12 +105,14 @@ impl Members {
         self.alive().filter(|node| self.accepts_ranges(*node))
     }
 
-    /// Implements rule 6: a minority exchanges no ranges with a node whose absence is already recorded.
+    /// Whether ranges may be transferred to or from `node`. While this node is in a minority partition, it refuses
+    /// transfers with a node that the cluster has already recorded as absent (rule 6 in `mod.rs`).
     pub(super) fn may_exchange_with(&self, node: NodeId) -> bool {
         self.roster.has_majority || self.absence_recorded_at(node).is_none()
     }
 
-    /// Whether this node may be cut off from a majority, and holds its ranges only on a lease.
+    /// Whether this node may be cut off from the majority of the cluster. If so, the majority may take over its ranges
+    /// when its lease ends.
     pub(super) fn is_minority(&self) -> bool {
         self.roster.lease_ends.is_some()
     }
@@ -130,7 +133,8 @@ impl Members {
         entry.is_some_and(|e| e.has_left || e.is_given_up) && !self.alive_since.contains_key(&node)
     }
 
-    /// The absent members that may have received ranges from the `lost` nodes without this node seeing the rows.
+    /// The unreachable members that prevent taking over the ranges of the `lost` nodes. Such a member may have received
+    /// one of those ranges in a transfer that this node has not seen.
     pub(super) fn takeover_blockers(&self, lost: &[NodeId]) -> impl Iterator<Item = NodeId> {
         let absent =
             self.alive_since.iter().filter(|(n, since)| since.is_none() && !lost.contains(n));
@@ -138,9 +142,11 @@ impl Members {
         absent.filter(|node| !lost.iter().all(|lost| self.failed_separately(*node, *lost)))
     }
 
-    /// Whether `absent` and `lost` failed so far apart in time that they can't have exchanged ranges without this node
-    /// seeing it (rule 6). The majority must have recorded the absence of `absent`, and the node that failed later must
-    /// have known that the other node was absent.
+    /// Whether the nodes `absent` and `lost` failed so far apart in time that this node has seen every range transfer
+    /// between them (rule 6 in `mod.rs`).
+    ///
+    /// That requires that the majority has recorded `absent` as absent, and that the node that failed second already
+    /// knew of the first failure.
     fn failed_separately(&self, absent: NodeId, lost: NodeId) -> bool {
         let down_since = |node| self.roster.nodes.get(&node)?.down_since;
         let knew = |later, earlier| {
@@ -174,14 +180,16 @@ impl Members {
         self.absent_count > 0
     }
 
-    /// One node's equal share of `total` numbers. The share shrinks with every absent member. Otherwise, hosts that
-    /// fail one after another could hold the whole space before the first of them expires and its ranges are reclaimed.
+    /// The part of `total` numbers that one node should hold. It is an equal share, which is reduced further for every
+    /// unreachable member. Otherwise, hosts that fail one after another could hold the whole space before the ranges of
+    /// the first are reclaimed.
     pub(super) fn fair_share(&self, total: u128) -> u128 {
         let parts = (self.alive_since.len() + 1).saturating_mul(self.absent_count + 1);
         (total / u128::try_from(parts).unwrap_or(1)).max(1)
     }
 
-    /// The length up to which a range is not worth its own row. This is also the target size of a node's reserve.
+    /// The length up to which a range counts as too small to justify its own table row. It is also the count of free
+    /// numbers that each node tries to keep in reserve.
     pub(super) fn small_range_len(&self, space: &Space) -> u128 {
         (self.fair_share(space.dynamic()) / SMALL_RANGE_DIVISOR).max(1)
     }

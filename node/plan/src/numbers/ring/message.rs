@@ -20,7 +20,8 @@ pub enum Ask {
     },
     /// Requests one specific number.
     Exact(u128),
-    /// Confirms that the sender's promise is durable, so the receiver may accept the range.
+    /// Confirms that the row in which the sender transfers a range to the receiver is on the sender's disk, so the
+    /// receiver may accept the range.
     Take {
         /// Where the range begins.
         start: u128,
@@ -63,8 +64,8 @@ pub enum Reply {
     Later(u32),
     /// The number is in use on the specified node.
     Taken(NodeId),
-    /// The responder does not hold the number. In response to [`Ask::Take`], the responder is leaving and
-    /// will never accept the range.
+    /// The responder does not hold the requested number. As a response to [`Ask::Take`], it instead means that the
+    /// responder is leaving the cluster and will never accept the range.
     NotMine,
     /// Acknowledges an [`Ask::Take`].
     Heard,

@@ -92,7 +92,8 @@ pub use self::{
 const TICK_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between maintenance runs, which are the only timeouts of an idle ring.
 const TIDY_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of borrowed numbers requested in one round.
+/// Maximum number of borrowed numbers, which this node uses from other nodes' ranges, whose transfer it requests in one
+/// round.
 const MAX_TRANSFERS_PER_ROUND: usize = 8;
 
 /// One node's allocator for one space. The module documentation describes the protocol.
@@ -166,7 +167,8 @@ impl Ring {
         self.ledger.release(now, number)
     }
 
-    /// Restores an allocation that predates a restart, or that moved here with its endpoint.
+    /// Marks a number as allocated on this node, because it was allocated before a restart or its endpoint has moved
+    /// here from another node.
     pub fn keep(&mut self, number: u128) {
         if number < self.ledger.space().size() {
             self.ledger.allocate(number);
@@ -176,7 +178,8 @@ impl Ring {
         }
     }
 
-    /// Marks a number as explicitly requested by a user of this node, now or before a restart.
+    /// Pins a number that a user of this node requested explicitly, such as a static IP address, so that it stays on
+    /// this node after its release.
     pub fn keep_fixed(&mut self, now: Time, n: u128) {
         self.ledger.keep_fixed(now, n);
     }
@@ -228,7 +231,8 @@ impl Ring {
         Ok(lost.len())
     }
 
-    /// Replaces the ranges that were taken over from nodes that may return. They may overlap, and have any holder.
+    /// Replaces the list of ranges that were taken over from failed nodes that may still be using them, so that they
+    /// are allocated from last. The ranges may overlap, and need not belong to this node.
     pub fn set_taken_over(&mut self, ranges: Vec<Range<u128>>) {
         self.order.set_taken_over(ranges);
     }
@@ -263,8 +267,8 @@ impl Ring {
         let Some(write) = self.ledger.finish_write(id) else { return };
         self.cancel_follow_up(write.follow_up.as_ref());
         if write.is_latest {
-            // Retry the write of a new row. Otherwise, the remainder of a range after a promised piece would be left
-            // without a row.
+            // If the refused write would have created a new row, retry it. Otherwise, when a range is split for a
+            // transfer, the numbers after the transferred part would be left without a row.
             if let Some(row) = write.row.filter(|_| shown.is_none()) {
                 self.ledger.retry_later(write.start, row);
             }
@@ -364,7 +368,8 @@ impl Ring {
         self.members.set_departing(nodes);
     }
 
-    /// Declares that the ring has received every row, and that the table is in sync with a peer or no peer is left.
+    /// Allows this node to change its ranges. Call this once every row has been supplied, and the table is in sync with
+    /// a peer or the cluster has no other node.
     pub fn handle_synced(&mut self, now: Time) {
         self.ledger.mode.allocates = true;
         if !mem::replace(&mut self.ledger.mode.synced, true) {
@@ -380,17 +385,19 @@ impl Ring {
         }
     }
 
-    /// Declares that this node has just created the space. Its rows can't be out of date, even if other tables are.
+    /// Records that this node has just created the allocation space. The space's rows therefore can't be out of date,
+    /// even if this node is not in sync with the cluster.
     pub fn handle_created(&mut self, now: Time) {
         self.ledger.mode.is_new = !self.is_synced();
         self.handle_synced(now);
     }
 
-    /// Declares that the table may be out of date. The ring changes no range until it is in sync again.
+    /// Records that this node's copy of the range table may be out of date. The node changes no range until it is in
+    /// sync again.
     pub fn handle_behind(&mut self) {
         if mem::take(&mut self.ledger.mode.synced) {
-            // Discard the stored confirmations, because the promised ranges may have been taken over since their
-            // holders confirmed them.
+            // Discard the confirmations of incoming range transfers, because another node may have taken over those
+            // ranges since they were confirmed.
             self.incoming = Incoming::default();
         }
     }
@@ -432,7 +439,8 @@ impl Ring {
         self.search.handle_row(row);
     }
 
-    /// Responds to the requests that were waiting for a promise that will not be written.
+    /// If the cancelled `step` would have started a range transfer, replies to the peers that were waiting for that
+    /// transfer.
     fn cancel_follow_up(&mut self, step: Option<&FollowUp>) {
         if let Some(FollowUp::Promise { piece, .. }) = step {
             self.grants.reply_to_waiting(piece.start, &mut self.ledger, &mut self.outbox);

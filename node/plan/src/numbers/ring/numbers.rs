@@ -8,7 +8,7 @@ use netdb_gossip_core::{identity::NodeId, time::Time};
 
 use super::{released::Released, runs::Runs};
 
-/// Maximum number of fixed addresses in a ring. Beyond it, the oldest becomes an ordinary address.
+/// Maximum number of static addresses that stay pinned to this node in one subnet. Beyond it, the oldest is unpinned.
 const MAX_FIXED_ADDRESSES: usize = 256;
 /// A quarantine period that never expires in practice.
 const INDEFINITELY: Duration = Duration::from_hours(100 * 365 * 24);
@@ -90,7 +90,8 @@ impl Numbers {
         }
     }
 
-    /// Appends a number to the release order, unless it is still in use.
+    /// Appends a number to the queue of released numbers, which are reused oldest first. Does nothing if the number is
+    /// still in use.
     pub(super) fn record_release(&mut self, n: u128) {
         if !self.is_used(n) {
             let dropped = self.released.push(n);
@@ -144,11 +145,11 @@ impl Numbers {
         self.update_status(n, |status| status.quarantined_until = None);
     }
 
-    /// Marks an address as fixed, which keeps it available to the container that had it.
+    /// Pins a static address to this node, so that it stays available to the container that had it.
     ///
-    /// A released fixed address is quarantined indefinitely. Its range therefore stays on this node, and the container
-    /// can restart while other nodes are off. Another node can still obtain the address by requesting it explicitly,
-    /// or when no other address is left.
+    /// When a pinned address is released, it is quarantined indefinitely. Its range therefore stays on this node, and
+    /// the container can restart while other nodes are off. Another node can still obtain the address by requesting it
+    /// explicitly, or when no other address is left.
     pub(super) fn keep_fixed(&mut self, now: Time, n: u128) {
         self.fixed.retain(|other| *other != n);
         self.fixed.push_back(n);
@@ -207,7 +208,7 @@ impl Numbers {
         self.status.range(within).filter(|(_, status)| status.is_used()).count()
     }
 
-    /// How many numbers of the dynamic window are in use.
+    /// How many numbers are in use, counting only the range that is available for dynamic allocation.
     pub(super) fn used(&self) -> u128 {
         self.used
     }
@@ -243,11 +244,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn number_is_quarantined_only_after_its_last_user_is_gone() {
+    fn released_address_is_quarantined_only_once_no_endpoint_uses_it() {
         let mut numbers = Numbers::new(&BTreeSet::new(), 0..8);
         numbers.allocate(3);
         numbers.set_user(3, Some(NodeId([1; 16])));
-        // The local allocation ends, but a row still records a user.
+        // Release the local allocation while an endpoint's row still uses the number.
         numbers.release(3, Time(9));
         assert!(!numbers.any_quarantined(&(0..8)));
         assert_eq!((numbers.count_used_in(0..8), numbers.used()), (1, 1));

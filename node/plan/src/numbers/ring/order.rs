@@ -22,7 +22,8 @@ use netdb_gossip_core::time::Time;
 
 use super::{ledger::Ledger, runs::Runs};
 
-/// A node that starts without its peers skips at least `1 / SKIP_DIVISOR` of its longest address range.
+/// A node that starts without its peers skips at least `1 / SKIP_DIVISOR` of its longest address range, because its
+/// disk may be an old backup and the first addresses may be in use.
 const SKIP_DIVISOR: u128 = 8;
 
 #[derive(Debug, Default)]
@@ -51,11 +52,12 @@ impl AllocationOrder {
         self.cursor = self.cursor.max(n + 1);
     }
 
-    /// Moves the cursor past the numbers that may be in use if the disk was restored from a backup.
+    /// Moves the allocation cursor past the numbers that are most likely to be in use if this node's disk was restored
+    /// from a backup.
     ///
-    /// Since the backup, this node may have allocated from the low end of its range. It may also have granted
-    /// the upper half to other nodes, which allocate from the low end of that half. The position is
-    /// randomised with `now`, so that repeated isolated starts don't choose the same numbers.
+    /// Since the backup, this node may have allocated from the low end of its range. It may also have granted the upper
+    /// half to other nodes, which allocate from the low end of that half. The position is randomised with `now`, so
+    /// that repeated starts without peers don't choose the same numbers.
     pub(super) fn skip_likely_used(&mut self, now: Time, ledger: &Ledger) {
         let longest =
             self.preferred_ranges(ledger).into_iter().max_by_key(|span| span.end - span.start);
@@ -102,7 +104,8 @@ impl AllocationOrder {
         numbers.released().filter(is_free).find(|n| ledger.can_allocate_dynamically(*n))
     }
 
-    /// The parts of this node's ranges that were not taken over, in ascending order.
+    /// The parts of this node's ranges to allocate from first, in ascending order. They exclude the parts that were
+    /// taken over from failed nodes, which may still be using them.
     fn preferred_ranges(&self, ledger: &Ledger) -> Vec<Range<u128>> {
         let mut parts = Vec::new();
         for span in ledger.allocatable_ranges() {

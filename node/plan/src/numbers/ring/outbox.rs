@@ -18,17 +18,18 @@ const MAX_RELAYED_REQUESTS: usize = 64;
 /// The reason for a request, which determines where its response is routed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// The search needs at least this many contiguous free numbers.
+    /// The request asks a peer for a range of at least this many contiguous free numbers.
     Share(u128),
     /// The allocation request with this ID needs a specific number.
     Exact(u64),
-    /// The search needs a number that is quarantined on its holder.
+    /// The request asks a peer for a number that is still in quarantine there, because no node has a free number.
     Quarantined,
-    /// The requested number is already in use on this node.
+    /// The request asks a peer to transfer a number that is in the peer's range, but that this node already uses.
     Borrowed,
-    /// The peer should accept the promised range with this start and row version.
+    /// The request asks a peer to accept a range that this node is transferring to it. Holds the range's first number
+    /// and its row's version.
     Offer(u128, u64),
-    /// The response is forwarded to the node whose request has this handle.
+    /// The request is relayed for another node. The response is forwarded to that node through this reply handle.
     Relay(u64),
 }
 

@@ -1,5 +1,6 @@
-//! A snapshot of the cluster that all rings share, and the rule for when a node may change ranges. The node's
-//! disk alone is never enough for that, because it may be an old copy.
+//! A snapshot of the cluster membership that all allocation spaces share. It also decides whether this node is up to
+//! date enough to change its allocation ranges. The node's disk alone can't show that, because it may have been
+//! restored from a backup.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -24,12 +25,12 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Builds the snapshot for node `me`. `cluster` is the sync state of the cluster network, and must be
+    /// Builds the membership snapshot for node `me`. `cluster` is the sync state of the cluster network, and must be
     /// read after `members` and `roster`.
     ///
-    /// A node that has been in sync with a peer stays trusted even when it is alone. A node that starts
-    /// isolated is not trusted, because its ranges may have been taken over. Neither is a minority that
-    /// starts together, or whose lease has ended.
+    /// The snapshot decides whether the node may change its ranges. A node that has synchronised with a peer may
+    /// continue to do so even when it is alone. A node that starts isolated may not, because its ranges may have been
+    /// taken over. Nor may the nodes of a minority that start together, or whose lease has ended.
     pub fn new(
         me: NodeId,
         cluster: Option<&NetworkInfo>,
@@ -91,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_ranges_are_trusted_only_after_hearing_from_enough_peers() {
+    fn restarted_node_may_change_its_address_ranges_only_after_syncing_with_enough_peers() {
         use MemberState::{Alive, Failed, Left};
         assert!(!is_trusted(false, false, &[]), "nobody knows yet who is there");
         assert!(is_trusted(true, false, &[]), "a cluster of one");

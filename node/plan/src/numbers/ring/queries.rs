@@ -54,8 +54,8 @@ impl Ring {
         allocated.filter(|number| self.is_borrowed(*number))
     }
 
-    /// The request for a container whose previous address was `n`: that address if this node can allocate it now,
-    /// and otherwise any address.
+    /// Chooses what to request for a restarted container that previously had the address `n`. Requests `n` again if
+    /// this node can allocate it immediately, and any address otherwise.
     pub fn request_for_previous(&self, n: u128) -> Requested {
         let is_free = self.ledger.can_allocate_dynamically(n)
             && self.ledger.user_of(n).is_none()
@@ -113,7 +113,7 @@ impl Ring {
         self.ledger.figures()
     }
 
-    /// The used and total counts of the numbers that can be allocated dynamically.
+    /// Returns how many numbers of the dynamic allocation range are in use, and how many it has in total.
     pub fn fill(&self) -> (u128, u128) {
         (self.ledger.numbers().used(), self.ledger.space().dynamic())
     }
@@ -126,8 +126,8 @@ impl Ring {
         takeover::reclaimable_ranges(down, &self.ledger, &self.members)
     }
 
-    /// The absent members that block a takeover, because they may have received ranges from the `lost` nodes
-    /// without this node seeing the rows.
+    /// The unreachable members that prevent taking over the ranges of the `lost` nodes. Such a member may have received
+    /// one of those ranges in a transfer that this node has not seen.
     pub fn awaited_for(&self, lost: &[NodeId]) -> impl Iterator<Item = NodeId> {
         self.members.takeover_blockers(lost)
     }

@@ -64,7 +64,8 @@ impl Ranges {
         self.rows.iter().map(|(start, row)| (*start, row))
     }
 
-    /// The numbers of a range: up to the end in its row, or to the next row.
+    /// The numbers in the range that begins at `start`. The range ends at the `end` stored in its row, or where the
+    /// next row starts, whichever comes first.
     pub(super) fn span(&self, start: u128) -> Option<Range<u128>> {
         let row = self.rows.get(&start)?;
         Some(
@@ -124,12 +125,12 @@ impl Ranges {
         self.covered_count == size
     }
 
-    /// The ranges that are promised or inherited.
+    /// The ranges that are changing holder, either by a transfer or by a takeover from a failed node.
     pub(super) fn in_transfer(&self) -> impl Iterator<Item = (u128, &Row)> {
         self.in_transfer.iter().filter_map(|start| Some((*start, self.rows.get(start)?)))
     }
 
-    /// Whether any range is promised or inherited.
+    /// Whether any range is changing holder, either by a transfer or by a takeover from a failed node.
     pub(super) fn has_transfers(&self) -> bool {
         !self.in_transfer.is_empty()
     }
@@ -176,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn holder_and_transfer_indexes_match_the_rows() {
+    fn range_indexes_by_owner_and_transfer_state_stay_consistent_with_the_range_rows() {
         let nodes = [1, 2].map(|n| NodeId([n; 16]));
         let row = |holder, state| Row { end: 9, version: 1, holder, state, free_bits: 0 };
         let mut ranges = Ranges::default();

@@ -26,7 +26,7 @@ struct Request {
     is_deferred: bool,
 }
 
-/// Pending allocation requests by ID, which is their order of arrival.
+/// The pending allocation requests, by ID. IDs increase in order of arrival.
 #[derive(Debug)]
 pub(super) struct Requests {
     timeout: Duration,
@@ -195,8 +195,8 @@ impl Requests {
                     _ => Refusal::HolderUnknown,
                 },
             };
-            // Holders reply `Later` for as long as they are not in sync. If this node is not in sync either, report
-            // that as the cause instead of a temporary shortage.
+            // A peer replies `Later` for as long as it is not in sync with the cluster. If this node is not in sync
+            // either, report the missing sync as the cause of the refusal, instead of a temporary shortage of numbers.
             let needs_sync = !ledger.mode.synced
                 && !ledger.has_blocked_ranges()
                 && matches!(why, Refusal::Unsettled(_) | Refusal::HolderUnknown);

@@ -28,7 +28,8 @@ pub struct Row {
     pub holder: NodeId,
     /// Whether the range is in use or is being transferred.
     pub state: State,
-    /// A rarely refreshed free-space hint: the bit length of the count of free numbers.
+    /// A rough, rarely refreshed hint of how many numbers in the range are free. It is the number of bits needed to
+    /// write that count.
     pub free_bits: u8,
 }
 
@@ -37,10 +38,10 @@ pub struct Row {
 pub enum State {
     /// The holder allocates from the range.
     Held,
-    /// Allocation has stopped. The specified node may accept the range once the holder confirms that the
-    /// promise is durable.
+    /// The range is being transferred to the specified node, and nothing is allocated from it. That node may accept the
+    /// range once the holder confirms that this row is on its disk.
     Promised(NodeId),
-    /// The holder succeeds a permanently failed node, and does not allocate yet.
+    /// The holder is taking the range over from a permanently failed node, and does not allocate from it yet.
     Inherited {
         /// The previous holder.
         from: NodeId,

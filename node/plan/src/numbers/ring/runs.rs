@@ -78,7 +78,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn runs_match_a_btree_set_model(steps in prop::collection::vec((any::<bool>(), 0u128..24), 0..80)) {
+        fn run_length_encoded_set_behaves_like_a_btree_set(
+            steps in prop::collection::vec((any::<bool>(), 0u128..24), 0..80),
+        ) {
             let (mut runs, mut model) = (Runs::default(), BTreeSet::new());
             for (add, n) in steps {
                 if add {
@@ -98,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_do_not_overflow_at_u128_max() {
+    fn run_length_encoded_set_does_not_overflow_at_u128_max() {
         let mut runs = Runs::default();
         runs.insert(u128::MAX);
         runs.insert(u128::MAX - 1);

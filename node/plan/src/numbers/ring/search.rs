@@ -21,9 +21,11 @@ use super::{
     requests::Requests,
 };
 
-/// Maximum number of holders asked concurrently. A round starts with one, and adds one for each empty or slow reply.
+/// Maximum number of peers that are asked for free numbers concurrently. A search starts by asking one peer, and adds
+/// another each time a peer has nothing to give or is slow to reply.
 const MAX_CONCURRENCY: usize = 8;
-/// How long a holder's empty reply is cached, unless its rows show free numbers earlier.
+/// How long to remember that a peer had no free numbers to give. The entry is dropped earlier if the peer's rows show
+/// free numbers.
 const EXHAUSTED_TTL: Duration = Duration::from_secs(30);
 /// How long to wait for a promised range before asking its holder again.
 const PROMISE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,7 +34,8 @@ const PREFETCH_ATTEMPTS: u32 = 3;
 /// Minimum interval between prefetches.
 const PREFETCH_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The current search round, and the state that is kept between rounds.
+/// The state of this node's search for free numbers on other nodes: the running round of requests, if any, and cached
+/// results of earlier rounds.
 #[derive(Debug)]
 pub(super) struct Search {
     timeout: Duration,
@@ -55,9 +58,10 @@ struct Round {
     silent: BTreeSet<NodeId>,
     /// Holders that were recently asked for a quarantined number.
     asked_for_quarantined: BTreeSet<NodeId>,
-    /// When to repeat the requests to nodes whose promised range has not arrived.
+    /// When to ask again the nodes that granted a range whose row has not arrived yet.
     retry_at: Time,
-    /// The number of holders that a prefetch may still ask. `None` if the round serves a request.
+    /// If this round only prefetches spare numbers, how many more nodes it may ask. `None` if an allocation request is
+    /// waiting for the round.
     prefetch_budget: Option<u32>,
 }
 
@@ -74,7 +78,7 @@ enum Outcome {
 struct Exhausted {
     min_len: u128,
     until: Time,
-    /// The holder expects to have free numbers at `until`.
+    /// Whether the peer expects to have free numbers again at the time `until`.
     is_temporary: bool,
 }
 
@@ -91,13 +95,15 @@ impl Search {
         self.round = None;
     }
 
-    /// Starts a round for pending requests, or converts a running prefetch into such a round.
+    /// Starts asking peers for free numbers on behalf of the pending allocation requests. If a prefetch is already
+    /// running, it is converted to serve those requests.
     pub(super) fn start(&mut self, now: Time, seed: u64, ledger: &Ledger) {
         let round = self.round.get_or_insert_with(|| Round::new(now, self.timeout, seed, ledger));
         (round.min_len, round.prefetch_budget) = (1, None);
     }
 
-    /// Starts a round that asks only for spare numbers, if the reserve is low. Returns whether it did.
+    /// If this node is low on free numbers, starts asking peers for numbers that they can spare. Returns whether a
+    /// search was started.
     pub(super) fn prefetch(
         &mut self,
         now: Time,
@@ -112,7 +118,8 @@ impl Search {
             && !ledger.has_reserve(|space| members.small_range_len(space));
         if is_due {
             self.next_prefetch = now + PREFETCH_INTERVAL;
-            // Accept a short run only if the reserve is empty, because each range costs a row.
+            // Accept a short run of numbers only if this node has no free numbers left, because each range adds a row
+            // to the replicated table.
             let min_len = if ledger.reserve_size() == 0 {
                 1
             } else {
@@ -124,7 +131,7 @@ impl Search {
         is_due
     }
 
-    /// Drops a holder's cached empty reply if its changed row shows free numbers.
+    /// Forgets that a peer had no free numbers to give, if its changed row shows that it has some.
     pub(super) fn handle_row(&mut self, row: &Row) {
         if row.free_bits > 0 {
             self.exhausted.remove(&row.holder);
@@ -147,8 +154,8 @@ impl Search {
             (Purpose::Quarantined, None | Some(Reply::Confirmed { .. }), _) => {
                 self.handle_share_reply(now, from, 1, reply);
             }
-            // The holder stays eligible in this round, because refusing one number says nothing about its other
-            // numbers.
+            // The peer refused one quarantined number. Allow it to be asked again in this search, because it may still
+            // grant other numbers.
             (Purpose::Quarantined, _, Some(round)) => drop(round.asked.remove(&from)),
             _ => {}
         }
@@ -190,8 +197,8 @@ impl Search {
         }
     }
 
-    /// Allows retries for holders that were silent or whose promise is overdue, and raises the concurrency while
-    /// replies are outstanding.
+    /// Lets the search ask again the peers that did not respond, or whose granted range has not arrived in time. Also
+    /// allows one more concurrent request while replies are outstanding.
     pub(super) fn tick(&mut self, now: Time) {
         self.exhausted.retain(|_, cached| cached.until > now);
         self.round = self.round.take().filter(|round| round.deadline > now);
@@ -210,8 +217,8 @@ impl Search {
         }
     }
 
-    /// Asks the next holders. When no holder is left, falls back to quarantined numbers, and finally refuses the
-    /// pending dynamic requests.
+    /// Sends the next requests for free numbers to the peers that hold ranges. When no peer is left to ask, falls back
+    /// to quarantined numbers, and finally refuses the allocation requests that are waiting.
     pub(super) fn advance(
         &mut self,
         now: Time,
@@ -282,7 +289,9 @@ impl Search {
         }
     }
 
-    /// Whether a recently started round should wait for a briefly busy holder or a transfer between live nodes.
+    /// Whether the search for free numbers should wait a little before it gives up. It waits only if it started
+    /// recently, and either a peer expects to have free numbers very soon or a range is being transferred between live
+    /// nodes.
     fn should_wait_for_range(
         &self,
         now: Time,
@@ -301,7 +310,8 @@ impl Search {
                 || ledger.ranges().in_transfer().any(|(_, row)| arrives(row)))
     }
 
-    /// Finds a number that is quarantined on a holder that has not been asked yet.
+    /// Finds a number that is in quarantine on a peer, skipping the peers that this search has already asked for a
+    /// quarantined number.
     fn find_quarantined(
         &self,
         round: &Round,
@@ -314,15 +324,18 @@ impl Search {
         let holders = ledger.ranges().holders();
         holders.filter(|node| members.accepts_ranges(*node) && is_new(node)).find_map(|holder| {
             let n = ledger.find_unused_held_by(holder)?;
-            // Either the holder reported a quarantine, or this node saw the release.
+            // A peer may have quarantined numbers if it said so in a reply, or if this node saw one of its numbers
+            // being released.
             let reported = self.exhausted.get(&holder).is_some_and(|cached| cached.is_temporary);
             (reported || ledger.numbers().any_quarantined(&(n..n + 1))).then_some((holder, n))
         })
     }
 
-    /// Chooses the next holder to ask. Holders that can grant a fair share come first, which limits fragmentation.
-    /// Holders whose rows hint at no free numbers come last. The hint is needed because a node that is new to a network
-    /// does not know its endpoints, and so can't tell which numbers are in use.
+    /// Chooses the next peer to ask for free numbers. Peers that can grant a whole fair share come first, which limits
+    /// fragmentation. Peers whose rows hint that they have no free numbers come last.
+    ///
+    /// The hint is needed because a node that is new to a network does not know its endpoints, and so can't tell which
+    /// numbers are in use.
     fn next_holder(
         &self,
         now: Time,

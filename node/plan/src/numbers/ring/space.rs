@@ -1,5 +1,5 @@
-//! The fixed parameters of a ring: the size of its space, the dynamic window, the reserved numbers and the
-//! timings.
+//! The fixed parameters of one allocation space: its size, the range used for dynamic allocation, the reserved numbers
+//! and the timings.
 
 use alloc::collections::BTreeSet;
 use core::{ops::Range, time::Duration};
@@ -67,8 +67,8 @@ impl Space {
         Self::new(size, 0..size, [])
     }
 
-    /// Selects the policy for addresses: allocate the least recently used number instead of the lowest, and a
-    /// quarantined number as a last resort.
+    /// Configures the space for IP addresses: allocate the least recently used number instead of the lowest, and reuse
+    /// a quarantined number as a last resort.
     #[must_use]
     pub fn recycling(self) -> Self {
         Self { recycles: true, ..self }
@@ -108,8 +108,9 @@ impl Space {
         span.start.max(self.window.start)..span.end.min(self.window.end)
     }
 
-    /// The hash key for choosing a range's successor. Adjacent ranges get the same successor, which merges them.
-    /// Otherwise the space would fragment into as many pieces as there have ever been nodes.
+    /// The hash key for choosing which node takes over the range at `start` when its holder is lost. Nearby ranges have
+    /// the same key, so they go to the same node, which merges them. Otherwise the space would fragment into as many
+    /// pieces as there have ever been nodes.
     pub(super) fn block_key(&self, start: u128) -> [u8; 16] {
         (start / (self.dynamic() / SUCCESSOR_BLOCKS).max(1)).to_be_bytes()
     }
@@ -146,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn space_validates_its_size_window_and_reserved_numbers() {
+    fn allocation_pool_validates_its_size_dynamic_range_and_reserved_numbers() {
         assert_eq!(Space::plain(0), Err(SpaceError::Empty));
         assert_eq!(Space::new(8, 4..4, []), Err(SpaceError::Empty));
         assert_eq!(Space::new(8, 4..9, []), Err(SpaceError::Window));

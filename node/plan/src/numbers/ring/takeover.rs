@@ -35,7 +35,8 @@ pub struct Inherited {
 /// For each range, the version of its row and the time at which that version was first seen.
 type FirstSeen = BTreeMap<u128, (u64, Time)>;
 
-/// The waiting periods before this node claims a stranded range or accepts an inherited range.
+/// Tracks the waiting periods that must pass before this node takes over the ranges of a lost node: one before it
+/// claims an abandoned range, and one before it starts using a range that was assigned to it.
 #[derive(Debug)]
 pub(super) struct Takeover {
     settle_time: Duration,
@@ -97,7 +98,8 @@ impl Takeover {
             let State::Inherited { from, down } = &row.state else { continue };
             let seen = self.inherited.get(&start).filter(|(version, _)| *version == row.version);
             let Some(&(_, since)) = seen else {
-                // The row was loaded from disk or written locally, so its waiting period starts now.
+                // This node has not timed this version of the row yet, because it was loaded from disk or written
+                // locally. Start the waiting period for the takeover now.
                 self.inherited.insert(start, (row.version, now));
                 continue;
             };
@@ -113,8 +115,8 @@ impl Takeover {
         }
     }
 
-    /// Whether the waiting period that began at `since` is over, and every node that may have newer rows from the
-    /// `lost` nodes has been alive for a full period.
+    /// Whether it is safe to take over a range from the `lost` nodes. The waiting period that began at `since` must be
+    /// over, and every node that may have received newer rows from them must have been alive for a full period.
     fn has_settled(&self, now: Time, since: Time, lost: &[NodeId], members: &Members) -> bool {
         since + self.settle_time <= now
             && members.are_stable_for(now, self.settle_time)
@@ -122,7 +124,8 @@ impl Takeover {
     }
 }
 
-/// Checks that a takeover from `down` is safe, and lists the affected ranges with their lost nodes.
+/// Checks that it is safe to take over the ranges of the permanently failed nodes `down`. Returns those ranges, each
+/// with the node that it would be taken from.
 pub(super) fn reclaimable_ranges(
     down: &[NodeId],
     ledger: &Ledger,
@@ -168,13 +171,14 @@ pub(super) fn reassign(
     ledger.write(start, Some(Row { end: span.end, version, holder, state, free_bits }), outbox);
 }
 
-/// The node that should claim a range whose holder or recipient is a former member.
+/// Chooses the node that should take over the range at `start`, if its holder, or the node that it was being
+/// transferred to, is no longer a member of the cluster.
 fn successor(start: u128, ledger: &Ledger, members: &Members) -> Option<NodeId> {
     let row = ledger.ranges().get(start)?;
     let stays = |node| !members.is_gone(node, &[]);
     match row.state {
-        // If the holder has left, the recipient is the successor, because only the recipient knows whether it has
-        // already accepted the range.
+        // If the holder left the cluster during a transfer, the transfer's recipient takes the range over, because only
+        // the recipient knows whether it has already accepted the range.
         State::Promised(to) if members.is_former_member(row.holder) && stays(to) => Some(to),
         State::Promised(to) if members.is_former_member(to) && stays(row.holder) => {
             Some(row.holder)
@@ -187,7 +191,8 @@ fn successor(start: u128, ledger: &Ledger, members: &Members) -> Option<NodeId> 
     }
 }
 
-/// The recipient of a range if it is gone, or else the holder if it is gone.
+/// The lost node from which this range must be taken over, if any. That is the recipient of a pending transfer if the
+/// recipient is in `down` or has left the cluster, or else the holder if the same is true of the holder.
 fn lost_node(row: &Row, down: &[NodeId], members: &Members) -> Option<NodeId> {
     match row.state {
         State::Promised(to) if members.is_gone(to, down) => Some(to),

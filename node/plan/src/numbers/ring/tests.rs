@@ -1,5 +1,5 @@
-//! Scenario tests for clusters of rings. `laws` adds random faults, and `components` tests the parts in
-//! isolation.
+//! Scenario tests of range allocation across several nodes. The `laws` module adds random faults, and the `components`
+//! module tests the allocator's parts in isolation.
 
 mod alone;
 mod components;
@@ -19,7 +19,7 @@ fn space(size: u128) -> Space {
 }
 
 #[test]
-fn numbers_are_allocated_in_order_and_quarantined_on_release() {
+fn addresses_are_allocated_in_order_and_not_reused_immediately_after_release() {
     // Docker's macvlan example: 192.168.0.0/16, range 192.168.41.0/24, gateway .41.1, auxiliary .41.2.
     let base = 41 * 256;
     let reserved = [0, base, base + 1, base + 2, base + 255, 65_535];
@@ -41,7 +41,7 @@ fn numbers_are_allocated_in_order_and_quarantined_on_release() {
 }
 
 #[test]
-fn range_request_needs_one_round_trip_and_gets_at_most_half_the_free_numbers() {
+fn node_obtains_at_most_half_of_a_peers_free_addresses_in_one_round_trip() {
     let mut net = Net::new(3, &space(100));
     assert_eq!(net.take(0, Requested::Any), Ok(0));
     assert_eq!(net.take(1, Requested::Any), Ok(67), "a third of it, from the end");
@@ -58,7 +58,7 @@ fn range_request_needs_one_round_trip_and_gets_at_most_half_the_free_numbers() {
 }
 
 #[test]
-fn number_in_another_nodes_range_is_transferred_or_refused() {
+fn specific_address_in_another_nodes_range_is_transferred_if_free_and_refused_if_used() {
     let mut net = Net::new(2, &space(1 << 64));
     net.prefetches = true;
     assert_eq!(net.take(1, Requested::Exact(500)), Ok(500));
@@ -75,7 +75,7 @@ fn number_in_another_nodes_range_is_transferred_or_refused() {
 }
 
 #[test]
-fn allocation_reports_an_exhausted_space_or_an_unresponsive_holder() {
+fn allocation_error_distinguishes_a_full_pool_from_an_unresponsive_range_owner() {
     let mut net = Net::new(3, &space(8));
     for _ in 0..8 {
         net.take(1, Requested::Any).unwrap();
@@ -96,7 +96,7 @@ fn allocation_reports_an_exhausted_space_or_an_unresponsive_holder() {
 }
 
 #[test]
-fn every_free_number_is_allocated_at_99_percent_usage() {
+fn one_node_can_allocate_all_remaining_addresses_of_a_pool_that_is_99_percent_full() {
     let mut net = Net::new(5, &space(1000));
     for n in 0..1000 {
         net.take(n % 5, Requested::Any).unwrap();
@@ -134,7 +134,7 @@ fn leaving_node_transfers_all_its_ranges() {
 }
 
 #[test]
-fn numbers_of_a_leaving_node_stay_quarantined_across_transfers() {
+fn addresses_released_by_a_leaving_node_stay_quarantined_when_their_range_changes_owner() {
     let mut net = Net::new(3, &space(64));
     let used = net.take(0, Requested::Any).unwrap();
     net.leave(0);
@@ -192,7 +192,7 @@ fn ranges_abandoned_by_departed_nodes_are_taken_over() {
 }
 
 #[test]
-fn concurrent_reclaims_of_a_lost_node_converge() {
+fn nodes_that_concurrently_reclaim_a_dead_nodes_ranges_agree_on_the_new_owners() {
     let mut net = Net::new(5, &space(1 << 16));
     let used: Vec<u128> = (0..5).map(|n| net.take(n, Requested::Any).unwrap()).collect();
     net.run(Duration::from_secs(31));
@@ -234,7 +234,7 @@ fn record_absence(ring: &mut Ring, host: usize, second: u64) {
 }
 
 #[test]
-fn range_takeover_waits_only_for_hosts_that_failed_at_the_same_time_as_the_holder() {
+fn reclaiming_a_dead_hosts_ranges_is_blocked_only_by_hosts_that_failed_at_the_same_time() {
     for (second, waits) in [(0, false), (90, true), (110, true), (200, false)] {
         let mut net = Net::new(3, &space(64));
         net.kill(0);
@@ -249,7 +249,7 @@ fn range_takeover_waits_only_for_hosts_that_failed_at_the_same_time_as_the_holde
 }
 
 #[test]
-fn minority_partition_exchanges_no_ranges_with_a_host_already_recorded_as_absent() {
+fn node_in_a_minority_partition_refuses_range_transfers_with_a_host_recorded_as_down() {
     for (knows, missing) in [(0, 1), (1, 0)] {
         let mut net = Net::new(2, &space(64));
         net.with(knows, |ring, _| record_absence(ring, missing, 0));
@@ -268,7 +268,7 @@ fn node_in_a_minority_partition_allocates_from_the_end_of_its_range() {
 }
 
 #[test]
-fn reclaim_finds_ranges_whose_transfer_to_the_lost_node_was_missed() {
+fn dead_nodes_ranges_are_reclaimed_even_if_the_survivor_never_saw_it_receive_them() {
     // Host 0 leaves and hands its range to host 2. Host 1 misses host 2's acceptance and, in the second case, also host
     // 0's promise.
     for dropped_row_links in [vec![(2, 1)], vec![(0, 1), (2, 1)]] {
@@ -301,7 +301,7 @@ fn reinstalled_host_reclaims_its_previous_ranges() {
 }
 
 #[test]
-fn prefetched_shares_let_nodes_allocate_after_the_founder_fails() {
+fn nodes_allocate_from_prefetched_ranges_after_the_pools_creator_fails() {
     // The subnets have fewer addresses than hosts, enough addresses, and practically unlimited addresses.
     for (hosts, size) in [(20, 13), (5, 256), (3, 1 << 64)] {
         let mut net = Net::new(hosts, &space(size));
@@ -324,7 +324,7 @@ fn prefetched_shares_let_nodes_allocate_after_the_founder_fails() {
 }
 
 #[test]
-fn request_to_an_unreachable_holder_is_relayed() {
+fn address_request_to_an_unreachable_range_owner_is_relayed_through_a_third_node() {
     let mut net = Net::new(3, &space(64));
     net.partitioned_pair = Some((0, 1));
     assert!(net.take(1, Requested::Any).is_ok());
@@ -359,7 +359,7 @@ fn restarted_node_does_not_allocate_until_it_has_synced() {
 }
 
 #[test]
-fn ring_bounds_its_queues_and_rejects_invalid_input() {
+fn range_allocator_bounds_its_queues_and_rejects_invalid_rows_and_requests() {
     let mut ring = Ring::new(node(0), space(16), Config::default(), Time(0), []);
     for _ in 0..=MAX_WAITING {
         ring.take(Time(0), Requested::Any);
@@ -383,7 +383,7 @@ fn ring_bounds_its_queues_and_rejects_invalid_input() {
 }
 
 #[test]
-fn adjacent_ranges_of_a_lost_or_leaving_node_go_to_one_successor() {
+fn adjacent_address_ranges_of_a_dead_or_leaving_node_all_go_to_the_same_node() {
     for leaves in [false, true] {
         let mut net = Net::new(5, &space(1 << 16));
         // Allocate every second number, so that each becomes a separate range.
@@ -403,7 +403,7 @@ fn adjacent_ranges_of_a_lost_or_leaving_node_go_to_one_successor() {
 }
 
 #[test]
-fn share_size_accounts_for_failed_nodes_unknown_to_the_requester() {
+fn range_owner_grants_fewer_addresses_if_it_knows_of_a_failure_that_the_requester_missed() {
     let mut net = Net::new(3, &space(1200));
     assert_eq!(net.take(1, Requested::Any), Ok(800));
     net.kill(1);

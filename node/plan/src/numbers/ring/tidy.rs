@@ -25,7 +25,8 @@ fn merge_adjacent(ledger: &mut Ledger, outbox: &mut Outbox) {
     }
 }
 
-/// Transfers small idle ranges to a neighbour that can merge them, as long as the local reserve stays sufficient.
+/// Transfers this node's small, unused ranges to the node that holds an adjacent range and can merge them, as long as
+/// this node keeps enough free numbers.
 fn donate_idle(now: Time, ledger: &mut Ledger, members: &Members, outbox: &mut Outbox) {
     let small = members.small_range_len(ledger.space());
     let idle = ledger.poll_idle(now, small);
@@ -55,7 +56,8 @@ fn adjacent_holder(span: &Range<u128>, ledger: &Ledger, members: &Members) -> Op
         .map(|(_, row)| row.holder)
 }
 
-/// Rewrites rows whose free-space hint is off by a factor of four or more, or that a later row has cut short.
+/// Rewrites this node's rows whose hint of the free count is off by a factor of four or more, or whose stored `end`
+/// lies beyond the start of the next row.
 fn refresh_hints(ledger: &mut Ledger, outbox: &mut Outbox) {
     let stale = ledger.writable_ranges().filter(|span| {
         let Some(row) = ledger.ranges().get(span.start) else { return false };

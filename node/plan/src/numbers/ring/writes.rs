@@ -1,4 +1,5 @@
-//! Tracks the ledger's writes until they are durable, and the second steps of two-row changes (rule 3).
+//! Tracks this node's writes to range rows until they are durable. A change to two rows writes the second only when the
+//! first is durable (rule 3 in `mod.rs`), so the pending second steps are tracked too.
 
 use alloc::collections::BTreeMap;
 use core::ops::Range;
@@ -10,11 +11,11 @@ use super::Row;
 /// The step to take once a write is durable. Until then, nothing is allocated from the affected ranges.
 #[derive(Clone, Debug)]
 pub(super) enum FollowUp {
-    /// Promise `piece`, now that the remainder after it has its own row.
+    /// Start transferring the numbers `piece` to node `to`, now that the numbers after `piece` have their own row.
     Promise { start: u128, piece: Range<u128>, to: NodeId },
-    /// Shorten the range, now that its tail is promised.
+    /// Shorten the range at `start`, now that its last part has its own row and is being transferred.
     Shrink { start: u128 },
-    /// Delete the right row, now that the left row covers both ranges.
+    /// Finish merging two adjacent ranges by deleting the row at `right`, now that the row at `left` covers both.
     Delete { left: u128, right: u128 },
 }
 
@@ -72,7 +73,7 @@ impl PendingWrites {
         })
     }
 
-    /// The promises that are scheduled but not yet written, with their recipients.
+    /// The range transfers that are waiting for an earlier write to become durable, each with its recipient.
     pub(super) fn planned_promises(&self) -> impl Iterator<Item = (Range<u128>, NodeId)> {
         self.follow_ups.values().filter_map(|step| match step {
             FollowUp::Promise { piece, to, .. } => Some((piece.clone(), *to)),

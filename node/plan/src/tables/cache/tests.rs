@@ -46,7 +46,7 @@ fn change(kind: u8, on: u8, number: u8, is_there: bool) -> RowChange {
 
 proptest! {
     #[test]
-    fn used_numbers_of_open_spaces_are_independent_of_row_order(
+    fn allocator_learns_all_used_addresses_whatever_order_the_table_rows_arrive_in(
         steps in proptest::collection::vec((0..3_u8, 0..2_u8, 1..4_u8, any::<bool>(), any::<bool>()), 0..40),
     ) {
         let (mut cache, mut rows) = (TableCache::default(), BTreeSet::new());

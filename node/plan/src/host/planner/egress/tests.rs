@@ -174,7 +174,7 @@ proptest! {
 }
 
 #[test]
-fn egress_link_is_unchanged_when_its_first_network_is_detached() {
+fn container_keeps_its_gateway_link_when_it_leaves_the_overlay_that_created_the_link() {
     let (catalog, mut locals) = (catalog(), Locals::new());
     attach(&mut locals, 1, local(1, 1, 0, 0), &catalog);
     attach(&mut locals, 2, local(2, 2, 0, 0), &catalog);
@@ -225,7 +225,7 @@ fn published_ports_follow_the_network_with_the_default_route() {
 }
 
 #[test]
-fn an_endpoint_whose_network_is_not_known_keeps_its_egress() {
+fn endpoint_keeps_its_default_route_and_gateway_link_while_its_network_record_is_missing() {
     let (catalog, mut locals) = (catalog(), Locals::new());
     attach(&mut locals, 1, local(1, 1, 0, 0), &catalog);
     attach(&mut locals, 6, local(6, 6, 0, 0), &catalog);

@@ -156,7 +156,7 @@ impl Input {
 
 proptest! {
     #[test]
-    fn full_comparison_finds_no_differences_after_incremental_policy_edits(inputs in inputs()) {
+    fn incremental_policy_updates_leave_nothing_for_a_full_reconciliation_to_change(inputs in inputs()) {
         let mut planner = planner();
         planner.handle_heard();
         Input::FiltersBridges(false).happen(&mut planner);

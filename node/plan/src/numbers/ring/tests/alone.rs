@@ -32,7 +32,8 @@ fn take(ring: &mut Ring) -> u128 {
     }
 }
 
-/// A cluster in which node 1 has failed. With `is_fenced`, the lease has also expired.
+/// Builds node 0's view of a cluster in which node 1 has failed. With `is_fenced`, node 0's lease on its allocation
+/// ranges has also expired.
 fn without_peer(alone: bool, is_fenced: bool) -> Peers {
     let name = Name::new(CLUSTER_NETWORK).unwrap();
     let (entries, bytes, tombstones, aside, hash, peers) = (0, 0, 0, 0, 0, 0);
@@ -52,7 +53,7 @@ fn assert_changes_nothing(ring: &mut Ring) {
 }
 
 #[test]
-fn isolated_node_skips_numbers_it_may_have_allocated_since_its_last_backup() {
+fn node_starting_alone_skips_addresses_that_may_be_in_use_if_its_disk_is_an_old_backup() {
     for (space, safest) in [(addresses(), 72..88), (Space::plain(256).unwrap(), 112..128)] {
         let first = |start| {
             let mut ring = restarted(space.clone());
@@ -81,7 +82,7 @@ fn node_still_allocates_from_a_range_whose_last_write_was_lost_in_a_power_cut() 
 }
 
 #[test]
-fn a_node_allocates_after_its_lease_has_ended() {
+fn isolated_node_keeps_allocating_from_its_ranges_after_its_membership_lease_expires() {
     let mut ring = restarted(addresses());
     ring.handle_peers(Time(0), &without_peer(false, false));
     assert_eq!(take(&mut ring), 0);
@@ -91,7 +92,7 @@ fn a_node_allocates_after_its_lease_has_ended() {
 }
 
 #[test]
-fn taken_over_ranges_are_used_last_and_from_the_opposite_end() {
+fn ranges_reclaimed_from_a_lost_node_are_used_last_and_in_reverse_of_that_nodes_order() {
     for (space, last) in [(addresses(), [99, 98]), (Space::plain(256).unwrap(), [2, 3])] {
         let mut ring = restarted(space);
         ring.handle_synced(Time(0));
@@ -103,7 +104,7 @@ fn taken_over_ranges_are_used_last_and_from_the_opposite_end() {
 }
 
 #[test]
-fn fixed_address_stays_with_its_node_until_requested_explicitly() {
+fn released_static_address_stays_reserved_on_its_node_until_requested_explicitly() {
     let mut net = Net::new(2, &addresses());
     net.take(1, Requested::Any).unwrap();
     assert_eq!(net.take(1, Requested::Exact(7)), Ok(7));
@@ -116,7 +117,7 @@ fn fixed_address_stays_with_its_node_until_requested_explicitly() {
 }
 
 #[test]
-fn a_fixed_address_is_allocated_when_no_other_is_left() {
+fn released_static_address_is_allocated_dynamically_only_when_no_other_is_free() {
     for taker in 0..2 {
         let mut net = Net::new(2, &Space::plain(2).unwrap().recycling());
         assert_eq!(

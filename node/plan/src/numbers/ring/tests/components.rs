@@ -21,7 +21,7 @@ fn members() -> Members {
 }
 
 #[test]
-fn a_row_is_pending_until_its_latest_write_finishes() {
+fn row_with_overlapping_writes_stays_pending_until_the_last_write_completes() {
     let mut writes = writes::PendingWrites::default();
     writes.insert(1, 8, None);
     writes.insert(2, 8, None);
@@ -31,7 +31,7 @@ fn a_row_is_pending_until_its_latest_write_finishes() {
 }
 
 #[test]
-fn range_split_writes_the_tail_row_then_the_transfer_then_the_shortened_head_row() {
+fn transferring_the_middle_of_a_range_writes_the_upper_then_middle_then_lower_part() {
     let (mut ledger, mut outbox) = (ledger(0, State::Held), Outbox::default());
     ledger.promise(0, 4..8, node(1), &mut outbox);
     for expected in [8..16, 4..8, 0..4] {
@@ -46,7 +46,7 @@ fn range_split_writes_the_tail_row_then_the_transfer_then_the_shortened_head_row
 }
 
 #[test]
-fn range_transfer_is_accepted_only_with_a_matching_confirmation() {
+fn incoming_address_range_is_accepted_only_after_its_owner_confirms_that_transfer() {
     for (sender, version, holder) in [(1, 1, 0), (2, 1, 1), (1, 0, 1), (1, 2, 1)] {
         let (mut ledger, mut incoming) = (ledger(1, State::Promised(node(0))), Incoming::default());
         let confirmation = Confirmation { from: node(sender), version, needs_quarantine: false };
@@ -57,7 +57,7 @@ fn range_transfer_is_accepted_only_with_a_matching_confirmation() {
 }
 
 #[test]
-fn an_unanswered_request_is_relayed_once() {
+fn unanswered_peer_request_is_retried_once_through_a_third_node() {
     let mut outbox = Outbox::default();
     outbox.send_request(node(1), &Ask::Exact(3), Purpose::Borrowed);
     for (via, result) in [(1, None), (2, Some((node(1), Purpose::Borrowed, None)))] {
@@ -68,7 +68,7 @@ fn an_unanswered_request_is_relayed_once() {
 }
 
 #[test]
-fn absent_member_shrinks_range_grants_and_its_return_restarts_the_stability_timer() {
+fn member_going_down_shrinks_each_nodes_pool_share_and_its_return_delays_range_takeovers() {
     let (mut members, later) = (members(), NOW + WAITING_PERIOD);
     assert_eq!(members.fair_share(60), 20);
     members.replace(later, [(node(1), true), (node(2), false)]);
@@ -79,7 +79,7 @@ fn absent_member_shrinks_range_grants_and_its_return_restarts_the_stability_time
 }
 
 #[test]
-fn an_inherited_range_is_accepted_after_the_waiting_period() {
+fn range_of_a_dead_node_is_taken_over_only_after_the_waiting_period() {
     let mut ledger = ledger(0, State::Inherited { from: node(3), down: Vec::new() });
     let (mut takeover, mut outbox) = (Takeover::new(WAITING_PERIOD), Outbox::default());
     for (elapsed, is_accepted) in

@@ -129,7 +129,7 @@ fn heal_and_converge(net: &mut Net) {
 
 proptest! {
     #[test]
-    fn no_number_is_allocated_twice(
+    fn no_address_is_allocated_twice_under_random_faults(
         steps in prop::collection::vec(step(), 0..400), prefetches in any::<bool>(),
     ) {
         // `Net` checks every allocation for duplicates.
@@ -182,7 +182,7 @@ proptest! {
 }
 
 #[test]
-fn ranges_converge_after_a_promise_is_lost_in_a_crash() {
+fn nodes_agree_on_range_owners_after_a_crash_loses_the_write_of_a_range_transfer() {
     use Step::{Cut, Deliver, Durable, Exact, Kill, Restart, Sync, Take, Wait};
     let steps = [
         Exact(0, 7),

@@ -1,5 +1,5 @@
-//! A test cluster of rings, with a last-writer-wins table, disks that can lose writes, and a lossy network.
-//! By default there are no delays or faults.
+//! A simulated cluster for testing range allocation, with a last-writer-wins table, disks that can lose writes, and a
+//! lossy network. By default there are no delays or faults.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -171,7 +171,7 @@ impl Net {
         }
     }
 
-    /// Passes a changed entry from the replica to the ring.
+    /// Notifies a host's allocator that an entry in its copy of the table has changed.
     fn show(&mut self, host: usize, key: Key, row: Option<&Row>) {
         let now = self.now;
         let Some(ring) = self.hosts[host].ring.as_mut() else { return };
@@ -259,7 +259,7 @@ impl Net {
                 }
             }
         }
-        // Delete stale endpoint rows, as a new generation does after a restart.
+        // Delete the host's rows for endpoints that it no longer has, as the daemon does after a restart.
         let entry = &self.hosts[host];
         let gone: Vec<Key> = entry
             .replica

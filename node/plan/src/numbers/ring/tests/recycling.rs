@@ -54,7 +54,7 @@ fn release_history_is_bounded_and_drops_the_oldest_entries() {
 }
 
 #[test]
-fn nodes_that_concurrently_request_addresses_from_one_holder_each_get_a_range() {
+fn nodes_that_concurrently_request_addresses_from_one_peer_each_get_a_range() {
     let mut net = addresses(4, 4096);
     net.manual = true;
     for host in 1..4 {

@@ -37,7 +37,7 @@ fn is_silent(answer: Option<&Result<u128, Refusal>>) -> bool {
 }
 
 #[test]
-fn request_to_a_temporarily_unreachable_holder_is_retried() {
+fn address_request_to_a_temporarily_unreachable_range_owner_is_retried() {
     for wanted in REQUESTS {
         let mut net = two_nodes();
         net.partitioned_pair = Some((0, 1));
@@ -51,7 +51,7 @@ fn request_to_a_temporarily_unreachable_holder_is_retried() {
 }
 
 #[test]
-fn a_request_waits_for_a_holder_that_is_restarting_or_suspected() {
+fn address_request_waits_for_a_range_owner_that_is_restarting_or_suspected_of_failure() {
     for state in [MemberState::Restarting, MemberState::Suspect] {
         for wanted in REQUESTS {
             let mut net = two_nodes();
@@ -70,7 +70,7 @@ fn a_request_waits_for_a_holder_that_is_restarting_or_suspected() {
 }
 
 #[test]
-fn request_to_an_unresponsive_holder_times_out() {
+fn address_request_to_an_unresponsive_range_owner_times_out() {
     for wanted in REQUESTS {
         let mut net = two_nodes();
         net.partitioned_pair = Some((0, 1));
@@ -81,7 +81,7 @@ fn request_to_an_unresponsive_holder_times_out() {
 }
 
 #[test]
-fn a_request_never_waits_for_a_failed_holder() {
+fn address_request_never_waits_for_a_range_owner_that_is_known_to_have_failed() {
     for wanted in REQUESTS {
         let mut net = two_nodes();
         net.kill(0);
