@@ -60,7 +60,7 @@ impl Draws {
         usize::try_from(self.below(len as u64)).unwrap_or(0)
     }
 
-    /// True with a probability of `per_million` millionths. Draws nothing if that is 0.
+    /// Returns true with a probability of `per_million` in a million. If that is 0, no random number is consumed.
     pub fn chance(&mut self, per_million: u32) -> bool {
         per_million > 0 && self.below(u64::from(MILLION)) < u64::from(per_million)
     }
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn streams_are_independent_and_repeatable() {
+    fn random_streams_are_repeatable_and_differ_by_seed_purpose_and_index() {
         let seed = Seed(7);
         let first: Vec<u64> = (0..4).map(|i| seed.stream("net", i).any()).collect();
         let again: Vec<u64> = (0..4).map(|i| seed.stream("net", i).any()).collect();

@@ -21,7 +21,7 @@ pub const SAMPLES: usize = 200;
 pub struct Bench {
     /// The approximate time of one seed on one core, in seconds; cheap benches run first.
     pub cost: u32,
-    /// The name of the scenario; this build may lack it.
+    /// The name of the scenario to run. It may name a scenario that this build of the simulator doesn't have.
     pub scenario: &'static str,
     /// The number of hosts.
     pub nodes: usize,
@@ -33,7 +33,7 @@ pub struct Bench {
     pub quick: u64,
 }
 
-/// The statistic of a figure that is compared with the target.
+/// The statistic of a measurement (such as its median) that is compared with the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Statistic {
@@ -55,7 +55,7 @@ pub enum Aim {
     AtMost(u64),
     /// An inclusive lower bound.
     AtLeast(u64),
-    /// At least the value of the named measurement from the same runs.
+    /// The value must be at least that of another measurement, with this name, from the same runs.
     AsManyAs(&'static str),
 }
 
@@ -104,9 +104,9 @@ pub enum Verdict {
     Missed,
     /// An invariant was violated in a run of the benchmark.
     Broken,
-    /// Too few samples.
+    /// The measurement has too few samples to be valid.
     Few,
-    /// This build lacks the scenario or the figure.
+    /// This build of the simulator has no such scenario, or the scenario recorded no such measurement.
     Absent,
     /// The row was skipped deliberately.
     NotRun,
@@ -119,7 +119,7 @@ pub struct Finding {
     pub measured: Option<u64>,
     /// The number of samples; 1 for a scalar measurement.
     pub samples: usize,
-    /// `NetworkDB`'s value divided by ours.
+    /// The result of Docker's `NetworkDB` divided by the measured value.
     pub ratio: Option<f64>,
     /// Whether the target was met, or why it could not be evaluated.
     pub verdict: Verdict,
@@ -132,7 +132,7 @@ pub struct Evidence {
     pub runs: u64,
     /// The number of runs that violated an invariant.
     pub broken: u64,
-    /// The merged figures of all runs.
+    /// The measurements of all runs, merged.
     pub figures: Figures,
 }
 
@@ -165,7 +165,8 @@ impl Statistic {
 }
 
 impl Aim {
-    /// Whether a value reaches the target; `None` if the number to compare with was not measured.
+    /// Whether `value` meets this target. Returns `None` if the target refers to another measurement that is missing
+    /// from `figures`.
     fn is_reached(self, value: u64, figures: &Figures) -> Option<bool> {
         match self {
             Self::AtMost(most) => Some(value <= most),
@@ -181,7 +182,7 @@ impl Verdict {
         !matches!(self, Self::Ok | Self::NotRun)
     }
 
-    /// The printed form.
+    /// The text that the results table shows for this verdict.
     pub fn words(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -267,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_is_met_up_to_and_including_its_limit() {
+    fn a_measurement_equal_to_its_target_passes_and_one_above_it_fails() {
         let median = row(Statistic::P50, Aim::AtMost(20));
         assert_eq!(verdict(&median, &times(&[10, 20, 90])), Verdict::Ok);
         assert_eq!(verdict(&median, &times(&[10, 21, 90])), Verdict::Missed);
@@ -287,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn too_few_samples_fail_except_in_a_quick_run() {
+    fn a_benchmark_with_too_few_samples_fails_except_in_a_quick_run() {
         let median = row(Statistic::P50, Aim::AtMost(20));
         assert_eq!(verdict(&median, &times(&[10, 20])), Verdict::Few);
         assert_eq!(verdict(&median, &times(&[30, 40])), Verdict::Missed);
@@ -295,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_seed_determines_the_verdict() {
+    fn a_benchmark_is_judged_by_its_worst_value_across_seeds() {
         let most = row(Statistic::Number(Unit::Count), Aim::AtMost(5));
         assert_eq!(verdict(&most, &numbers(&[("x", 4), ("x", 6), ("x", 1)])), Verdict::Missed);
         let least = row(Statistic::Number(Unit::Count), Aim::AtLeast(5));

@@ -7,7 +7,7 @@ use std::{fmt, hash::Hasher};
 use netdb_gossip_core::time::Time;
 use siphasher::sip::SipHasher13;
 
-/// Hashes events, and hands them to a reader.
+/// Hashes the events of a simulation run, and passes each event to an optional `Reader`.
 #[derive(Default)]
 pub struct Trace {
     hash: SipHasher13,
@@ -21,7 +21,7 @@ pub trait Reader: Send + Sync {
     fn event(&mut self, event: &Event<'_>) -> bool;
 }
 
-/// Stands for "no host" at the other end of an event.
+/// The value passed as the remote host of an event that involves no second host.
 pub const NOBODY: u64 = u64::MAX;
 
 /// One event of a trace.
@@ -74,7 +74,7 @@ impl Trace {
             _ => (String::new(), false),
         };
         let other = usize::try_from(other).ok().filter(|_| between);
-        // The script acts from outside, not on a host.
+        // An action of the scenario script belongs to no host.
         let host = (what != "action").then_some(host);
         self.show(&Event { at, what, host, other, bytes: size, words: &words });
     }
@@ -97,7 +97,8 @@ impl Trace {
         self.show(&Event { at, what, host, other, bytes: 0, words });
     }
 
-    /// Records an event of a watcher; `words` is only called if there is a reader.
+    /// Records a table event that a host's watcher has received. `words` builds the event's description, and is called
+    /// only if a `Reader` is subscribed.
     pub fn watch_event(
         &mut self,
         at: Time,
@@ -135,13 +136,13 @@ impl Trace {
     }
 }
 
-/// The index of a host in a word like `n12`.
+/// Parses a host name such as `n12` into the host's index.
 fn host(word: &str) -> Option<usize> {
     word.strip_prefix('n')?.parse().ok()
 }
 
 impl Event<'_> {
-    /// Whether the event concerns a host: at either end, or as part of the whole world.
+    /// Whether the event is relevant to `host`: the host is at either end of the event, or the event is global.
     pub fn concerns(&self, host: usize) -> bool {
         self.host.is_none_or(|at| at == host) || self.other == Some(host)
     }
@@ -162,7 +163,7 @@ mod tests {
 
     use super::*;
 
-    /// A reader that keeps lines until it has enough.
+    /// A trace reader that collects formatted events, and unsubscribes once it has the given number of lines.
     struct Keeper(Arc<Mutex<Vec<String>>>, usize);
 
     impl Reader for Keeper {

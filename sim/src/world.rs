@@ -75,10 +75,11 @@ const MAX_EVENTS_PER_INSTANT: u64 = 2_000_000;
 const MAX_RECORDED: usize = 64;
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A scheduled action of the script.
+/// A callback that a scenario has scheduled for a later virtual time.
 type Action = Box<dyn FnOnce(&mut World) -> Outcome + Send + Sync>;
 
-/// An application on top of the nodes: called with each event that the watcher of a host gets.
+/// A simulated application that uses the nodes. It is called with a host's index and each table event that the host's
+/// watcher receives.
 type Application = Box<dyn FnMut(&mut World, usize, &Event) -> Outcome + Send + Sync>;
 
 /// A simulated cluster: its hosts, network, virtual time and invariant checks.
@@ -101,7 +102,7 @@ pub struct World {
     sightings: Sightings,
     store_size: Option<rare::StoreSize>,
     events_at_instant: (Time, u64),
-    /// Whether there has been a fault so far.
+    /// Whether the scenario has injected any fault so far.
     has_had_fault: bool,
     /// For each host, the time of the last fault or start that could affect failure detection.
     /// `all_disturbed_at` covers faults that affect every host.
@@ -109,9 +110,9 @@ pub struct World {
     all_disturbed_at: Time,
     /// The number of calls to `heal`. Scheduled link flaps are cancelled when this changes.
     heals: u64,
-    /// The script's writes, and which of them were acknowledged.
+    /// The record of all writes that the scenario has made, and of which were acknowledged.
     pub ledger: Ledger,
-    /// The host that uses each number, in scenarios that allocate numbers.
+    /// Tracks which host uses each allocated number (such as an IP address); `None` in scenarios that allocate nothing.
     pub numbers: Option<Numbers>,
     /// The measurements.
     pub figures: Figures,
@@ -121,12 +122,13 @@ pub struct World {
     pub authority: Option<Authority>,
     /// The random stream for the scenario's own decisions.
     pub draws: Draws,
-    /// Set by scenarios with partitions that outlast tombstones.
+    /// Whether the check for lost writes must allow for expired tombstones. Set by scenarios in which a partition lasts
+    /// longer than tombstones are kept.
     pub forgets_tombstones: bool,
 }
 
 impl World {
-    /// A world with hosts whose nodes don't run yet.
+    /// Creates a simulation with all its hosts, without starting their nodes.
     pub fn new(options: Options) -> Self {
         let seed = options.seed;
         let mut fabric = Fabric::new(seed, options.link.clone(), options.rate);
@@ -186,8 +188,8 @@ impl World {
         self.run_for(Duration::from_micros(span))
     }
 
-    /// Runs until `until`, or until `go_on` returns false after an event; returns whether `go_on` ended
-    /// it.
+    /// Runs the simulation until the time `until`, or until `go_on` returns false after an event. Returns true if
+    /// `go_on` stopped the run.
     pub fn run_while(
         &mut self,
         until: Time,
@@ -210,7 +212,7 @@ impl World {
         }
     }
 
-    /// Hands a delivery to its node.
+    /// Passes an input, such as a datagram or a timer expiry, to the node on `host`.
     fn deliver(&mut self, host: usize, delivery: Delivery) -> Outcome {
         self.check_time_advances()?;
         if let Delivery::Action(id) = delivery {
@@ -225,8 +227,8 @@ impl World {
         }
         .unzip();
         if let (Delivery::Dialled { from, connection }, Some(public)) = (&delivery, public) {
-            // Only the dialled host has to decide: the dialler chose its peer, and the handshake proves
-            // that peer's identity.
+            // Only the accepting host checks whether its peer is admitted. The connecting host chose its peer, and the
+            // handshake proves that peer's identity.
             let admitted = self.admits(host, &public);
             self.fabric.answer(host, *from, *connection, admitted);
             return Ok(());
@@ -285,7 +287,7 @@ impl World {
         Ok(())
     }
 
-    /// Carries out all outputs of a node, until there are none.
+    /// Executes a node's pending outputs, such as packets to send and disk commits, until none is left.
     pub(crate) fn drain(&mut self, host: usize) -> Outcome {
         self.drain_node(host)?;
         while self.drain_ipam(host)? {
@@ -428,7 +430,8 @@ impl World {
             _ => return Ok(()),
         };
         verdict.map_err(|what| self.broken(check::replay::NAME, format!("n{host}: {what}")))?;
-        // A malicious host's rows may flap until every node knows of its eviction.
+        // Skip the checks for rows written by a malicious host, because those rows may appear and disappear until every
+        // node has learned of the host's eviction.
         let writer = event.kind.entry().and_then(|entry| self.index_of(entry.dot.writer.node));
         if !writer.is_some_and(|writer| self.is_liar(writer)) {
             self.run_checks(|check, _| check.event(host, event))?;
@@ -466,7 +469,8 @@ impl World {
     fn notify_application(&mut self, host: usize, event: Event) -> Outcome {
         let Some(application_events) = &mut self.application_events else { return Ok(()) };
         application_events.push_back((host, event));
-        // The handler is taken out while it runs, so events from its own writes are delivered afterwards.
+        // Take the application's handler out of `self` while it runs. Events caused by the handler's own writes are
+        // then queued, and delivered after it returns.
         let Some(mut application) = self.application.take() else { return Ok(()) };
         while let Some((host, event)) =
             self.application_events.as_mut().and_then(VecDeque::pop_front)

@@ -138,7 +138,7 @@ fn the_simulator_detects_mutations_of_the_cores() {
     }
 }
 
-/// The simulator's message if an invariant breaks in this scenario with this seed.
+/// Runs the simulator with the mutation's scenario and `seed`. Returns its output if the run fails.
 fn complaint(simulator: &Path, Break { shows, .. }: &Break, seed: u64) -> Option<String> {
     let output = Command::new(simulator)
         .args(["run", "--seed", &seed.to_string(), "--scenario", shows])
@@ -152,7 +152,7 @@ fn text(output: &Output) -> String {
     format!("{out}{err}")
 }
 
-/// Builds the simulator with one rule broken; returns the path of the program.
+/// Builds the simulator with one mutation applied to its source, and returns the path of the program.
 fn build(Break { what, file, rule, broken, .. }: &Break) -> PathBuf {
     let tree = copy();
     let path = tree.join(PLACE).join(file);
@@ -182,14 +182,16 @@ fn build(Break { what, file, rule, broken, .. }: &Break) -> PathBuf {
     profile.join(format!("{COPY}{}", env::consts::EXE_SUFFIX))
 }
 
-/// The simulator's name in the copy.
+/// The name of the simulator binary that is built from the mutated copy of the source.
 const COPY: &str = "netdb-sim-broken";
-/// The directory of the packages in the copy: cargo distinguishes packages by their path.
+/// The subdirectory that holds the packages in the mutated copy of the source. Cargo distinguishes packages by their
+/// path, so this keeps their builds apart from the originals.
 const PLACE: &str = "broken";
 /// The packages that the simulator is built from.
 const ROOMS: [&str; 4] = ["gossip/core", "netdb/core", "node/plan", "sim"];
 
-/// Copies these packages. Unchanged files are not written again, so that cargo rebuilds little.
+/// Copies the simulator's source packages, so that they can be mutated. Unchanged files are not written again, so that
+/// Cargo rebuilds little.
 fn copy() -> PathBuf {
     let (from, to) = (root(), Path::new(env!("CARGO_TARGET_TMPDIR")).join("broken-cores"));
     for room in ROOMS {

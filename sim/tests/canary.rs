@@ -34,13 +34,13 @@ fn services() -> Table {
     Table::cluster("net", "services")
 }
 
-/// Writes one more row and waits until the cluster is at rest.
+/// Writes one more row, and waits until the cluster has converged.
 fn write(world: &mut World, key: &str) -> Outcome {
     world.put(1, &services(), key, "row")?;
     world.settle(SETTLE_TIMEOUT).map(drop)
 }
 
-/// The invariant that breaks in `script`.
+/// Runs `script` on a healthy cluster, and returns the name of the invariant that it violates.
 fn broken(script: impl FnOnce(&mut World) -> Outcome) -> &'static str {
     let mut world = cluster(1).expect("nothing is wrong yet");
     script(&mut world).expect_err("a check must notice").invariant
@@ -62,7 +62,7 @@ fn a_node_that_receives_nothing_is_detected() {
 }
 
 #[test]
-fn a_false_failure_verdict_is_detected() {
+fn the_checks_detect_a_healthy_node_being_declared_failed() {
     let invariant = broken(|world| {
         world.sabotage(2, Sabotage::Deaf);
         world.run_for(Duration::from_mins(3))
@@ -71,7 +71,7 @@ fn a_false_failure_verdict_is_detected() {
 }
 
 #[test]
-fn a_name_missing_on_one_node_is_detected() {
+fn the_checks_detect_a_dns_name_missing_on_one_node() {
     let invariant = broken(|world| {
         let network = NetworkId([7; 16]);
         world.attach_all(&network.to_string())?;
@@ -96,7 +96,7 @@ fn a_name_missing_on_one_node_is_detected() {
 }
 
 #[test]
-fn a_row_that_one_node_drops_is_noticed() {
+fn the_checks_detect_a_row_missing_on_one_node() {
     let invariant = broken(|world| {
         world.sabotage(3, Sabotage::DropsRow(b"dropped".to_vec()));
         write(world, "dropped")
@@ -105,7 +105,7 @@ fn a_row_that_one_node_drops_is_noticed() {
 }
 
 #[test]
-fn a_row_that_all_nodes_drop_is_noticed() {
+fn the_checks_detect_an_acknowledged_write_missing_on_all_nodes() {
     let invariant = broken(|world| {
         for host in world.running() {
             world.sabotage(host, Sabotage::DropsRow(b"dropped".to_vec()));
@@ -116,7 +116,7 @@ fn a_row_that_all_nodes_drop_is_noticed() {
 }
 
 #[test]
-fn an_owner_that_loses_its_own_row_is_noticed_during_the_run() {
+fn the_periodic_checks_detect_a_node_losing_a_row_that_it_wrote() {
     let invariant = broken(|world| {
         world.sabotage(1, Sabotage::DropsRow(b"endpoint".to_vec()));
         world.run_for(Duration::from_secs(6))
@@ -125,7 +125,7 @@ fn an_owner_that_loses_its_own_row_is_noticed_during_the_run() {
 }
 
 #[test]
-fn two_writes_with_the_same_dot_are_detected() {
+fn the_checks_detect_two_different_values_with_the_same_write_id() {
     let invariant = broken(|world| {
         world.sabotage(0, Sabotage::Alters);
         write(world, "altered")
@@ -134,7 +134,7 @@ fn two_writes_with_the_same_dot_are_detected() {
 }
 
 #[test]
-fn an_endless_loop_at_one_virtual_instant_is_detected() {
+fn an_endless_loop_that_never_advances_simulated_time_is_detected() {
     fn again(world: &mut World) {
         world.at(world.now(), |world| {
             again(world);
@@ -149,7 +149,7 @@ fn an_endless_loop_at_one_virtual_instant_is_detected() {
 }
 
 #[test]
-fn a_duplicate_event_is_detected() {
+fn the_checks_detect_a_watch_event_delivered_twice() {
     let invariant = broken(|world| {
         world.sabotage(0, Sabotage::RepeatsEvents);
         write(world, "twice")
@@ -158,7 +158,7 @@ fn a_duplicate_event_is_detected() {
 }
 
 #[test]
-fn a_deleted_row_that_returns_is_noticed() {
+fn the_checks_detect_a_deleted_row_that_reappears() {
     let invariant = broken(|world| {
         world.sabotage(0, Sabotage::Revives);
         world.delete(1, &services(), "service-1")?;
@@ -187,7 +187,7 @@ fn disks_that_silently_drop_commits_are_detected() {
 }
 
 #[test]
-fn a_number_allocated_twice_is_detected() {
+fn the_checks_detect_an_address_allocated_twice() {
     let invariant = broken(|world| {
         world.found_space(0, Space::plain(64).expect("there are numbers"))?;
         world.run_for(Duration::from_secs(21))?;
@@ -196,7 +196,8 @@ fn a_number_allocated_twice_is_detected() {
         world.sabotage(1, Sabotage::ForgetsGiven);
         world.stop(1, Stop::Kill)?;
         world.restart(1, Disk::Kept)?;
-        // Wait until the other nodes consider the forgotten number free, so that it can be allocated a second time.
+        // The restarted host has forgotten that it allocated the number 5. Wait until the other nodes consider that
+        // number free too, so that it can be allocated a second time.
         world.run_for(Duration::from_mins(3))?;
         world.take_number(1, Requested::Exact(5))?;
         world.run_for(Duration::from_secs(6))

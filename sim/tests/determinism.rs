@@ -83,7 +83,7 @@ fn next<'a>(waiting: &Mutex<Vec<&'a str>>) -> Option<&'a str> {
 }
 
 #[test]
-fn another_seed_has_another_trace() {
+fn different_seeds_produce_different_traces() {
     let run = |seed| run(&["--scenario", "create", "--nodes", "4", "--seed", seed]).1;
     assert_ne!(run("1")["trace"], run("2")["trace"]);
 }

@@ -15,7 +15,7 @@ fn the_application_example_completes_all_jobs() {
 }
 
 #[test]
-fn the_rumour_example_spreads_deterministically() {
+fn the_gossip_example_reaches_most_hosts_and_is_deterministic() {
     let (heard, last) = rumour::spread(1);
     assert!(heard > 200, "{heard} heard it");
     assert_eq!((heard, last), rumour::spread(1), "the seed decides everything");

@@ -1,4 +1,4 @@
-//! Free loopback addresses, for UDP and TCP alike.
+//! Finds loopback addresses with a port that is free for both UDP and TCP.
 
 use std::{
     net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, UdpSocket},
@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 /// The number of ports that are tried at one address.
 const ATTEMPTS: usize = 32;
 
-/// The number of ranges that this process has handed out.
+/// The number of loopback address ranges that this process has handed out to tests.
 static RANGES: AtomicU8 = AtomicU8::new(0);
 
 /// A range of loopback addresses; all of 127.0.0.0/8 is this machine.
@@ -21,7 +21,7 @@ pub struct Addresses {
 }
 
 impl Addresses {
-    /// 127.0.0.11 and up: addresses that are easy to read.
+    /// Returns the range that starts at 127.0.0.11, whose addresses are easy to read in output.
     pub fn plain() -> Self {
         Self { network: [127, 0, 0], next: 11 }
     }

@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_in_the_main_work_stops_the_background_thread() {
+    fn a_panic_on_the_test_thread_stops_the_background_thread() {
         let until_over = |over: &AtomicBool| {
             while !over.load(Ordering::Relaxed) {
                 thread::yield_now();

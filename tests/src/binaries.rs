@@ -26,15 +26,15 @@ impl Binaries {
         if let Some(named) = env::var_os(BINARIES_ENV) {
             return Self::within(Path::new(&named));
         }
-        // target/PROFILE/deps/TEST
+        // The test executable is at `target/PROFILE/deps/TEST`, so the programs are in the parent of its directory.
         let test = env::current_exe().context("finding this program")?;
         let profile =
             test.parent().and_then(Path::parent).context("finding the build directory")?;
         Self::within(profile)
     }
 
-    /// Uses the directory of this netnode binary. For tests in the netnode package, for which Cargo builds
-    /// only netnode.
+    /// Uses the programs in the directory of the given netnode binary, without checking that netdbctl exists. This is
+    /// for tests in the netnode package, for which Cargo builds only netnode.
     pub fn beside(netnode: &str) -> Self {
         let netnode = PathBuf::from(netnode);
         Self { netdbctl: netnode.with_file_name("netdbctl"), netnode }

@@ -29,7 +29,7 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 thread_local! {
-    /// The flags of the nodes that the test on this thread creates.
+    /// The extra netnode flags for every node that the current thread's test creates.
     static FLAGS: Cell<&'static [&'static str]> = const { Cell::new(&[]) };
 }
 
@@ -100,7 +100,7 @@ impl BlockingNode {
         self.node.pid().unwrap()
     }
 
-    /// Stops the process as a service manager does.
+    /// Stops the daemon gracefully with SIGTERM, as a service manager does.
     pub fn stop(&mut self) {
         self.runtime.block_on(self.node.terminate()).unwrap();
     }

@@ -1,6 +1,6 @@
 //! A cluster of several nodes, with their files in one temporary directory.
 //!
-//! If the test that holds a cluster fails, the ends of all logs are printed.
+//! If the test that owns the cluster fails, the last lines of every node's log are printed.
 
 use std::collections::VecDeque;
 
@@ -18,7 +18,8 @@ const PORT: u16 = 7117;
 enum Placement {
     /// Loopback addresses of this host.
     Loopback(Addresses),
-    /// The hosts that have no node yet, in the order in which they are assigned.
+    /// Each node runs on its own simulated host. Holds the hosts that have no node yet, in the order in which they will
+    /// be used.
     Hosts(VecDeque<Host>),
 }
 
@@ -108,7 +109,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// A new node that has not joined yet and is not in the list of nodes.
+    /// Creates a node without joining it to the cluster or adding it to `nodes`.
     pub fn prepare(&mut self) -> Result<Node> {
         let name = format!("n{}", self.nodes.len() + 1);
         self.prepare_as(&name)

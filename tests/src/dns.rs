@@ -85,7 +85,7 @@ impl Asker {
         is: impl Fn(&[Ipv4Addr]) -> bool + Send + 'static,
         work: impl Future<Output = T>,
     ) -> Result<(Self, Instant, T)> {
-        // Waits for a first response, so that `work` only begins after it.
+        // Get one DNS response first, so that `work` starts only once the resolver is answering.
         self.addresses(name)?;
         let name = name.to_owned();
         let waiting = spawn_blocking(move || (self.wait(&name, is), self));

@@ -1,8 +1,8 @@
-//! Hosts with netnode and a container engine, side by side on one machine.
+//! Simulates several hosts on one machine, each with netnode and a container engine.
 //!
-//! Each host has namespaces for mounts, processes, the network and its name, and an init that reaps processes. All its
-//! files are in memory, in the mount namespace of the test. So everything ends with the test, even after `kill -9`, and
-//! the machine's own engines, packet filter and `/run` are never touched.
+//! Each host has its own mount, PID, network and UTS namespaces, and an init that reaps processes. All its files are in
+//! memory, in the mount namespace of the test. Everything therefore ends with the test, even after `kill -9`, and the
+//! machine's own engines, packet filter and `/run` are never touched.
 
 mod cni;
 mod containerd;
@@ -124,7 +124,8 @@ impl Engines {
         }
         let mut hosts = Hosts::new(systems.len().try_into()?)?;
         let folder = hosts.namespaces.folder().to_owned();
-        // A shared mount makes the sandboxes that the test creates in this folder visible to the hosts.
+        // Make the folder a shared mount, so that network namespaces which the test later mounts in it are visible in
+        // the hosts' mount namespaces.
         mount(None::<&Path>, &folder, None::<&Path>, MsFlags::MS_SHARED, None::<&Path>)?;
         make_image(&folder.join("image"))?;
         let mut machines = Vec::new();
@@ -133,7 +134,8 @@ impl Engines {
         }
         let cluster = Cluster::on_hosts(Binaries::find()?, &hosts.hosts, FLAGS).await?;
         for (machine, node) in machines.iter().zip(&cluster.nodes) {
-            // This gives the read-only Docker socket its usual path.
+            // Link the node's socket directory to `/run/netnode`, so that netnode's read-only Docker socket is at its
+            // default path.
             let folder = node.socket().with_extension("").display().to_string();
             machine.run(&["ln", "-s", &folder, "/run/netnode"]).await?;
         }

@@ -36,12 +36,14 @@ const SERVICE_MANAGER_ENV: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCH
 /// The number of log lines that are shown after a failure.
 const LOG_TAIL_LINES: usize = 40;
 
-/// The default failure detector of tests. On a busy machine a node can stall for seconds, and must not be suspected or
-/// declared failed for that.
+/// The default failure detection flags in tests. They are tolerant, because a node on a busy machine can stall for
+/// seconds, and must not be suspected or declared failed for that.
 const TOLERANT_DETECTION: &[&str] = &["--probe-timeout", "600ms", "--suspicion", "20s"];
-/// The failure detector of the profile `local`: for tests that wait until a node is declared failed, and for the demo.
+/// Flags for fast failure detection, as in the `local` profile. Used by the demo, and by tests that wait until a node
+/// is declared failed.
 pub const FAST_DETECTION: &[&str] = &["--probe-timeout", "80ms", "--suspicion", "800ms"];
-/// The flags of a real host: the profile `lan` with its own failure detector.
+/// Flags that give a test node production timing: the `lan` profile, with that profile's failure detection timeouts
+/// instead of the tests' defaults.
 pub const LAN_PROFILE: &[&str] =
     &["--profile", "lan", "--probe-timeout", "150ms", "--suspicion", "1800ms"];
 
@@ -294,7 +296,8 @@ impl Node {
     /// Kills the process with `SIGKILL`, and waits for it to exit.
     pub fn kill(&mut self) -> Result<()> {
         let Some(mut child) = self.process.take() else { bail!("{} does not run", self.name) };
-        // netnode may be a child of the launcher, in which case it can outlive the launcher.
+        // If netnode was started through a wrapper command, it may be a child of that wrapper and outlive it, so kill
+        // the wrapper's children too.
         let launched = if self.launcher.is_empty() { Vec::new() } else { children(child.id()) };
         for process in &launched {
             // An error only means that the process has already ended.

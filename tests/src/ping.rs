@@ -42,9 +42,11 @@ pub const HEADERS_V6: usize = 48;
 pub fn answers(from: &Path, to: IpAddr, payload: usize) -> Result<bool> {
     inside(from, || {
         let pinger = Pinger::new(to, payload)?;
-        // Attempts are counted instead of timed, so that a stall doesn't use them up.
+        // Limit the number of attempts rather than the total time, so that a stall of this thread can't cause a false
+        // timeout.
         for sequence in 0..ATTEMPTS {
-            // There may be no route yet. The reply to any earlier request counts as well.
+            // Ignore send errors, because there may be no route yet. A late reply to an earlier request also counts as
+            // success.
             let _ = pinger.send(sequence);
             if pinger.next_reply()?.is_some() {
                 return Ok(true);
@@ -71,7 +73,7 @@ pub fn first_answer(from: &Path, to: IpAddr, pause: Duration) -> Result<Instant>
         let deadline = Instant::now() + REPLY_TIMEOUT;
         let mut sequences = (0..u16::MAX).cycle();
         while Instant::now() < deadline {
-            // There may be no route yet.
+            // Ignore send errors, because there may be no route yet.
             let _ = pinger.send(sequences.next().unwrap_or_default());
             if pinger.receive(None, Instant::now() + pause)? {
                 return Ok(Instant::now());
@@ -99,8 +101,8 @@ pub fn lost_during<T>(from: &Path, to: IpAddr, work: impl FnOnce() -> T) -> Resu
     lost_during_paced(from, to, |_| work())
 }
 
-/// Like [`lost_during`], but `work` can wait for a number of requests. At least one request is sent before `work` starts,
-/// and one after it ends.
+/// Like [`lost_during`], but passes `work` a counter of sent pings, so that it can wait for more pings. At least one
+/// ping is sent before `work` starts, and one after it ends.
 pub fn lost_during_paced<T>(
     from: &Path,
     to: IpAddr,
@@ -125,7 +127,8 @@ fn count_losses(pinger: &Pinger, requests: &Progress, over: &AtomicBool) -> Resu
     let mut last_sent = began;
     loop {
         let is_over = over.load(Ordering::Relaxed);
-        // The clock is read before the socket, so a stall of this thread can't make it miss a reply that came in time.
+        // Check the deadline before reading the socket, so that a stall of this thread can't make it miss a reply that
+        // arrived in time.
         let is_expired = is_over && last_sent.elapsed() > LATE_REPLY_TIMEOUT;
         if !is_over {
             let sequence = u16::try_from(loss.sent).context("too many pings to number")?;
@@ -159,7 +162,7 @@ pub fn gap_during<T>(from: &Path, to: IpAddr, work: impl FnOnce() -> T) -> Resul
             let (mut last, mut gap) = (Instant::now(), Duration::ZERO);
             let mut sequences = (0..u16::MAX).cycle();
             while !over.load(Ordering::Relaxed) {
-                // There may be no route for a moment.
+                // Ignore send errors, because the route may be missing briefly.
                 let _ = pinger.send(sequences.next().unwrap_or_default());
                 if pinger.receive(None, Instant::now() + GAP_PING_INTERVAL)? {
                     last = Instant::now();
@@ -179,7 +182,7 @@ pub fn gap_during<T>(from: &Path, to: IpAddr, work: impl FnOnce() -> T) -> Resul
 pub fn echo_request(to: IpAddr, identifier: [u8; 2], sequence: u16, payload: &[u8]) -> Vec<u8> {
     let kind = if to.is_ipv4() { 8 } else { 128 };
     let mut packet = [&[kind, 0, 0, 0][..], &identifier, &sequence.to_be_bytes(), payload].concat();
-    // The kernel replaces the checksum for IPv6.
+    // This checksum is only correct for IPv4. For IPv6, the kernel overwrites it.
     let sum = checksum(&packet).to_be_bytes();
     packet.splice(2..4, sum);
     packet

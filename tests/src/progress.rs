@@ -52,7 +52,7 @@ mod tests {
     use crate::beside::beside;
 
     #[test]
-    fn a_wait_counts_only_progress_made_after_it_starts() {
+    fn wait_for_ignores_steps_that_finished_before_it_was_called() {
         let progress = Progress::default();
         let advance = |over: &AtomicBool| {
             while !over.load(Ordering::Relaxed) {

@@ -123,7 +123,8 @@ impl<'a> Table<'a> {
         .await
     }
 
-    /// Watches the table on one node; returns after the snapshot.
+    /// Starts recording the table's change events on one node. Returns once the initial snapshot of rows has been
+    /// received.
     pub async fn follow(self, client: &Client) -> Result<EventLog> {
         EventLog::start(client, &self.query()).await
     }
@@ -167,7 +168,7 @@ pub struct EventLog {
 }
 
 impl EventLog {
-    /// Opens a watch; returns after the snapshot.
+    /// Starts watching the rows that `query` selects. Returns once the initial snapshot of rows has been received.
     pub async fn start(client: &Client, query: &RowQuery) -> Result<Self> {
         let mut watch = client.watch(query).await?;
         in_time("the snapshot of a watch was told", snapshot(&mut watch)).await??;

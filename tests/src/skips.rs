@@ -2,13 +2,14 @@
 
 use std::{env, fs::OpenOptions, io::Write};
 
-/// The environment variable with the path of the file that the lane reads.
+/// The environment variable with the path of the file in which skipped tests are listed for `cargo xtask`.
 const SKIPS_FILE_ENV: &str = "NETDB_SKIPS";
 
 /// The environment variable that makes every skipped test a failure.
 const FORBID_SKIPS_ENV: &str = "NETDB_SKIPS_NOTHING";
 
-/// The prefix of skip reports for tests that the `vm` test lane always runs instead.
+/// The prefix that marks a skipped test as covered by `cargo xtask`'s `vm` lane, which runs it in a virtual machine
+/// instead.
 pub const LEFT_TO_VM: &str = "left to the lane vm: ";
 
 /// Reports that `what` is skipped because it needs a different kernel. The `vm` test lane runs it on that kernel.
@@ -27,7 +28,7 @@ pub fn left_out(what: &str, why: &str) {
     );
     let told = env::var_os(SKIPS_FILE_ENV).is_some_and(|path| {
         let file = OpenOptions::new().append(true).create(true).open(path);
-        // One write, so that the lines of tests that run in parallel are not mixed.
+        // Append the line in a single write, so that reports from tests running in parallel don't interleave.
         file.and_then(|mut file| file.write_all(format!("{what}: {why}\n").as_bytes())).is_ok()
     });
     if !told {

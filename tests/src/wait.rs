@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_timeout_reports_the_condition_and_the_last_error() {
+    async fn a_timed_out_wait_reports_its_description_and_the_last_error() {
         let mut looks = 0;
         let reached = until("there were three looks", async || {
             looks += 1;

@@ -12,7 +12,8 @@ use anyhow::{Context, Result, bail};
 
 use crate::shell::{Shell, cargo, root};
 
-/// `db-path` of deny.toml, with the name that cargo-deny 0.20 derives from the upstream address.
+/// The directory in which cargo-deny 0.20 expects the advisory database: the `db-path` from `deny.toml`, plus a name
+/// derived from the database's URL.
 const DATABASE: &str = "target/advisory-dbs/advisory-db-3157b0e258782691";
 /// The Git origin to set on a local copy of the database, because cargo-deny checks it.
 const UPSTREAM: &str = "https://github.com/RustSec/advisory-db";
@@ -56,8 +57,8 @@ fn install(shell: &Shell, copy: &Path) -> Result<()> {
     let git = |args: &[&str]| {
         let identity = ["-c", "user.name=xtask", "-c", "user.email=xtask@localhost"];
         let mut git = Command::new("git");
-        // A git hook that runs us sets these; they take precedence over -C and name the wrong
-        // repository.
+        // Git sets these variables when xtask runs from a Git hook. They take precedence over `-C`, and would point at
+        // the wrong repository.
         git.env_remove("GIT_DIR").env_remove("GIT_WORK_TREE").env_remove("GIT_INDEX_FILE");
         shell.run(git.arg("-C").arg(&database).args(identity).args(args))
     };

@@ -1,7 +1,8 @@
 //! `cargo xtask api`: lists every public item of the libraries, as in `docs/api.txt`.
 //!
-//! It reads rustdoc's JSON, whose format is not stable: a new compiler may need another version of
-//! `public-api`. Must never write a file: a person has to see the change and explain it.
+//! It reads rustdoc's JSON output, whose format is unstable, so a new compiler may need another version of
+//! `public-api`. The command must never update `docs/api.txt` itself, because a developer has to review and explain
+//! each API change.
 
 mod exhaustive;
 
@@ -74,7 +75,8 @@ fn check(shell: &Shell) -> Result<()> {
         |path| fs::read_to_string(root().join(path)).with_context(|| format!("reading {path}"));
     let (listed, api) = (file(LIST)?, current(shell)?);
     let released = file(EXHAUSTIVE)?;
-    // A failed `cargo xtask api --exhaustive > FILE` leaves an empty file, with which every change would pass.
+    // Reject an empty list of exhaustive types, against which every API change would pass. A failed `cargo xtask api
+    // --exhaustive > FILE` leaves such a file.
     ensure!(released.contains('{'), "{EXHAUSTIVE} lists no type: restore it with `git checkout`");
     let breaks = exhaustive::breaks(&released, &api.exhaustive);
     ensure!(
@@ -135,7 +137,7 @@ fn read(json: &Path) -> Result<String> {
     Ok(api.to_string())
 }
 
-/// The removed and the added lines, each with its sign.
+/// Returns a diff of two API listings: removed lines prefixed with `-`, then added lines prefixed with `+`.
 fn changes(before: &str, now: &str) -> String {
     let [before, now]: [BTreeSet<&str>; 2] = [before, now].map(|text| text.lines().collect());
     let gone = before.difference(&now).map(|line| format!("-{line}\n"));

@@ -1,7 +1,8 @@
-//! `cargo xtask dist`: builds the Debian package, the RPM, the tarball and the container image, from the same programs.
+//! `cargo xtask dist`: builds the Debian package, the RPM, the tarball and the container image, all from the same
+//! binaries.
 //!
-//! The programs generate their manual pages, completions and configuration file themselves, so these always
-//! match. For another architecture, a native build of the same source generates them.
+//! The binaries generate their own manual pages, shell completions and configuration file, so those always match the
+//! code. When packaging for another architecture, a native build of the same source generates them.
 
 mod arch;
 
@@ -167,7 +168,8 @@ fn build_for(shell: &Shell, arch: Arch, dev: bool) -> Result<Binaries> {
     Binaries::within(&output.join(arch.rust_target()).join(folder))
 }
 
-/// Creates the installed file tree in a folder. `generators` must run on this machine.
+/// Creates the file tree that the packages install. `generators` are native builds of the programs, which are run to
+/// generate manual pages, completions and the configuration file.
 fn lay_out(shell: &Shell, arch: Arch, programs: &Binaries, generators: &Binaries) -> Result<()> {
     let (to, share) = (files(), files().join("usr/share"));
     let pages = share.join("man/man1");
@@ -194,7 +196,7 @@ fn lay_out(shell: &Shell, arch: Arch, programs: &Binaries, generators: &Binaries
         strip(&programs.netnode.with_file_name(name), "usr/bin")?;
         let own = || {
             let mut own = Command::new(program);
-            // The settings of this machine's own netnode must not get into the files.
+            // Ignore this machine's netnode configuration, so that its settings don't end up in the generated files.
             own.env("NETNODE_CONFIG", "/dev/null");
             own
         };
@@ -225,7 +227,7 @@ fn lay_out(shell: &Shell, arch: Arch, programs: &Binaries, generators: &Binaries
         let from = root().join(file);
         fs::copy(&from, to.join(folder).join(from.file_name().unwrap_or_default()))?;
     }
-    // Messages and help texts refer to the manual at this path.
+    // Install the manual at this path, because error messages and help texts refer to it there.
     shell.run(Command::new("cp").arg("-R").arg(root().join("docs")).arg(share.join("doc/netnode")))
 }
 

@@ -53,7 +53,7 @@ pub(crate) fn verdict(is_held: bool) -> &'static str {
     if is_held { "held" } else { "MISSED" }
 }
 
-/// The smallest sample that this percentage of the samples does not exceed; `None` without samples.
+/// Returns the given percentile of the samples by the nearest-rank method, or `None` if there are no samples.
 pub(crate) fn percentile<T: Copy + PartialOrd>(samples: &[T], percent: usize) -> Option<T> {
     let mut sorted = samples.to_vec();
     // NaN has no order, and goes last.

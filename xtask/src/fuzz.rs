@@ -1,8 +1,7 @@
-//! `cargo xtask fuzz [TARGET]...`: builds the fuzz targets, runs each for a while, and prints one
-//! table.
+//! `cargo xtask fuzz [TARGET]...`: builds the fuzz targets, runs each for a while, and prints one table.
 //!
-//! Findings stay in the target directory and are tried first in the next run, until they are fixed.
-//! Must never report a target as clean that did not run.
+//! Failing inputs stay in Cargo's target directory, and are tried first in the next run until they are fixed. A target
+//! that did not run must never be reported as clean.
 
 mod report;
 
@@ -31,8 +30,8 @@ pub(crate) const LANE: Lane = Lane {
     about: "hostile bytes: every fuzz target is built and run",
     limit: Duration::from_mins(30),
     run: |shell| {
-        // A short run uses a fixed seed, so that an unrelated change never fails by chance. It also uses the quick
-        // build, because the thorough build takes ten minutes.
+        // A short run uses a fixed seed, so that an unrelated change never fails by chance. It also builds without
+        // optimisation and the address sanitizer, because building with them takes ten minutes.
         let search = if shell.long() {
             Search { time: LONG, seed: None, thorough: true }
         } else {
@@ -59,11 +58,12 @@ const LONG: Duration = Duration::from_mins(5);
 /// The feature that enables the targets: without it they are not built, and need no C++ compiler.
 pub(crate) const FEATURE: &str = "netdb-fuzz/libfuzzer";
 
-/// The longest time for one input, in seconds; a longer one is a finding.
+/// The maximum time to process one input, in seconds. A slower input counts as a failure.
 const TIMEOUT_S: u32 = 20;
-/// Memory limits in MiB, for the process and for a single allocation; more is a finding. Only the
-/// address sanitizer checks single allocations. The largest one that our own limits allow is one
-/// decode, 4 MiB; a corpus and libFuzzer's tables need most of the rest.
+/// The fuzzer's memory limit for the whole process, in MiB; `PIECE_MIB` limits a single allocation. Exceeding either
+/// counts as a failure. Only builds with the address sanitizer check single allocations. The largest allocation that
+/// netnode's own limits allow is 4 MiB, for decoding one message; the corpus and libFuzzer's tables need most of the
+/// rest.
 const MEMORY_MIB: u32 = 2048;
 const PIECE_MIB: u32 = 32;
 
@@ -111,7 +111,7 @@ struct Search {
     thorough: bool,
 }
 
-/// A file in `fuzz/targets`.
+/// A fuzz target, defined by a file in `fuzz/targets`.
 struct Target {
     name: String,
     about: String,
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn fractional_minutes_are_accepted_and_invalid_values_rejected() {
+    fn the_minutes_option_accepts_fractions_and_rejects_invalid_values() {
         assert_eq!(minutes("0.25"), Ok(Duration::from_secs(15)));
         for wrong in ["", "x", "0", "-1", "NaN", "1e40"] {
             assert!(minutes(wrong).is_err(), "{wrong}");

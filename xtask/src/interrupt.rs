@@ -8,14 +8,16 @@ use tokio::signal::unix::{SignalKind, signal};
 /// The exit code of a program that Ctrl-C ended.
 const INTERRUPTED: u8 = 130;
 
-/// Runs `work` to its end, or until Ctrl-C or SIGTERM; in that case it calls `tell`.
+/// Runs `work` until it completes or until Ctrl-C or SIGTERM arrives. On an interruption, calls `tell` and returns the
+/// exit code 130.
 pub(crate) fn unless_interrupted(
     work: impl Future<Output = Result<ExitCode>>,
     tell: impl FnOnce(),
 ) -> Result<ExitCode> {
     let runtime = tokio::runtime::Runtime::new().context("starting a runtime")?;
     runtime.block_on(async {
-        // Both futures are dropped before this returns, which ends the nodes and removes their files.
+        // `select!` drops `work` when it is interrupted, which stops the nodes and removes their files before this
+        // function returns.
         tokio::select! {
             code = work => code,
             () = interrupted() => {

@@ -71,7 +71,7 @@ const MAX_NAMED: usize = 5;
 /// The factor for a lane's time limit in a long run.
 const LONG_FACTOR: u32 = 8;
 
-/// The results of a lane.
+/// The labels for a lane's result in the summary table.
 const PASSED: &str = "passed";
 const FAILED: &str = "FAILED";
 const SKIPPED: &str = "SKIPPED";
@@ -92,7 +92,7 @@ pub(crate) struct Options {
     list: bool,
 }
 
-/// The smallest run that includes a lane.
+/// The kind of test run, from quick to long. Each lane names the smallest kind of run that includes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Size {
     /// `cargo xtask test`.
@@ -158,7 +158,7 @@ pub(crate) fn run(size: Size, options: &Options) -> Result<ExitCode> {
         if let Some(record) = &mut record {
             record.put(lane.name, (row.result == PASSED).then(|| (row.took, row.notes.clone())))?;
         }
-        // Every other lane would only repeat the compiler's errors.
+        // Stop if the `build` lane has failed, because every other lane would only repeat the compiler's errors.
         let is_hopeless = lane.name == suites::BUILD.name && row.result == FAILED;
         rows.push(row);
         if is_hopeless {
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn lanes_are_selected_by_size_unless_named_explicitly() {
+    fn a_quick_ci_or_long_run_selects_its_own_test_lanes_unless_lanes_are_named() {
         assert_eq!(names(Size::Quick, false, &[]).unwrap(), ["fails"]);
         assert_eq!(names(Size::Ci, false, &[]).unwrap(), ["lacks"]);
         assert_eq!(names(Size::Quick, true, &[]).unwrap(), ["fails", "lacks", "leaves"]);
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn skipped_tests_are_reported() {
+    fn the_summary_reports_skipped_lanes_and_tests_skipped_within_a_passed_lane() {
         let rows: Vec<Row> = LANES.iter().map(|lane| one(lane, false)).collect();
         let told: Vec<_> = rows.iter().map(|row| (row.result, row.notes.join(";"))).collect();
         let expected = [

@@ -4,7 +4,7 @@ use std::{fs, time::Duration};
 
 use anyhow::{Context, Result};
 
-/// The unit of `proc_pid_stat(5)` on every system that we support.
+/// The clock ticks per second in which `proc_pid_stat(5)` reports CPU time, on every supported system.
 const TICKS_PER_SECOND: u64 = 100;
 
 /// The CPU time of a process since its start, user and system, in steps of 10 ms.
@@ -59,7 +59,8 @@ fn read(pid: u32, file: &str) -> Result<String> {
     fs::read_to_string(&path).with_context(|| format!("reading {path}"))
 }
 
-/// Fields 14 and 15; the second field, the name, may contain blanks and parentheses.
+/// Returns the sum of user and system CPU ticks, fields 14 and 15 of `/proc/PID/stat`. Counts from the last `)`,
+/// because the process name may contain spaces and parentheses.
 fn ticks_in(stat: &str) -> Option<u64> {
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
     let (user, system): (u64, u64) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
@@ -72,7 +73,8 @@ fn resident_in(status: &str) -> Option<u64> {
     Some(kib * 1024)
 }
 
-/// Nanoseconds on a core, nanoseconds in the run queue, and the number of time slices.
+/// Parses a `schedstat` file, whose fields are nanoseconds on a CPU, nanoseconds in the run queue, and the number of
+/// time slices.
 fn scheduled_in(text: &str) -> Option<Scheduled> {
     let mut numbers = text.split_whitespace().map(str::parse);
     let mut next = || numbers.next()?.ok().map(Duration::from_nanos);

@@ -41,7 +41,7 @@ impl Shell {
         Self { aside: true, ..self }
     }
 
-    /// The tests that this lane skipped, a line `what: why` each, as they wrote them to `$NETDB_SKIPS`.
+    /// Returns the lines, of the form `test: reason`, that this lane's skipped tests have written to `$NETDB_SKIPS`.
     pub(crate) fn skips(&self) -> Vec<String> {
         fs::read_to_string(&self.skips).unwrap_or_default().lines().map(str::to_owned).collect()
     }
@@ -98,8 +98,8 @@ impl Shell {
     }
 }
 
-/// The path of this program, to run it again. If a build has replaced the file meanwhile, this is the
-/// new one.
+/// The path of the xtask executable, for re-executing it. If a rebuild has replaced the file since xtask started, the
+/// path refers to the new file.
 pub(crate) fn xtask_path() -> Result<PathBuf> {
     let path = env::current_exe().context("finding this program")?;
     let former = path.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map(PathBuf::from);
@@ -187,8 +187,8 @@ fn parents() -> BTreeMap<u32, u32> {
         .collect()
 }
 
-/// The fourth field of `proc_pid_stat(5)`; the second field, the name, may contain blanks and
-/// parentheses.
+/// Parses the parent's process ID, the fourth field of `proc_pid_stat(5)`. The second field, the process name, may
+/// contain spaces and parentheses.
 fn parent_in(stat: &str) -> Option<u32> {
     stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
 }

@@ -51,7 +51,8 @@ const BUILD_LIMIT: Duration = Duration::from_mins(30);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
 /// The first measurement is taken after `1 / WARM_UP` of the run, by which time every queue and cache has been used.
 const WARM_UP: u32 = 5;
-/// The duration as a lane: minutes in a long run, seconds in a short one.
+/// The duration of the soak test when it runs as part of a long test run. `SHORT_SECONDS` is its duration in a short
+/// run.
 const LONG_MINUTES: u64 = 10;
 const SHORT_SECONDS: u64 = 20;
 

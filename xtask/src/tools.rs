@@ -23,9 +23,10 @@ use crate::{
     shell::{Shell, cargo, output, root, target_dir, works},
 };
 
-/// The version that `deny.toml` is written for.
+/// The version of cargo-deny that `deny.toml` is written for.
 const CARGO_DENY: &str = "0.20.2";
-/// The version that is installed if there is none. `tests/nextest.toml` names the oldest that works.
+/// The version of cargo-nextest to install if none is present. `tests/nextest.toml` names the oldest version that
+/// works.
 const CARGO_NEXTEST: &str = "0.9.143";
 /// The version that the build of `fuzz` relies on.
 const CARGO_FUZZ: &str = "0.13.2";
@@ -35,7 +36,8 @@ const CARGO_DEB: &str = "3.6.2";
 const ZIGBUILD: [&str; 2] = ["ziglang==0.15.2", "cargo-zigbuild==0.24.0"];
 /// The `PyPI` packages that check the Python code in the manual.
 const PYTHON_LINTERS: [&str; 2] = ["ruff==0.17.8", "mypy==2.5.0"];
-/// A program or the path of another file, and its Debian package.
+/// A required tool: its program name (or the absolute path of a required file), and the Debian package that provides
+/// it.
 type Tool = (&'static str, &'static str);
 /// The tools of the data plane's tests.
 const CLIENTS: [Tool; 14] = [
@@ -56,9 +58,9 @@ const CLIENTS: [Tool; 14] = [
 ];
 /// Third-party servers that the data plane tests use with netnode.
 const SERVERS: [Tool; 2] = [("prometheus", "prometheus"), ("caddy", "caddy")];
-/// The load generator and the peer of the DNS benchmark.
+/// The DNS benchmark's load generator, and the DNS server that netnode is compared with.
 const DNS_BENCHMARK: [Tool; 2] = [("dnsperf", "dnsperf"), ("unbound", "unbound")];
-/// The browser that the dashboard is tested with. Ubuntu has none as a package.
+/// The browser and its driver for testing the dashboard. Ubuntu has no package for them.
 const BROWSER: [Tool; 2] = [("chromium", "chromium"), ("chromedriver", "chromium-driver")];
 /// The tools and files of the demo.
 const DEMO: [Tool; 7] = [
@@ -92,7 +94,7 @@ const ENGINES: [Tool; 15] = [
 const ORCHESTRATION: [Tool; 2] = [("socat", "socat"), ("strip", "binutils")];
 /// This path exists if the machine runs systemd, which starts services as soon as they are installed.
 const SYSTEMD: &str = "/run/systemd/system";
-/// The tools that boot a Debian.
+/// The tools needed to boot a temporary Debian guest with systemd in namespaces.
 const DEBIAN: [Tool; 2] = [("/lib/systemd/systemd", "systemd"), ("unshare", "util-linux")];
 /// The tools for a virtual machine with another kernel.
 const MACHINE: [Tool; 6] = [
@@ -188,7 +190,8 @@ fn python_packages(shell: &Shell, name: &str, packages: &[&str]) -> Result<PathB
     Ok(bin)
 }
 
-/// Installs the standard library for another architecture. If rustup can't, returns another compiler that has it.
+/// Installs Rust's standard library for `arch` with rustup. If that fails, returns the path of another Rust toolchain
+/// that includes the library.
 pub(crate) fn cross_compiler(shell: &Shell, arch: Arch) -> Result<Option<PathBuf>> {
     let target = arch.rust_target();
     let libraries =
@@ -360,7 +363,8 @@ fn install_hint(missing: &[Tool], root: bool) -> String {
     )
 }
 
-/// Whether packages with servers may be installed: systemd starts them at once.
+/// Whether packages that contain daemons may be installed. Under systemd, installing such a package starts its daemon,
+/// which is acceptable only in CI.
 fn may_start_services() -> bool {
     !Path::new(SYSTEMD).exists() || env::var_os("CI").is_some()
 }
@@ -387,11 +391,11 @@ fn try_install(shell: &Shell, tools: &[Tool]) {
     }
 }
 
-/// The tools that are in no folder of this path.
+/// Returns the tools that are found neither in the search path `path` nor in the system tool directories.
 fn lacking(tools: &[Tool], path: &OsStr) -> Vec<Tool> {
     let system = SYSTEM_TOOLS.iter().map(PathBuf::from);
     let folders: Vec<PathBuf> = env::split_paths(path).chain(system).collect();
-    // This also works for absolute paths, which `join` returns unchanged.
+    // This check also finds tools given as an absolute path, because `join` returns such a path unchanged.
     let has = |name: &str| folders.iter().any(|folder| folder.join(name).is_file());
     tools.iter().filter(|(name, _)| !has(name)).copied().collect()
 }
@@ -421,7 +425,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tools_outside_of_the_path_are_missing() {
+    fn a_tool_is_reported_as_missing_unless_it_is_a_file_on_the_search_path() {
         let folder = tempfile::tempdir().unwrap();
         let [one, two] = ["one", "two"].map(|name| folder.path().join(name));
         for (at, program) in [(&one, "dig"), (&two, "musl-gcc")] {

@@ -38,7 +38,7 @@ fn run(world: &mut World, keys: usize) -> Outcome {
     }
     world.settle(Duration::from_secs(30))?;
 
-    // Writes before probes can tell the node that its clock is wrong.
+    // Write immediately after the clock jump, before probes from peers can tell the node that its clock is wrong.
     world.jump_clock(1, CLOCK_ERROR, false);
     for n in 0..keys {
         world.put(1, &table, &format!("service-{n}"), "from the future")?;

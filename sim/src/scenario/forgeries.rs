@@ -1,6 +1,7 @@
-//! A quarter of the members are malicious ("liars"). They forge rows and farewells, withhold rows, resurrect
-//! deleted rows, and falsely claim deletions and progress. Meanwhile the honest nodes write, restart and
-//! resynchronise under loss and partitions. Half of the runs use a cluster that began without signatures.
+//! A scenario in which a quarter of the members are malicious (the code calls them liars). They forge rows and
+//! announcements that a node has left, withhold rows, resurrect deleted rows, and falsely claim deletions and
+//! replication progress. Meanwhile the honest nodes write, restart and resynchronise under loss and partitions. Half of
+//! the runs use a cluster that began without signatures.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -87,9 +88,10 @@ impl Check for NoForgeryVisible {
 struct Participants {
     table: Table,
     liars: Vec<usize>,
-    /// The generation that each honest host started with.
+    /// The generation (a number that increases at every start of a node) that each honest host last started with, by
+    /// host index.
     honest: BTreeMap<usize, Generation>,
-    /// Writes that the liars have recorded for replay.
+    /// Writes of honest hosts that the malicious hosts have recorded for replay, each with its network.
     seen: Vec<(Name, Arc<Entry>)>,
 }
 
@@ -137,7 +139,8 @@ fn run(world: &mut World) -> Outcome {
     world.settle(SETTLE_TIMEOUT).map(drop)
 }
 
-/// Has a host write its stable row, as at each start.
+/// Makes `host` write its `STABLE_KEY` row, which an honest host does after each start, and records the host's
+/// generation.
 fn publish(world: &mut World, cast: &mut Participants, host: usize) -> Outcome {
     world.await_ready(host)?;
     world.put(host, &cast.table, STABLE_KEY, &value(host))?;
@@ -153,7 +156,7 @@ fn honest_step(world: &mut World, cast: &mut Participants, step: usize) -> Outco
     match world.draws.below(12) {
         0 | 1 => world.heal(),
         2 => {
-            // Isolates one or two honest hosts with the liars.
+            // Partition one or two honest hosts, together with the malicious hosts, from the rest of the cluster.
             honest.truncate(1 + world.draws.index(2));
             world.partition(&[[honest, cast.liars.clone()].concat()]);
         }
@@ -170,7 +173,8 @@ fn honest_step(world: &mut World, cast: &mut Participants, step: usize) -> Outco
     Ok(())
 }
 
-/// Describes an error in one honest host's view of another.
+/// Describes the first effect of a forgery on an honest host, if any: the host accuses another honest host of forgery,
+/// has changed its generation, or has rows that another honest host sees differently.
 fn find_view_error(world: &World, cast: &Participants) -> Option<String> {
     let network = world.name(NETWORK).ok()?;
     let rows_of = |host: usize, owner: NodeId| {
@@ -199,7 +203,7 @@ fn find_view_error(world: &World, cast: &Participants) -> Option<String> {
     })
 }
 
-/// Makes one attack on a write of an honest host.
+/// Makes a random malicious host carry out a random attack on a row that an honest host has written.
 fn attack(world: &mut World, cast: &mut Participants) -> Outcome {
     let liar = world.draws.pick(&cast.liars).copied().unwrap_or(1);
     let network = if world.draws.chance(MILLION / 3) { CLUSTER_NETWORK } else { NETWORK };
@@ -231,7 +235,7 @@ fn attack(world: &mut World, cast: &mut Participants) -> Outcome {
                 let forged = forge(node, (&network, &row), variant, now);
                 tell_all(node, push(&network, &forged));
             }
-            // Tampers with the data that the liar serves to fetching peers.
+            // Tamper with the data that the malicious host serves to peers that fetch from it.
             2 if variant < 3 => {
                 let forged = forge(node, (&network, &row), variant, now);
                 node.falsify(now, &network, &[], &[forged]);
@@ -265,8 +269,8 @@ fn attack(world: &mut World, cast: &mut Participants) -> Outcome {
     })
 }
 
-/// Forges a replacement for an honest write. The forgery has the same dot, the next dot or a later
-/// generation, and is unsigned or signed by the liar.
+/// Forges a replacement for the honest write `real`. The forgery's write ID (`dot`) is that of `real`, or has a higher
+/// sequence number or a later generation. The forgery is either unsigned or signed by the malicious node.
 fn forge(liar: &Node, (network, real): (&Name, &Entry), variant: u64, now: Now) -> Arc<Entry> {
     let mut dot = real.dot;
     match variant % 3 {

@@ -1,5 +1,5 @@
-//! A partition that lasts about as long as failed nodes are kept: some nodes have removed the others,
-//! some have not.
+//! A scenario with a partition that lasts about as long as a failed node stays in the member list. When the partition
+//! heals, only some nodes have removed the nodes on the other side.
 
 use std::time::Duration;
 
@@ -17,9 +17,9 @@ pub(super) const SCENARIO: Scenario = Scenario {
     run,
 };
 
-/// How long failed nodes are kept here: the shortest setting.
+/// How long a failed node stays in the member list in this scenario. This is the lowest value that the setting allows.
 const RETENTION: Duration = Duration::from_mins(1);
-/// The maximum additional time until every node has detected the failure and removed the failed node.
+/// The maximum time, beyond `RETENTION`, until every node has detected a failure and removed the failed node.
 const REMOVAL_DELAY: Duration = Duration::from_secs(20);
 const ROUNDS: usize = 4;
 

@@ -1,5 +1,5 @@
-//! The host that created a space dies at any moment, then others do: the remaining hosts can still
-//! allocate.
+//! A scenario in which the host that created an address pool dies at a random moment, followed by other hosts. The
+//! remaining hosts must still be able to allocate addresses.
 
 use std::time::Duration;
 
@@ -20,13 +20,13 @@ pub(super) const SCENARIO: Scenario = Scenario {
     run,
 };
 
-/// The time allowed for every host to acquire a range with free numbers.
+/// The time allowed for every host to acquire a range of the address pool that has free addresses.
 const DISTRIBUTION_TIME: Duration = Duration::from_mins(1);
 
 fn run(world: &mut World) -> Outcome {
     world.start()?;
     let hosts = u128::try_from(world.hosts().len()).unwrap_or(1);
-    // Spaces from fewer addresses than hosts up to plenty.
+    // Choose the pool size at random, from fewer addresses than hosts up to 2^64 addresses per host.
     let each = [1, 4, 40, 1 << 64].get(world.draws.index(4)).copied().unwrap_or(1);
     let size = (hosts * each).saturating_sub(1);
     let space = Space::plain(size).map_err(|what| world.broken("script", what.to_string()))?;

@@ -18,7 +18,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 
 const RUN_TIME: Duration = Duration::from_mins(5);
 
-/// Measures what an idle world sends.
+/// Measures the traffic that the hosts send while no rows are written.
 pub(super) fn measure(world: &mut World) -> Outcome {
     world.run_for(Duration::from_mins(1))?;
     let before = world.bytes_sent();

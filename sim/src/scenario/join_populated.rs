@@ -1,4 +1,4 @@
-//! A network with many rows: a new node attaches to it, and its traffic when idle.
+//! A scenario that attaches a new node to a network with many rows, and measures the idle traffic of such a network.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub(super) const IDLE: Scenario = Scenario {
 
 const ROWS: usize = 10_000;
 
-/// Attaches the first `hosts` hosts to a network and writes all rows.
+/// Attaches the first `hosts` hosts to a network, and writes `ROWS` rows, spread evenly over those hosts.
 fn populate(world: &mut World, hosts: usize) -> Outcome {
     let table = Table::owner("net", "endpoints");
     world.start()?;

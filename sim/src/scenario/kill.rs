@@ -1,4 +1,5 @@
-//! A host loses power: the others suspect it and hide its rows. When it returns, its rows do too.
+//! A scenario in which a host loses power. The other hosts must detect the failure and hide its rows, and show them
+//! again when the host returns.
 
 use std::time::Duration;
 
@@ -60,7 +61,8 @@ fn kill_and_restart(world: &mut World, table: &Table, victim: usize) -> Outcome 
     world.restart(victim, Disk::Kept)?;
     world.await_ready(victim)?;
     for n in 0..ROWS {
-        // Uses new values, because peers show the old values again as soon as the host returns.
+        // Write new values, so that the timing measures these writes. Peers show the old values again as soon as the
+        // host returns.
         world.timed_put(victim, table, &format!("{victim}-{n}"), &value(ROWS + n))?;
     }
     world.mark_complete(victim, "net")?;

@@ -29,7 +29,7 @@ pub(super) const MOVED: Scenario = Scenario {
 
 const RETENTION: Duration = Duration::from_mins(1);
 const MEMBER_EXPIRY: Duration = Duration::from_mins(8);
-/// Few addresses per host, so that they can be used up.
+/// The number of addresses in the pool per host, kept small so that the scenario can exhaust the pool.
 const ADDRESSES_PER_HOST: u128 = 4;
 
 fn tune(options: &mut Options) {
@@ -113,7 +113,8 @@ fn restart_all(world: &mut World, hosts: &[usize]) -> Outcome {
     hosts.iter().try_for_each(|host| world.restart(*host, Disk::Kept))
 }
 
-/// Requests more addresses on `hosts` than exist. Returns how many the hosts then use.
+/// Makes `hosts` request more addresses than the pool has. Returns the total number of addresses that these hosts hold
+/// afterwards.
 fn exhaust_addresses(world: &mut World, hosts: &[usize]) -> Outcome<usize> {
     let asks = usize::try_from(ADDRESSES_PER_HOST).unwrap_or(0) * world.hosts().len() * 2;
     for host in hosts.iter().cycle().take(asks) {

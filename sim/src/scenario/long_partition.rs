@@ -1,4 +1,5 @@
-//! A partition that outlasts tombstones: nothing deleted comes back, and no live row is lost.
+//! A scenario with a partition that lasts longer than tombstones are kept. No deleted row may reappear, and no live row
+//! may be lost.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -19,7 +20,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 /// The lifetime of tombstones here; the partition lasts longer.
 const TOMBSTONE_LIFE: Duration = Duration::from_secs(20);
 const PARTITION_TIME: Duration = Duration::from_secs(90);
-/// Keys per case.
+/// The number of keys for each tested combination of deletes and overwrites, such as `deleted-both`.
 const KEYS: usize = 5;
 
 fn tune(options: &mut Options) {
@@ -95,7 +96,7 @@ fn run(world: &mut World) -> Outcome {
     Ok(())
 }
 
-/// Counts the rows of these cases that any host shows.
+/// Counts the rows that should be deleted but are visible on some host. `cases` lists the key prefixes of those rows.
 fn count_resurrected(world: &World, table: &Table, cases: &[&str]) -> Outcome<u64> {
     let network = world.name("net")?;
     let mut alive = BTreeSet::new();

@@ -1,4 +1,5 @@
-//! Every push of a network's last write is lost: only anti-entropy can repair that.
+//! A scenario that drops every datagram that pushes a network's latest write to peers, so that only anti-entropy can
+//! deliver the write.
 
 use std::time::Duration;
 
@@ -30,7 +31,8 @@ fn run(world: &mut World) -> Outcome {
     }
     world.settle(Duration::from_secs(30))?;
     for n in 0..ROUNDS {
-        // Some rounds wait long enough for digest exchanges to become infrequent.
+        // Wait up to a minute, so that in some rounds the periodic anti-entropy exchanges have backed off to a long
+        // interval.
         world.run_for_between(0, 60_000_000)?;
         let writer = world.draws.pick(&hosts).copied().unwrap_or(0);
         world.tap_and_lose_pushes(value(n).as_bytes());

@@ -54,7 +54,8 @@ fn tune(options: &mut Options) {
     options.link.loss = options.link.loss.max(lossy);
 }
 
-/// The endpoints on each host's disk: how often each has moved, and whether its row is published.
+/// The endpoints stored on each host, indexed by host and endpoint number. Each records how often the endpoint has
+/// moved between hosts, and whether its row is published.
 #[derive(Default)]
 struct Hosts(Vec<BTreeMap<u8, LocalEndpoint>>);
 
@@ -204,7 +205,8 @@ impl Hosts {
         self.0.get(host).cloned().unwrap_or_default()
     }
 
-    /// Moves a random endpoint to `host`, if the view of `host` shows it on another host.
+    /// Picks a random endpoint and moves it to `host`, provided that `host` currently sees the endpoint on another
+    /// host.
     fn take_over(&mut self, world: &mut World, host: usize) -> Outcome {
         if !world.is_running(host) {
             return Ok(());
@@ -231,7 +233,8 @@ impl Hosts {
             {
                 let value = written(&record(world, n, host, local.moves)?);
                 let operation = netdb_core::node::Operation::Upsert;
-                // A starting node refuses writes for a moment.
+                // A node refuses writes briefly while it starts. The row then stays marked as unpublished, so the write
+                // is retried.
                 let done = world.write(host, &table, operation, &key(n), &value)?.is_ok();
                 if let Some(local) = self.0.get_mut(host).and_then(|locals| locals.get_mut(&n)) {
                     local.published = done;

@@ -50,7 +50,7 @@ fn tune(options: &mut Options) {
 struct Hosts {
     endpoints: Vec<BTreeMap<u16, LocalEndpoint>>,
     next: u16,
-    /// Hosts that have restarted and not yet marked their rows complete.
+    /// The hosts that have restarted, and have not yet announced that they have republished all their rows.
     restarted: BTreeSet<usize>,
 }
 
@@ -216,7 +216,7 @@ impl Hosts {
         let Some(n) = self.random_endpoint(world, host) else { return Ok(()) };
         let locals = self.endpoints.get_mut(host);
         let Some(local) = locals.as_ref().and_then(|locals| locals.get(&n)) else { return Ok(()) };
-        // A starting node refuses writes for a moment.
+        // The delete can fail, because a node refuses writes briefly while it starts.
         let deleted = world.write(host, &endpoints(), Operation::Delete, &key(n), "")?.is_ok();
         if deleted || !local.published {
             locals.and_then(|locals| locals.remove(&n));

@@ -1,5 +1,6 @@
-//! Networks are created on both sides of a partition, where no claim coordinator can reject them. If two
-//! share a VNI, or addresses on one link, every host must mark the same network as conflicting.
+//! A scenario that creates networks on both sides of a partition, where no node can see the conflict and reject them.
+//! If two networks share a VNI, or have overlapping addresses on one link, every host must mark the same network as
+//! conflicting.
 
 use std::time::Duration;
 

@@ -36,14 +36,16 @@ pub(super) const SCENARIO: Scenario = Scenario {
 };
 
 const NAME: &str = "obstruction";
-/// The host that stays up and receives the packets encrypted with the former member's keys.
+/// The index of the host that founded the cluster. It stays up, and is the target of the packets that are encrypted
+/// with the keys of the member that has left.
 const FOUNDER: usize = 0;
-/// Allows for two key rotations that each stall on a nonexistent key, plus time for slow nodes.
+/// The timeout of the scenario's waits. It allows for two key rotations that each stall because a malicious member
+/// announces a nonexistent key, plus time for slow nodes.
 const WAIT_TIMEOUT: Duration = Duration::from_mins(15);
-/// The frame kind of an introduction.
+/// The type byte of an introduction, the protocol frame that the scenario forges to vouch for an unknown node.
 const INTRODUCTION: u8 = 9;
 
-/// The state left on the former member's disk.
+/// The credentials that remain on the disk of a host that has left the cluster.
 struct FormerMember {
     public: PublicIdentity,
     keyring: Keyring,
@@ -97,7 +99,8 @@ fn run(world: &mut World) -> Outcome {
     world.settle(WAIT_TIMEOUT).map(drop)
 }
 
-/// Has a host leave, and waits until the founder knows.
+/// Makes `host` leave the cluster, and waits until the founding host has learned of that. Returns the credentials that
+/// `host` had.
 fn leave(world: &mut World, host: usize) -> Outcome<FormerMember> {
     let (keyring, token) =
         world.on(host, |node, _| (node.gossip().keyring().clone(), node.token().map(|t| t.id)))?;
@@ -111,7 +114,8 @@ fn leave(world: &mut World, host: usize) -> Outcome<FormerMember> {
     Ok(FormerMember { public, keyring, token, stranger })
 }
 
-/// Describes a secret that a node still shares with the former member.
+/// Checks that `host` has revoked the identity, join token and cluster keys of the member that has left. Returns a
+/// description of the first one that is still valid.
 fn find_shared_secret(world: &World, host: usize, former: &FormerMember) -> Option<String> {
     let Some(node) = world.node(host) else { return Some(format!("n{host} does not run")) };
     if node.is_admitted(&former.public) || node.token().map(|token| token.id) == former.token {
@@ -121,7 +125,7 @@ fn find_shared_secret(world: &World, host: usize, former: &FormerMember) -> Opti
     Some(format!("n{host} still holds key {}, which the former member has", key.id()))
 }
 
-/// Describes an honest node that `host` does not find at its real address.
+/// Returns an error message if `host` doesn't list one of the hosts in `others` as alive at its real address.
 fn find_unreachable_peer(world: &World, host: usize, others: &[usize]) -> Option<String> {
     let members = world.node(host)?.members();
     let is_found = |other: &&usize| {

@@ -1,4 +1,5 @@
-//! A node starts from an older copy of its disk: it takes a new generation and does no harm.
+//! A scenario in which a node starts from an older copy of its disk. The node must choose a generation (restart
+//! counter) that it has not used before, and must not corrupt the cluster's rows.
 
 use std::time::Duration;
 
@@ -35,7 +36,8 @@ fn run(world: &mut World) -> Outcome {
     }
     world.settle(Duration::from_secs(30))?;
     world.stop(1, Stop::Kill)?;
-    // Restarts immediately, while the others still see it alive, or after they found it dead.
+    // Restart either immediately, while peers still consider the node alive, or after 20 s, when they have declared it
+    // failed.
     let away = world.draws.below(2) * 20_000;
     world.run_for(Duration::from_millis(100 + away))?;
     world.restart(1, Disk::Older)?;

@@ -62,7 +62,8 @@ fn run(world: &mut World) -> Outcome {
     Ok(())
 }
 
-/// Pauses a host briefly, and counts if any host was declared failed before the next pause.
+/// Pauses a random host briefly, and increments `count.removed_by_short` if any host is declared failed within the next
+/// 50 s.
 fn run_short_pause(world: &mut World, count: &mut PauseCounts) -> Outcome {
     let before = world.sightings().failed.clone();
     let host = world.draws.index(world.hosts().len());

@@ -58,7 +58,8 @@ fn restart_once(world: &mut World, table: &Table, how: Stop) -> Outcome {
     Ok(())
 }
 
-/// Counts the events of the network at watchers on other nodes, without changes of owner states.
+/// Counts the row events that watchers have received on all nodes except the restarted node. Events that only report a
+/// change in the liveness of a row's owner are not counted.
 fn count_remote_events(world: &World) -> u64 {
     let others = world.running().into_iter().filter(|host| *host != 1);
     others.filter_map(|host| world.view(host)).map(|view| view.changes("net")).sum()

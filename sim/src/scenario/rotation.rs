@@ -1,4 +1,5 @@
-//! Key rotation: under load, with a node asleep through it, and on both sides of a partition.
+//! Scenarios for the rotation of the cluster key: under load, with a node that misses the whole rotation, and on both
+//! sides of a partition.
 
 use std::time::Duration;
 
@@ -34,7 +35,8 @@ pub(super) const APART: Scenario = Scenario {
     run: rotate_during_partition,
 };
 
-/// How long retired keys are kept: short, so that a node can miss one.
+/// How long a node keeps an old cluster key after a rotation. The time is short, so that an absent node's key expires
+/// before the node returns.
 const KEY_RETENTION: Duration = Duration::from_secs(5);
 const ROTATION_TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -120,7 +122,8 @@ fn rotate(world: &mut World, host: usize) -> Outcome {
     world.run_for(Duration::from_millis(200))
 }
 
-/// Describes a running node, outside `except`, whose key rotation is unfinished.
+/// Returns a description of a running node that has not finished its key rotation, if there is one. Ignores the hosts
+/// in `except`.
 fn unfinished_rotation(world: &World, except: &[usize]) -> Option<String> {
     let hosts = world.running().into_iter().filter(|host| !except.contains(host));
     hosts.into_iter().find_map(|host| match world.node(host)?.keys().rotation {

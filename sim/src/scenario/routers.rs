@@ -38,8 +38,8 @@ pub(super) const IDLE: Scenario = Scenario {
 
 const CHANGES: usize = 6;
 const NAT_EDGES: [Edge; 4] = [Edge::Strict, Edge::Rejecting, Edge::Random, Edge::Open];
-/// How long a pair of hosts may be unreachable if one is public and the other has roamed. `CHANGE_LIMIT` applies to
-/// other address changes.
+/// How long two hosts may be unable to reach each other after one changes its address, if the other has a public
+/// address. `CHANGE_LIMIT` applies to all other address changes.
 const ROAMING_LIMIT: Duration = Duration::from_secs(5);
 const CHANGE_LIMIT: Duration = Duration::from_secs(15);
 /// How long a pair may be unreachable when paths must be rediscovered.
@@ -48,7 +48,7 @@ const REDISCOVERY_LIMIT: Duration = Duration::from_mins(1);
 /// series of failed attempts.
 const PUNCH_LIMIT: Duration = Duration::from_mins(6);
 const RETRY_LIMIT: Duration = Duration::from_mins(25);
-/// The maximum number of pairs that are watched.
+/// The maximum number of host pairs whose connectivity the scenario checks.
 const MAX_PAIRS: usize = 45;
 
 fn run(world: &mut World) -> Outcome {
@@ -62,14 +62,15 @@ fn run(world: &mut World) -> Outcome {
     let took = sites.await_direct(&watched, PUNCH_LIMIT)?;
     sites.world.figures.time("all direct ways found", took);
     for _ in 0..CHANGES {
-        // Idle hosts detect a change later than active hosts.
+        // Stay idle before each change, because idle hosts are the harder case: they detect a network change later than
+        // hosts with traffic.
         let pause = Duration::from_secs(sites.world.draws.between(20, 60));
         sites.run_for(pause)?;
         apply_random_change(&mut sites, &watched)?;
     }
     let host = sites.world.draws.index(places.len());
     cut_uplink(&mut sites, &watched, host)?;
-    // Packets get lost, too.
+    // Finally, check that all pairs recover from a period of 10 % packet loss.
     sites.internet()?.loss = MILLION / 10;
     sites.run_for(REDISCOVERY_LIMIT)?;
     sites.internet()?.loss = 0;
@@ -117,7 +118,8 @@ fn apply_random_change(sites: &mut Sites<'_>, watched: &[Pair]) -> Outcome {
     }
 }
 
-/// Waits until all watched pairs that have a path are reachable, and records the time.
+/// Waits until the two hosts of each `watched` pair reach each other, and records how long that took. Skips pairs for
+/// which the topology allows no path.
 fn recover(
     sites: &mut Sites<'_>,
     watched: &[Pair],
@@ -241,7 +243,8 @@ fn cut_uplink(sites: &mut Sites<'_>, watched: &[Pair], host: usize) -> Outcome {
 fn idle(world: &mut World) -> Outcome {
     const PUBLIC: usize = 3;
     const SPAN: Duration = Duration::from_secs(125);
-    /// The number of hosts that join while the cluster is small. They keep their direct paths for minutes.
+    /// The number of hosts that join while the cluster is still small. These hosts keep their direct paths to each
+    /// other for minutes, so the average idle traffic excludes them.
     const EARLY_HOSTS: usize = 33;
     let hosts = world.hosts().len();
     let behind = NAT_EDGES.into_iter().cycle().take(hosts - PUBLIC);

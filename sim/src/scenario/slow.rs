@@ -17,11 +17,11 @@ pub(super) const SCENARIO: Scenario = Scenario {
     run,
 };
 
-/// The time that a slow host needs to process one datagram from every host (20 ms each with twelve hosts).
-/// The time is per round because traffic during restarts grows with the cluster size. Idle traffic uses a
-/// tenth of a slow host's capacity.
+/// The time that a slow host needs to process one datagram from every host (20 ms each with twelve hosts). It is fixed
+/// for the whole cluster rather than per datagram, because the traffic during restarts grows with the cluster size.
+/// Idle traffic uses a tenth of a slow host's capacity.
 const ROUND_TIME: Duration = Duration::from_millis(240);
-/// The maximum number of datagrams that may wait for a host that has caught up.
+/// The maximum number of queued datagrams at which a slow host still counts as having caught up.
 const MAX_BACKLOG: usize = 5;
 
 fn run(world: &mut World) -> Outcome {

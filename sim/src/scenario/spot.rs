@@ -25,7 +25,7 @@ pub(super) const WEEKS: Scenario = Scenario {
     run: |world| run(world, 1, 80),
 };
 
-/// 50 machines a day, with the default limit of members.
+/// A year in which 50 spot instances join and die every day, with the default limit on cluster members.
 pub(super) const YEAR: Scenario = Scenario {
     name: "spot-year",
     nodes: PERMANENT_HOSTS + 5,
@@ -34,7 +34,8 @@ pub(super) const YEAR: Scenario = Scenario {
     ..WEEKS
 };
 
-/// The number of permanent hosts, which come first. The last of them is sometimes off until it expires.
+/// The number of hosts that are not spot instances; they have the lowest indices. The last of them is sometimes
+/// switched off for so long that its membership expires.
 const PERMANENT_HOSTS: usize = 3;
 const EXPIRING_HOST: usize = PERMANENT_HOSTS - 1;
 /// The lifetime of each batch of spot instances.
@@ -50,8 +51,8 @@ fn tune(options: &mut Options, lives_per_day: u32) {
     config.give_up_after = Some(day * 3);
     config.key_rotation = Some((day / 2).max(LIFETIME * 2));
     (config.key_retire_after, config.tombstone_life) = (LIFETIME / 4, LIFETIME / 2);
-    // Scale the reconnect interval too, so that a dead host is contacted at least as often per simulated day as per
-    // real day.
+    // Scale down the maximum interval between reconnection attempts too, so that a dead host is contacted at least as
+    // often per simulated day as it would be per real day.
     config.gossip.announce_down_max = day / 2;
     options.watched = 1;
 }
@@ -61,7 +62,7 @@ fn run(world: &mut World, lives_per_day: u32, days: usize) -> Outcome {
     world.start()?;
     let space = Space::plain(ADDRESSES).map_err(|what| world.broken("script", what.to_string()))?;
     world.found_space(0, space.recycling())?;
-    // As for an autoscaler: a token that does not expire.
+    // Create a join token that never expires, as an autoscaler would need.
     world.on(0, |node, now| node.rotate_token(now, None))?;
     let mut sizes = Vec::new();
     for day in 0..days {

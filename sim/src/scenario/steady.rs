@@ -1,4 +1,4 @@
-//! The traffic per node under steady writing.
+//! A scenario that measures the traffic per node while rows are written at a steady rate.
 
 use std::time::Duration;
 

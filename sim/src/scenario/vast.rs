@@ -1,5 +1,5 @@
-//! Single writes and an idle minute in a cluster of ten thousand full nodes, more than any real cluster
-//! has.
+//! A scenario that measures single writes and an idle minute in a cluster of ten thousand nodes, which is larger than
+//! any real cluster.
 
 use std::time::Duration;
 

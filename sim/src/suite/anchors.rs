@@ -96,7 +96,7 @@ const CORRECTNESS: &str = "Correctness";
 const TRAFFIC: &str = "Bytes sent per node";
 const DAY_OF_PAUSES: &str = "24 hours of pauses, 100 nodes, 1 % loss";
 
-/// The rows in the order in which they are shown.
+/// The rows of the results table, in display order.
 pub const ROWS: &[Row] = &[
     row((WRITE, "10 nodes, p99"), CREATE_10, SEEN, most(4 * MS), is(539 * MS), is(300 * MS)),
     row((WRITE, "25 nodes, p99"), CREATE_25, SEEN, most(5 * MS), is(672 * MS), is(391 * MS)),
@@ -300,7 +300,7 @@ pub const ROWS: &[Row] = &[
     },
 ];
 
-/// The benches of these rows, each once, cheap ones first.
+/// Returns the benchmarks needed for these rows of the results table, without duplicates and with the fastest first.
 pub fn benches<'a>(rows: impl IntoIterator<Item = &'a Row>) -> Vec<Bench> {
     let mut benches: Vec<Bench> = rows.into_iter().map(|row| row.bench).collect();
     benches.sort_unstable();
@@ -316,7 +316,7 @@ mod tests {
     use crate::suite::table::{INDENT, LABEL};
 
     #[test]
-    fn row_labels_are_unique_and_fit_their_column() {
+    fn benchmark_labels_are_unique_and_fit_the_results_table() {
         let names: BTreeSet<_> = ROWS.iter().map(|row| (row.section, row.label)).collect();
         assert_eq!(names.len(), ROWS.len());
         for row in ROWS {
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_benchmark_shared_by_several_rows_runs_once() {
+    fn a_benchmark_used_by_several_performance_targets_runs_only_once() {
         let benches = benches(ROWS);
         let worlds: BTreeSet<_> =
             benches.iter().map(|bench| (bench.scenario, bench.nodes, bench.loss)).collect();

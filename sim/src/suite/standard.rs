@@ -1,23 +1,24 @@
-//! The suite that every change has to survive: churn with several sizes and losses, random steps of
-//! containers, forgeries and routers, and every other scenario once.
+//! The simulator suite that every code change must pass. It runs the `churn` scenario with several cluster sizes and
+//! loss rates, the randomised scenarios `containers`, `forgeries` and `routers` with several seeds, and every other
+//! scenario once.
 
 use crate::{
     scenario::{self, Scenario},
     seed,
 };
 
-/// The default number of seeds for churn.
+/// The default number of seeds for the `churn` scenario.
 pub const SEEDS: u64 = 1_000;
 /// The number of seeds in a quick run.
 pub const QUICK_SEEDS: u64 = 90;
-/// The numbers of hosts for churn.
+/// The cluster sizes with which the `churn` scenario runs.
 pub const SIZES: [usize; 3] = [5, 10, 25];
-/// The losses for churn, in percent.
+/// The packet loss rates with which the `churn` scenario runs, in percent.
 pub const LOSSES: [u32; 3] = [0, 5, 20];
 /// The maximum cluster size in a quick run. Larger scenarios would use too much of the one-minute budget.
 pub const QUICK_NODES: usize = 50;
 const CHURN: &str = "churn";
-/// The other scenarios that draw their steps at random.
+/// The scenarios besides `churn` that choose their steps at random, and therefore run with several seeds.
 const RANDOM: [&str; 3] = ["containers", "forgeries", "routers"];
 /// The number of churn runs per run of each `RANDOM` scenario.
 const CHURN_FOR_EACH: u64 = 18;
@@ -35,9 +36,9 @@ pub struct Run {
     pub seed: u64,
 }
 
-/// The runs of the suite: `seeds` runs of churn from seed `first` on, which cycle through all sizes and
-/// losses; then containers, forgeries and routers with a part of these seeds, and every other scenario with at most `largest`
-/// nodes.
+/// Lists the runs of the suite. The `churn` scenario runs with `seeds` seeds starting at `first`, cycling through all
+/// cluster sizes and loss rates. The `RANDOM` scenarios run with a fraction of those seeds, and every other scenario
+/// runs once. Scenarios other than `churn` are skipped if they have more than `largest` nodes.
 pub fn runs(first: u64, seeds: u64, largest: usize) -> Vec<Run> {
     let mixes: Vec<(usize, u32)> =
         SIZES.iter().flat_map(|nodes| LOSSES.map(|loss| (*nodes, loss))).collect();
@@ -63,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_suite_covers_every_scenario_and_every_size_and_loss_mix() {
+    fn the_suite_runs_every_scenario_and_all_combinations_of_cluster_size_and_loss() {
         let all = runs(1, 36, usize::MAX);
         let churn: Vec<_> = all.iter().filter(|run| run.scenario.name == CHURN).collect();
         let seeds: BTreeSet<_> = churn.iter().map(|run| run.seed).collect();

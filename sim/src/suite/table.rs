@@ -1,4 +1,5 @@
-//! The table of a suite: for a terminal, and for the part of a Markdown page between two markers.
+//! Formats a suite's results table, either for a terminal or to replace the text between two markers in a Markdown
+//! page.
 
 use super::{Finding, Row, Verdict, value::show_ratio};
 
@@ -10,10 +11,10 @@ pub const INDENT: usize = 2;
 const VALUE: usize = 9;
 const RATIO: usize = 5;
 
-/// The marker before the table of a page.
+/// The HTML comment that marks the start of the generated table in a Markdown page.
 pub const BEGIN: &str =
     "<!-- anchors: the table is written by `sweep --suite anchors --markdown` -->";
-/// The marker after the table of a page.
+/// The HTML comment that marks the end of the generated table in a Markdown page.
 pub const END: &str = "<!-- anchors: end -->";
 const HEAD: &str = "\
 | what | NetworkDB | chitchat | aim | measured | ratio | |
@@ -59,7 +60,7 @@ pub fn lines(findings: &[(&Row, Finding)]) -> Vec<String> {
     lines
 }
 
-/// One line with the number of rows for each result.
+/// Returns a one-line summary that counts the benchmark results by verdict.
 pub fn summary(findings: &[(&Row, Finding)]) -> String {
     let order = [
         Verdict::Ok,
@@ -121,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_fits_a_terminal() {
+    fn the_benchmark_results_table_fits_in_80_columns() {
         let findings: Vec<_> = ROWS.iter().map(|row| (row, found(row, 123_456))).collect();
         let lines = lines(&findings);
         assert!(lines.len() > ROWS.len());
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_textual_reference_value_is_shown_verbatim() {
+    fn another_implementations_result_given_as_text_is_shown_verbatim() {
         let bench = Bench { cost: 1, scenario: "x", nodes: 1, loss: 0, seeds: 1, quick: 1 };
         let row = Row {
             bench,

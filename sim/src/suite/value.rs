@@ -12,7 +12,7 @@ pub enum Unit {
     Time,
     /// A plain count.
     Count,
-    /// Hundredths of a plain number.
+    /// A dimensionless number stored in hundredths: 150 is shown as `1.50`.
     Hundredths,
     /// Bytes.
     Bytes,
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_short_and_have_a_unit() {
+    fn measurements_are_formatted_with_few_digits_and_their_unit() {
         for (unit, value, shown) in [
             (Unit::Time, 7, "7 µs"),
             (Unit::Time, 2_384, "2.38 ms"),

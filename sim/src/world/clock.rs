@@ -24,12 +24,12 @@ pub struct Clock {
     pub offset: i64,
     /// The drift of both clocks, in microseconds per second.
     drift_ppm: i64,
-    /// The true time and the monotonic clock's reading at the last change of the drift.
+    /// The simulation's true time and the monotonic clock's reading, both taken when the drift was last changed.
     since: (u64, u64),
 }
 
 impl Clock {
-    /// The readings at true time `at`.
+    /// Returns what the host's monotonic and wall clocks show at the simulation's true time `at`.
     pub fn read(&self, at: Time) -> Now {
         let mono = self.mono(at);
         Now { mono: Time(mono), wall: Wall(EPOCH.0.saturating_add(mono)).offset_by(self.offset) }
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deadlines_convert_to_true_time_exactly_at_any_clock_drift() {
+    fn deadlines_on_a_drifting_clock_convert_exactly_to_simulation_time() {
         for ppm in [-50_000, -200, 0, 1, 200, 50_000] {
             let mut clock = Clock::default();
             clock.drift(Time(1_234_567), ppm);
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn jumps_move_the_wall_clock_only() {
+    fn a_clock_jump_changes_the_wall_clock_but_not_the_monotonic_clock() {
         let mut clock = Clock::default();
         clock.jump(Duration::from_secs(10), true);
         let now = clock.read(Time(5));

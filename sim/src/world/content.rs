@@ -7,7 +7,8 @@ use netdb_core::node::DiskOp;
 /// Records that many disks share.
 pub type Common = Arc<BTreeMap<Vec<u8>, Vec<u8>>>;
 
-/// The content of a disk. With shared records, it only stores what differs from them.
+/// The records on a simulated disk. To save memory, several disks can share a base set of records, and each stores only
+/// its differences from that set.
 #[derive(Clone, Debug, Default)]
 pub struct Content {
     /// The records that override the shared records; `None` marks a shared record as deleted.
@@ -24,7 +25,8 @@ impl Content {
 
     /// Writes a record, or removes it.
     pub fn apply(&mut self, DiskOp { mut key, value }: DiskOp) {
-        // A node's buffers have spare capacity, which adds up over many nodes.
+        // Free the spare capacity of the node's buffers, which would waste a lot of memory in a simulation with many
+        // nodes.
         key.shrink_to_fit();
         match value {
             Some(mut value) => {

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn partitions_and_one_way_cuts_block_the_right_directions() {
+    fn partitions_block_both_directions_and_one_way_link_cuts_block_only_one() {
         let mut cuts = Cuts::default();
         assert!(cuts.passes(0, 9));
         cuts.partition(&[vec![2, 3]]);

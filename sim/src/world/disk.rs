@@ -1,6 +1,6 @@
-//! A host's disk: one ordered byte map with grouped, atomic commits that take time.
+//! A simulated disk: an ordered map of byte strings with atomic group commit and write latency.
 //!
-//! A crash loses the commits that wait. The group that is being written is stored as a whole or not at
+//! A crash loses all queued commits. The group of commits that is being written is stored either completely or not at
 //! all. A disk can be kept, wiped, or replaced by an older copy of itself.
 
 use std::{collections::BTreeMap, mem, time::Duration};
@@ -62,7 +62,7 @@ impl Disk {
         common.filter_map(|op| Some((op.key, op.value?))).collect()
     }
 
-    /// Replaces the content; only for a host that does not run.
+    /// Replaces all records on the disk. The host's process must not be running.
     pub fn replace(&mut self, content: Content) {
         self.content = content;
     }
@@ -79,7 +79,7 @@ impl Disk {
         }
     }
 
-    /// Adds a commit; if that begins a new group, returns when the group will be durable.
+    /// Queues a commit. If the commit starts a new group write, returns the time at which that group will be durable.
     pub fn commit(&mut self, now: Time, id: u64, ops: Vec<DiskOp>) -> Option<Time> {
         self.waiting.push(Commit { id, ops });
         self.start_group(now)
@@ -99,8 +99,8 @@ impl Disk {
     /// Completes the current group of commits. Returns their IDs, and when the next group will be durable.
     pub fn written(&mut self, now: Time) -> (Vec<u64>, Option<Time>) {
         if self.stalled || now != self.due {
-            // The event is for another group, or the disk is stalled and the group must wait until it
-            // recovers.
+            // Complete nothing: either this completion event was scheduled for a different group of commits, or the
+            // disk is stalled and the group must wait until it recovers.
             return (Vec::new(), None);
         }
         let mut ids = Vec::with_capacity(self.writing.len());
@@ -111,8 +111,8 @@ impl Disk {
         (ids, self.start_group(now))
     }
 
-    /// Makes the disk full (or read-only), or writable again. Returns when the group that waited will
-    /// be durable.
+    /// Stalls all writes, as on a full or read-only disk, or ends the stall. When a stall ends, returns the time at
+    /// which the delayed group of commits will be durable.
     pub fn stall(&mut self, now: Time, stalled: bool) -> Option<Time> {
         let was = mem::replace(&mut self.stalled, stalled);
         if !was || stalled {
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_keeps_the_current_group_atomically_and_drops_queued_commits() {
+    fn a_crash_stores_the_write_in_progress_fully_or_not_at_all_and_drops_queued_commits() {
         let (mut kept, mut lost) = (0, 0);
         for seed in 0..64 {
             let mut disk = Disk::new(Seed(seed).stream("disk", 0));

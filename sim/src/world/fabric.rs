@@ -31,17 +31,17 @@ pub const HEADERS: usize = 28;
 
 /// A scheduled event.
 pub(crate) enum Scheduled {
-    /// A datagram reaches the port of its receiver.
+    /// A datagram reaches the network interface of its receiver.
     Datagram { to: usize, from: usize, bytes: Vec<u8> },
-    /// A datagram leaves the queue of the receiver's port.
+    /// A datagram leaves the receive queue of the receiver's network interface.
     Passed { to: usize, from: usize, bytes: Vec<u8> },
-    /// A group of commits is durable.
+    /// A host's disk finishes writing a group of commits.
     Written { host: usize, process: u32 },
-    /// A process timer fires, unless its deadline has moved.
+    /// A process's timer fires. It has no effect if the process has postponed its deadline since.
     Timer { host: usize, process: u32 },
-    /// A pause ends.
+    /// A paused process resumes.
     Resume { host: usize, until: Time },
-    /// A slow process has finished its last task.
+    /// A process that the scenario has slowed down finishes handling one input.
     Done { host: usize, process: u32 },
     /// An attempt to open a connection reaches the other host.
     Dial { pair: Pair, id: u64, since: Time },
@@ -53,7 +53,7 @@ pub(crate) enum Scheduled {
     Reset { pair: Pair, id: u64 },
     /// A process learns that messages on a stream may be lost.
     StreamFailed { host: usize, process: u32, to: usize },
-    /// An action of the script.
+    /// A callback that the scenario has scheduled is due. The number identifies the callback.
     Action(u64),
 }
 
@@ -74,7 +74,7 @@ pub struct Fabric {
     pub cuts: Cuts,
     /// Other impairments of the links.
     pub impairments: Impairments,
-    /// The routers and WireGuard links that all packets pass, if there are any.
+    /// The simulated routers and WireGuard links that all packets pass through; `None` if hosts are connected directly.
     pub internet: Option<Internet>,
     /// The trace of the run.
     pub trace: Trace,
@@ -141,7 +141,7 @@ impl Fabric {
         self.machines.iter().any(|machine| machine.slow.is_some())
     }
 
-    /// For a slow process, the time per task and the number of waiting tasks.
+    /// If the host's process is slowed down, returns the time that it needs per input and the number of queued inputs.
     pub fn slowness(&self, host: usize) -> Option<(Duration, usize)> {
         let slow = self.machines.get(host)?.slow.as_ref()?;
         Some((slow.each, slow.waiting.backlog.len()))
@@ -192,7 +192,7 @@ impl Fabric {
         self.queue.push(until, Scheduled::Resume { host, until });
     }
 
-    /// Makes every task of a host's process take `each`. Zero restores full speed.
+    /// Slows down a host's process, so that handling each input takes the time `each`. Zero restores full speed.
     pub fn slow_down(&mut self, host: usize, each: Duration) {
         let Some(machine) = self.machines.get_mut(host) else { return };
         let before = machine.slow.take();
@@ -244,7 +244,7 @@ impl Fabric {
         self.queue.push(arrives, Scheduled::Datagram { to, from, bytes });
     }
 
-    /// Sends a datagram that is certain to be lost.
+    /// Counts a datagram as sent, but never delivers it.
     pub fn send_lost(&mut self, from: usize, to: SocketAddr, len: usize) {
         let Some(sender) = self.machines.get_mut(from) else { return };
         sender.traffic.datagrams += 1;
@@ -269,7 +269,7 @@ impl Fabric {
         }
     }
 
-    /// Makes a host's disk full, or gives it room again.
+    /// Simulates a full disk on `host` if `stalled` is true, and makes the disk writable again otherwise.
     pub fn stall_disk(&mut self, host: usize, stalled: bool) {
         let now = self.now;
         let Some(machine) = self.machines.get_mut(host) else { return };
@@ -283,8 +283,8 @@ impl Fabric {
         self.machines.get(host).map(|machine| machine.disk.content().clone()).unwrap_or_default()
     }
 
-    /// The records about the cluster on a host's disk, including those being written, for other disks
-    /// to share.
+    /// Returns the cluster-wide records on a host's disk, including pending commits, in a form that other simulated
+    /// disks can share to save memory.
     pub fn common_of_disk(&self, host: usize) -> Common {
         let Some(machine) = self.machines.get(host) else { return Common::default() };
         Arc::new(machine.disk.common())
@@ -349,7 +349,7 @@ impl Fabric {
         }
     }
 
-    /// Schedules an action of the script.
+    /// Schedules the scenario's callback with the ID `action` for the time `at`.
     pub fn plan(&mut self, at: Time, action: u64) {
         self.queue.push(at.max(self.now), Scheduled::Action(action));
     }
@@ -417,7 +417,8 @@ impl Fabric {
         Some(delivery)
     }
 
-    /// Returns the next queued task of a slow process that has finished one. The timer comes last.
+    /// Called when a slowed-down process has finished handling an input. Returns its next queued input; an expired
+    /// timer is delivered after all other inputs.
     fn handle_task_done(&mut self, host: usize, process: u32) -> Option<(usize, Delivery)> {
         let machine = self.machines.get_mut(host)?;
         if machine.process != process {
@@ -426,7 +427,7 @@ impl Fabric {
         let slow = machine.slow.as_mut()?;
         slow.busy = false;
         if machine.paused.is_some() {
-            // The next task is delivered when the pause ends.
+            // The process is paused, so its next queued input is delivered when the pause ends.
             return None;
         }
         let next = slow.waiting.take()?;
@@ -478,8 +479,8 @@ impl Fabric {
         let receiver = self.machines.get_mut(to)?;
         let takes = self.rate.takes(bytes.len());
         match receiver.into.datagram(&self.rate, self.now, bytes.len()) {
-            // The receiver's port was idle, so deliver immediately. The transmission time was already counted at the
-            // sender's port.
+            // The receiver's network interface had no queue, so deliver immediately. The transmission time was already
+            // counted at the sender's interface.
             Passage::At(passed) if passed <= self.now + takes + Duration::from_micros(1) => {
                 self.deliver_datagram(to, from, bytes)
             }
@@ -544,7 +545,8 @@ impl Fabric {
         self.deliver_backlog(host, paused);
     }
 
-    /// Delivers a backlog to a process. For a slow process, the backlog is queued behind its other tasks.
+    /// Delivers the inputs that accumulated while a process was paused. If the process is slowed down, they are queued
+    /// behind its other inputs.
     fn deliver_backlog(&mut self, host: usize, paused: Paused) {
         let now = self.now;
         let machine = self.machines.get_mut(host);

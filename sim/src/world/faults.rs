@@ -1,4 +1,5 @@
-//! The faults that a script can cause: kills, stops, cuts, pauses, wrong clocks, lost disks.
+//! The faults that a scenario can inject: killed and stopped nodes, cut links, paused processes, wrong clocks and lost
+//! disks.
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ pub enum Stop {
     Kill,
     /// The host loses power: nothing answers.
     PowerOff,
-    /// SIGTERM: the node announces a restart, and stops once others have heard that, or after a second.
+    /// SIGTERM: the node announces that it is restarting, and exits once its peers have received the announcement, or
+    /// after a second at most.
     Terminate,
     /// The host shuts down: the node withdraws its rows first.
     ShutDown,
@@ -31,7 +33,7 @@ pub enum Stop {
 pub enum Disk {
     /// The disk keeps all durable data.
     Kept,
-    /// Empty: the host joins again with its old identity.
+    /// The disk is empty, so the host joins the cluster again with its old identity.
     Wiped,
     /// The copy that [`World::copy_disk`] took.
     Older,
@@ -82,8 +84,8 @@ impl World {
         entry.watch = None;
         self.ledger.gone(host, entry.id);
         if behind {
-            // The commits that were just lost may have held the last copy of some writes, if another disk was lost
-            // earlier.
+            // The node died with commits that were not durable yet. If another disk was lost earlier, those commits may
+            // have held the last copy of some writes, so stop requiring those writes to survive.
             self.exempt_lost_writes();
         }
         if how == Stop::Leave
@@ -149,15 +151,15 @@ impl World {
         Ok(())
     }
 
-    /// Stops expecting the writes that no running node holds, in all networks. Called after disk data is
-    /// lost.
+    /// Exempts the writes that no running node holds, in all networks, from the check that acknowledged writes survive.
+    /// Called after a fault has destroyed disk data.
     fn exempt_lost_writes(&mut self) {
         for network in self.ledger.networks() {
             self.excuse(&network);
         }
     }
 
-    /// Stops expecting the writes in `network` that no running node holds.
+    /// Exempts the writes in `network` that no running node holds from the check that acknowledged writes survive.
     pub(crate) fn excuse(&mut self, network: &Name) {
         let hosts = self.attached(network);
         let held: Vec<_> = hosts.iter().map(|host| self.held_rows(*host, network)).collect();
@@ -270,7 +272,7 @@ impl World {
         self.fabric.impairments.set_nat(host, behind);
     }
 
-    /// Makes every task of a host's process take `each`. Zero restores full speed.
+    /// Slows down a host's process, so that handling each input takes the time `each`. Zero restores full speed.
     pub fn slow_down(&mut self, host: usize, each: Duration) {
         self.has_had_fault |= !each.is_zero();
         self.all_disturbed_at = self.now();
@@ -278,7 +280,8 @@ impl World {
         self.fabric.slow_down(host, each);
     }
 
-    /// Records that failure detection may be wrong about a host until `until`.
+    /// Tells the invariant checks that an injected fault may make failure detection misjudge `host` until the time
+    /// `until`.
     pub(crate) fn mark_disturbed(&mut self, host: usize, until: Time) {
         if let Some(disturbed) = self.disturbed.get_mut(host) {
             *disturbed = until.max(*disturbed);
@@ -306,7 +309,7 @@ impl World {
         self.drain(host)
     }
 
-    /// Makes a host's disk full, or gives it room again.
+    /// Simulates a full disk on `host` if `stalled` is true, and makes the disk writable again otherwise.
     pub fn stall_disk(&mut self, host: usize, stalled: bool) {
         self.note(format_args!("disk      n{host} {}", if stalled { "full" } else { "has room" }));
         self.fabric.stall_disk(host, stalled);
@@ -322,12 +325,13 @@ impl World {
         topology.between.values_mut().for_each(|link| link.loss = per_million);
     }
 
-    /// Counts from now on how often a payload is sent, in datagrams and on streams.
+    /// Starts counting how often nodes send the bytes `payload`, in datagrams and on streams.
     pub fn tap(&mut self, payload: &[u8]) {
         self.wiretap = Wiretap::new(payload, false);
     }
 
-    /// Like [`Self::tap`], but also drops every datagram that pushes the payload. Anti-entropy is unaffected.
+    /// Like [`Self::tap`], but also drops every datagram that pushes a write containing the payload to a peer.
+    /// Anti-entropy can still deliver the write.
     pub fn tap_and_lose_pushes(&mut self, payload: &[u8]) {
         self.has_had_fault = true;
         self.wiretap = Wiretap::new(payload, true);
@@ -360,7 +364,7 @@ impl World {
 
     /// Makes a host misbehave on purpose.
     pub fn sabotage(&mut self, host: usize, how: Sabotage) {
-        // Attacks count as injected faults: honest nodes are not to blame for their effects.
+        // Count attacks as injected faults, so that the checks don't report their effects as bugs of the honest nodes.
         self.has_had_fault |=
             matches!(how, Sabotage::Lies | Sabotage::DeniesKeys | Sabotage::Forges);
         if let Some(view) = self.views.get_mut(host).filter(|_| how == Sabotage::Forges) {
@@ -371,7 +375,7 @@ impl World {
         }
     }
 
-    /// The time by which every unresponsive stream has timed out.
+    /// The time by which every stream whose peer is currently unresponsive will have timed out.
     pub fn streams_give_up(&self) -> Time {
         self.now() + streams::ACK_TIMEOUT
     }
@@ -383,7 +387,7 @@ mod tests {
     use crate::world::{Options, Table};
 
     #[test]
-    fn restarting_a_paused_node_with_owner_rows_violates_no_invariant() {
+    fn restarting_a_paused_node_that_has_published_rows_violates_no_invariant() {
         let mut world = World::new(Options::lan(1, 2));
         world.start().unwrap();
         world.attach(0, "net").unwrap();

@@ -56,7 +56,7 @@ pub struct Host {
     pub attached: BTreeSet<Name>,
     /// Whether the host is a cluster member, even if its node is down.
     pub member: bool,
-    /// The highest generation that its node has had.
+    /// The highest generation (a number that increases at every start) that this host's node has had.
     pub generation: Generation,
     /// A snapshot of the disk, which the scenario can restore.
     pub copy: Option<Content>,
@@ -115,12 +115,13 @@ impl Host {
         self.node.as_ref()
     }
 
-    /// The node's view of the space that numbers are allocated from, while it runs.
+    /// The allocator's view of which host owns each range of the address pool; `None` while the allocator is not
+    /// running.
     pub fn ring(&self) -> Option<&Ring> {
         self.ipam.as_ref()?.ring()
     }
 
-    /// Whether its watcher includes the rows of failed nodes.
+    /// Whether this host's table watcher also reports rows whose owner has been declared failed.
     pub fn sees_failed(&self) -> bool {
         self.sees_failed
     }
@@ -154,7 +155,7 @@ impl Host {
         Ok(())
     }
 
-    /// Records the node's generation.
+    /// Updates `self.generation`, the highest generation seen so far, from the running node.
     pub(crate) fn record_generation(&mut self) {
         let now = self.node.as_ref().map(|node| node.info().member.generation);
         self.generation = self.generation.max(now.unwrap_or_default());

@@ -93,18 +93,18 @@ impl Impairments {
         self.last_sent.clear();
     }
 
-    /// Whether there is an impairment that may keep hosts apart.
+    /// Whether any impairment is active that may prevent hosts from communicating.
     pub fn any(&self) -> bool {
         self.bursts.is_some() || !self.clogs.is_empty() || !self.nats.is_empty()
     }
 
-    /// The current loss of a link by bursts, in millionths.
+    /// The current probability, in millionths, that burst loss drops a packet on the link from `from` to `to`.
     pub(crate) fn loss(&mut self, now: Time, from: usize, to: usize) -> u32 {
         let Some(bursts) = self.bursts else { return 0 };
         let seed = self.seed;
         let burst = self.burst_states.entry((from, to)).or_insert_with(|| {
             let mut draws = seed.stream("bursts", ((from as u64) << 32) | to as u64);
-            // A link starts at a random point of a good period.
+            // Start the link at a random point within a period without burst loss.
             let until = now + Duration::from_micros(draws.below(micros(bursts.well)));
             Burst { draws, bad: false, until }
         });
@@ -121,7 +121,8 @@ impl Impairments {
         if burst.bad { bursts.loss } else { 0 }
     }
 
-    /// When a stalled link delivers a datagram that is sent now.
+    /// If the link from `from` to `to` is stalled, returns the time at which the stall ends and its datagrams are
+    /// delivered.
     pub(crate) fn held_until(&self, now: Time, from: usize, to: usize) -> Option<Time> {
         self.clogs.get(&(from, to)).map(|clog| clog.until).filter(|until| *until > now)
     }

@@ -32,7 +32,7 @@ use crate::{broken::Outcome, check::numbers::Numbers};
 const SPACE: SpaceId = SpaceId::Subnet(NetworkId([1; 16]), 0);
 /// The table of addresses in use, which stands in for the daemon's endpoint table.
 const USED_TABLE: &str = "used";
-/// The time allowed for a new space to become durable on its founder's disk.
+/// The time allowed for a new address pool to become durable on the disk of the host that creates it.
 const CREATE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// The time for all nodes to learn that an address has moved.
@@ -42,20 +42,21 @@ const MOVE_DELAY: std::time::Duration = std::time::Duration::from_secs(3);
 #[derive(Debug)]
 pub(crate) struct Ipam {
     me: NodeId,
-    /// Tags each peer request with (sender, request ID), and each allocation with (virtual time, `Requested`).
+    /// The daemon's real allocator. Its type parameters are the tags that it returns with results: the sender and
+    /// request ID of a peer's request, and the start time and kind of a local allocation.
     allocator: Allocator<(NodeId, u64), (Time, Requested)>,
     watch: WatchId,
     /// Pending requests to other nodes, by request ID.
     pending_requests: BTreeMap<u64, Ticket>,
-    /// Range writes that are not durable yet, by commit ID.
+    /// The allocator's writes to the table of address ranges that are not durable yet, by commit ID.
     writes: BTreeMap<u64, Vec<(Ticket, Vec<u8>)>>,
-    /// Numbers in use on this host that are not published yet.
+    /// The addresses (as numbers) that this host has allocated but not yet published in `USED_TABLE`.
     unpublished: BTreeSet<u128>,
     /// Nodes that are permanently down.
     lost: BTreeSet<NodeId>,
     /// When the allocator last received the cluster state.
     cluster_updated: Time,
-    /// The users of each number, according to the published rows.
+    /// Which nodes use each address, according to the rows in `USED_TABLE`.
     used: UsedNumbers<(u128, NodeId)>,
 }
 
@@ -92,13 +93,14 @@ fn used_number(entry: &Entry) -> Option<u128> {
 }
 
 impl World {
-    /// Creates a space to allocate from; `founder` initially holds all of it.
+    /// Creates the address pool `space`, and starts the allocators of all running hosts. The host `founder` initially
+    /// owns the whole pool.
     pub fn found_space(&mut self, founder: usize, space: Space) -> Outcome {
         self.numbers = Some(Numbers::new(space));
         for host in self.running() {
             self.start_ipam(host, if host == founder { Role::Founder } else { Role::Member })?;
         }
-        // The daemon announces a subnet only once it is on disk.
+        // Wait until the pool is on the founder's disk, because the real daemon announces a subnet only after that.
         self.await_until("start", CREATE_TIMEOUT, |world| {
             (world.free_numbers(founder) == 0).then(|| format!("n{founder} makes the space"))
         })
@@ -145,7 +147,7 @@ impl World {
         Some(call(entry.ipam.as_mut()?, entry.node.as_mut()?, now))
     }
 
-    /// Requests a number on a host, if the host is running.
+    /// Asks the allocator of `host` for an address (represented as a number), if the host is running.
     pub fn take_number(&mut self, host: usize, wanted: Requested) -> Outcome {
         let since = self.now();
         self.with_ipam(host, |ipam, _, now| {
@@ -154,7 +156,7 @@ impl World {
         self.drain(host)
     }
 
-    /// Releases a random number in use on a host; returns false if there is none.
+    /// Releases a random address that is in use on `host`. Returns false if the host uses none.
     pub fn release_number(&mut self, host: usize) -> Outcome<bool> {
         let given: Vec<u128> =
             self.hosts.get(host).map(|h| h.given.iter().copied().collect()).unwrap_or_default();
@@ -169,7 +171,8 @@ impl World {
         self.stop_using(host, n).map(|()| true)
     }
 
-    /// Moves a number with its endpoint to a running host. The source host may be down.
+    /// Simulates moving an endpoint with the address `n` from host `from` to the running host `to`. The source host may
+    /// be down.
     pub fn move_number(&mut self, n: u128, from: usize, to: usize) -> Outcome {
         self.note(format_args!("number    {n} moves from n{from} to n{to}"));
         if let Some((numbers, entry)) = self.numbers.as_mut().zip(self.hosts.get_mut(to)) {
@@ -226,16 +229,16 @@ impl World {
         Ok(done.flatten().is_some())
     }
 
-    /// Tells the checks that these hosts' ranges were taken over or their disks were restored, so the ranges on their
-    /// disks may be stale.
+    /// Tells the checks that the address ranges stored on these hosts' disks may be stale, because other hosts took the
+    /// ranges over or the disks were restored from older copies.
     pub fn mark_outdated(&mut self, hosts: &[usize]) {
         if let Some(numbers) = &mut self.numbers {
             numbers.outdated_hosts.extend(hosts);
         }
     }
 
-    /// Resolves each duplicate allocation by detaching one user, as the daemon does once its host is in sync.
-    /// Afterwards, the checks no longer tolerate duplicates of numbers allocated before this call.
+    /// Resolves each address that was allocated twice by detaching one of its users, as the daemon does once its host
+    /// is in sync. Afterwards, the checks no longer tolerate duplicates of addresses allocated before this call.
     pub fn end_duplicates(&mut self) -> Outcome {
         let now = self.now();
         for (n, host) in
@@ -250,18 +253,18 @@ impl World {
         Ok(())
     }
 
-    /// How many numbers a host could allocate now.
+    /// The number of addresses that `host` could allocate now.
     pub fn free_numbers(&self, host: usize) -> u128 {
         self.host(host).and_then(|host| host.ring()).map_or(0, Ring::free)
     }
 
-    /// Fails the run if a host was refused a number although another one that runs had free ones.
+    /// Fails the run if an allocation was refused on one host while another running host had free addresses.
     pub fn refused_in_vain(&mut self) -> Outcome {
         let what = self.numbers.as_mut().and_then(|numbers| numbers.needless_refusal.take());
         what.map_or(Ok(()), |what| Err(self.broken("share", what)))
     }
 
-    /// Carries out the outputs of a host's allocator; false if there were none.
+    /// Executes the pending outputs of a host's allocator. Returns false if there were none.
     pub(crate) fn drain_ipam(&mut self, host: usize) -> Outcome<bool> {
         let now = self.fabric.clocks(host);
         let (mut any, mut ends) = (false, Vec::new());
@@ -392,7 +395,7 @@ impl Ipam {
         self.cluster_updated = now.mono;
     }
 
-    /// Handles durable commits. All earlier commits are durable too.
+    /// Tells the allocator that its writes in `commits` are durable, as well as those in all earlier commits.
     pub(crate) fn handle_committed(&mut self, node: &Node, now: Now, commits: &[u64]) {
         let Some(last) = commits.iter().max() else { return };
         let later = self.writes.split_off(&(last + 1));
@@ -446,8 +449,8 @@ impl Ipam {
         } else if lost != self.me {
             self.lost.insert(lost);
         } else if let Some(row) = write(LOST, Lifetime::Cluster, &lost.0, None) {
-            // This node was declared lost but is running, so it deletes the row that says so. Ignore errors, because
-            // the row may already be deleted.
+            // A row declares this node permanently lost, although it is running, so delete that row. Ignore errors,
+            // because the row may already be deleted.
             let _ = node.write(now, &row);
         }
         node.set_lost(self.lost.clone());

@@ -10,7 +10,8 @@ use crate::seed::{Draws, MILLION};
 /// floating point: a run must not depend on a maths library.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Latency {
-    /// (millionths, microseconds), rising, with linear interpolation between them.
+    /// The points of the quantile function in ascending order, as (probability in millionths, latency in microseconds).
+    /// Values between points are interpolated linearly.
     points: Vec<(u32, u64)>,
 }
 
@@ -53,7 +54,7 @@ impl Latency {
         Duration::from_micros(below.1 + above.1.saturating_sub(below.1) * part / width)
     }
 
-    /// The median, for exchanges of many packets.
+    /// The median latency, which the simulator uses for exchanges of many packets instead of sampling each packet.
     pub fn typical(&self) -> Duration {
         let [first, .., last] = self.points.as_slice() else {
             return Duration::from_micros(self.points.first().map_or(0, |point| point.1));
@@ -153,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_specific_rule_determines_the_link() {
+    fn per_host_link_settings_override_per_zone_settings_which_override_the_default() {
         let slow = Link::with_delay(Duration::from_millis(50));
         let cut = Link { loss: MILLION, ..slow.clone() };
         let mut topology = Topology::uniform(Link::with_delay(Duration::from_millis(1)));

@@ -1,5 +1,5 @@
-//! The hardware and kernel of one host: power, ports, clocks, disk, and the deliveries that wait while
-//! its process is paused. Does not know the process.
+//! The simulated hardware and kernel of one host: power state, network interface, clocks, disk, and the inputs that
+//! queue up while its process is paused. This module knows nothing about what the process does.
 
 use std::{collections::VecDeque, net::SocketAddr, time::Duration};
 
@@ -61,7 +61,7 @@ pub enum Delivery {
     Committed(Vec<u64>),
     /// The process's timer has expired.
     Timer,
-    /// An action of the script.
+    /// A callback that the scenario has scheduled, identified by its number.
     Action(u64),
 }
 
@@ -105,13 +105,14 @@ pub(crate) struct Machine {
     pub(crate) slow: Option<Slow>,
 }
 
-/// A slow process: it does one task after the other, and each takes a while.
+/// The state of a process that the scenario has slowed down. It handles one input at a time, and each takes a fixed
+/// time.
 #[derive(Default)]
 pub(crate) struct Slow {
-    /// The time per task.
+    /// The time needed to handle one input.
     pub(crate) each: Duration,
     pub(crate) busy: bool,
-    /// The waiting tasks, with the same limit as for a paused process.
+    /// The inputs that wait to be handled. Datagrams are limited by the receive buffer, as for a paused process.
     pub(crate) waiting: Paused,
 }
 
@@ -142,7 +143,7 @@ impl Slow {
 }
 
 impl Paused {
-    /// Takes the delivery that has waited longest; the timer comes last.
+    /// Removes and returns the oldest queued input. An expired timer is returned only after all other inputs.
     pub(crate) fn take(&mut self) -> Option<Delivery> {
         let next = self.backlog.pop_front();
         if let Some(Delivery::Datagram { bytes, .. }) = &next {

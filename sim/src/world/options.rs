@@ -13,7 +13,7 @@ use super::{
 };
 use crate::seed::Seed;
 
-/// The version of the protocol that a cluster follows from its beginning.
+/// The protocol version that a simulated cluster uses from the start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
     /// The first version, as with old releases: packets are sealed with the cluster key only.
@@ -40,12 +40,14 @@ pub struct Options {
     pub rate: Rate,
     /// Every node's settings.
     pub config: Config,
-    /// The maximum number of nodes with a watcher; the views of other nodes are only compared by the rows
-    /// that they list.
+    /// The maximum number of nodes that get a table watcher, whose events are checked. For all other nodes, the checks
+    /// only compare the rows that they list.
     pub watched: usize,
-    /// All watchers include the rows of failed nodes, as drivers do; otherwise every second one does.
+    /// If true, all watchers include the rows of failed nodes, as netnode's network drivers do. Otherwise only every
+    /// second watcher includes them.
     pub all_see_failed: bool,
-    /// Whether the scenario is free of faults and loss, so that suspecting a healthy node is a violation.
+    /// Whether the scenario injects no faults and no packet loss. If so, any node that suspects another of having
+    /// failed violates an invariant.
     pub calm: bool,
     /// The version of the protocol that the cluster follows.
     pub protocol: Protocol,
@@ -123,7 +125,7 @@ mod tests {
     use crate::world::World;
 
     #[test]
-    fn presets_define_all_zone_pairs_with_the_expected_round_trip_times() {
+    fn wan_and_multi_zone_topologies_have_the_expected_round_trip_times() {
         let wan = Options::wan(1, 12).topology();
         assert_eq!(wan.between.len(), 20);
         assert_eq!(wan.round_trip(0, 2), Duration::from_millis(84));

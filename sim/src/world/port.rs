@@ -1,7 +1,7 @@
-//! A host's network port: a rate and a queue in each direction.
+//! A host's simulated network interface (called a port), with a bandwidth and a queue in each direction.
 //!
-//! Datagrams have priority and only wait for datagrams; streams get the remaining rate, much as with
-//! fair queueing in the kernel. A datagram that finds the queue full is lost.
+//! Datagrams have priority and only wait for other datagrams. Streams get the remaining bandwidth, much as with fair
+//! queueing in the kernel. A datagram is dropped if the queue is full.
 
 use std::time::Duration;
 
@@ -77,7 +77,8 @@ impl Port {
         Passage::At(ceil(self.datagrams_busy_until))
     }
 
-    /// Sends `bytes` of a stream now; returns when they have passed.
+    /// Starts to send `bytes` bytes of a stream at `now`. Returns the time at which the last byte has left the
+    /// interface.
     pub fn stream(&mut self, rate: &Rate, now: Time, bytes: usize) -> Time {
         let takes = u64::try_from(rate.takes(bytes).as_nanos()).unwrap_or(u64::MAX);
         self.streams_busy_until = self.streams_busy_until.max(nanos(now)).saturating_add(takes);
@@ -92,7 +93,7 @@ mod tests {
     const MEGABIT: Rate = Rate { bits_per_second: Some(1_000_000), queue_bytes: 2500 };
 
     #[test]
-    fn datagrams_queue_at_the_port_and_are_dropped_when_it_is_full() {
+    fn datagrams_queue_at_the_network_interface_and_are_dropped_when_it_is_full() {
         let mut port = Port::default();
         let size = 1250 - DATAGRAM_OVERHEAD;
         for n in 1..=3 {

@@ -8,9 +8,10 @@ use netdb_gossip_core::{identity::Name, time::Time};
 /// The expected state of a row.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Want {
-    /// The row has this value, from any write: watchers get no event for a write that repeats the value.
+    /// The row has this value, regardless of which write set it. A specific write can't be awaited, because watchers
+    /// get no event for a write that leaves the value unchanged.
     Value(Arc<[u8]>),
-    /// The row is not in the view.
+    /// The row is not visible on the host.
     Gone,
 }
 

@@ -6,7 +6,8 @@ use std::{cmp::Reverse, collections::BinaryHeap};
 
 use netdb_gossip_core::time::Time;
 
-/// The time of an event and its index in `events`: small, because a heap moves its entries.
+/// A heap entry: the time of an event and its index in `events`. The event itself is stored separately, because the
+/// heap moves its entries around.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Entry {
     at: Time,
@@ -74,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn event_slots_are_reused() {
+    fn the_event_queue_reuses_the_storage_of_popped_events() {
         let mut queue = Queue::default();
         for round in 0..9 {
             queue.push(Time(round), round);

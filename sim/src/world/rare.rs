@@ -1,23 +1,25 @@
-//! Counts the states that few runs reach, so that a long sweep can prove that it has tested them.
+//! Counts rare situations that few simulation runs reach, so that a long series of runs can show that it has covered
+//! them.
 
 use super::World;
 
 /// A host took over the address range of a host that was gone.
 pub(crate) const TAKEOVER: &str = "range takeovers";
-/// An address that was allocated twice was taken from one of its users.
+/// Counts how often an address that was allocated twice was taken away from one of its two users.
 pub(crate) const DUPLICATE_REPAIR: &str = "duplicates";
 /// A running host discarded tombstones.
 const TOMBSTONE_EXPIRY: &str = "tombstone expiries";
 /// Two hosts that had declared each other failed met again.
 const MERGE: &str = "merges after a partition";
 
-/// The names of the counts among the numbers of a run. A state that was not reached has no count.
+/// The names under which a run's report counts the rare situations. A situation that never occurred is missing from the
+/// report.
 pub const RARE_STATES: [&str; 4] = [TAKEOVER, DUPLICATE_REPAIR, TOMBSTONE_EXPIRY, MERGE];
 
 /// The number of networks, live rows and tombstones on the observed host.
 pub(super) type StoreSize = [usize; 3];
 
-/// One host is enough, because tombstones expire on all hosts.
+/// The host on which tombstone expiry is counted. One host is enough, because tombstones expire on all hosts.
 const OBSERVED_HOST: usize = 0;
 
 impl World {
@@ -38,7 +40,8 @@ impl World {
         }
     }
 
-    /// Called when `observer` sees `subject` alive after a failure.
+    /// Called when `observer` sees `subject` alive again after declaring it failed. Counts a healed partition if
+    /// `subject` had also declared `observer` failed.
     pub(super) fn count_merge(&mut self, observer: usize, subject: usize) {
         if self.sightings.failed.contains_key(&(subject, observer)) {
             self.figures.count(MERGE);

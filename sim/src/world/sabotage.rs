@@ -1,4 +1,4 @@
-//! Nodes that misbehave on purpose, to prove that the checks notice.
+//! Makes simulated nodes misbehave on purpose, to prove that the invariant checks detect it.
 
 use netdb_core::{
     node::{CLUSTER_NETWORK, Node},
@@ -31,11 +31,11 @@ pub enum Sabotage {
     Lies,
     /// Claims to hold no cluster key, and therefore never confirms any step of a key rotation.
     DeniesKeys,
-    /// Stores forged rows, so the checks don't watch this host's view.
+    /// The host stores forged rows. The invariant checks therefore ignore the rows that it shows.
     Forges,
 }
 
-/// The events that a host's watcher gets instead of `event`.
+/// Applies `sabotage` to a table event, and returns the events that the host's watcher receives in its place.
 pub(super) fn tamper_with(sabotage: Option<&Sabotage>, event: Event) -> Vec<Event> {
     match (sabotage, &event.kind) {
         (Some(Sabotage::RepeatsEvents), EventKind::Created { .. }) => vec![event.clone(), event],
@@ -59,7 +59,8 @@ pub(super) fn tamper_with(sabotage: Option<&Sabotage>, event: Event) -> Vec<Even
     }
 }
 
-/// Replaces the node's own record with one that lists no key, if it lists any.
+/// Overwrites the row in which the node lists its cluster keys, so that the node claims to hold no key. Does nothing if
+/// the row already lists none.
 pub(super) fn deny_keys(node: &mut Node, now: Now) {
     let (network, table) = (Name::new(CLUSTER_NETWORK).ok(), Name::new(records::NODES).ok());
     let owner = Some(node.info().member.id);

@@ -21,7 +21,7 @@ use netnode_plan::numbers::allocator::Role;
 use super::{Protocol, World};
 use crate::{broken::Outcome, check::replay::View, ledger::Issued};
 
-/// The name under which errors of the scenario itself are reported.
+/// The invariant name that is reported when the scenario's own code fails, rather than a check.
 pub const SCRIPT: &str = "script";
 
 /// A table of a network.
@@ -97,7 +97,8 @@ impl World {
         joined.map_err(|what| self.broken("join", format!("n{host} by n{via}: {what}")))
     }
 
-    /// Like `join`, but returns a refusal as the inner error.
+    /// Like `join`, but if the cluster refuses the host, returns the reason as the inner `Err` instead of failing the
+    /// run.
     pub fn try_join(&mut self, host: usize, via: usize) -> Outcome<Result<(), String>> {
         let adopted = match self.admit_host(host, via, Node::admit)? {
             Ok(adopted) => adopted,
@@ -108,8 +109,8 @@ impl World {
         Ok(Ok(()))
     }
 
-    /// Admits a host on `via` using `admit`, and returns the data for that host; the inner error is a
-    /// refusal.
+    /// Calls `admit` on the node of `via` to admit `host` to the cluster, and returns the initial state for `host`. If
+    /// the node refuses, the inner `Err` has the reason.
     pub(super) fn admit_host(
         &mut self,
         host: usize,
@@ -188,7 +189,8 @@ impl World {
         self.poll_watch(host)
     }
 
-    /// Calls a running node and carries out its outputs.
+    /// Runs `call` on the node of `host`, which must be running, and then executes the outputs that the node has
+    /// produced.
     pub fn on<T>(&mut self, host: usize, call: impl FnOnce(&mut Node, Now) -> T) -> Outcome<T> {
         let now = self.fabric.clocks(host);
         let node = self.hosts.get_mut(host).and_then(|host| host.node.as_mut());
@@ -228,7 +230,7 @@ impl World {
         Ok(())
     }
 
-    /// Marks a host's rows in a network as completely published.
+    /// Announces that `host` has finished publishing its rows in `network`, as a node must after each start.
     pub fn mark_complete(&mut self, host: usize, network: &str) -> Outcome {
         let name = self.name(network)?;
         let done = self.on(host, |node, now| node.mark_complete(now, &name))?;
@@ -259,7 +261,7 @@ impl World {
         })
     }
 
-    /// Writes on a node; the inner error is the node's refusal.
+    /// Writes a row through the node of `host`. If the node refuses the write, the inner `Err` has the reason.
     pub fn write(
         &mut self,
         host: usize,
@@ -278,8 +280,8 @@ impl World {
         };
         let row = self.row_of(host, table, key)?;
         let over = self.dot_of(host, &write.network, &row);
-        // Call the node directly and process its outputs only after recording the write in the ledger, because checks
-        // compare those outputs with the ledger.
+        // Call the node directly, and process its outputs only after the write is recorded in `self.ledger`. The checks
+        // compare the outputs with the recorded writes, and would otherwise see an unknown write.
         let now = self.fabric.clocks(host);
         let node = self.hosts.get_mut(host).and_then(|host| host.node.as_mut());
         let Some(node) = node else { return Ok(Err("the node does not run".into())) };
@@ -298,7 +300,8 @@ impl World {
         Ok(Ok(receipt))
     }
 
-    /// The dot of the write that a node holds in a `Cluster` row.
+    /// Returns the ID (`Dot`) of the write that `host` currently holds for `row`; `None` unless the row has the
+    /// lifetime `Cluster`.
     fn dot_of(&self, host: usize, network: &Name, row: &RowKey) -> Option<Dot> {
         if row.lifetime != Lifetime::Cluster {
             return None;
@@ -321,17 +324,18 @@ impl World {
         Ok(RowKey::of(&name, table.lifetime, key.as_bytes(), node))
     }
 
-    /// Creates or updates a row; the node may refuse, because it is starting or not attached.
+    /// Tries to create or update a row. It is not an error if the node refuses because it is starting or is not
+    /// attached to the network.
     pub fn try_put(&mut self, host: usize, table: &Table, key: &str, value: &str) -> Outcome {
         self.write(host, table, Operation::Upsert, key, value).map(drop)
     }
 
-    /// Deletes a row; the node may refuse.
+    /// Tries to delete a row. It is not an error if the node refuses.
     pub fn try_delete(&mut self, host: usize, table: &Table, key: &str) -> Outcome {
         self.write(host, table, Operation::Delete, key, "").map(drop)
     }
 
-    /// Attaches a host; the node may refuse.
+    /// Tries to attach a host to a network. It is not an error if the node refuses.
     pub fn try_attach(&mut self, host: usize, network: &str) -> Outcome {
         let name = self.name(network)?;
         if self.on(host, |node, now| node.attach(now, &name).is_ok())? {
@@ -340,7 +344,7 @@ impl World {
         Ok(())
     }
 
-    /// Detaches a host; the node may refuse.
+    /// Tries to detach a host from a network. It is not an error if the node refuses.
     pub fn try_detach(&mut self, host: usize, network: &str) -> Outcome {
         let name = self.name(network)?;
         if self.on(host, |node, now| node.detach(now, &name).is_ok())? {
@@ -365,7 +369,7 @@ impl World {
             entry.attached.remove(name);
             self.ledger.detached(host, name, entry.id);
         }
-        // The host may have had the only copy of a `Cluster` row.
+        // The detached host may have held the only copy of a `Cluster` row, so stop requiring such writes to survive.
         self.excuse(name);
     }
 

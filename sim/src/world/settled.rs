@@ -1,10 +1,11 @@
-//! A settled cluster: its nodes know each other from the beginning, as if they had joined long ago.
+//! Starts a cluster in a converged ("settled") state: its nodes know each other from the beginning, as if they had
+//! joined long ago.
 //!
-//! In a normal start every pair of nodes exchanges several packets; with a thousand nodes that takes
-//! more time than an hour of the settled cluster. Here every node starts alone. One of them then gets
-//! the data of all others, and the others copy its memberships, attachments and rows of the cluster
-//! network, on disk as well. They share that data in memory and each copies what it changes. From then
-//! on nothing differs from a cluster whose nodes joined one by one.
+//! In a normal start every pair of nodes exchanges several packets. With a thousand nodes, simulating that takes longer
+//! than simulating an hour of the converged cluster. Here every node starts alone instead. The first node is then given
+//! the data of all others, and the others copy its memberships, attachments and rows of the cluster network, in memory
+//! and on disk. The copies share memory until a node changes them. From then on the cluster behaves like one whose
+//! nodes joined one by one.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -20,7 +21,8 @@ use crate::broken::Outcome;
 
 /// The time allowed for a node's first commit to become durable.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
-/// After this time nodes have nothing left to send, and their writes are old enough to be compared.
+/// The time after the start at which nodes have nothing left to send, and their initial writes are old enough to be
+/// included when nodes compare their rows.
 const QUIET_AFTER: Duration = Duration::from_millis(1500);
 /// The host that collects the state of all other hosts.
 const FIRST_HOST: usize = 0;
@@ -62,7 +64,7 @@ impl World {
         self.settle(Duration::from_mins(2)).map(|_| ())
     }
 
-    /// Gives one node the data of all others, and lets the others copy its state.
+    /// Gives the first node the memberships and rows of all other nodes, and then copies its state to each of them.
     fn distribute_state(&mut self) -> Outcome {
         let known = self.shared_state()?;
         let name = self.name(CLUSTER_NETWORK)?;
@@ -156,13 +158,14 @@ mod tests {
         world
     }
 
-    /// Everything a host knows: the rows and received writes of each network, and the states of
-    /// members.
+    /// Returns the state of a host that the test compares: each network's row count, peers and received writes, and the
+    /// state of each member.
     fn known(world: &World, host: usize) -> impl PartialEq + std::fmt::Debug {
         let node = world.node(host).unwrap();
         let networks = node.networks().into_iter().map(|info| {
             let received = node.received(&info.name);
-            // Compare hashes only within one world, because they cover timestamps, which differ between the two worlds.
+            // Compare row hashes only between hosts of the same simulation. The hashes include timestamps, which differ
+            // between the two simulations in this test.
             let mut of_first = world.node(host % 2).unwrap().networks().into_iter();
             let agrees = of_first.any(|its| (&its.name, its.hash) == (&info.name, info.hash));
             assert!(agrees, "n{host} differs in {}", info.name);

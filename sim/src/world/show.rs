@@ -21,7 +21,7 @@ use crate::check::replay::View;
 
 /// The maximum number of hosts that are described when an invariant breaks.
 const MAX_HOSTS: usize = 30;
-/// The maximum number of members that are named for each unusual state.
+/// The maximum number of members that a host's description lists by name for each unusual membership state.
 const MAX_NAMES: usize = 10;
 
 impl World {
@@ -65,12 +65,12 @@ impl World {
         self.node(host).is_some() && !self.fabric.is_paused(host)
     }
 
-    /// Whether a host runs, and the network is without faults.
+    /// Whether a host is running and no fault is disrupting the network.
     pub fn is_healthy(&self, host: usize) -> bool {
         self.is_running(host) && !self.is_torn()
     }
 
-    /// Whether the scenario promised a run without faults, and there was none so far.
+    /// Whether the scenario is declared fault-free (`Options::calm`), and no fault has been injected so far.
     pub fn is_calm(&self) -> bool {
         self.options.calm && self.is_undisturbed()
     }
@@ -131,18 +131,19 @@ impl World {
         rows
     }
 
-    /// Whether two nodes share their data about a network in memory, so that they list the same rows.
+    /// Whether two nodes point to the same in-memory copy of a network's data, which guarantees that they list the same
+    /// rows.
     pub fn shares_view(&self, one: usize, other: usize, network: &Name) -> bool {
         let honest = |host| self.host(host).filter(|host| host.sabotage.is_none())?.node();
         honest(one).zip(honest(other)).is_some_and(|(one, other)| one.shares_view(other, network))
     }
 
-    /// The rows as a host's watcher knows them.
+    /// The rows that the host's watcher has reconstructed from its events; `None` if the host has no watcher.
     pub fn view(&self, host: usize) -> Option<&View> {
         self.views.get(host).and_then(Option::as_ref)
     }
 
-    /// The rows that a host lists for a network with its watcher's filter.
+    /// Queries a host's node directly for the rows of `network`, with the same filter as the host's watcher uses.
     pub fn watched_rows(&self, host: usize, network: &Name) -> Vec<(Arc<Name>, Row)> {
         let include_failed = self.hosts.get(host).is_some_and(Host::sees_failed);
         let network = Some(network.clone());
@@ -154,7 +155,7 @@ impl World {
         &self.sightings
     }
 
-    /// How often the tapped payload has been sent.
+    /// How often nodes have sent the payload that was passed to `World::tap`.
     pub fn tapped(&self) -> u64 {
         self.wiretap.found()
     }
@@ -271,7 +272,7 @@ mod tests {
     use crate::world::Stop;
 
     #[test]
-    fn the_host_description_is_truncated_and_lists_unusual_hosts_first() {
+    fn the_state_dump_of_a_large_cluster_is_truncated_and_lists_unusual_hosts_first() {
         let mut world = World::new(Options::lan(3, MAX_HOSTS + 5));
         world.start_settled(|_| "net".to_owned()).unwrap();
         let lines = world.describe();

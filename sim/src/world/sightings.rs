@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 
 use netdb_core::node::MemberState;
 
-/// Counts of failure and recovery reports, by (observer, subject).
+/// Counts how often nodes have declared other nodes failed or recovered, keyed by (observing node, observed node).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sightings {
     /// Times that a node declared another one failed after it had seen it alive or suspected it.
     pub failed: BTreeMap<(usize, usize), u64>,
     /// Times that a node saw another one alive after it had declared it failed.
     pub returned: BTreeMap<(usize, usize), u64>,
-    /// By observer and subject: whether it was last seen alive, or failed.
+    /// Whether each node last saw each other node as alive or as failed, indexed by observing node and then by observed
+    /// node.
     last_state: Vec<Vec<Option<bool>>>,
 }
 
@@ -54,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_failure_and_return_is_counted_once() {
+    fn each_observed_node_failure_and_recovery_is_counted_once() {
         let mut sightings = Sightings::default();
         let states = [
             MemberState::Failed,

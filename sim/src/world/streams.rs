@@ -13,8 +13,9 @@ use super::{
     machine::{Delivery, Power},
 };
 
-/// Round trips from the first packet to the first message: TCP, Noise XX, and the peer's confirmation
-/// that it admits us. The peer decides after the first one.
+/// The number of round trips needed to open a connection: the TCP handshake, the Noise XX handshake, and the accepting
+/// host's confirmation that it admits the connecting host. In this model, the accepting host decides after the first
+/// round trip.
 const SETUP_ROUND_TRIPS: u32 = 3;
 /// How long a connection may take to open.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -59,7 +60,7 @@ struct Side {
 
 struct Connection {
     id: u64,
-    /// The side that dialled.
+    /// The side of the pair that opened the connection.
     dialler: usize,
     open: bool,
     /// The `Machine::process` counter at each end, used to detect restarts.
@@ -80,7 +81,8 @@ fn pair(one: usize, other: usize) -> (Pair, usize) {
     if one < other { ((one, other), 0) } else { ((other, one), 1) }
 }
 
-/// The sender and the receiver on one side of a connection.
+/// Returns the (sender, receiver) hosts for one direction of a connection. `side` 0 is the direction from the pair's
+/// first host.
 fn ends(pair: Pair, side: usize) -> (usize, usize) {
     if side == 0 { (pair.0, pair.1) } else { (pair.1, pair.0) }
 }
@@ -193,7 +195,8 @@ impl Fabric {
         None
     }
 
-    /// Answers [`Delivery::Dialled`]: whether the dialled host admits the other one.
+    /// Completes a connection attempt that was reported by [`Delivery::Dialled`]. `admitted` says whether host `to`
+    /// accepts the connection from host `from`.
     pub fn answer(&mut self, to: usize, from: usize, connection: u64, admitted: bool) {
         let (pair, _) = pair(from, to);
         let trips = SETUP_ROUND_TRIPS - 1;
@@ -261,7 +264,8 @@ impl Fabric {
         connection.window = window;
     }
 
-    /// Delivers the oldest message from one side; if that fails, retries later or breaks the connection.
+    /// Delivers the oldest queued message in one direction of a connection. If delivery fails, retries later or breaks
+    /// the connection.
     pub(crate) fn handle_arrival(
         &mut self,
         pair: Pair,

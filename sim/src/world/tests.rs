@@ -1,4 +1,4 @@
-//! Tests of the fabric, with processes of a few lines.
+//! Tests the simulated network, disks and timers (`Fabric`), using trivial processes instead of real nodes.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -29,7 +29,8 @@ fn hosts(seed: u64, count: usize) -> Fabric {
     fabric
 }
 
-/// Runs for `span` and admits every stream; returns all deliveries.
+/// Runs the simulation for `span`, accepting every incoming connection. Returns all inputs that were delivered to
+/// processes.
 fn run(fabric: &mut Fabric, span: Duration) -> Vec<(Time, usize, String)> {
     let limit = fabric.now() + span;
     let mut log = Vec::new();
@@ -56,7 +57,7 @@ fn texts(log: &[(Time, usize, String)]) -> Vec<&str> {
 }
 
 #[test]
-fn a_datagram_takes_the_link_s_latency() {
+fn a_datagram_arrives_after_the_link_latency() {
     let mut fabric = hosts(1, 2);
     fabric.send(0, addr(1), vec![0; 100]);
     let log = run(&mut fabric, MS * 10);
@@ -103,7 +104,7 @@ fn a_one_way_cut_drops_in_flight_datagrams_in_that_direction_only() {
 }
 
 #[test]
-fn a_paused_process_gets_events_in_order_up_to_its_receive_buffer() {
+fn a_resumed_process_gets_the_datagrams_that_fit_its_receive_buffer_in_order() {
     let mut fabric = hosts(1, 2);
     fabric.set_timer(1, Some(Time(2_000)));
     fabric.pause(1, MS * 50);
@@ -188,7 +189,7 @@ fn large_messages_are_delayed_by_bandwidth_and_slow_start() {
 }
 
 #[test]
-fn a_short_cut_delays_a_stream_and_a_long_one_breaks_it() {
+fn a_brief_partition_delays_a_stream_and_a_long_partition_breaks_it() {
     let mut fabric = hosts(1, 2);
     fabric.send_stream(0, 1, vec![0; 1]);
     run(&mut fabric, MS * 50);
@@ -220,7 +221,7 @@ fn a_refused_connection_fails_at_once_and_an_unreachable_host_times_out() {
 }
 
 #[test]
-fn a_killed_process_breaks_its_streams_and_drops_its_deliveries() {
+fn killing_a_process_breaks_its_streams_and_drops_messages_in_flight_to_it() {
     let mut fabric = hosts(1, 2);
     fabric.send_stream(0, 1, vec![0; 1]);
     run(&mut fabric, MS * 50);
@@ -236,7 +237,7 @@ fn a_killed_process_breaks_its_streams_and_drops_its_deliveries() {
 }
 
 #[test]
-fn a_message_beyond_the_queue_limit_fails_immediately() {
+fn sending_on_a_stream_whose_queue_is_full_fails_immediately() {
     let mut fabric = hosts(1, 2);
     for n in 0..=QUEUE_MESSAGES {
         fabric.send_stream(0, 1, vec![u8::try_from(n).unwrap(); 1]);

@@ -1,4 +1,4 @@
-//! Waiting for a state, with a deadline; never for a fixed time.
+//! Functions that run the simulation until a condition holds or a deadline passes, instead of waiting for a fixed time.
 
 use std::{cell::Cell, collections::BTreeSet, time::Duration};
 
@@ -8,7 +8,7 @@ use netdb_gossip_core::identity::Name;
 use super::{Host, Probe, Table, Want, World};
 use crate::{broken::Outcome, check::convergence::difference};
 
-/// How often to check a state that no event announces.
+/// How often to poll a condition whose change triggers no event.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The poll interval in large worlds, where checking is expensive.
 const POLL_INTERVAL_LARGE: Duration = Duration::from_millis(100);
@@ -45,7 +45,8 @@ impl World {
     pub fn await_agreement(&mut self, network: &str, within: Duration) -> Outcome<Duration> {
         let name = self.name(network)?;
         let since = self.now();
-        // The two hosts that differed last are checked first: most of the time they still differ.
+        // Remember the last two hosts whose rows differed, and compare them first next time, because they usually still
+        // differ.
         let last = Cell::new((0, 0));
         let apart = |world: &Self| {
             if hosts_differ(world, &name, last.get()) {
@@ -65,8 +66,8 @@ impl World {
         Ok(self.now().since(since))
     }
 
-    /// Waits until no invariant is pending, then runs the checks for a world at rest; returns how long
-    /// it took.
+    /// Runs the simulation until no invariant check is waiting for convergence, then runs the checks that apply to a
+    /// converged cluster. Returns the virtual time that this took.
     pub fn settle(&mut self, within: Duration) -> Outcome<Duration> {
         let since = self.now();
         let every = if self.hosts.len() >= LARGE_WORLD_HOSTS {
@@ -87,9 +88,9 @@ impl World {
         Ok(took)
     }
 
-    /// The first pending check: its index, its name, and what it waits for. The check that was pending
-    /// last comes first: checking a large cluster is expensive, and most of the time that check is
-    /// still pending.
+    /// Finds an invariant check that is still waiting for convergence, and returns its index, its name and what it
+    /// waits for. The search starts at `last`, the previous result, because checking a large cluster is expensive and
+    /// that check is usually still waiting.
     fn pending(&self, last: usize) -> Option<(usize, &'static str, String)> {
         let all = self.checks.iter().enumerate();
         let mut all = all.clone().skip(last).chain(all.take(last));
@@ -107,29 +108,30 @@ impl World {
         self.await_until("start", Duration::from_secs(5), ready).map(|_| ())
     }
 
-    /// Starts a stopwatch: until every running attached host sees this value.
+    /// Starts measuring the time until every running host attached to the network sees `value` in the row.
     pub fn time_write(&mut self, table: &Table, row: &RowKey, value: &str) -> Outcome {
         let network = self.name(&table.network)?;
         self.start_probe(network, row.clone(), Want::Value(value.as_bytes().into()), |_| true);
         Ok(())
     }
 
-    /// Starts a stopwatch: until the row is out of every view that hides the rows of failed nodes.
+    /// Starts measuring the time until the row has disappeared on every host whose watcher hides the rows of failed
+    /// nodes.
     pub fn time_gone(&mut self, table: &Table, row: &RowKey) -> Outcome {
         let network = self.name(&table.network)?;
         self.start_probe(network, row.clone(), Want::Gone, |host| !host.sees_failed());
         Ok(())
     }
 
-    /// Starts a stopwatch: until the row is out of every view, including those that show the rows of
-    /// failed nodes.
+    /// Starts measuring the time until the row has disappeared on every host, including hosts whose watcher shows the
+    /// rows of failed nodes.
     pub fn time_gone_everywhere(&mut self, table: &Table, row: &RowKey) -> Outcome {
         let network = self.name(&table.network)?;
         self.start_probe(network, row.clone(), Want::Gone, |_| true);
         Ok(())
     }
 
-    /// Starts a stopwatch: until every running attached host except these sees this value.
+    /// Like `time_write`, but doesn't wait for the given hosts to see the value.
     pub fn time_write_but(
         &mut self,
         table: &Table,
@@ -164,7 +166,8 @@ impl World {
         self.probes.push(Probe { network, row, want, since, missing, done });
     }
 
-    /// Waits for all running stopwatches, and records each duration under the name `figure`.
+    /// Waits until all measurements started by `time_write` and similar functions have finished, and records each
+    /// duration under the name `figure`.
     pub fn await_timed(&mut self, figure: &str, within: Duration) -> Outcome {
         let deadline = self.now() + within;
         let running = |world: &Self| world.probes.iter().any(|probe| !probe.missing.is_empty());
@@ -186,7 +189,7 @@ impl World {
         Ok(())
     }
 
-    /// Writes a row and starts a stopwatch: until all running attached hosts see it.
+    /// Writes a row, and starts measuring the time until all running hosts attached to the network see it.
     pub fn timed_put(&mut self, host: usize, table: &Table, key: &str, value: &str) -> Outcome {
         let row = self.row_of(host, table, key)?;
         self.put(host, table, key, value)?;

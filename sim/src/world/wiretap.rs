@@ -19,7 +19,8 @@ pub(crate) struct Wiretap {
 }
 
 impl Wiretap {
-    /// Looks for a marker; with `lose_pushes`, every datagram that pushes it is lost.
+    /// Creates a tap that searches all traffic for the bytes `marker`. With `lose_pushes`, every datagram that pushes a
+    /// write containing the marker is dropped.
     pub(crate) fn new(marker: &[u8], lose_pushes: bool) -> Self {
         Self { marker: marker.to_vec(), lose_pushes, found: 0 }
     }
@@ -75,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn occurrences_do_not_overlap() {
+    fn a_byte_pattern_is_counted_without_overlapping_matches() {
         assert_eq!(occurrences(b"aXXXXbXXc", b"XX"), 3);
         assert_eq!(occurrences(b"aX", b"XX"), 0);
         assert_eq!(occurrences(b"aX", b""), 0);

@@ -27,8 +27,8 @@ impl Machine {
         let plugin = r#""type": "netnode-cni","#;
         let socket = format!(r#"{plugin} "socket": "{}","#, node.client().socket().display());
         let list = list.replace(r#""pods""#, r#""shop""#).replace(plugin, &socket);
-        // Use the Podman guide's options instead of a routed network, because Docker containers can't use a routed
-        // network.
+        // Replace the `routed` option from the Kubernetes guide with the `host` setting from the Podman guide, because
+        // Docker containers share this network and can't use a routed network.
         let list = list.replace(r#""options": { "routed": true }"#, r#""host": true"#);
         Ok(fs::write(networks.join("shop.conflist"), list)?)
     }

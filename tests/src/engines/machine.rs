@@ -34,7 +34,8 @@ mount --bind "$2" "$resolv"
 [ -z "$3" ] || mount --bind -o ro "$3/usr" /usr
 echo ready
 exec tini -- cat"#;
-/// Adds a program and its libraries to the files of the image `bb`, and imports them.
+/// A script that copies the busybox test image, adds `$program` and its libraries, and imports the result into Docker
+/// as `$image`.
 const PACK_SCRIPT: &str = r#"rm -rf root; cp -a ../image root; cp --remove-destination "$program" root/bin
 for library in $(ldd "$program" /usr/bin/true | grep -v ":$" | grep -o '/[^ ]*'); do cp -L --parents "$library" root; done
 printf '#!/bin/sh\nexec nc localhost 5432 </dev/null\n' > root/bin/pg_isready; chmod +x root/bin/pg_isready

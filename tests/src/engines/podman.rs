@@ -27,7 +27,8 @@ impl Machine {
         } else {
             fs::create_dir(self.folder().join("netavark"))?;
             symlink(plugin()?, self.folder().join("netavark/netnode"))?;
-            // Under netavark the plugin has no settings, so it uses the default socket.
+            // The netavark plugin can't be configured with a socket path, so link the node's control socket to the
+            // default path.
             let socket = node.client().socket().to_str().context("a path in UTF-8")?;
             self.run(&["ln", "-s", socket, DEFAULT_SOCKET]).await?;
             fs::create_dir(self.folder().join("podman.d"))?;
@@ -43,7 +44,7 @@ impl Machine {
         let import = ["import", "--change", r#"CMD ["/bin/sleep", "3600"]"#, &packed, IMAGE];
         self.podman(&import).await?;
         if !has_cni {
-            // The subnet matches the CNI configuration of the other hosts.
+            // Use the same subnet as the CNI configuration on the other hosts, which share this network.
             let create = ["network", "create", "--driver", "netnode", "--subnet", "10.244.0.0/16"];
             self.podman(&[&create[..], &["shop"]].concat()).await?;
         }

@@ -23,7 +23,8 @@ pub const NAME: &str = concat!("registry.example/netnode:", env!("CARGO_PKG_VERS
 /// netnode's programs, and their directories in the image.
 const PROGRAMS: [(&str, &str); 3] =
     [("netnode", "usr/bin"), ("netdbctl", "usr/bin"), ("netnode-cni", "usr/lib/cni")];
-/// curl connects to the API server. The other tools keep the DNS sockets open during an update.
+/// The system programs in the image. curl connects to the Kubernetes API server. The shell, `cat` and `sleep` hold the
+/// containers' DNS sockets open while netnode is updated.
 const TOOLS: [&str; 4] = ["/usr/bin/curl", "/bin/sh", "/bin/cat", "/bin/sleep"];
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
@@ -65,7 +66,7 @@ pub fn build(binaries: &Path, archive: &Path) -> Result<()> {
     tar(layout, archive)
 }
 
-/// The Kubernetes manifest, which selects the nodes that can run the image.
+/// Returns the Kubernetes manifest, adjusted to select nodes with this machine's CPU architecture.
 pub fn manifest() -> String {
     include_str!("../../../node/package/netnode.yaml")
         .replace("arch: amd64", &format!("arch: {}", architecture()))

@@ -1,4 +1,5 @@
-//! Adds the licence notices to the image. Those of this machine's files come from its Debian packages.
+//! Adds licence notices to the container image. For system files copied from this machine, the notices come from the
+//! Debian packages that own those files.
 
 use std::{
     collections::BTreeSet,

@@ -1,4 +1,5 @@
-//! `kill -9` in the middle of `Cluster` writes: whatever was acknowledged is there after the next start.
+//! Tests that every acknowledged write of a `Cluster` row (a row that is stored on disk) survives `kill -9` of the node
+//! during continuous writes.
 
 use std::{
     collections::BTreeMap,
@@ -54,7 +55,7 @@ async fn acknowledged_writes_survive_sigkill() {
     }
 }
 
-/// Writes until the node is gone; returns what was acknowledged.
+/// Writes rows until the node stops responding. Returns the rows whose writes were acknowledged.
 async fn write(
     client: Client,
     table: Table<'static>,

@@ -1,4 +1,5 @@
-//! Two nodes run from copies of one state directory: all nodes warn, and only the copy is excluded.
+//! Tests two nodes that run from copies of one state directory. Every node must warn, and only the copy may be excluded
+//! from the cluster.
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 

@@ -1,7 +1,8 @@
-//! On a full disk, writes fail, but the node keeps running and recovers. On a read-only disk, startup fails cleanly.
+//! Tests that on a full disk, writes fail but the node keeps running and recovers, and that on a read-only disk,
+//! startup fails cleanly.
 //!
-//! The disk is a small tmpfs in a mount namespace of a child process, which needs no more rights than
-//! those of a user namespace. Where a machine allows neither, these tests say so and are left out.
+//! The disk is a small tmpfs in the mount namespace of a child process, which needs only the privileges of a user
+//! namespace. On a machine that doesn't allow this, the tests report that they were skipped.
 
 use std::{
     env, fs,
@@ -21,17 +22,18 @@ const SCRIPT: &str = r#"mount -t tmpfs -o size=6m,mode=0700 none "$1" && shift &
 
 #[test]
 fn a_node_keeps_running_on_a_full_disk_and_recovers() {
-    on_small_disk("disk::child_on_a_full_disk");
+    on_small_disk("disk::subprocess_body_of_the_full_disk_test");
 }
 
 #[test]
 fn a_read_only_disk_fails_startup_with_a_clear_error_and_loses_no_data() {
-    on_small_disk("disk::child_on_a_read_only_disk");
+    on_small_disk("disk::subprocess_body_of_the_read_only_disk_test");
 }
 
-/// Does nothing unless `on_small_disk` runs it.
+/// The body of the full-disk test. It does nothing unless `on_small_disk` runs it in a child process with a small
+/// tmpfs.
 #[tokio::test(flavor = "multi_thread")]
-async fn child_on_a_full_disk() {
+async fn subprocess_body_of_the_full_disk_test() {
     let Some(disk) = disk() else { return };
     let (cluster, second) = two_nodes(&disk).await;
     let filler = disk.join("filler");
@@ -70,9 +72,10 @@ async fn child_on_a_full_disk() {
     restarted_holds(second, &acknowledged).await;
 }
 
-/// Does nothing unless `on_small_disk` runs it.
+/// The body of the read-only-disk test. It does nothing unless `on_small_disk` runs it in a child process with a small
+/// tmpfs.
 #[tokio::test(flavor = "multi_thread")]
-async fn child_on_a_read_only_disk() {
+async fn subprocess_body_of_the_read_only_disk_test() {
     let Some(disk) = disk() else { return };
     let (cluster, mut second) = two_nodes(&disk).await;
     second.terminate().await.unwrap();
@@ -124,7 +127,7 @@ fn disk() -> Option<PathBuf> {
     env::var_os(DISK).map(PathBuf::from)
 }
 
-/// A cluster of two, of which the second has its state on the disk.
+/// Starts a cluster of two nodes. The second node, which is returned separately, has its state directory on `disk`.
 async fn two_nodes(disk: &Path) -> (Cluster, Node) {
     let mut cluster = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
     let mut second = cluster.prepare().unwrap();

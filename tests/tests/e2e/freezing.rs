@@ -11,7 +11,7 @@ use netdb_tests::{
 use netnode_api::node::MemberState;
 use nix::sys::signal::Signal;
 
-/// Enough data to require a stream.
+/// The number of rows to write: enough that they are sent over a TCP stream instead of in UDP packets.
 const ROWS: usize = 40;
 const VALUE_BYTES: usize = 32 * 1024;
 

@@ -1,5 +1,5 @@
-//! Garbage, truncated, changed, foreign and replayed packets at full rate against a live node: it drops
-//! and counts them, and goes on with its work.
+//! Floods a running node with random, truncated, altered and replayed packets, and with packets of another cluster. The
+//! node must drop and count them, and keep working.
 
 use std::{
     collections::BTreeMap,
@@ -23,7 +23,8 @@ const ROWS: usize = 40;
 /// second for each drop reason, with a generous margin for time.
 const MAX_LOG_LINES: [usize; 2] = [600, 3_000];
 
-/// Oversized packets are dropped earlier than the other forgeries.
+/// The counter of oversized packets. The transport drops these packets before the checks that catch the other
+/// forgeries.
 const OVERSIZED: &str = "transport_packets_oversized";
 
 /// Turns a recorded packet into a forgery. `FORGERIES` pairs each with the counter that it increments.

@@ -25,7 +25,7 @@ async fn compared(cluster: &Cluster, left: &Node, right: &Node) -> (Diff, Option
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn diff_compares_two_nodes_from_a_third_node() {
+async fn netdbctl_diff_run_on_a_third_node_compares_the_rows_of_two_nodes() {
     let cluster = Cluster::start(3, &[]).await.unwrap();
     // The first node, which runs `diff`, is not attached and so has no rows of its own to compare.
     cluster.attach("web", &[1, 2]).await.unwrap();
@@ -47,7 +47,7 @@ async fn diff_compares_two_nodes_from_a_third_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn diff_names_an_unknown_detached_or_unreachable_host() {
+async fn netdbctl_diff_reports_which_host_is_unknown_detached_or_unreachable() {
     let cluster = Cluster::start(3, FAST_DETECTION).await.unwrap();
     cluster.attach("web", &[0, 1]).await.unwrap();
     let [first, second, third] = &cluster.nodes[..] else { panic!("three nodes were started") };
@@ -62,7 +62,8 @@ async fn diff_names_an_unknown_detached_or_unreachable_host() {
     let not_attached = format!("{} is not attached to scope web", both[1]);
     refused(&[both[0], both[1], "--network", "web"], &not_attached).await;
     third.signal(Signal::SIGSTOP).unwrap();
-    // `diff` must report the frozen node as unreachable in every member state: still alive, suspected, and failed.
+    // The frozen node first still counts as alive, then as suspected, and finally as failed. `diff` must report it as
+    // unreachable in each of these states.
     refused(&both, both[1]).await;
     until("it has failed", async || {
         let ended = first.netdbctl(&["diff", both[0], both[1]]).await?;
@@ -102,7 +103,7 @@ async fn diff_reports_no_difference_during_continuous_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn debug_shows_relay_children_writers_links_and_timers() {
+async fn netdbctl_debug_shows_the_broadcast_tree_writers_peer_links_and_timers() {
     let cluster = Cluster::start(3, &["--fanout", "2"]).await.unwrap();
     cluster.attach("web", &[0, 1, 2]).await.unwrap();
     let [first, others @ ..] = &cluster.nodes[..] else { panic!("three nodes were started") };
@@ -124,7 +125,7 @@ async fn debug_shows_relay_children_writers_links_and_timers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn top_reports_write_and_packet_rates() {
+async fn netdbctl_top_reports_write_and_packet_rates() {
     let cluster = Cluster::start(2, &[]).await.unwrap();
     cluster.attach("web", &[0, 1]).await.unwrap();
     let [first, second] = &cluster.nodes[..] else { panic!("two nodes were started") };

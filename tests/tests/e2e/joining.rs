@@ -38,7 +38,7 @@ async fn five_nodes_replicate_the_rows_of_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn join_refuses_to_replace_a_live_or_unknown_host() {
+async fn join_with_the_replace_flag_fails_if_the_named_host_is_up_or_unknown() {
     let mut cluster = Cluster::start(2, SHORT_KEY_LIFE).await.unwrap();
     let node = cluster.prepare().unwrap();
     let (token, peer) = (cluster.token(), cluster.nodes[0].address().to_string());

@@ -1,4 +1,4 @@
-//! `kill -9` hides a node's rows; they return with it.
+//! Tests that other nodes hide a node's rows after it is killed with `kill -9`, and show them again when it restarts.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use netnode_api::{
 const ROWS: usize = 30;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn owner_rows_are_hidden_while_their_owner_is_down() {
+async fn rows_owned_by_a_killed_node_are_hidden_until_it_restarts() {
     let mut cluster = Cluster::start(3, FAST_DETECTION).await.unwrap();
     cluster.attach("web", &[0, 1, 2]).await.unwrap();
     let (mine, ours) = (Table::owner("web", "mine"), Table::cluster("web", "ours"));

@@ -1,4 +1,4 @@
-//! Values at their limit of 64 KiB, and one byte over it.
+//! Tests row values at the size limit of 64 KiB, and one byte over the limit.
 
 use netdb_tests::{agreement::wait_agreed_on, cluster::Cluster, node::Node, rows::Table};
 use netnode_api::{
@@ -13,7 +13,7 @@ const LIMIT: usize = 64 * 1024;
 const ROWS: usize = 24;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_largest_values_arrive_whole_and_larger_ones_are_refused() {
+async fn values_of_64_kib_replicate_intact_and_larger_values_are_refused() {
     let mut cluster = Cluster::start(2, SHORT_KEY_LIFE).await.unwrap();
     cluster.attach("web", &[0, 1]).await.unwrap();
     let (mine, ours) = (Table::owner("web", "mine"), Table::cluster("web", "ours"));

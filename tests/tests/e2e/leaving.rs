@@ -45,7 +45,7 @@ async fn a_node_leaves_and_may_join_again() {
         .unwrap();
     }
 
-    // The node refuses to start from its remaining state.
+    // After leaving the cluster, the node refuses to start from what remains in its state directory.
     let run = cluster.nodes[2].netnode(&["run"]).await.unwrap().failed_with(1).unwrap();
     assert!(run.stderr.contains("does not belong to a cluster"), "{}", run.describe());
     let peers = [cluster.nodes[0].address()];

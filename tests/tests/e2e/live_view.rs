@@ -25,7 +25,8 @@ const SIZE: Winsize = Winsize { ws_row: 24, ws_col: 80, ws_xpixel: 0, ws_ypixel:
 struct Written(Arc<Mutex<Vec<u8>>>);
 
 impl Written {
-    /// Follows the other end of a terminal until that is closed.
+    /// Collects everything that is read from the pseudo-terminal's `master` side, in a background thread, until the
+    /// terminal is closed.
     fn of(mut master: File) -> Self {
         let written = Self::default();
         let Self(kept) = written.clone();

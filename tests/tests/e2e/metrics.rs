@@ -21,7 +21,8 @@ use netnode_api::{
 };
 use nix::sys::signal::Signal;
 
-/// A netnode test checks this page against the code.
+/// The metrics reference, from which this test takes the list of expected metrics. A test in the netnode crate checks
+/// that the page matches the code.
 const PAGE: &str = include_str!("../../../docs/reference/metrics.md");
 
 /// Enough nodes that some writes are relayed instead of being sent directly.
@@ -29,7 +30,8 @@ const NODES: usize = 5;
 const FLAGS: &[&str] = &["--fanout", "2"];
 
 const ROWS: usize = 40;
-/// Enough to overflow the buffers of a stalled watcher, and to require a stream.
+/// The number of large rows to write: enough to overflow the buffers of a watcher that has stopped reading, and to be
+/// sent over a TCP stream instead of UDP.
 const LARGE_ROWS: usize = 200;
 const VALUE_BYTES: usize = 16 * 1024;
 
@@ -77,7 +79,7 @@ const MAY_STAY_ZERO: &[&str] = &[
 
 /// The metrics observed so far.
 struct Watched {
-    /// Names and kinds of all metrics, as the page has them.
+    /// The name and type of every metric, as listed in the metrics reference.
     expected: BTreeMap<String, String>,
     /// The metrics that were ever non-zero on any node.
     set: BTreeSet<String>,
@@ -138,7 +140,7 @@ impl Watched {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_metric_is_exported_and_set() {
+async fn every_documented_metric_is_exported_and_becomes_non_zero_under_load_and_faults() {
     let mut watched = Watched::new();
     let mut cluster = Cluster::start(NODES, &[FLAGS, FAST_DETECTION].concat()).await.unwrap();
     cluster.attach("web", &[0, 1, 2, 3, 4]).await.unwrap();
@@ -216,7 +218,8 @@ async fn freeze_until_suspected(cluster: &Cluster) -> Result<()> {
     cluster.wait_whole().await
 }
 
-/// Reads the metrics while a frame waits for a frozen node. A running node acknowledges frames too quickly for that.
+/// Freezes one node, and reads the other nodes' metrics while their writes are queued for it. A running node
+/// acknowledges writes too quickly for the queue size to be seen above zero.
 async fn queue_for_frozen_node(cluster: &Cluster, watched: &mut Watched) -> Result<()> {
     let (frozen, others) = cluster.nodes.split_last().unwrap();
     frozen.signal(Signal::SIGSTOP)?;
@@ -240,7 +243,7 @@ async fn write_some(nodes: &[Node]) -> Result<()> {
     Ok(())
 }
 
-/// Values that the others fetch by stream.
+/// Writes values that are so large that the other nodes fetch them over a TCP stream.
 async fn write_large(node: &Node) -> Result<()> {
     let value = "v".repeat(VALUE_BYTES);
     let rows = (0..LARGE_ROWS).map(|n| (format!("large {n}"), value.clone()));

@@ -1,4 +1,4 @@
-//! The alert rules and the dashboard of the package, tried with a real Prometheus that watches a real node.
+//! Tests the packaged alert rules and dashboard with a real Prometheus that scrapes a real node.
 
 use std::{
     collections::BTreeSet,
@@ -28,7 +28,7 @@ impl Drop for Prometheus {
 }
 
 impl Prometheus {
-    /// The values that an expression has, each with its labels.
+    /// Evaluates a Prometheus expression, and returns each resulting sample with its labels.
     fn query(&self, expression: &str) -> Result<Vec<Value>> {
         let server = format!("http://{}", self.address);
         let mut query = Command::new("promtool");

@@ -1,5 +1,5 @@
-//! Tests decentralised allocation in real daemons. Subnets represent all kinds of allocated resources, because
-//! allocating them needs no container.
+//! Tests decentralised allocation in real daemons. The tests use subnets as a stand-in for all allocated resources,
+//! because allocating a subnet needs no container.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ fn overlay(name: &str) -> CreateNetwork {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn networks_and_services_can_be_created_while_the_founder_is_down() {
+async fn networks_and_services_can_be_created_while_the_clusters_first_node_is_down() {
     let mut cluster = Cluster::start(3, &[]).await.unwrap();
     cluster.nodes[0].client().create_network(&overlay("shop")).await.unwrap();
     for node in &cluster.nodes[1..] {
@@ -57,7 +57,7 @@ async fn has_some_of_each(node: &Node) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_starts_isolated_does_not_allocate_reclaimed_subnets() {
+async fn a_node_restarted_without_peers_does_not_allocate_subnets_that_they_took_over() {
     let mut cluster = Cluster::start(3, &[SMALL, FAST_DETECTION].concat()).await.unwrap();
     cluster.nodes[0].kill().unwrap();
     let second = &cluster.nodes[1];
@@ -91,7 +91,8 @@ async fn a_node_that_starts_isolated_does_not_allocate_reclaimed_subnets() {
     until("it is cut off", async || {
         for other in others.iter() {
             let state = first.state_of(other.name()).await?;
-            // The node may not know this peer at all, if it was stopped before it had saved its list of members.
+            // Also accept a peer that the node doesn't list at all, which happens if the node was killed before it had
+            // saved its member list.
             let gone = state.is_none_or(|state| state == MemberState::Failed);
             ensure!(gone, "{} is {state:?}", other.name());
         }

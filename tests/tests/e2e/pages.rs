@@ -30,7 +30,7 @@ const HOSTS: [&str; 4] = ["a", "b", "c", "d"];
 /// host is declared failed.
 const RETRIED_COMMANDS: [&str; 9] =
     ["curl ", " --replace", " hosts", " status", " ls", " list", " inspect", " usage", " query"];
-/// How long such a command is retried.
+/// How long a command in `RETRIED_COMMANDS` is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Suffixes of the commands whose output differs between a pipe and a terminal. The manual shows their terminal output.
@@ -57,7 +57,7 @@ fn getting_started_commands_work_as_documented() {
 }
 
 #[test]
-fn attach_namespace_commands_work_as_documented() {
+fn attach_namespace_guide_commands_work_as_documented() {
     typed("attach a namespace", &[(INSTALL, None), (ATTACH, None)]);
 }
 
@@ -94,7 +94,7 @@ fn documented_settings_pass_config_check() {
     }
 }
 
-/// Types the commands of pages, one after the other.
+/// Runs the commands of the given manual pages in order on simulated hosts, and checks their output.
 fn typed(test: &str, pages: &[(&str, Option<&str>)]) {
     if let Err(why) = set_apart() {
         return skips::left_out(test, &why);

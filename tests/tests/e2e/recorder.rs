@@ -13,7 +13,7 @@ use tokio::{
 
 /// Packets beyond this number are forwarded without being recorded.
 const MAX_RECORDED: usize = 4096;
-/// No packet is larger.
+/// The size of the receive buffer, which fits the largest possible UDP packet.
 const MAX_PACKET_BYTES: usize = 65_536;
 
 /// The recording proxy, which stops when it is dropped.
@@ -35,7 +35,7 @@ impl Recorder {
             while let Ok((mut from, _)) = listener.accept().await {
                 streams.spawn(async move {
                     if let Ok(mut to) = TcpStream::connect(node).await {
-                        // The two peers handle connection errors.
+                        // Ignore connection errors, because the nodes at both ends detect and handle them.
                         let _ = copy_bidirectional(&mut from, &mut to).await;
                     }
                 });

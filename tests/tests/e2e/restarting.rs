@@ -1,4 +1,4 @@
-//! A restart by SIGTERM that no watcher elsewhere notices.
+//! Tests that restarting a node with SIGTERM causes no events for watchers on other nodes.
 
 use std::collections::BTreeMap;
 

@@ -9,7 +9,7 @@ use crate::SHORT_KEY_LIFE;
 const NOT_FOUND: i32 = 3;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_scope_is_replicated_only_to_attached_nodes() {
+async fn table_rows_are_replicated_only_to_nodes_attached_to_their_gossip_scope() {
     let cluster = Cluster::start(3, SHORT_KEY_LIFE).await.unwrap();
     let [left, both, right] = &cluster.nodes[..] else { panic!("three nodes were started") };
     cluster.attach("blue", &[0, 1]).await.unwrap();

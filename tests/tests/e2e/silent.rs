@@ -10,11 +10,11 @@ use tokio::{
 
 use crate::SHORT_KEY_LIFE;
 
-/// More than a node's limit of pending connections.
+/// The number of idle connections to open, which exceeds a node's limit on pending connections.
 const SILENT_CONNECTIONS: usize = 100;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_joiner_gives_up_on_a_silent_address_and_tries_the_next() {
+async fn a_joiner_gives_up_on_a_peer_that_never_responds_and_tries_the_next_address() {
     let mut cluster = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
     let silent = Addresses::apart().free().unwrap();
     let listener = TcpListener::bind(silent).await.unwrap();
@@ -26,7 +26,7 @@ async fn a_joiner_gives_up_on_a_silent_address_and_tries_the_next() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn silent_connections_are_closed_and_do_not_block_joins() {
+async fn connections_that_send_no_data_are_closed_and_do_not_block_joins() {
     let mut cluster = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
     let address = cluster.nodes[0].address();
     let mut streams = Vec::new();
@@ -54,7 +54,7 @@ async fn connect(to: SocketAddr) -> std::io::Result<TcpStream> {
     socket.connect(to).await
 }
 
-/// Accepts, and never sends any data.
+/// Accepts connections and keeps them open, without ever sending data.
 async fn hold(listener: TcpListener) {
     let mut streams = Vec::new();
     while let Ok((stream, _)) = listener.accept().await {

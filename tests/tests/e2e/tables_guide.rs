@@ -24,14 +24,14 @@ const NOBODY: u32 = 65_534;
 const SPECIAL: &str = "/a//b+c %2F#&=@\"ü\" \\ $x";
 
 #[test]
-fn the_python_client_follows_a_table_across_restarts() {
+fn the_guides_python_client_keeps_watching_a_table_across_daemon_restarts() {
     let checks = "put(sys.argv[1], sys.argv[1])\nassert get(sys.argv[1]) == sys.argv[1]\n\
                   put('empty', '')\nassert get('empty') == ''\nassert get('absent') is None";
     follow_guide("python3", &blocks("Python", "python"), checks);
 }
 
 #[test]
-fn the_shell_client_follows_a_table_across_restarts() {
+fn the_guides_shell_client_keeps_watching_a_table_across_daemon_restarts() {
     let checks = r#"put "$0" "$0" && [ "$(get "$0")" = "$0" ] &&
                     put empty '' && get empty && ! get absent && ! put '' rejected"#;
     follow_guide("bash", &blocks("Shell", "bash"), checks);
@@ -101,7 +101,8 @@ struct User {
 
 impl User {
     fn new() -> Self {
-        // The user may have no access to the build directory, and `$TMPDIR` may be mounted `noexec`.
+        // Put the programs in a directory under `/tmp`, because the unprivileged user may have no access to the build
+        // directory, and `$TMPDIR` may be mounted `noexec`.
         let home = tempfile::tempdir_in("/tmp").unwrap();
         let Binaries { netnode, netdbctl } = Binaries::find().unwrap();
         let bin = home.path().join("bin");
@@ -135,7 +136,8 @@ impl User {
         shell
     }
 
-    /// Clients run as the test's own user, whose home directory may contain the interpreter.
+    /// Builds a command that runs the guide's client `code` against the daemon. It runs as the test's own user rather
+    /// than the unprivileged user, because the interpreter may be installed in that user's home directory.
     fn client(&self, interpreter: &str, code: &str) -> Command {
         let mut client = Command::new(interpreter);
         client.args(["-c", code]).env("NETNODE_SOCKET", self.home.path().join("netnode.sock"));

@@ -9,7 +9,7 @@ use netnode_api::keys::RotateToken;
 use crate::SHORT_KEY_LIFE;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_invalid_token_is_explained_and_leaves_no_state() {
+async fn joining_with_an_invalid_token_reports_the_reason_and_writes_no_state() {
     let mut cluster = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
     let stranger = cluster.prepare_as("stranger").unwrap();
     let address = cluster.nodes[0].address();

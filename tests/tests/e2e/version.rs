@@ -5,7 +5,7 @@ use std::{path::Path, process::Command};
 use netdb_tests::binaries::Binaries;
 
 #[test]
-fn both_programs_print_a_commit_of_this_repository() {
+fn the_version_of_netnode_and_netdbctl_names_a_commit_of_this_repository() {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.git");
     let Binaries { netnode, netdbctl } = Binaries::find().unwrap();
     for (name, program) in [("netnode", netnode), ("netdbctl", netdbctl)] {

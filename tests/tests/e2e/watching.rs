@@ -1,4 +1,5 @@
-//! `netdbctl table watch` in a pipe: one line per event, at once and in order.
+//! Tests that `netdbctl table watch`, when writing to a pipe, prints one line per event, in order and without
+//! buffering.
 
 use std::{
     io::{BufRead, BufReader},

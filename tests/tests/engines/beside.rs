@@ -32,8 +32,8 @@ pub(crate) async fn plug(
 }
 
 #[tokio::test]
-async fn containers_of_two_engines_reach_each_other_by_name() {
-    let test = "containers_of_two_engines_reach_each_other_by_name";
+async fn containers_on_two_docker_hosts_reach_each_other_by_name() {
+    let test = "containers_on_two_docker_hosts_reach_each_other_by_name";
     let Some(engines) = Engines::start(test, 2).await.unwrap() else { return };
     create_overlay(&engines.cluster.nodes, "web").await.unwrap();
     for (place, name) in ["c1", "c2"].into_iter().enumerate() {
@@ -73,7 +73,7 @@ fn serves(name: &str) -> [String; 3] {
     ["sh".into(), "-c".into(), command]
 }
 
-/// Waits until a port of the first host answers with this name.
+/// Waits until an HTTP request from `from` to `port` on the first host returns `name`.
 async fn wait_served(from: &Host, port: u16, name: &str) {
     until(&format!("{name} answers at port {port}"), async || served(from, port, name))
         .await
@@ -108,7 +108,8 @@ async fn dockers_firewall_passes_traffic_of_netnode_networks() {
         let out = ["exec", name, "ping", "-c1", "-W5", &outside.address.to_string()];
         machine.docker(&out).await.unwrap();
     }
-    // An administrator flushes the chain and adds a rule, which stays in effect.
+    // Flush `DOCKER-USER` as an administrator might, and then add a custom rule. netnode's traffic must recover, and
+    // the custom rule must stay in effect.
     machine.run(&["iptables", "-F", "DOCKER-USER"]).await.unwrap();
     wait_served(&outside, 9090, "ours").await;
     machine.run(&["iptables", "-A", "DOCKER-USER", "-s", "192.0.2.2", "-j", "DROP"]).await.unwrap();
@@ -119,7 +120,8 @@ async fn dockers_firewall_passes_traffic_of_netnode_networks() {
     .await
     .unwrap();
     assert!(rules("DOCKER-USER").await.contains("--comment netnode"));
-    // The rule is removed with the last endpoint that needs it, and Docker keeps working.
+    // netnode must remove its rule from `DOCKER-USER` when the last endpoint that needs the rule is detached, and
+    // Docker must keep working.
     for name in ["ours", "both"] {
         let detach = ["endpoint", "detach", "--network", "web", "--name", name];
         node.netdbctl(&detach).await.unwrap().succeeded().unwrap();

@@ -45,7 +45,7 @@ async fn have_one_network(mut engines: Engines) {
     containerd.start_containerd(third, &image).await.unwrap();
     let pod = containerd.run_pod("pod").await.unwrap();
     docker.start_docker(&[]).await.unwrap();
-    // The network was added to this engine automatically.
+    // netnode adds the network to Docker automatically, so wait for it instead of creating it.
     until("Docker has the network", async || docker.docker(&["network", "inspect", "shop"]).await)
         .await
         .unwrap();
@@ -96,8 +96,8 @@ async fn docker_podman_and_containerd_share_a_network() {
 }
 
 #[tokio::test]
-async fn engines_of_debian_13_share_a_network() {
-    let test = "engines_of_debian_13_share_a_network";
+async fn docker_podman_and_containerd_of_debian_13_share_a_network() {
+    let test = "docker_podman_and_containerd_of_debian_13_share_a_network";
     let Some(engines) = Engines::on_debian_13(test, 3).await.unwrap() else { return };
     have_one_network(engines).await;
 }
@@ -120,8 +120,8 @@ async fn call(machine: &Machine, command: &str, netns: &str, more: &Value) -> (E
 }
 
 #[tokio::test]
-async fn a_misplaced_cni_field_blocks_network_creation_but_only_warns_on_attach() {
-    let test = "a_misplaced_cni_field_blocks_network_creation_but_only_warns_on_attach";
+async fn an_ineffective_cni_config_field_fails_for_a_new_network_but_warns_for_an_existing_one() {
+    let test = "an_ineffective_cni_config_field_fails_for_a_new_network_but_warns_for_an_existing_one";
     let Some(engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
     let (node, machine) = (&engines.cluster.nodes[0], &engines.machines[0]);
     machine.install_cni(node).unwrap();
@@ -160,7 +160,7 @@ async fn cni_calls_tolerate_repetition_and_stale_state() {
     let (_, result) = call(machine, "ADD", netns, &plain).await;
     assert_eq!(result["interfaces"][0]["name"], "eth0", "{result}");
     assert_eq!(call(machine, "ADD", netns, &plain).await.1, result);
-    // An existing network must match the configuration.
+    // `ADD` must fail if the existing network's settings differ from the CNI configuration.
     let other = json!({ "internal": true, "options": { "mtu": "1300" } });
     let told = call(machine, "ADD", netns, &other).await.1["msg"].to_string();
     assert!(
@@ -197,8 +197,8 @@ async fn cni_calls_tolerate_repetition_and_stale_state() {
 }
 
 #[tokio::test]
-async fn podman_5_network_options_are_applied_and_mismatches_refused() {
-    let test = "podman_5_network_options_are_applied_and_mismatches_refused";
+async fn podman_5_network_options_are_applied_and_must_match_the_cluster_network() {
+    let test = "podman_5_network_options_are_applied_and_must_match_the_cluster_network";
     let Some(engines) = Engines::on_debian_13(test, 1).await.unwrap() else { return };
     let (node, machine) = (&engines.cluster.nodes[0], &engines.machines[0]);
     machine.set_up_podman(node).await.unwrap();

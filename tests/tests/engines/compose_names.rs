@@ -38,7 +38,7 @@ pub(crate) async fn start(
     name
 }
 
-/// The script of a container that answers with this page at this address.
+/// Returns a container script that serves the text `page` over HTTP, listening on `at`.
 pub(crate) fn serving(page: &str, at: &str) -> String {
     format!("echo {page} > /www/index.html; exec httpd -f -h /www -p {at}")
 }
@@ -65,8 +65,8 @@ async fn local_compose_names_take_precedence_even_after_restarts(mut engines: En
     start(b, ("other", "redis"), &["shared"], &[], &serving("foreign", "80")).await;
     start(b, ("app", "web"), &["shared"], &[], &serving("b", OWN_NAME)).await;
     b.container("client", &["--network=shared"], &[]).await.unwrap();
-    // This server binds to the address of its own name, so it can't start if that name resolves to the virtual IP or to
-    // the other replica.
+    // This server resolves its own service name and binds to the result. It therefore starts only if the name resolves
+    // to the container itself, not to the service's virtual IP or to the other replica.
     let always = ["--restart=always"];
     let web = start(a, ("app", "web"), &["shared"], &always, &serving("a", OWN_NAME)).await;
     wait_served(b, "web", &["a", "b"]).await;
@@ -95,8 +95,8 @@ async fn local_compose_names_take_precedence_even_after_restarts(mut engines: En
     wait_served(b, "web", &["a", "b"]).await;
     assert_eq!(a.docker(&["inspect", "--format={{.RestartCount}}", &web]).await.unwrap(), "0");
     wait_output(a, &worker, "wget -qO- http://redis/", "own").await;
-    // As with Docker's own networks, once the name is gone from the container's first network, it resolves on the next
-    // network.
+    // Remove the `redis` container on the worker's first network. As with Docker's own networks, the name must then
+    // resolve to the `redis` on the worker's next network.
     a.docker(&["rm", "--force", "app-redis-1"]).await.unwrap();
     wait_output(a, &worker, "wget -qO- http://redis/", "foreign").await;
 }

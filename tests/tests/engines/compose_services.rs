@@ -36,7 +36,8 @@ async fn starting_containers_volumes_and_ports_behave_as_documented(engines: Eng
     let flags = [&health[..], &["--volume=data:/data", "--label=netnode.publish=8100:80"]].concat();
     let web = start(a, WEB, &["net"], &flags, &serving("a", "80")).await;
     wait_port(b, 8100, "a").await;
-    // On the second host, this container publishes a port that its service already publishes, which must be reported.
+    // Start a container on the second host that publishes port 8100 through Docker, although its service already
+    // publishes that port through a netnode label. netnode must report the conflict.
     start(b, WEB, &["net"], &[&flags[..], &["--publish=8100:80"]].concat(), &serving("b", "80"))
         .await;
     wait_note(n2, "endpoint", "port 8100 is in both `ports:` and the label", true).await;
@@ -50,7 +51,8 @@ async fn starting_containers_volumes_and_ports_behave_as_documented(engines: Eng
     wait_served(a, "web", &["a"]).await;
     wait_port(b, 8100, "a").await;
 
-    // A container of another service can't take the port.
+    // Wait until netnode has reclaimed port 8100 for the service. A container outside that service must then fail to
+    // publish the port.
     until("netnode holds the port again", async || {
         let left = fs::read_to_string(n2.state_dir().join("program-ports.json"))?;
         ensure!(!left.contains("8100"), "{left}");

@@ -32,17 +32,19 @@ use crate::docker::{CREATE, wait_network};
 
 /// The Compose files that an ordinary run tests. A long run tests all of them.
 const SAMPLE: [&str; 2] = ["paperless", "rabbitmq"];
-/// The command of all images. Containers that share a network namespace share their host name too.
+/// The `CMD` of all stand-in images: an HTTP server that responds with the container's host name. Containers that share
+/// a network namespace share their host name too.
 const SERVE: &str =
     r#"CMD ["sh", "-c", "hostname > /www/index.html; exec httpd -f -h /www -p ${LISTEN:-80}"]"#;
-/// Prints `TARGET ANSWER` for each target and for each address of its name, all targets at once.
+/// A script that sends an HTTP request to each target, both by name and to every address that the name resolves to. It
+/// queries all targets in parallel, and prints a line `TARGET ANSWER` for each request.
 const ASK: &str = r#"for target; do (
   name=${target%:*}; port=${target#$name}
   addresses=$(nslookup -type=a $name. 127.0.0.11 2>&1 | awk '/^Name/ { found = 1 } found && /^Address/ { print $2 }')
   for to in $name $addresses; do echo "$target $(timeout 10 wget -qO- http://$to$port/ 2>/dev/null)"; done
 ) & done; wait"#;
 
-/// The services that answer, by the asking service and its target.
+/// The services that responded to HTTP requests, keyed by the requesting service and the target name that it used.
 type Answers = BTreeMap<(String, String), BTreeSet<String>>;
 
 struct Stack {
@@ -63,7 +65,7 @@ async fn stacks_behave_as_on_dockers_bridge_with_compose_2() {
     compare_all(Some(Debian::Forky)).await;
 }
 
-/// `$NETDB_STACK` selects one file.
+/// Compares every selected Compose file on Docker's bridge and on netnode. Set `$NETDB_STACK` to select a single file.
 async fn compare_all(system: Option<Debian>) {
     let Some(engines) = Engines::start_on("differential", &[system; 2]).await.unwrap() else {
         return;
@@ -95,7 +97,7 @@ fn deny_outside_names(machine: &Machine) {
     thread::spawn(move || {
         let mut message = [0; 512];
         while let Ok((length, from)) = socket.recv_from(&mut message) {
-            // The flags of a response with that code.
+            // Set the header flags of an NXDOMAIN response.
             message[2..4].copy_from_slice(&[0x81, 0x83]);
             drop(socket.send_to(&message[..length], from));
         }
@@ -224,7 +226,8 @@ impl Stack {
         .await
     }
 
-    /// Every name of every container, also in upper case and with its network.
+    /// Returns the names to request: each container's name, host name and aliases, each also in upper case and with the
+    /// network name appended, plus the file's `ask:` targets.
     fn targets(&self, containers: &[Running<'_>]) -> BTreeSet<String> {
         let mut targets: BTreeSet<String> =
             self.words("ask").into_iter().map(String::from).collect();
@@ -256,7 +259,7 @@ fn services(file: &str) -> impl Iterator<Item = &str> {
     lines.filter_map(|line| line.split(':').next())
 }
 
-/// All containers, once each of them listens.
+/// Waits until every container listens on its port, and returns all containers.
 async fn running(machines: &[Machine]) -> Result<Vec<Running<'_>>> {
     let mut all = Vec::new();
     for machine in machines {
@@ -273,7 +276,8 @@ async fn running(machines: &[Machine]) -> Result<Vec<Running<'_>>> {
     Ok(all)
 }
 
-/// Asks for all targets from every container, and for the published ports of each from its host.
+/// Sends HTTP requests from every container to all `targets`, and to each container's published ports from its host.
+/// Returns which services responded.
 async fn ask(containers: &[Running<'_>], targets: &BTreeSet<String>) -> Result<Answers> {
     let service = |container: &Value| {
         let label = |name| {

@@ -22,7 +22,7 @@ type Observations = BTreeMap<String, String>;
 const DRIVERS: [(&str, &[&str]); 2] =
     [("theirs", &[]), ("ours", &["--driver", "netnode", "--ipam-driver", "netnode"])];
 
-/// One side of a comparison.
+/// One of the two networks being compared (Docker's bridge or netnode), with the host and outside world that it uses.
 #[derive(Clone, Copy)]
 struct Side<'a> {
     machine: &'a Machine,
@@ -30,8 +30,8 @@ struct Side<'a> {
     network: &'a str,
 }
 
-/// Creates both networks with these flags, observes each, and returns the observations, which must be equal. `NET`
-/// in a flag stands for a digit that differs between the networks.
+/// Creates a Docker bridge network and a netnode network with `flags`, runs `observe` on each, and asserts that the
+/// results are equal. Returns the results. `NET` in a flag is replaced by a digit that differs between the networks.
 async fn compare(
     engines: &mut Engines,
     flags: &[&str],
@@ -62,7 +62,8 @@ impl Side<'_> {
         format!("{}-{name}", self.network)
     }
 
-    /// Looks up a new external name and the name `peer`, and describes which resolvers saw the first.
+    /// Resolves a unique external name in the container, and returns `label` with the answer and the resolvers that saw
+    /// the query. Also asserts that the name of the `peer` container resolves.
     async fn look_up(self, pid: u32, label: &str) -> (String, String) {
         let (name, peer) = (self.name(label), self.name("peer"));
         let external = format!("{name}.example");
@@ -109,7 +110,8 @@ async fn lookups_reach_the_same_resolvers_as_on_dockers_bridge(mut engines: Engi
             let sidecar = side.start(label, flags, &[]).await;
             let mut seen = vec![side.look_up(sidecar, label).await];
             if ["host", "healthy", "slow", "silent"].contains(&label) {
-                // The container now acts as a VPN sidecar, whose namespace an application shares.
+                // Turn the container into a VPN sidecar: start an application that shares its network namespace, and
+                // block its outbound traffic.
                 let (shared, app) =
                     (format!("container:{}", side.name(label)), format!("{label}-vpn"));
                 let flags = ["--network", &shared];
@@ -128,7 +130,8 @@ async fn lookups_reach_the_same_resolvers_as_on_dockers_bridge(mut engines: Engi
 
 on_old_and_new_docker!(network_options_apply_to_outbound_traffic_as_on_dockers_bridge, 1);
 async fn network_options_apply_to_outbound_traffic_as_on_dockers_bridge(mut engines: Engines) {
-    // Before version 27, Docker doesn't masquerade IPv6 by default.
+    // Add a masquerading rule for the bridge network by hand, because before version 27 Docker doesn't masquerade IPv6
+    // by default.
     let masquerade = "add table ip6 own; add chain ip6 own out { type nat hook postrouting priority 99; }; \
                       add rule ip6 own out ip6 saddr fd00:1::/64 masquerade";
     engines.machines[0].run(&["nft", masquerade]).await.unwrap();
@@ -168,7 +171,8 @@ async fn network_options_apply_to_outbound_traffic_as_on_dockers_bridge(mut engi
     machine.container("later", &["--network", "ours"], &[]).await.unwrap();
     let routes = "(ip route; ip -6 route) | grep default || true";
     assert_eq!(machine.docker(&["exec", "ours-app", "sh", "-c", routes]).await.unwrap(), "");
-    // Docker 28 itself enables IPv6 on `eth0`, because the plugin has given that interface an address.
+    // Exclude `eth0` from the check that IPv6 is disabled. Docker 28 itself enables IPv6 on `eth0`, because the plugin
+    // has given that interface an address.
     let enabled = "grep -L 1 /proc/sys/net/ipv6/conf/*/disable_ipv6 | grep -v eth0 || true";
     assert_eq!(machine.docker(&["exec", "ours-v4", "sh", "-c", enabled]).await.unwrap(), "");
 }

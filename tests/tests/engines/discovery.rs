@@ -21,7 +21,8 @@ async fn create_networks([a, b]: [&Machine; 2], names: &[&str]) {
     }
 }
 
-/// Starts an unprivileged reader that has the host's programs.
+/// Starts an unprivileged container that mounts the read-only Docker socket, and the host's `/usr` so that it can run
+/// `curl`.
 async fn start_reader(on: &Machine, name: &str, network: &str) {
     let programs = ["-v=/usr:/usr:ro", "-v=/usr/lib:/lib:ro", "-v=/usr/lib64:/lib64:ro"];
     let flags = [&programs[..], &[MOUNT, "--user=65534", "--network", network]].concat();
@@ -41,7 +42,8 @@ async fn ask(on: &Machine, reader: &str, request: &str) -> Result<String> {
     on.shell(&format!("docker exec {reader} {CURL} {request}")).await
 }
 
-/// Waits until a reader sees exactly these labelled containers, each as `NAME@HOST`. Returns the listing.
+/// Waits until the read-only Docker socket in the container `reader` lists exactly the `expected` labelled containers,
+/// each written as `NAME@HOST`. Returns the listing.
 async fn wait_listed(on: &Machine, reader: &str, expected: &[&str]) -> Vec<Value> {
     until(&format!("{reader} sees {expected:?}"), async || {
         let mut all: Vec<Value> =
@@ -82,8 +84,8 @@ async fn wait_status(node: &Node, text: &str) {
 }
 
 #[tokio::test]
-async fn the_read_only_socket_lists_labelled_containers_and_no_secrets() {
-    let engines = Engines::start("the_read_only_socket_lists_labelled_containers_and_no_secrets", 2).await;
+async fn the_read_only_docker_socket_lists_labelled_containers_and_exposes_no_secrets() {
+    let engines = Engines::start("the_read_only_docker_socket_lists_labelled_containers_and_exposes_no_secrets", 2).await;
     let Some(engines) = engines.unwrap() else { return };
     let ([a, b], nodes) = (&engines.machines[..], &engines.cluster.nodes) else { panic!() };
     create_networks([a, b], &["proxy", "metrics"]).await;
@@ -150,8 +152,8 @@ async fn the_read_only_socket_lists_labelled_containers_and_no_secrets() {
 }
 
 #[tokio::test]
-async fn a_proxy_on_the_read_only_socket_keeps_routes_through_restarts_and_updates() {
-    let engines = Engines::start("a_proxy_on_the_read_only_socket_keeps_routes_through_restarts_and_updates", 2).await;
+async fn a_proxy_using_the_read_only_docker_socket_keeps_its_routes_across_restarts_and_updates() {
+    let engines = Engines::start("a_proxy_using_the_read_only_docker_socket_keeps_its_routes_across_restarts_and_updates", 2).await;
     let Some(mut engines) = engines.unwrap() else { return };
     let ([a, b], nodes) = (&engines.machines[..], &mut engines.cluster.nodes) else { panic!() };
     create_networks([a, b], &["proxy"]).await;
@@ -183,8 +185,8 @@ async fn a_proxy_on_the_read_only_socket_keeps_routes_through_restarts_and_updat
         "a restart of the other host has hidden its container"
     );
 
-    // Once the container gets its stop signal, its address is forwarded to the other replica, even though the container
-    // itself could still answer.
+    // Once the remote container gets its stop signal, requests to its address must be forwarded to the other replica,
+    // even though the container itself could still answer.
     let address = remote["NetworkSettings"]["Networks"]["proxy"]["IPAddress"].as_str().unwrap();
     let answers = async |expected: &str| {
         let text =

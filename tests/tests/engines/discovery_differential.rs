@@ -62,7 +62,8 @@ const CONTAINERS: [(&str, &str); 14] = [
 const TRAEFIK: &str = "traefik --providers.docker --providers.docker.constraints=!Label(`zone`,`private`) --api.insecure \
     --entryPoints.web.address=:80 --entryPoints.tcp.address=:5432 --entryPoints.udp.address=:53/udp --global.checkNewVersion=false";
 
-/// Traefik's `/api/rawdata`, with every container address replaced.
+/// Fetches Traefik's configuration from `/api/rawdata`, and masks every container address so that configurations can be
+/// compared.
 async fn configuration(on: &Machine) -> Result<Value> {
     let request = "curl -sf -m 5 localhost:8080/api/rawdata";
     // Also remove `serverStatus`, whose keys are container addresses.
@@ -86,8 +87,8 @@ async fn configuration(on: &Machine) -> Result<Value> {
 }
 
 #[tokio::test]
-async fn traefik_builds_the_same_config_for_two_hosts_as_for_one_docker_28() {
-    let test = "traefik_builds_the_same_config_for_two_hosts_as_for_one_docker_28";
+async fn traefik_builds_the_same_config_from_two_hosts_as_from_a_single_docker_28_engine() {
+    let test = "traefik_builds_the_same_config_from_two_hosts_as_from_a_single_docker_28_engine";
     let Ok(programs) = env::var(PROXIES) else {
         return skips::left_out(test, &format!("${PROXIES} names no folder with traefik"));
     };

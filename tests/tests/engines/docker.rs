@@ -1,4 +1,4 @@
-//! Docker's own commands on networks of the cluster.
+//! Tests Docker's own commands on netnode's cluster-wide networks.
 
 use anyhow::ensure;
 use netdb_tests::{
@@ -10,7 +10,7 @@ use netnode_api::doctor::Cause;
 
 /// The start of a `docker network create` command for netnode's driver, which Docker finds by the name of its socket.
 pub(crate) const CREATE: [&str; 5] = ["network", "create", "--driver", "netnode", "--ipam-driver"];
-/// Waits until an engine has a network, or has it no more.
+/// Waits until Docker on `machine` has the network `name`, or, if `is_there` is false, until the network is gone.
 pub(crate) async fn wait_network(machine: &Machine, name: &str, is_there: bool) {
     let filter = format!("name=^{name}$");
     until(&format!("{name} is there: {is_there}"), async || {
@@ -54,7 +54,7 @@ async fn a_docker_network_appears_on_all_hosts_and_resolves_container_names() {
     for node in &engines.cluster.nodes {
         assert_eq!(node.client().endpoints().await.unwrap(), []);
     }
-    // The network is removed when the last engine stops using it.
+    // The cluster's network must be removed only after it has been removed from Docker on both hosts.
     a.docker(&["network", "rm", "web"]).await.unwrap();
     let client = engines.cluster.nodes[0].client();
     assert_eq!(client.networks().await.unwrap().len(), 1);
@@ -103,7 +103,7 @@ async fn macvlan_containers_resolve_each_other_and_have_unique_addresses() {
     let driver = ["netnode", "--opt", "netnode.driver=macvlan"];
     let told = a.docker(&[&CREATE[..], &driver, &["lan"]].concat()).await.unwrap_err();
     assert!(format!("{told:#}").contains("parent="), "{told:#}");
-    // Use the hosts' own LAN.
+    // Put the macvlan network on the LAN that connects the hosts.
     let wire = ["--opt", "parent=eth0", "--subnet", "192.0.2.0/24", "--ip-range", "192.0.2.128/25"];
     a.docker(&[&CREATE[..], &driver, &wire, &["--gateway", "192.0.2.254", "lan"]].concat())
         .await
@@ -176,8 +176,8 @@ async fn a_docker_network_whose_options_differ_from_the_cluster_is_refused() {
     a.container("c1", &["--network", "web"], &[]).await.unwrap();
     wait_network(b, "web", true).await;
     b.docker(&["network", "rm", "web"]).await.unwrap();
-    // With `netnode.network`, a mismatch with the cluster's network fails immediately. Without that option, it fails
-    // when a container starts.
+    // If the `netnode.network` option names an existing cluster network with different settings, `docker network
+    // create` fails. Without that option, creation succeeds and the mismatch is reported when a container starts.
     let sealed = ["--internal", "--opt", "encrypted"];
     let named = ["--opt", "netnode.network=web", "sealed"];
     let told = create(b, &[&sealed[..], &named].concat()).await.unwrap_err();
@@ -190,7 +190,8 @@ async fn a_docker_network_whose_options_differ_from_the_cluster_is_refused() {
     let told = told_by_doctor(&engines.cluster.nodes[1]).await;
     assert!(told.len() == 1 && told[0].contains("that use it cannot start"), "{told:?}");
     assert_eq!(told_by_doctor(&engines.cluster.nodes[0]).await, [""; 0]);
-    // The mismatched network doesn't stop other networks from being replicated to this engine.
+    // The network with mismatched options must not stop netnode from adding other cluster networks to Docker on this
+    // host.
     create(a, &["db"]).await.unwrap();
     wait_network(b, "db", true).await;
     b.docker(&["rm", "--force", "c2"]).await.unwrap();
@@ -202,8 +203,8 @@ async fn a_docker_network_whose_options_differ_from_the_cluster_is_refused() {
 }
 
 #[tokio::test]
-async fn engines_that_create_the_same_network_concurrently_share_it() {
-    let test = "engines_that_create_the_same_network_concurrently_share_it";
+async fn two_docker_hosts_that_create_the_same_network_concurrently_share_it() {
+    let test = "two_docker_hosts_that_create_the_same_network_concurrently_share_it";
     let Some(engines) = Engines::start(test, 2).await.unwrap() else { return };
     let [a, b] = &engines.machines[..] else { panic!("two hosts") };
     for name in ["one", "two", "three"] {

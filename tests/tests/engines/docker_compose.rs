@@ -1,4 +1,4 @@
-//! One compose file on two hosts is one service.
+//! Tests that running the same Compose file on two hosts creates a single service with replicas on both.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,8 @@ use crate::{
 
 /// The README has the file that both hosts run.
 const README: &str = include_str!("../../../README.md");
-/// Additions to the README's file. A container serves its host's name and `$MARK`.
+/// Test settings that are merged into the README's Compose file. They make each container serve its host's name and
+/// `$MARK` over HTTP.
 const COMPOSE_ADDITIONS: &str = r#"
 services:
   web:
@@ -48,8 +49,8 @@ async fn a_compose_file_on_two_hosts_forms_one_service() {
 }
 
 #[tokio::test]
-async fn a_compose_2_file_on_two_hosts_forms_one_service() {
-    let test = "a_compose_2_file_on_two_hosts_forms_one_service";
+async fn a_compose_file_on_two_hosts_forms_one_service_with_compose_2() {
+    let test = "a_compose_file_on_two_hosts_forms_one_service_with_compose_2";
     let Some(engines) = Engines::on_debian_13(test, 2).await.unwrap() else { return };
     compose_one_service(engines).await;
 }
@@ -89,8 +90,8 @@ async fn web(machine: &Machine) -> String {
 }
 
 #[tokio::test]
-async fn a_published_port_reaches_a_container_also_on_an_internal_network() {
-    let test = "a_published_port_reaches_a_container_also_on_an_internal_network";
+async fn a_published_port_reaches_a_container_on_both_an_internal_and_a_normal_network() {
+    let test = "a_published_port_reaches_a_container_on_both_an_internal_and_a_normal_network";
     let Some(engines) = Engines::start(test, 1).await.unwrap() else { return };
     let machine = &engines.machines[0];
     for (name, more) in [("back", &["--internal"][..]), ("front", &[])] {
@@ -115,7 +116,7 @@ async fn replaced_stopped_or_unhealthy_containers_get_no_requests() {
         compose(machine, "1", &["up", "--detach"]).await.unwrap();
     }
     wait_served(b, "web", &["host1-1", "host2-1"]).await;
-    // The label opens a port on both hosts.
+    // The `netnode.publish` label must publish the port on both hosts.
     let url = format!("http://{}:8080/", a.host.address);
     for (machine, url) in [(a, "http://127.0.0.1:8080/"), (b, &*url)] {
         let mut told = BTreeSet::new();

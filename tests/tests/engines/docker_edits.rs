@@ -102,8 +102,8 @@ async fn compose_edits_take_effect_immediately_or_are_reported(engines: Engines)
 }
 
 on_old_and_new_docker!(a_device_follows_its_network_through_changed_options, 1);
-/// The test writes the device directly to the state file, because adding a device normally requires a kernel with
-/// WireGuard.
+/// This test adds its WireGuard client device by writing directly to netnode's state file, because adding one through
+/// the API requires a kernel with WireGuard.
 async fn a_device_follows_its_network_through_changed_options(mut engines: Engines) {
     let ([a], [node]) = (&engines.machines[..], &mut engines.cluster.nodes[..]) else { panic!() };
     up(a, "1", &[]).await;

@@ -12,10 +12,11 @@ use netdb_tests::{
 
 use crate::{docker::CREATE, docker_edits::wait_served, docker_labels::wait_port};
 
-/// The names of the backends: that of their service, and an alias.
+/// The DNS names that resolve to the backends: the service name on each of the two networks, and an alias on `back`.
 const NAMES: [&str; 3] = ["web.front", "web.back", "api.back"];
 
-/// Starts a backend on both networks. As the first process of its container, it ignores signals.
+/// Starts a backend container on the networks `front` and `back`. Its server runs as PID 1, and therefore ignores the
+/// stop signal.
 async fn start(machine: &Machine, name: &str, stop_signal: &str) {
     let health = ["--health-cmd=test -e /well", "--health-interval=500ms", "--health-retries=1"];
     let serve = format!("touch /well; echo {name} > /www/index.html; exec httpd -f -h /www");
@@ -47,7 +48,8 @@ async fn unhealthy_and_stopping_containers_get_no_requests_on_any_network(mut en
     machine.docker(&["exec", "one", "rm", "/well"]).await.unwrap();
     machine.docker(&["kill", "--signal=RTMIN+3", "two"]).await.unwrap();
     wait_all_served(machine, &["three"]).await;
-    // Generate enough events to push the stop signal out of Docker's event history.
+    // Generate enough Docker events to push the `kill` event out of Docker's bounded event history, so that netnode
+    // can't read it there after its restart.
     let noise = r#"yes url=http://docker/containers/client/exec | head -n 300 | curl --silent --config - \
                    --unix-socket /run/docker.sock --header content-type:application/json --data '{"Cmd": ["true"]}'"#;
     machine.run(&["sh", "-c", noise]).await.unwrap();
@@ -87,7 +89,8 @@ async fn a_service_keeps_its_address_while_any_engine_has_its_containers(mut eng
         machine.docker(&["stop", "-t", "0", name]).await.unwrap();
     }
     machine.docker(&["rm", "gone"]).await.unwrap();
-    // Restart the other host, because it looks for unused services at start-up and removes them at its next cleanup.
+    // Restart netnode on the other host. At start-up it looks for services without containers, and removes them at its
+    // next periodic cleanup.
     node.terminate().await.unwrap();
     node.start().await.unwrap();
     until_in(Duration::from_mins(3), "the service without containers is removed", async || {

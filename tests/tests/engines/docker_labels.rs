@@ -1,4 +1,4 @@
-//! Container names and labels: usable ones work on every host, and the others are reported.
+//! Tests that valid container names and netnode labels take effect on every host, and that invalid ones are reported.
 
 use anyhow::ensure;
 use netdb_tests::{
@@ -10,7 +10,7 @@ use netnode_api::doctor::Cause;
 
 use crate::docker::{CREATE, findings, wait_network, wait_ping};
 
-/// Waits until a port of a host answers with this page.
+/// Waits until an HTTP request to `port` on the host returns the text `page`.
 pub(crate) async fn wait_port(machine: &Machine, port: u16, page: &str) {
     let url = format!("http://{}:{port}/", machine.host.address);
     until(&format!("{url} says {page}"), async || {
@@ -22,7 +22,7 @@ pub(crate) async fn wait_port(machine: &Machine, port: u16, page: &str) {
     .unwrap();
 }
 
-/// Waits until `netdbctl WHAT ls` has a note with this text, or has none.
+/// Waits until the warnings of `netdbctl WHAT ls` contain `text`, or, if `is_there` is false, until they don't.
 pub(crate) async fn wait_note(node: &Node, what: &str, text: &str, is_there: bool) {
     until(&format!("`{what} ls` says {text:?}: {is_there}"), async || {
         let notes = node.netdbctl(&[what, "ls"]).await?.succeeded()?.stderr;
@@ -85,8 +85,8 @@ async fn every_alias_and_label_takes_effect_or_is_reported(engines: Engines) {
     .await
     .unwrap();
     a.docker(&["rm", "--force", "lone", "guest", "ftp", "proxy"]).await.unwrap();
-    // Ignore the finding about the service without backends, which remains until the service expires, up to two cleanup
-    // periods later.
+    // Check only `doctor`'s findings about labels. Its finding about the service without backends remains until that
+    // service is removed, which takes up to two periodic cleanups.
     until("doctor no longer reports the labels", async || {
         let told = findings(n1, Cause::Container).await;
         let is_stale = |it: &String| it.starts_with("container ") || it.contains("4o05");

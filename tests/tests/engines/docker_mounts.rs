@@ -30,7 +30,8 @@ async fn start_docker(machine: &mut Machine, flags: &[&str]) {
     machine.start_docker_with(dockerd, flags).await.unwrap();
 }
 
-/// Waits for an answer that only netnode's DNS server gives.
+/// Waits until the container `from` can ping `web` by its `netnode.internal` name, which only netnode's DNS server
+/// resolves.
 async fn wait_resolves(machine: &Machine, from: &str) {
     wait_ping(machine, from, "web.shop.netnode.internal").await;
 }
@@ -85,13 +86,13 @@ async fn docker_works_in_its_own_mount_namespace() {
 }
 
 #[tokio::test]
-async fn a_sandbox_that_cannot_be_found_is_an_endpoint_error() {
-    // Only long runs include this test, because handing the endpoint over to the container takes 20 s to fail. The data
-    // plane tests cover the effects of the error.
+async fn an_endpoint_reports_an_error_if_its_containers_network_namespace_cannot_be_found() {
+    // Only long runs include this test, because netnode tries for 20 s to move the endpoint into the container before
+    // it reports the error. The data plane tests cover the effects of the error.
     if env::var_os("NETDB_LONG").is_none() {
         return;
     }
-    let test = "a_sandbox_that_cannot_be_found_is_an_endpoint_error";
+    let test = "an_endpoint_reports_an_error_if_its_containers_network_namespace_cannot_be_found";
     let Some(mut engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
     let (node, machine) = (&engines.cluster.nodes[0], &mut engines.machines[0]);
     create_mounts(machine, "mkdir /run/private && mount -t tmpfs tmpfs /run/private").await;

@@ -22,7 +22,8 @@ async fn network_create_fails_with_a_hint_if_docker_cannot_use_the_subnet(engine
     let told = create(machine, &named).await.unwrap_err();
     assert!(told.contains("--ipam-opt netnode.network=shop"), "{told}");
     create(machine, &["netnode", "--ipam-opt", "netnode.network=shop", "mine"]).await.unwrap();
-    // Concurrent requests must not be mistaken for an engine's retry loop, and each gets its own subnet.
+    // Create twelve networks concurrently. netnode must not mistake the requests for retries of a single request, and
+    // must give each network its own subnet.
     let all = "for n in $(seq 12); do docker network create -d netnode --ipam-driver netnode n$n & done; wait";
     machine.run(&["sh", "-c", all]).await.unwrap();
     for n in 1..=12 {
@@ -62,7 +63,8 @@ async fn starting_a_container_recreates_its_removed_network(engines: Engines) {
     for name in names {
         client.remove_network(name).await.unwrap();
     }
-    // Once the unused network is gone from Docker, the plugin has processed all of the removals.
+    // `unused` is the last network that was removed from the cluster. Once it is gone from Docker, the plugin has
+    // processed all the removals.
     wait_network(machine, "unused", false).await;
     for name in &names[..3] {
         machine.docker(&["start", name]).await.unwrap();

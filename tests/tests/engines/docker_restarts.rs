@@ -122,11 +122,12 @@ async fn containers_resolve_after_docker_and_netnode_restart_in_any_order() {
 }
 
 #[tokio::test]
-async fn a_container_that_is_starting_when_netnode_connects_to_the_engine_gets_its_name() {
-    let test = "a_container_that_is_starting_when_netnode_connects_to_the_engine_gets_its_name";
+async fn a_container_still_starting_when_netnode_connects_to_docker_gets_its_dns_name() {
+    let test = "a_container_still_starting_when_netnode_connects_to_docker_gets_its_dns_name";
     let Some(mut engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
     let (node, machine) = (&mut engines.cluster.nodes[0], &mut engines.machines[0]);
-    // This runtime holds a container back after Docker has connected it to its networks.
+    // Install a wrapper around runc that blocks a container's start, after Docker has connected its networks, until the
+    // file `held` is deleted.
     let [runtime, held] = ["runtime", "held"].map(|name| machine.folder().join(name));
     let wait = format!("touch {0}; while [ -e {0} ]; do sleep 0.05; done", held.display());
     let script =
@@ -159,8 +160,8 @@ async fn a_container_that_is_starting_when_netnode_connects_to_the_engine_gets_i
 }
 
 #[tokio::test]
-async fn containers_that_come_and_go_leak_no_links_or_state() {
-    let test = "containers_that_come_and_go_leak_no_links_or_state";
+async fn short_lived_containers_leak_no_network_interfaces_or_state() {
+    let test = "short_lived_containers_leak_no_network_interfaces_or_state";
     let Some(engines) = Engines::start(test, 1).await.unwrap() else { return };
     let (node, machine) = (&engines.cluster.nodes[0], &engines.machines[0]);
     machine.docker(&[&CREATE[..], &["netnode", "web"]].concat()).await.unwrap();
@@ -235,8 +236,8 @@ async fn neighbours_learn_the_new_mac_address_of_a_restarted_container() {
 }
 
 #[tokio::test]
-async fn a_container_in_the_hosts_pid_namespace_outlives_its_sidecar() {
-    let test = "a_container_in_the_hosts_pid_namespace_outlives_its_sidecar";
+async fn a_container_in_the_host_pid_namespace_stays_reachable_after_its_sidecar_exits() {
+    let test = "a_container_in_the_host_pid_namespace_stays_reachable_after_its_sidecar_exits";
     let Some(engines) = Engines::start(test, 1).await.unwrap() else { return };
     let machine = &engines.machines[0];
     machine.docker(&[&CREATE[..], &["null", "web"]].concat()).await.unwrap();

@@ -104,7 +104,7 @@ async fn names_allowed_by_egress_rules_use_the_containers_resolver(mut engines: 
         assert!(run_in(machine, pid, &direct).await.is_err());
         assert_eq!(outside.who_saw("direct"), [""; 0]);
     }
-    // These rules allow every name, but not the resolver's port.
+    // This egress label allows lookups of every external name, but not connections to port 53 of the upstream resolver.
     let flags = ["--network", "web", "--label", "netnode.egress=internet:443", "--dns", HEALTHY];
     let pid = machine.container("vpn", &flags, &[]).await.unwrap();
     assert_eq!(

@@ -1,4 +1,4 @@
-//! Tests that a container which keeps restarting produces one folded entry in the event log.
+//! Tests that repeated restarts of a container are merged into a single entry in the event log.
 
 use anyhow::{Result, ensure};
 use netdb_tests::{engines::Engines, node::Node, wait::until};

@@ -13,16 +13,18 @@ use nix::sys::signal::Signal;
 const PAGE: &str = include_str!("../../../docs/getting-started.md");
 
 #[tokio::test]
-async fn the_tutorial_works() {
-    let Some(mut engines) = Engines::start("the_tutorial_works", 2).await.unwrap() else { return };
+async fn the_docker_steps_of_the_getting_started_guide_work() {
+    let Some(mut engines) = Engines::start("the_docker_steps_of_the_getting_started_guide_work", 2).await.unwrap() else { return };
     let section = PAGE.split("<!-- needs Docker").nth(1).unwrap();
     let mut blocks = section.split("```").skip(1).step_by(2);
-    // The name and the command are changed as the page describes for Compose 1.
+    // Remove the `name:` line from the Compose file, as the page instructs users of Compose 1. The command is adjusted
+    // in the same way.
     let file = blocks.next().unwrap().strip_prefix("yaml\nname: shop\n").unwrap();
     for (machine, node) in engines.machines.iter().zip(&mut engines.cluster.nodes) {
         fs::write(machine.folder().join("compose.yml"), file).unwrap();
         machine.docker(&["tag", IMAGE, "busybox"]).await.unwrap();
-        // The harness's default failure detector would take 20 seconds to notice the power-off.
+        // Use production failure detection, because the tests' default settings would take 20 seconds to detect that a
+        // host is powered off.
         node.add_flags(LAN_PROFILE);
         node.terminate().await.unwrap();
         node.start().await.unwrap();

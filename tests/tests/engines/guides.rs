@@ -22,7 +22,8 @@ services:
   db: { image: "postgres:17", volumes: ["data:/var/lib/postgresql/data"] }
 volumes: { data: {} }
 "#;
-/// Stand-ins for the commands that need a whole system. The test installs keepalived as `keepalived` in each host's folder.
+/// Shell functions that replace `apt` and `systemctl`, which the simulated hosts can't run. The `systemctl` replacement
+/// starts keepalived from the directory `keepalived` in the host's folder.
 const SHIMS: &str = r#"apt() { :; }
 systemctl() { ./$2/run -f "$PWD/$2.conf" -p "$PWD/$2.pid" -r "$PWD/vrrp.pid" </dev/null >/dev/null 2>&1; }"#;
 /// The stand-in application waits for its database, then takes a second to start. It keeps serving for a second after
@@ -103,22 +104,24 @@ async fn prometheus_scrapes_both_hosts_with_compose_2() {
 }
 
 #[tokio::test]
-async fn a_stack_moves_from_a_bridge_with_compose_2() {
-    let test = "a_stack_moves_from_a_bridge_with_compose_2";
+async fn a_stack_migrates_from_a_docker_bridge_to_netnode_with_compose_2() {
+    let test = "a_stack_migrates_from_a_docker_bridge_to_netnode_with_compose_2";
     move_stack(test, "From a bridge", "docker compose -p shop -f old.yml up -d").await;
 }
 
 #[tokio::test]
-async fn a_stack_moves_from_a_swarm_with_compose_2() {
-    // The swarm's virtual IPs would need IPVS, which some test machines lack.
+async fn a_stack_migrates_from_docker_swarm_to_netnode_with_compose_2() {
+    // Deploy the Swarm services with DNS round robin, because Swarm's virtual IPs need IPVS, which some test machines
+    // lack.
     let deploy = "echo 'networks: { default: { attachable: true } }' >>old.yml
         sed -i 's/{ image/{ deploy: { endpoint_mode: dnsrr }, image/' old.yml
         docker swarm init --advertise-addr eth0 && docker stack deploy --resolve-image never -c old.yml shop";
-    move_stack("a_stack_moves_from_a_swarm_with_compose_2", "From a swarm", deploy).await;
+    move_stack("a_stack_migrates_from_docker_swarm_to_netnode_with_compose_2", "From a swarm", deploy).await;
 }
 
-/// Follows one section of the guide. Every `web` container on the first host must reach the database after each step,
-/// unless the step has stopped the database.
+/// Deploys a stack with the command `deploy`, and migrates it to netnode by following `section` of the guide. After
+/// each step, every `web` container on the first host must reach the database, unless the step has stopped the
+/// database.
 async fn move_stack(test: &str, section: &str, deploy: &str) {
     let Some((engines, _)) = start(test).await else { return };
     let [a, b] = &engines.machines[..] else { panic!("two hosts") };
@@ -176,8 +179,8 @@ fn blocks(page: &str) -> impl Iterator<Item = &str> {
     page.split("```").skip(1).step_by(2)
 }
 
-/// Saves the file of a block on both hosts, or types its commands. A command whose output is shown is repeated until it
-/// prints that.
+/// Applies a code block from the guide. A file is saved on both hosts, and the commands of a `console` block are run.
+/// If the block shows a command's output, the command is repeated until it prints that output.
 async fn follow([a, b]: [&Machine; 2], block: &str) {
     let (language, content) = block.split_once('\n').unwrap();
     let mut lines = content.lines().peekable();

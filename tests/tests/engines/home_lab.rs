@@ -1,5 +1,5 @@
-//! A year in a home lab, with shortened timers. After every step every running host starts a container, and the only commands
-//! that anybody types are those that `doctor` prints.
+//! Simulates a year of events in a small home cluster, with shortened timers. After every step, each running host must
+//! be able to start a container. The only repair commands that the test runs are those that `netdbctl doctor` suggests.
 
 use std::{fs, time::Duration};
 
@@ -74,8 +74,8 @@ async fn a_home_lab_recovers_from_power_cuts_and_host_replacements() {
     lab.retire(NEW_SERVER).await;
     lab.join(NEW_SERVER, SERVER).await;
     lab.retire(SERVER).await;
-    // Wait until the laptop's cluster keys are all retired. With a valid key, it would reconnect without the command
-    // under test.
+    // Wait until the cluster has retired every key that the switched-off laptop holds. With a valid key, the laptop
+    // would reconnect by itself, and the repair command from `doctor` would not be tested.
     lab.until_keys_replaced(NEW_SERVER).await;
     lab.start_containers().await;
 
@@ -86,7 +86,8 @@ async fn a_home_lab_recovers_from_power_cuts_and_host_replacements() {
 }
 
 impl Lab {
-    /// The server and the laptop each run a container that Docker restarts.
+    /// Sets up the initial cluster, in which the server and the laptop each run a container that Docker restarts
+    /// automatically.
     async fn set_up(mut engines: Engines) -> Self {
         let third = &mut engines.cluster.nodes[NEW_SERVER];
         third.client().leave().await.unwrap();
@@ -151,7 +152,7 @@ impl Lab {
         self.start_containers().await;
     }
 
-    /// The token and the address of a member.
+    /// Returns the join token and the address that a new host needs to join through the host `member`.
     async fn invitation(&self, member: usize) -> [String; 2] {
         let client = self.engines.cluster.nodes[member].client();
         let token = until("there is a token", async || Ok(client.token().await?)).await.unwrap();

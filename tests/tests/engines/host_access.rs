@@ -33,7 +33,8 @@ async fn host_access_reaches_containers_and_does_not_block_network_removal() {
     until("the host is attached", async || a.shell("ip route | grep ^10.99.0.0/24").await)
         .await
         .unwrap();
-    // The hosts' own endpoints must not have taken the subnet's first addresses, which containers often request.
+    // Request the subnet's first addresses, as containers often do. The endpoints that give the hosts access to the
+    // network must not have taken them.
     b.container("web", &["--network=shop", "--ip=10.99.0.2", "--ip6=fd99::2"], &SERVER)
         .await
         .unwrap();

@@ -10,7 +10,7 @@ use netdb_tests::{
 /// The `ClusterIP` of a service, which exists only in each host's packet filter.
 const SERVICE: &str = "10.96.0.10";
 
-/// The address of an endpoint of the pods' network, and its subnet.
+/// Returns the IP address of the pod `name`, and the subnet of its network.
 async fn address(node: &Node, name: &str) -> Result<(String, String)> {
     let all = node.client().endpoints().await?;
     let pod = all.iter().find(|endpoint| endpoint.name == name).context("no such pod")?;

@@ -92,8 +92,8 @@ async fn networks_created_during_a_partition_merge_only_if_no_container_loses_a_
 }
 
 #[tokio::test]
-async fn a_virtual_ip_avoids_fixed_addresses_while_a_host_is_off() {
-    let test = "a_virtual_ip_avoids_fixed_addresses_while_a_host_is_off";
+async fn a_service_vip_allocated_while_a_host_is_off_leaves_low_addresses_free_for_static_ips() {
+    let test = "a_service_vip_allocated_while_a_host_is_off_leaves_low_addresses_free_for_static_ips";
     let Some(mut engines) = Engines::start(test, 2).await.unwrap() else { return };
     use_fast_detection(&mut engines).await;
     let ([a, b], nodes) = (&engines.machines[..], &engines.cluster.nodes) else { panic!() };
@@ -116,8 +116,8 @@ async fn a_virtual_ip_avoids_fixed_addresses_while_a_host_is_off() {
 }
 
 #[tokio::test]
-async fn leave_removes_unused_docker_networks_and_lists_containers_on_used_networks() {
-    let test = "leave_removes_unused_docker_networks_and_lists_containers_on_used_networks";
+async fn leaving_the_cluster_removes_unused_docker_networks_and_lists_attached_containers() {
+    let test = "leaving_the_cluster_removes_unused_docker_networks_and_lists_attached_containers";
     let Some(engines) = Engines::start(test, 1).await.unwrap() else { return };
     let (machine, node) = (&engines.machines[0], &engines.cluster.nodes[0]);
     node.netdbctl(&["network", "create", "unused"]).await.unwrap().succeeded().unwrap();

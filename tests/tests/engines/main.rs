@@ -11,7 +11,8 @@
 )]
 #![cfg(target_os = "linux")]
 
-/// Makes two tests of `async fn NAME(Engines)`, with this many hosts: on this machine's Docker, and on Docker 28.
+/// Generates two tests from `async fn NAME(Engines)`, each with the given number of hosts: `NAME::old` uses this
+/// machine's Docker, and `NAME::new` uses Docker 28.
 macro_rules! on_old_and_new_docker {
     ($name:ident, $hosts:expr) => {
         mod $name {

@@ -31,7 +31,8 @@ async fn call(engines: &Engines, host: usize, words: &[&str], input: &Value) -> 
     }
 }
 
-/// Attaches a container, whose ID and network namespace have its name, to a network of the first host.
+/// Calls the plugin's `setup` command to attach a container to `network` on the first host. `name` is used as the
+/// container's ID and name, and as the name of its network namespace.
 async fn setup(engines: &Engines, network: &Value, name: &str, options: Value) -> Result<Value> {
     engines.machines[0].shell(&format!("[ -e /run/netns/{name} ] || ip netns add {name}")).await?;
     let request = json!({
@@ -48,8 +49,8 @@ pub(crate) async fn notes(node: &Node) -> String {
 }
 
 #[tokio::test]
-async fn an_unsupported_setting_blocks_network_creation_but_only_warns_on_attach() {
-    let test = "an_unsupported_setting_blocks_network_creation_but_only_warns_on_attach";
+async fn an_unsupported_podman_setting_fails_network_creation_but_only_warns_on_attach() {
+    let test = "an_unsupported_podman_setting_fails_network_creation_but_only_warns_on_attach";
     let Some(engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
     let node = &engines.cluster.nodes[0];
     let routes = json!([{ "destination": "10.5.0.0/16", "gateway": "10.0.0.9" }]);
@@ -76,8 +77,8 @@ async fn an_unsupported_setting_blocks_network_creation_but_only_warns_on_attach
 }
 
 #[tokio::test]
-async fn per_network_options_set_the_rules_and_the_service() {
-    let test = "per_network_options_set_the_rules_and_the_service";
+async fn podman_attachment_options_set_a_containers_policy_rules_and_service() {
+    let test = "podman_attachment_options_set_a_containers_policy_rules_and_service";
     let Some(engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
     let client = engines.cluster.nodes[0].client();
     let network = call(&engines, 0, &["create"], &json!({ "name": "shop" })).await.unwrap();
@@ -120,7 +121,8 @@ async fn docker_network_rm_keeps_a_cluster_network_that_podman_uses() {
             .unwrap();
     }
     let shop = call(&engines, 0, &["create"], &json!({ "name": "shop" })).await.unwrap();
-    // Podman stored this network with an earlier release.
+    // Attach a container without calling the plugin's `create` first, to simulate a Podman network that was created
+    // under an earlier netnode release.
     setup(&engines, &json!({ "name": "older" }), "first", Value::Null).await.unwrap();
     podman.remove_endpoint("netavark:older:first:eth0").await.unwrap();
     let table = Some(PODMAN_CLAIMS_TABLE.to_owned());
@@ -170,8 +172,8 @@ async fn wait_answer(machine: &Machine, container: &str, query: &str, expected: 
 }
 
 #[tokio::test]
-async fn both_resolvers_of_a_container_know_the_names_of_both_networks() {
-    let test = "both_resolvers_of_a_container_know_the_names_of_both_networks";
+async fn a_container_on_netnode_and_podman_networks_resolves_all_names_at_either_resolver() {
+    let test = "a_container_on_netnode_and_podman_networks_resolves_all_names_at_either_resolver";
     let Some(engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
     start_resolver(&engines.machines[0].host.namespace, [127, 0, 0, 77]);
     let machine = &engines.machines[0];
@@ -180,7 +182,7 @@ async fn both_resolvers_of_a_container_know_the_names_of_both_networks() {
     for name in ["web", "other"] {
         setup(&engines, &network, name, Value::Null).await.unwrap();
     }
-    // Connect `web` to a network of Podman's, on which nothing answers queries.
+    // Simulate connecting `web` to one of Podman's own networks. No DNS server is running on that network.
     let script = "nsenter --net=/run/netns/web sh -ec \
         'ip link add eth1 type veth; ip address add 10.89.0.2/24 dev eth1; ip link set eth1 up'
         mkdir -p /run/containers/networks/aardvark-dns; cd /run/containers/networks/aardvark-dns
@@ -207,8 +209,8 @@ async fn both_resolvers_of_a_container_know_the_names_of_both_networks() {
 }
 
 #[tokio::test]
-async fn network_dns_servers_apply_and_unknown_container_dns_options_are_reported() {
-    let test = "network_dns_servers_apply_and_unknown_container_dns_options_are_reported";
+async fn a_podman_networks_dns_servers_are_used_and_doctor_warns_that_dns_flags_may_be_ignored() {
+    let test = "a_podman_networks_dns_servers_are_used_and_doctor_warns_that_dns_flags_may_be_ignored";
     let Some(mut engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
     start_resolver(&engines.machines[0].host.namespace, [127, 0, 0, 77]);
     let mut network = call(&engines, 0, &["create"], &json!({ "name": "shop" })).await.unwrap();

@@ -20,9 +20,9 @@ use socket2::SockRef;
 /// The resolver in the host's `resolv.conf`.
 pub(crate) const HOSTS_RESOLVER: &str = "192.0.2.254";
 pub(crate) const HEALTHY: &str = "192.0.2.53";
-/// Answers after [`SLOW_DELAY`].
+/// The address of a test resolver that answers only after [`SLOW_DELAY`].
 pub(crate) const SLOW: &str = "192.0.2.54";
-/// Receives queries, but never answers.
+/// The address of a test resolver that receives queries but never answers.
 pub(crate) const SILENT: &str = "192.0.2.55";
 pub(crate) const REFUSING: &str = "192.0.2.56";
 /// Nothing listens at this address.
@@ -33,7 +33,8 @@ pub(crate) const WEB_V6: &str = "2001:db8:9::1";
 /// Longer than the one second after which netnode's DNS forwarder tries the next resolver.
 const SLOW_DELAY: Duration = Duration::from_millis(1_500);
 
-/// A query's resolver, source address and first label.
+/// The log of DNS queries that the test resolvers have received, as (resolver address, source address, first label of
+/// the name).
 type Received = Arc<Mutex<BTreeSet<(&'static str, IpAddr, String)>>>;
 
 pub(crate) struct Outside {

@@ -36,7 +36,7 @@ async fn the_plugin_waits_while_systemd_starts_netnode() {
 }
 
 #[tokio::test]
-async fn the_plugin_explains_a_stopped_daemon_and_a_rootless_engine() {
+async fn the_plugins_error_says_if_netnode_is_stopped_or_the_engine_is_rootless() {
     let folder = tempfile::tempdir().unwrap();
     let (stopped, rootless) = tokio::join!(
         create(folder.path(), &[("_CONTAINERS_ROOTLESS_UID", "0")]),

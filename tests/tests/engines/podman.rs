@@ -22,8 +22,8 @@ async fn run(machine: &Machine, flags: &[&str], script: &str) -> Result<String> 
 }
 
 #[tokio::test]
-async fn podman_5_flags_are_applied_or_refused() {
-    let test = "podman_5_flags_are_applied_or_refused";
+async fn podman_5_network_create_refuses_unsupported_flags_and_accepts_labels() {
+    let test = "podman_5_network_create_refuses_unsupported_flags_and_accepts_labels";
     let Some(engines) = Engines::on_debian_13(test, 1).await.unwrap() else { return };
     let (node, machine) = (&engines.cluster.nodes[0], &engines.machines[0]);
     machine.set_up_podman(node).await.unwrap();
@@ -45,8 +45,8 @@ async fn podman_5_flags_are_applied_or_refused() {
 }
 
 #[tokio::test]
-async fn podman_5_options_restrict_a_container() {
-    let test = "podman_5_options_restrict_a_container";
+async fn podman_5_allow_option_restricts_which_clients_reach_a_container() {
+    let test = "podman_5_allow_option_restricts_which_clients_reach_a_container";
     let Some(engines) = Engines::on_debian_13(test, 1).await.unwrap() else { return };
     let (node, machine) = (&engines.cluster.nodes[0], &engines.machines[0]);
     machine.set_up_podman(node).await.unwrap();
@@ -63,8 +63,8 @@ async fn podman_5_options_restrict_a_container() {
 }
 
 #[tokio::test]
-async fn podman_5_container_resolves_the_names_of_both_kinds_of_network() {
-    let test = "podman_5_container_resolves_the_names_of_both_kinds_of_network";
+async fn podman_5_container_resolves_names_on_both_netnode_and_podman_networks() {
+    let test = "podman_5_container_resolves_names_on_both_netnode_and_podman_networks";
     let Some(engines) = Engines::on_debian_13(test, 1).await.unwrap() else { return };
     let (node, machine) = (&engines.cluster.nodes[0], &engines.machines[0]);
     machine.set_up_podman(node).await.unwrap();
@@ -73,7 +73,8 @@ async fn podman_5_container_resolves_the_names_of_both_kinds_of_network() {
         let flags = ["--detach", "--network", network, "--name", &format!("on-{network}")];
         run(machine, &flags, "sleep 3600").await.unwrap();
     }
-    // musl asks all servers at once, so each must know all names.
+    // musl queries all name servers in `resolv.conf` in parallel, so each server must resolve the names of both
+    // networks.
     let script = "for server in $(sed -n 's/^nameserver//p' /etc/resolv.conf); do for name in on-shop on-own; do \
                   nslookup -type=a $name. $server | grep ^Name; done; done | wc -l";
     for (container, networks, added) in [

@@ -37,7 +37,8 @@ const FIRST_PACKET: &str =
 #[tokio::test]
 async fn policies_apply_from_the_first_packet() {
     let test = "policies_apply_from_the_first_packet";
-    // Long runs have Docker 28, which connects a container at a different stage of its start.
+    // Use Docker 28 on the first host if it is available, as in long test runs, because it connects networks at a
+    // different stage of a container's start.
     let newer = Some(Debian::Forky).filter(|it| env::var_os(it.variable()).is_some());
     let Some(mut engines) = Engines::start_on(test, &[newer, None]).await.unwrap() else { return };
     let ([a, b], [n1, n2]) = (&mut engines.machines[..], &mut engines.cluster.nodes[..]) else {
@@ -56,7 +57,8 @@ async fn policies_apply_from_the_first_packet() {
 /// Checks container starts on a network with neither `isolate` nor stored rules, where only a container's labels
 /// restrict it.
 async fn check_starts(machine: &Machine, node: &Node) {
-    // Docker's resolver contacts a loopback upstream from the host's namespace, where no egress rule applies.
+    // Use an upstream resolver on the host's loopback. Docker's resolver queries such an upstream from the host's
+    // network namespace, which would bypass the container's egress rules.
     let upstream =
         inside(&machine.host.namespace, || UdpSocket::bind("127.0.0.1:53")).unwrap().unwrap();
     upstream.set_nonblocking(true).unwrap();
@@ -71,7 +73,8 @@ async fn check_starts(machine: &Machine, node: &Node) {
     machine.docker(&["restart", "-t0", "job"]).await.unwrap();
     wait_log(machine, "job", &["closed"; 2]).await;
     for (name, query) in [("job", "secret"), ("free", "public")] {
-        // Queries are filtered once netnode serves DNS in the container.
+        // Wait until netnode serves DNS in the container, because only then are its queries filtered by the egress
+        // rules.
         wait_ping(machine, name, "free.netnode.internal").await;
         let script = format!("timeout 1 nslookup {query}.example.org; true");
         machine.docker(&["exec", name, "sh", "-c", &script]).await.unwrap();
@@ -110,7 +113,8 @@ async fn check_starts(machine: &Machine, node: &Node) {
     check_second_network(machine, node).await;
 }
 
-/// Egress rules don't apply on Docker's own networks.
+/// Checks containers with egress rules that are also connected to a second network. The rules can't be enforced on
+/// Docker's own networks.
 async fn check_second_network(machine: &Machine, node: &Node) {
     let start = async |name: &str, other: &str| {
         let create =
@@ -126,8 +130,8 @@ async fn check_second_network(machine: &Machine, node: &Node) {
     machine.docker(&["network", "create", "--internal", "inner"]).await.unwrap();
     start("tight", "inner").await.unwrap();
     wait_gap(node, "network inner, through which it can reach its host").await;
-    // A container that has already run may still restart after joining Docker's bridge. The policy gap is only
-    // reported.
+    // A container that has run before can still be restarted after it is connected to Docker's bridge, where its egress
+    // rules don't apply. netnode only reports that the rules can be bypassed.
     machine.shell("docker network connect bridge tight && docker restart -t0 tight").await.unwrap();
     wait_gap(node, "tight on host n1: it is also on network bridge, through which").await;
     machine.docker(&["rm", "--force", "leaky", "tight"]).await.unwrap();

@@ -1,5 +1,6 @@
-//! A property test: for random stacks with second networks and published ports, [`Container::reach`] lists exactly
-//! the clients that can connect, and `policy ls` on every host reports exactly the gaps of those containers.
+//! A property test with random sets of containers that have additional networks and published ports.
+//! [`Container::reach`] must list exactly the clients that can connect, and `policy ls` on every host must report
+//! exactly the ways in which those containers' rules can be bypassed.
 //!
 //! Set `NETDB_SEED` to replay a run.
 
@@ -37,11 +38,12 @@ use socket2::{Domain, Socket, Type};
 use crate::docker::{CREATE, wait_network};
 
 const OVERLAYS: [&str; 2] = ["one", "two"];
-/// The bridge networks of each host. Docker orders networks by name, so one sorts before the overlays.
+/// The names of each host's Docker bridge networks. Docker orders a container's networks by name, so one name is chosen
+/// to sort before the overlay networks.
 const BRIDGES: [&str; 2] = ["a-side", "side"];
 const PORTS: [u16; 2] = [80, 81];
 const CONTAINERS: u16 = 6;
-/// The parts of random rules. The addresses are those of the two hosts.
+/// The clients that randomly generated policy rules can name. The two plain IP addresses are those of the hosts.
 const CLIENTS: [&str; 8] =
     ["any", "c0", "c1", "c2", "c3", "192.0.2.1", "192.0.2.2", "198.51.100.0/24"];
 const RULE_PORTS: [&str; 5] = ["", ":80", ":80", ":81", ":8000-8999"];
@@ -50,7 +52,7 @@ const ANSWER_TIME: Duration = Duration::from_millis(100);
 
 on_old_and_new_docker!(predicted_reachability_matches_real_connections, 2);
 
-/// The container `cN`.
+/// The randomly generated settings of one test container, which is named `c0`, `c1` and so on.
 #[derive(Debug)]
 struct Spec {
     name: String,
@@ -95,7 +97,8 @@ async fn predicted_reachability_matches_real_connections(engines: Engines) {
     assert!(0 < open && open < total && gaps > 0, "the stacks of seed {seed} test nothing");
 }
 
-/// Returns the numbers of connections, of allowed connections, and of gaps.
+/// Starts the containers in `stack`, and compares their real connectivity with the policy model. Returns the numbers of
+/// tested connections, of allowed connections, and of ways to bypass the rules.
 async fn check_stack(engines: &Engines, stack: &[Spec]) -> Result<[usize; 3]> {
     let client = engines.cluster.nodes[0].client();
     for rules in stack.iter().filter_map(Spec::stored_rules) {
@@ -155,7 +158,8 @@ async fn check_stack(engines: &Engines, stack: &[Spec]) -> Result<[usize; 3]> {
     Ok([all().count(), all().filter(|(is_open, _)| *is_open).count(), gaps.len()])
 }
 
-/// Lists every address at which a client can try a server, with the model's verdict and a description.
+/// Lists every address at which `client` can try to reach a server, each with whether the policy model allows the
+/// connection, and a description.
 fn cases(
     client: &Peer,
     peers: &[Peer],
@@ -194,7 +198,8 @@ fn cases(
     all
 }
 
-/// Returns the servers that send a response. Docker's proxy accepts a connection even if its container doesn't.
+/// Connects to each server from `namespace`, and returns the servers that send a response. A successful connect is not
+/// enough, because Docker's userland proxy accepts connections even if the container behind it doesn't.
 fn probe(
     namespace: &Path,
     servers: impl Iterator<Item = SocketAddr> + Send,

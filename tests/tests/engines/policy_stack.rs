@@ -36,7 +36,8 @@ const USED: [(&str, &str); 6] = [
     ("worker", "pay.example.org:80"),
     ("db", "192.0.2.1:8000"),
 ];
-/// A server on the first host, and the outside host by name and by another address.
+/// The destinations outside the overlay that containers try to reach: a server on the first host, and the outside host
+/// under two names and one other address.
 const EXTERNAL: [&str; 4] =
     ["192.0.2.1:8000", "pay.example.org:80", "ads.example.org:80", "192.0.2.53:80"];
 const SUGGESTED: &str = r#"services:
@@ -116,8 +117,8 @@ async fn suggested_labels_allow_exactly_the_connections_of_a_stack(mut engines: 
 }
 
 #[tokio::test]
-async fn rules_from_commands_and_isolation_outlast_compose_down() {
-    let test = "rules_from_commands_and_isolation_outlast_compose_down";
+async fn policy_rules_added_with_netdbctl_and_network_isolation_survive_compose_down() {
+    let test = "policy_rules_added_with_netdbctl_and_network_isolation_survive_compose_down";
     let Some(engines) = Engines::start(test, 1).await.unwrap() else { return };
     let (machine, node) = (&engines.machines[0], &engines.cluster.nodes[0]);
     let compose = async |file: &str, line: &str| {
@@ -130,7 +131,7 @@ async fn rules_from_commands_and_isolation_outlast_compose_down() {
     };
     compose(STACK, "up --detach web db cache").await;
     say(node, "policy isolate shop_default").await.unwrap();
-    // Every command accepts the names in the Compose file.
+    // Every `netdbctl` command must accept the short service names from the Compose file, without the project prefix.
     say(node, "policy allow shop_default web db:5432").await.unwrap();
     for line in ["service ps web", "service inspect web", "lb show web", "endpoint inspect web"] {
         say(node, line).await.unwrap();
@@ -151,7 +152,8 @@ async fn rules_from_commands_and_isolation_outlast_compose_down() {
     say(node, "policy isolate shop_default --off").await.unwrap();
     compose(STACK, "up --detach web db cache").await;
     reaches("web", &["cache:80", "db:5432"]).await;
-    // A name that matched nothing while its service was stopped is reported once the service runs.
+    // Add a rule for `cache` while that service is stopped, so that the name matches nothing. Once the service runs,
+    // `policy ls` must report that the rule doesn't apply to it.
     compose(STACK, "stop cache").await;
     say(node, "policy allow shop_default none cache").await.unwrap();
     compose(STACK, "start cache").await;

@@ -25,8 +25,8 @@ async fn expect(node: &Node, line: &str, code: i32, text: &str) {
 }
 
 #[tokio::test]
-async fn dockers_ports_gateway_and_states_are_explained() {
-    let engines = Engines::start("dockers_ports_gateway_and_states_are_explained", 1).await;
+async fn netdbctl_why_explains_docker_published_ports_gateway_and_container_states() {
+    let engines = Engines::start("netdbctl_why_explains_docker_published_ports_gateway_and_container_states", 1).await;
     let Some(engines) = engines.unwrap() else { return };
     let (machine, node) = (&engines.machines[0], &engines.cluster.nodes[0]);
     machine.docker(&[&CREATE[..], &["null", "shop"]].concat()).await.unwrap();
@@ -40,7 +40,8 @@ async fn dockers_ports_gateway_and_states_are_explained() {
     // Endpoints get the names of their containers a moment after the start.
     until("both containers have their names", async || {
         let ended = node.netdbctl(&["why", "app", "web:80"]).await?;
-        // DNS knows a container's name before its endpoint does.
+        // Also wait for the name to appear in the output, because DNS resolves a container's name before netnode has
+        // renamed its endpoint.
         let is_named = ended.code == Some(0) && ended.stdout.contains("web listens");
         ensure!(is_named, "{}{}", ended.stdout, ended.stderr);
         Ok(())
@@ -164,7 +165,8 @@ async fn a_broken_way_out_to_the_internet_is_distinguished_from_a_firewall(mut e
         ),
     );
     drop("th dport 9");
-    // A container's own firewall is not a fault of the host.
+    // If a firewall inside the container blocks traffic, `why` must name it, but `doctor` must not report a fault on
+    // the host.
     crate::outside::kill_switch(machine, pid).await;
     expect(node, "why app 198.51.100.1:80", 1, "inside app, the firewall inet vpn/out blocks")
         .await;
@@ -172,9 +174,9 @@ async fn a_broken_way_out_to_the_internet_is_distinguished_from_a_firewall(mut e
 }
 
 #[tokio::test]
-async fn containers_without_their_network_and_proxy_variables_are_reported() {
+async fn why_reports_containers_that_lost_their_network_and_a_missing_no_proxy_entry() {
     let engines =
-        Engines::start("containers_without_their_network_and_proxy_variables_are_reported", 1)
+        Engines::start("why_reports_containers_that_lost_their_network_and_a_missing_no_proxy_entry", 1)
             .await;
     let Some(engines) = engines.unwrap() else { return };
     let (machine, node) = (&engines.machines[0], &engines.cluster.nodes[0]);
@@ -240,8 +242,8 @@ async fn running_containers_are_reconnected_after_leave_and_join(mut engines: En
 }
 
 #[tokio::test]
-async fn bash_completes_commands_and_names() {
-    let Some(engines) = Engines::start("bash_completes_commands_and_names", 1).await.unwrap()
+async fn bash_completes_netdbctl_commands_and_object_names() {
+    let Some(engines) = Engines::start("bash_completes_netdbctl_commands_and_object_names", 1).await.unwrap()
     else {
         return;
     };
@@ -299,8 +301,8 @@ async fn a_blocked_docker_port_is_a_fault(machine: &Machine, node: &Node) {
 }
 
 #[tokio::test]
-async fn a_changed_resolver_and_a_bridge_without_an_address_are_reported_on_docker_28() {
-    let test = "a_changed_resolver_and_a_bridge_without_an_address_are_reported_on_docker_28";
+async fn why_reports_a_changed_host_resolver_and_docker0_losing_its_address_on_docker_28() {
+    let test = "why_reports_a_changed_host_resolver_and_docker0_losing_its_address_on_docker_28";
     let Some(mut engines) = Engines::start_on(test, &[Some(Debian::Forky)]).await.unwrap() else {
         return;
     };

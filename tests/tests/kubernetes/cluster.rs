@@ -204,7 +204,8 @@ impl Cluster {
         }
     }
 
-    /// Waits until `server` responds at `address` over TCP and UDP, and sees `source` if that is given.
+    /// Waits until requests from `origin` to `address` are answered by `server` over both TCP and UDP. If `source` is
+    /// given, the server must see it as the client's address.
     #[track_caller]
     pub(crate) fn assert_reaches(
         &self,

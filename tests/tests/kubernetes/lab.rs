@@ -1,5 +1,5 @@
-//! Hosts on which orchestrators can use their default paths. Nothing on them may change this machine's settings or
-//! reach beyond their LAN.
+//! Simulated hosts on which Kubernetes and Nomad can use their default file paths. Nothing on these hosts may change
+//! this machine's settings or reach beyond their LAN.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +24,7 @@ use netdb_tests::{
 pub(crate) type HostNumber = usize;
 /// A host outside the cluster. It is the default gateway of the other hosts, and forwards nothing.
 pub(crate) const CLIENT: HostNumber = 4;
-/// Long enough for several of the kubelet's growing delays between restarts.
+/// The timeout of waits. It is long enough for several of the kubelet's back-off delays between container restarts.
 const TIMEOUT: Duration = Duration::from_mins(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -199,7 +199,8 @@ impl Lab {
         self.run(host, &format!("install -D -m 644 upload {path}"));
     }
 
-    /// Clears the environment too, so that this machine's proxies and credentials never reach a host.
+    /// Makes `shell` run `script` in the shared working directory. The environment is cleared, so that this machine's
+    /// proxy settings and credentials never reach a simulated host.
     fn add_script(&self, shell: &mut Command, script: &str) {
         shell.env_clear().envs([
             ("PATH", &*self.path),

@@ -75,7 +75,8 @@ fn replace_flannel(cluster: &Cluster) {
 
 fn bad_update_stops_at_the_first_node(cluster: &Cluster) {
     let restarts = "kubectl -n kube-system get pod -o 'jsonpath={..restartCount}'";
-    // The first setting is invalid. The second fails only after the new pod has stopped the old pod's daemon.
+    // Roll out two broken settings. The first is rejected as invalid. The second is an unusable listen address, which
+    // fails only after the new pod has stopped the old pod's daemon.
     for (name, value) in [("NETNODE_PROBE_PERIOD", "1"), ("NETNODE_LISTEN", "203.0.113.1:7940")] {
         cluster.kubectl(&format!("-n kube-system set env daemonset netnode {name}={value}"));
         cluster.lab.wait(CLIENT, &format!("{restarts} | grep '[2-9]'"));
@@ -141,8 +142,8 @@ fn node_recovers_from_a_power_cut(cluster: &mut Cluster) {
 }
 
 fn uninstall(cluster: &Cluster) {
-    // Wait for the rollout first: if the `DaemonSet` controller replaces an unready pod out of turn, it can miss the
-    // end of `minReadySeconds`.
+    // Wait for the rollout to finish before uninstalling. If the `DaemonSet` controller replaces an unready pod outside
+    // the normal rolling order, it can fail to notice when `minReadySeconds` has elapsed.
     cluster.wait_for_rollout();
     cluster.kubectl("delete pod --all");
     cluster.lab.run(CLIENT, step(UNINSTALL_GUIDE, "set env"));

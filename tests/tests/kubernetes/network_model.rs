@@ -15,8 +15,8 @@ use crate::{
 };
 
 #[test]
-fn pods_and_services_are_reachable_with_their_own_addresses() {
-    let test = "pods_and_services_are_reachable_with_their_own_addresses";
+fn pods_and_services_are_reachable_and_see_the_expected_client_addresses() {
+    let test = "pods_and_services_are_reachable_and_see_the_expected_client_addresses";
     let Some(mut cluster) = Cluster::start(test, true) else { return };
     cluster.apply(&manifest().replace("10.244.0.0/16", "10.244.0.0/16,fd44::/56"));
     cluster.wait_for_rollout();
@@ -138,7 +138,8 @@ fn large_messages_arrive(cluster: &Cluster, family: usize) {
     }
 }
 
-/// Network policy enforcers need the forward hook of both nodes to see the addresses of both pods.
+/// Checks that an nftables rule in the forward hook of either node can block traffic by the addresses of both pods,
+/// which Kubernetes network policy controllers rely on.
 fn forward_hook_filters_pods(cluster: &Cluster, family: usize) {
     let (ip, source) = (["ip", "ip6"][family], cluster.pod_ip("one", family));
     for (host, pod) in [(1, "two"), (1, "far"), (2, "far")] {

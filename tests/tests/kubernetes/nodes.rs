@@ -11,8 +11,8 @@ use crate::{
 const GUIDE: &str = include_str!("../../../docs/guides/kubernetes.md");
 
 #[test]
-fn membership_follows_kubernetes_nodes_and_faults_mark_a_node_unavailable() {
-    let test = "membership_follows_kubernetes_nodes_and_faults_mark_a_node_unavailable";
+fn cluster_members_track_kubernetes_nodes_and_a_broken_node_is_marked_unavailable() {
+    let test = "cluster_members_track_kubernetes_nodes_and_a_broken_node_is_marked_unavailable";
     let Some(mut cluster) = Cluster::start(test, false) else { return };
     wrong_subnet_is_refused(&cluster);
     start_pod(&cluster, "one", 1);
@@ -68,8 +68,8 @@ fn only_the_broken_node_is_unavailable(cluster: &Cluster) {
 }
 
 fn empty_secret_does_not_split_the_cluster(cluster: &mut Cluster) {
-    // Block the existing members from the API server, so that they can't republish their tokens before the new node has
-    // seen the empty Secret.
+    // Block the existing nodes from the API server. Otherwise they could write their join tokens back to the deleted
+    // Secret before the new node has seen it empty.
     let rule = "OUTPUT -p tcp -m conntrack --ctorigdst 10.96.0.1 -j REJECT";
     for host in [1, 2] {
         cluster.lab.run(host, &format!("iptables -I {rule}"));
@@ -94,8 +94,8 @@ fn state_of_another_cluster_is_set_aside(cluster: &Cluster) {
     assert_connected(cluster, "three", "two");
 }
 
-/// Only one of three nodes remains. A minority never expires hosts itself, so the ranges can only be reclaimed because
-/// Kubernetes deleted the nodes.
+/// Checks that the address ranges of deleted Kubernetes nodes are reclaimed. Only one of three nodes remains, and a
+/// minority never expires failed hosts by itself, so only the deletion in Kubernetes can trigger the reclaim.
 fn ranges_of_deleted_nodes_are_reclaimed(cluster: &mut Cluster) {
     for host in [2, 3] {
         cluster.lab.power_cycle(host);

@@ -21,13 +21,14 @@ client {
 }
 plugin "docker" { config { infra_image = "busybox:1", gc { image = false } } }
 "#;
-/// Nomad calls `CHECK` only if the `bridge` plugin reports this version, and Debian 12 has an older plugin.
+/// A stub for the `bridge` CNI plugin that only reports its version. Nomad sends the CNI `CHECK` command only if that
+/// plugin is recent enough, and Debian 12's plugin is too old.
 const BRIDGE: &str = "#!/bin/sh\necho CNI bridge plugin v1.3.0 >&2\n";
 const NOMAD: &str = "NOMAD_ADDR=http://192.0.2.1:4646 nomad";
 
 #[test]
-fn jobs_reach_each_other_by_name() {
-    let Some(mut lab) = Lab::start("jobs_reach_each_other_by_name") else { return };
+fn nomad_jobs_reach_each_other_by_name() {
+    let Some(mut lab) = Lab::start("nomad_jobs_reach_each_other_by_name") else { return };
     for (host, enrol) in [(1, "netnode init >token"), (2, "netnode join $(cat token) 192.0.2.1")] {
         lab.write(host, "/etc/nomad.hcl", AGENT);
         lab.write(host, "/opt/cni/config/netnode.conflist", blocks(GUIDE, "json")[0]);

@@ -1,4 +1,4 @@
-//! Checks the direction of crate dependencies, and that the cores depend on no I/O crate.
+//! Checks which workspace crates may depend on which, and that the sans-IO core crates depend on no I/O crate.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,9 +39,9 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "netnode-version",
         ],
     ),
-    // The harness treats the binaries as black boxes.
+    // The test harness runs the binaries as black boxes, so it may link only the API client.
     ("netdb-tests", &["netnode-api"]),
-    // The fuzz targets cover every entry point.
+    // The fuzz crate may depend on many crates, because its targets cover every entry point for untrusted input.
     (
         "netdb-fuzz",
         &[
@@ -71,7 +71,7 @@ struct Package {
     name: String,
     /// Relative to the workspace root.
     folder: String,
-    /// Names of normal and build dependencies, ours and others'.
+    /// The names of the package's normal and build dependencies, both workspace and third-party crates.
     uses: Vec<String>,
 }
 
@@ -147,7 +147,7 @@ fn packages_depend_only_on_allowed_packages() {
 }
 
 #[test]
-fn cores_link_no_io_or_os_crates() {
+fn sans_io_core_crates_depend_on_no_io_or_os_crates() {
     let mut offences = Vec::new();
     for core in CORES {
         for name in linked(core) {
@@ -160,7 +160,7 @@ fn cores_link_no_io_or_os_crates() {
 }
 
 #[test]
-fn cores_are_no_std() {
+fn sans_io_core_crates_are_no_std() {
     let workspace = Workspace::read();
     for core in CORES {
         let package = workspace.0.iter().find(|package| package.name == *core).unwrap();
@@ -180,7 +180,7 @@ fn the_api_crate_links_no_daemon_dependencies() {
 }
 
 #[test]
-fn the_library_has_few_dependencies() {
+fn the_embedded_library_stays_within_its_dependency_limit() {
     let tree = cargo(&["tree", "--edges=normal", "--prefix=none", "--package=netdb-embedded"]);
     let packages: BTreeSet<_> = tree.lines().map(|line| line.trim_end_matches(" (*)")).collect();
     assert!(packages.len() <= MAX_LIBRARY_PACKAGES, "{} packages: {packages:#?}", packages.len());

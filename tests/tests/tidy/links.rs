@@ -3,7 +3,7 @@
 use crate::tree::{self, File, files, root};
 
 #[test]
-fn no_dead_link() {
+fn markdown_files_have_no_broken_relative_links() {
     let pages = files(&["md"]);
     let mut offences = Vec::new();
     for page in &pages {

@@ -19,7 +19,7 @@ const PHRASES: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn the_index_links_to_every_page() {
+fn the_documentation_index_links_to_every_page() {
     let pages = files(&["md"]);
     let index = &pages.iter().find(|page| page.path == INDEX).expect("the index is missing").text;
     let paths = pages.iter().filter(|page| page.path != INDEX);
@@ -29,7 +29,7 @@ fn the_index_links_to_every_page() {
 }
 
 #[test]
-fn messages_refer_to_pages_that_exist() {
+fn documentation_paths_mentioned_in_rust_sources_exist() {
     let mut offences = Vec::new();
     for file in files(&["rs"]) {
         for rest in file.text.split(INSTALLED).skip(1).filter(|rest| rest.starts_with("docs/")) {
@@ -43,7 +43,8 @@ fn messages_refer_to_pages_that_exist() {
     tree::none(&offences);
 }
 
-/// Some pages are generated from help texts, settings, metrics and the API, so this check covers those too.
+/// Some pages are generated from help texts, settings, metrics and the API, so checking the pages also checks the
+/// wording of those sources.
 #[test]
 fn docs_contain_no_banned_phrases() {
     let mut offences = Vec::new();

@@ -66,7 +66,7 @@ fn is_test(code: &str, name: &str) -> bool {
 }
 
 #[test]
-fn test_and_scenario_references_are_parsed() {
+fn test_links_and_scenario_names_are_extracted_from_markdown() {
     let text = "[`a`](../x.rs), [b](y.rs), [`c`](z.md), `--scenario lost-push`";
     assert_eq!(tests(text), [("a", "../x.rs")]);
     assert_eq!(scenarios(text), ["lost-push"]);

@@ -15,7 +15,7 @@ const FUNCTION_LINES: usize = 70;
 const ARCHITECTURE_LINES: usize = 300;
 
 #[test]
-fn files_are_short() {
+fn source_files_are_within_the_line_limit() {
     let mut offences = Vec::new();
     for file in files(&["rs"]) {
         let limit = if file.is_test() { TEST_FILE_LINES } else { FILE_LINES };
@@ -31,7 +31,7 @@ fn files_are_short() {
 }
 
 #[test]
-fn functions_are_short() {
+fn functions_are_within_the_line_limit() {
     let mut offences = Vec::new();
     for file in files(&["rs"]).into_iter().filter(|file| !file.is_test()) {
         for function in functions(&without_tests(&code(&file.text))) {

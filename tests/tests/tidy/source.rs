@@ -173,7 +173,7 @@ fn literals_and_comments_are_blanked() {
 }
 
 #[test]
-fn functions_are_found_and_counted() {
+fn the_lexer_finds_functions_and_counts_their_lines() {
     let text = "trait T {\n fn a(x: [u8; 2]);\n fn b() {\n }\n}\nlet f: fn (u8) = 1;\nfn c() { fn d() {} }";
     let names: Vec<_> =
         functions(&code(text)).into_iter().map(|f| (f.name, f.line, f.lines)).collect();

@@ -110,7 +110,8 @@ const BANS: &[Ban] = &[
 const EMPTY_NAMES: &[&str] =
     &["common", "helper", "helpers", "misc", "shared", "types", "util", "utils"];
 
-/// Types and functions whose names could mean anything. Public APIs are exempt: programs use them.
+/// Type names that are banned because they are too vague. Public APIs are exempt, because renaming them would break the
+/// programs that use them.
 const VAGUE_TYPES: &[&str] = &["Change", "Held", "Known", "Place", "Standing"];
 const VAGUE_FUNCTIONS: &[&str] =
     &["leading", "meant", "obey", "settle_part", "stands", "take_up", "told"];
@@ -139,7 +140,7 @@ fn in_the_faces(file: &File) -> bool {
 }
 
 #[test]
-fn no_banned_word() {
+fn source_files_contain_no_banned_words() {
     let mut offences = Vec::new();
     for file in files(&["rs", "md", "toml", "sh", "yml"]) {
         for ban in BANS {
@@ -189,7 +190,7 @@ fn modules_and_folders_have_no_generic_names() {
 }
 
 #[test]
-fn types_and_functions_have_plain_names() {
+fn no_type_or_function_has_a_banned_vague_name() {
     let mut offences = Vec::new();
     for file in files(&["rs"]) {
         let is_api = PUBLIC_APIS.iter().any(|folder| file.path.starts_with(folder));
@@ -254,7 +255,7 @@ fn timed_checks(code: &str, bans_comparisons: bool) -> Vec<usize> {
 }
 
 #[test]
-fn timed_checks_are_found_across_lines() {
+fn assertions_on_elapsed_time_are_detected_even_across_several_lines() {
     assert_eq!(timed_checks("assert!(\n    began.elapsed() < LIMIT\n);", false), [2]);
     assert_eq!(timed_checks("assert!(done);\nshow(began.elapsed());", true), [0; 0]);
     let compared = "let late = began.elapsed() > LIMIT;\nlet early = LIMIT > began.elapsed();";

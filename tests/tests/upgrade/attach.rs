@@ -9,10 +9,11 @@ use nix::sys::socket::{
     AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, socket,
 };
 
-/// Like [`endpoints::plug`], but avoids a race in version 0.1.0.
+/// Like [`endpoints::plug`], but avoids a race in netnode 0.1.0.
 ///
-/// That version's netlink sockets reuse the process ID as their port ID, so closing one socket can delete the DNS
-/// redirect of the next. While this function occupies that ID, the kernel assigns random IDs instead.
+/// That version's netlink sockets all get the daemon's process ID as their port ID, so closing one socket can delete
+/// the DNS redirect that the next socket has installed. This function binds a placeholder socket to that port ID, so
+/// that the kernel assigns random IDs to the daemon's sockets instead.
 pub(crate) async fn plug(
     node: &Node,
     network: &str,

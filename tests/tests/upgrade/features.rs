@@ -1,4 +1,4 @@
-//! Features that every host must support are refused while a host runs a released version that lacks them.
+//! Tests that features which need support on every host are refused while any host runs an older release without them.
 
 use anyhow::{Result, ensure};
 use netdb_tests::{cluster::Cluster, hosts::Hosts, node::Node, wait::until};
@@ -69,7 +69,7 @@ async fn upgrade(Releases { released, current }: Releases) -> Result<()> {
     Ok(())
 }
 
-/// One command for each feature.
+/// Returns one `netdbctl` command for each feature that requires all hosts to be upgraded.
 fn commands() -> [String; 2] {
     [&format!("{CREATE} one"), "policy egress shop db none"].map(str::to_owned)
 }

@@ -24,11 +24,11 @@ use crate::{
     streams,
 };
 
-/// The interval between a client's writes, lookups or requests. With less, five unoptimised daemons saturate
-/// two cores.
+/// The interval between a client's writes, lookups or requests. With a shorter interval, five unoptimised daemons
+/// saturate two cores.
 pub(crate) const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
-/// A host's routing mesh tunnel is recreated when it is upgraded. Packets lost in these milliseconds are
-/// retransmitted after a second, which this timeout must allow for.
+/// The timeout of one request. It must allow for a TCP retransmission after one second, because upgrading a host
+/// recreates the tunnel that carries traffic to published ports, which drops packets for a few milliseconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a busy host may take to update its packet filter after receiving a row.
 const APPLY_TIME: Duration = Duration::from_secs(1);
@@ -109,8 +109,8 @@ impl Load {
         }
     }
 
-    /// Allows the routing mesh to refuse new connections from `since` until the hosts have applied the rows
-    /// that they hold now.
+    /// Tolerates refused connections to published ports, from `since` until `APPLY_TIME` from now, by when the hosts
+    /// have applied their current rows.
     pub(crate) fn allow_mesh_refusals(&mut self, since: Instant) {
         self.mesh_gaps.push(since..Instant::now() + APPLY_TIME);
     }

@@ -39,14 +39,14 @@ const RELEASED: &str = "NETDB_RELEASED";
 /// If this environment variable is set, the cluster first switches to the highest protocol version that the released
 /// programs support.
 const FINISHED: &str = "NETDB_RELEASED_FINISHED";
-/// Releases that support this protocol version also support the routing mesh's ingress ports. An older release
-/// closes these ports when it starts, possibly before the other hosts have stopped using them.
+/// The first protocol version whose releases support the routing mesh's ingress ports. A host that is downgraded to an
+/// older release closes these ports when it starts, possibly before the other hosts have stopped using them.
 const INGRESS_PORTS_SINCE: u8 = 4;
 
 #[test]
 fn a_cluster_survives_a_rolling_upgrade_and_rollback() {
     let Some(both) = releases("a_cluster_survives_a_rolling_upgrade_and_rollback") else { return };
-    // The runtime's threads inherit this thread's namespaces.
+    // Create the runtime only after entering the test's namespaces, so that its worker threads inherit them.
     let runtime = Runtime::new().unwrap();
     runtime.block_on(async {
         let mut site = Site::new(both).await;
@@ -55,7 +55,7 @@ fn a_cluster_survives_a_rolling_upgrade_and_rollback() {
         }
         let same = replace_all(&mut site, 1, "restarted as they are", false).await;
         let rounds = [("upgraded", true), ("taken back", false), ("upgraded again", true)];
-        // Each round takes more than a minute.
+        // A short test run makes only the first round of upgrades, because each round takes more than a minute.
         for (round, (what, is_new)) in (2..).zip(rounds).take(few_or_many(1, rounds.len())) {
             let outcome = replace_all(&mut site, round, what, is_new).await;
             assert!(outcome.failed() <= same.failed(), "{outcome:?}\nbeside {same:?}");
@@ -90,8 +90,8 @@ async fn replace_all(site: &mut Site, round: usize, what: &str, is_new: bool) ->
             load.allow_mesh_refusals(started);
         }
         versions::check(site).await;
-        // Exercise this host together with the next host to be switched, which still runs the other release except in
-        // the last step.
+        // Run everyday operations between this host and the next host to be switched. Except in the last step, that
+        // host still runs the other release.
         uses::all(site, place, (place + 1) % HOSTS, round).await;
         let is_mixed = [true, false].iter().all(|release| site.is_new.contains(release));
         if is_mixed && place == HOSTS / 2 {

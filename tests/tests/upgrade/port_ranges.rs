@@ -40,7 +40,7 @@ async fn go_back(Releases { released, current }: Releases) -> Result<()> {
 
     replace(old, released).await?;
     shows(old, "endpoint ls --json", "5060:5060/tcp").await?;
-    // The first release has no protocol versioning.
+    // The first release has no protocol versioning, so this request fails there, which counts as lacking port ranges.
     if old.client().upgrade().await.is_ok_and(|told| told.speaks >= RANGES_SINCE) {
         shows(old, "service inspect turn", RANGE).await?;
         shows(old, "endpoint ls --json", "10000-20000:10000-20000/udp").await?;

@@ -42,7 +42,7 @@ const PORTS: [(u16, u16); 2] = [(8080, 80), (8081, 81)];
 const OWN_PORT: u16 = 9090;
 /// Where netnode listens.
 const NODE_PORT: u16 = 7117;
-/// A gossip scope for user-defined tables.
+/// The name of the gossip scope (a group of nodes that replicate tables) that holds the test's own tables.
 pub(crate) const SCOPE: &str = "app";
 /// Tables that the released programs don't write. Their rows appear when a host is upgraded, and disappear when it is
 /// downgraded.
@@ -77,10 +77,10 @@ pub(crate) struct Site {
     pub(crate) protocol: (u8, u8),
     /// One client container per host.
     pub(crate) clients: Vec<PathBuf>,
-    /// Addresses of the containers that serve, in order.
+    /// The addresses of the server containers that back the service, in order.
     pub(crate) backends: Vec<Ipv4Addr>,
     pub(crate) vip: Ipv4Addr,
-    /// Scopes of the networks of containers.
+    /// The names of the gossip scopes that replicate the state of the container networks.
     networks: Vec<String>,
 }
 
@@ -134,7 +134,7 @@ impl Site {
         let known = cluster.nodes[0].client().networks().await.unwrap();
         let networks = known.into_iter().filter(|n| n.driver == "overlay").map(|n| n.id).collect();
         let (is_new, excused) = ([false; HOSTS], [0; HOSTS]);
-        // The first release has no protocol versioning.
+        // The first release has no protocol versioning, so this request fails there. Assume version 1 in that case.
         let told = cluster.nodes[0].client().upgrade().await;
         let protocol = told.map_or((1, 1), |told| (told.protocol, told.speaks));
         let site = Self {
@@ -164,7 +164,8 @@ impl Site {
         PORTS.map(|(_, target)| (self.vip, target).into())
     }
 
-    /// Like `by_vip`, but the published ports of a host.
+    /// Returns the address of host `place` with each of the two published ports: for short requests, and for long-lived
+    /// connections.
     pub(crate) fn by_host(&self, place: usize) -> [SocketAddr; 2] {
         PORTS.map(|(published, _)| (self.hosts.hosts[place].address, published).into())
     }
@@ -270,8 +271,8 @@ impl Site {
     fn check_log(&self, place: usize) {
         let node = &self.cluster.nodes[place];
         let log = node.log();
-        // Known bug: released programs run a self-check 15 s after starting, and blame a firewall if a peer happens to
-        // be restarting.
+        // Ignore a known bug: released versions run a self-check 15 s after starting, and log that a firewall blocks a
+        // peer if that peer happens to be restarting.
         let wordings = ["can't be reached by TCP port", "cannot be reached on TCP port"];
         let is_known_bug =
             |line: &str| !self.is_new[place] && wordings.iter().any(|it| line.contains(it));

@@ -32,39 +32,39 @@ const FLAGS: &[&str] = &["--key-retire-after", "1s", "--key-rotation", "never"];
 const ROTATIONS: u64 = 1;
 
 #[test]
-fn state_written_by_2d38d57_loads_completely() {
+fn state_written_by_release_2d38d57_loads_completely() {
     opens_whole(
-        "state_written_by_2d38d57_loads_completely",
+        "state_written_by_release_2d38d57_loads_completely",
         include_bytes!("state-2d38d57.tar.gz"),
     );
 }
 
 #[test]
-fn state_written_by_ede4904_loads_completely() {
+fn state_written_by_release_ede4904_loads_completely() {
     opens_whole(
-        "state_written_by_ede4904_loads_completely",
+        "state_written_by_release_ede4904_loads_completely",
         include_bytes!("state-ede4904.tar.gz"),
     );
 }
 
 #[test]
-fn state_written_by_ede4904_at_protocol_3_loads_completely() {
+fn state_written_by_release_ede4904_at_protocol_3_loads_completely() {
     let state = include_bytes!("state-ede4904-protocol-3.tar.gz");
-    opens_whole("state_written_by_ede4904_at_protocol_3_loads_completely", state);
+    opens_whole("state_written_by_release_ede4904_at_protocol_3_loads_completely", state);
 }
 
 #[test]
-fn state_written_by_220cd37_loads_completely() {
+fn state_written_by_release_220cd37_loads_completely() {
     opens_whole(
-        "state_written_by_220cd37_loads_completely",
+        "state_written_by_release_220cd37_loads_completely",
         include_bytes!("state-220cd37.tar.gz"),
     );
 }
 
 #[test]
-fn state_written_by_9c27499b_loads_completely() {
+fn state_written_by_release_9c27499b_loads_completely() {
     opens_whole(
-        "state_written_by_9c27499b_loads_completely",
+        "state_written_by_release_9c27499b_loads_completely",
         include_bytes!("state-9c27499b.tar.gz"),
     );
 }
@@ -100,7 +100,8 @@ fn opens_whole(test: &str, state: &[u8]) {
     });
 }
 
-/// Checks the state that both nodes share.
+/// Checks that `node` has the same cluster-wide state as the old release reported. `said_by_old` is the directory with
+/// that release's `netdbctl` output.
 async fn is_whole(node: &Node, said_by_old: &Path) {
     let rows = node.client().rows(&Table::cluster("conf", "flags").query()).await.unwrap();
     let same = |row: &Row| (row.key.clone(), row.value.clone(), row.dot.clone(), row.stamp_us);
@@ -120,7 +121,8 @@ async fn is_whole(node: &Node, said_by_old: &Path) {
         // The container `web` was running when the state was archived but doesn't exist here, so ignore the note about
         // it.
         for policy in &mut policies {
-            // Release 0.2.0 reports no status.
+            // The archived output of release 0.2.0 has no `status` field, so check the status separately and clear it
+            // before comparing.
             assert_eq!(std::mem::take(&mut policy.status), Policy::UNUSED);
             policy
                 .notes

@@ -20,8 +20,8 @@ use crate::{
 /// Bytes of payload of a ping.
 const PAYLOAD: usize = 56;
 
-/// Rotates the keys, then creates and removes containers, networks and services on two hosts, and checks that each host
-/// sees the other's.
+/// Rotates the cluster keys, then creates and removes containers, networks and services on the hosts `one` and `other`.
+/// Checks that each host sees what the other has created.
 pub(crate) async fn all(site: &Site, one: usize, other: usize, round: usize) {
     let rotate = ["keys", "rotate", "--wait"];
     site.cluster.nodes[one].netdbctl(&rotate).await.unwrap().succeeded().unwrap();
@@ -30,7 +30,8 @@ pub(crate) async fn all(site: &Site, one: usize, other: usize, round: usize) {
     moves(site, [other, one], round).await;
     let [here, there] = [one, other].map(|place| &site.cluster.nodes[place]);
     for node in [here, there] {
-        // Inspecting a network queries all peers for their use of it, and every peer must answer.
+        // Inspecting a network asks every peer how it uses the network. No peer may fail to answer, whichever release
+        // it runs.
         let detail = node.client().network(NETWORK).await.unwrap();
         assert_eq!(detail.silent, [], "{}", node.name());
         let backends = node.client().service(SERVICE).await.unwrap().backends;
@@ -62,8 +63,8 @@ pub(crate) async fn joins(site: &Site) {
         until("it knows the networks", async || Ok(node.client().network(NETWORK).await?))
             .await
             .unwrap();
-        // Skip this for the old release: version 2d38d57 can miss the end of its initial sync, and then allocates no
-        // address.
+        // Start containers only if the joining host runs the new release. Release 2d38d57 can miss the end of its
+        // initial sync, and then allocates no address.
         if is_new {
             on_nodes(site, NETWORK, [&node, by]).await;
         }
@@ -102,7 +103,8 @@ async fn moves(site: &Site, [from, to]: [usize; 2], round: usize) {
     let name = format!("moves-{}", old.name());
     let [before, after] = ["before", "after"].map(|when| format!("{name}-{when}"));
     let [before, after] = [before, after].map(|name| site.hosts.namespaces.make(&name).unwrap());
-    // Use a fresh address: with version 2d38d57, peers cache the MAC of the previous owner.
+    // Use an address that no container has had before, because with release 2d38d57 peers keep the MAC address of the
+    // previous container in their caches.
     let address = format!("{FIXED_PREFIX}.{}", round * 40 + from * HOSTS + to);
     let wanted = AttachEndpoint {
         network: NETWORK.into(),
@@ -121,7 +123,8 @@ async fn moves(site: &Site, [from, to]: [usize; 2], round: usize) {
         let answers = answers(client, fixed.into(), PAYLOAD).unwrap();
         assert!(answers, "{name} at {address} on {}", new.name());
     }
-    // The first host learns of the move only from the new row, so the row must stay until then.
+    // Wait until the old host has released the endpoint before removing it. That host learns of the move only from the
+    // row that the new host has published.
     until("its first host has given it up", async || {
         let left = old.client().endpoints().await?;
         ensure!(left.iter().all(|endpoint| endpoint.name != name), "{left:?}");
@@ -139,7 +142,7 @@ async fn containers(site: &Site, network: &str, places: [usize; 2]) {
     on_nodes(site, network, places.map(|place| &site.cluster.nodes[place])).await;
 }
 
-/// A new container on each of two hosts: they find and reach each other.
+/// Starts a container on each of the two nodes, and checks that they resolve and reach each other.
 async fn on_nodes(site: &Site, network: &str, nodes: [&Node; 2]) {
     let mut plugged: Vec<(&Node, String, PathBuf, _)> = Vec::new();
     for node in nodes {

@@ -13,13 +13,13 @@ use crate::{
     uses,
 };
 
-/// The last version that the current release speaks.
+/// The highest protocol version that the current release supports.
 const LATEST_PROTOCOL: u8 = 6;
 /// The exit code of netdbctl when the cluster is not ready for the next version.
 const EXIT_CONFLICT: i32 = 5;
 /// The index of the host that returns with the old release after the upgrade is finished.
 const LATE_HOST: usize = 2;
-/// The rows of a host that announced a restart stay visible for a minute.
+/// How long to wait for the rows of a host that has announced a restart to expire. They stay visible for a minute.
 const ROW_EXPIRY_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Checks that every upgraded host lists the hosts that still need an upgrade.
@@ -54,7 +54,7 @@ pub(crate) async fn check(site: &Site) {
             );
         }
         if !old.is_empty() && site.protocol.0 == site.protocol.1 {
-            // Finishing is refused while it would exclude a running host.
+            // `upgrade finish` must be refused while a running host doesn't support the new protocol version.
             node.netdbctl(&["upgrade", "finish"])
                 .await
                 .unwrap()
@@ -83,7 +83,8 @@ pub(crate) async fn finish(site: &mut Site) {
     }
     uses::all(site, 0, 1, HOSTS).await;
     if site.protocol.1 == LATEST_PROTOCOL {
-        // The released programs speak this version too, so no host can be left out.
+        // The old release supports the latest protocol version too, so a downgraded host would not be excluded. Skip
+        // that part of the test.
         return site.check().await;
     }
     let (old, new) = (site.binaries(false), site.binaries(true));
@@ -92,7 +93,8 @@ pub(crate) async fn finish(site: &mut Site) {
     late.set_binaries(old);
     late.start().await.unwrap();
     let (name, node) = (late.name().to_owned(), &site.cluster.nodes[0]);
-    // Until the other hosts detect the downgrade, their startup checks only see a host that doesn't answer over UDP.
+    // Tolerate this log message. Until the other hosts detect the downgrade, their startup checks report the downgraded
+    // host as reachable over TCP but not over UDP.
     site.expected_fault = Some(format!("host {name} can be reached on TCP port"));
     until_in(ROW_EXPIRY_TIMEOUT, &format!("{name} is said to be left out"), async || {
         let warnings = node.client().status().await?.warnings;

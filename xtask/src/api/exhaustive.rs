@@ -1,5 +1,5 @@
-//! The public types that programs can construct or match completely. A new field or variant in such a type stops those
-//! programs from compiling, and a new private field does not even show in `docs/api.txt`.
+//! Lists the exhaustive public types, which downstream code can construct or match without a wildcard. Adding a field
+//! or variant to such a type breaks that code, and a new private field would not even show in `docs/api.txt`.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ pub(super) fn list(library: &str, json: &Value) -> BTreeSet<String> {
     let fields = |of: &Value, kind: &str| -> Option<String> {
         let kind = of.pointer(&format!("/inner/{kind}/kind")).filter(|_| is_exhaustive(of))?;
         match (kind.get("tuple"), kind.get("plain").or_else(|| kind.get("struct"))) {
-            // A private field of a tuple is `null`.
+            // Rustdoc's JSON lists a private field of a tuple struct as `null`.
             (Some(ids), _) => names(ids),
             (_, Some(body)) if body.get("has_stripped_fields")? == true => None,
             (_, Some(body)) => names(body.get("fields")?),
@@ -42,7 +42,8 @@ pub(super) fn list(library: &str, json: &Value) -> BTreeSet<String> {
     lines
 }
 
-/// Describes each line of the released list that is missing from the current list.
+/// Describes each breaking change: every exhaustive type in the `released` list that has changed or is missing in the
+/// `current` list.
 pub(super) fn breaks(released: &str, current: &BTreeSet<String>) -> Vec<String> {
     let lines = released.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let describe = |line: &str| {
@@ -81,7 +82,7 @@ mod tests {
         pub enum Message { Ping, Rows { count: u8 } }
         #[non_exhaustive] pub enum Error { Full(u8), #[non_exhaustive] Busy { since: u8 } }";
 
-    /// The list for this source code, by the real rustdoc.
+    /// Runs the real rustdoc on `source`, and returns the list of its exhaustive types.
     fn list_of(source: &str) -> BTreeSet<String> {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join("sample.rs"), source).unwrap();

@@ -1,6 +1,7 @@
-//! Reference figures: measurements of other implementations, with their conditions.
+//! Measurements of other implementations, with the conditions under which they were taken, for comparison with
+//! netnode's results.
 //!
-//! This program measured none of them.
+//! These values are constants; xtask measured none of them.
 
 use super::figure::Figure;
 
@@ -30,8 +31,9 @@ const fn serf(figure: Figure, median: u64) -> Anchor {
 
 const MS: u64 = 1_000;
 
-/// `NetworkDB` (moby master, August 2026) in virtual time with 1 ms one-way delay: the median, and the 99th
-/// percentile or maximum. Its partition lasted 60 s. The figures that it lacks are from serf.
+/// Reference results of Docker's `NetworkDB` (moby master, August 2026), measured in virtual time with a one-way delay
+/// of 1 ms and a partition of 60 s. Each has the median, and the 99th percentile or maximum. Metrics that are
+/// unavailable for `NetworkDB` come from serf instead.
 const ANCHORS: &[Anchor] = &[
     anchor(Figure::Create, 5, 0, 159 * MS, Some(383 * MS)),
     anchor(Figure::Create, 10, 0, 304 * MS, Some(539 * MS)),
@@ -54,12 +56,13 @@ const ANCHORS: &[Anchor] = &[
     anchor(Figure::Heal, 25, 0, 16_400 * MS, Some(30_000 * MS)),
     anchor(Figure::IdleBytes, 50, 0, 166, None),
     anchor(Figure::IdleBytes, 200, 0, 202, None),
-    // NetworkDB runs inside dockerd, so its own memory and CPU time are unknown.
+    // Use serf's values here, because NetworkDB runs inside dockerd, so its own memory and CPU time can't be measured.
     serf(Figure::IdleCpu, 2_000),
     serf(Figure::IdleMemory, 15_518_924),
 ];
 
-/// The reference for this figure and loss with the nearest number of nodes.
+/// Returns the reference result for this metric and loss rate that was measured with the cluster size closest to
+/// `nodes`.
 pub(crate) fn nearest(figure: Figure, nodes: usize, loss: u8) -> Option<Anchor> {
     let same = ANCHORS.iter().filter(|anchor| anchor.figure == figure && anchor.loss == loss);
     same.min_by_key(|anchor| anchor.nodes.abs_diff(nodes)).copied()

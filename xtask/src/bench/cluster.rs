@@ -39,7 +39,8 @@ const SIMULATION_BUDGET: Duration = Duration::from_secs(80);
 const SHUTDOWN_BUDGET: Duration = Duration::from_secs(10);
 /// The argument that indicates to the child process that it has its own namespace.
 const ISOLATED_ARG: &str = "apart";
-/// Weights for dividing the time between loss rates. The lossless run has more to measure.
+/// The relative shares of the time budget for the run without packet loss and for each run with loss. The lossless run
+/// gets more, because it has more to measure.
 const LOSSLESS_SHARE: u32 = 3;
 const LOSSY_SHARE: u32 = 2;
 
@@ -129,7 +130,8 @@ pub(super) fn measure_programs(programs: Programs, nodes: u16, stages: &[Stage])
     real(&options, 0, LIMIT, netns::missing().as_deref())
 }
 
-/// The share of the remaining time that the next loss rate gets.
+/// Returns how much of the remaining time budget `left` goes to the next benchmark run. There is one run per packet
+/// loss rate, and `done` runs have finished.
 fn share(options: &Options, done: usize, left: Duration) -> Duration {
     let weight = |loss: &u8| if *loss == 0 { LOSSLESS_SHARE } else { LOSSY_SHARE };
     let ahead = options.loss.get(done..).unwrap_or_default();
@@ -237,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn the_remaining_time_is_divided_among_the_remaining_runs() {
+    fn the_benchmarks_time_budget_is_split_among_the_loss_rates_still_to_measure() {
         let options = parsed(&["--loss", "0,5,20"]).unwrap();
         let left = Duration::from_secs(700);
         assert_eq!(share(&options, 0, left), Duration::from_mins(5));

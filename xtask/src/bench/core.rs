@@ -37,7 +37,7 @@ struct Timed {
     /// Criterion's ID, as `group/name`.
     id: &'static str,
     words: &'static str,
-    /// The number of operations in one round.
+    /// The number of operations in one Criterion iteration.
     each: f64,
     aim: Target,
 }
@@ -187,7 +187,7 @@ fn figure(timed: &Timed) -> Result<Figure> {
     Ok(Figure { what: timed.words.to_owned(), measured, unit: "ns", aim })
 }
 
-/// The median time of a round, in nanoseconds.
+/// Reads the median time of one iteration of the Criterion benchmark `id`, in nanoseconds.
 fn median(id: &str) -> Result<f64> {
     let path = target_dir().join("criterion").join(id).join("new/estimates.json");
     let text = fs::read_to_string(&path).with_context(|| format!("reading {}", path.display()))?;
@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missed_target_is_marked_in_the_table() {
+    fn a_missed_performance_target_is_marked_in_the_results_table() {
         let figure = |measured, aim| Figure { what: "x".into(), measured, unit: "ns", aim };
         let figures = [figure(1_000.0, Some(500.0)), figure(1.0, Some(2.0)), figure(2e6, None)];
         assert_eq!(figures.each_ref().map(Figure::is_held), [false, true, true]);
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn every_relative_target_refers_to_an_existing_benchmark() {
+    fn every_target_defined_as_a_ratio_to_another_benchmark_names_an_existing_one() {
         for timed in TIMED {
             if let Target::Times(_, other) = timed.aim {
                 assert!(TIMED.iter().any(|timed| timed.id == other), "{other}");

@@ -48,10 +48,10 @@ pub(crate) struct Options {
     /// Also measure Docker Swarm's overlay, for comparison (needs root and dockerd)
     #[arg(long)]
     swarm: bool,
-    /// Endpoints on the full host; a bridge has at most 1,023 ports
+    /// Number of endpoints for the measurement of a heavily loaded host; a bridge has at most 1,023 ports
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u16).range(100..=1_000))]
     crowd: u16,
-    /// Only compare a full host with an empty one
+    /// Only compare a host that has many endpoints with an empty one
     #[arg(long, conflicts_with = "swarm")]
     only_crowd: bool,
     #[command(flatten)]
@@ -132,7 +132,8 @@ impl Testbed {
         Ok(lines)
     }
 
-    /// Delays, round trips and throughput from one host to another.
+    /// Measures how soon endpoint changes take effect on another host, and the round-trip time and throughput between
+    /// two hosts.
     async fn between_hosts(&mut self, options: &Options) -> Result<Vec<Line>> {
         eprintln!("{} endpoints come and go", options.rounds);
         let mut lines = delays::measure(self, options.rounds).await?;
@@ -156,7 +157,8 @@ impl Testbed {
         Ok(lines)
     }
 
-    /// The underlay between the first two hosts, and the overlay between their sandboxes.
+    /// Returns the two paths to compare: the underlay between the first two hosts, and the overlay between their
+    /// sandboxes.
     fn layers(&self) -> Result<Layers> {
         let host = |place: usize| self.hosts.hosts.get(place).context("there is this host");
         let ((from, _), (to, endpoint)) = (self.sandbox(0)?, self.sandbox(1)?);

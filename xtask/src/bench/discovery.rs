@@ -28,7 +28,8 @@ pub(super) const ABOUT: &str =
     "how soon Traefik routes to a container on another host, beside Traefik on one Docker";
 
 const BRIDGE: &str = "plain";
-/// Traefik applies at most one change in two seconds, so each round starts after that time.
+/// The pause before each round. It exceeds Traefik's throttle, which applies at most one configuration change every two
+/// seconds.
 const THROTTLE_PAUSE: Duration = Duration::from_millis(2500);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -91,7 +92,8 @@ pub(super) async fn measure(rounds: u16) -> Result<Vec<Line>> {
     Ok(lines)
 }
 
-/// Compares two series. Their first rounds have cold caches.
+/// Builds a results line that compares netnode's times with those on a single Docker engine. Discards the first sample
+/// of each, which runs with cold caches.
 fn line(what: &'static str, ours: &[Duration], theirs: &[Duration]) -> Line {
     let of =
         |times: &[Duration]| Line::of(what, Unit::Microseconds, times.get(1..).unwrap_or_default());

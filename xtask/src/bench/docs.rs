@@ -28,7 +28,8 @@ const SOURCE: &str = "docs/internals/figures.json";
 const PAGES: [&str; 3] =
     ["README.md", "docs/internals/performance.md", "docs/reference/comparison.md"];
 
-/// A name, a command in which `DIR` is the directory of the shipped programs, and the parser of its output.
+/// A benchmark's name, its command line, and the function that parses its output. In the command line, `DIR` stands for
+/// the directory with the release builds of the programs.
 type Benchmark = (&'static str, &'static str, fn(&str) -> Result<Figures>);
 
 const BENCHMARKS: [Benchmark; 13] = [
@@ -106,11 +107,12 @@ fn measure((name, line, parse): Benchmark, programs: &Programs) -> Result<Figure
         script => Command::new(root().join(script)),
     };
     command.args(words.map(|word| if word == "DIR" { programs.directory() } else { word.into() }));
-    // The packaged service has this setting.
+    // Limit malloc arenas as the packaged systemd service does, so that the results match a real installation.
     command.env("MALLOC_ARENA_MAX", "2");
     let output = target_dir().join(format!("bench-docs-{name}.txt"));
     let status = build_shell().run(command.stdout(File::create(&output)?));
-    // Some benchmarks fail if they miss a target. Their figures are published too, if they are complete.
+    // Some benchmarks exit with an error when they miss a performance target. Use their results anyway, as long as no
+    // value is missing from the output.
     let figures = parse(&fs::read_to_string(&output)?);
     figures
         .and_then(|figures| tables::select(name, &figures))

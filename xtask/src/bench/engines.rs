@@ -95,7 +95,7 @@ pub(super) async fn start_hosts(count: u8) -> Result<Engines> {
 }
 
 pub(super) async fn measure(rounds: u16) -> Result<Vec<Line>> {
-    // Two for netnode, two for swarm.
+    // Start four hosts: two for the netnode network, and two for the Swarm overlay.
     let mut engines = start_hosts(4).await?;
     serve_nxdomain(&engines.hosts.add()?)?;
     let [one, two, three, four] = &engines.machines[..] else { bail!("four hosts") };
@@ -108,7 +108,7 @@ pub(super) async fn measure(rounds: u16) -> Result<Vec<Line>> {
         eprintln!("round {round} of {rounds}");
         let name = format!("r{round}");
         let (own, other) = (near.see(two, &name).await?, far.see(four, &name).await?);
-        // The first round has cold caches.
+        // Discard the first round, because it runs with cold caches.
         if round > 0 {
             ours.add(own);
             theirs.add(other);
@@ -180,7 +180,8 @@ impl Watcher {
         Ok(Self { network, sandbox: format!("/proc/{init}/root{key}").into() })
     }
 
-    /// Starts a container on another host, and stops it again.
+    /// Starts the container `name` on the host `on`, and stops it again. Returns how long it took to become resolvable,
+    /// reachable, and finally unresolvable from the observing container.
     async fn see(&self, on: &Machine, name: &str) -> Result<ContainerTimes> {
         let began = Instant::now();
         let run = ["run", "--detach", "--name", name, "--network", self.network, IMAGE];

@@ -51,19 +51,20 @@ pub(crate) enum Figure {
 pub(crate) struct Summary {
     pub(crate) count: usize,
     pub(crate) median: u64,
-    /// `None` with fewer than 100 samples.
+    /// The 99th percentile; `None` with fewer than 100 samples.
     pub(crate) p99: Option<u64>,
     pub(crate) max: u64,
 }
 
-/// The limit for a median.
+/// A performance target: the upper limit for the median of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) at_most: u64,
     pub(crate) words: &'static str,
 }
 
-/// The source of a figure in the simulator: a scenario, and the name of a time or number in its report.
+/// Where the simulator reports the equivalent of a metric: the scenario to run, and the name of the measurement in its
+/// report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Simulated {
     pub(crate) scenario: &'static str,
@@ -163,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_figure_is_listed_once_and_in_order() {
+    fn the_list_of_all_benchmark_metrics_is_sorted_and_has_unique_labels() {
         assert!(Figure::ALL.is_sorted());
         let mut words: Vec<_> = Figure::ALL.iter().map(|figure| figure.words()).collect();
         words.sort_unstable();

@@ -60,7 +60,7 @@ impl Line {
         Self { aim: Some(Target::AtLeast(figure)), ..self }
     }
 
-    /// Whether the target is reached, or there is none.
+    /// Whether the measurement meets its target. True if it has no target.
     pub(super) fn is_held(&self) -> bool {
         self.aim.is_none_or(|aim| match aim {
             Target::AtMost(most) => self.median <= most,
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_figure_reports_whether_its_target_is_met() {
+    fn a_benchmark_result_line_shows_whether_its_target_is_met() {
         let times = [1, 2, 30].map(Duration::from_millis);
         let line = Line::of("x", Unit::Microseconds, &times).aim(10_000.0);
         assert_eq!((line.median, line.tail), (2_000.0, 30_000.0));

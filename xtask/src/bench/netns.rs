@@ -26,7 +26,8 @@ const USERNS_SYSCTLS: [(&str, &str); 3] = [
     ("user.max_user_namespaces", "10000"),
 ];
 
-/// Counts packets, then drops some at random; `left` and `right` are the two sides of a partition.
+/// The nftables ruleset that injects faults. It has counters for passing and dropped packets, and the address sets
+/// `left` and `right` for the two sides of a partition.
 const RULES: &str = "\
 add table inet bench
 add counter inet bench passing
@@ -81,7 +82,8 @@ fn refused(root: bool, value: impl Fn(&str) -> Option<String>) -> String {
     if root {
         return format!("{told}: a container has to be started with `docker run --privileged`");
     }
-    // The last setting is a count rather than a switch, so only the value 0 forbids namespaces.
+    // Only a one-digit value counts as forbidding namespaces, because the last sysctl in `USERNS_SYSCTLS` is a limit
+    // rather than a switch, and any large limit allows them.
     let refuses = |setting: &str, allowing: &str| {
         value(setting).is_some_and(|value| value != allowing && value.len() == 1)
     };
@@ -129,7 +131,7 @@ impl Wire {
         nft("flush set inet bench left\nflush set inet bench right").await.map(drop)
     }
 
-    /// The numbers of packets that reached the rule and that it dropped.
+    /// Returns how many packets have reached the packet loss rule, and how many of them it has dropped.
     pub(crate) async fn counted(&self) -> Result<(u64, u64)> {
         let text = nft("list counters table inet bench").await?;
         let of = |name: &str| {
@@ -164,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_namespace_error_names_the_setting_to_change() {
+    fn the_error_for_forbidden_user_namespaces_names_the_sysctl_to_change() {
         let ubuntu = |setting: &str| {
             let value = if setting.starts_with("user.") { "96356" } else { "1" };
             Some(value.to_owned())

@@ -38,12 +38,14 @@ pub(super) const ABOUT: &str =
 
 /// The time limit, excluding the build.
 const LIMIT: Duration = Duration::from_mins(10);
-/// The targets: the relative cost of a connection, and the additional CPU time of an update.
+/// The maximum cost of a connection with policy rules, relative to one without. `UPDATE_TARGET_US` is the maximum
+/// additional CPU time of a rule update.
 const CONNECTION_TARGET_RATIO: f64 = 1.1;
 const UPDATE_TARGET_US: f64 = 500.0;
 /// The number of rules of each server.
 const SERVER_RULES: usize = 50;
-/// The size of each network, and how many of its containers are servers. One host has all 1,000 rules.
+/// The number of containers on each network. `SERVERS` of them are servers, which all run on one host, so that host has
+/// all 1,000 rules.
 const CONTAINERS: usize = 200;
 const SERVERS: usize = 20;
 /// The time that a host gets to receive and apply one change.
@@ -51,7 +53,8 @@ const UPDATE_TIME: Duration = Duration::from_millis(50);
 /// How long to measure the CPU cost of recording denied connections. The daemon's periodic reconciliation runs twice in
 /// that time.
 const RECORDS_TIME: Duration = Duration::from_secs(20);
-/// The service of all clients. It sorts after the other services, so its rule is evaluated last.
+/// The name of the service that all client containers belong to. It sorts after the other service names, so the rule
+/// that allows it is evaluated last.
 const CLIENTS: &str = "web";
 const PORT: u16 = 80;
 
@@ -225,7 +228,8 @@ impl Network<'_> {
         Ok(())
     }
 
-    /// Starts a server whose rules all have the same port, so that each rule needs a lookup of the client.
+    /// Starts a server container. All its policy rules use the same port, so that every rule has to look up the
+    /// client's address.
     async fn start_server(&self, number: usize) -> Result<(PathBuf, SocketAddr)> {
         let others = (1..SERVER_RULES)
             .map(|nth| format!("service{}", (number * SERVER_RULES + nth) % CONTAINERS));

@@ -23,7 +23,7 @@ pub(super) const ABOUT: &str =
     "the working tree next to the latest release: writes, idle CPU and memory";
 
 const STAGES: [Stage; 3] = [Stage::Idle, Stage::Create, Stage::Burst];
-/// The rows of the table: a figure, and the percentile of its samples.
+/// The rows of the comparison table, each as a metric and the percentile of its samples to compare.
 const ROWS: [(Figure, usize); 10] = [
     (Figure::Create, 50),
     (Figure::Create, 99),
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slower_working_tree_has_a_ratio_above_one() {
+    fn the_comparison_ratio_exceeds_one_if_the_working_tree_is_slower_than_the_release() {
         let samples = |times: [u64; 3]| Samples::from([(Figure::Create, times.to_vec())]);
         let table = compare(&samples([100, 200, 800]), &samples([300, 300, 400]));
         let ratios: Vec<_> = table.lines().filter_map(|line| line.rsplit(' ').next()).collect();

@@ -32,12 +32,14 @@ pub(super) const ABOUT: &str = "load balancing: rules of many services, connecti
 
 /// The time limit, excluding the build.
 const LIMIT: Duration = Duration::from_mins(10);
-/// Targets in microseconds: for adding or removing one backend, and until another host uses a new backend.
+/// The target time for adding or removing one backend, in microseconds. `FIRST_USE_TARGET_US` is the target time until
+/// another host uses a new backend.
 const CHANGE_TARGET_US: f64 = 1_000.0;
 const FIRST_USE_TARGET_US: f64 = 10_000.0;
 /// The target for loading many services: the maximum ratio of total CPU time to kernel CPU time.
 const LOAD_TARGET_RATIO: f64 = 1.5;
-/// The number of stream pairs, one direct and one to the virtual address.
+/// The number of throughput comparisons. Each has one TCP stream directly to the backend and one through the virtual
+/// IP.
 const PAIRS: u32 = 15;
 const SERVICE: &str = "served";
 /// How long a new backend may take to be used.
@@ -61,11 +63,11 @@ pub(crate) struct Options {
     apart: bool,
 }
 
-/// The measurements with one number of services.
+/// The cost of loading and changing the load-balancing rules, measured for a given number of services.
 #[derive(Deserialize)]
 struct Rules {
     load_us: Vec<f64>,
-    /// User and system CPU time in clock ticks, summed over all loads.
+    /// The user and system CPU time spent loading the rules, in clock ticks, summed over all repetitions.
     load_ticks: [u32; 2],
     change_us: Vec<f64>,
     memory_bytes: f64,
@@ -143,7 +145,7 @@ async fn on_hosts(testbed: &Testbed, options: &Options) -> Result<Vec<Line>> {
     let mut used = Vec::new();
     for round in 0..=options.rounds {
         let took = time_new_backend(testbed, vip, &format!("b{round}")).await?;
-        // The first round has cold caches.
+        // Discard the first round, because it runs with cold caches.
         used.extend((round > 0).then_some(took));
     }
     eprintln!("TCP streams by the virtual address, beside direct ones");
@@ -215,7 +217,8 @@ fn connected(from: &Path, to: SocketAddr) -> Result<Instant> {
     })?
 }
 
-/// Waits until connections reach the remaining backend.
+/// Listens on `backend`, and waits until a connection from `client` to the virtual IP succeeds. Returns the time of
+/// that connection.
 fn first_answer(client: &Path, vip: SocketAddr, at: &Path, backend: SocketAddr) -> Result<Instant> {
     let _listener = inside(at, || TcpListener::bind(backend))??;
     connected(client, vip)

@@ -44,7 +44,7 @@ pub(crate) struct Simulations {
     pub(crate) failed: Vec<String>,
 }
 
-/// Runs all scenarios that these figures come from.
+/// Runs the simulator scenarios that produce the equivalents of the given metrics.
 pub(crate) fn simulate(
     shell: &Shell,
     directory: &Path,
@@ -114,7 +114,8 @@ fn read(reports: &[Report]) -> Simulations {
 }
 
 impl Report {
-    /// Looks up a timing by name, or else a number, which is treated as a single sample.
+    /// Looks up a timing in the simulator's report by name. If there is none, looks up a plain number with that name,
+    /// and treats it as a single sample.
     fn get(&self, name: &str) -> Option<Times> {
         let number = |n: &u64| Times { count: 1, p50_us: *n, p99_us: *n, max_us: *n };
         self.times.get(name).copied().or_else(|| self.numbers.get(name).map(number))
@@ -136,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_of_several_runs_are_aggregated() {
+    fn results_of_several_simulator_runs_are_aggregated() {
         let slow = KILL.replace("\"p50_us\":20", "\"p50_us\":40").replace("30", "50");
         let other = KILL.replace("\"p50_us\":20", "\"p50_us\":25");
         let read = read(&reports(&[KILL.to_owned(), slow, other, IDLE.to_owned()]));
@@ -147,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_run_is_reported_and_excluded_from_the_figures() {
+    fn a_failed_simulator_run_is_reported_and_excluded_from_the_results() {
         let broken = KILL.replace("\"ok\":true,\"broken\":null", "\"ok\":false,\"broken\":\"x\"");
         let read = read(&reports(&[broken]));
         assert!(read.figures.is_empty());

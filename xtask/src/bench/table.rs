@@ -15,7 +15,7 @@ use crate::figures::{self, verdict};
 
 /// The number of nodes that the targets are for.
 const TARGET_NODES: usize = 25;
-/// The largest factor between real and simulated figures that needs no explanation.
+/// The largest factor by which a real and a simulated result may differ and still count as agreeing.
 const AGREES_WITHIN: f64 = 2.0;
 
 /// A measured figure, and what it is compared with.
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_row_shows_measurements_reference_and_target() {
+    fn a_results_row_shows_the_measurements_the_baseline_and_the_target() {
         let text = table(25, &runs());
         let line = |words: &str| {
             text.lines().find(|line| line.contains(words)).unwrap_or_default().to_owned()

@@ -22,7 +22,8 @@ use crate::process::{Scheduled, scheduled};
 
 /// The network that all nodes are attached to.
 pub(crate) const NETWORK: &str = "net";
-/// The profile that the simulator uses as well; the default of the test harness has shorter intervals.
+/// Run the nodes with the `lan` timing profile, which the simulator uses too. The test harness's default has shorter
+/// intervals.
 const FLAGS: &[&str] = LAN_PROFILE;
 /// The size of the IP and UDP headers, which the simulator counts too.
 const HEADERS: u64 = 28;
@@ -36,10 +37,11 @@ pub(crate) struct Measured {
     pub(crate) samples: BTreeMap<Figure, Vec<u64>>,
     /// The measurements that failed, and why.
     pub(crate) failed: Vec<String>,
-    /// For each stage, the increase of all nodes' counters, to help find the cause of a figure.
+    /// The increase of each counter during each benchmark stage, summed over all nodes, to help explain an unexpected
+    /// result.
     #[serde(default)]
     pub(crate) counters: BTreeMap<String, BTreeMap<String, u64>>,
-    /// Remarks on the conditions.
+    /// Notes on the conditions of the measurement, for the report.
     pub(crate) notes: Vec<String>,
 }
 
@@ -200,8 +202,8 @@ impl Testbed {
         Ok(())
     }
 
-    /// Starts stopped nodes and waits until all agree: every stage begins like this, even after a
-    /// failed one.
+    /// Restarts any stopped nodes, and waits until all nodes hold the same rows. Called before every benchmark stage,
+    /// so that a failed stage doesn't affect the next.
     pub(crate) async fn ready(&mut self) -> Result<()> {
         for node in &mut self.cluster.nodes {
             if node.pid().is_none() {

@@ -1,8 +1,7 @@
-//! Watches of one table on every node, with the arrival times of their events.
+//! Watches one table on every node, and records when each event arrives.
 //!
-//! Users get the same event streams from the control API. All of them end in this process, so one clock
-//! tells when the last node has shown a write. The figures include the cost of the API and of this
-//! program.
+//! These are the event streams that users get from the control API. All of them are read by this process, so a single
+//! clock measures when the last node has shown a write. The times include the overhead of the API and of this program.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,7 +39,7 @@ pub(crate) struct Watchers {
     tasks: JoinSet<()>,
 }
 
-/// The expected events: a node, and a word that identifies the event.
+/// The watch events to wait for, each as a node's index and a string that identifies the event.
 pub(crate) type Expected = BTreeSet<(usize, String)>;
 /// The first arrival time of each expected event.
 pub(crate) type Times = BTreeMap<(usize, String), Instant>;
@@ -63,7 +62,7 @@ impl Watchers {
         opened.context("a watch does not tell what is there")??;
         let tell = self.tell.clone();
         self.tasks.spawn(async move {
-            // If a watch breaks off, the wait for its events times out.
+            // Errors need no handling here: if a watch breaks, the caller's wait for its events times out.
             while let Ok(Some(event)) = watch.next().await {
                 let arrival = Arrival { watcher: place, at: Instant::now(), event };
                 if tell.send(arrival).await.is_err() {
@@ -79,7 +78,8 @@ impl Watchers {
         while self.told.try_recv().is_ok() {}
     }
 
-    /// Waits for all expected events; `words` returns the words that identify an event.
+    /// Waits until all `expected` events have arrived, and returns their arrival times. `words` maps a received event
+    /// to the strings that identify it in `expected`.
     pub(crate) async fn until(
         &mut self,
         mut expected: Expected,
@@ -105,7 +105,7 @@ impl Watchers {
     }
 }
 
-/// The latest of the selected times.
+/// Returns the latest arrival time among the events that the predicate `of` selects.
 pub(crate) fn last(times: &Times, of: impl Fn(&(usize, String)) -> bool) -> Result<Instant> {
     let found = times.iter().filter(|(what, _)| of(what)).map(|(_, at)| *at).max();
     found.context("nobody was told")

@@ -1,5 +1,5 @@
-//! Last stage: load balancing like that of Docker's swarm mode, without a manager. Web servers behind a
-//! virtual address and a port of every host, while a backend drains and a host dies.
+//! A demo stage that shows load balancing like that of Docker Swarm, but without a manager. It sends requests to web
+//! servers through a virtual IP and through a port published on every host, while a backend drains and a host dies.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -34,10 +34,10 @@ const TARGET: u16 = 80;
 const INSIDE: usize = 1000;
 /// The number of requests from outside to each host.
 const OUTSIDE: usize = 250;
-/// The backend that drains, and the one on the host that dies.
+/// The index of the backend that the demo drains. `KILLED` is the index of the backend whose host dies.
 const DRAINED: usize = 1;
 const KILLED: usize = 3;
-/// How long requests go on before and after an event.
+/// How long the demo sends requests before and after it drains a backend or kills a host.
 const LOAD_DURATION: Duration = Duration::from_secs(1);
 /// The time within which all nodes detect a dead host. Suspicion takes up to 2.5 s
 /// (docs/internals/convergence.md).

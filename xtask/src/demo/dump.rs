@@ -1,4 +1,5 @@
-//! Last stage on the loopback: a node that has written nothing shows the rows of its networks.
+//! The last demo stage that runs on the loopback interface. It prints the rows held by a node that has written none
+//! itself.
 
 use std::collections::BTreeMap;
 

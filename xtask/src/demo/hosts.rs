@@ -37,9 +37,9 @@ const SANDBOXES: usize = 2;
 const NETWORK: &str = "web";
 /// The payload of a ping, in bytes.
 const PAYLOAD: usize = 56;
-/// How long netnode is down, and how long the ping goes on after its restart.
+/// How long netnode stays down in the restart demo, and how long the ping continues after the restart.
 const RESTART_PAUSE: Duration = Duration::from_millis(500);
-/// The option that this program passes to itself in the namespaces.
+/// The command-line option with which xtask re-executes itself inside the new namespaces.
 pub(super) const OPTION: &str = "--apart";
 
 /// Runs the stages in a child process with new namespaces, and loads its results.
@@ -84,7 +84,7 @@ fn with_engines(report: &mut Report) -> Result<()> {
 
 async fn stage(report: &mut Report) -> Result<()> {
     report.begin("Containers on three hosts");
-    // The additional host is not part of the cluster.
+    // Create one extra host that stays outside the cluster, to act as an external client.
     let hosts = Hosts::new(HOSTS + 1)?;
     let binaries = Binaries::find()?;
     let members = hosts.hosts.get(..usize::from(HOSTS)).context("there are hosts")?;

@@ -28,15 +28,16 @@ pub(super) const SERVICE: &str = "web";
 const BACKENDS: &str = "tasks.web";
 /// The container that sends the queries, on the first host.
 const CLIENT: &str = "client";
-/// The host of each backend. The first two backends change, and the last one is on the host that dies.
+/// The index of each backend's host. The demo detaches and drains the first two backends, and kills the host of the
+/// last one.
 pub(super) const BACKEND_HOSTS: [usize; 4] = [1, 1, 0, 2];
 const DETACHED: usize = 0;
 const DRAINED: usize = 1;
 const KILLED: usize = 3;
-/// How often a backend is detached, and another one drained.
+/// The number of rounds in which the demo detaches one backend and drains another.
 const ROUNDS: usize = 5;
 
-/// The containers, for the next stage.
+/// The client and backend containers that this stage has created, which the load-balancing stage reuses.
 pub(super) struct Served {
     /// The container that sends requests.
     pub(super) client: PathBuf,
@@ -154,7 +155,7 @@ impl Names<'_> {
         Ok(found)
     }
 
-    /// Checks that the service resolves to exactly these backends.
+    /// Checks that the service's name resolves to the addresses of all backends except `gone`.
     fn all_but(&self, gone: Option<usize>, who: &str, report: &mut Report) -> Result<()> {
         let found = self.look_up(BACKENDS)?;
         let expected: Vec<IpAddr> = self.but(gone).into_iter().map(IpAddr::V4).collect();
@@ -231,7 +232,8 @@ impl Names<'_> {
         let node = self.cluster.nodes.get_mut(place).context("there is this node")?;
         let name = node.name().to_owned();
         let began = Instant::now();
-        // Take the link down too, because a container that still answered would stay in DNS.
+        // Take the host's link down as well as killing netnode, because a backend container that stayed reachable would
+        // remain in DNS.
         by_hand(&host.namespace, "ip link set eth0 down")?;
         node.kill()?;
         let gone = self.asker.wait(BACKENDS, move |found| found == left)?;

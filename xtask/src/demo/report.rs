@@ -42,7 +42,7 @@ impl Report {
         self.check(what, true, &show_time(time));
     }
 
-    /// Reports a condition that was waited for.
+    /// Records a passed check, for a condition that the caller has already waited for.
     pub(crate) fn held(&mut self, what: &str, found: &str) {
         self.check(what, true, found);
     }
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_failed_check_fails_the_report() {
+    fn a_single_failed_check_makes_the_whole_demo_fail() {
         let mut report = Report::default();
         report.took("a", Duration::from_millis(3));
         assert!(report.all_held());

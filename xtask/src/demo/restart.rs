@@ -33,8 +33,8 @@ pub(crate) async fn unnoticed(stage: &mut Stage) -> Result<()> {
     check_silence(stage, &logs)
 }
 
-/// The owner publishes its rows again and marks them complete; returns when all nodes hold the new rows
-/// and no others.
+/// Makes the restarted node publish its rows again and mark them complete. Returns when all nodes hold exactly the
+/// republished rows.
 pub(crate) async fn publish_again(stage: &Stage) -> Result<()> {
     let owner = stage.node(OWNER)?;
     stage.publish().await?;

@@ -103,7 +103,7 @@ async fn write(
     Ok(acknowledged)
 }
 
-/// The epoch and ID of the key that encrypts.
+/// Returns the epoch and ID of the primary cluster key, which encrypts outgoing packets.
 fn primary(keys: &Keys) -> Option<(u64, String)> {
     keys.keys.iter().find(|key| key.primary).map(|key| (key.epoch, key.id.clone()))
 }

@@ -45,7 +45,7 @@ impl Stage {
         network.members.iter().filter_map(|place| self.cluster.nodes.get(*place)).collect()
     }
 
-    /// The members of the network blue, except the owner of the services.
+    /// Returns the members of the demo network `blue`, except the node that owns the rows from `/etc/services`.
     pub(crate) fn watchers(&self) -> Vec<&Node> {
         let owner = self.cluster.nodes.get(OWNER).map(Node::name);
         self.members_of(BLUE).into_iter().filter(|node| Some(node.name()) != owner).collect()
@@ -56,7 +56,8 @@ impl Stage {
         Table::owner(BLUE.name, "services")
     }
 
-    /// Publishes all services from their owner, as it does after each start.
+    /// Writes all rows from `/etc/services` through the node that owns them, as is needed after each start of that
+    /// node.
     pub(crate) async fn publish(&self) -> Result<usize> {
         let rows = self.services.rows.iter().map(|(key, value)| (key.clone(), value.clone()));
         Self::table().load(self.node(OWNER)?.client(), rows).await

@@ -27,7 +27,8 @@ pub(super) const LANE: Lane = Lane {
 /// Raspberry Pi 5 uses 16 KiB pages.
 const MACHINES: [(&str, &str); 2] = [("cortex-a72", "arm64"), ("cortex-a76", "arm64-16k")];
 const BOOT_LIMIT_S: &str = "900";
-/// The last line of [`TEST_SCRIPT`]'s output. QEMU's exit status doesn't depend on the guest.
+/// The last line that [`TEST_SCRIPT`] prints on success. The lane looks for it, because QEMU's exit status doesn't
+/// reflect the guest's result.
 const PASSED: &str = "all steps passed";
 
 /// Creates `kernel` and `initrd` in `$OUT`. Of the kernel's modules, only those for virtual networks are included.

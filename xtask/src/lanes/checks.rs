@@ -65,7 +65,8 @@ pub(super) const CLIPPY: Lane = Lane {
         tools::component(shell, "clippy", "clippy")?;
         let mut clippy =
             cargo(["clippy", "--workspace", "--all-targets", "--features", fuzz::FEATURE]);
-        // Clippy links nothing, so the library need not exist. Naming one skips the build of libFuzzer's C++ sources.
+        // Point to a nonexistent libFuzzer library, which skips the build of libFuzzer's C++ sources. Clippy links
+        // nothing, so the file need not exist.
         clippy.env("CUSTOM_LIBFUZZER_PATH", "/nonexistent/libfuzzer.a");
         clippy.arg("--target-dir").arg(checks_dir());
         shell.run(clippy.args(["--", "-D", "warnings"]))?;

@@ -56,7 +56,8 @@ impl Debian {
 
     /// All files that were created, changed or deleted in the guest since boot.
     pub(super) fn changed_files(&self) -> Result<BTreeSet<String>> {
-        // The upper layer of its overlay file system, in the mount namespace of the boot script.
+        // The changed files are in the upper layer of the guest's overlay file system, which is visible only in the
+        // boot script's mount namespace.
         let folder = self.folder.path().display();
         let above = format!("/proc/{}/root{folder}/upper", self.boot.id());
         let mut find = Command::new("find");

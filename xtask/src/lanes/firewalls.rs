@@ -61,7 +61,7 @@ ip netns exec outside curl --silent --show-error --max-time 2 192.0.2.1:8080
 ip netns exec outside timeout 2 bash -c ': </dev/tcp/192.0.2.1/7940'
 netdbctl why job router:80
 netdbctl doctor";
-/// Succeeds if another port of the host is closed.
+/// A command that succeeds if the firewall blocks port 9000, which is neither published nor used by netnode.
 const CLOSED: &str = "! ip netns exec outside curl --silent --max-time 1 192.0.2.1:9000";
 
 fn run(shell: &Shell) -> Result<Verdict> {
@@ -113,7 +113,8 @@ async fn try_out(
     let printed = debian.run("netnode init")?;
     ensure!(printed.contains(&format!("{name} blocks TCP port 7940")), "{printed}");
     debian.run(advice)?;
-    // The rules must also cover networks that are created later.
+    // Create the networks only after the firewall was configured, to check that its rules also cover networks that are
+    // added later.
     debian.run(ATTACH)?;
     web::serve(&debian.path("/run/netns/shop"), 80, "shop")?;
     // The last step simulates a reboot: it keeps only the rules that the firewall manager has saved.

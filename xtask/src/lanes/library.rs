@@ -43,7 +43,8 @@ pub(super) const LANE: Lane = Lane {
 const PUBLISHED: [&str; 4] = ["netdb-gossip-core", "netdb-gossip", "netdb-core", "netdb-embedded"];
 const README: &str = "netdb/embedded/README.md";
 
-/// Runs the program with the packaged libraries. Then checks them and their tests with the oldest supported compiler.
+/// Builds and runs the README's example program against the packaged library crates. Then checks that the crates and
+/// their tests compile with the oldest supported Rust version.
 fn use_packages(shell: &Shell) -> Result<()> {
     let mut patches = format!("[workspace]\nmembers = {PUBLISHED:?}\n[patch.crates-io]\n");
     for name in PUBLISHED {
@@ -83,8 +84,8 @@ fn package_into(shell: &Shell, folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Writes the README's example as a new package, whose manifest ends with `tables`. With `reexport`, the package
-/// depends on `netdb` from that source instead of `netdb-embedded`.
+/// Creates a temporary Cargo package from the README's example, and appends the TOML text `tables` to its manifest. If
+/// `reexport` is set, the package depends on the `netdb` crate from that source instead of on `netdb-embedded`.
 fn program(reexport: Option<&str>, tables: &str) -> Result<TempDir> {
     let readme = fs::read_to_string(root().join(README))?;
     let mut manifest = "[package]\nname = 'embedder'\nedition = '2024'\n".to_owned();

@@ -30,8 +30,8 @@ pub(crate) const LANE: Lane = Lane {
     },
 };
 
-/// Checks one package after the other. Together, each would get the features that the others enable,
-/// and a feature that is missing in its manifest would go unnoticed.
+/// Runs `cargo check` on each package separately. Checking them together would unify their features, and hide a feature
+/// that is missing from one package's manifest.
 fn check_each(shell: &Shell, copy: &Path, target: &Path) -> Result<()> {
     let failed: Vec<String> = packages(copy)?
         .into_iter()
@@ -64,7 +64,7 @@ fn copy_tree(from: &Path, to: &Path) -> Result<()> {
     list.args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]).current_dir(from);
     let list = output(&mut list)?;
     for file in list.split_terminator('\0').map(PathBuf::from) {
-        // A file that was deleted without a commit is still listed.
+        // Skip files that are deleted in the working tree, which Git still lists until the deletion is committed.
         if !from.join(&file).is_file() {
             continue;
         }

@@ -12,10 +12,11 @@ use crate::{
     tools,
 };
 
-/// The scheduler's slots for each core. A test that mostly waits takes one slot, and a test that computes takes three.
+/// The number of nextest scheduling slots per core. A test that mostly waits takes one slot, and a CPU-bound test takes
+/// three.
 const SLOTS_PER_CORE: usize = 3;
-/// The maximum number of cores to use. All tests share the kernel's neighbour table and the memory for their
-/// files.
+/// The maximum number of cores to use for tests. It is capped because all tests share the kernel's neighbour table, and
+/// keep their files in the same memory.
 const MAX_CORES: usize = 8;
 /// The number of cases of each property test in a long run; the default of proptest is 256.
 const LONG_PROPERTY_CASES: &str = "4096";

@@ -54,10 +54,11 @@ for command in ADD DEL; do
   echo '{"cniVersion":"1.0.0","name":"web"}' | CNI_COMMAND=$command /usr/lib/cni/netnode-cni
 done
 ip netns del c"#;
-/// Mounts the file of the read-only Docker socket, as Docker does for a proxy.
+/// A script that bind-mounts the read-only Docker socket, as Docker does for a reverse proxy's container.
 const MOUNT_SOCKET_SCRIPT: &str =
     "touch /run/mounted && mount --bind /run/netnode/docker.sock /run/mounted";
-/// Uses that mount, also while netnode is stopped. The request must then wait, and must not start netnode.
+/// A script that sends requests through the bind-mounted read-only Docker socket. While netnode is stopped, a request
+/// must block, and must not start netnode.
 const USE_SOCKET_SCRIPT: &str = r#"set -e
 ping() { curl --silent --show-error --fail --max-time "$1" --unix-socket /run/mounted http://docker/_ping; }
 ping 10
@@ -86,8 +87,8 @@ const PACKAGE_MANAGER_DIRS: [&str; 8] = [
 const CONFIG: &str = "/etc/netnode/netnode.toml";
 /// The commit of the last release with version 0.1.0.
 const RELEASE_0_1: &str = "220cd37";
-/// Recreates that release's package as `$OUT/old.deb`, from the current package and the programs in `$OLD`. Its
-/// configuration file was a conffile.
+/// A script that recreates the package of release 0.1.0 as `$OUT/old.deb`, from the current package and the programs in
+/// `$OLD`. In that release, the configuration file was a dpkg conffile.
 const OLD_PACKAGE_SCRIPT: &str = r#"cd "$OUT"
 umask 022
 dpkg-deb --raw-extract "$PACKAGE" old
@@ -98,7 +99,8 @@ echo /etc/netnode/netnode.toml > old/DEBIAN/conffiles
 sed -i 's/^Version: .*/Version: 0.1.0/' old/DEBIAN/control
 dpkg-deb -Znone --build old"#;
 
-/// The commands for one package format. The first three take the path of a package.
+/// The package manager's commands for one package format. `list`, `install` and `reinstall` take the path of a package
+/// file.
 struct Format {
     list: &'static str,
     install: &'static str,
@@ -194,12 +196,13 @@ pub(crate) async fn try_out(package: &Path, old: Option<&Path>) -> Result<()> {
     let debian = Debian::boot().await?;
     debian.run(CONTAINERS)?;
     let (others, files) = (debian.run(DUMP_STATE_SCRIPT)?, debian.changed_files()?);
-    // The guest can't see all directories of this machine.
+    // Copy the packages into the guest, because it can't see every directory of this machine.
     for (name, file) in [("old", old.unwrap_or(package)), ("new", package)] {
         let copied = fs::copy(file, debian.path(&format!("/run/{name}.{extension}")));
         copied.with_context(|| format!("reading {}", file.display()))?;
     }
-    // Messages refer to this page. Minimal systems don't unpack documentation, so check the archive.
+    // Check that the package contains the firewall guide, which error messages refer to. Inspect the archive rather
+    // than the installed files, because minimal systems don't unpack documentation.
     let contents = debian.run(&format!("{list} /run/new.{extension}"))?;
     let guide = "/usr/share/doc/netnode/docs/guides/firewalls.md";
     ensure!(contents.lines().any(|line| line.ends_with(guide)), "the package lacks {guide}");

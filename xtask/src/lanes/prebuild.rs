@@ -10,7 +10,8 @@ use std::{
 
 use crate::shell::{kill_process_tree, target_dir, xtask_path};
 
-/// The target directory of these lanes. Cargo locks a directory during a build, so the tests can't share it.
+/// The Cargo target directory of the `clippy` and `api` lanes. It is separate from that of the tests, because Cargo
+/// locks a target directory during a build.
 pub(crate) fn checks_dir() -> PathBuf {
     target_dir().join("checks")
 }
@@ -19,7 +20,8 @@ pub(crate) fn checks_dir() -> PathBuf {
 pub(super) struct Prebuild(Child);
 
 impl Prebuild {
-    /// Returns `None` on a machine without `chrt`, where the lanes compile when they run.
+    /// Starts compiling for `lanes` in the background, at idle priority. Returns `None` if `chrt` is missing; each lane
+    /// then compiles when its turn comes.
     pub(super) fn start(lanes: &[&str]) -> Option<Self> {
         let mut build = Command::new("chrt");
         build.args(["--idle", "0"]).arg(xtask_path().ok()?).arg("test");

@@ -36,7 +36,8 @@ impl Record {
         self.passed.get(lane).cloned()
     }
 
-    /// Stores a lane's result, or removes it if the lane has not passed. A pass doesn't count if the tree has changed.
+    /// Records that `lane` has passed, or removes its record if `passed` is `None`. A pass is not recorded if the
+    /// working tree has changed since the record was opened.
     pub(super) fn put(
         &mut self,
         lane: &str,

@@ -1,4 +1,4 @@
-//! The simulator's lanes that need a build of their own.
+//! The test lanes that run the simulator, and need a separate release build of it.
 
 use std::{fs, process::Command, time::Duration};
 
@@ -39,7 +39,8 @@ fn sweep(shell: &Shell) -> Result<Verdict> {
     Ok(Verdict::Passed)
 }
 
-/// The simulator of a release build. A single codegen unit builds slowly, and pays off only in hours of runs.
+/// Returns a command that runs a release build of the simulator. Short runs use 16 codegen units, because a single unit
+/// compiles slowly and pays off only over hours of simulation.
 fn netdb_sim(shell: &Shell) -> Command {
     let mut run = cargo(["run", "--quiet", "--release", "--package", "netdb-sim", "--"]);
     run.envs((!shell.long()).then_some(("CARGO_PROFILE_RELEASE_CODEGEN_UNITS", "16")));

@@ -14,9 +14,10 @@ use crate::{
 /// The test binaries with lanes of their own. The lane `unit` runs all others, so no test can be forgotten.
 const OTHER_BINARIES: &str =
     "binary(/^(tidy|daemon|loopback|dataplane|e2e|engines|kubernetes|upgrade)$/)";
-/// The test that builds the simulator again.
+/// The nextest filter for the mutation test, which rebuilds the simulator with deliberate bugs.
 pub(super) const MUTATION_TEST: &str = "test(=the_simulator_detects_mutations_of_the_cores)";
-/// The tests of the data plane that every run includes. They need only the tools of the demo.
+/// Name prefixes of the basic data plane tests, which even a quick run includes. They need only the tools that the demo
+/// needs.
 const SAMPLE_TESTS: &[&str] =
     &["daemon::", "overlay::", "bridge::", "firewall::", "services::", "host_ports::"];
 /// The engine tests that only long runs include: tests that need Debian 13 or 14, and a scenario that takes

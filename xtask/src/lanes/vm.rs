@@ -38,9 +38,9 @@ struct Boot {
     tests: &'static [&'static str],
 }
 
-/// The tests that other lanes skip in favour of this one, and the tests that depend on the kernel. Emulation is slow, so CI
-/// tries each feature of the kernel once, and long runs try the rest. Debian 11 (bullseye) has the oldest supported kernel.
-/// The slowest boot is first.
+/// The virtual machine boots of this lane. They run the tests that other lanes skip in favour of this one, and the
+/// tests that depend on the kernel. Emulation is slow, so CI tests each kernel feature once, and long runs test the
+/// rest. Debian 11 (bullseye) has the oldest supported kernel. The slowest boot is listed first.
 const BOOTS: &[Boot] = &[
     Boot {
         size: Size::Ci,
@@ -169,14 +169,15 @@ fn run(shell: &Shell) -> Result<Verdict> {
         result = shell.run(Command::new(&run).arg("--").arg(root().join("tests/vm/patch-kernel")));
     }
     let boots: Vec<_> = BOOTS.iter().filter(|boot| boot.size == Size::Ci || shell.long()).collect();
-    // Each virtual machine has one CPU, and prints its output only when it has stopped.
+    // Boot the virtual machines in parallel. Each uses one CPU, and prints its output only once it has stopped, so the
+    // outputs don't interleave.
     let results = parallel::map(&boots, |Boot { options, binary, tests, .. }| {
         let runner = format!("target.'cfg(unix)'.runner = '{} {options} --'", run.display());
         let name = binary.rsplit('/').next().unwrap_or(binary);
         let mut test = cargo(["test", "--workspace", "--test", name, "--config"]);
-        // The processor is emulated: one test at a time, or time limits would be missed.
+        // Run one test at a time, because the emulated CPU is so slow that parallel tests would miss their timeouts.
         test.arg(runner).arg("--").args(*tests).arg("--test-threads=1");
-        // Other lanes skip these tests because they run here, so here none may be skipped.
+        // Make any skipped test a failure, because the other lanes rely on this lane to run these tests.
         shell.run(test.env("NETDB_SKIPS_NOTHING", "1"))
     });
     result.and(results.into_iter().collect()).map(|()| Verdict::Passed)

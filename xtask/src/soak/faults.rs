@@ -92,7 +92,7 @@ impl Faults {
             Kind::Restart => node.terminate().await?,
             Kind::Pause => node.signal(Signal::SIGSTOP)?,
             Kind::Rotation => {
-                // The node refuses while another rotation is under way.
+                // Ignore the error, because a node refuses to rotate keys while another rotation is in progress.
                 let _ = node.client().rotate_keys().await;
             }
         }

@@ -10,7 +10,7 @@ use super::{NETWORK, faults::Faults};
 
 /// The number of keys that each node writes in each table.
 const KEYS: u32 = 20;
-/// The number of writes between two steps of the faults.
+/// The number of writes that the soak test makes between two chances to start or end a fault.
 const WRITES_PER_STEP: usize = 20;
 /// One write in this many is a delete.
 const DELETES: u32 = 5;
@@ -37,7 +37,7 @@ impl Model {
         self.written
     }
 
-    /// Writes through nodes without a fault.
+    /// Makes a batch of random writes, skipping nodes that currently have an injected fault.
     pub(crate) async fn write_some(
         &mut self,
         cluster: &Cluster,

@@ -6,21 +6,21 @@ use netdb_tests::{cluster::Cluster, node::Node};
 use super::faults::Faults;
 use crate::process;
 
-/// The allowed memory growth in percent; the next constant allows more in bytes. Some growth is normal, because
+/// The allowed memory growth in percent. `MEMORY_BYTES` is allowed on top of that. Some growth is normal, because
 /// allocators keep freed memory.
 const MEMORY_PERCENT: u64 = 20;
 const MEMORY_BYTES: u64 = 2 << 20;
-/// The additional descriptors that are allowed, besides one stream to each other node: an unused stream
-/// stays open for half a minute.
+/// The allowed growth in open file descriptors. One more is allowed for each other node, because an idle connection to
+/// a peer stays open for half a minute.
 const DESCRIPTORS: usize = 16;
-/// The number of log lines that a node may write for its starts. The next constant is the allowance for each fault in
-/// the cluster.
+/// The number of log lines that each node may write for starting up. `LINES_PER_FAULT` more are allowed for each fault
+/// injected into the cluster.
 const STARTUP_LINES: usize = 60;
 const LINES_PER_FAULT: usize = 5;
 
 /// The resource usage of the running nodes.
 pub(crate) struct Vitals {
-    /// The memory in bytes, of the median and of the largest process.
+    /// The memory use in bytes: the median over all nodes, and the maximum.
     memory: [u64; 2],
     descriptors: usize,
     /// The number of processes.
@@ -28,7 +28,7 @@ pub(crate) struct Vitals {
 }
 
 impl Vitals {
-    /// Measures all nodes without a fault.
+    /// Measures the resource usage of all nodes that currently have no injected fault.
     pub(crate) fn of(cluster: &Cluster, faults: &Faults) -> Result<Self> {
         let well = cluster.nodes.iter().enumerate().filter(|(place, _)| !faults.affect(*place));
         let (mut memory, mut descriptors) = (Vec::new(), 0);
@@ -43,7 +43,7 @@ impl Vitals {
         Ok(Self { memory: [*middle, *largest], descriptors, nodes })
     }
 
-    /// The figures before and after, as text.
+    /// Formats each measurement as (label, value in `self`, value in `after`), for a before-and-after table.
     pub(crate) fn beside(&self, after: &Self) -> [(&'static str, String, String); 3] {
         let ([middle, largest], [middle_now, largest_now]) = (self.memory, after.memory);
         [

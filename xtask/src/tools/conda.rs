@@ -58,14 +58,15 @@ pub(crate) const RUST_AARCH64: Environment = Environment {
 pub(crate) struct Environment {
     /// The environment variable that names an existing folder with the programs.
     variable: &'static str,
-    /// The installation that all clones on this machine share.
+    /// The installation directory, which all checkouts of the repository on this machine share.
     prefix: &'static str,
     packages: &'static [&'static str],
     programs: &'static [&'static str],
 }
 
 impl Environment {
-    /// The folder with the programs. They are installed at the first call, unless the variable names a folder.
+    /// Returns the directory with this environment's programs. If the override variable is set, that is the directory
+    /// it names. Otherwise the programs are installed on the first call.
     pub(crate) fn folder(&self, shell: &Shell) -> Result<PathBuf> {
         let Self { variable, prefix, packages, programs } = *self;
         if let Some(named) = env::var_os(variable) {

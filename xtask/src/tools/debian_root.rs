@@ -40,9 +40,9 @@ pub(crate) fn files(shell: &Shell, debian: Debian) -> Result<PathBuf> {
         Debian::Trixie => {
             (TRIXIE_PACKAGES, &["mmdebstrap", "--mode=root", "--variant=essential"], "trixie", None)
         }
-        // Forky's package index expires after a week. debootstrap checks only the signature, so a snapshot of
-        // the archive works. Older versions of debootstrap lack a script for forky, but sid's script is
-        // identical.
+        // Use debootstrap for Debian 14 (forky), whose package index expires after a week: debootstrap checks only the
+        // signature, so an older snapshot of the archive still works. Older versions of debootstrap lack a script for
+        // forky, so use sid's, which is identical.
         Debian::Forky => {
             (FORKY_PACKAGES, &["debootstrap", "--variant=minbase"], "forky", Some("sid"))
         }

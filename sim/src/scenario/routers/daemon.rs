@@ -28,13 +28,14 @@ pub(super) type Message = (Ipv4Addr, Vec<u8>);
 /// The daemon of one host, including its persistent state.
 pub(super) struct Daemon {
     pub(super) keys: Keys,
-    /// The most recently published announcement.
+    /// The WireGuard announcement (the row that tells peers how to reach this host) that was published most recently.
     pub(super) announced: Announcement,
     pub(super) announced_at: Time,
     pub(super) directory: Directory,
-    /// The state machine, while it runs.
+    /// The state machine that manages WireGuard peers; `None` while the daemon is stopped.
     pub(super) peers: Option<Peers>,
-    /// The last input to the state machine: each member's serial and liveness, and the founder's address.
+    /// The last input to the peer state machine, kept to detect changes: the serial number of each member's
+    /// announcement, whether that member is alive, and the address of the cluster's founder.
     last_input: (Vec<(u64, bool)>, Option<SocketAddr>),
     counters_read_at: Time,
     /// The hash of the tables when they were last read.
@@ -61,8 +62,8 @@ impl Daemon {
         self.last_input = (Vec::new(), None);
     }
 
-    /// Reads tables, members and the kernel. `named` is the founder and the address that its name resolves
-    /// to.
+    /// Feeds the current table rows, member states and kernel state to the peer state machine. `named` holds the node
+    /// ID of the cluster's founder and the address that its DNS name resolves to.
     pub(super) fn tick(
         &mut self,
         now: Time,
@@ -109,7 +110,7 @@ impl Daemon {
         for (_, row) in node.rows(&filter) {
             let known = row.key().try_into().ok().and_then(|id| self.directory.row(NodeId(id)));
             if known.is_none_or(|known| **known != *row.value()) {
-                // No row is forged in this scenario.
+                // Ignore the error for an invalid row, because no host forges rows in this scenario.
                 let _ = self.directory.insert(row.value());
             }
         }

@@ -31,7 +31,7 @@ fn edges(internet: &Internet, (one, other): Pair) -> Option<([Edge; 2], bool)> {
     (!is_blocked).then_some(([own, theirs], here == there))
 }
 
-/// Whether one of two hosts can dial the other without a third host.
+/// Whether at least one of the two hosts can open a connection to the other without help from a third host.
 pub(super) fn can_dial(internet: &Internet, pair: Pair) -> bool {
     edges(internet, pair)
         .is_some_and(|(edges, is_near)| is_near || edges.iter().any(|edge| edge.is_dialable()))
@@ -44,8 +44,9 @@ fn has_relay(internet: &Internet, (one, other): Pair) -> bool {
 
 /// Whether NAT hole punching can succeed between two hosts.
 fn can_punch(internet: &Internet, pair: Pair) -> bool {
-    // Each hole-punching attempt between two `Open` routers remaps a port, and other flows inherit that port. With
-    // several such routers, a pair that needs a second attempt succeeds only by chance, so it is exempt.
+    // An `Edge::Open` router accepts unsolicited packets itself. Each hole-punching attempt between two such routers
+    // makes one of them remap its public port, and later flows inherit that port. If the topology has several such
+    // routers, a pair that needs a second attempt succeeds only by chance, so it is not required to find a direct path.
     let is_spoiled = internet.routers.iter().filter(|router| router.edge == Edge::Open).count() > 1;
     let allow = |edges: [Edge; 2]| {
         let is_unlikely =
@@ -56,7 +57,7 @@ fn can_punch(internet: &Internet, pair: Pair) -> bool {
 }
 
 impl Sites<'_> {
-    /// The pairs that satisfy `holds`.
+    /// Returns the pairs of hosts for which the predicate `holds` is true.
     pub(super) fn pairs(&mut self, holds: impl Fn(&Internet, Pair) -> bool) -> Outcome<Vec<Pair>> {
         let internet = self.internet()?;
         let hosts = internet.kernels.len();
@@ -107,7 +108,7 @@ impl Sites<'_> {
         }
     }
 
-    /// Pings for a while: every ping has to be answered.
+    /// Pings between the hosts of each pair for `seconds` seconds, and fails the run if any ping is unanswered.
     pub(super) fn expect_reachable(&mut self, pairs: &[Pair], seconds: u32) -> Outcome {
         for _ in 0..seconds {
             if let Some(pair) = self.ping(pairs)?.first() {

@@ -1,4 +1,5 @@
-//! A world whose hosts are at sites with routers, each with its daemon.
+//! A simulation whose hosts are spread over sites, each behind a router. Every host runs a model of netnode's WireGuard
+//! driver.
 
 use std::{
     mem,
@@ -20,7 +21,7 @@ use crate::{
 
 /// The time step of the daemons, which is also the latency of their messages.
 const STEP: Duration = Duration::from_millis(50);
-/// The number of joining hosts that have submitted their announcements but not started yet.
+/// The number of joining hosts whose WireGuard announcement is already published but whose node has not started yet.
 const PENDING_JOINS: usize = 8;
 /// The host that founds the cluster. The other hosts reach it by a DNS name.
 pub(super) const FOUNDER: usize = 0;
@@ -65,7 +66,8 @@ impl<'a> Sites<'a> {
         }
         let draws = sites.world.options().seed.stream("internet", 0);
         sites.world.connect(Some(Internet::new(routers, kernels, draws)));
-        // A joining host submits its announcement some time before it starts.
+        // The founder publishes each joining host's WireGuard announcement `PENDING_JOINS` steps before that host
+        // starts.
         for step in 0..places.len() + PENDING_JOINS {
             sites.submit_announcement(step)?;
             step.checked_sub(PENDING_JOINS).map_or(Ok(()), |host| sites.join(host))?;

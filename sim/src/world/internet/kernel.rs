@@ -45,7 +45,7 @@ impl Timers {
         self.session.filter(|session| now.since(session.created_at) < REJECT_AFTER_TIME)
     }
 
-    /// Whether a packet that is sent now begins a handshake.
+    /// Whether sending a packet at `now` must first start a WireGuard handshake.
     pub(super) fn needs_handshake(&self, now: Time) -> bool {
         self.session(now).is_none_or(|session| {
             session.is_initiator && now.since(session.created_at) >= REKEY_AFTER_TIME
@@ -56,7 +56,7 @@ impl Timers {
         self.handshake.is_none_or(|last| now.since(last) >= REKEY_TIMEOUT)
     }
 
-    /// Whether a timer asks for a handshake.
+    /// Whether one of WireGuard's timers requires a new handshake at `now`.
     pub(super) fn is_handshake_due(&mut self, now: Time) -> bool {
         if self
             .unanswered_since
@@ -69,7 +69,8 @@ impl Timers {
         self.wanted_since.is_some()
     }
 
-    /// Whether a timer asks for a keepalive. `persistent` is in seconds.
+    /// Whether one of WireGuard's timers requires a keepalive at `now`. `persistent` is the persistent keepalive
+    /// interval in seconds.
     pub(super) fn is_keepalive_due(&self, now: Time, persistent: u16) -> bool {
         let is_idle = persistent > 0 && now.since(self.last_active).as_secs() >= persistent.into();
         is_idle || self.reply_due_since.is_some_and(|since| now.since(since) >= KEEPALIVE_TIMEOUT)
@@ -127,7 +128,8 @@ impl Kernel {
             }
             DeviceChange::Set(change) => {
                 let timers = self.timers.entry(change.key).or_default();
-                // Linux sends a keepalive as soon as one is set, and that starts a handshake even without an endpoint.
+                // Linux sends a keepalive as soon as a keepalive interval is configured. That starts a handshake, even
+                // if the peer has no endpoint address to send it to.
                 if sends_nowhere {
                     (timers.handshake, timers.wanted_since) = (Some(now), Some(now));
                 }

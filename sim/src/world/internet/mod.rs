@@ -38,7 +38,8 @@ pub struct Internet {
     pub blocked: BTreeSet<(usize, usize)>,
     /// Packets between sites that are lost, per million.
     pub loss: u32,
-    /// Sites by their public addresses, and hosts by their sites and own addresses.
+    /// The index of each site, by its public address. `hosts` holds the index of each host, by its site and its address
+    /// within that site.
     sites: BTreeMap<IpAddr, usize>,
     hosts: BTreeMap<(usize, IpAddr), usize>,
     sessions: u64,
@@ -89,7 +90,8 @@ impl Internet {
         None
     }
 
-    /// Sends a datagram from a new port of a host; returns whether a router answers that nothing listens there.
+    /// Simulates sending a datagram from an unused port of host `from`. Returns whether the destination's router
+    /// replies with "port unreachable".
     pub fn is_refused(&mut self, from: usize, to: SocketAddr) -> bool {
         let (Some(kernel), Some(&far)) = (self.kernels.get(from), self.sites.get(&to.ip())) else {
             return false;

@@ -29,7 +29,8 @@ pub enum Edge {
     Rejecting,
     /// Like `Strict`, but uses a different source port for each destination.
     Random,
-    /// A router that preserves ports and accepts unsolicited packets itself, which occupies the port.
+    /// A NAT router that preserves source ports and accepts unsolicited packets as addressed to itself. Such a packet
+    /// creates a flow that occupies the public port.
     Open,
 }
 
@@ -47,7 +48,7 @@ impl Edge {
 
 #[derive(Clone, Copy, Debug)]
 struct Flow {
-    /// The socket behind the router; `None` if the flow is the router's own.
+    /// The internal socket address of the flow; `None` if the flow ends at the router itself.
     inside: Option<SocketAddr>,
     is_answered: bool,
     created: Time,
@@ -105,8 +106,8 @@ impl Router {
         SocketAddr::new(self.address, port)
     }
 
-    /// Chooses the public port of a new flow. As in netfilter's `find_appropriate_src`, the flow inherits the port of
-    /// its socket's latest flow, even if that flow has expired.
+    /// Chooses the public port of a new NAT flow. As in netfilter's `find_appropriate_src`, the flow reuses the public
+    /// port of the latest flow from the same internal socket, even if that flow has expired but is still in the table.
     fn new_port(&mut self, from: SocketAddr, to: SocketAddr) -> u16 {
         let of_socket = self.flows.iter().filter(|(_, flow)| flow.inside == Some(from));
         let inherited = of_socket.max_by_key(|(_, flow)| flow.created).map(|((_, port), _)| *port);
@@ -161,7 +162,7 @@ mod tests {
         one.translate_inbound(Time(1), from, 7941) == Some(inside)
     }
 
-    /// Matches the behaviour observed with netfilter.
+    /// The expected port numbers match the behaviour observed with a real netfilter NAT.
     #[test]
     fn a_remapped_nat_port_is_reused_until_its_flow_expires() {
         let inside: SocketAddr = ([192, 168, 1, 2], 7941).into();
@@ -178,7 +179,7 @@ mod tests {
         assert_eq!((port(41, 2), port(141, 3)), (changed, 7941));
     }
 
-    /// Matches the behaviour observed with netfilter.
+    /// The expected results match the behaviour observed with a real netfilter NAT.
     #[test]
     fn hole_punching_succeeds_unless_a_port_is_remapped() {
         assert!(punches(Edge::Strict, Edge::Strict) && punches(Edge::Open, Edge::Strict));

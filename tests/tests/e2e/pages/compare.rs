@@ -1,5 +1,5 @@
-//! Compares real output with a page. IDs, tokens and allocated addresses may differ, but must map
-//! consistently across the page.
+//! Compares a command's real output with the output shown in the manual. IDs, tokens and allocated addresses may
+//! differ, but each value in the manual must correspond to the same real value throughout the page.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ enum Kind {
     Figure,
 }
 
-/// Maps the page's values to the values of this run.
+/// Maps the IDs, tokens and addresses shown in the manual to the corresponding values in this test run.
 #[derive(Clone, Default)]
 pub(super) struct Names(BTreeMap<String, String>);
 
@@ -32,8 +32,8 @@ impl Names {
         typed.collect()
     }
 
-    /// Whether the output matches, in any line order. A mismatch records no mappings, so the command can be
-    /// retried.
+    /// Whether the real output `said` matches the lines `shown` in the manual, in any order. New pairs of documented
+    /// and real values are stored only on a match, so that the command can be retried.
     pub(super) fn agree(&mut self, shown: &[String], said: &[String]) -> bool {
         let mut names = self.clone();
         let mut left: Vec<&String> = said.iter().collect();
@@ -68,7 +68,8 @@ impl Names {
         }
         match (kind(shown), kind(said)) {
             (Some(Kind::Figure), Some(Kind::Figure)) => true,
-            // A short ID can consist of digits only.
+            // A short ID that happens to consist only of digits is classified as a number, so accept a number of the
+            // same length.
             (Some(Kind::Id), Some(Kind::Figure)) => shown.len() == said.len(),
             (Some(one), Some(other)) if one == other => {
                 self.0.entry(shown.to_owned()).or_insert_with(|| said.to_owned()) == said
@@ -117,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn variable_output_must_match_consistently_across_steps() {
+    fn an_address_in_the_manual_must_map_to_the_same_real_address_in_every_command() {
         let mut names = Names::default();
         assert!(agree(&mut names, &["web 10.0.0.2/20  3.1ms"], &["web\t10.0.9.7/20\t14s"]));
         assert_eq!(
@@ -132,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn every_output_line_must_match_unless_the_page_has_an_ellipsis() {
+    fn every_output_line_must_be_in_the_manual_unless_it_shows_an_ellipsis() {
         let mut names = Names::default();
         assert!(agree(&mut names, &["one", "two"], &["two", "one"]));
         assert!(!agree(&mut names, &["one"], &["one", "two"]));

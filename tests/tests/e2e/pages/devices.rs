@@ -26,7 +26,8 @@ const REMOVE: &str = "## Remove the device";
 const DISCONNECT: &str = "laptop# wg-quick down shop";
 /// A port of the containers that the guide's rule doesn't allow.
 const DATABASE_PORT: u16 = 5432;
-/// Hides systemd, so that `init` and `join` skip their checks, which are slow on an emulated host.
+/// The command that installs netnode. It also hides systemd, so that `netnode init` and `join` skip their checks, which
+/// are slow on an emulated host.
 const INSTALL: &str = "apt install ./netnode_${VERSION}_amd64.deb && rmdir /run/systemd/system";
 const START: &str = "systemctl start netnode";
 const FIREWALL: &str = "table inet firewall {
@@ -47,7 +48,7 @@ const LAPTOP_PROGRAMS: &str = r#"scp() { cp "$LAB/home/${2#*:}" "$3"; }
     export -f resolvconf"#;
 
 #[test]
-fn a_laptop_has_access_across_a_reboot_until_it_is_removed() -> Result<()> {
+fn a_wireguard_laptop_keeps_access_after_a_host_reboot_until_it_is_removed() -> Result<()> {
     let test = "the guide to devices";
     if let Err(why) = set_apart() {
         skips::left_out(test, &why);
@@ -67,8 +68,8 @@ fn a_laptop_has_access_across_a_reboot_until_it_is_removed() -> Result<()> {
     ];
     site.follow(None, Some(CHECK))?;
     let attempts = denied.each_ref().map(|server| site.start_connecting(server).unwrap());
-    // The guide's next request takes the same path as the denied attempts, so they have been processed once it
-    // succeeds.
+    // The guide's next request travels the same path as the forbidden connection attempts above. Once it succeeds,
+    // those attempts must have been processed too.
     site.follow(Some(CHECK), Some(REMOVE))?;
     assert!(attempts.iter().all(|it| it.peer_addr().is_err()), "no rule allows {attempts:?}");
 
@@ -85,7 +86,8 @@ fn a_laptop_has_access_across_a_reboot_until_it_is_removed() -> Result<()> {
     site.follow(Some(CHECK), Some(REMOVE))?;
 
     site.follow(Some(REMOVE), Some(DISCONNECT))?;
-    // netnode has released the device gateway's UDP port, so bind it here to observe the laptop's encrypted packet.
+    // netnode has closed the UDP port on which it serves WireGuard devices. Bind that port here, to see the laptop's
+    // encrypted packet arrive.
     let port = inside(&site.path("rebooted"), || UdpSocket::bind("0.0.0.0:7950"))??;
     port.set_nonblocking(true)?;
     let message = [0; 500];
@@ -98,7 +100,8 @@ fn a_laptop_has_access_across_a_reboot_until_it_is_removed() -> Result<()> {
     site.follow(Some(DISCONNECT), None)
 }
 
-/// The hosts `a` and `b` with an isolated network, and the laptop. The third machine on the switch is the router.
+/// The test setup: the hosts `a` and `b` with an isolated network, and the laptop. A third machine on the hosts' switch
+/// is the laptop's NAT router.
 struct Site {
     shells: BTreeMap<&'static str, Host>,
     wires: Hosts,
@@ -127,7 +130,8 @@ impl Site {
         Ok(site)
     }
 
-    /// Runs the guide's commands between two of its lines.
+    /// Runs the guide's commands from the line `from` up to the line `until`. `None` means the start or the end of the
+    /// guide.
     fn follow(&mut self, from: Option<&str>, until: Option<&str>) -> Result<()> {
         let guide = read(GUIDE);
         let skipped = from.map_or(0, |from| guide.lines().position(|line| line == from).unwrap());

@@ -55,7 +55,8 @@ impl Host {
 
     /// Types a command and waits for its end.
     pub(super) fn enter(&mut self, command: &str) -> Result<Said> {
-        // The command must not consume the shell's later input.
+        // Redirect the command's input from `/dev/null`, so that it can't consume the commands that are sent to the
+        // shell afterwards.
         writeln!(self.keyboard, "{{ {command}\n}} </dev/null\nprintf '{ENDED}%d\\n' $?")?;
         let mut lines = Vec::new();
         loop {

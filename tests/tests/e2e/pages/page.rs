@@ -1,21 +1,22 @@
-//! The commands of a page, and what it shows of their output.
+//! Parses a page of the manual into its commands and their documented output.
 
-/// A hidden comment that marks a host as lost from this point on.
+/// The start of an HTML comment in the manual that tells the test to treat the named host as lost from that point on.
 const GONE: &str = "<!-- gone: ";
-/// These comments enclose steps that the `engines` tests run instead.
+/// This HTML comment and its closing counterpart enclose steps in the manual that need Docker. The `engines` tests run
+/// those steps instead.
 const DOCKER_START: &str = "<!-- needs Docker -->";
 const DOCKER_END: &str = "<!-- needs Docker end -->";
 
 /// The prefix of Docker commands. `COMPOSE` is the code block language of Compose files.
 const DOCKER: &str = "docker ";
 const COMPOSE: &str = "yaml";
-/// The language of configuration files, which have a test of their own.
+/// The code block language of configuration files. A separate test checks those blocks.
 const SETTINGS: &str = "toml";
 
 /// A command from the manual and the host that runs it. An empty command means that the host is lost at this point.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Step {
-    /// The number of its line.
+    /// The command's line number in the page.
     pub(super) line: usize,
     /// The host that the prompt names.
     pub(super) host: String,

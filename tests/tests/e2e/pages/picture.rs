@@ -15,7 +15,7 @@ const CHARACTER: f64 = 7.85;
 const LINE: usize = 19;
 const MARGIN: usize = 18;
 
-/// The lines of the terminal, each with whether it was typed.
+/// The lines of the terminal picture, each with a flag that is true for a command and false for output.
 #[derive(Default)]
 pub(super) struct Picture(Vec<(bool, String)>);
 
@@ -29,7 +29,7 @@ impl Picture {
         self.0.extend(said.iter().map(|line| (false, line.replace('\r', ""))));
     }
 
-    /// Writes the picture, if one was asked for.
+    /// Writes the SVG file, if `$NETDB_PICTURE` is set.
     pub(super) fn save(&self) {
         let Some(path) = env::var_os(PATH).filter(|_| !self.0.is_empty()) else { return };
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path);

@@ -33,7 +33,8 @@ const CONNECTIONS_PER_SAMPLE: u32 = 100;
 /// How long one attempt waits for a service that may not be ready.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Measures the three paths in turns. The client of the published port is in `outside`.
+/// Measures connections to the container, to its virtual IP and to its published port, alternating between the three.
+/// `outside` is the network namespace of the client that uses the published port.
 pub(super) async fn measure(testbed: &Testbed, outside: &Path) -> Result<Vec<Line>> {
     let backend = testbed.hosts.namespaces.make(SERVICE)?;
     let (address, vip) = create_service(testbed, &backend).await?;

@@ -38,7 +38,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// The pause between two requests for the state of an endpoint that is not ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Measures with `count` endpoints on the full host, and `rounds` single attaches on each.
+/// Compares the first host when it is empty and when it has `count` endpoints. In each state, times `rounds` single
+/// attaches.
 pub(super) async fn measure(testbed: &mut Testbed, count: usize, rounds: u16) -> Result<Vec<Line>> {
     let make = |nth| testbed.hosts.namespaces.make(&name(nth));
     let sandboxes = (0..count).map(make).collect::<Result<_>>()?;
@@ -96,7 +97,8 @@ struct Crowd<'a> {
 }
 
 impl Crowd<'_> {
-    /// Times attaches of one more endpoint, which is detached each time: a bridge has at most 1,023 ports.
+    /// Times attaching one additional endpoint, `rounds` times. The endpoint is detached after each round, because a
+    /// bridge has at most 1,023 ports.
     async fn single_attaches(&self, rounds: u16) -> Result<Vec<Duration>> {
         let (node, namespaces) = (self.testbed.node(0)?, &self.testbed.hosts.namespaces);
         let mut samples = Vec::new();
@@ -131,7 +133,8 @@ impl Crowd<'_> {
         let ((other, _), (backend, vip)) = (create("other").await?, create("timed").await?);
         self.attach_ready("other-1".into(), &other, Some("other")).await?;
         let server = inside(&backend, || TcpListener::bind(("0.0.0.0", TARGET_PORT)))??;
-        // netnode updates sandboxes in the order of their paths, and this sandbox sorts after the whole crowd.
+        // Use the sandbox that netnode updates last. netnode updates sandboxes in path order, and this path sorts after
+        // those of all the other sandboxes on the host.
         let last = &self.testbed.sandbox(0)?.0;
         let mut samples = Vec::new();
         for _ in 0..rounds.min(MAX_BACKEND_ROUNDS) {
@@ -203,9 +206,10 @@ impl Crowd<'_> {
         Ok(began.elapsed())
     }
 
-    /// The time that netnode takes to stop, and from its start until each sandbox has resolved a name.
+    /// Restarts netnode. Returns the time that it takes to stop, and the time from its start until every sandbox has
+    /// resolved a name.
     async fn restart(&mut self) -> Result<(Duration, Duration)> {
-        // One socket per sandbox would exceed the usual limit of 1,024 open files.
+        // Raise the limit on open files, because one socket per sandbox would exceed the usual limit of 1,024.
         let limit = getrlimit(Resource::Nofile);
         setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
         let askers = self.sandboxes.iter().map(|sandbox| Asker::within(sandbox));
@@ -234,7 +238,8 @@ fn name(nth: usize) -> String {
     format!("crowd{nth}")
 }
 
-/// The ratios of the medians, and of the 99th percentiles.
+/// Divides the times on the loaded host by those on the empty host. Returns the ratio of the medians and the ratio of
+/// the 99th percentiles.
 fn ratios(full: &[Duration], empty: &[Duration]) -> Option<(f64, f64)> {
     let ratio =
         |percent| Some(percentile(full, percent)?.div_duration_f64(percentile(empty, percent)?));

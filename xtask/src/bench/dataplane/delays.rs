@@ -26,7 +26,7 @@ use super::{
 const PING_INTERVAL: Duration = Duration::from_micros(500);
 /// The maximum number of queued output lines. Additional lines wait in the pipe.
 const MAX_LINES: usize = 1 << 12;
-/// How long to wait for the kernel's event of a removal.
+/// How long to wait for the kernel to report that a forwarding database entry was removed.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Attaches and detaches an endpoint on the first host `rounds` times, observed from the second host.
@@ -49,7 +49,7 @@ pub(super) async fn measure(testbed: &Testbed, rounds: u16) -> Result<Vec<Line>>
         testbed.node(0)?.client().detach_endpoint(NETWORK, &name).await?;
         let gone = monitor.removal_of(&endpoint.mac)?;
         testbed.hosts.namespaces.remove(&sandbox)?;
-        // The first round has cold caches.
+        // Discard the first round, because it runs with cold caches.
         if round > 0 {
             attached.push(returned - began);
             reached.push(answered - returned);
@@ -90,7 +90,7 @@ impl Monitor {
         Ok(Self { child, said })
     }
 
-    /// When the tunnel's entry for this MAC address was removed.
+    /// Waits until the tunnel's forwarding entry for `mac` is removed, and returns the time of the removal.
     fn removal_of(&self, mac: &str) -> Result<Instant> {
         let deadline = Instant::now() + REMOVAL_TIMEOUT;
         loop {

@@ -72,7 +72,8 @@ impl Swarm {
         Ok(swarm)
     }
 
-    /// The underlay between its hosts, and the overlay between its containers.
+    /// Returns the two paths to compare: the underlay between the Swarm hosts, and the overlay between their
+    /// containers.
     pub(super) async fn layers(&self) -> Result<Layers> {
         let Self { first, second } = self;
         let address = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
@@ -112,7 +113,7 @@ impl Engine {
             })
     }
 
-    /// Runs a command of the client; returns its output without the last line break.
+    /// Runs the `docker` client against this engine, and returns its output without the final line break.
     async fn docker(&self, words: &[&str]) -> Result<String> {
         let mut command = tool("docker");
         command.args(["--host", &self.socket]).args(words);
@@ -148,7 +149,8 @@ impl Engine {
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        // dockerd stops its containers and containerd; an error means that it has already ended.
+        // Signal dockerd, which then stops its containers and containerd. An error only means that dockerd has already
+        // exited.
         let _ = i32::try_from(self.daemon.id()).map(|id| kill(Pid::from_raw(id), Signal::SIGTERM));
         let _ = self.daemon.wait();
     }

@@ -18,14 +18,14 @@ use netdb_tests::{
 
 use super::super::lines::{Line, Unit};
 
-/// The number of pings in each layer for one pair.
+/// The number of pings that one measurement sends over the underlay, and again over the overlay.
 const PINGS: u16 = 100;
 /// The number of measurement pairs, each with one underlay and one overlay measurement. The machine's speed varies from
 /// second to second, and pairing makes that variation affect both alike.
 const PAIRS: u32 = 45;
 /// The size of a read or write, in bytes.
 const CHUNK: usize = 128 << 10;
-/// Docker swarm on a similar machine, measured in October 2026.
+/// Reference results for Docker Swarm's overlay, measured on a similar machine in October 2026.
 const SWARM: Medians =
     Medians { plain_trip: 54.0, trip: 97.0, plain_rate: 11.1, rate: 9.8, share: 0.88 };
 
@@ -51,11 +51,12 @@ struct Measured {
     trips: Vec<Duration>,
     plain_rates: Vec<f64>,
     rates: Vec<f64>,
-    /// For each pair, the overlay's rate divided by that of the underlay.
+    /// The overlay's throughput divided by the underlay's, for each pair of consecutive measurements.
     shares: Vec<f64>,
 }
 
-/// The medians of a reference, in microseconds and gigabits per second.
+/// The median round-trip times (in microseconds) and throughputs (in gigabits per second) of another overlay, used as a
+/// baseline.
 struct Medians {
     plain_trip: f64,
     trip: f64,

@@ -25,7 +25,7 @@ use crate::shell::{Shell, target_dir, xtask_path};
 
 /// The time limit, excluding the build.
 const LIMIT: Duration = Duration::from_mins(10);
-/// The target for medians, in microseconds.
+/// The target for the median time until a DNS change is visible on another host, in microseconds.
 const TARGET_US: f64 = 10_000.0;
 
 /// The results that the child process returns to its parent.
@@ -97,7 +97,7 @@ async fn time_attach_detach(testbed: &Testbed, changes: u16) -> Result<Vec<Line>
         let (back, denied, began) = back.wait_during(&full, <[_]>::is_empty, detach).await?;
         testbed.hosts.namespaces.remove(&sandbox)?;
         asker = back;
-        // The first round has cold caches.
+        // Discard the first round, because it runs with cold caches.
         if change > 0 {
             since_asked.push(from_asked);
             since_returned.push(from_returned);
@@ -106,7 +106,7 @@ async fn time_attach_detach(testbed: &Testbed, changes: u16) -> Result<Vec<Line>
     }
     Ok(vec![
         Line::of("attach is asked → answered on another host", Unit::Microseconds, &since_asked),
-        // 0 means that the other host resolved the name before the sandbox here was connected.
+        // A sample of 0 means that the other host resolved the name before the attach request had returned.
         Line::of(
             "attach has returned → answered on another host",
             Unit::Microseconds,

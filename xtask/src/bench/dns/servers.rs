@@ -25,10 +25,11 @@ const SYSTEM_TOOLS: &str = "/usr/local/bin:/usr/bin:/bin:/usr/local/sbin:/usr/sb
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// The TTL of all servers' answers, in seconds.
 const TTL: u32 = 5;
-/// The address of the first name, which must match netnode-dns's example program.
+/// The address that the first benchmark name resolves to. It must match the address that netnode-dns's example program
+/// serves.
 const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 0);
 
-/// The files for the servers and the load.
+/// The input files of the DNS benchmark: the servers' name lists and the queries for dnsperf.
 pub(super) struct Work {
     names: u32,
     pub(super) queries: PathBuf,
@@ -186,7 +187,7 @@ impl Probe {
     pub(super) fn round_trip(&self, id: u16) -> Option<Duration> {
         let began = Instant::now();
         if self.0.send(&question(id, &name(0))).is_err() {
-            // The server does not listen yet.
+            // Sending fails while the server is not listening yet, so pause before the caller retries.
             std::thread::sleep(Duration::from_millis(20));
             return None;
         }
@@ -206,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_name_is_queried_exactly_once() {
+    fn the_shuffled_query_list_contains_every_name_exactly_once() {
         for names in [1, 2, 10_000, 60_000] {
             let asked: BTreeSet<u32> = (0..names).map(|n| step(n, names)).collect();
             assert_eq!(asked.len(), usize::try_from(names).unwrap());

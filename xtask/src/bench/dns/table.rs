@@ -8,7 +8,7 @@ use serde_json::json;
 use super::{Row, changes::ChangeTimes, load::Measured, servers::OURS};
 use crate::figures::{self, Unit, percentile, verdict};
 
-/// The target: our CPU time per query, divided by that of the best other server.
+/// The maximum allowed ratio of netnode's CPU time per query to that of the best other DNS server.
 const AIM: f64 = 1.0;
 
 pub(super) fn table(rows: &[Row]) -> String {
@@ -43,7 +43,8 @@ pub(super) fn json(rows: &[Row], told: Option<&ChangeTimes>) -> Result<String> {
     }))?)
 }
 
-/// Whether our server needs no more CPU time than the best other one, and has lost no query.
+/// Whether netnode's DNS server meets its target: it uses no more CPU time per query than the best other server, and
+/// has lost no query.
 pub(super) fn is_held(rows: &[Row]) -> bool {
     let lost = rows.iter().find(|row| row.name == OURS).map_or(0, Row::lost);
     lost == 0 && ratio(rows).is_some_and(|ratio| ratio <= AIM)
@@ -83,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missed_target_is_marked_in_the_table() {
+    fn a_missed_dns_performance_target_is_marked_in_the_results_table() {
         let others = || [row("unbound", [4.0; 3], 9), row("dnsmasq", [5.0, 2.0, 5.0], 0)];
         let rows = |ours| [ours].into_iter().chain(others()).collect::<Vec<_>>();
         let good = rows(row(OURS, [9.0, 3.0, 2.0], 0));

@@ -1,7 +1,7 @@
-//! Parses the output of each benchmark into named figures.
+//! Parses the output of each benchmark into named values for the documentation.
 //!
-//! The plain name of a figure is its median. `NAME#tail` is its 99th percentile, `NAME#peer` the median of another product, and
-//! `NAME#ratio` our median divided by the peer's.
+//! For a metric `NAME`, the key `NAME` holds its median, `NAME#tail` its 99th percentile, `NAME#peer` the median of the
+//! product that it is compared with, and `NAME#ratio` netnode's median divided by that product's.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::{
 /// Formatted values by name.
 pub(super) type Figures = BTreeMap<String, String>;
 
-/// The JSON of `bench cluster`, with one run.
+/// Parses the JSON output of `bench cluster`, which must contain a single run.
 pub(super) fn cluster(output: &str) -> Result<Figures> {
     let (json, mut figures) = (serde_json::from_str(output)?, Figures::new());
     let skipped: Vec<String> = field(&json, "/runs/0/skipped")?;
@@ -35,7 +35,7 @@ pub(super) fn lines(output: &str) -> Result<Figures> {
     of_lines(serde_json::from_str(output)?)
 }
 
-/// The JSON of `bench dns`. The figures of servers are named `SERVER FIELD`.
+/// Parses the JSON output of `bench dns`. Each DNS server's values are named `SERVER FIELD`.
 pub(super) fn dns(output: &str) -> Result<Figures> {
     let json = serde_json::from_str(output)?;
     let mut figures = of_lines(field(&json, "/changes/lines")?)?;
@@ -71,8 +71,8 @@ pub(super) fn simulation(output: &str) -> Result<Figures> {
     Ok(numbers.into_iter().map(|(name, number)| (name, number.to_string())).collect())
 }
 
-/// Lines of the form `LABEL: TEXT`. The numbers in the text are named `LABEL#1`, `LABEL#2` and so on. If a label is repeated,
-/// its last line counts.
+/// Parses output lines of the form `LABEL: TEXT`. The numbers in the text are named `LABEL#1`, `LABEL#2` and so on. If
+/// a label is repeated, its last line is used.
 pub(super) fn text(output: &str) -> Result<Figures> {
     let mut figures = Figures::new();
     for (label, text) in output.lines().filter_map(|line| line.split_once(": ")) {
@@ -94,7 +94,8 @@ fn of_lines(lines: Vec<Value>) -> Result<Figures> {
     Ok(figures)
 }
 
-/// The figures of one JSON object, given the paths of its fields.
+/// Extracts a metric's name, median, 99th percentile and baseline from one JSON object. The array gives the path of
+/// each of those fields.
 fn of_row(row: &Value, unit: Unit, [name, median, tail, peer]: [&str; 4]) -> Result<Figures> {
     let (name, median): (&str, f64) = (field(row, name)?, field(row, median)?);
     let mut figures = Figures::from([(name.to_owned(), unit.show(median))]);

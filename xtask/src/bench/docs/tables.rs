@@ -36,7 +36,8 @@ pub(super) fn regenerate(page: &str, figures: &AllFigures) -> Result<String> {
     })
 }
 
-/// Returns the figures of a benchmark that the tables refer to, or an error if a figure is missing.
+/// Picks, from a benchmark's `measured` values, those that the table templates refer to. Fails if one of them is
+/// missing.
 pub(super) fn select(benchmark: &str, measured: &Figures) -> Result<Figures> {
     let start = format!("{{{benchmark}/");
     let names = TEMPLATES.split(&start).skip(1).filter_map(|rest| rest.split('}').next());
@@ -68,7 +69,7 @@ mod tests {
     use super::{super::results::text, *};
 
     #[test]
-    fn a_table_is_replaced_and_the_text_around_it_stays() {
+    fn regenerating_a_benchmark_table_leaves_the_rest_of_the_page_unchanged() {
         let output = "no dashboard: 0.1 % here, 0.2 % there\ndashboard open: 0.7 %, 0.3 %\n";
         let measured = select("dashboard", &text(output).unwrap()).unwrap();
         let figures = AllFigures::from([("dashboard".to_owned(), measured)]);

@@ -27,7 +27,7 @@ pub(super) async fn measure(testbed: &mut Testbed, rounds: usize) -> Result<()> 
 }
 
 async fn once(testbed: &mut Testbed) -> Result<()> {
-    // Alternates between the sides, so that both have nodes that joined early.
+    // Assign nodes to the two sides of the partition alternately, so that both sides have nodes that joined early.
     let side = |rest: usize| (0..testbed.count()).filter(move |place| place % 2 == rest);
     let (left, right): (Vec<usize>, Vec<usize>) = (side(0).collect(), side(1).collect());
     let apart = (addresses(testbed, &left)?, addresses(testbed, &right)?);

@@ -13,7 +13,7 @@ use crate::{
     process::{cpu, resident},
 };
 
-/// The wait before measuring, in which the interval between digest comparisons backs off to 16 s.
+/// How long to wait before measuring, so that the interval between anti-entropy digest exchanges backs off to 16 s.
 const QUIET: Duration = Duration::from_secs(20);
 const SPAN: Duration = Duration::from_secs(30);
 

@@ -44,7 +44,8 @@ fn name(place: usize, n: usize) -> String {
     format!("{place}-{n}")
 }
 
-/// Expects one event per row, identified by `words`, on every node except `but`.
+/// Builds the set of watch events to wait for: one per row on every node except `but`. `words` returns the text that
+/// identifies the event of row `n`.
 fn elsewhere(testbed: &Testbed, but: usize, words: impl Fn(usize) -> String) -> Expected {
     let others = (0..testbed.count()).filter(|place| *place != but);
     others
@@ -83,7 +84,7 @@ async fn back(
     let mut written = Vec::new();
     for n in 0..ROWS {
         written.push(Instant::now());
-        // A starting node answers before it accepts writes.
+        // Retry the write, because a starting node responds to API requests before it accepts writes.
         until("it takes a write", async || table.put(&client, &name(victim, n), &value(n)).await)
             .await?;
     }
