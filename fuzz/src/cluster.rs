@@ -42,7 +42,7 @@ pub fn entropy(seed: u64) -> ChaCha20Rng {
     ChaCha20Rng::seed_from_u64(seed)
 }
 
-/// The clock readings at a moment of virtual time.
+/// Converts a moment of virtual time into the monotonic and wall-clock readings that are passed to a node.
 pub fn at(mono: Time) -> Now {
     Now { mono, wall: Wall(EPOCH + mono.0) }
 }
@@ -50,13 +50,13 @@ pub fn at(mono: Time) -> Now {
 /// The state of a node that survives a restart.
 #[derive(Clone)]
 pub struct Host {
-    /// The keys.
+    /// The node's secret key pairs.
     pub identity: Identity,
     /// The name.
     pub name: Name,
     /// The address.
     pub addr: SocketAddr,
-    /// The disk.
+    /// The content of the node's simulated disk, as key-value records.
     pub disk: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
@@ -101,7 +101,7 @@ enum Arrival {
 pub struct Cluster {
     /// The current virtual time.
     pub now: Time,
-    /// The durable part of each node.
+    /// The state of each node that survives a restart: its identity, name, address and disk.
     pub hosts: Vec<Host>,
     nodes: Vec<Option<Node>>,
     config: Config,
@@ -109,7 +109,7 @@ pub struct Cluster {
     sequence: u64,
     /// Pairs of nodes whose packets are dropped, in this direction.
     pub cut: BTreeSet<(usize, usize)>,
-    /// The impairments of everything that is sent from now on.
+    /// The loss, duplication and delay that are applied to everything sent from this point on.
     pub impairments: Impairments,
     dice: ChaCha20Rng,
     past: VecDeque<(SocketAddr, Vec<u8>)>,
@@ -187,7 +187,7 @@ impl Cluster {
         self.nodes[index] = None;
     }
 
-    /// A node, if it runs.
+    /// Returns the node at `index`, or `None` if that node is stopped.
     pub fn node(&self, index: usize) -> Option<&Node> {
         self.nodes.get(index)?.as_ref()
     }
@@ -286,7 +286,7 @@ impl Cluster {
         self.past.get(nth).cloned()
     }
 
-    /// Runs for a while.
+    /// Runs the simulated cluster for `time` of virtual time.
     pub fn run(&mut self, time: Duration) {
         let end = self.now + time;
         while self.now < end {
@@ -338,8 +338,8 @@ impl Cluster {
         }
     }
 
-    /// Whether all running nodes see each other in both the cluster network and the test network, and have synced the
-    /// test network.
+    /// Whether the cluster is fully connected: all running nodes see each other as peers in both the built-in cluster
+    /// network and the test network, and have finished syncing the test network.
     pub fn is_whole(&self) -> bool {
         let all = self.nodes.iter().flatten().count();
         let sees_all = |node: &Node| {

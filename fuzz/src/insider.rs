@@ -16,17 +16,17 @@ use tokio::{
 
 use crate::cluster::{CLUSTER, entropy};
 
-/// The size of a hello.
+/// The size in bytes of the hello, the first message that the connecting side sends.
 pub const HELLO: usize = 18;
-/// The size of a reply.
+/// The size in bytes of the accepting side's reply to the hello.
 pub const REPLY: usize = 6;
 /// The first byte of a record's plain text: a new message begins.
 pub const START: u8 = 0;
-/// The message continues.
+/// The first byte of a record's plain text if the record continues the current message.
 pub const CONTINUE: u8 = 1;
-/// Acknowledges messages.
+/// The first byte of a record's plain text if the record acknowledges received messages.
 pub const ACK: u8 = 2;
-/// No more messages follow.
+/// The first byte of a record's plain text if the record announces that no more messages follow.
 pub const CLOSE: u8 = 3;
 
 /// A side of the handshake.
@@ -49,7 +49,8 @@ pub fn token() -> Token {
     Token::new(CLUSTER, [9; 16])
 }
 
-/// The first bytes of a connection; a joiner includes the ID of its token.
+/// Builds the hello, the first bytes that a client sends on a connection. A node that is joining the cluster includes
+/// the ID of its join token.
 pub fn hello(joins: Option<TokenId>) -> [u8; HELLO] {
     let mut bytes = [0; HELLO];
     let mode = u8::from(joins.is_some());
@@ -59,7 +60,7 @@ pub fn hello(joins: Option<TokenId>) -> [u8; HELLO] {
     bytes
 }
 
-/// The reply that accepts a hello.
+/// The bytes with which the accepting side replies to a valid hello, so that the handshake continues.
 pub fn go_on() -> [u8; REPLY] {
     *b"NDBr\x01\0"
 }
@@ -72,7 +73,8 @@ pub struct Handshake {
 }
 
 impl Handshake {
-    /// Begins a handshake on either side, after this hello.
+    /// Begins a Noise handshake in the given `role`. `hello` is the connection's opening message, and `joins` selects
+    /// the handshake for joining nodes, which uses a pre-shared key.
     pub fn new(identity: Identity, role: Role, hello: &[u8], joins: bool) -> Self {
         let pattern = if joins { "Noise_XXpsk3" } else { "Noise_XX" };
         let pattern = format!("{pattern}_25519_ChaChaPoly_BLAKE2s").parse().expect("a pattern");
@@ -205,8 +207,8 @@ impl TestTransport {
         Self { runtime, transport: bound.0, inbox: bound.1 }
     }
 
-    /// Runs the client `guest` against the transport. Returns the client's result, and the messages that the transport
-    /// delivered to its application.
+    /// Runs the async function `guest` as a TCP client of the transport under test. Returns the result of `guest`, and
+    /// the messages that the transport delivered to its application.
     pub fn meet<T>(&mut self, guest: impl AsyncFnOnce(TcpStream) -> T) -> (T, Vec<Vec<u8>>) {
         let Self { runtime, transport, inbox } = self;
         let addr = transport.local_addr();

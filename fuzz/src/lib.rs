@@ -1,8 +1,9 @@
-//! The shared parts of the fuzz targets: bytes read as steps, nodes to run them on, and hostile peers.
+//! Code shared by the fuzz targets: a parser that turns fuzz input into steps, test nodes that run those steps, and
+//! malicious peers.
 //!
-//! A target uses the public interface of the crate that it tests, and every panic is a finding, those
-//! of `assert!` here included. A run must not depend on earlier inputs, or findings can't be replayed:
-//! only the transport and the daemon, which are slow to start, outlive an input.
+//! A target uses the public interface of the crate that it tests. Every panic counts as a bug, including a failed
+//! `assert!` in this crate. A run must not depend on earlier inputs, or failures can't be reproduced. Only the
+//! transport and the daemon, which are slow to start, are reused across inputs.
 #![allow(clippy::expect_used, clippy::indexing_slicing, clippy::missing_panics_doc)]
 
 pub mod cluster;

@@ -20,7 +20,7 @@ use crate::cluster::{CLUSTER, Cluster, Host, NETWORK, at, entropy, name};
 
 /// How long the node keeps running after the last fuzz input.
 const DRAIN_TIME: Duration = Duration::from_secs(5);
-/// The kind of a frame that its receiver acknowledges.
+/// The frame type code of a reliable frame, which the receiver must acknowledge.
 const ACKED: u8 = 5;
 
 /// The saved state of a stopped two-node cluster, from which every fuzz run starts.
@@ -31,7 +31,7 @@ pub struct Past {
     pub peer: Host,
     /// The virtual time at which both nodes stopped.
     pub end: Time,
-    /// The peer's last generation.
+    /// The peer's generation (a number that increases with each start of a node) when the two nodes stopped.
     pub generation: Generation,
 }
 
@@ -64,7 +64,7 @@ pub fn past() -> &'static Past {
     })
 }
 
-/// The running node with its disk.
+/// The running node under test, together with its simulated disk.
 pub struct Lone {
     node: Node,
     host: Host,
@@ -74,7 +74,7 @@ pub struct Lone {
 }
 
 impl Lone {
-    /// Starts the node from its real disk.
+    /// Starts the node under test from its saved, undamaged disk.
     pub fn start() -> Self {
         let past = past();
         Self::start_from(past.host.clone(), past.end + Duration::from_secs(2)).expect("a real disk")
@@ -104,7 +104,8 @@ impl Lone {
         self.call(|node, now| node.handle_stream(now, past().peer.identity.node_id(), message));
     }
 
-    /// Delivers a message from the peer in a packet, if it fits.
+    /// Delivers a message from the fuzzed peer in a UDP packet instead of on a stream. Does nothing if the message is
+    /// too large for a packet.
     pub fn hear_framed(&mut self, message: &[u8]) {
         let (me, peer) = (self.id(), past().peer.identity.node_id());
         let mut draft = Draft::new(MAX_MTU, peer, past().generation, self.number);

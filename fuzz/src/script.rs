@@ -1,7 +1,7 @@
-//! Reads bytes as steps: an operation, a length, and the operation's data.
+//! Parses fuzz input as a script: a sequence of steps, each with an operation code, a length and the operation's data.
 //!
-//! Every byte sequence is a valid script, so no mutation by the fuzzer is wasted on syntax. Scripts are
-//! as easy to write as to read: seeds are made from real messages.
+//! Every byte sequence is a valid script, so no mutation by the fuzzer is wasted on syntax. Scripts can also be
+//! encoded, so that seed inputs can be built from real messages.
 
 /// The maximum number of steps of one input; more would only be slow.
 const MAX_STEPS: usize = 64;
@@ -51,7 +51,7 @@ pub fn write<'a>(steps: impl IntoIterator<Item = (u8, &'a [u8])>) -> Vec<u8> {
     input
 }
 
-/// Takes a byte from the front, or 0 at the end.
+/// Removes and returns the first byte of `from`, or returns 0 if `from` is empty.
 pub fn byte(from: &mut &[u8]) -> u8 {
     let Some((first, rest)) = from.split_first() else { return 0 };
     *from = rest;

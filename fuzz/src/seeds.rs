@@ -1,6 +1,7 @@
-//! Seed corpora: encoded again at every start of a target, so they follow every change of a format.
+//! Writes the seed corpora of the fuzz targets. The seeds are encoded again each time a target starts, so they always
+//! match the current formats.
 //!
-//! Must never write anywhere but into the given directory.
+//! This module must write only into the given directory.
 
 use std::{env, fs, path::PathBuf};
 

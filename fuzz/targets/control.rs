@@ -1,5 +1,5 @@
-//! Input to the daemon from its own host: bodies and parameters of the control API, and the
-//! configuration file. Every request gets a response in the documented form.
+//! Fuzzes the input that the daemon gets from its own host: the bodies and parameters of control API requests, and the
+//! configuration file. Every request must get a response in the documented format.
 #![no_main]
 #![allow(clippy::expect_used, clippy::indexing_slicing)]
 
@@ -27,10 +27,11 @@ use netnode_api::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 
-/// Selects the configuration file; all other values select a request.
+/// If the first byte of the fuzz input has this value, the rest is parsed as a configuration file. Any other value
+/// selects an API request.
 const FILE: u8 = 0xff;
 
-/// All requests that get a response and leave the daemon running.
+/// The method and path of each API request to fuzz: all requests that get a response and leave the daemon running.
 const REQUESTS: [(&str, &str); 18] = [
     ("POST", paths::ROWS),
     ("POST", paths::LOAD),
@@ -127,7 +128,7 @@ fn daemon() -> &'static PathBuf {
             let words =
                 words.chain(["--log-level", "off", "--state-dir", &state].map(str::to_owned));
             let words = words.chain(["--socket".to_owned(), socket]);
-            // A low limit, so that inputs soon reach it.
+            // Set a low limit on the number of rows, so that fuzz inputs soon reach that limit.
             let words = words.chain(["--max-entries", "200"].map(str::to_owned));
             netnode::main(words.chain(command.iter().copied().map(str::to_owned)).map(Into::into))
         };
@@ -144,7 +145,8 @@ fn daemon() -> &'static PathBuf {
 
 /// Sends one request; the response must be a success or a refusal with an explanation.
 fn request(method: &str, path: &str, query: &[u8], body: &[u8]) {
-    // Use the fuzzed bytes as the network name if the path has one, and otherwise as the query string.
+    // Use the fuzzed bytes as the network name if the path has a `{network}` placeholder, and otherwise as the query
+    // string.
     let path = if path.contains("{network}") {
         paths::of_network(path, &String::from_utf8_lossy(query))
     } else {

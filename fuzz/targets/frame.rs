@@ -24,7 +24,8 @@ use netdb_fuzz::{
 };
 use netdb_gossip_core::relay::Span;
 
-/// How the message arrives: on a stream, in a packet, or on a stream with a pause after it.
+/// The operation codes that select how a fuzzed message is delivered: on a stream, in a packet, or on a stream followed
+/// by a pause.
 const STREAM: u8 = 0;
 const FRAME: u8 = 1;
 const WAIT: u8 = 2;
@@ -88,7 +89,7 @@ fn seeds() -> Vec<Vec<u8>> {
     alone.chain([script::write(framed), script::write(slowly)]).collect()
 }
 
-/// A row with its manifest.
+/// Builds a seed message that pushes one signed row, together with the manifest that carries the signature.
 fn signed() -> Message {
     let (lone, network) = (Lone::start(), name(NETWORK));
     let dot = Dot { writer: Writer::first_of(lone.id(), Lifetime::Cluster), sequence: 1 };
@@ -99,7 +100,8 @@ fn signed() -> Message {
     Message::Push(Push { network, span: None, batch: builder.finish() })
 }
 
-/// Sample diagnostic queries and their answer, as used to diff two nodes, plus a request and its response.
+/// Builds seed messages: the diagnostic queries and the answer that are used to diff the tables of two nodes, and an
+/// application request with its response.
 fn questions() -> [Message; 5] {
     let (network, places) = (name(NETWORK), vec![7]);
     let writer = Writer::first_of(past().peer.identity.node_id(), Lifetime::Owner);
@@ -114,7 +116,7 @@ fn questions() -> [Message; 5] {
     ]
 }
 
-/// A row of each lifetime, and a deleted one.
+/// Builds a seed batch with one `Owner` row, one `Cluster` row and one deletion.
 fn batch(own: Writer, shared: Writer) -> Batch {
     let mut builder = BatchBuilder::new(1000);
     for (writer, sequence, value) in

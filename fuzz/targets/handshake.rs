@@ -60,17 +60,18 @@ fuzz_target!(init: seeds::plant(seeds), |input: &[u8]| {
 /// How the fuzzer tampers with its side of a handshake.
 #[derive(Default)]
 struct Changes<'a> {
-    /// Bytes to XOR into the hello or the reply.
+    /// Bytes to XOR into the plaintext that the fuzzer sends first: the hello as a client, or the reply to the hello as
+    /// a server.
     head: &'a [u8],
     /// A payload for the first message, which should have none.
     first: &'a [u8],
-    /// Bytes to XOR into the proof.
+    /// Bytes to XOR into the fuzzer's identity proof (its public key and signature).
     proof: &'a [u8],
-    /// Bytes to append to the proof.
+    /// Bytes to append to the fuzzer's identity proof (its public key and signature).
     more: &'a [u8],
     /// Records to send after the handshake.
     records: Vec<&'a [u8]>,
-    /// Bytes to send instead of everything after the hello or the reply.
+    /// Raw bytes to send in place of the Noise handshake, directly after the plaintext hello or its reply.
     raw: Option<&'a [u8]>,
 }
 
@@ -90,7 +91,7 @@ impl<'a> Changes<'a> {
         changes
     }
 
-    /// Whether nothing is changed.
+    /// Whether the fuzzer leaves the handshake unmodified, in which case the handshake must succeed.
     fn are_none(&self) -> bool {
         let honest = |mask: &[u8], length| mask.iter().take(length).all(|by| *by == 0);
         honest(self.head, HELLO)
@@ -110,7 +111,8 @@ fn changed(original: &[u8], mask: &[u8]) -> Vec<u8> {
     original.iter().zip(mask).map(|(original, mask)| original ^ mask).collect()
 }
 
-/// The fuzzer connects to a real transport.
+/// Connects to a real transport as a client, and checks that the handshake succeeds only if `changes` leaves it
+/// unmodified.
 fn connect(joins: bool, changes: &Changes) {
     let meet = async |stream| {
         let mut stream = stream;
@@ -124,7 +126,8 @@ fn connect(joins: bool, changes: &Changes) {
     assert!(got_in || !changes.are_none(), "an unchanged handshake was refused");
 }
 
-/// Returns `None` unless the transport admits us.
+/// Runs the client side of the handshake with the fuzzer's `changes`. Returns `None` unless the transport admits the
+/// client.
 async fn enter(stream: &mut TcpStream, joins: bool, changes: &Changes<'_>) -> Option<()> {
     let hello = changed(&hello(joins.then(|| token().id())), changes.head);
     let mut handshake = Handshake::new(identity(1), Role::Initiator, &hello, joins);
@@ -150,7 +153,7 @@ async fn enter(stream: &mut TcpStream, joins: bool, changes: &Changes<'_>) -> Op
     Some(())
 }
 
-/// A real joiner connects to the fuzzer.
+/// Tests the joining side of the handshake: a real joining node connects, and the fuzzer acts as the server.
 fn answer(changes: &Changes) {
     let joined = RUNTIME.with(|runtime| {
         runtime.block_on(async {
@@ -194,7 +197,7 @@ async fn serve(stream: &mut TcpStream, changes: &Changes<'_>) -> Option<()> {
     Some(())
 }
 
-/// A node gets a join request from a holder of the token.
+/// Passes the fuzzed bytes to a node as a join request from a client that has a valid join token.
 fn request(request: &[u8]) {
     let mut lone = Lone::start();
     let joiner = identity(4).public();
@@ -225,7 +228,7 @@ fn welcome(welcome: &[u8]) {
                 node.handle_committed(now, id);
             }
         }
-        // The attach may fail. It only must not panic.
+        // Attaching to the network is allowed to fail here, but must not panic.
         let _ = node.attach(now, &name(NETWORK));
     }
 }

@@ -28,7 +28,7 @@ use netdb_gossip_core::time::Time;
 const NODES: u8 = 3;
 /// The lifetime of tombstones: short, so that they expire during a run.
 const TOMBSTONE_LIFE: Duration = Duration::from_secs(4);
-/// How long the cluster may take to agree after the heal.
+/// How long the nodes may take to converge on the same rows after the network faults have ended.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The operation codes of script steps. A step's data bytes select the node, key or duration.
@@ -60,7 +60,7 @@ fn config() -> Config {
     Config { tombstone_life: TOMBSTONE_LIFE, ..Config::lan() }
 }
 
-/// The disks of three nodes that joined each other, created once.
+/// The saved state of a three-node cluster, from which every fuzz run starts. The state is created only once.
 fn past() -> &'static (Vec<Host>, Time) {
     static PAST: OnceLock<(Vec<Host>, Time)> = OnceLock::new();
     PAST.get_or_init(|| {
@@ -76,7 +76,7 @@ struct Run {
     writes: BTreeMap<u8, BTreeMap<Dot, bool>>,
     /// Writes that were overwritten by a node that had already received them, and so must not win.
     replaced: BTreeSet<Dot>,
-    /// The `Owner` rows of each node.
+    /// The expected values of the `Owner` rows (rows that belong to the node that wrote them), by node index and key.
     owned: BTreeMap<(usize, u8), Vec<u8>>,
     written: u32,
 }
@@ -123,7 +123,8 @@ impl Run {
         }
     }
 
-    /// Attacks without a key, and invalid messages from an admitted member.
+    /// Sends hostile input to `node`: a replayed, corrupted or random packet from an attacker without the cluster key,
+    /// or an undecodable stream message from a member.
     fn attack(&mut self, operation: u8, node: usize, mut about: &[u8]) {
         let nth = script::byte(&mut about).into();
         match operation {
@@ -265,12 +266,12 @@ fn garble(bytes: &mut Vec<u8>, mut about: &[u8]) {
     }
 }
 
-/// Sequences that are known to cause trouble.
+/// Seed inputs: sequences of operations that are known to be difficult for replication.
 fn seeds() -> Vec<Vec<u8>> {
     let courses: [&[(u8, &[u8])]; 8] = [
-        // Written, deleted and written again, everywhere.
+        // One node writes a row, a second node deletes it, and a third node writes it again.
         &[(PUT, &[0, 1]), (WAIT, &[200, 0]), (DELETE, &[1, 1]), (WAIT, &[200, 0]), (PUT, &[2, 1])],
-        // Concurrent writes on both sides of a cut.
+        // Concurrent writes on both sides of a network partition.
         &[
             (CUT, &[0]),
             (PUT, &[0, 1]),
@@ -299,7 +300,7 @@ fn seeds() -> Vec<Vec<u8>> {
             (MEND, &[1]),
             (PUT, &[2, 3]),
         ],
-        // A bad network.
+        // Writes and deletes on a network that loses, duplicates and delays packets.
         &[
             (IMPAIR, &[120, 60, 200]),
             (PUT, &[0, 0]),
@@ -317,7 +318,7 @@ fn seeds() -> Vec<Vec<u8>> {
             (REPLAY, &[1, 60]),
             (REPLAY, &[2, 50]),
         ],
-        // Random bytes.
+        // Corrupted packets, a random packet and an invalid stream message, followed by a write.
         &[
             (GARBLE, &[0, 40, 45, 9]),
             (GARBLE, &[1, 30, 200, 0]),

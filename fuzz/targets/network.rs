@@ -1,5 +1,5 @@
-//! Records of networks, endpoints and services, and the messages of nodes about them, decoded from any
-//! bytes. Decoded ones are valid and survive another round of encoding and decoding.
+//! Fuzzes the decoders of network, endpoint and service records, and of the messages that nodes exchange about them.
+//! Every decoded value must be valid, and must survive another round of encoding and decoding.
 #![no_main]
 #![allow(clippy::expect_used)]
 
@@ -46,7 +46,7 @@ fuzz_target!(init: seeds::plant(seeds), |input: &[u8]| {
         assert_eq!(Answer::decode(&answer.encode()), Ok(answer));
     }
     if let Ok(text) = std::str::from_utf8(input) {
-        // Options that users type.
+        // Also fuzz the parsers of options that users type, such as the parent interface and the MAC address.
         if let Ok(parent) = Parent::new(text) {
             assert_eq!(parent.name.as_str(), text);
         }

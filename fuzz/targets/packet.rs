@@ -1,5 +1,5 @@
-//! Datagrams to a node: raw ones from strangers, and sealed ones from admitted members. Each is
-//! accepted or counted as dropped, and the node's memory stays bounded.
+//! Fuzzes the datagrams that a node receives: raw bytes from outsiders, and correctly encrypted packets from members.
+//! Each datagram must be accepted or counted as dropped, and the node's memory must stay bounded.
 #![no_main]
 #![allow(clippy::expect_used, clippy::indexing_slicing)]
 
@@ -22,15 +22,16 @@ use netdb_gossip_core::{
 
 /// A raw datagram.
 const RAW: u8 = 0;
-/// A sealed packet with these frames (kind, length, body) and the next number.
+/// Operation code: sends a correctly encrypted packet with the next packet number. The step's data gives the frames
+/// (kind, length, body).
 const SEALED: u8 = 1;
-/// Like `SEALED`, with a chosen sender, generation and number.
+/// Operation code: like `SEALED`, but the fuzz input chooses the sender, the sender's generation and the packet number.
 const FORGED: u8 = 2;
-/// Like `SEALED`, but not addressed to a receiver, as an announcement would be.
+/// Operation code: like `SEALED`, but the packet names no receiver, as in a membership announcement.
 const ANNOUNCED: u8 = 3;
 /// Waits for a multiple of 16 ms.
 const WAIT: u8 = 4;
-/// Lets the node send to a peer.
+/// Operation code: makes the node under test send a frame to a peer.
 const SEND: u8 = 5;
 
 /// The maximum number of members that the node keeps.
@@ -104,7 +105,8 @@ impl Trial {
         self.drain();
     }
 
-    /// Seals a packet with the frames in these bytes, as many as fit.
+    /// Builds and encrypts a packet. The frames are read from the fuzzed bytes in `about`, as many as fit in the
+    /// packet.
     fn seal(&mut self, how: u8, mut about: &[u8]) -> Vec<u8> {
         self.number += 1;
         let (mut from, mut number) = (member(1), self.number);

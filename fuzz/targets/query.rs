@@ -1,5 +1,5 @@
-//! Fuzzes the DNS queries that containers send to their resolver. The hand-written parser must agree with hickory or
-//! leave the query to hickory, and every query must get a valid response.
+//! Fuzzes the DNS queries that containers send to their resolver. The hand-written parser must either agree with the
+//! hickory DNS library or leave the query to that library, and every query must get a valid response.
 #![no_main]
 #![allow(clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
 
@@ -77,7 +77,8 @@ fn judge(query: &[u8], outcome: &Outcome, out: &[u8], via: Via) {
     assert_eq!(told.metadata.message_type, MessageType::Response);
 }
 
-/// A zone with a few names of each kind.
+/// A fake DNS zone in which the first letter of a name selects the lookup result, such as addresses, no data or no such
+/// name.
 struct SampleZone {
     may_forward: bool,
 }
@@ -123,7 +124,7 @@ fn seeds() -> Vec<Vec<u8>> {
     let bytes = |message: &Message| message.to_vec().expect("a message");
     let address = reverse::name(Ipv4Addr::new(10, 0, 0, 1).into());
     let mut seeds = Vec::new();
-    // The first letter selects the kind of name.
+    // In `SampleZone`, the first letter of a name selects the lookup result, so these names cover every result.
     for name in ["f.", "g.blue.", "Hotel.", "i.", "j.", "k.example."] {
         for kind in [RecordType::A, RecordType::AAAA, RecordType::MX, RecordType::ANY] {
             seeds.push(bytes(&message(name, kind)));

@@ -1,5 +1,5 @@
-//! Records of the cluster's own tables: decoded from any bytes, and in rows written by an admitted
-//! member.
+//! Fuzzes the records in the cluster's internal tables. Arbitrary bytes are decoded as records, and are also sent to a
+//! node as rows written by a member.
 #![no_main]
 #![allow(clippy::expect_used, clippy::indexing_slicing)]
 
@@ -25,9 +25,10 @@ use netdb_gossip_core::{gossip::Member, identity::NodeId};
 use serde::{Serialize, de::DeserializeOwned};
 
 const TABLES: [&str; 6] = [NODES, ATTACHMENTS, ADMITTED, KEYS, SEALED_KEYS, TOKENS];
-/// A flag of the operation: deletes the row. The low bits select the table.
+/// A flag in a step's operation byte: the step deletes the row instead of writing it. The low bits of that byte select
+/// the table.
 const DELETE: u8 = 0x80;
-/// A flag: time passes after the write.
+/// A flag in a step's operation byte: virtual time advances after the write.
 const WAIT: u8 = 0x40;
 /// A flag of the operation: the write is forged to appear to come from the receiving node itself.
 const MINE: u8 = 0x20;

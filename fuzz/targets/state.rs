@@ -1,5 +1,5 @@
-//! The disk of a starting node, with records changed, removed or added. The node starts or reports the
-//! damage; if it starts, it works, and it can start again.
+//! Fuzzes the disk from which a node starts, by changing, removing or adding records. The node must either start or
+//! report the damage. If the node starts, it must work and be able to restart.
 #![no_main]
 #![allow(clippy::expect_used)]
 
@@ -59,7 +59,7 @@ fn flip(value: Option<&mut Vec<u8>>, mut about: &[u8]) {
 fn live(lone: &mut Lone) {
     lone.wait(Duration::from_secs(3));
     for network in [NETWORK, "other"] {
-        // The node may refuse; it only must not panic.
+        // The node is allowed to refuse the operation, but must not panic.
         let _ = lone.call(|node, now| node.attach(now, &name(network)));
         for lifetime in [Lifetime::Owner, Lifetime::Cluster] {
             let _ = lone.call(|node, now| node.write(now, &write(network, lifetime)));
@@ -81,7 +81,7 @@ fn write(network: &str, lifetime: Lifetime) -> Write {
     }
 }
 
-/// Every record of a real disk, each alone and all together.
+/// Seed inputs built from the records of a real disk: each record on its own, and all records together.
 fn seeds() -> Vec<Vec<u8>> {
     let put = |key: &[u8], value: &[u8]| {
         let length = u8::try_from(key.len()).expect("a short key");
@@ -93,7 +93,8 @@ fn seeds() -> Vec<Vec<u8>> {
     scripts.push(disk.iter().map(|(key, value)| put(key, value)).collect());
     scripts.push(vec![(FLIP, vec![0, 3, 1]), (REMOVE, vec![9])]);
     scripts.push(vec![(REPLACE, vec![3, 1, 2, 3])]);
-    // Numbers at their limits: generation, clock, and the number of an attachment.
+    // Seeds that store the maximum value in each counter: the generation, the logical clock and a network's attachment
+    // counter.
     let highest = [[0xfd].as_slice(), &[0xff; 8]].concat();
     scripts.push(vec![put(b"g", &highest)]);
     scripts.push(vec![put(b"t", &highest)]);

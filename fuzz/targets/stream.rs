@@ -20,11 +20,12 @@ use tokio::{
     net::TcpStream,
 };
 
-/// A sealed record with this plain text.
+/// Operation code: sends one correctly encrypted record, whose plain text is the step's data.
 const RECORD: u8 = 0;
-/// Bytes that are not a sealed record.
+/// Operation code: writes the step's data to the connection as is, without framing or encryption.
 const RAW: u8 = 1;
-/// A complete message; the first byte gives the size of its records.
+/// Operation code: sends a complete message. The first byte of the step's data selects the size of the records into
+/// which the message is split.
 const MESSAGE: u8 = 2;
 
 thread_local! {
@@ -57,7 +58,7 @@ fuzz_target!(init: seeds::plant(seeds), |input: &[u8]| {
     assert!(heard == expected.messages, "{} messages, not {}", heard.len(), expected.messages.len());
 });
 
-/// Connects as a member, writes everything, and reads until the end.
+/// Connects to the transport as a member, sends all of `writes`, and reads until the connection closes.
 async fn say(mut stream: TcpStream, writes: Vec<Result<Vec<u8>, Vec<u8>>>) {
     let mut session = enter(&mut stream).await.expect("a member gets in");
     for write in writes {
@@ -95,7 +96,8 @@ fn parts(mut about: &[u8]) -> Vec<Vec<u8>> {
     records
 }
 
-/// The protocol of docs/internals/protocol.md as a model: records in, messages out.
+/// A reference model of the stream protocol in docs/internals/protocol.md. It consumes records, and collects the
+/// messages that the transport should deliver.
 #[derive(Default)]
 struct Model {
     messages: Vec<Vec<u8>>,

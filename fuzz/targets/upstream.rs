@@ -1,5 +1,5 @@
-//! Responses of upstream resolvers to forwarded queries. Each is refused, or passed to the client with
-//! the client's question, within the client's size limit, and with TTLs of at most a day.
+//! Fuzzes the responses of upstream DNS resolvers to forwarded queries. Each response must be either rejected or passed
+//! on with the client's original question, within the client's size limit, and with TTLs of at most a day.
 #![no_main]
 #![allow(clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
 
@@ -38,7 +38,8 @@ fuzz_target!(init: seeds::plant(seeds), |input: &[u8]| {
     let (how, age) = (script::byte(&mut input), script::byte(&mut input));
     let query = question(how);
     let mut message = input.to_vec();
-    // The ID is always right, because responses with a wrong one are dropped immediately.
+    // Overwrite the DNS message ID with that of the query, because a response with a wrong ID would be dropped before
+    // it is parsed.
     if let Some(id) = message.get_mut(..2) {
         id.copy_from_slice(&ID.to_be_bytes());
     }
@@ -60,7 +61,8 @@ fuzz_target!(init: seeds::plant(seeds), |input: &[u8]| {
         assert!(record.ttl <= MAX_TTL);
         assert_ne!(record.record_type(), RecordType::OPT);
     }
-    // Unless it was truncated, the response passed to the client must itself be acceptable to a forwarder.
+    // Unless it was truncated, the response that is passed to the client must itself be accepted by the parser for
+    // upstream responses.
     if !told.metadata.truncation {
         let again = answer::parse(&question(how), 7, &out);
         assert!(matches!(again, Parsed::Answer(_) | Parsed::Refused { .. }), "{again:?}");

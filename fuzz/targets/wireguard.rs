@@ -1,5 +1,5 @@
-//! Fuzzes WireGuard input from other members: announcement rows and messages between link addresses. No input
-//! may reassign a link address to another peer.
+//! Fuzzes the WireGuard-related input from other members: the rows in which they announce themselves, and the messages
+//! exchanged between their tunnel (link) addresses. No input may reassign a peer's tunnel address to another peer.
 #![no_main]
 
 use std::sync::{Arc, LazyLock};
@@ -65,7 +65,8 @@ fn keys(seed: u8) -> Keys {
     Keys::new(CLUSTER, &Identity::from_bytes(&[seed; Identity::LEN]))
 }
 
-/// Seeds: a row, and a pong from the relay followed by its report about another host.
+/// Builds the seed inputs: a signed announcement row, and a pong from the relay host followed by the relay's report
+/// about another host.
 fn seeds() -> Vec<Vec<u8>> {
     let [own, _, other, _] = &*HOSTS;
     let relayed =

@@ -187,7 +187,8 @@ async fn read_hello(stream: &mut TcpStream) -> Result<Hello, RejectReason> {
     Hello::from_bytes(bytes).map_err(rejected)
 }
 
-/// Sends a request to the transport's owner. Returns `None` if the owner drops it.
+/// Sends a request to the application that owns the transport, and waits for the reply. Returns `None` if the
+/// application drops the request.
 pub(crate) async fn query_owner<T>(
     owner: &mpsc::Sender<Incoming>,
     question: impl FnOnce(oneshot::Sender<T>) -> Incoming,

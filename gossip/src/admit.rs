@@ -58,8 +58,8 @@ async fn exchange(
     owner: &mpsc::Sender<Incoming>,
 ) -> Result<bool, RecordError> {
     let deadline = Instant::now() + shell.limits.message;
-    // The first record proves to the joiner that this node knows the token too. The joiner sends its
-    // request only then.
+    // Send an encrypted ack first, which proves to the joining node that this node knows the join token too. The
+    // joining node waits for that proof before it sends its request.
     writer.ack(0, deadline).await?;
     let request = reader.message(MAX_JOIN_REQUEST, deadline).await?;
     let Joiner { identity, token_id } = joiner;

@@ -107,7 +107,8 @@ fn bind_tcp(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
 fn bind_udp(address: SocketAddr, limits: &Limits) -> io::Result<UdpSocket> {
     let socket = open(address, Type::DGRAM, Protocol::UDP)?;
     set_buffer_sizes(&socket, limits);
-    // An isolated node searches its subnet by broadcast. The node still runs if broadcast is not permitted.
+    // Allow broadcasts, with which an isolated node searches its subnet for peers. Ignore a failure, because the node
+    // can run without them.
     let _ = socket.set_broadcast(true);
     socket.bind(&address.into())?;
     UdpSocket::from_std(socket.into())
@@ -117,7 +118,7 @@ fn open(address: SocketAddr, kind: Type, protocol: Protocol) -> io::Result<Socke
     let socket = Socket::new(Domain::for_address(address), kind, Some(protocol))?;
     socket.set_nonblocking(true)?;
     if address.is_ipv6() {
-        // `[::]` serves both families; where that is not allowed, IPv6 alone.
+        // Make a socket on `[::]` accept IPv4 as well. If the system doesn't allow that, the socket serves only IPv6.
         let _ = socket.set_only_v6(false);
     }
     Ok(socket)
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_os_picks_the_source_for_a_wildcard_or_other_family_listener() {
+    async fn the_os_picks_the_source_ip_if_the_listen_address_is_a_wildcard_or_of_another_family() {
         assert!(dialled_from("0.0.0.0:7940").await.ip().is_loopback());
         assert!(dialled_from("[::1]:7940").await.ip().is_loopback());
     }

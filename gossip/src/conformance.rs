@@ -29,7 +29,7 @@ pub enum Heard {
     Packet(Vec<u8>),
     /// A stream message from a node.
     Stream(usize, Vec<u8>),
-    /// Messages to a node may not have arrived.
+    /// The transport reported that stream messages to the node with this index may have been lost.
     Failed(usize),
 }
 
@@ -167,7 +167,8 @@ fn a_dead_peer_is_reported_once(net: &mut impl Net) -> Verdict {
     if failed != Some((0, Heard::Failed(1))) {
         return violation(GUARANTEE, failed);
     }
-    // Check that the failure isn't reported twice. A second report would arrive before this message from the peer.
+    // Check that the stream failure isn't reported twice. Restart the peer and have it send a message: a second failure
+    // report would arrive before that message.
     net.start(1);
     net.send_stream(1, 0, vec![2]);
     match net.hear(&[0, 1]) {
@@ -180,7 +181,8 @@ fn a_restarted_peer_is_reached_again(net: &mut impl Net) -> Verdict {
     const GUARANTEE: &str = "a peer that was restarted is reached again";
     for round in 0..3 {
         let message = numbered_message(round, 1000);
-        // Retry, because a message is lost if it is sent before the stream to the old process is found to be dead.
+        // Retry, because a message is lost if it is sent before the sender notices that its stream to the peer's
+        // previous process is dead.
         let arrived = (0..5).any(|_| {
             net.send_stream(0, 1, message.clone())
                 && net.hear(&[0, 1]) == Some((1, Heard::Stream(0, message.clone())))

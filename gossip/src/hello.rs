@@ -54,11 +54,13 @@ pub(crate) struct Hello {
 pub(crate) enum BadHello {
     /// The magic number or mode is invalid.
     WrongProtocol,
-    /// This protocol, in a version that this node does not support. Only joiners receive the reason.
+    /// The hello has a protocol version that this node does not support. `join` is set if the client is a joining node,
+    /// because only joining nodes are told the reason.
     Version { join: bool },
 }
 
-/// Why a join is refused. Sent in plaintext before the handshake, sealed after it.
+/// Why a join is refused. The reason is sent in plaintext if the refusal comes before the handshake, and encrypted
+/// otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The token is for another cluster.
@@ -170,8 +172,8 @@ pub(crate) enum BadReply {
 }
 
 impl Reply {
-    /// Encodes the reply. `version` must match the hello, because older releases accept no other version. For
-    /// [`Refusal::Version`], pass the required version instead.
+    /// Encodes the reply to a hello. `version` must be the version in that hello, because older releases accept no
+    /// other version. For [`Refusal::Version`], pass the version that the cluster requires instead.
     pub(crate) fn to_bytes(self, version: u8) -> [u8; REPLY_LEN] {
         let status = match self {
             Self::Proceed => STATUS_PROCEED,
@@ -203,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hello_round_trips_through_bytes() {
+    fn the_hello_message_round_trips_through_encoding_and_decoding() {
         for mode in [Mode::Member, Mode::Join(TokenId([7; 8]))] {
             let hello = Hello { version: 1, tag: ClusterTag([1, 2, 3, 4]), mode };
             assert_eq!(Hello::from_bytes(hello.to_bytes()), Ok(hello));
@@ -224,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn every_refusal_round_trips_through_its_code() {
+    fn every_join_refusal_reason_round_trips_through_its_wire_code() {
         for code in 1..=6 {
             let refusal = Refusal::from_code(code).unwrap();
             assert_eq!(refusal.code(), code);

@@ -17,7 +17,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::{handshake::Psk, hello::Refusal, udp::Packet};
 
-/// An event or request from the transport. Dropping `reply` counts as a refusal (busy).
+/// An event or request that the transport passes to the application. If the application drops a request's `reply`
+/// channel, the request is refused as if the node were busy.
 #[derive(Debug)]
 pub enum Incoming {
     /// A datagram as it arrived: neither decrypted nor checked.
@@ -161,7 +162,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_inbox_alternates_between_channels_and_ends_when_both_close() {
+    async fn the_inbox_alternates_between_packets_and_stream_events_and_ends_when_both_queues_close() {
         let (channels, mut inbox) = channels(8, 8);
         for n in 0..4 {
             channels.packets.try_send((([127, 0, 0, 1], n).into(), Vec::new())).unwrap();

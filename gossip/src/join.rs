@@ -253,7 +253,7 @@ impl JoinResponse {
             }
             Self::Refused(JoinRefusal::Known(refusal)) => vec![STATUS_REFUSAL_CODE, refusal.code()],
             Self::Refused(JoinRefusal::Text(text)) => {
-                // The longest prefix that ends at a character boundary.
+                // Truncate the text to at most `MAX_REFUSAL_TEXT` bytes, at a UTF-8 character boundary.
                 let text = (0..=MAX_REFUSAL_TEXT)
                     .rev()
                     .find_map(|end| text.get(..end))
@@ -274,7 +274,7 @@ impl JoinResponse {
             }
             (&STATUS_REFUSAL_TEXT, text) if text.len() <= MAX_REFUSAL_TEXT => {
                 let text = String::from_utf8_lossy(text);
-                // The text may be printed on a terminal.
+                // Replace control characters, because this text comes from the peer and may be printed on a terminal.
                 let plain = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
                 Some(Self::Refused(JoinRefusal::Text(plain)))
             }

@@ -73,8 +73,9 @@ impl HandshakeLimiter {
         Some(Slot { limiter: Arc::clone(self), source: key })
     }
 
-    /// Returns the rate limit key of an address: a /64 for IPv6, since one host can use all of it. While the
-    /// table is full of recently active sources, new ones share the entry of the unspecified address.
+    /// Returns the key under which `address` is rate-limited. For IPv6 this is the /64 prefix, because one host can use
+    /// all of it. While the table is full of recently active sources, all new sources share one key, the unspecified
+    /// address.
     fn source_key(&self, table: &mut Table, address: IpAddr, now: Instant) -> IpAddr {
         let key = match address.to_canonical() {
             IpAddr::V6(v6) => {
@@ -105,7 +106,8 @@ impl HandshakeLimiter {
 }
 
 impl Slot {
-    /// Reserves a join slot, which may outlive this handshake slot. Returns `None` if a limit is reached.
+    /// Reserves capacity for one join from the same source as this handshake. The returned slot may outlive the
+    /// handshake's slot. Returns `None` if a limit on concurrent joins is reached.
     pub(crate) fn try_join(&self) -> Option<JoinSlot> {
         let Self { limiter, source: key } = self;
         let mut table = lock(&limiter.table);
@@ -161,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_limited_in_total_and_per_source() {
+    fn concurrent_handshakes_are_limited_in_total_and_per_source_address() {
         let (limiter, now) = (limiter(3, 2, 100), Instant::now());
         let first = limiter.try_acquire(address(1), now);
         let second = limiter.try_acquire(address(1), now);
@@ -179,7 +181,7 @@ mod tests {
         let limits = Limits { joins: 3, joins_per_source: 2, ..Limits::default() };
         let (limiter, now) = (HandshakeLimiter::new(limits), Instant::now());
         let connect = |n| limiter.try_acquire(address(n), now).unwrap();
-        // Each join keeps its slot after its handshake slot has been released.
+        // Each join still counts against the limit on concurrent joins after its handshake has finished.
         let mut joins = Vec::from([1, 1].map(|n| connect(n).try_join()));
         assert!(joins.iter().all(Option::is_some));
         assert!(connect(1).try_join().is_none(), "two per source");
@@ -205,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn sources_beyond_the_table_limit_share_one_rate_limit() {
+    fn new_source_addresses_share_one_rate_limit_when_too_many_addresses_are_tracked() {
         let (limiter, now) = (limiter(64, 64, 2), Instant::now());
         for n in 0..MAX_SOURCES {
             assert!(limiter.try_acquire(address(n + 1), now).is_some());

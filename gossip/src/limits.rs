@@ -27,16 +27,17 @@ pub const MAX_SOURCES: usize = 4096;
 /// Limits of a transport. The defaults suit a host in a cluster of up to a few thousand nodes.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Timeout from the TCP connection to the peer's admission, including the owner's decision. A shorter
-    /// timeout frees the slots of stalled connections sooner, and a longer timeout tolerates slow links.
+    /// Timeout from opening the TCP connection until the peer is admitted, including the time that the application
+    /// takes to decide. A shorter timeout frees the resources of stalled connections sooner, and a longer timeout
+    /// tolerates slow links.
     pub handshake: Duration,
     /// Timeout for sending or receiving one message, and for a stalled write. At the default of 10 s, a 1 MiB
     /// message needs 105 kB/s.
     pub message: Duration,
     /// Idle timeout of a stream. A stream also fails if the peer sends no expected ack for this long.
     pub idle: Duration,
-    /// Idle timeout while more than half of the streams of either direction are open: a node that talks to
-    /// many others in turn would otherwise run out of streams.
+    /// The shorter idle timeout that applies while more than half of the allowed inbound or outbound streams are open.
+    /// Without it, a node that contacts many peers one after another would run out of streams.
     pub idle_crowded: Duration,
     /// Maximum concurrent incoming handshakes. Additional connections are closed immediately.
     pub handshakes: usize,
@@ -64,13 +65,15 @@ pub struct Limits {
     /// Maximum concurrent joins from one source address (IPv6: one /64). Anyone who has seen a token ID can
     /// start joins and stall them.
     pub joins_per_source: usize,
-    /// How long the owner may take to answer a join before the joiner is told that the node is busy.
+    /// How long the application may take to answer a join request before the joining node is told that this node is
+    /// busy.
     pub join_answer: Duration,
     /// How long [`Transport::shutdown`](crate::Transport::shutdown) waits for queued messages to leave.
     pub shutdown: Duration,
     /// Capacity of the queue of received packets. Additional packets are dropped and counted.
     pub packets: usize,
-    /// Capacity of the owner's queue for messages and requests. Streams wait while the queue is full.
+    /// Capacity of the queue that passes stream messages and requests to the application. Streams wait while the queue
+    /// is full.
     pub messages: usize,
     /// Kernel buffer for received packets, in bytes (the kernel may grant less).
     pub receive_buffer: usize,

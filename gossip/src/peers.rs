@@ -69,7 +69,7 @@ struct Table {
     outbound: usize,
     inbound: usize,
     stopping: bool,
-    /// Peers that did not admit this node at the last attempt, and opened no stream since.
+    /// Peers that rejected this node's last attempt to open a stream, and have not opened a stream to this node since.
     refusing_peers: BTreeSet<NodeId>,
 }
 
@@ -121,8 +121,8 @@ impl Table {
         self.outbound > limits.outbound_streams / 2 || self.inbound > limits.inbound_streams / 2
     }
 
-    /// Wakes idle streams when the number of streams has just passed half of the limit, so that they
-    /// close sooner.
+    /// Wakes all streams when their number has just exceeded half of the limit. A shorter idle timeout applies from
+    /// then on, and idle streams must recompute their deadline.
     fn wake_at_half_full(&self, limits: &Limits) {
         let half = [limits.outbound_streams / 2, limits.inbound_streams / 2];
         if self.outbound == half[0] + 1 || self.inbound == half[1] + 1 {
@@ -269,7 +269,7 @@ impl Peers {
         }
     }
 
-    /// Peers that did not admit this node at the last attempt, and opened no stream since.
+    /// Peers that rejected this node's last attempt to open a stream, and have not opened a stream to this node since.
     pub(crate) fn refusing_peers(&self) -> BTreeSet<NodeId> {
         lock(&self.table).refusing_peers.clone()
     }

@@ -295,5 +295,6 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     }
 }
 
-// A full part fits a Noise message.
+// Check at compile time that a record with `MAX_PART` bytes of payload, its header and its tag fits in one Noise
+// message.
 const _: () = assert!(MAX_PART + 1 + 4 + TAG_LEN <= MAX_RECORD);

@@ -37,7 +37,8 @@ pub(crate) struct Shell {
     pub(crate) keys: Keys,
     pub(crate) tag: ClusterTag,
     pub(crate) local: SocketAddr,
-    /// Owned by the receiving task, so that the port is free once the tasks have ended.
+    /// A weak reference to the UDP socket. The receiving task owns the socket, so that the port is released as soon as
+    /// the tasks have ended.
     pub(crate) udp: Weak<UdpSocket>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) peers: Peers,
@@ -73,7 +74,8 @@ impl Shell {
             return;
         };
         let shell = Arc::clone(self);
-        // Boxed, because a stream that ends may open another: its type would contain itself.
+        // Box the future, because it is recursive: a stream that ends may call this function again to open another
+        // stream.
         let task: std::pin::Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(async move {
             shell.open_and_run(to, addr, owner).await;
         });

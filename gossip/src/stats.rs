@@ -48,7 +48,7 @@ counters! {
     packets_sent,
     /// Total size of the packets sent.
     packet_bytes_sent,
-    /// Packets dropped because the owner's queue was full.
+    /// Received packets that were dropped because the application's queue was full.
     packets_not_taken,
     /// Packets dropped because the socket's send buffer was full.
     packets_not_sent,

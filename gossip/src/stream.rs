@@ -111,7 +111,7 @@ impl StreamControl {
         usize::try_from(flow.sent.saturating_sub(flow.acked)).unwrap_or(usize::MAX)
     }
 
-    /// Makes the writing half look for its next action.
+    /// Wakes the stream's writer, so that it checks for a message, ack or close to send.
     pub(crate) fn wake(&self) {
         self.wake.notify_one();
     }
@@ -165,7 +165,7 @@ impl StreamTask {
             }
         };
         let ended = tokio::select! {
-            // Check the abort signal first, so that nothing more is read from a peer whose admission has ended.
+            // Poll the abort signal first, so that nothing more is read from a peer that has lost its membership.
             biased;
             () = self.control.abort_signal.notified() => Err(RecordError::Ended),
             ended = talk => ended,
@@ -261,7 +261,8 @@ impl StreamTask {
                     self.send(writer, &message, limits.message).await?;
                 }
                 WriteAction::Close => {
-                    // Retire the stream first, so that no message is given to a closing stream.
+                    // Detach the stream from the peer's send queue before closing it, so that no further message is
+                    // assigned to the closing stream.
                     let redial = self.shell.peers.retire(self.peer, self.id);
                     if let Some(addr) = redial {
                         self.shell.dial(self.peer, addr);
@@ -350,8 +351,8 @@ impl StreamTask {
         self.shell.counters.message_bytes_sent.add(message.len() as u64);
         let mut left = writer.start(message, deadline).await?;
         while !left.is_empty() {
-            // Acks go in between the parts: the peer may be sending a long message too, and waits for
-            // them.
+            // Send pending acks between the records of a long message. The peer may be sending a long message too, and
+            // is waiting for those acks.
             if let Some(count) = self.take_ack() {
                 writer.ack(count, deadline).await?;
             }

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peers_cannot_advertise_receiver_local_or_non_unicast_addresses() {
+    fn peers_cannot_advertise_loopback_link_local_metadata_or_non_unicast_addresses() {
         let may = |own: &str, named: &str| may_name(own.parse().unwrap(), named.parse().unwrap());
         for named in ["10.0.0.2", "203.0.113.7", "2001:db8::1", "::ffff:10.0.0.2"] {
             assert!(may("10.0.0.1", named) && may("127.0.0.1", named), "{named}");

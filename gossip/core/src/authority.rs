@@ -19,10 +19,10 @@ use zeroize::Zeroizing;
 
 use crate::identity::ClusterId;
 
-/// The first bytes of the ID of a cluster that was created with an authority.
+/// The prefix of a cluster ID that was derived from an authority key (the key that signs evictions).
 const CLUSTER_ID_PREFIX: [u8; 4] = *b"nda1";
 
-/// The secret key of a cluster's authority. Never printed, and never sent.
+/// The secret key of a cluster's authority, which signs the evictions of nodes. The key is never printed or sent.
 #[derive(Clone)]
 pub struct Authority(SigningKey);
 
@@ -108,7 +108,8 @@ impl fmt::Debug for AuthorityId {
 }
 
 impl ClusterId {
-    /// Whether the cluster was created with an authority, which can't be replaced.
+    /// Whether this cluster ID was derived from an authority key (the key that signs evictions). Such a cluster's
+    /// authority can't be replaced.
     pub fn names_authority(&self) -> bool {
         self.0.starts_with(&CLUSTER_ID_PREFIX)
     }
@@ -131,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cluster_id_is_derived_from_the_authority_key() {
+    fn the_cluster_id_is_derived_from_the_key_that_signs_evictions() {
         let authority = Authority::generate(&mut ChaCha20Rng::from_seed([1; 32]));
         let cluster = authority.id().cluster();
         assert!(cluster.names_authority() && !ClusterId([7; 16]).names_authority());
@@ -146,7 +147,8 @@ mod tests {
         assert!(!authority.id().has_signed(b"out", &signature[..63]));
     }
 
-    /// The ID as `docs/internals/protocol.md` describes it (computed by another program).
+    /// The expected cluster ID was computed by an independent program from the description in
+    /// `docs/internals/protocol.md`.
     #[test]
     fn the_cluster_id_matches_its_test_vector() {
         assert_eq!(AuthorityId([5; 32]).cluster().to_string(), "6e646131d9427d91ced01d5e635b4882");

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn trailing_bytes_are_an_error() {
+    fn decoding_rejects_trailing_bytes_after_a_message() {
         let mut bytes = encode(&(7u64, [1u8; 4]));
         assert_eq!(decode::<(u64, [u8; 4])>(&bytes), Ok((7, [1; 4])));
         bytes.push(0);

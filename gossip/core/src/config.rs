@@ -20,8 +20,8 @@ pub struct Config {
     pub probe_timeout: Duration,
     /// How many members are asked to ping a target that does not respond. 0 to 16.
     pub indirect_probes: usize,
-    /// A random member is probed besides the ring neighbour once in this many periods, in case the node
-    /// that should probe it fails to. 1 to 1000.
+    /// A node normally probes its successor on the ring of node IDs. Once in this many probe periods it also probes a
+    /// random member, in case that member's predecessor fails to probe it. 1 to 1000.
     pub random_probe_every: u32,
     /// How long a suspected member has to refute the suspicion before it is declared down. 10 ms to 10 min.
     pub suspicion: Duration,
@@ -30,10 +30,11 @@ pub struct Config {
     pub gossip_period: Duration,
     /// How many members get each round of gossip. 1 to 16.
     pub gossip_fanout: usize,
-    /// How often a random live member is asked for its member list, even without any sign of a
-    /// difference. 100 ms to 1 day.
+    /// How often this node requests the member list of a random live member, even if nothing suggests that their lists
+    /// differ. 100 ms to 1 day.
     pub announce_period: Duration,
-    /// Initial interval between attempts to contact a down member, which heal partitions. 10 ms to 1 h.
+    /// Initial interval between attempts to contact a member that is marked as down. These attempts let a partitioned
+    /// cluster reconnect. 10 ms to 1 h.
     pub announce_down_min: Duration,
     /// Maximum interval between attempts to contact a down member. `announce_down_min` to 1 day.
     pub announce_down_max: Duration,
@@ -217,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn presets_are_valid_and_errors_name_the_invalid_field() {
+    fn config_presets_are_valid_and_validation_errors_name_the_invalid_field() {
         for preset in [Config::local(), Config::lan(), Config::wan()] {
             assert_eq!(preset.validate(), Ok(()));
         }

@@ -22,23 +22,26 @@ pub const MAX_NAMED: usize = 60_000;
 /// Maximum number of concurrent evictions, which arise when copies of the authority key are used
 /// independently.
 const MAX_CONCURRENT_EVICTIONS: usize = 16;
-/// How many eviction numbers are reserved for each count of evicted nodes.
+/// The size of the range of sequence numbers that is reserved per evicted node. An eviction that lists `n` nodes gets a
+/// number of at least `n` times this value.
 const NUMBERS_PER_EVICTED_NODE: u64 = 1 << 16;
 
-/// The secret from which members derive the admission proofs of new nodes.
+/// A secret that only current members hold, and that is replaced at each eviction. Members derive from it the proof
+/// that a new node was admitted.
 pub type AdmissionSecret = [u8; 32];
 
 /// An eviction, signed by the cluster's authority.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Eviction {
     authority: AuthorityId,
-    /// Greater than the [depth](Evictions::depth) of the evictions that the signer knew.
+    /// The sequence number of this eviction. It exceeds the [depth](Evictions::depth) of all evictions that the signer
+    /// knew, so that this eviction sorts after them.
     number: u64,
     /// All evicted nodes, including those of earlier evictions, sorted by ID.
     out: Vec<NodeId>,
     /// The remaining members, sorted by ID.
     stay: Vec<NodeId>,
-    /// Hash of the new admission secret.
+    /// Hash of the new admission secret, which only the remaining members receive and use to admit new nodes.
     secret: [u8; 32],
     #[serde(with = "serde_bytes")]
     signature: Vec<u8>,
@@ -47,10 +50,11 @@ pub struct Eviction {
 /// All evictions known to a node, and the admission secret of the latest eviction.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Evictions {
-    /// The first authority that this node was configured to trust, if the cluster was created without an
-    /// authority.
+    /// The public key that is trusted to sign evictions, if the cluster was created without such a key. This is the
+    /// first key that was configured on this node.
     authority: Option<AuthorityId>,
-    /// Sorted by number. No entry supersedes another.
+    /// The known evictions, sorted by sequence number. An eviction is left out if a later one evicts all of its nodes
+    /// too.
     known: Vec<Eviction>,
     secret: Option<AdmissionSecret>,
 }
@@ -103,8 +107,8 @@ impl Evictions {
         self.known.iter().any(|one| one.out.binary_search(&node).is_ok())
     }
 
-    /// Whether a concurrent eviction removed a node that the latest eviction did not. That node may have
-    /// received the latest admission secret.
+    /// Whether the known evictions conflict: a concurrent eviction removed a node that the latest eviction did not.
+    /// That node may then have received the latest admission secret, which only members may hold.
     pub fn are_split(&self) -> bool {
         let Some((latest, concurrent)) = self.known.split_last() else { return false };
         concurrent
@@ -119,12 +123,13 @@ impl Evictions {
         first.filter(|node| self.known.iter().all(|one| one.stay.binary_search(node).is_ok()))
     }
 
-    /// The authority that this node trusts in a cluster that was created without one.
+    /// The public key that this node trusts to sign evictions, if the cluster was created without such a key.
     pub fn authority(&self) -> Option<AuthorityId> {
         self.authority
     }
 
-    /// Whether `authority` is trusted, or would be trusted after [`hear_of`](Self::hear_of).
+    /// Whether evictions signed by `authority` are accepted, or would be accepted once the key is configured with
+    /// [`hear_of`](Self::hear_of).
     pub fn obeys(&self, cluster: ClusterId, authority: AuthorityId) -> bool {
         if cluster.names_authority() {
             return authority.cluster() == cluster;
@@ -138,8 +143,8 @@ impl Evictions {
         told.iter().all(|one| is_named && self.obeys(cluster, one.authority))
     }
 
-    /// Trusts an authority that an administrator specified. This has an effect only if the cluster was
-    /// created without an authority and none is trusted yet. Returns whether anything changed.
+    /// Trusts `authority`, a public key that an administrator specified, to sign evictions. This has an effect only if
+    /// the cluster was created without such a key and no key is trusted yet. Returns whether anything changed.
     pub fn hear_of(&mut self, cluster: ClusterId, authority: AuthorityId) -> bool {
         let is_first = !cluster.names_authority() && self.authority.is_none();
         if is_first {
@@ -170,10 +175,11 @@ impl Evictions {
         eviction
     }
 
-    /// The number for a new eviction that lists `evicted` nodes in total.
+    /// Chooses the sequence number for a new eviction that lists `evicted` nodes in total.
     ///
-    /// Other nodes may know concurrent evictions that the signer missed, and therefore have a greater depth.
-    /// The number must exceed that depth too, or those nodes would keep a key that an evicted node holds.
+    /// A cluster key is replaced only when the eviction depth rises above the depth at the key's creation. Other nodes
+    /// may have a greater depth than the signer, because they know concurrent evictions that the signer missed. The new
+    /// number must exceed their depth too, or they would keep a key that an evicted node holds.
     fn next_number(&self, evicted: usize) -> u64 {
         let step = MAX_CONCURRENT_EVICTIONS as u64;
         let above_concurrent = (self.depth() / step + 1).saturating_mul(step);
@@ -217,8 +223,8 @@ impl Evictions {
         true
     }
 
-    /// Whether a node with these keys is a member: the latest eviction lists it as remaining, or a member
-    /// vouched for it since.
+    /// Whether the node with these keys is a member. Either the latest eviction lists the node as remaining, or
+    /// `voucher` proves that a member admitted the node after that eviction.
     pub fn admits(&self, identity: &PublicIdentity, voucher: Option<[u8; 32]>) -> bool {
         let Some(latest) = self.known.last() else { return true };
         let node = identity.node_id();
@@ -232,8 +238,8 @@ impl Evictions {
         self.derive(b"netdb admission v1", &keys)
     }
 
-    /// Derives the join token's secret from the admission secret and `kept`, the value stored in the token's row.
-    /// Without an admission secret, returns `kept` unchanged.
+    /// Derives the join token's secret from the admission secret and from `kept`, the value stored in the token's table
+    /// row. Before the first eviction there is no admission secret, and `kept` is returned unchanged.
     pub fn token_secret(&self, kept: [u8; 16]) -> [u8; 16] {
         self.derive(b"netdb token v1", &kept).unwrap_or(kept)
     }
@@ -248,7 +254,8 @@ impl Evictions {
 
 /// Hash of a set of evictions, as [`Evictions::hash`].
 pub fn hash(known: &[Eviction]) -> u64 {
-    // Each eviction holds the hash of a random secret, which identifies it, so XOR the first bytes of those hashes.
+    // An eviction is identified by its `secret` field, the hash of a random value. XOR the first eight bytes of that
+    // field over all evictions.
     let first =
         |one: &Eviction| one.secret.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
     known.iter().fold(0, |sum, one| sum ^ first(one))
@@ -302,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn after_an_eviction_only_remaining_or_vouched_nodes_are_admitted() {
+    fn after_an_eviction_a_node_must_be_listed_as_remaining_or_prove_a_later_admission() {
         let cluster = authority(1).id().cluster();
         let mut here = Evictions::default();
         assert!(here.admits(&identity(9), None) && here.voucher(&identity(9)).is_none());
@@ -322,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_authority_evicts() {
+    fn evictions_without_a_valid_signature_from_the_cluster_authority_are_rejected() {
         let cluster = authority(1).id().cluster();
         let (secret, stay) = ([7; 32], nodes(&[2]));
         let sign = |key, cluster| {
@@ -339,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_without_an_authority_trusts_the_first_one_announced() {
+    fn a_cluster_created_without_an_eviction_signing_key_trusts_the_first_key_configured() {
         let cluster = ClusterId([1; 16]);
         let (secret, stay) = ([7; 32], nodes(&[2]));
         let mut here = Evictions::default();
@@ -358,13 +365,13 @@ mod tests {
     }
 
     #[test]
-    fn an_eviction_supersedes_keys_of_evictions_that_its_signer_missed() {
+    fn a_new_eviction_forces_a_key_rotation_even_if_its_signer_missed_a_concurrent_eviction() {
         let cluster = authority(1).id().cluster();
         let (mut here, mut there) = (Evictions::default(), Evictions::default());
         evict(&mut here, cluster, &[5], 1);
         evict(&mut there, cluster, &[5], 2);
-        // Node 1 gets a cluster key at the merged depth. Its eviction must exceed that depth, so that the key is
-        // replaced.
+        // Suppose that node 1 receives a cluster key that was created after the two evictions were merged. Evicting
+        // node 1 must raise the eviction depth above that of the merged set, so that the key is replaced.
         let there = merged(&there, &here, cluster);
         evict(&mut here, cluster, &[1], 3);
         assert!(merged(&there, &here, cluster).depth() > there.depth());
@@ -373,10 +380,11 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(40))]
 
-        /// Evictions that were signed on different sides of partitions converge in any merge order. The depth
-        /// increases with the set of evicted nodes, at the latest when split evictions are combined.
+        /// Evictions that were signed on different sides of a partition converge in any merge order. Whenever the set
+        /// of evicted nodes grows, the eviction depth must grow too, at the latest once a new eviction has combined the
+        /// conflicting ones.
         #[test]
-        fn merging_is_commutative_associative_and_idempotent(
+        fn merging_eviction_sets_is_commutative_associative_and_idempotent(
             steps in prop::collection::vec((0..3usize, 1..6u8, prop::option::of(0..3usize)), 1..8),
         ) {
             let cluster = authority(1).id().cluster();

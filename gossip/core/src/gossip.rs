@@ -1,7 +1,7 @@
 //! The top-level gossip state machine, which consumes packets and produces packets and events.
 //!
-//! [`Gossip`] connects the parts of this crate: keyring and packets, membership, links. Upper layers see peers, events
-//! and small frames, while the I/O layer sees only datagrams.
+//! [`Gossip`] connects the parts of this crate: the keyring and packet encryption, the membership protocol, and the
+//! per-peer links. Upper layers see peers, events and small messages (frames), while the I/O layer sees only datagrams.
 
 use alloc::{boxed::Box, collections::VecDeque, sync::Arc, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
@@ -40,7 +40,8 @@ mod search;
 #[cfg(test)]
 mod tests;
 
-/// Minimum time between two reports of an unknown key.
+/// Minimum time between two `Output::UnknownKey` events, which report a packet that was encrypted with a key that this
+/// node lacks.
 pub const UNKNOWN_KEY_PERIOD: Duration = Duration::from_secs(1);
 /// How long older protocol versions are still accepted after an upgrade, while the upgrade propagates.
 pub const VERSION_GRACE: Duration = Duration::from_secs(30);
@@ -68,13 +69,13 @@ pub enum Output {
     Packet {
         /// Destination.
         to: SocketAddr,
-        /// The sealed bytes.
+        /// The encrypted packet.
         bytes: Vec<u8>,
     },
     /// The membership changed.
     Event(MemberEvent),
-    /// A frame from a peer's upper layer. Frames may arrive out of order and twice. The sender may not be a
-    /// member yet: a frame can overtake the announcement that its sender joined.
+    /// A frame arrived from a peer's upper layer. Frames may be reordered or duplicated. The sender may not be in the
+    /// member list yet, because a frame can arrive before the announcement that its sender has joined.
     Received {
         /// The sender.
         from: NodeId,
@@ -116,8 +117,8 @@ pub enum Output {
         /// The packet's sender.
         from: NodeId,
     },
-    /// Another node is running with this node's keys. Reported whenever that node responds to
-    /// [`Gossip::ask_duplicate`] or starts its own duplicate check.
+    /// Another running node has this node's identity keys. Reported whenever that node responds to
+    /// [`Gossip::ask_duplicate`], or sends such a check itself.
     Duplicate(Duplicate),
     /// Packets to a node are now sent to [a different address](Gossip::route).
     Rerouted {
@@ -126,16 +127,16 @@ pub enum Output {
         /// Whether the route changed because the previous address is no longer usable.
         is_lost: bool,
     },
-    /// Traffic is blocked because a node's public keys are unknown. Call [`Gossip::meet`] as soon as the keys
-    /// are available, or send an [introduction](Gossip::introduce) to that node.
+    /// Traffic to or from a node is blocked because its public keys are unknown. Pass the keys to [`Gossip::meet`] as
+    /// soon as they are available, or ask that node for them by sending it an [introduction](Gossip::introduce).
     KeysWanted {
         /// The node.
         of: NodeId,
         /// The node's address, if known (unauthenticated).
         addr: Option<SocketAddr>,
     },
-    /// An introduction arrived. Introductions are sealed only with the cluster key, so any member could have
-    /// sent it.
+    /// An introduction arrived: a packet in which a node identifies itself to a peer that lacks its public keys.
+    /// Introductions are encrypted only with the shared cluster key, so any member could have forged this one.
     Introduced {
         /// The claimed sender.
         from: NodeId,
@@ -143,8 +144,8 @@ pub enum Output {
         addr: SocketAddr,
         /// Whether the sender requests an introduction in return.
         asks: bool,
-        /// The payload that the sender passed to [`Gossip::introduce`]. Empty if the packet's key is not
-        /// [accepted for introductions](Gossip::hear_newcomers_under).
+        /// The payload that the sender passed to [`Gossip::introduce`]. Empty if the packet was encrypted with a
+        /// cluster key that is not [accepted for introductions](Gossip::hear_newcomers_under).
         body: Vec<u8>,
     },
 }
@@ -190,7 +191,7 @@ pub struct Gossip {
     outputs: VecDeque<Output>,
     stats: Stats,
     unknown_key_at: Option<Time>,
-    /// The generation that this node started with.
+    /// This node's generation (its restart counter) at start-up. The current generation may be higher.
     began: Generation,
     identity: Option<Identity>,
     /// The random challenge that another node running with this node's keys must echo, or 0 if none has been generated
@@ -201,13 +202,14 @@ pub struct Gossip {
     version: u8,
     /// Until when packets of older versions are accepted.
     version_grace_end: Time,
-    /// The cluster keys under which an unknown node may introduce itself. `None` accepts all keys.
+    /// The cluster keys with which an unknown node may encrypt the packet that introduces it. `None` accepts all keys.
     newcomer_keys: Option<Vec<KeyId>>,
     /// Overrides the key agreement. By default, this node's X25519 key is used.
     agreement: Option<Agreement>,
     /// Packets buffered until their senders' public keys are known.
     early: VecDeque<proof::EarlyPacket>,
-    /// Rate limit for the introductions sent to each node.
+    /// Rate limit, per destination, for introductions: the packets that identify this node to a peer that lacks its
+    /// public keys.
     introduction_limiter: Pauses,
 }
 
@@ -287,15 +289,15 @@ impl Gossip {
         Some(Output::Packet { to, bytes })
     }
 
-    /// Returns the next event without assembling packets. Frames that the caller sends in response can then
-    /// share the packets that [`poll_output`](Self::poll_output) builds.
+    /// Returns the next event, but builds no outgoing packets. Frames that the caller sends in response to several
+    /// events can then be packed together by the next [`poll_output`](Self::poll_output).
     pub fn poll_told(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// Adds members learnt by other means: the response to a join, or a full exchange ([`Gossip::members`]
-    /// and [`Gossip::me`] of the other side). A node that was alone announces itself to a few of them.
-    /// `Suspect` counts as `Alive` here: suspicions are propagated by gossip.
+    /// Adds members that were learnt outside of gossip: from the response to a join, or from a peer's full member list
+    /// (its [`Gossip::members`] and [`Gossip::me`]). If this node knew no members before, it announces itself to a few
+    /// of the new ones. A `Suspect` member is added as `Alive`, because suspicions are propagated only by gossip.
     pub fn contact(&mut self, now: Now, members: &[(Member, MemberState)]) {
         self.update_generation_limit(now);
         self.membership.contact(now.mono, members);
@@ -341,8 +343,8 @@ impl Gossip {
         }
     }
 
-    /// Ends the grace period for older protocol versions. Use this when the version is not new, as after a
-    /// restart.
+    /// Stops accepting packets of older protocol versions immediately, instead of after the grace period. Use this when
+    /// the cluster was upgraded earlier, for example when restoring the version after a restart.
     pub fn end_grace(&mut self) {
         self.version_grace_end = Time(0);
     }
@@ -425,8 +427,9 @@ impl Gossip {
         &mut self.keyring
     }
 
-    /// Replaces the additional addresses of a node, at most [`MAX_FURTHER`](crate::link::MAX_FURTHER). The
-    /// first address that responds is used instead of the advertised address.
+    /// Replaces the additional addresses of node `id`, such as those in a private network. At most
+    /// [`MAX_FURTHER`](crate::link::MAX_FURTHER) are kept. Packets go to the first of these addresses that responds,
+    /// instead of to the node's advertised address.
     pub fn set_further(&mut self, id: NodeId, further: Vec<SocketAddr>) {
         let is_member = self.membership.view().get(id).is_some();
         self.links.set_further(id, further, is_member);
@@ -472,8 +475,8 @@ impl Gossip {
         self.links.info(id)
     }
 
-    /// Microseconds to add to the wall clock to get cluster time: the median of the offsets measured to
-    /// live peers in the last 15 minutes and this node's own zero.
+    /// The microseconds to add to the local wall clock to get cluster time. This is the median of the clock offsets
+    /// measured to live peers in the last 15 minutes, with an offset of zero for this node itself.
     pub fn cluster_offset(&self) -> i64 {
         self.links.offset()
     }
@@ -488,17 +491,18 @@ impl Gossip {
         Stats { membership: *self.membership.stats(), link: *self.links.stats(), ..self.stats }
     }
 
-    /// The generation that this node started with.
+    /// This node's generation (its restart counter) at start-up. The current generation may be higher.
     pub fn began(&self) -> Generation {
         self.began
     }
 
-    /// Lifeguard's local health score: 0 (healthy) to 8.
+    /// This node's estimate of its own health, from 0 (healthy) to 8, as defined by the Lifeguard extension of SWIM.
     pub fn local_health(&self) -> u8 {
         self.membership.health()
     }
 
-    /// Updates the highest plausible generation from the current cluster time.
+    /// Updates the limit above which a node's generation (a restart counter based on Unix time) is rejected as forged.
+    /// The limit follows the current cluster time.
     fn update_generation_limit(&mut self, now: Now) {
         let time = now.wall.offset_by(self.cluster_offset());
         self.membership.highest_generation = Generation::highest_at(time);
@@ -526,7 +530,7 @@ impl Gossip {
         while let Some(message) = self.membership.poll_outgoing() {
             let is_member = self.membership.view().get(message.to.id).is_some();
             if message.acked {
-                // A full queue is harmless, because updates also spread by random gossip.
+                // Ignore a failure due to a full send queue, because membership updates also spread by random gossip.
                 self.links.send(message.to.id, Kind::News, message.frame.into(), 0);
             } else {
                 self.links.send_message(message, is_member);

@@ -35,8 +35,8 @@ impl PartialOrd for NodeId {
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub [u8; 16]);
 
-/// A number that increases each time a node starts: max(stored + 1, Unix seconds, highest that peers report +
-/// 1).
+/// A node's restart counter. At each start it becomes the maximum of the stored value plus one, the current Unix time
+/// in seconds, and the highest value that peers report for this node plus one.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -49,8 +49,8 @@ impl Generation {
     /// a four-digit year exceeds this limit, even as seen from a node whose clock is at 1970.
     pub const MAX_AHEAD: u64 = 1 << 38;
 
-    /// The highest generation that is accepted at this cluster time. The limit increases with time, so a node
-    /// can always exceed a generation that was forged for it.
+    /// The highest generation (restart counter) that is accepted at this cluster time. The limit increases with time,
+    /// so that a node can always override a forged generation with a higher one.
     pub fn highest_at(time: Wall) -> Self {
         Self(time.unix_secs().min(Self::MAX_AHEAD) + Self::MAX_AHEAD)
     }

@@ -26,8 +26,8 @@ mod tests;
 
 pub use key::{Key, KeyId, ParseKeyIdError};
 
-/// Maximum number of keys remembered, including removed keys. A primary key that ranks below all of them is
-/// kept in addition.
+/// Maximum number of keys that a keyring remembers, including removed keys. If the primary key is older than all of
+/// these, it is kept in addition.
 pub const MAX_KEYS: usize = 8;
 
 type Rank = (u64, KeyId);
@@ -165,8 +165,8 @@ impl Keyring {
         Ok(true)
     }
 
-    /// Forgets all keys and removals above this epoch, but not the primary. Use this to discard forged
-    /// epochs, because the maximum epoch would block all future rotations.
+    /// Forgets all keys and key removals whose epoch (rotation number) is above `epoch`, except the primary key. Use
+    /// this to discard forged epochs, because a key with the maximum epoch would block all future rotations.
     pub fn forget_above(&mut self, epoch: u64) {
         self.others.retain(|(of, _), _| *of <= epoch);
     }
@@ -205,10 +205,10 @@ impl Keyring {
         records
     }
 
-    /// Builds the canonical keyring from the primary key and the [`MAX_KEYS`] highest-ranked records.
+    /// Builds the canonical keyring from the primary key and the [`MAX_KEYS`] newest (highest-ranked) records.
     ///
-    /// If the primary ranks below all of those, its tombstone is dropped like any other record. This keeps
-    /// the result independent of the merge order.
+    /// If the primary key is older than all of those records, a pending removal of the primary key is forgotten like
+    /// any other old record. This keeps the result independent of the merge order.
     fn normalise(primary: Key, mut records: BTreeMap<Rank, Record>) -> Self {
         while records.len() > MAX_KEYS {
             records.pop_first();
@@ -261,8 +261,8 @@ impl TryFrom<Stored> for Keyring {
         let keyring =
             Self { primary: stored.primary, primary_removed: stored.primary_removed, others };
         let canonical = Self::normalise(keyring.primary.clone(), keyring.records());
-        // The count detects duplicate records. The comparison detects too many records, or a repeated primary
-        // key.
+        // Reject non-canonical input. A changed record count reveals duplicate records. A difference from the
+        // normalised keyring reveals too many records, or a record that repeats the primary key.
         if keyring.others.len() == count && canonical == keyring {
             Ok(keyring)
         } else {

@@ -1,14 +1,13 @@
-//! Links: small frames to each peer, delivered at least once or reported lost, and the round trips and
-//! clock offsets measured along the way.
+//! Links deliver small messages (frames) to each peer at least once, or report them as lost. They also measure each
+//! peer's round-trip time and clock offset.
 //!
-//! Packets to a peer are numbered. A packet with acknowledged frames is confirmed in the next packet back,
-//! which leaves immediately, or within a millisecond if one has just left. When the retransmission timeout
-//! expires, the frames of an unconfirmed packet are queued again for a packet with a new number; after
-//! `max_retries` they are reported lost. An ack that comes later still counts as a round-trip sample: a slow
-//! peer is sent less, not more. Frames are neither ordered nor deduplicated here: their receivers must
-//! tolerate both.
+//! Packets to a peer are numbered. A packet with reliable frames is acknowledged in the next packet back, which is sent
+//! immediately, or within a millisecond if another packet was just sent. When the retransmission timeout expires, the
+//! frames of an unacknowledged packet are queued again for a packet with a new number. After `max_retries` they are
+//! reported lost. A late ack still counts as a round-trip sample, so that a slow peer gets fewer retransmissions.
+//! Frames are neither ordered nor deduplicated here, so their receivers must tolerate reordering and duplicates.
 //!
-//! The links own no membership: the caller says whether a peer is a member, down or new.
+//! The links keep no member list: the caller says whether a peer is a member, down or new.
 
 mod ack;
 mod clock;
@@ -73,7 +72,7 @@ pub(crate) enum Kind {
     Plain = 6,
     /// A membership message that is acknowledged.
     News = 7,
-    /// Exchanged by two running nodes with the same keys.
+    /// A challenge or response that detects whether two running nodes have the same identity keys.
     Duplicate = 8,
     /// Identifies the sender to a node that doesn't have its public keys.
     Introduction = 9,
@@ -106,7 +105,8 @@ impl Kind {
 pub(crate) enum Packed {
     /// Send this packet.
     Draft(NodeId, SocketAddr, Draft),
-    /// Sending to this node is blocked until a pairwise key has been derived.
+    /// Sending to this node is blocked until its public keys are known and a key for the two nodes has been derived
+    /// from them.
     NeedsKeys(NodeId, Option<SocketAddr>),
 }
 
@@ -170,8 +170,8 @@ pub(crate) struct Links {
     rtt: Rtt,
     offsets: Offsets,
     offset: i64,
-    /// The difference between the local wall clock and the monotonic clock when `offset` was computed. `None` if the
-    /// peers' measurements have changed since.
+    /// The difference between the local wall clock and the monotonic clock when the cached cluster time `offset` was
+    /// computed. `None` if the peers' clock measurements have changed since, so that `offset` must be recomputed.
     offset_skew: Option<i64>,
     stats: LinkStats,
 }
@@ -408,7 +408,8 @@ impl Links {
         self.peers.get(&id).is_some_and(|peer| peer.pair.is_none())
     }
 
-    /// The pairwise key with `id` under the cluster key `epoch`, or `None` before key agreement.
+    /// The key that only this node and `id` share, derived from the cluster key `epoch`. Returns `None` before the two
+    /// nodes' key agreement.
     pub(crate) fn shared_key(
         &mut self,
         (me, id): (NodeId, NodeId),
@@ -512,7 +513,8 @@ impl Links {
                 let route = self.routes.of(id).filter(|_| Some(to) == advertised);
                 return Some(Packed::Draft(id, route.unwrap_or(to), draft));
             }
-            // No address known, or nothing to send after all.
+            // The peer produced no packet, because its address is unknown or it has nothing to send. Remove it from the
+            // ready set.
             self.ready.remove(&id);
         }
         None
@@ -572,8 +574,8 @@ impl Links {
         }
     }
 
-    /// Reports a late or lost upper-layer frame. Membership updates are not reported, because they spread
-    /// along several paths.
+    /// Reports a late or lost frame to the upper layer that sent it. Late or lost membership updates are not reported,
+    /// because they also reach the peer by other routes.
     fn report(&mut self, to: NodeId, Item { kind, frame, token, .. }: Item, status: Delivery) {
         if kind == Kind::Acked {
             self.unconfirmed.push_back(Unconfirmed { to, token, frame, status });

@@ -108,7 +108,8 @@ enum Timer {
     Reconnect,
     /// Ask a random member for its member list.
     Announce,
-    /// Perform the deferred increment of this node's revision.
+    /// Increment this node's revision, which makes it rejoin after being declared down. The increment was postponed by
+    /// the rate limit.
     Renew,
     /// Check for nodes that share an address.
     Conflicts,
@@ -120,11 +121,13 @@ pub(crate) struct Membership {
     foca: Foca<Member, NoCodec, ChaCha8Rng, NoCustomBroadcast>,
     config: Config,
     rng: ChaCha8Rng,
-    /// This node's SWIM incarnation number, read from the last message that foca produced.
+    /// This node's SWIM incarnation number, read from the last message produced by foca (the SWIM library).
     incarnation: Incarnation,
-    /// Whether foca's identity is down and has not been renewed yet. No messages are answered in this state.
+    /// Whether this node has left or was declared down, and has not taken a new identity (revision or generation) yet.
+    /// No messages are answered in this state.
     defunct: bool,
-    /// Whether the member list was copied from another node and has not been loaded into foca yet.
+    /// Whether the member list was copied from another node, as simulations do, and has not been loaded into foca (the
+    /// SWIM library) yet.
     foca_outdated: bool,
     view: View,
     /// Updates with a higher generation are rejected as forged. The caller keeps this limit current.
@@ -147,8 +150,8 @@ pub(crate) struct Membership {
     forgotten: Vec<NodeId>,
     /// Permanently banned nodes. Updates about them are ignored.
     excluded: BTreeSet<NodeId>,
-    /// Members that announced their own leave, with the generation. `None` while third-party reports of a
-    /// leave are trusted.
+    /// The members that have themselves announced that they are leaving, each with its generation at that time. `None`
+    /// if no such announcement is required, so that any node's report of a leave is trusted.
     announced_leaves: Option<BTreeMap<NodeId, Generation>>,
     stats: MembershipStats,
 }
@@ -299,12 +302,13 @@ impl Membership {
         known
     }
 
-    /// Loads a copied member list into foca. This is deferred until an update must be merged, because foca
-    /// scans all members for each insertion.
+    /// Loads a member list that was copied from another node into foca (the SWIM library). This is deferred until an
+    /// update must be merged, because foca scans all members for each insertion.
     fn sync_foca(&mut self) {
         if core::mem::take(&mut self.foca_outdated) {
             let known: Vec<Update> = self.view.iter().map(view::MemberEntry::update).collect();
-            // foca accepts all of these updates, and the resulting messages are obsolete.
+            // Ignore the result and the side effects: foca (the SWIM library) accepts all of these updates, and the
+            // messages that it generates for them are not needed.
             let _all = self.foca.apply_many(known.into_iter(), false, FocaEffects::default());
         }
     }
@@ -320,7 +324,7 @@ impl Membership {
         let changed = self
             .with_foca(now, touched, |foca, out| foca.apply_many(updates.into_iter(), false, out));
         if self.incarnation > incarnation {
-            // foca refuted a suspicion of this node.
+            // A peer suspected this node, and foca (the SWIM library) refuted the suspicion. Broadcast the refutation.
             self.publish(now, self.me().id);
         }
         changed
@@ -440,8 +444,8 @@ impl Membership {
             0 => None,
             count => {
                 let chosen = self.rng.random_range(0..count);
-                // Map the random index to a position in the full list, by skipping the excluded positions in `taken`
-                // (sorted).
+                // `chosen` is an index among the eligible members only. Convert it to an index in the full member list
+                // by skipping the indexes of the excluded members, which `taken` holds in ascending order.
                 let place =
                     taken.iter().fold(chosen, |place, taken| place + usize::from(*taken <= place));
                 self.view.nth_active(place).map(|known| known.member)
@@ -466,7 +470,7 @@ impl Membership {
     }
 }
 
-/// Switches off foca's own timers: this module has its own.
+/// Builds a configuration that disables the timers of foca (the SWIM library), because this module runs its own timers.
 fn foca_config() -> foca::Config {
     foca::Config {
         num_indirect_probes: NonZeroUsize::MIN,

@@ -1,7 +1,7 @@
 //! A hash map keyed by node ID.
 //!
-//! Every packet makes several lookups. Among a thousand nodes a tree touches a dozen cache lines for
-//! each and a hash map two or three; where many nodes share a processor, none of them is cached.
+//! Every packet causes several lookups. With a thousand nodes, a lookup touches a dozen cache lines in a B-tree, but
+//! only two or three in a hash map. Where many nodes share a processor, each of those lines is a cache miss.
 
 use core::hash::{BuildHasher, Hasher};
 
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn inserted_nodes_are_found() {
+    fn the_node_map_finds_its_entries_after_insertions_and_removals() {
         let mut map = NodeMap::with_hasher(Seed(3));
         for n in 0..500 {
             map.insert(id(n), n);

@@ -9,8 +9,8 @@ use crate::{identity::NodeId, time::Time};
 /// The pause after the first notification to a peer. The pause doubles with each notification.
 const INITIAL_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(16);
-/// Maximum number of tracked peers. While all tracked peers are paused, notifications to other peers are
-/// suppressed too.
+/// Maximum number of peers whose backoff is tracked. While the table is full and no backoff has expired, notifications
+/// to all other peers are suppressed too.
 pub const MAX_PAUSES: usize = 64;
 
 /// The backoff state of recently notified peers: the length and the end of each pause.
@@ -18,7 +18,7 @@ pub const MAX_PAUSES: usize = 64;
 pub struct Pauses(BTreeMap<NodeId, (Duration, Time)>);
 
 impl Pauses {
-    /// Whether `id` may be notified now. If so, starts the next pause.
+    /// Whether the rate limit allows a notification to peer `id`. If so, starts that peer's next backoff period.
     pub fn is_over(&mut self, now: Time, id: NodeId) -> bool {
         self.0.retain(|_, (pause, until)| now < *until + *pause);
         let pause = match self.0.get(&id) {
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expired_pauses_free_their_slots_for_other_peers() {
+    fn a_full_rate_limiter_accepts_a_new_peer_once_another_peers_backoff_has_expired() {
         let mut pauses = Pauses::default();
         let id = |n: usize| NodeId([u8::try_from(n).unwrap(); 16]);
         let second = |n: u64| Time(n * 1_000_000);

@@ -1,9 +1,10 @@
-//! Tree broadcast over a ring of node IDs, cut into spans that are delegated.
+//! Tree broadcast over the ring of node IDs. The ring is divided into intervals (spans), and each span is delegated to
+//! one node in it.
 //!
-//! The origin cuts the whole ring into a few spans and sends one copy to a head in each; a head does the same
-//! with the span it was given, from *its own* member list. Lists may differ: a span is an interval of IDs, so
-//! a node that only the head knows is still reached, and no node is reached twice. Depth is `log(n) /
-//! log(fanout)`, with one copy per node, and no tree is stored anywhere. (Delegation of key intervals as in
+//! The origin divides the whole ring into a few spans, and sends one copy to a head node in each span. Each head
+//! divides its span in the same way, using *its own* member list. Member lists may differ: because a span is an
+//! interval of IDs, a node that only the head knows is still reached, and no node is reached twice. The depth is
+//! `log(n) / log(fanout)`, each node gets one copy, and no tree is stored anywhere. (Delegation of key intervals as in
 //! El-Ansary et al., "Efficient Broadcast in Structured P2P Networks", IPTPS 2003.)
 
 use alloc::vec::Vec;
@@ -12,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::identity::NodeId;
 
-/// A delegated part of the ring: the interval `(after, through]` of IDs. With both ends equal it is the whole
-/// ring except that one node.
+/// The interval `(after, through]` on the ring of node IDs, to which one node forwards a broadcast. If both ends are
+/// equal, the interval is the whole ring except the node with that ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Span {
     /// The exclusive start of the interval.
@@ -37,8 +38,8 @@ impl Span {
         Self { after: node, through: node }
     }
 
-    /// A span that contains only `node`. Splitting the ring never produces such a span, because a delegated
-    /// span either has other nodes or is `None`.
+    /// An ID range that contains only `node`. An ordinary broadcast never produces such a range, because a receiver
+    /// with no other nodes to forward to gets `None` instead.
     pub fn only(node: NodeId) -> Self {
         let before = u128::from_be_bytes(node.0).wrapping_sub(1);
         Self { after: NodeId(before.to_be_bytes()), through: node }
@@ -54,10 +55,11 @@ impl Span {
     }
 }
 
-/// Partitions the `members` in `span` into at most `fanout` groups on either side of `me`, and returns one
-/// hop per group. `members` must be sorted by ID, and `me` is skipped.
+/// Plans the next level of a tree broadcast. Divides the `members` in the ID range `span` into groups, and returns one
+/// transmission (hop) per group. There are at most `fanout` groups before `me`, and as many after it. `members` must be
+/// sorted by ID, and `me` is skipped.
 ///
-/// Each hop goes to the group's first `trusted` member, to avoid relays that may have failed, or else to its
+/// Each hop goes to the group's first `trusted` member, to avoid relays that may have failed, or else to the group's
 /// first member.
 pub fn split(
     span: Span,
@@ -72,8 +74,8 @@ pub fn split(
         high.iter().chain(low).copied().filter(|id| *id != me && span.contains(*id)).collect();
     let mut hops = Vec::new();
     if span.contains(me) {
-        // The span has members before this node only if the sender did not know them or did not trust them as relays.
-        // Split the two sides separately.
+        // Usually this node is the first member in its ID range. Earlier members exist only if the sender did not know
+        // them or did not trust them as relays. Divide the members before and after this node separately.
         let before = Span { after: span.after, through: me };
         let (first, second) = ring.split_at(ring.partition_point(|id| before.contains(*id)));
         push_hops(&mut hops, span.after, first, fanout, &trusted);
@@ -81,8 +83,8 @@ pub fn split(
     } else {
         push_hops(&mut hops, span.after, &ring, fanout, &trusted);
     }
-    // A single-node span marks a retry over an alternative path. Preserve the marker, so that another loss
-    // doesn't trigger another retry.
+    // An ID range with a single node marks a message that is being retried through another node. Pass that range on
+    // unchanged, so that a second loss doesn't trigger another retry.
     if let [hop] = &mut hops[..]
         && span == Span::only(hop.to)
     {
@@ -121,7 +123,8 @@ mod tests {
         NodeId([n; 16])
     }
 
-    /// Runs the relay to its end; returns the copies per node and the depth.
+    /// Simulates a complete tree broadcast. Returns the number of copies that each node received, and the depth of the
+    /// tree.
     fn spread(
         views: &BTreeMap<NodeId, Vec<NodeId>>,
         origin: NodeId,
@@ -163,9 +166,10 @@ mod tests {
             prop_assert!(copies.values().all(|n| *n == 1));
         }
 
-        /// A node that some others don't know yet is reached at most once, and known ones exactly once.
+        /// A new node that is missing from some member lists receives the broadcast at most once. Every other node
+        /// receives it exactly once.
         #[test]
-        fn relaying_with_differing_member_views_delivers_no_duplicates(
+        fn a_tree_broadcast_delivers_no_duplicates_when_nodes_have_different_member_lists(
             nodes in prop::collection::btree_set(any::<u8>(), 3..60),
             newcomer in any::<u8>(),
             ignorant in prop::collection::btree_set(any::<u8>(), 0..60),

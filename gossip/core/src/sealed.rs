@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sealed_message_opens_only_for_its_receiver_and_context() {
+    fn a_message_decrypts_only_with_the_receivers_key_and_the_same_context_string() {
         let sealed = seal(b"key");
         assert_eq!(sealed.len(), 3 + OVERHEAD);
         assert_eq!(open_sealed(&node(1), b"test", &sealed).unwrap().as_slice(), b"key");
@@ -151,9 +151,10 @@ mod tests {
         assert_eq!(open_sealed(&node(1), b"toast", &sealed), Err(SealedError::NotOpened));
     }
 
-    /// Bytes sealed by another program, as `docs/internals/protocol.md` describes them.
+    /// The encrypted message was produced by an independent program from the description in
+    /// `docs/internals/protocol.md`.
     #[test]
-    fn the_sealed_message_test_vector_opens() {
+    fn the_encrypted_test_vector_decrypts_to_the_expected_message() {
         let receiver = Identity::from_bytes(&[4; 64]);
         let sealed = concat!(
             "01",                                                               // version
@@ -166,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn sealing_twice_gives_different_bytes() {
+    fn encrypting_the_same_message_twice_gives_different_ciphertexts() {
         let mut entropy = ChaCha20Rng::from_seed([9; 32]);
         let mut once = || seal_to(&node(1).public(), b"", b"key", &mut entropy).unwrap();
         assert_ne!(once(), once());
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_of_small_order_is_refused_on_both_sides() {
+    fn a_low_order_x25519_key_is_rejected_when_encrypting_and_when_decrypting() {
         let weak = PublicIdentity { sign: [0; 32], exchange: [0; 32] };
         let mut entropy = ChaCha20Rng::from_seed([9; 32]);
         assert_eq!(seal_to(&weak, b"", b"x", &mut entropy), Err(SealedError::WeakKey));
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_message_is_sealed_and_a_larger_one_refused() {
+    fn a_message_of_the_maximum_size_is_encrypted_and_a_larger_message_is_refused() {
         let longest = alloc::vec![7; MAX_MESSAGE];
         let mut sealed = seal(&longest);
         assert_eq!(open_sealed(&node(1), b"test", &sealed).unwrap().as_slice(), longest);
@@ -208,7 +209,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn opening_any_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn decrypting_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let mut versioned = bytes.clone();
             versioned.insert(0, VERSION);
             prop_assert!(open_sealed(&node(1), b"", &bytes).is_err());

@@ -34,7 +34,7 @@ pub struct Stats {
 pub struct MembershipStats {
     /// Messages that did not decode or that foca refused.
     pub malformed: u64,
-    /// Messages for an earlier identity of this node.
+    /// Messages that were addressed to an earlier generation, revision or address of this node.
     pub misdirected: u64,
     /// New members ignored because `max_members` are known.
     pub members_refused: u64,
@@ -46,7 +46,8 @@ pub struct MembershipStats {
     pub accusations: u64,
     /// Suspicions of this node that it refuted.
     pub refutations: u64,
-    /// Times that a peer's member list differed for longer than updates take to spread.
+    /// Number of times that a peer's member list differed from the local list for longer than updates normally take to
+    /// spread.
     pub differences: u64,
     /// Number of times this node incremented its revision after being declared down.
     pub renewals: u64,

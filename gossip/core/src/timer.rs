@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timers_fire_by_time_then_kind_with_one_timer_per_kind() {
+    fn timers_fire_in_order_of_deadline_then_kind_and_setting_a_kind_again_replaces_it() {
         let mut timers = TimerQueue::new();
         for (at, kind) in [(2, 'a'), (1, 'c'), (1, 'b'), (9, 'd'), (1, 'd'), (1, 'e'), (3, 'e')] {
             timers.set(Time(at), kind);

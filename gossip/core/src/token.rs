@@ -86,8 +86,9 @@ impl Token {
         Self { cluster, secret: Zeroizing::new(secret) }
     }
 
-    /// Derives a cluster ID and a token from a high-entropy secret, with HKDF-SHA256. The ID names an authority
-    /// whose secret key is unknown, so the cluster never has evictions.
+    /// Derives a cluster ID and a join token from a high-entropy secret, with HKDF-SHA256. The cluster ID refers to an
+    /// eviction signing key (authority) whose secret half nobody knows, so nodes can never be evicted from such a
+    /// cluster.
     pub fn derive(shared_secret: &[u8]) -> Self {
         let hkdf = Hkdf::<Sha256>::new(Some(b"netdb shared secret v1"), shared_secret);
         let (mut authority, mut secret) = ([0; 32], Zeroizing::new([0; 16]));
@@ -208,7 +209,7 @@ mod tests {
         assert_eq!(format!("  {}\n", text.to_uppercase()).parse(), Ok(token()));
     }
 
-    /// The values in `docs/internals/protocol.md`, computed by another program.
+    /// The expected values are those in `docs/internals/protocol.md`, which were computed by an independent program.
     #[test]
     fn token_text_id_and_psk_match_their_test_vectors() {
         assert_eq!(
@@ -237,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistyped_character_is_noticed() {
+    fn a_join_token_with_one_mistyped_character_fails_to_parse() {
         let text = token().to_text();
         let mut missed = 0;
         for at in PREFIX.len()..text.len() {

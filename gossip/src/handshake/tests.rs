@@ -13,7 +13,7 @@ fn keys(seed: u8) -> Keys {
     Keys { identity, cluster: CLUSTER }
 }
 
-/// The signing half of one identity with the exchange half of another.
+/// Builds an identity from the signing key of test node `sign` and the key exchange key of test node `exchange`.
 fn mixed(sign: u8, exchange: u8) -> Keys {
     let (sign, exchange) = (keys(sign).identity.to_bytes(), keys(exchange).identity.to_bytes());
     let bytes = [&sign[..32], &exchange[32..]].concat();
@@ -68,7 +68,7 @@ async fn the_initiator_aborts_the_handshake_with_an_unexpected_peer() {
 }
 
 #[tokio::test]
-async fn another_cluster_with_the_same_tag_fails_the_handshake() {
+async fn the_handshake_fails_between_clusters_even_if_their_short_cluster_id_hashes_match() {
     let (one, mut two) = (keys(1), keys(2));
     two.cluster = ClusterId([8; 16]);
     let (first, second) = run(&one, &two, hello(), [None, None], None).await;
@@ -87,7 +87,7 @@ async fn a_join_needs_the_same_pre_shared_key_on_both_sides() {
     assert!(matches!(second, Err(HandshakeError::NotOpened)));
 }
 
-/// An initiator that uses `noise_keys` in Noise and sends the proof of `proof_keys`.
+/// Runs a handshake in which the initiator uses `noise_keys` for Noise, but sends the identity proof of `proof_keys`.
 async fn lie(noise_keys: &Keys, proof_keys: &Keys) -> Result<SecureSession, HandshakeError> {
     let two = keys(2);
     let (mut left, mut right) = tokio::io::duplex(4096);
@@ -111,11 +111,12 @@ async fn lie(noise_keys: &Keys, proof_keys: &Keys) -> Result<SecureSession, Hand
 }
 
 #[tokio::test]
-async fn a_static_key_that_does_not_match_the_identity_is_refused() {
+async fn a_peer_whose_noise_static_key_does_not_match_its_identity_proof_is_refused() {
     assert!(lie(&keys(1), &keys(1)).await.is_ok());
     // Node 1 presents node 3's proof. It is rejected, because node 3's signature covers node 3's own exchange key.
     assert!(matches!(lie(&keys(1), &keys(3)).await, Err(HandshakeError::Identity)));
-    // A thief who combines a stolen exchange key with another signing key gets a different node ID.
+    // An attacker who combines node 1's stolen key exchange key with a different signing key ends up with a different
+    // node ID, and so can't impersonate node 1.
     let thief = mixed(3, 1);
     let peer = lie(&thief, &thief).await.unwrap().peer;
     assert_ne!(peer.node_id(), keys(1).identity.node_id());

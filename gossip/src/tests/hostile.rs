@@ -54,7 +54,7 @@ async fn until_cut(reader: &mut StreamReader) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn garbage_is_not_answered_and_does_no_harm() {
+async fn invalid_bytes_on_a_new_connection_get_no_reply_and_the_node_keeps_working() {
     let (mut one, two) = (Node::new(1), Node::new(2));
     let addr = one.addr;
     let garbage: [&[u8]; 5] = [
@@ -127,7 +127,7 @@ async fn connecting_to_a_silent_server_times_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn silent_connections_hold_handshake_slots_only_until_the_timeout() {
+async fn silent_connections_count_against_the_handshake_limit_only_until_they_time_out() {
     let few = Limits { handshakes: 2, handshake: Duration::from_millis(200), ..limits() };
     let mut one = Node::with(1, loopback(), few);
     let strangers: Vec<_> = (0..6).map(|_| TcpStream::connect(one.addr).unwrap()).collect();
@@ -151,7 +151,7 @@ async fn handshakes_are_rate_limited_per_source() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_oversized_message_is_refused_at_its_first_record() {
+async fn a_stream_is_closed_as_soon_as_a_message_header_announces_an_oversized_length() {
     let mut one = Node::new(1);
     let (mut reader, mut writer) = member(2, one.addr).await;
     let soon = || Instant::now() + DEADLINE;

@@ -64,7 +64,7 @@ async fn join_requests_and_responses_are_accepted_up_to_the_size_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unknown_expired_and_foreign_tokens_give_different_errors() {
+async fn unknown_expired_and_wrong_cluster_join_tokens_give_different_errors() {
     let server = server();
     let wrong = Token::new(CLUSTER, [1; 16]);
     let error = try_join(server.addr, &wrong).await.unwrap_err();
@@ -86,7 +86,7 @@ async fn unknown_expired_and_foreign_tokens_give_different_errors() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refusals_after_the_handshake_reach_the_joiner() {
+async fn a_joining_node_is_told_why_it_was_refused_after_a_successful_handshake() {
     let server = server();
     lock(&server.policy).joins = |_, _| Some(Err(Refusal::ClusterFull.into()));
     let error = try_join(server.addr, &token()).await.unwrap_err();
@@ -101,7 +101,7 @@ async fn refusals_after_the_handshake_reach_the_joiner() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_without_the_token_secret_fails_the_handshake() {
-    // A server that copied the token's public ID, but has another secret.
+    // The fake server knows the join token's public ID, but not the token's real secret.
     let server = server();
     lock(&server.policy).tokens = |_| Some(TokenAnswer::Good(Token::new(CLUSTER, [1; 16]).psk()));
     let error = try_join(server.addr, &token()).await.unwrap_err();
@@ -110,7 +110,7 @@ async fn a_server_without_the_token_secret_fails_the_handshake() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn joins_in_progress_are_bounded() {
+async fn a_join_beyond_the_limit_on_concurrent_joins_is_refused_as_busy() {
     let server = server_with(Limits { joins: 0, ..limits() });
     let error = try_join(server.addr, &token()).await.unwrap_err();
     assert!(matches!(error, JoinError::Busy(_)), "{error}");
@@ -148,7 +148,7 @@ fn saying(words: &[u8]) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn join_errors_identify_other_protocols_and_versions() {
+async fn join_errors_say_whether_the_server_speaks_another_protocol_or_another_version() {
     let error = try_join(saying(b"HTTP/1.1 400 Bad Request\r\n\r\n"), &token()).await.unwrap_err();
     assert!(matches!(error, JoinError::NotNetnode(_)), "{error}");
     let error = try_join(saying(b"NDBr\x09\x04"), &token()).await.unwrap_err();
@@ -256,7 +256,7 @@ async fn a_join_that_the_application_answers_too_late_fails_as_busy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_oversized_request_is_refused_by_the_server_too() {
+async fn the_server_refuses_an_oversized_join_request_that_bypasses_the_client_side_check() {
     let server = server();
     lock(&server.policy).joins = |_, _| panic!("was passed on");
     let keys = Keys { identity: identity(2), cluster: CLUSTER };

@@ -62,7 +62,7 @@ async fn a_dual_stack_socket_communicates_with_an_ipv4_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_idle_stream_closes_without_a_failure_and_opens_again() {
+async fn an_idle_stream_closes_without_reporting_a_failure_and_reopens_on_the_next_send() {
     let quick = Limits { idle: Duration::from_millis(100), ..limits() };
     let one = Node::with(1, loopback(), quick.clone());
     let mut two = Node::with(2, loopback(), quick);
@@ -80,7 +80,7 @@ async fn an_idle_stream_closes_without_a_failure_and_opens_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restarted_peer_is_reached_again() {
+async fn messages_reach_a_peer_again_after_it_restarts() {
     let one = Node::new(1);
     let mut two = Node::with(2, own_host(2), limits());
     let addr = two.addr;
@@ -113,7 +113,7 @@ async fn shutdown_flushes_queued_messages() {
     assert_eq!(refused, Err(crate::SendError::Stopped));
 }
 
-/// In a runtime of its own, so that it counts no tasks of other tests.
+/// This test creates its own tokio runtime, so that the count of live tasks excludes those of other tests.
 #[test]
 fn shutdown_leaves_no_task_even_if_a_peer_is_unresponsive() {
     let runtime =

@@ -26,7 +26,7 @@ use crate::{
 
 pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
 
-/// Longer than anything here may take, even on a busy machine.
+/// The timeout for every wait in these tests. It is longer than any step should take, even on a busy machine.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
 
 pub(crate) fn identity(seed: u8) -> Identity {
@@ -66,7 +66,8 @@ impl Default for Policy {
     }
 }
 
-/// A transport whose owner answers by a policy and forwards everything else.
+/// A test node: a transport whose admission, token and join requests are answered by a `Policy`. All other events are
+/// forwarded to the test.
 pub(crate) struct Node {
     pub(crate) id: NodeId,
     pub(crate) addr: SocketAddr,

@@ -10,7 +10,7 @@ async fn a_stream_is_bidirectional_and_identifies_the_sender() {
     assert_eq!(two.message().await, (one.id, b"ping".to_vec()));
     two.send(&one, b"pong");
     assert_eq!(one.message().await, (two.id, b"pong".to_vec()));
-    // The answer used the existing stream.
+    // The reply was sent on the existing stream, so node two opened no stream of its own.
     assert_eq!(two.transport.stats().streams_opened, 0);
     one.until(|stats| stats.messages_delivered == 1).await;
     two.until(|stats| stats.messages_delivered == 1).await;
@@ -63,7 +63,7 @@ async fn maximum_size_messages_are_delivered_in_both_directions_simultaneously()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_is_not_admitted_delivers_nothing() {
+async fn messages_from_a_peer_that_is_not_accepted_as_a_member_are_not_delivered() {
     let (mut one, mut two) = (Node::new(1), Node::new(2));
     lock(&two.policy).admits = |_| false;
     one.send(&two, b"let me in");
@@ -75,7 +75,7 @@ async fn a_peer_that_is_not_admitted_delivers_nothing() {
     two.send(&one, b"hello");
     assert_eq!(one.message().await.0, two.id);
     assert_eq!(one.transport.refused_by(), [].into());
-    // That stream then serves both directions.
+    // Node one can send on the stream that node two opened, because a stream carries messages in both directions.
     one.send(&two, b"hello");
     assert_eq!(two.message().await.0, one.id);
 }
@@ -91,7 +91,7 @@ async fn a_member_of_another_cluster_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_recorded_refusal_is_cleared_by_a_successful_attempt() {
+async fn a_peer_is_removed_from_the_list_of_refusing_peers_once_it_accepts_a_stream() {
     let (mut one, mut two) = (Node::new(1), Node::new(2));
     lock(&two.policy).admits = |_| false;
     one.send(&two, b"let me in");
@@ -104,7 +104,7 @@ async fn a_recorded_refusal_is_cleared_by_a_successful_attempt() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sending_to_the_address_of_a_different_node_fails() {
+async fn sending_fails_if_the_node_at_the_address_is_not_the_intended_peer() {
     let (mut one, two) = (Node::new(1), Node::new(2));
     let wanted = identity(3).node_id();
     one.transport.send_stream(wanted, two.addr, b"for three".to_vec()).unwrap();
@@ -172,7 +172,8 @@ async fn idle_streams_close_early_when_the_outbound_limit_is_reached() {
                 tokio::task::yield_now().await;
             }
         };
-        // The earlier streams are idle. Only the shorter `idle_crowded` timeout can free their slots within this time.
+        // The send needs one of the earlier, idle streams to close. Wait for only half of the normal idle timeout, so
+        // that the test passes only if the shorter `idle_crowded` timeout applies.
         tokio::time::timeout(limits().idle / 2, sent).await.unwrap();
         assert_eq!(other.message().await.1, [number]);
     }
@@ -225,7 +226,7 @@ async fn a_disconnected_peer_can_deliver_no_more_messages() {
     one.until(|stats| stats.messages_delivered == 1).await;
     lock(&two.policy).admits = |_| false;
     two.transport.disconnect(one.id);
-    // Either the old stream breaks or the new one is refused.
+    // This send must fail, either because the existing stream was aborted or because the peer refuses a new stream.
     one.send(&two, b"still there?");
     one.failure(two.id).await;
     assert_eq!(two.transport.stats().messages_received, 1);

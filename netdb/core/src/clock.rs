@@ -14,8 +14,8 @@ use crate::entry::{Entry, Lifetime};
 /// A stamp further ahead of cluster time than this comes from a wrong clock, and is not adopted.
 pub const MAX_AHEAD: Duration = Duration::from_secs(60);
 
-/// Stamps more than 10,000 years ahead are treated as forged, and their writes are quarantined. The limit
-/// advances with time, so an accepted stamp can always be exceeded.
+/// Timestamps more than 10,000 years in the future are treated as forged, and their writes are quarantined. The limit
+/// advances with time, so a later write can always have a higher timestamp than an accepted write.
 pub(crate) const STAMP_HORIZON: Duration = Duration::from_secs(10_000 * 365 * 24 * 3600);
 
 /// A hybrid logical clock. Its state is the last timestamp that it issued or observed.
@@ -35,8 +35,9 @@ impl Clock {
         self.last
     }
 
-    /// Issues a timestamp that is above `floor` (the stamp being replaced) and not below cluster time. It
-    /// also exceeds all earlier timestamps, except those issued while the clock was far ahead.
+    /// Issues the timestamp for a new write. The result is above `floor`, the timestamp of the write being replaced,
+    /// and not below cluster time. It also exceeds all earlier timestamps, except those issued while the clock was
+    /// wrongly far ahead.
     pub fn tick(&mut self, cluster_time: Wall, floor: u64) -> u64 {
         let last = if Self::is_ahead(cluster_time, self.last) { 0 } else { self.last };
         self.last = last.max(floor).saturating_add(1).max(cluster_time.0);
@@ -48,14 +49,15 @@ impl Clock {
         at > cluster_time.0.saturating_add(micros(MAX_AHEAD))
     }
 
-    /// Whether a write is recent enough to still be in transit. Stamps far in the future don't count as
-    /// recent.
+    /// Whether a write with timestamp `at` is newer than `settled_before`, and so may still be in transit to some
+    /// nodes. Timestamps far in the future don't count as recent.
     pub(crate) fn is_recent(settled_before: u64, at: u64) -> bool {
         at > settled_before && !Self::is_ahead(Wall(settled_before), at)
     }
 
-    /// The effective age of a tombstone, which is zero while its stamp is in the future. Until then the
-    /// tombstone is needed, so that recreating the row produces a higher stamp.
+    /// The age that counts towards a tombstone's expiry, which is zero while the tombstone's timestamp is in the
+    /// future. Such a tombstone must be kept, so that a write that recreates the row gets a higher timestamp than the
+    /// deletion.
     pub(crate) fn tombstone_age(cluster_time: Wall, entry: &Entry, age: Duration) -> Duration {
         if Self::is_expiry_postponed(cluster_time, entry) { Duration::ZERO } else { age }
     }
@@ -78,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timestamps_increase_unless_the_wall_clock_is_corrected_far_back() {
+    fn timestamps_always_increase_unless_the_wall_clock_is_set_back_by_a_large_amount() {
         let mut clock = Clock::resume(500);
         assert_eq!(clock.tick(Wall(100), 0), 501);
         assert_eq!(clock.tick(Wall(1_000), 0), 1_000);
@@ -89,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stamp_from_the_far_future_is_not_adopted() {
+    fn a_peers_timestamp_far_in_the_future_does_not_advance_the_local_clock() {
         let mut clock = Clock::default();
         clock.observe(Wall(0), u64::MAX);
         clock.observe(Wall(0), micros(MAX_AHEAD) + 1);

@@ -26,8 +26,8 @@ pub struct Config {
     pub tombstone_life: Duration,
     /// How long the rows of a restarting node stay visible to readers. 0 to 1 h.
     pub restart_hold: Duration,
-    /// How long a restarted node has to republish its rows before those from its previous run are dropped. 0
-    /// to 5 min.
+    /// How long a restarted node has to publish its rows again, before the rows from its previous run are dropped. 0 to
+    /// 5 min.
     pub replace_after: Duration,
     /// How long a failed node's rows are remembered for its return. 1 min to 30 days.
     pub purge_failed_after: Duration,

@@ -15,12 +15,12 @@ use siphasher::sip::SipHasher13;
 
 use crate::entry::{Dot, Lifetime, Writer, hash_writer, manifest::Manifest};
 
-/// Maximum number of ranges beyond a gap remembered per writer; additional ones are forgotten and fetched
-/// again.
+/// Maximum number of sequence ranges that are remembered per writer for writes received out of order, after a missing
+/// write. Writes in additional ranges are not recorded as received, and are fetched again.
 pub const MAX_AHEAD_RANGES: usize = 256;
 
-/// Maximum number of retired writers remembered per network, so that none of their rows return; beyond that,
-/// the lowest in writer order are forgotten.
+/// Maximum number of retired writers (writers with no rows left) that are remembered per network, so that late copies
+/// of their rows are not accepted again. Beyond the limit, the writers that sort first are forgotten.
 pub const MAX_RETIRED: usize = 65_536;
 
 /// The highest sequence accepted. No honest writer comes near it.
@@ -30,13 +30,14 @@ pub const MAX_SEQUENCE: u64 = 1 << 62;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     contiguous: u64,
-    /// Start → end (inclusive) of the ranges received above `contiguous + 1`.
+    /// The ranges of sequence numbers that were received out of order, after the first missing write. Maps the start of
+    /// each range to its inclusive end.
     ahead: BTreeMap<u64, u64>,
     /// Tombstones up to this sequence may have been purged on this node.
     purged: u64,
     /// Whether this node discarded the writer's rows locally. They were not deleted, so peers may still hold them.
     dropped: bool,
-    /// The writer's latest manifest, which proves its last sequence number.
+    /// The writer's latest signed statement (manifest), which proves the last sequence number that the writer has used.
     manifest: Option<Arc<Manifest>>,
 }
 
@@ -120,11 +121,13 @@ pub struct Digest {
     /// duplicates of their writes.
     retired: BTreeMap<Writer, Progress>,
     hash: u64,
-    /// Nodes with changes that may retire one of their writers.
+    /// Nodes whose state or rows have changed, so that their writers must be checked for retirement (having no rows
+    /// left).
     changed_nodes: BTreeSet<NodeId>,
 }
 
-/// A writer's contribution to the digest's hash. Writers without progress add nothing.
+/// The value that one writer contributes to the hash of the digest, given that all of its writes up to sequence number
+/// `contiguous` were received. Returns 0 if `contiguous` is 0.
 pub fn progress_mark(writer: &Writer, contiguous: u64) -> u64 {
     if contiguous == 0 {
         return 0;
@@ -135,7 +138,7 @@ pub fn progress_mark(writer: &Writer, contiguous: u64) -> u64 {
     hash.finish()
 }
 
-/// A writer's position in the order in which digests are compared.
+/// A hash of the writer's ID. When two nodes compare their digests, they sort the writers by this hash.
 pub fn writer_place(writer: &Writer) -> u64 {
     let mut hash = SipHasher13::new();
     hash_writer(&mut hash, writer);
@@ -143,7 +146,8 @@ pub fn writer_place(writer: &Writer) -> u64 {
 }
 
 impl Digest {
-    /// Hash over (writer, contiguous) of the active writers.
+    /// A hash over each writer that is not retired and the highest sequence number up to which all of its writes were
+    /// received.
     pub fn hash(&self) -> u64 {
         self.hash
     }
@@ -176,12 +180,13 @@ impl Digest {
         self.progress(writer).map_or(0, Progress::contiguous)
     }
 
-    /// Whether a dot was received, even if its write was replaced or deleted since.
+    /// Whether the write with the ID `dot` was received, even if that write has since been overwritten or deleted.
     pub fn covers(&self, dot: &Dot) -> bool {
         self.progress(&dot.writer).is_some_and(|p| p.contains(dot.sequence))
     }
 
-    /// Records one dot. False if it was known already, or if there was no room to remember it.
+    /// Records the write with the ID `dot` as received. Returns `false` if it was already recorded, or if there was no
+    /// room to remember it.
     pub fn add(&mut self, dot: &Dot) -> bool {
         self.change(&dot.writer, |progress| progress.add(dot.sequence))
     }
@@ -205,7 +210,7 @@ impl Digest {
         }
     }
 
-    /// Whether a writer of this node has a manifest.
+    /// Whether a signed statement (manifest) is known for any of the writers that belong to `node`.
     pub(crate) fn has_signed(&self, node: NodeId) -> bool {
         let retired = self.retired.range(Writer::first_of(node, Lifetime::Owner)..);
         let retired = retired.take_while(|(writer, _)| writer.node == node);
@@ -225,8 +230,8 @@ impl Digest {
         self.deactivate(writer, false);
     }
 
-    /// Retires a writer whose rows were dropped locally. If the writer is revived, its rows count as not
-    /// received.
+    /// Retires a writer whose rows this node discarded although they were not deleted. If the writer later becomes
+    /// active again, its writes count as not received, so that they are fetched again.
     pub fn abandon(&mut self, writer: &Writer) {
         self.deactivate(writer, true);
     }
@@ -244,7 +249,8 @@ impl Digest {
         self.retired.len()
     }
 
-    /// Forgets a retired writer, unless it has made progress beyond `contiguous`. Returns whether it is unknown now.
+    /// Forgets a retired writer if its highest contiguous sequence number still equals `contiguous`. Returns whether
+    /// the digest has no record of the writer afterwards.
     pub(crate) fn forget(&mut self, writer: &Writer, contiguous: u64) -> bool {
         if self.retired.get(writer).is_some_and(|known| known.contiguous == contiguous) {
             self.retired.remove(writer);
@@ -252,7 +258,8 @@ impl Digest {
         self.progress(writer).is_none()
     }
 
-    /// Makes a retired writer active again. The progress of an abandoned writer is discarded.
+    /// Makes a retired writer active again. If this node had discarded the writer's rows, the record of its received
+    /// writes is reset too.
     pub fn revive(&mut self, writer: &Writer) {
         self.mark_changed(writer.node);
         if let Some(progress) = self.retired.remove(writer).filter(|progress| !progress.dropped) {
@@ -282,12 +289,14 @@ impl Digest {
         self.active.range(first..).take_while(move |(writer, _)| writer.node == node)
     }
 
-    /// Whether a writer's rows were dropped here without being deleted.
+    /// Whether this node discarded the writer's rows locally, although they were not deleted and peers may still hold
+    /// them.
     pub fn is_abandoned(&self, writer: &Writer) -> bool {
         self.retired.get(writer).is_some_and(|progress| progress.dropped)
     }
 
-    /// Whether a writer is retired or abandoned.
+    /// Whether a writer is left out of digest comparisons, because it has no rows left or this node has discarded its
+    /// rows.
     pub fn is_retired(&self, writer: &Writer) -> bool {
         self.retired.contains_key(writer)
     }
@@ -334,10 +343,12 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever the order, a digest knows exactly the sequences it was given, and its hash depends
-        /// on those alone.
+        /// A digest records exactly the sequence numbers that were added to it, in any order, and its hash depends only
+        /// on those numbers.
         #[test]
-        fn a_digest_matches_a_set_model(sequences in prop::collection::vec((0u8..3, 1u64..40), 0..120)) {
+        fn a_digest_records_the_same_received_sequence_numbers_as_a_reference_set(
+            sequences in prop::collection::vec((0u8..3, 1u64..40), 0..120),
+        ) {
             let mut digest = Digest::default();
             let mut model = BTreeSet::new();
             for (node, sequence) in &sequences {
@@ -360,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_sequence_ranges_tracked_beyond_a_gap_is_limited() {
+    fn the_number_of_tracked_ranges_of_out_of_order_sequence_numbers_is_limited() {
         let mut digest = Digest::default();
         let dot = |sequence| Dot { writer: writer(1), sequence };
         for n in 0..MAX_AHEAD_RANGES as u64 {
@@ -373,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn retired_writers_keep_their_progress_but_are_left_out_of_the_digest_hash() {
+    fn a_writer_with_no_rows_left_is_omitted_from_the_hash_but_its_writes_stay_recorded() {
         let mut digest = Digest::default();
         digest.advance(&writer(1), 5);
         digest.retire(&writer(1));
@@ -384,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn dropped_rows_of_an_abandoned_writer_count_as_new() {
+    fn locally_discarded_writes_count_as_not_received_when_their_writer_returns() {
         let mut digest = Digest::default();
         digest.advance(&writer(1), 5);
         digest.abandon(&writer(1));

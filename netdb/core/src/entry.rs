@@ -41,10 +41,11 @@ impl fmt::Display for Lifetime {
     }
 }
 
-/// A contiguous sequence of writes: one node, in one generation, during one attachment to a network.
+/// Identifies the source of one consecutively numbered series of writes: one node, during one run (generation) and one
+/// attachment to a network.
 ///
-/// The two lifetimes are separate sequences, because a node's knowledge of `Cluster` rows survives its
-/// restart and that of `Owner` rows does not.
+/// `Cluster` rows and `Owner` rows are numbered separately, because a node keeps its `Cluster` rows across a restart
+/// but loses its `Owner` rows.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Writer {
     /// The writing node.
@@ -53,17 +54,17 @@ pub struct Writer {
     pub lifetime: Lifetime,
     /// The node's generation.
     pub generation: Generation,
-    /// Counts the node's attachments to the network; grows within a generation and across them.
+    /// Counts how often the node has attached to the network. The counter is not reset when the node restarts.
     pub attachment: u32,
 }
 
-/// The bit of an attachment number that marks a `Cluster` writer whose rows are signed. The lower bits hold the
-/// attachment counter.
+/// The bit in a writer's `attachment` field that is set if the writer signs its `Cluster` rows. The lower bits count
+/// the node's attachments to the network.
 const SIGNING_BIT: u32 = 1 << 31;
 
 impl Writer {
-    /// Returns the writer that replaces this one when a cluster with unsigned rows starts signing. It is a distinct
-    /// writer, so an unsigned row can't claim the ID (dot) of a signed write.
+    /// Returns the writer ID that the node uses instead of this one after the cluster is upgraded to signed rows. The
+    /// two IDs differ, so that an unsigned row can't claim the write ID (dot) of a signed write.
     pub(crate) fn signing(self) -> Self {
         Self { attachment: self.attachment | SIGNING_BIT, ..self }
     }
@@ -73,7 +74,8 @@ impl Writer {
         self.attachment & SIGNING_BIT != 0
     }
 
-    /// Whether the node has since detached from the network and reattached as the writer `current`.
+    /// Whether this writer is obsolete, because its node has since detached from the network and reattached as the
+    /// writer `current`.
     pub fn is_left_behind_by(&self, current: &Self) -> bool {
         self < current && self.attachment < current.attachment
     }
@@ -112,12 +114,13 @@ impl fmt::Display for Dot {
     }
 }
 
-/// The full key of a row inside a network. In order of table, lifetime, key, owner.
+/// The full key of a row within a network. Row keys sort by table, then lifetime, then key, then owner.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct RowKey {
     /// Table name.
     pub table: Arc<str>,
-    /// The table's lifetime; the two lifetimes of one name are different tables.
+    /// Whether the table holds `Owner` rows or `Cluster` rows. Tables with the same name but different lifetimes are
+    /// separate tables.
     pub lifetime: Lifetime,
     /// The key, at most [`MAX_KEY`] bytes.
     pub key: KeyBytes,
@@ -143,7 +146,7 @@ impl RowKey {
         Self { table: table.into(), lifetime: Lifetime::Cluster, key: key.into(), owner }
     }
 
-    /// The row's position in the order in which nodes compare their rows: a hash of its key.
+    /// A hash of the full row key. When two nodes compare their rows, they sort the rows by this hash.
     pub fn place(&self) -> u64 {
         let mut hash = SipHasher13::new();
         hash.write(self.table.as_bytes());
@@ -161,7 +164,8 @@ impl RowKey {
 
 impl Ord for RowKey {
     fn cmp(&self, other: &Self) -> Ordering {
-        // A replica shares one copy of each table name, so most comparisons end at the pointer.
+        // Compare the pointers first. A replica interns its table names, so equal names usually share a pointer and
+        // need no string comparison.
         let table = if Arc::ptr_eq(&self.table, &other.table) {
             Ordering::Equal
         } else {
@@ -187,9 +191,9 @@ pub struct Entry {
     pub row: RowKey,
     /// The write's identity.
     pub dot: Dot,
-    /// Hybrid-clock reading of the writer, microseconds since the Unix epoch. Together with the writer's ID
-    /// it is the stamp that settles concurrent writes of `Cluster` rows; for `Owner` rows it is informative
-    /// only.
+    /// The write's timestamp from the writer's hybrid logical clock, in microseconds since the Unix epoch. For
+    /// `Cluster` rows, this timestamp and then the writer's ID decide which of two concurrent writes wins. For `Owner`
+    /// rows it is only informative.
     pub at: u64,
     /// The value, or `None` for a tombstone.
     pub value: Option<Arc<[u8]>>,
@@ -197,7 +201,8 @@ pub struct Entry {
     proof: Proof,
 }
 
-/// The hash and the manifest of a write. Comparisons of entries ignore them.
+/// The data that authenticates a write: its content hash, and the signed manifest that lists that hash. Comparisons of
+/// entries ignore this data.
 struct Proof {
     hash: Hash,
     /// The signed manifest that covers this write. Set once, on signing or verification.
@@ -230,7 +235,8 @@ impl Entry {
     pub fn new(row: RowKey, dot: Dot, at: u64, value: Option<Arc<[u8]>>) -> Self {
         let place = row.place();
         let mut hasher = hash::Hasher::new(Domain::Write);
-        // Including the node ID prevents a multi-target second-preimage attack across writers.
+        // Include the writer's node ID in the hash. Otherwise, an attacker could search for a second preimage of all
+        // writers' hashes at once.
         hasher.add(&dot.writer.node.0).add(&dot.sequence.to_be_bytes()).add(&at.to_be_bytes());
         for part in [row.table.as_bytes(), &row.key] {
             hasher.add(&u16::try_from(part.len()).unwrap_or(u16::MAX).to_be_bytes()).add(part);
@@ -347,7 +353,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_in_order_of_table_lifetime_key_owner() {
+    fn row_keys_sort_by_table_then_lifetime_then_key_then_owner() {
         let row = |table: &str, lifetime, key: &str, owner| RowKey {
             table: table.into(),
             lifetime,

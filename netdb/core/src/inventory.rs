@@ -11,7 +11,7 @@ use alloc::{
 
 use crate::hash::{Domain, Hash, Hasher, Leaf};
 
-/// The bits of a sequence that one level of the tree takes.
+/// The number of bits of a sequence number that select the child at each level of the Merkle tree.
 const BITS_PER_LEVEL: u32 = 4;
 const LAST_SLOT: u64 = (1 << BITS_PER_LEVEL) - 1;
 
@@ -29,8 +29,8 @@ fn branch(level: u32, children: impl Iterator<Item = Leaf>) -> Hash {
     hasher.finish()
 }
 
-/// The inventory of a writer that has written up to `through`. The leaves must be sorted, and must not exceed
-/// `through`.
+/// Computes the Merkle root over the live rows of a writer whose last sequence number is `through`. The `leaves` must
+/// be sorted by sequence number, and no sequence number may exceed `through`.
 pub(crate) fn root(leaves: impl Iterator<Item = Leaf>, through: u64) -> Hash {
     let mut nodes: Vec<Leaf> = leaves.collect();
     for level in 0..height(through) {
@@ -49,7 +49,7 @@ pub(crate) fn root(leaves: impl Iterator<Item = Leaf>, through: u64) -> Hash {
 pub(crate) struct Tree {
     /// The hashes of the tree, keyed by level and index. Leaves are level 0.
     nodes: BTreeMap<(u32, u64), Hash>,
-    /// Branches of the lowest level whose leaves have changed.
+    /// The indexes of the lowest-level branches whose leaves have changed, so that their hashes must be recomputed.
     stale: BTreeSet<u64>,
     /// The height at the last call of [`Tree::root`].
     height: u32,

@@ -63,8 +63,8 @@ impl Ord for KeyBytes {
                 Repr::Short { length, bytes },
                 Repr::Short { length: other_length, bytes: other_bytes },
             ) => {
-                // If one key is a prefix of the other, the padding compares as zeroes, and on a tie the
-                // longer key is greater.
+                // Compare the zero-padded keys as big-endian integers. Keys that differ only in trailing zero bytes
+                // compare equal that way, so the length breaks the tie.
                 let numbers = |bytes: &[u8; MAX_INLINE_LEN]| {
                     let [begin, end] = [bytes.first_chunk(), bytes.last_chunk()];
                     [begin, end]
@@ -111,8 +111,8 @@ mod tests {
 
     use super::*;
 
-    /// Few distinct bytes, zero included, and lengths around the limit, so that many keys share a
-    /// prefix.
+    /// Generates keys that often share a prefix. They use only a few byte values, including zero, and their lengths are
+    /// close to the limit for inline storage.
     fn keys() -> impl Strategy<Value = Vec<u8>> {
         vec(prop_oneof![Just(0), Just(1), Just(255)], 0..MAX_INLINE_LEN + 4)
     }
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn key_bytes_occupies_24_bytes() {
+    fn the_row_key_byte_string_type_occupies_24_bytes() {
         assert_eq!(size_of::<KeyBytes>(), 24);
     }
 }

@@ -18,7 +18,8 @@ use crate::{
     packet::{Draft, Opened, PROVEN_SINCE, varint},
 };
 
-/// Flag: the sender participates in the cluster and has not fenced itself.
+/// Flag: the sender is an active cluster member. The flag is clear if the sender has suspended its other traffic
+/// (fenced itself).
 const FLAG_PARTICIPATES: u8 = 1;
 
 /// Another node that runs with this node's keys.
@@ -26,7 +27,8 @@ const FLAG_PARTICIPATES: u8 = 1;
 pub struct Duplicate {
     /// The duplicate's address.
     pub addr: SocketAddr,
-    /// The generation that the duplicate started with. The node with the lower generation has run for longer.
+    /// The generation (a restart counter based on Unix time) with which the duplicate node started. Of the two nodes,
+    /// the one with the lower value has run for longer.
     pub began: Generation,
     /// Whether the duplicate participates in the cluster.
     pub takes_part: bool,
@@ -38,7 +40,7 @@ struct Frame {
     takes_part: bool,
     /// A challenge for the receiver to echo, or 0 if no response is needed.
     challenge: u64,
-    /// The receiver's echoed challenge, or 0 in the first frame.
+    /// The challenge that the receiver sent earlier, echoed back. This is 0 in the first frame of an exchange.
     echo: u64,
     began: Generation,
 }
@@ -60,7 +62,8 @@ impl Frame {
 
     fn decode(bytes: &[u8], identity: &Identity) -> Option<Self> {
         let (bytes, signature) = bytes.split_last_chunk::<64>()?;
-        // Both sides hold the same key, and Ed25519 is deterministic (RFC 8032): compare signatures.
+        // Verify the frame by signing it again and comparing the signatures. This works because both nodes hold the
+        // same key and Ed25519 is deterministic (RFC 8032).
         if identity.sign(&signing_input(bytes)) != *signature {
             return None;
         }
@@ -102,8 +105,8 @@ impl Gossip {
         self.silent
     }
 
-    /// Returns the outstanding challenge. The challenge is kept until it is echoed, so that a late response
-    /// is still valid.
+    /// Returns the random challenge that a duplicate of this node must echo. The same challenge is reused until it is
+    /// echoed, so that a late response is still valid.
     fn duplicate_challenge(&mut self) -> u64 {
         while self.duplicate_challenge == 0 {
             self.duplicate_challenge = self.entropy.next_u64();
@@ -128,8 +131,9 @@ impl Gossip {
     pub(super) fn handle_own_id(&mut self, from: SocketAddr, opened: &Opened) {
         let mut frames = opened.frames.clone().filter(|frame| frame.kind == Kind::Duplicate as u8);
         let Some(frame) = frames.next() else {
-            // Act on the packet only in old protocol versions. In versions with sender authentication, any member could
-            // have forged it, so only a signed duplicate check counts.
+            // Treat a packet with this node's ID as evidence of a duplicate node only in old protocol versions. In
+            // versions with sender authentication, any member could have forged the packet, so only a signed duplicate
+            // check counts.
             if opened.version < PROVEN_SINCE {
                 self.membership.handle_own_id(opened.generation);
             }
@@ -144,7 +148,8 @@ impl Gossip {
         }
         let is_confirmed = frame.echo == own;
         if frame.challenge != 0 {
-            // If the duplicate is already confirmed, respond without a new challenge.
+            // If the other node has already echoed this node's challenge, and so is a confirmed duplicate, reply
+            // without a new challenge.
             self.send_duplicate_frame(from, if is_confirmed { 0 } else { own }, frame.challenge);
         }
         if is_confirmed {

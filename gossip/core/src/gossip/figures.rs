@@ -72,7 +72,7 @@ fn an_idle_node_sends_under_250_bytes_per_second() {
 }
 
 #[test]
-fn a_hundred_nodes_join_concurrently_through_one_seed() {
+fn a_hundred_nodes_join_concurrently_through_one_seed_node() {
     for seed in 0..3 {
         Net::joined(Config::lan(), 100, seed);
     }

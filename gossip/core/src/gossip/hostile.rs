@@ -80,14 +80,14 @@ fn bad_packets_are_counted_by_reason() {
     assert_eq!(victim.stats().packets_received, 1);
     give(&mut victim, at(6), once);
     assert_eq!(victim.stats().drops.get(DropReason::Replayed), 1);
-    // An announcement may come unaddressed, and its sender becomes a member.
+    // A membership announcement is accepted even if the packet names no receiver, and its sender becomes a member.
     let new = membership(message(member(2), member(0), 6, &[]));
     give(&mut victim, at(7), seal(&member(2), 1, None, &[new]));
     assert_eq!(victim.member(id(2)), Some((&member(2), MemberState::Alive)));
 }
 
 #[test]
-fn unknown_kinds_and_bodies_are_ignored_and_the_rest_is_used() {
+fn unknown_or_malformed_frames_are_skipped_and_valid_frames_in_the_packet_are_delivered() {
     let mut victim = victim(&Config::lan());
     let frames = [
         (99, vec![1]),
@@ -105,7 +105,7 @@ fn unknown_kinds_and_bodies_are_ignored_and_the_rest_is_used() {
 }
 
 #[test]
-fn updates_about_the_local_id_never_add_it_to_the_member_list() {
+fn gossip_about_a_node_never_makes_it_list_itself_as_a_peer() {
     let mut victim = victim(&Config::lan());
     let later = Member { generation: Generation(1_800_000_009), ..member(0) };
     let revised = Member { revision: 7, addr: addr(9), ..member(0) };
@@ -129,7 +129,8 @@ fn updates_about_the_local_id_never_add_it_to_the_member_list() {
     assert_eq!(seen.iter().filter(told).count(), 1, "once");
     assert_eq!(victim.members().count(), 1);
     assert_eq!(victim.me().revision, 8, "above whatever is claimed");
-    // A peer claims the maximum revision for this node, so the node can't outbid it and must request a new generation.
+    // A peer reports this node with the maximum revision number. The node can't override that report with a higher
+    // revision, so it must request a new generation.
     let last = Member { revision: u16::MAX, ..member(0) };
     let frame = message(member(1), *victim.me(), 8, &[update_of(last, 0, 0)]);
     give(&mut victim, at(1_000_001), seal(&member(1), 50, Some(id(0)), &[membership(frame)]));
@@ -140,7 +141,7 @@ fn updates_about_the_local_id_never_add_it_to_the_member_list() {
 }
 
 #[test]
-fn repeated_identity_renewals_are_rate_limited() {
+fn a_node_that_is_repeatedly_declared_down_rejoins_at_a_limited_rate() {
     let mut victim = victim(&Config::lan());
     for step in 0..6_000 {
         let now = at(step * 100_000);
@@ -148,12 +149,13 @@ fn repeated_identity_renewals_are_rate_limited() {
         let frame = message(member(1), *victim.me(), 9, &[]);
         give(&mut victim, now, seal(&member(1), step + 1, Some(id(0)), &[membership(frame)]));
     }
-    // Expect one renewal every 30 s for ten minutes, plus a few while the backoff was still short.
+    // Expect the node to increment its revision once every 30 s for ten minutes, plus a few times at the start while
+    // the backoff was still short.
     assert!((20..40).contains(&victim.stats().membership.renewals));
 }
 
 #[test]
-fn members_and_links_to_unknown_senders_are_bounded() {
+fn many_unknown_senders_cannot_grow_the_member_list_or_link_table_beyond_their_limits() {
     let config = Config { max_members: 8, ..Config::lan() };
     let mut victim = victim(&config);
     for n in 2..200usize {
@@ -184,7 +186,7 @@ fn members_and_links_to_unknown_senders_are_bounded() {
 }
 
 #[test]
-fn a_down_sender_is_notified_and_its_frames_are_not_delivered() {
+fn a_sender_marked_as_down_is_told_so_and_its_frames_are_not_delivered() {
     let mut victim = gossip(&Config::lan(), member(0), 1, at(0));
     victim.contact(at(2), &[(member(1), MemberState::Down), (member(2), MemberState::Alive)]);
     drain(&mut victim, at(2));

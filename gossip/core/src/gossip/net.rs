@@ -33,7 +33,7 @@ pub(crate) struct Node {
     pub(crate) group: u8,
     /// Addresses in addition to the advertised address.
     pub(crate) further: Vec<SocketAddr>,
-    /// How far its wall clock is ahead, in microseconds.
+    /// How far this test node's wall clock is ahead, in microseconds.
     pub(crate) ahead: i64,
     pub(crate) events: Vec<(Time, MemberEvent)>,
     pub(crate) received: Vec<(NodeId, Vec<u8>)>,
@@ -142,7 +142,7 @@ impl Net {
         });
     }
 
-    /// Hands `index` the members that `seed` knows, as a join does.
+    /// Simulates a join by giving node `index` the member list of node `seed`.
     pub(crate) fn join(&mut self, index: usize, seed: usize) {
         let gossip = &self.nodes[seed].gossip;
         let mut known: Vec<(Member, MemberState)> =

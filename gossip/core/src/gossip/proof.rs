@@ -43,8 +43,8 @@ impl Gossip {
         self.agreement = Some(agreement);
     }
 
-    /// Derives the secret shared with the owner of `keys`, and resumes the traffic that was waiting for it.
-    /// The caller must check that the keys belong to a member.
+    /// Derives the secret shared with the node that owns the public `keys`, and resumes the traffic that was waiting
+    /// for that secret. The caller must check that the keys belong to a member.
     pub fn meet(&mut self, now: Now, keys: &PublicIdentity) {
         let (me, id) = (self.membership.me().id, keys.node_id());
         if self.membership.is_excluded(id) {
@@ -72,8 +72,8 @@ impl Gossip {
         self.links.is_unmet(id) || self.early.iter().any(|early| early.sender == id)
     }
 
-    /// Records that a node has announced, outside the membership protocol, that it leaves in this generation.
-    /// From protocol version 6, third-party reports of a leave are trusted only after this call.
+    /// Records that node `id` has itself announced, through an upper layer, that it is leaving the cluster in this
+    /// `generation`. From protocol version 6, other nodes' reports that it has left are trusted only after this call.
     pub fn expect_leave(&mut self, id: NodeId, generation: Generation) {
         self.membership.expect_leave(id, generation);
     }
@@ -91,9 +91,9 @@ impl Gossip {
         self.dispatch_outputs();
     }
 
-    /// Sends an introduction with the caller's `body` to `addr`. `asks` requests an introduction in return.
-    /// If `to` is `None`, any member can read the packet. Introductions to the same node are rate-limited
-    /// with exponential backoff.
+    /// Sends `addr` an introduction: a packet that identifies this node, with the caller's `body` as its payload.
+    /// `asks` requests an introduction in return. If `to` is `None`, any member can read the packet. Introductions to
+    /// the same node are rate-limited with exponential backoff.
     pub fn introduce(
         &mut self,
         now: Now,
@@ -117,8 +117,8 @@ impl Gossip {
         }
     }
 
-    /// Sets the cluster keys that are accepted for introduction payloads. Former members may still hold the
-    /// other keys.
+    /// Accepts the payload of an introduction (a packet in which an unknown node identifies itself) only if the packet
+    /// is encrypted with one of these cluster `keys`. Former members may still hold the other keys.
     pub fn hear_newcomers_under(&mut self, keys: Vec<KeyId>) {
         self.newcomer_keys = Some(keys);
     }
@@ -174,8 +174,9 @@ impl Gossip {
         if self.version >= SIGNED_SINCE
             && !packet::has_cluster_key_proof(bytes, self.cluster, me, key)
         {
-            // The packet has no valid proof that its sender knows the cluster key, which older protocol versions don't
-            // send. Request the sender's public keys, so that its next packet can be decrypted.
+            // The packet lacks a valid proof that its sender knows the cluster key, so drop it. The sender may use an
+            // older protocol version without such proofs, so request its public keys in order to decrypt its next
+            // packet.
             self.outputs.push_back(Output::KeysWanted { of: sender, addr: None });
             return Some(Err(DropReason::NotOpened));
         }

@@ -89,9 +89,11 @@ impl Gossip {
         }
         let known = self.membership.view().get(id).map(|known| known.member.generation);
         if known.is_some_and(|known| known > generation) {
-            // A later generation is known. Notify the sender, which may have been restored from a snapshot.
+            // The member list has a later generation (restart counter) for the sender than its packet does. Notify the
+            // sender, which may have been restored from a snapshot.
             self.membership.correct_sender(now.mono, (id, generation), from);
-            // Accept an authenticated sender anyway, because the later generation may be forged.
+            // Drop the packet only if its sender is not authenticated. The later generation in the member list came
+            // from gossip, and may be forged.
             if !opened.proven {
                 return Err(DropReason::StaleGeneration);
             }
@@ -114,8 +116,8 @@ impl Gossip {
             if !membership {
                 self.membership.correct_sender(now.mono, (id, opened.generation), from);
             }
-            // The report that the sender is down may be forged. An authenticated packet shows that it is
-            // alive.
+            // Ignore the packet only if its sender is not authenticated. An authenticated packet shows that the sender
+            // is alive, and the report that it is down may be forged.
             if !opened.proven {
                 return;
             }
@@ -141,8 +143,8 @@ impl Gossip {
                     }
                     self.outputs.push_back(Output::Received { from: id, frame: frame.body.into() });
                 }
-                // Duplicate checks are valid only in packets with this node's ID, and introductions only in
-                // packets without sender authentication.
+                // Ignore these frame kinds in an ordinary packet. A duplicate check is valid only in a packet with this
+                // node's own ID, and an introduction only in a packet without sender authentication.
                 Some(Kind::Duplicate | Kind::Introduction) | None => self.stats.frames_ignored += 1,
             }
         }
@@ -157,7 +159,7 @@ impl Gossip {
     }
 }
 
-/// Announcements are the only frames allowed in an unaddressed packet.
+/// Whether all `frames` are membership announcements, the only frames allowed in a packet that names no receiver.
 fn has_only_announcements(mut frames: Frames) -> bool {
     frames.all(|frame| frame.kind == Kind::Membership as u8 && membership::is_announce(frame.body))
 }

@@ -6,9 +6,9 @@ use super::{Gossip, Output};
 use crate::{link::Kind, packet::Draft};
 
 impl Gossip {
-    /// Announces this node to any member reached at `addr`: a broadcast address, or one whose owner is
-    /// unknown. Members that answer become known. From [`PROVEN_SINCE`](crate::packet::PROVEN_SINCE) on, only
-    /// an [introduction](Gossip::introduce) is accepted by the receiver.
+    /// Announces this node to whichever member receives packets at `addr`, which may be a broadcast address. Members
+    /// that answer are added to the member list. From protocol version [`PROVEN_SINCE`](crate::packet::PROVEN_SINCE),
+    /// receivers ignore this announcement and accept only an [introduction](Gossip::introduce).
     pub fn search(&mut self, addr: SocketAddr) {
         if self.silent {
             return;

@@ -1,4 +1,4 @@
-//! The whole core on a small virtual network.
+//! Tests of the whole gossip core on a small simulated network.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -35,7 +35,7 @@ fn events_of(event: &MemberEvent, index: usize) -> bool {
 }
 
 #[test]
-fn two_and_ten_nodes_join() {
+fn all_nodes_see_each_other_alive_after_joining_clusters_of_two_and_ten() {
     for count in [2, 10] {
         let mut net = Net::new(Config::lan(), count, 1);
         (1..count).for_each(|index| net.join(index, 0));
@@ -51,7 +51,7 @@ fn two_and_ten_nodes_join() {
 }
 
 #[test]
-fn a_killed_node_is_suspected_then_down_everywhere_and_returns() {
+fn all_peers_mark_a_killed_node_suspect_then_down_and_then_up_after_its_restart() {
     let mut net = lan(25, 2);
     let others = but(&net, 7);
     net.nodes[7].up = false;
@@ -80,7 +80,7 @@ fn a_killed_node_is_suspected_then_down_everywhere_and_returns() {
 }
 
 #[test]
-fn a_quick_restart_emits_renewed_and_no_down_event() {
+fn peers_report_a_quickly_restarted_node_as_restarted_without_marking_it_down() {
     let mut net = lan(5, 3);
     let old = *net.nodes[4].gossip.me();
     let new = Member { generation: Generation(1_800_000_100), ..old };
@@ -95,7 +95,7 @@ fn a_quick_restart_emits_renewed_and_no_down_event() {
 }
 
 #[test]
-fn a_leaving_node_is_down_at_once_and_may_return() {
+fn a_node_that_leaves_is_marked_down_immediately_and_can_rejoin_later() {
     let mut net = lan(10, 4);
     net.with(3, super::Gossip::leave);
     let others = but(&net, 3);
@@ -111,9 +111,9 @@ fn a_leaving_node_is_down_at_once_and_may_return() {
 }
 
 #[test]
-fn a_false_suspicion_is_refuted() {
+fn a_briefly_partitioned_node_refutes_the_suspicion_that_it_has_failed() {
     let mut net = lan(10, 5);
-    // Cut off for less than the suspicion timeout.
+    // Partition node 6 from the others for less than the suspicion timeout.
     net.nodes[6].group = 1;
     let others = but(&net, 6);
     net.until(4 * SECOND, "suspected", |net| {
@@ -133,7 +133,7 @@ fn a_false_suspicion_is_refuted() {
 }
 
 #[test]
-fn a_node_declared_down_rejoins_with_a_higher_revision() {
+fn a_live_node_that_was_declared_down_rejoins_by_incrementing_its_revision_number() {
     let mut net = lan(10, 6);
     net.nodes[6].group = 1;
     let others = but(&net, 6);
@@ -146,7 +146,7 @@ fn a_node_declared_down_rejoins_with_a_higher_revision() {
 }
 
 #[test]
-fn a_returning_node_causes_no_other_node_to_be_declared_down() {
+fn a_node_returning_from_a_partition_does_not_get_healthy_nodes_declared_down() {
     for seed in 0..5 {
         let mut net = lan(10, 200 + seed);
         net.nodes[6].group = 1;
@@ -164,7 +164,7 @@ fn a_returning_node_causes_no_other_node_to_be_declared_down() {
 }
 
 #[test]
-fn a_partition_heals() {
+fn both_sides_of_a_partition_see_each_other_alive_again_after_it_ends() {
     for seed in 0..5 {
         let mut net = lan(10, 100 + seed);
         (5..10).for_each(|index| net.nodes[index].group = 1);
@@ -215,7 +215,7 @@ fn an_address_change_causes_no_suspect_or_down_event() {
 }
 
 #[test]
-fn a_node_restored_from_a_snapshot_learns_from_peers_that_its_generation_is_stale() {
+fn peers_tell_a_node_restored_from_a_snapshot_that_its_restart_counter_is_outdated() {
     let mut net = lan(5, 10);
     net.with(1, |gossip, now| gossip.renew(now, Generation(1_900_000_000)));
     net.run(5 * SECOND);
@@ -253,7 +253,7 @@ fn a_node_detects_a_clone_of_itself_running_at_another_address() {
 }
 
 #[test]
-fn an_isolated_node_degrades_its_local_health_and_recovers() {
+fn a_nodes_local_health_score_worsens_while_it_is_isolated_and_recovers_afterwards() {
     let mut net = lan(10, 11);
     net.nodes[4].group = 1;
     let worst = net.until(30 * SECOND, "doubt", |net| net.nodes[4].gossip.local_health() >= 2);
@@ -282,7 +282,7 @@ fn a_paused_node_causes_no_false_suspicions_when_it_resumes() {
 }
 
 #[test]
-fn a_node_that_missed_a_refutation_pings_before_declaring_down() {
+fn a_node_that_missed_a_suspects_refutation_does_not_declare_the_suspect_down() {
     for seed in 0..10 {
         let mut net = lan(10, 300 + seed);
         net.pause(3);
@@ -327,7 +327,7 @@ fn cluster_time_converges_on_the_median_of_the_node_clocks() {
 }
 
 #[test]
-fn sending_is_refused_with_a_reason() {
+fn sending_fails_with_distinct_errors_for_unknown_peers_down_peers_and_oversized_frames() {
     let mut net = lan(2, 14);
     let max = net.nodes[0].gossip.max_frame();
     let mut send = |to, len: usize| {
@@ -362,7 +362,7 @@ fn the_same_seed_produces_the_same_events() {
 }
 
 #[test]
-fn a_missed_membership_update_is_repaired_by_digest_comparison() {
+fn a_missed_membership_update_is_recovered_by_comparing_member_list_hashes() {
     let mut net = lan(10, 17);
     // Node 4 is partitioned while another node joins. It returns after the gossip about the join has ended, but before
     // it is declared down.
@@ -392,7 +392,7 @@ fn down_members_are_forgotten_after_the_timeout() {
 }
 
 #[test]
-fn the_core_is_send_and_sync() {
+fn the_gossip_state_machine_implements_send_and_sync() {
     fn is_send_and_sync<T: Send + Sync>() {}
     is_send_and_sync::<super::Gossip>();
 }
@@ -417,8 +417,8 @@ fn a_node_that_reaches_only_one_peer_is_not_declared_down() {
             let failed = net.count(at, |event| matches!(event, MemberEvent::Down(_)));
             assert_eq!(failed, 0, "seed {seed}, at {at}");
             assert_ne!(net.state(at, 0), Some(MemberState::Down), "seed {seed}, at {at}");
-            // In a larger cluster, the random relays of a probe may not include node 0's only neighbour, so suspicions
-            // are allowed.
+            // In a larger cluster, the members that are randomly chosen for an indirect probe may not include the only
+            // node that can reach node 0. Node 0 may therefore be suspected.
             let suspected = net.count(at, |event| matches!(event, MemberEvent::Suspected(_)));
             assert!(count > 16 || suspected <= 1, "seed {seed}, at {at}: {suspected}");
         }
@@ -426,7 +426,7 @@ fn a_node_that_reaches_only_one_peer_is_not_declared_down() {
 }
 
 #[test]
-fn a_node_reachable_via_one_peer_survives_packet_loss_but_not_that_peers_failure() {
+fn a_node_reachable_via_one_peer_stays_up_under_packet_loss_and_is_down_if_the_peer_dies() {
     let mut net = with_one_neighbour(8, 1, true);
     net.loss_percent = 5;
     net.run(300 * SECOND);

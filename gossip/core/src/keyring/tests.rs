@@ -1,4 +1,4 @@
-//! The merge laws of keyrings, and their behaviour at each limit.
+//! Tests that merging keyrings is commutative, associative and idempotent, and that keyrings respect their limits.
 
 use alloc::vec::Vec;
 
@@ -14,7 +14,7 @@ use crate::codec;
 fn key(n: u8) -> Key {
     let of = |n| Key::generate(1 + u64::from(n / 2), &mut ChaCha20Rng::from_seed([n; 32]));
     let (one, other) = (of(n), of(n ^ 1));
-    // The even number of each pair gets the lower rank.
+    // Each epoch has two keys. Return the lower-ranked key for an even `n`, and the higher-ranked key for an odd `n`.
     if (one.rank() < other.rank()) == n.is_multiple_of(2) { one } else { other }
 }
 
@@ -36,7 +36,7 @@ fn merged(a: &Keyring, b: &Keyring) -> Keyring {
 }
 
 #[test]
-fn a_rotation_installs_activates_and_removes_keys() {
+fn a_key_rotation_installs_a_new_key_activates_it_and_removes_the_old_key() {
     let mut ring = ring([0]);
     assert_eq!(ring.install(key(2)), Ok(true));
     assert_eq!(ring.install(key(2)), Ok(false));
@@ -52,7 +52,7 @@ fn a_rotation_installs_activates_and_removes_keys() {
 }
 
 #[test]
-fn refused_changes_give_a_reason_and_change_nothing() {
+fn invalid_keyring_changes_return_an_error_and_leave_the_keyring_unchanged() {
     let mut ring = ring([4, 0, 6]);
     ring.remove(key(6).id()).unwrap();
     let before = ring.clone();
@@ -65,7 +65,7 @@ fn refused_changes_give_a_reason_and_change_nothing() {
 }
 
 #[test]
-fn a_full_keyring_discards_only_removed_keys() {
+fn a_full_keyring_accepts_a_new_key_only_after_an_old_key_is_removed() {
     let mut ring = ring(0..8);
     assert_eq!(ids(&ring).len(), MAX_KEYS);
     ring.use_key(key(7).id()).unwrap();
@@ -77,7 +77,7 @@ fn a_full_keyring_discards_only_removed_keys() {
 }
 
 #[test]
-fn the_primary_key_survives_any_number_of_removed_newer_keys() {
+fn the_primary_key_is_kept_however_many_newer_keys_are_installed_and_removed() {
     let mut ring = ring([0]);
     for n in 1..=20 {
         ring.install(key(n)).unwrap();
@@ -93,7 +93,7 @@ fn the_primary_key_survives_any_number_of_removed_newer_keys() {
 }
 
 #[test]
-fn keyrings_rotated_separately_merge_to_the_higher_primary() {
+fn merging_independently_rotated_keyrings_selects_the_newer_primary_key() {
     let (mut left, mut right) = (ring([0, 2]), ring([0, 3, 4]));
     left.use_key(key(2).id()).unwrap();
     left.remove(key(0).id()).unwrap();
@@ -106,7 +106,7 @@ fn keyrings_rotated_separately_merge_to_the_higher_primary() {
 }
 
 #[test]
-fn a_key_removed_and_activated_concurrently_is_kept_until_superseded() {
+fn a_key_removed_on_one_node_but_made_primary_on_another_is_kept_until_replaced() {
     let (mut unaware, mut user) = (ring([0, 2]), ring([0, 2]));
     unaware.remove(key(2).id()).unwrap();
     user.use_key(key(2).id()).unwrap();
@@ -120,7 +120,7 @@ fn a_key_removed_and_activated_concurrently_is_kept_until_superseded() {
 }
 
 #[test]
-fn a_secret_is_not_printed() {
+fn debug_output_of_a_keyring_omits_the_key_secrets() {
     assert_eq!(alloc::format!("{:?}", key(0)), alloc::format!("Key({} epoch 1)", key(0).id()));
     assert_eq!(alloc::format!("{:?}", ring([0])), alloc::format!("[{:?}]", key(0)));
     assert_eq!(alloc::format!("{}", key(0).id()).parse(), Ok(key(0).id()));
@@ -160,7 +160,7 @@ fn step() -> impl Strategy<Value = (usize, Step)> {
     (0..3usize, what)
 }
 
-/// Three keyrings after a random history, with the removals that each has made or learnt of.
+/// Generates three keyrings by applying random operations to them, including key removals and merges.
 fn rings() -> impl Strategy<Value = [Keyring; 3]> {
     (prop::array::uniform3(0..30u8), prop::collection::vec(step(), 0..120)).prop_map(
         |(first, steps)| {
@@ -169,7 +169,7 @@ fn rings() -> impl Strategy<Value = [Keyring; 3]> {
                 let other =
                     if let Step::Merge(other) = what { rings[other].clone() } else { ring([0]) };
                 let ring = &mut rings[at];
-                // Rejected operations are a valid part of the history.
+                // Ignore errors, because a random sequence of operations may include some that the keyring rejects.
                 match what {
                     Step::Install(n) => drop(ring.install(key(n))),
                     Step::Use(n) => drop(ring.use_key(key(n).id())),
@@ -186,7 +186,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1024))]
 
     #[test]
-    fn merging_is_commutative_associative_and_idempotent([a, b, c] in rings()) {
+    fn merging_keyrings_is_commutative_associative_and_idempotent([a, b, c] in rings()) {
         prop_assert_eq!(&merged(&a, &a), &a);
         let ab = merged(&a, &b);
         prop_assert_eq!(&ab, &merged(&b, &a));
@@ -195,7 +195,7 @@ proptest! {
     }
 
     #[test]
-    fn merging_keeps_the_primary_the_removals_and_the_bounds([a, b, _] in rings()) {
+    fn a_merged_keyring_has_the_newer_primary_key_no_removed_keys_and_a_bounded_size([a, b, _] in rings()) {
         let both = merged(&a, &b);
         let highest = a.primary().rank().max(b.primary().rank());
         prop_assert_eq!(both.primary().rank(), highest);
@@ -209,7 +209,7 @@ proptest! {
     }
 
     #[test]
-    fn a_removed_key_never_returns([a, b, c] in rings(), n in 0..30u8) {
+    fn a_removed_key_is_not_restored_by_merging_or_reinstalling([a, b, c] in rings(), n in 0..30u8) {
         let mut a = a;
         if a.remove(key(n).id()) == Ok(true) {
             for other in [&b, &c] {

@@ -50,7 +50,8 @@ impl Received {
     }
 }
 
-/// Returns the bitmask of the valid packet numbers below `largest`. Packet numbers start at 1.
+/// Returns a mask of the ack bitmap's bits that correspond to existing packet numbers below `largest`. Packet numbers
+/// start at 1.
 fn mask_below(largest: u64) -> u128 {
     let count = largest.saturating_sub(1);
     if count >= ACK_RANGE { u128::MAX } else { (1 << count) - 1 }
@@ -90,7 +91,8 @@ impl Ack {
         body.is_empty().then_some(Self { generation_byte, largest, missing })
     }
 
-    /// Whether the ack refers to packets that were sent in generation `me`.
+    /// Whether the ack refers to packets that this node sent in generation `me`, and not to packets from before a
+    /// restart.
     pub(crate) fn is_for(&self, me: Generation) -> bool {
         self.generation_byte == generation_byte(me)
     }
@@ -125,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ack_without_gaps_is_short_and_ack_range_is_inclusive() {
+    fn an_ack_without_gaps_takes_four_bytes_and_an_ack_covers_128_earlier_packets() {
         let (ack, len) = ack_of(1..=100);
         assert_eq!(len, 4);
         assert!((1..=100).all(|number| ack.covers(number)) && !ack.covers(101));
@@ -139,7 +141,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_ack_covers_exactly_the_received_packets_in_range(numbers in prop::collection::vec(1u64..400, 1..200)) {
+        fn an_ack_lists_exactly_the_received_packets_within_its_bitmap_range(
+            numbers in prop::collection::vec(1u64..400, 1..200),
+        ) {
             let (ack, _) = ack_of(numbers.clone());
             let came: BTreeSet<u64> = numbers.into_iter().collect();
             let largest = *came.last().unwrap();

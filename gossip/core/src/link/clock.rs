@@ -17,7 +17,8 @@ use crate::{
 
 /// How long an offset measurement remains valid.
 pub(crate) const MAX_AGE: Duration = Duration::from_secs(15 * 60);
-/// Multiplier for the probe interval once a peer's offset has been measured.
+/// Once a peer's clock offset has been measured, the interval between time probes to that peer is multiplied by this
+/// factor.
 const MEASURED_INTERVAL_FACTOR: u32 = 8;
 
 /// The wall clock minus the monotonic clock, in microseconds.
@@ -52,7 +53,7 @@ pub(crate) struct Clock {
 }
 
 impl Clock {
-    /// Whether to probe again; `pause` is the minimum time between two probes.
+    /// Whether the next time probe to the peer is due. `pause` is the minimum time between two probes.
     pub(crate) fn is_probe_due(&self, now: Time, pause: Duration) -> bool {
         let pause =
             if self.peer_offset.is_some() { pause * MEASURED_INTERVAL_FACTOR } else { pause };
@@ -136,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn an_offset_is_measured_and_survives_a_jump_of_our_clock() {
+    fn a_peers_measured_clock_offset_stays_correct_when_the_local_wall_clock_jumps() {
         let (mut here, mut there) = (Clock::default(), Clock::default());
         let question = here.probe(at(1_000, 5_000_000));
         // The probe takes 2 ms to arrive, the peer holds it for 1 ms, and the reply takes 2 ms. The peer's clock is 3 s

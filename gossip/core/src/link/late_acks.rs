@@ -5,7 +5,7 @@ use alloc::collections::BTreeMap;
 use super::ack::Ack;
 use crate::time::Time;
 
-/// Maximum number of timed-out packets tracked. At the limit, every other entry is dropped.
+/// Maximum number of timed-out packets whose send time is remembered. At the limit, every second entry is dropped.
 const MAX_TRACKED_PACKETS: usize = 8;
 
 /// Send times of packets that timed out, by packet number.
@@ -24,17 +24,17 @@ impl LateAcks {
         self.0.insert(number, sent);
     }
 
-    /// Counts the packets that had timed out but that `ack` acknowledges after all, excluding its largest packet
-    /// number.
+    /// Counts the packets that had timed out but that this late `ack` acknowledges. The highest packet number in the
+    /// ack is not counted.
     pub(super) fn count_acked_below_largest(&self, ack: &Ack) -> u32 {
         self.0.range(..ack.largest).map(|(number, _)| u32::from(ack.covers(*number))).sum()
     }
 
-    /// Handles an ack up to packet `largest`. If the ack is late, returns an upper bound on that packet's
-    /// send time.
+    /// Handles an ack whose highest packet number is `largest`. If that packet had already timed out, returns its send
+    /// time or an upper bound on it, for use in an RTT sample.
     ///
-    /// A slow peer acknowledges many packets at once. If `largest` is no longer tracked, the send time of the
-    /// next tracked packet is used.
+    /// A slow peer acknowledges many packets at once. If the entry for `largest` has been dropped, the send time of the
+    /// next remembered packet is returned.
     pub(super) fn take_send_time(&mut self, largest: u64) -> Option<Time> {
         self.0 = self.0.split_off(&largest);
         let left = self.0.first_key_value().map(|(_, sent)| *sent);
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_late_ack_uses_the_send_time_of_the_next_known_packet() {
+    fn a_late_ack_for_a_forgotten_packet_is_timed_from_the_next_remembered_packet() {
         let mut late = LateAcks::default();
         assert_eq!(late.take_send_time(7), None);
         (10..=100).for_each(|number| late.add(number, Time(number * 10)));

@@ -8,7 +8,8 @@ use alloc::{collections::VecDeque, vec::Vec};
 use super::clock::{ClockOffset, MAX_AGE};
 use crate::time::Time;
 
-/// Maximum number of outdated measurements kept in `by_age` beside the current ones.
+/// Maximum number of replaced clock offset measurements that may remain in the `by_age` queue, in addition to the
+/// current measurements.
 const MAX_STALE_SAMPLES: usize = 64;
 
 /// The current clock offsets of all members, sorted. Peer IDs are not stored, because equal measurements are
@@ -62,8 +63,8 @@ impl Offsets {
         }
     }
 
-    /// The median of all offsets and this node's own zero; `skew` is the local wall clock minus the monotonic
-    /// clock now.
+    /// Returns the median of the peers' clock offsets, with an offset of zero for this node itself. `skew` is the
+    /// current difference between the local wall clock and the monotonic clock.
     pub(crate) fn median(&mut self, now: Time, skew: i64) -> i64 {
         while let Some(&(at, micros)) = self.by_age.front()
             && now.since(at) > MAX_AGE
@@ -110,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn the_median_includes_the_local_offset_of_zero() {
+    fn the_median_clock_offset_counts_the_local_node_as_offset_zero() {
         let median = |values: &[i64]| of(values).median(Time(0), 0);
         assert_eq!(median(&[]), 0);
         assert_eq!(median(&[10]), 5);
@@ -120,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn old_and_removed_offsets_do_not_count() {
+    fn expired_and_removed_clock_offsets_are_excluded_from_the_median() {
         let mut offsets = of(&[10, 20]);
         assert_eq!(offsets.median(Time(0), 5), 5);
         let [first, second] = [10, 20].map(|micros| Some(ClockOffset { micros, at: Time(0) }));
@@ -141,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_samples_in_the_age_index_are_bounded() {
+    fn replaced_clock_offset_samples_do_not_accumulate_without_limit() {
         let (mut offsets, mut last) = (of(&[3]), None);
         for at in 0..10_000 {
             let new = Some(ClockOffset { micros: 5, at: Time(at) });
@@ -157,7 +158,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_median_matches_a_sorted_reference_model(
+        fn the_incremental_median_clock_offset_equals_the_median_found_by_sorting(
             steps in prop::collection::vec((0..6u8, prop::option::of(-9..9i64), -9..9i64, 0..600u64), 1..60),
         ) {
             let (mut offsets, mut now) = (Offsets::default(), Time(0));

@@ -21,19 +21,21 @@ use crate::{
     time::{Now, Time},
 };
 
-/// The initial and minimum congestion window. A larger initial window fills the host's network port at the
-/// start of a burst, and packets queued there count as lost.
+/// The initial and minimum congestion window, in packets. A larger initial window would fill the transmit queue of the
+/// host's network interface at the start of a burst, and packets delayed in that queue would count as lost.
 const MIN_WINDOW: u32 = 8;
 /// Maximum number of membership messages queued for one peer. On overflow, the oldest is dropped.
 pub(crate) const MAX_QUEUED_MESSAGES: usize = 64;
 
-/// Timeouts in a row before a frame is reported late, so that its sender may take another path while
-/// retransmission goes on. If the peer was unresponsive before, the first timeout is enough.
+/// Number of consecutive retransmission timeouts after which a frame is reported as late. The upper layer may then try
+/// another route while retransmission continues. If the peer was already unresponsive, one timeout is enough.
 const TIMEOUTS_UNTIL_LATE: u32 = 4;
 
-/// A peer counts as silent if it sends no packet for this long after a request.
+/// A peer counts as silent (the path to it may be broken) if it sends no packet for this long after it was sent a
+/// request.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of consecutive retransmission timeouts after which a peer counts as silent.
+/// Number of consecutive retransmission timeouts after which a peer counts as silent, meaning that the path to it may
+/// be broken.
 const TIMEOUTS_UNTIL_SILENT: u32 = 2;
 
 /// The fixed-point value of [`Peer::loss`] that represents 100 % loss.
@@ -79,7 +81,7 @@ pub(crate) struct Peer {
     /// Source address of the peer's last packet. Replies to non-members are sent there.
     pub(crate) source: Option<SocketAddr>,
     pub(crate) last_heard: Time,
-    /// When the first request since `last_heard` was sent.
+    /// The send time of the oldest request that the peer has not followed with any packet.
     unanswered_since: Option<Time>,
     /// Whether to probe the peer's addresses even if there is nothing else to send.
     pub(crate) needs_route_probe: bool,
@@ -294,8 +296,8 @@ impl Peer {
             }
         }
         if let Some(body) = self.clock.take_reply(now) {
-            // The ack and the time reply both fit in an empty packet. A dropped reply only causes another
-            // probe.
+            // Ignore the result, because an ack and a time reply always fit in an empty packet together. Even if the
+            // reply were dropped, the peer would only send another time probe.
             let _fits = draft.push(Kind::TimeReply as u8, &body);
         }
     }
@@ -339,7 +341,7 @@ impl Peer {
     ) -> Draft {
         let mut draft = Draft::new(config.mtu, me.id, me.generation, self.next_number);
         self.next_number += 1;
-        // An empty packet has room for it.
+        // Ignore the result, because a single short frame always fits in an empty packet.
         let _fits = draft.push(kind as u8, body);
         draft
     }
@@ -404,12 +406,12 @@ impl Peer {
                 self.sample(now.since(flight.sent), stats);
             }
         }
-        // A busy peer acknowledges a packet late, together with its retransmissions. None of these packets was lost, so
-        // take them out of the loss rate again.
+        // A busy peer may acknowledge a timed-out packet late, together with its retransmissions. Those packets were
+        // counted as lost when they timed out, so correct the loss rate for them.
         let mut not_lost = self.late_acks.count_acked_below_largest(ack);
         if let Some(sent) = self.late_acks.take_send_time(ack.largest) {
-            // A slow peer needs a longer timeout, not more retransmissions. But one late ack may come
-            // from a pause, so the sample is bounded.
+            // Use the late ack as an RTT sample, because a slow peer needs a longer timeout instead of more
+            // retransmissions. Cap the sample, because the peer may only have been paused once.
             let most = self.rtt.timeout(0, &Rtt::default(), config) * MAX_LATE_SAMPLE_RTOS;
             self.sample(now.since(sent).min(most), stats);
             not_lost += 1;
@@ -450,7 +452,8 @@ impl Peer {
             self.backoff = (self.backoff + 1).min(MAX_BACKOFF);
             self.window = (self.window / 2).max(MIN_WINDOW).min(config.window);
         }
-        // Newest first, so that the oldest ends up at the front of the queue.
+        // Requeue the expired packets from newest to oldest, so that the oldest frames end up at the front of the
+        // queue.
         for number in over.into_iter().rev() {
             let Some(flight) = traffic.remove_in_flight(number) else { continue };
             self.loss += (LOSS_SCALE - self.loss) >> LOSS_SHIFT;

@@ -52,8 +52,8 @@ impl Links {
         self.rerouted.pop_front()
     }
 
-    /// Builds the reply to a probe whose source is not the peer's current destination address. The reply goes
-    /// to that source, because the peer may be probing after the current path failed.
+    /// Builds the reply to a probe that came from a different address than the one at which this node sends to the
+    /// peer. The reply goes to the probe's source address, because the peer may be probing after the usual path failed.
     pub(super) fn reply_to_probe(
         &mut self,
         now: Now,
@@ -83,8 +83,8 @@ impl Links {
     ) -> Option<(SocketAddr, Draft)> {
         self.select_route(now.mono, id);
         let peer = self.peers.get_mut(&id)?;
-        // The path may have failed in the outbound direction only. If no reliable frames are in flight, only the
-        // failure detector notices that, so check the member's state too.
+        // Also count the peer as silent if it is suspected or down. A path may fail in the outbound direction only, and
+        // without reliable frames in flight only the failure detector notices that.
         let is_silent = state != MemberState::Alive || peer.is_silent(now.mono);
         let known = routes::Peer { id, advertised, source: peer.source, is_silent };
         let (to, time) = self.routes.probe(now, known)?;

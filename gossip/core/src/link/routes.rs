@@ -82,8 +82,8 @@ impl Routes {
         }
     }
 
-    /// Stops using an additional address of a node that is down: that address may be the cause. Returns
-    /// whether one was in use.
+    /// Falls back to the advertised address of a node that was marked as down, because the additional address in use
+    /// may be what failed. Returns whether an additional address was in use.
     pub(crate) fn fail(&mut self, id: NodeId) -> bool {
         let is_further =
             |route: &Route| route.selected.is_some_and(|at| route.extra_addrs.contains(&at));
@@ -125,8 +125,8 @@ impl Routes {
             (route.unprobed, route.best_reply, route.round_start) =
                 (route.candidates.len(), None, Some(now.mono));
         }
-        // Probe the preferred address last. If several probes arrive together, the peer replies only to the
-        // last.
+        // Probe the addresses in reverse order, so that the preferred address comes last. If several probes arrive
+        // together, the peer replies only to the last probe.
         route.unprobed -= 1;
         route.candidates.get(route.unprobed).copied()
     }
@@ -149,8 +149,8 @@ impl Routes {
         due.map(|(id, _)| *id).collect()
     }
 
-    /// Switches to the most preferred address that responded. If the address changed, returns whether the
-    /// previous address stopped responding.
+    /// Switches to the peer's most preferred address that responded to a probe. Returns `None` if the address is
+    /// unchanged, and otherwise whether the previous address had stopped responding.
     pub(crate) fn select_best(&mut self, now: Time, id: NodeId) -> Option<bool> {
         let route = self.0.get_mut(&id)?;
         let (better, is_lost) = route.better_address(now)?;
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_responding_address_is_selected() {
+    fn the_most_preferred_peer_address_that_answers_a_probe_is_selected() {
         let mut routes = Routes::default();
         assert_eq!(round(&mut routes, 0, false, &[9]), (0, at(9)), "there is nothing to try");
         routes.set_further(ID, alloc::vec![at(1), at(2)]);
@@ -232,14 +232,14 @@ mod tests {
     }
 
     #[test]
-    fn the_source_address_is_used_if_the_advertised_address_is_silent() {
+    fn a_peers_packet_source_address_is_used_if_its_advertised_address_does_not_respond() {
         let mut routes = Routes::default();
         assert_eq!(round(&mut routes, 0, true, &[7]), (2, at(7)));
         assert_eq!(round(&mut routes, 70_000, false, &[7, 9]), (2, at(9)));
     }
 
     #[test]
-    fn the_current_address_is_kept_if_it_responds_slightly_later() {
+    fn the_peer_address_in_use_is_kept_if_it_answers_a_probe_just_after_another_address() {
         let mut routes = Routes::default();
         routes.set_further(ID, alloc::vec![at(1)]);
         assert_eq!(round(&mut routes, 0, false, &[1]).1, at(1));

@@ -40,8 +40,9 @@ impl Rtt {
         self.shortest
     }
 
-    /// The retransmission timeout after `backoff` consecutive timeouts. A peer without samples uses `others`,
-    /// the estimate across all peers, whose deviation lengthens the timeout if their RTTs differ.
+    /// The retransmission timeout after `backoff` consecutive timeouts. For a peer without RTT samples, the timeout is
+    /// based on `others`, the RTT estimate across all peers. The more the peers' RTTs differ, the longer that timeout
+    /// is.
     ///
     /// Backoff starts at the second timeout, because a single loss doesn't indicate congestion.
     pub(crate) fn timeout(&self, backoff: u32, others: &Self, config: &Config) -> Duration {
@@ -59,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_timeout_follows_the_samples_and_backs_off() {
+    fn the_retransmission_timeout_tracks_rtt_samples_and_backs_off_exponentially() {
         let ms = Duration::from_millis;
         let config = Config { min_rto: ms(5), initial_rto: ms(30), ..Config::lan() };
         let (mut rtt, unknown) = (Rtt::default(), Rtt::default());

@@ -44,7 +44,7 @@ fn every_frame_arrives_despite_packet_loss() {
         }
         for _ in 0..20 {
             net.run(500 * MS);
-            // The upper layer retransmits frames that were given up.
+            // Act as the upper layer, and send again the frames that the link reported as lost.
             for (to, token, lost) in core::mem::take(&mut net.nodes[0].lost) {
                 assert_eq!((to, &*lost), (id(1), &*frame(token)));
                 send(&mut net, token).unwrap();
@@ -108,7 +108,7 @@ fn packets(gossip: &mut Gossip, now: Now) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn frames_from_a_down_peer_are_not_acknowledged() {
+fn frames_dropped_because_their_sender_is_marked_as_down_are_not_acknowledged() {
     for seed in 0..10 {
         let mut net = Net::joined(Config::lan(), 12, 40 + seed);
         let last = 11;
@@ -141,7 +141,7 @@ fn frames_from_a_down_peer_are_not_acknowledged() {
 }
 
 #[test]
-fn frames_to_an_unresponsive_peer_are_reported_late_immediately() {
+fn frames_sent_to_an_already_unresponsive_peer_are_immediately_reported_as_delayed() {
     let mut net = pair(3);
     (0..50).for_each(|token| {
         send(&mut net, token).unwrap();
@@ -158,7 +158,7 @@ fn frames_to_an_unresponsive_peer_are_reported_late_immediately() {
 }
 
 #[test]
-fn the_timeout_soon_adapts_to_a_peer_that_became_slow() {
+fn the_retransmission_timeout_grows_quickly_when_a_peers_latency_increases() {
     let links = Config::lan();
     let (min_rto, initial_rto) = (links.min_rto, links.initial_rto);
     let mut net = Net::joined(Config { min_rto, initial_rto, ..Config::wan() }, 2, 3);
@@ -181,7 +181,7 @@ fn the_timeout_soon_adapts_to_a_peer_that_became_slow() {
 }
 
 #[test]
-fn packets_that_are_confirmed_with_their_retransmissions_do_not_count_as_lost() {
+fn packets_acknowledged_after_their_timeout_do_not_raise_the_measured_loss_rate() {
     let mut net = pair(3);
     for token in 0..50 {
         send(&mut net, token).unwrap();
@@ -198,7 +198,7 @@ fn packets_that_are_confirmed_with_their_retransmissions_do_not_count_as_lost() 
 }
 
 #[test]
-fn frames_to_a_dead_peer_are_lost_after_backing_off() {
+fn frames_to_a_dead_peer_are_reported_lost_after_retransmissions_with_backoff() {
     let mut net = pair(3);
     (0..50).for_each(|token| {
         send(&mut net, token).unwrap();
@@ -209,7 +209,7 @@ fn frames_to_a_dead_peer_are_lost_after_backing_off() {
     let before = net.packets;
     send(&mut net, 99).unwrap();
     let took = net.until(2000 * MS, "lost", |net| net.nodes[0].lost.len() == 1);
-    // 5 + 5 + 10 + 20 + 40 + 80 + 160 + 320 ms.
+    // The expected time is the sum of the retransmission timeouts: 5 + 5 + 10 + 20 + 40 + 80 + 160 + 320 ms.
     assert_eq!(took, 640 * MS);
     let sent = net.packets - before;
     assert!((8..=12).contains(&sent), "{sent} packets, pings among them");
@@ -238,7 +238,7 @@ fn pending_frames_are_reported_lost_when_the_peer_fails_or_restarts() {
 }
 
 #[test]
-fn the_window_and_the_queue_are_bounded() {
+fn packets_in_flight_and_bytes_queued_for_an_unresponsive_peer_are_bounded() {
     let config = Config { queue_bytes: 64 * 1024, ..Config::lan() };
     let mut net = Net::joined(config, 2, 6);
     net.nodes[1].up = false;
@@ -257,7 +257,7 @@ fn the_window_and_the_queue_are_bounded() {
 }
 
 #[test]
-fn the_window_grows_to_its_limit_and_no_further() {
+fn the_congestion_window_grows_to_its_configured_limit_and_no_further() {
     let mut net = pair(7);
     let big: Arc<[u8]> = vec![7; net.nodes[0].gossip.max_frame()].into();
     for _ in 0..200 {
@@ -289,7 +289,7 @@ fn unreliable_frames_are_not_retransmitted() {
 }
 
 #[test]
-fn packets_after_a_restart_are_not_replays() {
+fn packets_from_a_restarted_sender_are_not_dropped_as_replays() {
     let mut net = pair(9);
     (0..100).for_each(|token| send(&mut net, token).unwrap());
     net.run(50 * MS);
@@ -348,7 +348,8 @@ fn partitioned_nodes_reconnect_after_the_private_address_is_gone() {
     net.run(20_000 * MS);
     assert!((0..2).all(|at| net.count(at, |event| matches!(event, MemberEvent::Down(_))) == 1));
     net.nodes[0].further.clear();
-    // The second node receives a packet from the first before it sends anything.
+    // Heal only the direction from node 0 to node 1, so that node 1 receives a packet before any of its own packets get
+    // through.
     net.cuts.remove(&(0, 1));
     net.run(20_000 * MS);
     assert_eq!(net.nodes[1].gossip.route(id(0)), Some(addr(0)));

@@ -1,6 +1,6 @@
-//! Frames queued for a peer and packets in flight to it. Timing is decided in [`super::peer`].
+//! The frames that are queued for a peer, and the packets in flight to that peer. Timing is decided in [`super::peer`].
 //!
-//! Most of a thousand peers are idle, so this exists only while it holds something.
+//! A node may have a thousand peers, most of them idle, so this state is allocated only while a peer has traffic.
 
 use alloc::{
     collections::{BTreeMap, VecDeque},

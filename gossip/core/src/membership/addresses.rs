@@ -40,8 +40,9 @@ impl Addresses {
         same.map(|((addr, one), (_, other))| (*addr, *one, *other)).collect()
     }
 
-    /// Looks at the entries before and after `entry` in sort order. Returns how many of the two have the same address
-    /// as `entry`, and 1 if the two have the same address as each other (otherwise 0).
+    /// Compares the address of `entry` with those of its predecessor and successor in the sorted set. The first result
+    /// is how many of these two neighbours share the address of `entry`. The second is 1 if the neighbours share an
+    /// address with each other, and otherwise 0.
     fn matching_neighbours(&self, entry: AddrAndId) -> (usize, usize) {
         let addr = |entry: &AddrAndId| entry.0;
         let before = self.all.range(..entry).next_back().map(addr);
@@ -66,7 +67,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn address_conflicts_match_a_sorted_reference_model(
+        fn the_address_index_finds_the_same_shared_addresses_as_a_sorted_list_of_members(
             steps in prop::collection::vec((any::<bool>(), (0..4u8, 0..6u8)), 0..60),
         ) {
             let (mut addresses, mut model) = (Addresses::default(), BTreeSet::new());

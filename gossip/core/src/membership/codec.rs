@@ -55,9 +55,9 @@ pub(crate) enum Message {
     Feed,
     /// Carries only membership updates.
     Gossip,
-    /// Tells the receiver that it was declared down (foca's name).
+    /// Tells the receiver that it was declared down. The variant's name comes from the foca SWIM library.
     TurnUndead,
-    /// Carries updates that the receiver forwards to all members in this span.
+    /// Carries membership updates that the receiver must forward to all members in the given range of node IDs.
     Relay(Option<Span>),
 }
 
@@ -75,7 +75,8 @@ pub(crate) struct Header {
 pub(crate) struct Incoming {
     pub(crate) header: Header,
     pub(crate) updates: Vec<Update>,
-    /// Whether the message is for this node's current identity.
+    /// Whether the message was addressed to this node's current generation, revision and address, and not to earlier
+    /// ones.
     pub(crate) is_for_me: bool,
     /// In pings and acks: the [digest](super::view::View::digest) of the sender's member list.
     pub(crate) view: Option<u32>,
@@ -144,7 +145,8 @@ pub(crate) fn count_fitting(updates: &[Update], size: usize) -> usize {
     updates.iter().take_while(fits).count()
 }
 
-/// A four-byte FNV-1a hash of the receiver's identity. The tag provides no security.
+/// A four-byte FNV-1a hash of the receiver's identity, with which the receiver detects messages meant for an earlier
+/// identity. The hash is not a security measure.
 fn receiver_tag(member: &Member) -> u32 {
     let mut bytes = Vec::with_capacity(32);
     put_member_version(member, &mut bytes);
@@ -382,7 +384,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_message_round_trips_through_its_frame(
+        fn a_membership_message_round_trips_through_encoding_and_decoding(
             header in any_header(), view: u32, updates in prop::collection::vec(any_update(), 0..5)
         ) {
             let frame = encode(&header, view, &updates);
@@ -392,7 +394,7 @@ mod tests {
         }
 
         #[test]
-        fn is_for_me_is_false_if_the_receivers_generation_revision_or_address_differs(
+        fn a_message_for_another_generation_revision_or_address_is_recognised_as_misdirected(
             header in any_header(),
             me in any_member(),
         ) {

@@ -1,6 +1,7 @@
-//! The runtime and codec that foca requires, reduced to its member list.
+//! Minimal implementations of the runtime and codec traits of foca, the SWIM library. This crate uses foca only to
+//! maintain the member list.
 //!
-//! foca's timers and messages are dropped: probing, suspicion and dissemination are this crate's own
+//! foca's timers and messages are dropped, because this crate implements probing, suspicion and dissemination itself
 //! (see the [module](super)).
 
 use alloc::collections::BTreeSet;
@@ -46,7 +47,7 @@ impl foca::Runtime<Member> for FocaEffects {
     fn submit_after(&mut self, _: Timer<Member>, _: Duration) {}
 }
 
-/// A codec without output, since foca's messages are dropped.
+/// A codec for foca (the SWIM library) that encodes nothing, because the messages that foca generates are never sent.
 #[derive(Debug)]
 pub(crate) struct NoCodec;
 

@@ -10,7 +10,8 @@ use crate::time::Time;
 
 /// Maximum number of times that the interval between member list requests is doubled.
 const MAX_BACKOFF: u32 = 3;
-/// Number of gossip rounds for which the member list must be stable before a digest mismatch is acted on.
+/// Number of gossip rounds for which the local member list must be unchanged before this node reacts to a peer whose
+/// member list has a different hash.
 const MIN_STABLE_ROUNDS: u32 = 10;
 
 #[derive(Debug, Default)]

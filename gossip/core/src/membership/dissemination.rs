@@ -1,12 +1,12 @@
 //! Dissemination of membership updates to all nodes.
 //!
-//! The node where an update originates (a suspicion, a verdict, its own identity) sends it down a tree over
-//! all members ([`crate::relay`]), as writes travel: one copy for each node, within milliseconds. Copies get
-//! lost and inner nodes of the tree may be down, so every node passes on a few more copies to random members
+//! An update is a suspicion, a failure report or a change of a node's identity. The node where it originates broadcasts
+//! it along a tree over all members ([`crate::relay`]), which delivers one copy to each node within milliseconds.
+//! Copies can be lost and inner nodes of the tree may be down, so every node also sends a few copies to random members
 //! in its next round of gossip.
 //!
-//! While there are many updates, or for one that came by gossip, rounds of gossip do the work alone:
-//! all updates share a frame, and each node sends each one O(log n) times.
+//! While many updates are pending, and for updates that arrived by gossip, only gossip is used. All updates then share
+//! one frame, and each node sends each update O(log n) times.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +27,8 @@ use crate::{
     time::Time,
 };
 
-/// Number of pending updates at which new updates use gossip instead of a tree broadcast.
+/// Once this many membership updates are pending, further updates are spread by random gossip instead of by a tree
+/// broadcast.
 const MAX_PENDING_FOR_TREE: usize = 8;
 /// Number of random peers to which each node gossips an update that is also broadcast by tree.
 const GOSSIP_COPIES_AFTER_TREE: u8 = 2;
@@ -44,8 +45,8 @@ pub(crate) struct Dissemination {
 struct Pending {
     /// Number of remaining transmissions to random members.
     remaining: u8,
-    /// Whether the update was forwarded down the tree. A tree copy may arrive after a gossip copy, or more
-    /// than once.
+    /// Whether this node has already forwarded the update along the broadcast tree. This is tracked separately, because
+    /// the copy from the tree may arrive after a copy from gossip, or more than once.
     relayed: bool,
 }
 
@@ -98,7 +99,8 @@ impl Membership {
         self.relay(Span::all_but(self.me().id), update.into_iter().collect());
     }
 
-    /// Forwards these updates to all members in `span`, except those already sent down a tree.
+    /// Forwards membership updates to all members in the ID range `span`. Updates that this node has already forwarded
+    /// along a broadcast tree are skipped.
     pub(super) fn relay(&mut self, span: Span, mut updates: Vec<Update>) {
         updates.retain(|update| self.dissemination.relay(update.id().id));
         if updates.is_empty() {
@@ -234,11 +236,12 @@ mod tests {
     }
 
     #[test]
-    fn an_update_reaches_every_node_immediately_and_exactly_once() {
+    fn a_broadcast_membership_update_reaches_every_node_immediately_and_exactly_once() {
         let mut nodes: Vec<Membership> = (0..NODES).map(settled).collect();
         nodes[7].mark_suspect(NOW, member(50).id);
         let copies = deliver(&mut nodes);
-        // The suspect refutes the suspicion immediately with its own tree broadcast, so bystanders receive two updates.
+        // The suspected node immediately broadcasts a refutation. Every node other than the accuser and the suspect
+        // therefore receives two updates: the suspicion and the refutation.
         let of = |n: usize| copies[n];
         assert!((0..NODES).filter(|n| ![7, 50].contains(n)).all(|n| of(n) == 2));
         assert_eq!((of(7), of(50)), (1, 0), "nothing is repeated to a suspect");
@@ -249,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_known_by_gossip_is_still_relayed_once() {
+    fn an_update_already_received_by_gossip_is_still_forwarded_once_down_the_broadcast_tree() {
         let (me, src, last) = (member(1), member(0), member(2));
         let mut node = settled(1);
         let down = [testing::update_of(member(9), LEAVE_INCARNATION, 2)];
@@ -266,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn many_updates_share_one_frame() {
+    fn a_burst_of_membership_updates_is_gossiped_in_one_frame_instead_of_broadcast_singly() {
         let mut node = settled(0);
         for n in 1..=MAX_PENDING_FOR_TREE {
             node.mark_suspect(NOW, member(n).id);

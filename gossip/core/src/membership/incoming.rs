@@ -77,8 +77,9 @@ impl Membership {
             changed = self.apply_updates(now, Vec::from([update]));
         }
         if !self.view.get(src.id).is_some_and(|known| known.is_active() && known.member == src) {
-            // The sender is stale or marked as down, so ignore its updates, except those about this node. Without that
-            // exception, two nodes that each consider the other stale would never converge.
+            // The sender has an outdated identity or is marked as down, so ignore its updates, except those about this
+            // node. Without that exception, two nodes that each consider the other outdated would never correct each
+            // other.
             let me = *self.me();
             for update in updates.iter().filter(|one| one.id().id == me.id && *one.id() != me) {
                 self.handle_own_update(now, update);
@@ -86,8 +87,8 @@ impl Membership {
             if header.message == Message::TurnUndead {
                 self.handle_declared_down(now);
             }
-            // A response to this node's announcement bypasses the rate limit. It is rare, and shows that the
-            // sender is reachable.
+            // Tell the sender that it is marked as down. Skip the rate limit if the message (`Feed`) answers this
+            // node's own announcement, because such answers are rare and show that the sender is reachable.
             if header.message == Message::Feed || self.renewal.may_correct(now, src.id) {
                 self.send(src, Message::TurnUndead, &[]);
             }
@@ -97,7 +98,7 @@ impl Membership {
         let news = self.filter_updates(now, updates.clone());
         changed.append(&mut self.apply_updates(now, news));
         if let Message::Relay(rest) = header.message {
-            // A new member may know only a few peers, so also gossip its arrival to the rest.
+            // A new member may know only a few peers to announce itself to, so gossip its arrival to the whole cluster.
             self.gossip_to_all(now, changed.take(&src.id));
             self.gossip_as_backup(now, changed);
             if let Some(span) = rest {
@@ -161,8 +162,8 @@ impl Membership {
         self.send(to, Message::Feed, &updates);
     }
 
-    /// Sends the down members in response to an announcement. A restarted node may still list them as alive.
-    /// They are no longer gossiped about, and that node rarely probes them.
+    /// Sends `to` the members that are marked as down, in response to its announcement. A restarted node may still list
+    /// those members as alive, and would be slow to find out: gossip about them has ended, and each is rarely probed.
     fn send_down_members(&mut self, to: Member) {
         if self.view.active_count() == self.view.len() {
             return;
@@ -188,9 +189,9 @@ impl Membership {
         }
     }
 
-    /// Corrects a sender that is marked as down or stale, after a packet without membership frames. The
-    /// correction is sent to `addr` instead of the member's known address, because the sender may be a
-    /// duplicate.
+    /// Tells the sender of a packet without membership frames that it is marked as down, or that its generation is
+    /// outdated. The notice goes to the packet's source `addr` instead of the member's known address, because the
+    /// sender may be a second node with the same identity.
     pub(crate) fn correct_sender(
         &mut self,
         now: Time,
@@ -212,7 +213,8 @@ impl Membership {
         let joining = self.view.active_count() == 0;
         let mut updates = Vec::new();
         for (member, state) in members {
-            // A suspicion is valid only with its incarnation number, which arrives by gossip.
+            // Add a suspected member as alive. A suspicion is valid only together with its incarnation number, which is
+            // not available here and arrives by gossip.
             let state = if *state == MemberState::Down { State::Down } else { State::Alive };
             updates.push(Update::new(*member, 0, state));
         }
@@ -220,7 +222,8 @@ impl Membership {
         let updates = self.filter_updates(now, updates);
         let changed = self.apply_updates(now, updates);
         if joining {
-            // This node is joining. The cluster already knows these members, so publish only this node's own identity.
+            // This node is joining, and the cluster already knows the members that it has just learnt. Broadcast only
+            // this node's own identity.
             self.publish(now, self.me().id);
         } else {
             self.gossip_to_all(now, changed);
@@ -257,8 +260,8 @@ impl Membership {
         }
     }
 
-    /// Converts an unconfirmed third-party report of a leave into an ordinary failure report, which the
-    /// member can refute.
+    /// If another node reports that a member has left, but the member has not announced that itself, converts the
+    /// update into an ordinary failure report. Unlike a leave, a failure report can be refuted by the member.
     fn downgrade_unconfirmed_leave(&self, sender: NodeId, update: &mut Update) {
         let member = *update.id();
         let is_leave = update.state() == State::Down && update.incarnation() == LEAVE_INCARNATION;
@@ -290,8 +293,8 @@ impl Membership {
         self.excluded.contains(&id)
     }
 
-    /// Whether the header contains new information about its sender. This check avoids calling foca, which
-    /// scans all members.
+    /// Whether the message header differs from the sender's entry in the member list. If it doesn't, there is no need
+    /// to call foca (the SWIM library), which scans all members for each update.
     fn has_sender_update(&self, header: &Header) -> bool {
         self.view.get(header.src.id).is_none_or(|known| {
             known.member != header.src
@@ -305,7 +308,8 @@ impl Membership {
         self.view.get(src.id).is_some_and(|known| known.member.generation > src.generation)
     }
 
-    /// Sends a stale sender the local entry for its ID, subject to a rate limit.
+    /// Tells a sender that uses an outdated identity which identity this node's member list has for it. These
+    /// corrections are rate-limited.
     fn send_correction(&mut self, now: Time, to: Member) {
         if !self.renewal.may_correct(now, to.id) {
             return;
@@ -352,8 +356,9 @@ impl Membership {
         }
     }
 
-    /// Drops updates that are known already (foca would scan all members for each), updates about this
-    /// node's other identities (after acting on them), and new members beyond the limit.
+    /// Filters out the updates that foca (the SWIM library) should not get. These are updates that are already known,
+    /// each of which would cost a scan of all members, and new members beyond the member limit. Updates about another
+    /// generation, revision or address of this node are handled here and also filtered out.
     fn filter_updates(&mut self, now: Time, mut updates: Vec<Update>) -> Vec<Update> {
         let me = *self.me();
         let mut room = self.config.max_members.saturating_sub(self.view.len());
@@ -389,7 +394,7 @@ impl Membership {
                 self.health.worsen();
                 self.stats.refutations += 1;
             } else if update.state() == State::Suspect {
-                // The sender missed the earlier refutation, so gossip it again.
+                // This node has already refuted the suspicion, but the sender missed that. Gossip the refutation again.
                 self.gossip_as_backup(now, [me.id]);
             }
             return true;
@@ -400,7 +405,8 @@ impl Membership {
         if member.generation > me.generation {
             self.renewal.report_generation(member.generation, &mut self.view);
         } else if member.replaces(&me) {
-            // This node never used that revision. Either a duplicate is running, or this node lost state.
+            // The update has a later revision of this node than this node ever used. Either another node is running
+            // with the same identity, or this node has lost state.
             self.renewal.record_claimed_revision(member.revision);
             self.timers.set_if_earlier(now.max(self.renewal.next_renewal()), Timer::Renew);
         }
@@ -429,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn announcements_are_answered_with_down_members_too() {
+    fn the_member_list_sent_to_an_announcing_node_includes_members_that_are_down() {
         let (me, peer) = (member(1), member(2));
         let (announce, ping) = (6, 0);
         let mut node = Membership::new(&Config::lan(), me, 1, Time(0));
@@ -461,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn notifications_to_down_senders_back_off_exponentially() {
+    fn telling_a_sender_that_it_is_marked_as_down_is_repeated_with_exponential_backoff() {
         let (me, peer, turn_undead) = (member(1), member(2), 9);
         let mut node = Membership::new(&Config::lan(), me, 1, Time(0));
         node.contact(Time(0), &[(peer, MemberState::Down), (member(3), MemberState::Alive)]);
@@ -479,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ping_without_updates_is_acked_unless_the_local_identity_is_down() {
+    fn a_plain_ping_is_acked_unless_the_receiving_node_has_been_declared_down() {
         let (me, peer) = (member(1), member(2));
         let (ping, ack, gossip, turn_undead) = (0, 1, 8, 9);
         let mut node = Membership::new(&Config::lan(), me, 1, Time(0));

@@ -19,8 +19,8 @@ use super::{
 };
 use crate::{identity::NodeId, time::Time};
 
-/// Number of probe periods for which a direct contact counts as recent. This covers two probes at the worst
-/// health score.
+/// Number of probe periods for which a direct contact with a member counts as recent. This is long enough for two
+/// probes even at the worst local health score, which slows probing down.
 const NEIGHBOUR_PERIODS: u32 = 2 * (MAX_SCORE as u32 + 1);
 /// Multiplier for the number of indirect probes when searching for a working relay.
 const RELAY_SEARCH_FACTOR: usize = 5;
@@ -74,7 +74,8 @@ impl Membership {
         first: bool,
     ) {
         let usual = self.config.indirect_probes;
-        // A member that has refuted a suspicion before may be reachable through only a few relays, so ask more of them.
+        // A member that was suspected before and refuted it may be reachable from only a few nodes. Ask more nodes to
+        // ping such a member.
         let has_refuted = self.view.get(target.id).is_some_and(|known| known.incarnation > 0);
         let random = match (first, has_refuted) {
             (true, _) => usual,

@@ -1,7 +1,7 @@
-//! Members, their states and events, and foca's view of an identity.
+//! Members, their states and events, and the identity type required by foca (the SWIM library).
 //!
-//! In foca's sense a member's address is its [`NodeId`]: only identities of one node replace each
-//! other, never two nodes at one socket address.
+//! The "address" that foca uses to identify a member is the [`NodeId`]. A new identity therefore replaces only an
+//! earlier identity of the same node, and never another node at the same socket address.
 
 use core::net::SocketAddr;
 
@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::identity::{Generation, NodeId};
 
-/// One identity of a node: its ID at one generation, revision and address. Of two with the same ID, the
-/// higher (generation, revision, address) replaces the other.
+/// A node's ID together with its generation, revision and address at one point in time. Of two values with the same ID,
+/// the one with the higher (generation, revision, address) replaces the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Member {
     /// The node's ID.
@@ -61,11 +61,12 @@ pub enum MemberEvent {
         /// The higher ID.
         other: NodeId,
     },
-    /// This node needs a new generation, because a peer knows it at a higher generation or its revisions are
-    /// exhausted. Call [`crate::gossip::Gossip::renew`] with a generation above the given value.
+    /// This node needs a new generation (restart counter), because a peer knows it at a higher generation or its
+    /// revision counter is exhausted. Call [`crate::gossip::Gossip::renew`] with a generation above the given value.
     GenerationSeen(Generation),
-    /// A peer knows this node with a higher generation or revision at a different address. The cause is an
-    /// earlier run or a running duplicate. Reported once per identity.
+    /// A peer knows this node at the given address, which is not its current one, and with a higher generation or
+    /// revision. The cause is an earlier run of this node, or a second node with the same keys. Each such identity is
+    /// reported once.
     Elsewhere(SocketAddr),
 }
 
@@ -84,7 +85,8 @@ impl Member {
 impl foca::Identity for Member {
     type Addr = NodeId;
 
-    // Disable foca's automatic renewal. `Membership::schedule_renewal` renews the identity instead, with a rate limit.
+    // Returning `None` stops foca (the SWIM library) from giving this node a new identity when it is declared down.
+    // `Membership::schedule_renewal` does that instead, with a rate limit.
     fn renew(&self) -> Option<Self> {
         None
     }

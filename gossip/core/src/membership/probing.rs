@@ -35,8 +35,8 @@ pub(crate) struct Probes {
     running: BTreeMap<NodeId, Probe>,
     number: ProbeNumber,
     ticks: u32,
-    /// Targets whose last probe failed while no packets arrived from any node. A second failure makes them
-    /// suspect.
+    /// Members whose last probe failed while no packets arrived from any node, so that the fault may be local. Such a
+    /// member is suspected only after a second failed probe.
     failed_once: BTreeSet<NodeId>,
 }
 

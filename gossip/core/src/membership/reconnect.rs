@@ -1,9 +1,9 @@
-//! Announcements to down members, so that a healed partition is noticed: soon at first, less and less often
-//! later, and immediately when one of them returns.
+//! Schedules reconnect attempts (announcements) to members that are marked as down, so that a healed partition is
+//! noticed. Attempts back off over time, and are repeated immediately when any down member returns.
 //!
-//! A partition heals with the first announcement from any node of one side to any of the other. So a
-//! node may announce rarely as long as all nodes of its side together do so often. Times are jittered,
-//! since a partition takes all members down in one moment and would otherwise line up all attempts.
+//! A partition heals with the first announcement from any node of one side to any node of the other side. Each node can
+//! therefore announce rarely, as long as the nodes of its side together announce often. Times are jittered, because a
+//! partition takes many members down at the same moment and their attempts would otherwise coincide.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::time::Duration;
@@ -17,7 +17,8 @@ use crate::{
 
 /// Maximum number of down members contacted per [`BURST_INTERVAL`].
 pub(crate) const MAX_BURST: usize = 3;
-/// Approximate number of nodes that contact a down member during the first interval.
+/// Approximate number of nodes in the whole cluster that try to reconnect to a down member within the first retry
+/// interval.
 const INITIAL_RECONNECTING_NODES: usize = 8;
 /// Minimum interval between bursts of reconnect attempts.
 pub(crate) const BURST_INTERVAL: Duration = Duration::from_millis(100);
@@ -41,8 +42,8 @@ impl Reconnects {
         Self { schedules: BTreeMap::new(), min_interval, max_interval, not_before: Time::default() }
     }
 
-    /// Schedules announcements to `id`, which went down, from `after` on. Only a share of the `live` nodes
-    /// starts early, because simultaneous announcements would flood a node that restarts.
+    /// Schedules reconnect attempts to the down member `id`, starting no earlier than `after`. The more `live` nodes
+    /// there are, the more their first attempts are spread out, so that they don't flood a node that restarts.
     pub(crate) fn start(&mut self, id: NodeId, after: Time, live: usize, rng: &mut impl Rng) {
         let share = u32::try_from(live / INITIAL_RECONNECTING_NODES).unwrap_or(u32::MAX);
         let interval = self.min_interval.saturating_mul(share.max(1)).min(self.max_interval);
@@ -71,8 +72,8 @@ impl Reconnects {
             .map(|next| next.max(self.not_before))
     }
 
-    /// The backoff limit. It is chosen so that all node pairs across the partition together still make one
-    /// attempt per two minimum intervals.
+    /// The maximum interval between reconnect attempts to one member. It grows with the number of pairs of live and
+    /// down nodes, so that all `live` nodes together still make one attempt every two `min_interval`s.
     fn backoff_limit(&self, live: usize) -> Duration {
         let pairs =
             u32::try_from(live.max(1).saturating_mul(self.schedules.len())).unwrap_or(u32::MAX);
@@ -116,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reconnects_back_off_are_sent_in_bursts_and_can_be_reset() {
+    fn reconnect_attempts_are_sent_in_limited_bursts_with_a_backoff_that_can_be_reset() {
         let second = Duration::from_secs(1);
         let rng = &mut ChaCha8Rng::seed_from_u64(1);
         let mut reconnects = Reconnects::new(second, 4 * second);
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn few_nodes_of_a_large_cluster_attempt_an_early_reconnect() {
+    fn in_a_large_cluster_only_a_few_nodes_retry_a_down_member_in_the_first_second() {
         let second = Duration::from_secs(1);
         let soon = (0..1000).filter(|seed| {
             let rng = &mut ChaCha8Rng::seed_from_u64(*seed);

@@ -1,5 +1,6 @@
-//! Changes this node's identity: a new revision after it was declared down, a new generation or address on
-//! request, and leaving. Also rate-limits the corrections sent to peers with stale state.
+//! Changes this node's identity in the membership protocol. The node takes a new revision after it was declared down,
+//! takes a new generation or address on request, or leaves. This module also rate-limits the corrections sent to peers
+//! with stale state.
 
 use alloc::collections::BTreeSet;
 use core::{net::SocketAddr, time::Duration};
@@ -26,9 +27,9 @@ pub const MAX_NUDGED: usize = MAX_PAUSES;
 
 #[derive(Debug, Default)]
 pub(crate) struct Renewal {
-    /// Whether this node was declared down and its renewal has not been scheduled yet.
+    /// Whether this node was declared down, and has not yet scheduled the revision increment with which it rejoins.
     pub(crate) declared_down: bool,
-    /// The highest revision that any peer claims for this generation.
+    /// The highest revision of this node's current generation that any peer has reported.
     highest_claimed: u16,
     /// The highest generation reported in a [`MemberEvent::GenerationSeen`].
     reported_generation: Generation,
@@ -49,7 +50,8 @@ impl Renewal {
         }
     }
 
-    /// Reports that a peer knows a later identity of this node at an address other than `here`.
+    /// Emits an event if a peer knows this node under a later generation or revision, and at an address other than this
+    /// node's own address `here`.
     pub(crate) fn report_other_address(
         &mut self,
         here: SocketAddr,
@@ -126,7 +128,8 @@ impl Membership {
         self.view.set_identity(&next);
         self.with_foca(now, BTreeSet::new(), |foca, out| {
             foca.change_identity(next, &mut *out)?;
-            // Apply an empty list of updates, so that foca notices after the identity change that it still has members.
+            // Apply an empty list of updates. After this node's identity has changed, that makes foca (the SWIM
+            // library) notice that it still has members.
             foca.apply_many(core::iter::empty(), false, out)
         });
         self.publish(now, next.id);

@@ -16,8 +16,8 @@ use crate::{identity::NodeId, time::Time};
 
 /// Cap on the health score that extends a suspicion timeout, so that failed nodes are still removed promptly.
 const MAX_HEALTH_PENALTY: u8 = 3;
-/// Above this many concurrent suspicions, as in a partition, reminders are not relayed, because they would
-/// flood the relay.
+/// A node reminds a suspected member of the suspicion, so that the member can refute it. Above this many concurrent
+/// suspicions, as in a partition, reminders are not sent through a relay node, because they would flood that node.
 const MAX_RELAYED_SUSPICIONS: usize = 8;
 
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +30,8 @@ struct Suspicion {
 #[derive(Debug, Default)]
 pub(crate) struct Suspicions {
     running: BTreeMap<NodeId, Suspicion>,
-    /// The member being marked as suspect after a local probe failure. Set only during `mark_suspect`.
+    /// The member that this node is marking as suspect because its own probe failed. This is `Some` only while
+    /// `mark_suspect` runs.
     accusing: Option<NodeId>,
 }
 
@@ -50,8 +51,8 @@ impl Membership {
         let Some(known) = self.view.get(id).copied() else { return };
         match known.state {
             MemberState::Down => {}
-            // Another node already suspects the member. This node's probe failed too, so use the accuser's shorter
-            // timeout.
+            // Another node already suspects the member, and this node's own probe has failed too. Switch to the shorter
+            // timeout that applies to the node that raises a suspicion.
             MemberState::Suspect => self.arm_suspicion_timer(now, id, known.incarnation, true),
             MemberState::Alive => {
                 let update = Update::new(known.member, known.incarnation, State::Suspect);
@@ -94,19 +95,20 @@ impl Membership {
             self.stats.accusations += 1;
             self.remind_suspect(now, id);
         } else if self.is_neighbour(now, id) {
-            // This node had direct contact with the suspect, and may be the only node that can notify it of the
-            // suspicion.
+            // Schedule a ping that tells the member that it is suspected. This node recently had direct contact with
+            // the member, and may be the only node that can reach it.
             self.timers.set(now + self.config.probe_timeout, Timer::RemindSuspect(id));
         } else {
-            // By then, the accuser's failure report or the refutation should have arrived. Either may have
-            // been lost, so ping the suspect before declaring it down.
+            // By this deadline, either the accusing node should have declared the member down, or the member should
+            // have refuted the suspicion. Either message may have been lost, so ping the member before declaring it
+            // down.
             let verdict = now + self.suspicion_timeout(true) + self.config.gossip_period;
             self.timers.set(verdict, Timer::RemindSuspect(id));
         }
     }
 
-    /// Whether a member has had enough time to refute its suspicion for another node's failure report to be
-    /// accepted.
+    /// Whether member `id` has been suspected for long enough to have refuted the suspicion. Only then is another
+    /// node's report that the member is down accepted.
     pub(super) fn had_time_to_refute(&self, now: Time, id: NodeId) -> bool {
         let running = self.suspicions.running.get(&id);
         running.is_some_and(|running| now.since(running.since) >= self.config.suspicion / 2)
@@ -143,7 +145,8 @@ impl Membership {
         }
         let down = Update::new(known.member, known.incarnation, State::Down);
         self.apply_verdict(now, down);
-        // If the member is alive and receives this message, it renews its identity immediately.
+        // Tell the member that it was declared down. If the member is in fact alive, it immediately rejoins with a new
+        // revision.
         self.send(known.member, Message::TurnUndead, &[]);
     }
 }

@@ -10,7 +10,8 @@ use super::{
 };
 use crate::{identity::NodeId, relay::Span};
 
-/// A message of this kind (see the codec); `src` also stands in for any member in its fields.
+/// Encodes a membership message whose type has the wire code `kind`. If that type names a third member, such as a ping
+/// target, `src` is used for it.
 pub(crate) fn message(src: Member, dst: Member, kind: u8, updates: &[Update]) -> Vec<u8> {
     let (target, origin, probe_number) = (src, src, 1);
     let message = match kind {

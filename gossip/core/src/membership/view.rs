@@ -70,7 +70,7 @@ pub(crate) struct View {
 /// [`View`] hides this node from its callers.
 #[derive(Clone, Debug)]
 struct Roster {
-    /// Entries are boxed because half of a hash map's slots are empty.
+    /// The entries are behind pointers to save memory, because about half of a hash map's slots are empty.
     known: NodeMap<Arc<MemberEntry>>,
     /// IDs of members that are not down, sorted.
     active: Vec<NodeId>,
@@ -149,7 +149,7 @@ impl View {
         self.roster.active.len() - 1
     }
 
-    /// The active peer at index `count`, in ID order.
+    /// The peer at index `count` among the peers that are not down, sorted by ID.
     pub(crate) fn nth_active(&self, count: usize) -> Option<&MemberEntry> {
         let behind_me = count >= self.roster.position(self.me);
         self.get(*self.roster.active.get(count + usize::from(behind_me))?)
@@ -166,7 +166,8 @@ impl View {
         self.roster.digest
     }
 
-    /// Finds the live member whose individual hash equals `digest`.
+    /// Finds the live member whose own hash equals `digest`. This identifies the one member by which two member lists
+    /// differ.
     pub(crate) fn find_by_digest(&self, digest: u32) -> Option<&MemberEntry> {
         let mut active = self.roster.active.iter().filter_map(|id| self.get(*id));
         active.find(|known| codec::digest(&known.member) == digest)
@@ -290,7 +291,7 @@ impl Roster {
         self.active.partition_point(|one| *one < id)
     }
 
-    /// Sets or removes the state of `id`. Returns whether that changed the digest.
+    /// Sets or removes the entry of member `id`. Returns whether that changed the hash of the member list.
     fn put(&mut self, id: NodeId, new: Option<MemberEntry>) -> bool {
         let new = new.map(Arc::new);
         let old = match &new {

@@ -88,10 +88,10 @@ impl Draft {
         fits
     }
 
-    /// Moves frames from the queues into this packet while they fit, from the first queue to the last, each
-    /// in its order. If a queue's next frame does not fit, it stays (and leads the next packet), and later
-    /// queues use the room that is left. `packed` gets every frame that went in, with the index of its queue.
-    /// The queues must have been made for packets no larger than this one, else a frame could wait forever.
+    /// Moves frames from `queues` into this packet while they fit, taking the queues in order and each queue from its
+    /// front. A frame that does not fit stays at the front of its queue, and later queues use the remaining space.
+    /// `packed` is called with each added frame and the index of its queue. The queues must have been created for
+    /// packets no larger than this one, or a frame could wait forever.
     pub fn fill<T: Framed>(
         &mut self,
         queues: &mut [&mut FrameQueue<T>],
@@ -104,8 +104,8 @@ impl Draft {
         }
     }
 
-    /// Seals the packet with `key` for `to`, or for any holder of the key. The nonce is drawn from `entropy`;
-    /// the [module](super) describes the requirements for that generator.
+    /// Encrypts the packet with the cluster `key`, for the node `to` or, if `to` is `None`, for any holder of the key.
+    /// The nonce is drawn from `entropy`; the [module](super) describes the requirements for that generator.
     pub fn seal(
         self,
         key: &Key,
@@ -132,7 +132,7 @@ impl Draft {
         self.encrypt((key.epoch(), key.secret()), cluster, (Some(sender), Some(to)), nonce)
     }
 
-    /// Seals the packet in place; a `sender` that is given stays in plaintext.
+    /// Encrypts the packet in place. If `sender` is given, the sender's ID is left unencrypted.
     fn encrypt(
         mut self,
         (key, secret): (KeyId, &[u8; 32]),

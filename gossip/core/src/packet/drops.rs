@@ -28,7 +28,7 @@ pub enum DropReason {
     /// The packet number was seen before, or is below the replay window.
     #[error("replayed packet")]
     Replayed,
-    /// The sender has restarted since it sent the packet.
+    /// The packet is from an earlier run of the sender, which has restarted since.
     #[error("packet was sent before its sender last restarted")]
     StaleGeneration,
     /// The packet carries this node's own ID. It was reflected, or sent by a node with a copy of the state

@@ -15,7 +15,8 @@ pub const FIRST_VERSION: u8 = 1;
 pub const LAST_VERSION: u8 = 6;
 /// The first version in which packets to a known node authenticate their sender.
 pub const PROVEN_SINCE: u8 = 3;
-/// The first version in which rows are signed by their writer, and packets between two nodes carry a [pass](super::SharedKey).
+/// The first protocol version in which rows are signed by their writer, and in which packets between two nodes carry a
+/// [tag that proves knowledge of the cluster key](super::SharedKey).
 pub const SIGNED_SINCE: u8 = 6;
 /// Flag: the receiver's ID is authenticated with the packet.
 pub(super) const FLAG_ADDRESSED: u8 = 1;

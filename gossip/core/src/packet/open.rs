@@ -20,7 +20,7 @@ use crate::{
 pub struct Opened<'a> {
     /// The protocol version that the sender used.
     pub version: u8,
-    /// The sender's ID. Unless it is `proven`, any holder of the cluster key could have forged it.
+    /// The sender's ID. Unless the `proven` field is `true`, any holder of the cluster key could have forged this ID.
     pub sender: NodeId,
     /// Whether the packet was sealed with a key that only this node and the sender have.
     pub proven: bool,
@@ -47,7 +47,8 @@ pub fn proven_sender(
     Ok(header.sender.map(|sender| (sender, header.key)))
 }
 
-/// Whether a pairwise packet carries a valid pass, which shows that its sender knows the cluster key `key`.
+/// Whether a packet that is encrypted with a pairwise key ends its nonce with a valid tag (the *pass*), which proves
+/// that the sender knows the cluster key `key`.
 pub(crate) fn has_cluster_key_proof(
     packet: &[u8],
     cluster: ClusterTag,

@@ -30,8 +30,8 @@ pub type Agreed = Zeroizing<[u8; 32]>;
 /// Length in bytes of the tag that proves knowledge of the cluster key.
 const KEY_PROOF_LEN: usize = 8;
 
-/// Computes the pass, a tag that proves knowledge of the cluster key. The order of the two nodes doesn't
-/// matter.
+/// Computes the tag with which a packet between two nodes proves that its sender knows the cluster key `epoch`. The
+/// order of the two nodes doesn't matter.
 pub(super) fn pass(epoch: &Key, one: NodeId, other: NodeId) -> [u8; KEY_PROOF_LEN] {
     let hash = Sha256::new().chain_update(b"netdb packet pass").chain_update(epoch.secret());
     let hash = hash.chain_update(one.min(other).0).chain_update(one.max(other).0).finalize();

@@ -1,7 +1,8 @@
-//! Frames waiting for a packet: first in, first out, bounded in bytes.
+//! A FIFO queue of frames that are waiting to be put in a packet, bounded in bytes.
 //!
-//! A frame that could never be sent is refused immediately, so the head of the queue always fits an empty
-//! packet and nothing waits forever; an accepted frame leaves only into a packet or back to its owner.
+//! A frame that is too large for any packet is refused immediately. The head of the queue therefore always fits in an
+//! empty packet, and never blocks the queue. An accepted frame is never dropped: it is either put in a packet or
+//! returned to the caller.
 
 use alloc::collections::VecDeque;
 

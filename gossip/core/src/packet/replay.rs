@@ -1,9 +1,8 @@
-//! Replay detection: a sliding window of the packet numbers seen from one generation of a sender.
+//! Replay detection: a sliding window of the packet numbers seen from one run (generation) of a sender.
 //!
-//! A number is accepted once. Below the window it can't be known whether it was seen, so such a packet
-//! is dropped; its frames come again in a packet with a new number. A receiver that has just started
-//! knows no number and accepts a recorded packet once more: handlers of frames must tolerate repetition
-//! anyway.
+//! Each packet number is accepted once. A packet whose number is below the window is dropped, because it is unknown
+//! whether that number was seen. Its frames are retransmitted in a packet with a new number. A receiver that has just
+//! started has seen no numbers, and accepts a replayed packet once, so frame handlers must tolerate duplicates anyway.
 
 use alloc::boxed::Box;
 
@@ -16,10 +15,10 @@ const BITMAP_WORDS: usize = 16;
 #[derive(Clone, Debug, Default)]
 pub struct ReplayWindow {
     highest: Option<u64>,
-    /// The lowest number seen that may still be in the window.
+    /// The lowest packet number that was received and may still be within the replay window.
     lowest: u64,
-    /// Bit `n % WINDOW` is set if `n` was seen, for the `WINDOW` numbers up to `highest`. The bitmap is `None` while
-    /// there is no gap from `lowest` on, which saves memory for most peers.
+    /// A bitmap of the `WINDOW` packet numbers up to `highest`: bit `n % WINDOW` is set if packet `n` was seen. To save
+    /// memory, this is `None` while every number from `lowest` to `highest` was seen, as is the case for most peers.
     seen: Option<Box<[u64; BITMAP_WORDS]>>,
 }
 
@@ -116,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_is_accepted_once_within_the_window_and_never_below_it() {
+    fn a_packet_number_is_accepted_once_within_the_replay_window_and_never_below_it() {
         let mut window = ReplayWindow::new();
         assert!(window.accept(5));
         assert!(!window.accept(5));
@@ -160,7 +159,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_replay_window_matches_a_set_model(numbers in numbers()) {
+        fn the_replay_window_accepts_the_same_packet_numbers_as_a_reference_set(numbers in numbers()) {
             let (mut window, mut seen) = (ReplayWindow::new(), BTreeSet::new());
             for number in numbers {
                 let highest = seen.last().copied().unwrap_or(number);

@@ -44,7 +44,7 @@ fn reason(mut packet: Vec<u8>) -> Option<DropReason> {
     open(&mut packet, tag(), ME, &keyring()).err()
 }
 
-/// A packet whose sealed body is `body`, well formed or not.
+/// Builds a correctly encrypted packet whose plain text is `body`, which may be malformed.
 fn sealed_body(body: &[u8]) -> Vec<u8> {
     let keyring = keyring();
     let key = keyring.primary();
@@ -66,7 +66,7 @@ fn sealed_body(body: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_sealed_packet_opens_with_the_same_header_and_frames() {
+fn decrypting_a_packet_returns_the_header_and_frames_that_were_encrypted() {
     let mut draft = draft(1400);
     assert!(draft.is_empty());
     assert!(draft.push(3, b"hello") && draft.push_parts(200, &[b"wo", b"", b"rld"]));
@@ -80,7 +80,8 @@ fn a_sealed_packet_opens_with_the_same_header_and_frames() {
     assert_eq!(frames, [(3, &b"hello"[..]), (200, b"world"), (0, b"")]);
 }
 
-/// The bytes of protocol version 1, as `docs/internals/protocol.md` describes them (computed by another program).
+/// The expected bytes of this version 1 packet were computed by an independent program from the description in
+/// `docs/internals/protocol.md`.
 #[test]
 fn a_sealed_packet_matches_its_test_vector() {
     let mut draft = Draft::new(1400, PEER, Generation(1), 2);
@@ -117,7 +118,7 @@ impl rand::TryRng for Fixed {
 impl rand::TryCryptoRng for Fixed {}
 
 #[test]
-fn sealing_uses_a_fresh_nonce_and_does_not_reallocate() {
+fn encrypting_a_packet_uses_a_fresh_nonce_and_does_not_reallocate_its_buffer() {
     let (keyring, mut entropy) = (keyring(), entropy(2));
     let mut once = |mtu| {
         let draft = draft(mtu);
@@ -134,7 +135,7 @@ fn shared_key(epoch: &Key) -> SharedKey {
 }
 
 #[test]
-fn a_pairwise_packet_opens_only_with_the_pairwise_key() {
+fn a_packet_between_two_nodes_decrypts_only_with_the_key_that_those_nodes_share() {
     let (keyring, third) = (keyring(), NodeId([3; 16]));
     let key = shared_key(keyring.primary());
     let mut full = draft(1400).of_version(LAST_VERSION);
@@ -167,7 +168,7 @@ fn a_pairwise_packet_opens_only_with_the_pairwise_key() {
     }
 }
 
-/// The key as `docs/internals/protocol.md` describes it (computed by another program).
+/// The expected key was computed by an independent program from the description in `docs/internals/protocol.md`.
 #[test]
 fn the_pairwise_key_matches_its_test_vector() {
     let epoch = Key::from_secret(1, zeroize::Zeroizing::new([9; 32]));
@@ -235,7 +236,7 @@ fn any_bit_flip_truncation_or_extension_invalidates_a_packet() {
 }
 
 #[test]
-fn the_largest_packet_opens_and_one_more_byte_does_not() {
+fn a_packet_of_the_maximum_size_decrypts_and_a_packet_one_byte_larger_is_dropped() {
     let mut largest = draft(usize::MAX);
     let room = largest.room();
     assert!(largest.push(1, &vec![9; room - 3]));
@@ -260,7 +261,7 @@ fn the_largest_frame_fits_an_empty_packet_with_the_largest_header() {
 }
 
 #[test]
-fn drops_are_counted_by_reason_under_stable_names() {
+fn dropped_packets_are_counted_by_reason_and_the_counter_names_are_stable() {
     let mut drops = Drops::default();
     for (n, reason) in DropReason::ALL.into_iter().enumerate() {
         assert_eq!(reason as usize, n);
@@ -387,7 +388,7 @@ fn packing() -> impl Strategy<Value = (usize, Vec<Vec<usize>>)> {
 
 proptest! {
     #[test]
-    fn packing_keeps_all_frames_in_order_and_within_the_mtu((mtu, lengths) in packing()) {
+    fn packing_frames_into_packets_keeps_their_order_and_respects_the_mtu((mtu, lengths) in packing()) {
         let mut accepted = vec![vec![]; lengths.len()];
         let mut queues = vec![];
         for (at, lengths) in lengths.iter().enumerate() {
@@ -410,7 +411,7 @@ proptest! {
     }
 
     #[test]
-    fn packets_round_trip_through_seal_and_open(
+    fn packets_round_trip_through_encryption_and_decryption(
         sender: [u8; 16],
         generation: u64,
         number: u64,
@@ -430,12 +431,12 @@ proptest! {
     }
 
     #[test]
-    fn opening_any_bytes_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn decrypting_arbitrary_bytes_as_a_packet_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         prop_assert!(open(&mut bytes, tag(), ME, &keyring()).is_err());
     }
 
     #[test]
-    fn opening_anything_behind_a_good_header_never_panics(
+    fn decrypting_arbitrary_bytes_after_a_valid_packet_header_never_panics(
         rest in prop::collection::vec(any::<u8>(), 0..300),
     ) {
         let header = &sealed_body(&[])[..header::LEN];
@@ -444,7 +445,7 @@ proptest! {
     }
 
     #[test]
-    fn opening_any_authentic_body_never_panics(
+    fn parsing_a_correctly_encrypted_packet_with_arbitrary_content_never_panics(
         mut body in prop::collection::vec(any::<u8>(), 0..300),
         tame: bool,
     ) {

@@ -16,17 +16,18 @@ use serde::{Deserialize, Serialize};
 use super::Writer;
 use crate::hash::{Domain, Hash, Hasher, Leaf};
 
-/// Maximum number of new writes per manifest. Sending one of these writes alone requires the hashes of all
-/// the others.
+/// Maximum number of new writes that one signature (manifest) covers. The limit keeps messages small, because a write
+/// that is forwarded on its own must be sent with the hashes of all other writes in its manifest.
 pub(crate) const MAX_NEW_WRITES: usize = 128;
-/// Maximum number of rows that are verified through an inventory. A larger writer's rows are sent with their
-/// original manifests.
+/// Maximum number of rows that are verified together against a writer's signed hash over all of its live rows (its
+/// inventory). If a writer has more rows, each row is sent with the manifest that originally signed it.
 pub(crate) const MAX_LEAVES: usize = 1024;
 
 /// An Ed25519 signature, in halves since serde has no larger arrays.
 pub(crate) type Signature = [[u8; 32]; 2];
 
-/// Which of the two signed hashes (the new writes or the inventory) the `leaves` of a [`Manifest`] belong to.
+/// What the write hashes (`leaves`) in a [`Manifest`] list: the new writes that it signs, all live rows of the writer
+/// (the inventory), or nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Lists {
     News,
@@ -41,8 +42,8 @@ pub(crate) struct Statement {
     /// The writer's last sequence number at the time of signing.
     pub(crate) through: u64,
     pub(crate) news: Hash,
-    /// The Merkle root over the writer's live rows. Omitted for `Cluster` rows, which other writers can
-    /// replace, and when another manifest follows immediately.
+    /// The Merkle root over the writer's live rows. This is `None` for a writer of `Cluster` rows, because other
+    /// writers can replace those rows. It is also `None` if another manifest is signed immediately after this one.
     pub(crate) inventory: Option<Hash>,
 }
 
@@ -52,7 +53,8 @@ impl Statement {
     }
 }
 
-/// A statement whose signature was checked. Rows share it, so it lives as long as one of them.
+/// A writer's signed statement about its writes, whose signature has been verified. The rows that it covers share it,
+/// so it is kept as long as any of those rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     pub(crate) statement: Statement,
@@ -82,7 +84,7 @@ impl Manifest {
     }
 }
 
-/// The hash over the writes of one packet.
+/// Hashes the sequence numbers and content hashes of the new writes that one manifest signs.
 pub(crate) fn news(leaves: &[Leaf]) -> Hash {
     let mut hasher = Hasher::new(Domain::News);
     for (sequence, hash) in leaves {

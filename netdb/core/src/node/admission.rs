@@ -1,9 +1,9 @@
-//! Founding and joining a cluster: join tokens, the welcome for a joiner, and introductions.
+//! Founding and joining a cluster: join tokens, the response to a join request (the *welcome*), and introductions.
 //!
-//! From protocol version 3, packets need the public keys of their sender, which are in its admission. A
-//! node whose admission has not arrived yet presents that row itself, in an introduction. Only the
-//! cluster key authenticates an introduction, so it is accepted only under keys that no former member
-//! holds, and is validated before it is stored.
+//! From protocol version 3, decrypting a packet requires the sender's public keys, which are stored in the sender's
+//! admission row. If a peer has not received that row yet, the sender presents the row itself in a packet called an
+//! introduction. Only the cluster key authenticates an introduction, so it is accepted only under keys that no former
+//! member holds, and its row is validated before it is stored.
 
 use alloc::{string::ToString, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
@@ -42,7 +42,8 @@ use crate::{
     wire::{Batch, BatchBuilder},
 };
 
-/// The maximum number of peers that a member contacts when it joins again.
+/// The maximum number of peers that an existing member contacts after it has repeated the join to get back in touch
+/// with its cluster.
 const MAX_REJOIN_PEERS: usize = 16;
 /// The default validity period of a join token.
 pub const TOKEN_LASTS: Duration = Duration::from_secs(24 * 3600);
@@ -82,7 +83,7 @@ pub struct Adopted {
     pub clock_off: Option<i64>,
     /// A live node already has the joiner's name; both keep working, and the conflict is reported.
     pub name_taken: bool,
-    /// The other admitted nodes named in the welcome.
+    /// The other members that are listed in the response to the join request.
     pub(super) admitted: Vec<AdmittedRecord>,
 }
 
@@ -139,7 +140,8 @@ impl Node {
         let generation = Generation(now.unix_secs());
         disk.put_generation(generation);
         if version >= SIGNED_SINCE {
-            // These rows are signed at the first start.
+            // Record that this cluster has signed its rows since it was founded. The initial rows are signed when the
+            // node first starts.
             disk.put_signing(SignedSince::Founding);
         }
         let writer = Writer { node: id, lifetime: Lifetime::Cluster, generation, attachment: 1 };
@@ -183,8 +185,8 @@ impl Node {
         let network = Name::new(CLUSTER_NETWORK).map_err(|_| JoinRejected)?;
         let unpacked = welcome.admitted.unpack_signed(|table| table.into());
         let (rows, manifests) = unpacked.map_err(|_| JoinRejected)?;
-        // A joiner trusts the member that admits it, so it doesn't verify these manifests. It keeps them to prove the
-        // rows to other nodes.
+        // Store the rows' signed manifests without verifying them, because a joining node trusts the member that admits
+        // it. The manifests are needed later to prove the rows to other nodes.
         for manifest in manifests {
             let keys = manifest.keys.ok_or(JoinRejected)?;
             manifest.accept(keys, &rows);
@@ -224,7 +226,8 @@ impl Node {
             return Err(JoinRejected);
         }
         if !later.is_empty() {
-            // Evictions come first, because the admissions of later members are checked against them.
+            // Apply the evictions first, because they are needed to validate the admissions of nodes that joined after
+            // an eviction.
             let (evictions, _): (Evictions, _) =
                 codec::decode_prefix(later).map_err(|_| JoinRejected)?;
             let (known, secret) = evictions.to_tell();
@@ -379,7 +382,7 @@ impl Node {
         codec::decode(answer).map_err(|_| JoinRejected)
     }
 
-    /// Replaces the token with one that expires at the same time.
+    /// Replaces the join token with a new one that has the same expiry time.
     pub(super) fn replace_token_secret(&mut self, now: Now) {
         let Some((_, mut record)) = self.store.current_record::<TokenRecord>(records::TOKENS)
         else {
@@ -431,7 +434,8 @@ impl Node {
             generation,
             name_taken: self.members.name_is_taken(&request.name, joiner),
         });
-        // Every joiner that supports this protocol version can decode the trailing fields.
+        // Append the evictions and the signing state only from protocol version 3. Every node that can join such a
+        // cluster can decode these extra fields.
         if self.env.is_authenticated() {
             welcome.extend(codec::encode::<Evictions>(self.members.evictions()));
             welcome.extend(self.store.signed_since().iter().flat_map(codec::encode::<SignedSince>));
@@ -439,7 +443,8 @@ impl Node {
         welcome
     }
 
-    /// Restarts the validity period of a token that is dated in the future.
+    /// If the join token's validity period starts in the future, moves the period so that it starts at the current
+    /// cluster time.
     pub(super) fn correct_token_term(&mut self, now: Now) {
         let Some(term) = self.store.token_term() else { return };
         if term.from < term.until && self.members.is_in_future(&self.env, now, term.from) {
@@ -449,7 +454,8 @@ impl Node {
         }
     }
 
-    /// Starts a new token's validity period now, if its row inherited a future timestamp from the old token.
+    /// Makes a new join token's validity period start at the current cluster time, if the period would otherwise start
+    /// in the future. That happens when the token's row inherits a future timestamp from the previous token.
     fn begin_token_term(&mut self, now: Now) {
         let time = self.env.cluster_time(now);
         if let Some(term) = self.store.token_term().filter(|term| Clock::is_ahead(time, term.from))
@@ -462,7 +468,8 @@ impl Node {
         self.write_record(now, TOKEN_TERMS, CURRENT_TOKEN, Some(records::encode(&term)));
     }
 
-    /// Supplies the public keys that the gossip layer is waiting for, or requests them from their node.
+    /// Gives the gossip layer the public keys of node `of` from that node's admission record. If the record has not
+    /// arrived yet, asks the node at `addr` for it.
     pub(super) fn supply_public_keys(&mut self, now: Now, of: NodeId, addr: Option<SocketAddr>) {
         if let Some(record) = self.members.admission(of) {
             self.env.gossip.meet(now, &record.identity);
@@ -482,7 +489,8 @@ impl Node {
         self.env.gossip.introduce(now, to, asks, &body);
     }
 
-    /// Handles an introduction, in which a node presents its own admission.
+    /// Handles an introduction: a packet in which a node presents its own admission row, which contains its public
+    /// keys.
     pub(super) fn handle_introduction(
         &mut self,
         now: Now,
@@ -507,7 +515,8 @@ impl Node {
             self.introduce(now, (Some(from), addr), false);
         }
         if !self.members.presences().get(from).is_some_and(Presence::is_up) {
-            // The node may have a new address that was never announced.
+            // The sender isn't known to be up, possibly because it has moved to a new address. Announce this node to
+            // the packet's source address.
             self.env.gossip.announce_at(from, addr);
         }
     }
@@ -547,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn a_joiner_ignores_an_implausibly_high_generation() {
+    fn a_joining_node_ignores_an_implausibly_high_restart_counter_in_the_join_response() {
         assert_eq!(adopted(5), Generation(5));
         assert_eq!(adopted(u64::MAX), Generation(0));
         assert_eq!(adopted(Generation::highest_at(Wall(0)).0 + 1), Generation(0));

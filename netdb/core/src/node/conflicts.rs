@@ -1,7 +1,8 @@
-//! Names and addresses claimed by two live nodes: reported once both are known to be alive.
+//! Detects two nodes that have the same name or address. A conflict is reported only once both nodes are known to be
+//! alive.
 //!
-//! A node that starts assumes all stored members to be alive until it has probed them. One of them may
-//! be the dead predecessor of another, with the same name and address.
+//! A starting node assumes that all stored members are alive until it has probed them. One of those members may be a
+//! dead host that was replaced by a new node with the same name and address.
 
 use alloc::{
     string::{String, ToString},
@@ -17,7 +18,8 @@ use netdb_gossip_core::{
 use super::{NodeEvent, env::Env, membership::Membership, timers::Timer};
 use crate::{presence::Presence, records::NodeRecord};
 
-/// The maximum number of unconfirmed claims; further ones are checked when they are seen again.
+/// The maximum number of suspected name or address conflicts that are waiting to be confirmed. Further conflicts are
+/// checked when they are next noticed.
 const MAX_PENDING_CLAIMS: usize = 64;
 
 /// Suspected conflicts that are waiting to be confirmed.
@@ -87,7 +89,7 @@ impl Conflicts {
     }
 }
 
-/// The time in which a dead member is certainly detected.
+/// An upper bound on the time that the failure detector takes to declare a dead member down.
 fn failure_detection_time(env: &Env) -> Duration {
     (env.config.gossip.probe_period + env.config.gossip.suspicion) * 2
 }

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::wire::{self, Message};
 
-/// The borrows that a component needs to exchange messages with peers.
+/// References to the parts of a node that a component needs in order to exchange messages with peers.
 pub(crate) struct Context<'a> {
     pub(super) env: &'a mut Env,
     pub(super) members: &'a Membership,
@@ -67,8 +67,8 @@ impl Context<'_> {
         let addr =
             self.members.trial_address_of(self.env, to).or_else(|| self.env.gossip.route(to));
         let addr = addr.or_else(|| Some(self.members.last_known(to)?.addr));
-        // A member that has never run has no known address. Use a placeholder, so that the message goes out on the
-        // stream that the member has opened.
+        // No address is known for a member that has not yet been seen running. Use a placeholder address, so that the
+        // message can still be sent on a stream that the member has opened to this node.
         let is_member = self.members.admits(to) || self.members.absent().contains_key(&to);
         let addr = addr.or(is_member.then_some(NO_ADDRESS));
         let addr = addr.filter(|addr| *addr == NO_ADDRESS || self.env.gossip.may_contact(*addr));
@@ -87,7 +87,8 @@ impl Context<'_> {
         }
     }
 
-    /// Sends a member all evictions and the admission secret, which only members may have.
+    /// Sends a member all known evictions, together with the secret that is used to admit new nodes. That secret must
+    /// be sent only to members.
     pub(crate) fn send_evictions(&mut self, to: NodeId) {
         if self.members.admitted().contains(&to) && !self.members.evictions().is_empty() {
             let (known, secret) = self.members.evictions().to_tell();

@@ -56,7 +56,8 @@ pub struct Insides {
 pub struct Outgoing {
     /// Writes that will be sent with the next packets.
     pub waiting: usize,
-    /// The number of writes held back until this node knows which peers are attached to their network.
+    /// The number of writes that are held back because this node doesn't know yet which peers are attached to the
+    /// network that was written to.
     pub early: usize,
     /// The maximum number of writes held back in `early`.
     pub limit: usize,
@@ -84,7 +85,8 @@ pub struct NetworkInsides {
     pub attachment: u32,
     /// The number of writes that this node has made in its current generation.
     pub written: u64,
-    /// Hash over the received writes.
+    /// A hash that summarises which writes this node has received, including writes that were later overwritten or
+    /// deleted.
     pub received: u64,
     /// Hash over the stored rows.
     pub held: u64,
@@ -104,7 +106,7 @@ pub struct NetworkInsides {
     pub compare: (Duration, Duration),
     /// The transfer of rows from a peer that is in progress, if any.
     pub pull: Option<PullInsides>,
-    /// The peer that will be asked for missing writes, and when.
+    /// The peer from which missing writes will be requested, and the time until that request.
     pub gap: Option<(NodeId, Duration)>,
 }
 
@@ -115,7 +117,7 @@ pub struct WriterInsides {
     pub writer: Writer,
     /// Everything through this sequence was received.
     pub contiguous: u64,
-    /// The first gap: sequences after the first number and through the second.
+    /// The first range of missing sequence numbers, as an exclusive start and an inclusive end.
     pub gap: Option<(u64, u64)>,
     /// Tombstones up to this sequence may have been purged.
     pub purged: u64,

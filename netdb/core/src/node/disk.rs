@@ -25,7 +25,8 @@ use crate::{
     wire::{Batch, BatchBuilder, Include},
 };
 
-/// The highest attachment number accepted: each attachment and each start adds one.
+/// The highest value accepted for a network's stored attachment counter. The counter increases each time the node
+/// starts or attaches to the network.
 const MAX_ATTACHMENT: u32 = u32::MAX / 2;
 
 /// The first byte of a key: the kind of record.
@@ -43,7 +44,7 @@ mod kind {
     pub(super) const LEASE: u8 = b'l';
     pub(super) const MARKED_WRITERS: u8 = b'm';
     pub(super) const SIGNING: u8 = b's';
-    /// A manifest that stored rows need.
+    /// The key prefix of a signed manifest that is needed to verify stored rows.
     pub(super) const MANIFEST: u8 = b'n';
     /// The latest manifest of a writer.
     pub(super) const LATEST_MANIFEST: u8 = b'z';
@@ -56,7 +57,8 @@ pub(super) struct ClusterRecord {
     pub(super) node: NodeId,
 }
 
-/// The last attachment of this node to a network.
+/// The stored attachment state of one network: this node's attachment counter, and whether the node is currently
+/// attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Attachment {
     pub(super) number: u32,
@@ -67,7 +69,8 @@ pub(super) struct Attachment {
 #[derive(Debug, Serialize, Deserialize)]
 struct StoredRow {
     batch: Batch,
-    /// Cluster time when it was stored, from which a tombstone's age continues.
+    /// The cluster time at which the row was stored. After a restart, the time since then is added to a tombstone's
+    /// age.
     stored_at: u64,
 }
 
@@ -102,7 +105,8 @@ pub(crate) struct LoadedState {
     pub(super) last_addr: Option<SocketAddr>,
     /// The known evictions; empty if no node was ever evicted.
     pub(super) evictions: Evictions,
-    /// The last renewal of the lease.
+    /// When this node last renewed its lease, which lets it keep its resources for a limited time without contact with
+    /// the majority.
     pub(super) lease: Option<Wall>,
     pub(super) marked: Option<MarkedWriters>,
     pub(super) signing: Option<SignedSince>,
@@ -408,8 +412,9 @@ fn link_manifests(rows: &BTreeMap<Name, Vec<LoadedRow>>, manifests: &[(Name, Arc
     }
 }
 
-/// Validates a generation from a disk or a welcome. An impossibly high value was forged and becomes zero:
-/// peers would reject it, and they notify the node if it needs a higher generation.
+/// Validates a node's generation (restart counter) that was read from disk or from a join response. An impossibly high
+/// value must have been forged and is replaced with zero, because peers would reject it. If zero is too low, peers tell
+/// the node which generation to exceed.
 pub(super) fn plausible_generation(generation: Generation, now: Wall) -> Generation {
     if generation <= Generation::highest_at(now) { generation } else { Generation(0) }
 }
@@ -450,7 +455,8 @@ mod tests {
         ops.into_iter().map(|op| (op.key, op.value.unwrap())).collect()
     }
 
-    /// The error of loading a founder's disk after one record was replaced.
+    /// Loads the disk of a newly founded cluster with the record at `key` replaced by `value`. Returns the resulting
+    /// error, if any.
     fn loaded(key: &[u8], value: Vec<u8>) -> Option<StartError> {
         let mut disk = founders();
         disk.insert(key.to_vec(), value);
@@ -458,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn only_peers_that_changed_are_written_and_all_are_read_back() {
+    fn saving_the_peer_list_writes_only_changed_peers_and_loading_returns_the_whole_list() {
         let peer = |(id, generation): &(u8, u64)| Member {
             id: NodeId([*id; 16]),
             generation: Generation(*generation),
@@ -487,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn an_implausibly_high_stored_generation_loads_as_zero() {
+    fn an_implausibly_high_restart_counter_on_disk_is_loaded_as_zero() {
         let generation = |number| {
             let mut disk = founders();
             disk.insert(b"g".to_vec(), codec::encode(&Generation(number)));
@@ -498,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_attachment_number_above_the_maximum_is_reported_as_damage() {
+    fn a_network_attachment_counter_above_the_maximum_is_reported_as_disk_corruption() {
         let damaged = |what| Some(StartError::Damaged { what });
         let attachment =
             |number| loaded(b"anet", codec::encode(&Attachment { number, attached: false }));

@@ -17,9 +17,9 @@ use serde::Serialize;
 use super::{NodeEvent, NodeStats, Output, disk::Disk, timers::Timers};
 use crate::{config::Config, records, wire};
 
-/// The ratio of `max_members` to the number of former members that are remembered.
+/// A node remembers at most `max_members` divided by this many former members.
 const MEMBERS_PER_FORMER: usize = 10;
-/// The lower bound of the limit on remembered former members.
+/// A node can remember at least this many former members, however low `max_members` is.
 const MIN_FORMER_MEMBERS: usize = 16;
 
 /// State shared by all components: the node's identity and settings, the gossip layer, timers and output
@@ -38,8 +38,8 @@ pub(crate) struct Env {
     /// The cluster's protocol version, which may be higher than this node supports.
     pub(super) version: u8,
     pub(super) gossip: Gossip,
-    /// A candidate address at which to try failed members instead of their last known address, and when the attempt
-    /// ends.
+    /// An unknown address that may be the new address of a failed member, and the time until which failed members are
+    /// contacted there instead of at their last known addresses.
     pub(super) trial_address: Option<(SocketAddr, Time)>,
     pub(super) rng: ChaCha8Rng,
     pub(super) timers: Timers,
@@ -57,10 +57,11 @@ pub(crate) enum Phase {
     Looking { next: Time },
     /// The node takes part in the cluster.
     Running,
-    /// A new generation is being committed, because peers have writes under this node's ID that it never
-    /// made.
+    /// The node is writing a new generation number to disk, because peers hold writes under its ID that it never made.
+    /// That happens after a restore from a backup.
     Reborn { commit: u64, generation: Generation },
-    /// The node is stopping. If it also leaves the gossip membership, `departs` is the deadline for that.
+    /// The node is stopping. `departs` is the deadline by which it leaves the gossip member list, or `None` if no such
+    /// step is pending, as in a restart.
     Leaving { departs: Option<Time> },
 }
 
@@ -106,12 +107,13 @@ impl Env {
         generation <= Generation::highest_at(self.cluster_time(now))
     }
 
-    /// Whether packets authenticate their sender in this cluster, and rows may carry proofs.
+    /// Whether the cluster's protocol version (3 or later) authenticates the sender of each packet and allows proofs to
+    /// be appended to rows.
     pub(crate) fn is_authenticated(&self) -> bool {
         self.version >= PROVEN_SINCE
     }
 
-    /// Encodes a record, followed by `proof` from protocol version 3.
+    /// Encodes a record, and appends `proof` if the cluster uses protocol version 3 or later.
     pub(crate) fn encode_with_proof<T: Serialize, L: Serialize>(
         &self,
         record: &T,
@@ -124,7 +126,7 @@ impl Env {
         }
     }
 
-    /// The bytes of a packet that are left for the writes of a push.
+    /// The number of bytes available for writes in one packet, after the overhead of a push message for `network`.
     pub(crate) fn packet_capacity(&self, network: &Name) -> usize {
         self.gossip.max_frame().saturating_sub(wire::push_overhead(network))
     }

@@ -56,9 +56,9 @@ pub struct EvictionsInfo {
     pub members: usize,
     /// Members that have not confirmed all evictions, and so may still communicate with evicted nodes.
     pub unconfirmed: Vec<NodeId>,
-    /// The authority that this node trusts to sign evictions, in a cluster that was founded without one.
+    /// The public key that this node trusts to sign evictions, if the cluster was founded without such a key.
     pub authority: Option<AuthorityId>,
-    /// A different authority that some member trusts.
+    /// An eviction signing key that some member trusts, and that differs from the key that this node trusts.
     pub other_authority: Option<AuthorityId>,
 }
 
@@ -81,20 +81,22 @@ impl Node {
         Ok(())
     }
 
-    /// Sets or clears the authority's signing key. A node with the key automatically merges evictions that
-    /// are [split](Self::are_evictions_split) by a partition.
+    /// Sets or clears the secret key that signs evictions (the authority key). If two sides of a partition have
+    /// [evicted different nodes](Self::are_evictions_split), a node with this key automatically signs an eviction that
+    /// combines them.
     pub fn hold_authority(&mut self, now: Now, key: Option<Authority>) {
         self.members.hold_authority(&mut self.env, now, key);
     }
 
-    /// Whether two sides of a partition evicted different nodes, so that one of these may know the admission
-    /// secret. Joins are refused until a node with the authority's key has signed an eviction of them all.
+    /// Whether two sides of a partition evicted different nodes. A node evicted by one side may then have received the
+    /// other side's secret for admitting new nodes. Joins are refused until a node with the authority key has signed
+    /// one eviction that covers all evicted nodes.
     pub fn are_evictions_split(&self) -> bool {
         self.members.evictions().are_split()
     }
 
-    /// Members that would ignore an eviction, because they don't advertise the authority that this node
-    /// trusts. Applies to clusters founded without an authority.
+    /// The members that would ignore an eviction, because they don't report trusting the same eviction signing key
+    /// (authority) as this node. This applies only to clusters that were founded without such a key.
     pub fn not_obeying(&self) -> Vec<NodeId> {
         self.members.not_obeying(&self.store)
     }
@@ -127,7 +129,8 @@ impl Node {
         self.obey(now, authority)
     }
 
-    /// Members that advertise a trusted authority, in a cluster that was founded without one.
+    /// The members that report trusting any key to sign evictions (an authority), in a cluster that was founded without
+    /// such a key.
     pub fn obeying_any(&self) -> Vec<NodeId> {
         self.members.obeying_any(&self.store)
     }
@@ -181,7 +184,7 @@ impl Node {
         true
     }
 
-    /// Ends the membership of evicted nodes, and of nodes that only they vouched for.
+    /// Ends the membership of evicted nodes, and of nodes whose admission only an evicted node has vouched for.
     pub(super) fn expel(&mut self, now: Now) {
         for node in self.members.evictions().out() {
             let transition = self.members.remove_evicted(&mut self.env, now, node);
@@ -201,14 +204,15 @@ impl Node {
         let theirs = evictions::hash(&received);
         let is_trusted = self.members.check_authority(&self.env, from, &received);
         self.learn_evictions(now, received, secret);
-        // Two nodes that trust different authorities would otherwise reply to each other endlessly.
+        // Reply with the local evictions only if the sender's evictions are signed by the trusted key. Two nodes that
+        // trust different keys never converge, and would otherwise reply to each other endlessly.
         if is_trusted && self.members.evictions().hash() != theirs {
             cx!(self).send_evictions(from);
         }
     }
 
-    /// Merges evictions made in different partitions, and sends all evictions to some live nodes that
-    /// advertise a different set.
+    /// Signs a combined eviction if partitions have evicted different nodes and this node holds the signing key. Then
+    /// sends all evictions to some of the live nodes that report a different set of evictions.
     pub(super) fn announce_evictions(&mut self, now: Now) {
         if !self.env.is_authenticated() || self.members.evictions().is_empty() {
             return;

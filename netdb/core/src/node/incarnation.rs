@@ -2,11 +2,11 @@
 //!
 //! If peers have writes under this node's ID that it never made, the node takes a new generation.
 //!
-//! Two running nodes with one identity would keep displacing each other, so one goes on standby and neither
-//! sends nor accepts anything. A node that starts at a new address first probes its previous one. A response
-//! means that it is the copy, and it stays on standby until it is restarted, so that the original can safely
-//! reboot. If two active nodes meet, the one that started with the later generation is on standby until the
-//! other has stopped.
+//! Two running nodes with one identity would keep displacing each other in the member list. One of them therefore goes
+//! on standby, and neither sends nor accepts anything. A node that starts at a new address first probes its previous
+//! address. If it gets a response, the starting node is the copy. It stays on standby until it is restarted, so that
+//! the original can safely reboot. If two active nodes with one identity meet, the node that started with the later
+//! generation is on standby until the other node has stopped.
 
 use core::{net::SocketAddr, time::Duration};
 
@@ -29,9 +29,11 @@ use crate::{entry::Dot, wire::Reached};
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// How many probes are sent to the address of a suspected duplicate.
 const PROBE_ATTEMPTS: u32 = 3;
-/// A duplicate that is silent for this long has stopped. A restart takes less time.
+/// Another node with this node's identity is considered stopped once it has not responded for this long. The timeout is
+/// longer than a restart takes.
 const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The minimum interval between new generations. A persistent cause will be detected again.
+/// The minimum interval between two changes of this node's generation (restart counter) while it runs. If the reason
+/// for a change persists, it is detected again later.
 const MIN_GENERATION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why this node is on standby.
@@ -43,7 +45,8 @@ enum Standby {
     Copy,
 }
 
-/// Evidence of other runs of this node, past or concurrent.
+/// Tracks evidence that this node's identity was used by another process, either in the past (a restored backup) or
+/// concurrently (a copied state directory).
 #[derive(Debug, Default)]
 pub(crate) struct Incarnation {
     /// The duplicate that answered last, and when.
@@ -73,8 +76,8 @@ impl Incarnation {
         name: &Name,
         theirs: &[Reached],
     ) {
-        // Skip this check if rows are signed, because a digest can be forged. In that case, this node pulls the writes
-        // and checks their signed manifest instead.
+        // Skip this check if rows are signed, because a peer can forge its summary of received writes (digest). This
+        // node then fetches the claimed writes and verifies their signature instead.
         let me = Some(env.id).filter(|_| !store.is_signing());
         for reached in theirs.iter().filter(|reached| Some(reached.writer.node) == me) {
             self.check_own_dot(
@@ -98,7 +101,8 @@ impl Incarnation {
         true
     }
 
-    /// Sends the next start-up probe. Returns `false` once all attempts are used up.
+    /// Sends the next start-up probe, which checks whether another node with this identity runs at this node's previous
+    /// address. Returns `false` once all attempts are used up.
     pub(crate) fn probe_again(&mut self, env: &mut Env, now: Now) -> bool {
         match &mut self.suspected_duplicate {
             Some((addr, left)) if *left > 0 => {
@@ -125,8 +129,8 @@ impl Incarnation {
         }
     }
 
-    /// Probes an address at which a peer has seen this node's ID. It is an old address or that of a
-    /// duplicate.
+    /// Starts probing an address at which a peer has seen this node's ID. The address is either an old address of this
+    /// node, or belongs to another node with the same identity.
     pub(crate) fn suspect_duplicate(&mut self, env: &mut Env, now: Now, addr: SocketAddr) {
         self.suspected_duplicate = Some((addr, PROBE_ATTEMPTS));
         env.timers.set(now.mono, Timer::Duplicate);
@@ -184,8 +188,8 @@ impl Incarnation {
         }
     }
 
-    /// Remembers the generation `seen`. Returns whether this node is on standby, and so can't take a new
-    /// generation yet.
+    /// Remembers that peers know this node at generation `seen`. Returns whether the switch to a higher generation must
+    /// wait, because this node is on standby while a duplicate of it runs.
     fn defer_if_on_standby(&mut self, env: &Env, seen: Generation) -> bool {
         self.highest_generation = self.highest_generation.max(seen);
         env.gossip.is_silent()
@@ -230,7 +234,8 @@ impl Incarnation {
         if let Some(last) =
             self.renewed_at.filter(|last| now.mono < *last + MIN_GENERATION_INTERVAL)
         {
-            // Retry after the rate limit, because the conflicting generation is reported only once.
+            // Set a timer to change the generation once the rate limit allows it, because the gossip layer reports a
+            // conflicting generation only once.
             env.timers.set(last + MIN_GENERATION_INTERVAL, Timer::Generation);
             return;
         }
@@ -238,7 +243,8 @@ impl Incarnation {
             return;
         }
         self.renewed_at = Some(now.mono);
-        // A stale generation suggests a restored disk, so the tables may be stale too. Mark them as out of sync.
+        // Peers know a later generation of this node, which suggests that its disk was restored from a backup. The
+        // tables may then be outdated too, so mark them as out of sync.
         let names = store.names();
         for name in &names {
             store.mark_behind(name);

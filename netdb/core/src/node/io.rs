@@ -92,8 +92,8 @@ pub enum Output {
         /// At most [`MAX_STREAM_MESSAGE`] bytes.
         message: Vec<u8>,
     },
-    /// Close the streams to a peer that failed: after a restart it does not know them, and messages
-    /// written to them would be lost.
+    /// Close the streams to a peer that has failed. After a restart the peer has no state for those connections, so
+    /// messages written to them would be lost.
     Disconnect {
         /// The peer whose streams are closed.
         peer: NodeId,
@@ -158,8 +158,8 @@ pub enum NodeEvent {
     },
     /// A key was installed, made primary or removed, or a rotation reached its next step.
     Keys,
-    /// Two live nodes claim one name or address; both keep working. If both IDs are this node's, another node
-    /// runs with its keys and one of the two is on standby.
+    /// Two live nodes have the same name or address, and both keep working. If both IDs are this node's own, another
+    /// host runs with this node's keys, and one of the two hosts has gone on standby.
     Conflict {
         /// The claimed name or address; or the address of the other node with this node's keys.
         claimed: String,
@@ -193,8 +193,8 @@ pub struct NetworkInfo {
     pub name: Name,
     /// Whether this node's copy holds all rows that its peers hold.
     pub synced: bool,
-    /// Whether the replica is in sync only with nodes that had just started too, or with none. Absent nodes
-    /// may have more rows.
+    /// Whether this replica was synced only with nodes that had also just started, or with no node at all. Nodes that
+    /// are down may then hold rows that this replica lacks.
     pub alone: bool,
     /// The number of live rows, including those of failed nodes.
     pub entries: usize,
@@ -247,7 +247,8 @@ pub struct Receipt {
     pub dot: Dot,
     /// The write's stamp, microseconds since the Unix epoch.
     pub at: u64,
-    /// For `Cluster` rows: acknowledge the write to the caller when this commit is durable.
+    /// For `Cluster` rows, the ID of the disk commit that stores the write. Acknowledge the write to the caller only
+    /// once that commit is durable.
     pub commit: Option<u64>,
 }
 
@@ -475,8 +476,8 @@ pub struct NodeStats {
     pub entries_fresh: u64,
     /// Entries received that were known already.
     pub entries_known: u64,
-    /// Delay from a write's stamp to its arrival here, by cluster time, over the new entries. Entries
-    /// fetched before the network is in sync are history and don't count.
+    /// The distribution of the delay from a write's timestamp to its first arrival at this node, measured in cluster
+    /// time. Writes that are fetched during a network's initial sync are not counted.
     pub arrivals: Times,
     /// Messages sent, by kind.
     pub sent: Tallies,
@@ -484,7 +485,8 @@ pub struct NodeStats {
     pub received: Tallies,
     /// Writes forwarded for other nodes.
     pub entries_relayed: u64,
-    /// How often a push was rerouted because a peer did not acknowledge it.
+    /// How often writes were sent along another route, because the peer that should have forwarded them did not
+    /// acknowledge them.
     pub takeovers: u64,
     /// Replica comparisons that this node started.
     pub compares: u64,
@@ -500,12 +502,12 @@ pub struct NodeStats {
     pub malformed: u64,
     /// Requests over a limit or from unknown nodes, and answers without an open request.
     pub requests_dropped: u64,
-    /// Admissions restored after another member erased them.
+    /// Admission rows (records of membership) that this node wrote again after another member had wrongly erased them.
     pub admissions_restored: u64,
     /// Rows from peers that were rejected because the network was full.
     pub rows_refused: u64,
-    /// Packets under unknown keys that triggered no keyring exchange, because too many recent exchanges were
-    /// useless.
+    /// Packets encrypted with an unknown key that did not trigger a keyring exchange, because too many recent exchanges
+    /// had found no missing key.
     pub unproven_ignored: u64,
 }
 

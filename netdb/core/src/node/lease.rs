@@ -12,10 +12,10 @@ use netdb_gossip_core::time::{Now, Wall, micros};
 use super::{context::Context, env::Env, membership::Membership};
 use crate::config::GIVE_UP_AFTER;
 
-/// The lease ends early by `give_up_after` divided by this, because clocks differ and partitions are detected
-/// late.
+/// The lease expires earlier than `give_up_after`, by a safety margin of `give_up_after` divided by this value. The
+/// margin allows for clock differences and for the delay in detecting a partition.
 const MARGIN_DIVISOR: u32 = 8;
-/// The stored renewal lags by at most `give_up_after` divided by this.
+/// The lease's renewal time is written to disk only once it has moved by `give_up_after` divided by this value.
 const SAVE_INTERVAL_DIVISOR: u32 = 32;
 
 #[derive(Debug)]
@@ -48,13 +48,14 @@ impl Lease {
     }
 
     pub(crate) fn lease_ends(&self, env: &Env) -> Option<Wall> {
-        // The lease applies whatever the local protocol version is, because the majority may have upgraded to a version
-        // that declares absent nodes dead.
+        // Enforce the lease even if this node's protocol version never declares absent nodes dead. The majority may
+        // have upgraded to a version that does while this node was partitioned.
         let after = env.config.give_up_after?;
         Some(self.renewed_at + after.saturating_sub(after / MARGIN_DIVISOR))
     }
 
-    /// Whether the lease has expired, given the `outcome` of the majority count.
+    /// Whether this node's lease on its resources has expired. `outcome` compares the number of reachable members with
+    /// the number of unreachable members.
     pub(crate) fn is_fenced(
         &self,
         env: &Env,
@@ -79,8 +80,8 @@ impl Lease {
             && self.lease_ends(env).is_some_and(|end| end <= env.cluster_time(now))
     }
 
-    /// Renews or ends the lease. Returns whether the majority is back, so that the cluster network must be
-    /// compared.
+    /// Renews the lease, or marks it as expired. Returns `true` if the majority has become reachable again after an
+    /// expiry, in which case the caller must resync the cluster's internal tables.
     pub(crate) fn renew_or_expire(&mut self, cx: &mut Context<'_>, now: Now) -> bool {
         // The tally is linear in the number of members, so skip it when all are alive.
         let all_here = cx.members.presences().alive().len() >= cx.members.admitted().len();

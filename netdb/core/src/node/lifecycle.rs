@@ -116,7 +116,7 @@ impl Node {
         let me = *self.env.gossip.me();
         self.members.observe_self(&self.env, &mut self.store, now);
         self.publish_self(now, NodeStatus::Active);
-        // Streams opened from the old address are dead, and would take minutes to notice it.
+        // Close all streams. They use this node's old address, and TCP would take minutes to detect that they are dead.
         let others =
             self.members.presences().iter().map(|(node, _)| *node).filter(|node| *node != me.id);
         let cuts: Vec<Output> = others.map(|peer| Output::Disconnect { peer }).collect();
@@ -164,8 +164,8 @@ impl Node {
         match how {
             Farewell::Restarting => {}
             Farewell::ShuttingDown => self.withdraw_rows(now),
-            // Ends the admission first: peers then drop all rows of this node as "left the cluster". If
-            // its attachments went first, watchers would be told that it only left its networks.
+            // End this node's membership first, so that peers drop all of its rows with the reason "left the cluster".
+            // If the node detached from its networks first, watchers would be told only that it left those networks.
             Farewell::Leaving => self.end_own_admission(now),
         }
         self.publish_self(now, status);
@@ -175,8 +175,8 @@ impl Node {
             self.env.disk.remove_cluster();
         }
         self.outbox.flush_outbox(cx!(self), now);
-        // Peers ignore a member that has left, so it leaves the membership only after the farewell has
-        // arrived.
+        // Peers ignore packets from a member that has left. Delay leaving the gossip member list, so that the shutdown
+        // announcement can reach the peers first.
         let departs = (how != Farewell::Restarting).then(|| now.mono + FAREWELL_TIMEOUT);
         self.env.phase = Phase::Leaving { departs };
         self.env.timers.set(now.mono + FAREWELL_TIMEOUT, Timer::Depart);
@@ -185,8 +185,8 @@ impl Node {
     /// Whether the shutdown announcement is complete: every frame to a running peer was acknowledged or has
     /// timed out.
     pub fn is_drained(&self) -> bool {
-        // Wait for unresponsive peers only on a restart. On any other stop, the node already waited for them before it
-        // left the gossip membership.
+        // Wait for acks from unresponsive peers only if this node is restarting. For any other kind of stop, this node
+        // has already waited for those peers before it left the gossip member list.
         let is_restarting = self.members.presences().state(self.env.id) == MemberState::Restarting;
         self.env.phase == Phase::Leaving { departs: None }
             && !self
@@ -227,8 +227,8 @@ impl Node {
         self.env.timers.set(now.mono, Timer::Versions);
         self.members.observe_self(&self.env, &mut self.store, now);
         if self.store.is_signing() {
-            // This node signs its rows, so enforce that protocol version even if a member has lowered the stored
-            // version row.
+            // This node already signs its rows, so stay at least at the protocol version that introduced signatures.
+            // This applies even if a member has written a lower version to the cluster's version row.
             self.follow_version(now, SIGNED_SINCE);
             self.store.sign_stored(&mut self.env, &self.members, now);
             self.publish_signing(now);
@@ -250,7 +250,8 @@ impl Node {
         self.contact_saved_peers(now);
     }
 
-    /// Ends the wait for stored peers: if none has responded, this node is alone.
+    /// Ends the start-up period in which this node waits for the peers stored on its disk. If no peer has responded,
+    /// this node proceeds alone.
     pub(super) fn end_boot_wait(&mut self, now: Now) {
         if self.repair.is_boot_over(now) {
             let names = self.store.names();
@@ -260,7 +261,8 @@ impl Node {
         }
     }
 
-    /// Publishes the additional addresses. Like older releases, a node without any publishes nothing.
+    /// Publishes this node's additional addresses, such as those in a private network. A node without additional
+    /// addresses publishes no row, which matches the behaviour of older releases.
     fn publish_extra_addresses(&mut self, now: Now) {
         let own = RowKey::within(ADDRESSES.into(), Lifetime::Owner, SELF_KEY, self.env.id);
         let cluster = self.store.cluster_network();
@@ -284,7 +286,8 @@ impl Node {
         }
     }
 
-    /// Continues start-up after the first commit, probing for a duplicate first if necessary.
+    /// Continues start-up once the new generation is on disk. If necessary, first checks whether another node is
+    /// running with this node's identity.
     pub(super) fn continue_startup(&mut self, now: Now) {
         if self.incarnation.start_probing(&mut self.env, now) {
             self.continue_startup_probe(now);
@@ -326,7 +329,8 @@ impl Node {
         running.map(|(node, _)| *node).filter(|node| self.env.gossip.queued(*node) > 0)
     }
 
-    /// Leaves the gossip membership once the farewell was acknowledged or has timed out.
+    /// Leaves the gossip member list, once peers have acknowledged this node's shutdown announcement or the wait has
+    /// timed out.
     pub(super) fn depart(&mut self, now: Now) {
         let Phase::Leaving { departs: Some(at) } = self.env.phase else { return };
         if now.mono >= at || self.awaited_peers().next().is_none() {
@@ -335,8 +339,8 @@ impl Node {
         }
     }
 
-    /// Withdraws this node's attachments, so that its rows leave every view. The next start uses new
-    /// attachment numbers: a peer that missed the farewell can't bring the old rows back then.
+    /// Deletes the records that attach this node to its networks, so that all peers hide its rows. Also increments the
+    /// attachment counters for the next start, so that a peer that missed the shutdown can't bring the old rows back.
     fn withdraw_rows(&mut self, now: Now) {
         let names = self.store.names();
         for name in names.iter().filter(|name| name.as_str() != CLUSTER_NETWORK) {
@@ -345,14 +349,16 @@ impl Node {
         }
     }
 
-    /// Publishes this node's attachments and record, and marks the set as complete.
+    /// Publishes this node's network attachments and settings, followed by its node record, which tells peers that all
+    /// of these rows have been published.
     fn publish_everything(&mut self, now: Now) {
         let names = self.store.names();
         for name in names.iter().filter(|name| name.as_str() != CLUSTER_NETWORK) {
             self.publish_attachment(now, name);
             self.store.expect_own_replacement(&mut self.env, now, name);
         }
-        // These rows must precede the node record, which marks the set as complete.
+        // Publish these rows before the node record, because that record tells peers that this node has finished
+        // publishing its rows.
         self.publish_version(now);
         self.publish_extra_addresses(now);
         self.publish_lease(now);
@@ -394,7 +400,8 @@ impl Node {
         let names = self.store.names();
         for name in &names {
             let mut own = self.store.own_rows(name, former);
-            // The node's own records are published separately.
+            // Leave out this node's `Owner` rows in the built-in cluster network, such as its node record. Those rows
+            // are published separately.
             own.retain(|e| e.row.lifetime == Lifetime::Cluster || name.as_str() != CLUSTER_NETWORK);
             let Some(network) = self.store.get_mut(name) else { continue };
             let was_complete = network.complete.is_some() && name.as_str() != CLUSTER_NETWORK;
@@ -423,20 +430,22 @@ fn cluster_name() -> Result<Arc<Name>, StartError> {
     Name::new(CLUSTER_NETWORK).map(Arc::new).map_err(damaged)
 }
 
-/// The generation to start with, given the `last` one on disk.
+/// Chooses the generation (restart counter) for this start, given the `last` generation on disk.
 ///
-/// Two starts from one backup need different generations, or their writes would replace each other. The clock
-/// normally ensures that; if it is behind, a random step does.
+/// Two starts from the same backup need different generations, or their writes would replace each other. Using the
+/// current Unix time normally ensures that. If the clock is behind `last`, a random increment is used instead.
 fn next_generation(last: Generation, now: Now, seed: u64) -> Generation {
-    /// How many seconds quick restarts may push the generation ahead of a correct clock.
+    /// How many seconds the generation may be ahead of a correct clock. Each restart adds at least one, so quick
+    /// restarts can cause such a lead.
     const MAX_CLOCK_LEAD_SECS: u64 = 60;
-    /// The maximum random step. A corrected clock overtakes it in about an hour.
+    /// The maximum random increment of the generation, used when the clock is behind. Generations count seconds, so a
+    /// corrected clock overtakes this increment in about an hour.
     const MAX_STEP: u64 = 4_096;
-    // A clock beyond all plausible generations would make peers reject the node.
+    // Ignore the clock if it is so far in the future that peers would reject a generation based on it.
     let clock = Some(now.wall.unix_secs()).filter(|secs| *secs < Generation::MAX_AHEAD);
     let clock = clock.unwrap_or_default();
-    // Take no random step if the last generation is implausibly high (forged), because the step could exceed the limit
-    // that peers accept.
+    // Add a random increment only if the last generation is plausible. If it is implausibly high (forged), the
+    // increment could exceed the limit that peers accept.
     let is_behind =
         last.0.saturating_sub(clock) > MAX_CLOCK_LEAD_SECS && last.0 < Generation::MAX_AHEAD / 2;
     let step = if is_behind { decision_rng(seed).random_range(1..=MAX_STEP) } else { 1 };

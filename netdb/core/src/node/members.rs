@@ -25,8 +25,8 @@ use crate::{
     view::DeleteReason,
 };
 
-/// A record younger than this proves that its node is alive, even if the gossip layer does not know the node
-/// yet.
+/// If the record that a node publishes about itself is younger than this many microseconds, the node counts as alive,
+/// even if the gossip layer does not know it yet.
 const FRESH_RECORD_AGE_US: u64 = 10_000_000;
 /// If a node was marked as failed for at least this long and returns without having restarted, it was partitioned.
 const MIN_PARTITION_TIME: Duration = Duration::from_millis(500);
@@ -54,8 +54,8 @@ impl Node {
         self.members.is_admitted(identity)
     }
 
-    /// Asks the majority to confirm the cluster tables (a *roll call*), if membership changes are due and it
-    /// is this node's turn to write them.
+    /// Starts a roll call, in which a majority must confirm that its copy of the cluster's internal tables matches the
+    /// local copy. Does so only if changes about absent members are due, and it is this node's turn to write them.
     fn review_absences(&mut self, now: Now) {
         let is_supported = |members: &Membership| {
             self.versions.all_support(&self.env, members, &self.store, now, GIVE_UP_MIN_VERSION)
@@ -89,15 +89,16 @@ impl Node {
         }
     }
 
-    /// Drops the unsigned rows that were accepted while a node was absent, once it returns. The node then rewrites its
-    /// rows.
+    /// When an absent node returns, drops the rows of that node that were accepted without a signature during its
+    /// absence. The node then writes its rows again.
     fn purge_unsigned_rows(&mut self, now: Now, node: NodeId) {
         if self.store.clear_unsigned_owner(node) {
             self.purge_presence(now, node);
         }
     }
 
-    /// Drops the rows of failed non-members, which joiners would never accept.
+    /// Drops the rows of nodes that have failed and are not members, because a newly joined node would never accept
+    /// those rows.
     fn drop_non_members(&mut self, now: Now) {
         let failed = self.members.presences().failed().filter(|node| {
             self.store.is_signing() && !self.members.may_own_rows(&self.env, &self.store, *node)
@@ -108,7 +109,8 @@ impl Node {
         self.store.prune_forgers(&self.members);
     }
 
-    /// Publishes this node's `give_up_after`, unless it is the default.
+    /// Publishes this node's `give_up_after` setting (how long it may be down before it is declared dead), unless the
+    /// setting has its default value.
     pub(super) fn publish_lease(&mut self, now: Now) {
         let own = self.env.config.give_up_after;
         if own != Some(GIVE_UP_AFTER)
@@ -119,8 +121,8 @@ impl Node {
         }
     }
 
-    /// Drops the remaining state of nodes that have left. State remains if their last records were missed, or
-    /// if rows arrived after those records.
+    /// Drops any liveness state and rows that remain from nodes that have left the cluster. Such state remains if this
+    /// node missed a node's final records, or if some of its rows arrived after those records.
     fn purge_departed_nodes(&mut self, now: Now) {
         for node in self.members.left().keys().copied().collect::<Vec<_>>() {
             match self.members.presences().get(node).map(Presence::state) {
@@ -133,7 +135,8 @@ impl Node {
         }
     }
 
-    /// Deletes the leave record of a node whose admission is forgotten.
+    /// Once a departed node's admission row has been deleted, also deletes the record that the join token was replaced
+    /// after its departure.
     fn forget_leave(&mut self, now: Now, node: NodeId) {
         if self.keys.has_leave_record(node) {
             self.write_record(now, records::LEAVES, &node.0, None);
@@ -313,8 +316,8 @@ impl Node {
         self.env.timers.set(now.mono, Timer::Keys);
     }
 
-    /// Handles a record that arrives before the gossip layer reports its node. A fresh record of an unknown
-    /// generation is enough to contact the node.
+    /// Handles a node's record about itself that arrives before the gossip layer has reported that node. If the record
+    /// is recent and has a generation that is not known yet, adds the node to the gossip layer as alive.
     fn contact_from_record(&mut self, now: Now, entry: &Entry, record: &NodeRecord) {
         let fresh = self.env.cluster_time(now).0.saturating_sub(entry.at) < FRESH_RECORD_AGE_US;
         let known = self.copy_liveness(now, record.member.id);
@@ -326,7 +329,8 @@ impl Node {
         }
     }
 
-    /// Applies the gossip layer's current view of a node, ahead of any queued events. Returns that member.
+    /// Copies a node's current liveness from the gossip layer, without waiting for the queued membership events.
+    /// Returns the gossip layer's entry for the node.
     fn copy_liveness(&mut self, now: Now, node: NodeId) -> Option<Member> {
         let (&member, seen) = self.env.gossip.member(node)?;
         self.update_liveness(now, member, seen);
@@ -409,8 +413,8 @@ impl Node {
         self.versions.clear_outdated(node);
     }
 
-    /// Passes the stored peers to the gossip layer. Peers recorded as absent start as down: they may far
-    /// outnumber the live nodes, and each failure would have to be detected again.
+    /// Passes the peers stored on disk to the gossip layer. Peers that are recorded as absent are added as down. They
+    /// may far outnumber the live nodes, and the failure of each would otherwise have to be detected again.
     pub(super) fn contact_saved_peers(&mut self, now: Now) {
         let seen = |peer: &Member| {
             let is_absent = self.members.absent().contains_key(&peer.id);
@@ -442,7 +446,8 @@ impl Node {
         Some(node)
     }
 
-    /// Restores admissions that another member has erased. Nodes take turns by rank.
+    /// Rewrites admission rows (records of membership) that another member has wrongly erased. Each node waits for a
+    /// delay based on its rank, so that usually only one node does this.
     pub(super) fn restore_admissions(&mut self, now: Now) {
         for (node, since) in self.members.erased_admissions() {
             if let Some(value) = self.members.take_erased_admission(&mut self.env, now, node, since)

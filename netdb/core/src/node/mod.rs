@@ -312,10 +312,11 @@ impl Node {
         }
     }
 
-    /// Handles the gossip layer's queued events and frames. A frame's handler must not call this function,
-    /// because the packet's later frames would overtake that frame.
+    /// Handles the gossip layer's queued events and frames. The handler of a frame must not call this function
+    /// recursively, because later frames of the same packet would then be handled before that frame is finished.
     fn drain_gossip(&mut self, now: Now) {
-        // Packets stay in the gossip layer until the outputs are polled, so that frames can share them.
+        // Take only events here, and leave outgoing packets unbuilt until `poll_output`, so that several replies can
+        // share a packet.
         while let Some(received) = self.env.gossip.poll_told() {
             self.handle_gossip(now, received);
         }
@@ -366,8 +367,8 @@ impl Node {
     fn handle_message(&mut self, now: Now, from: NodeId, message: Message, channel: Channel) {
         let absent = message.network().is_some_and(|name| !self.store.contains(name));
         match message {
-            // Handle pushes even for a detached network, because a peer that doesn't know of the detach yet relies on
-            // this node to forward them.
+            // Handle pushed writes even if this node has detached from their network. A peer that hasn't learnt of the
+            // detach yet still relies on this node to forward the writes.
             Message::Push(push) => self.handle_push(now, from, push, channel),
             Message::Pull(pull) if absent => {
                 cx!(self).send(now, from, &Message::NotAttached(pull.network));
@@ -395,7 +396,8 @@ impl Node {
             Message::Gone { network, gone, forgotten: true } => {
                 self.handle_forgotten(now, &network, &gone);
             }
-            // Keys only travel from node to node, never under the key that all members share.
+            // Answer a request for the cluster keys only on a stream, which is encrypted between the two nodes. The
+            // keys must never be sent in a packet that other members could decrypt.
             Message::KeysWanted if channel == Channel::Stream => keys::send_keys(cx!(self), from),
             Message::Keys { keyring, admitted } if channel == Channel::Stream => {
                 self.handle_keys(now, from, keyring, admitted);

@@ -1,5 +1,5 @@
-//! Finding the old node that a reinstalled host replaces. It is resolved before the join, since a wrong
-//! name can't be corrected once the node is a member.
+//! Finds the old node (the *predecessor*) that a reinstalled host replaces. The lookup happens before the join, because
+//! a wrong name can't be corrected once the new node is a member.
 
 use alloc::{
     collections::BTreeMap,
@@ -19,15 +19,16 @@ use crate::records::{self, AdmittedRecord};
 /// The maximum number of names listed in an error.
 const MAX_LISTED: usize = 32;
 
-/// A lookup sent in place of a join request. A join request begins with the joiner's name, which is empty
-/// here, so older releases reject the lookup as malformed and admit no node.
+/// A request to look up the old node that a reinstalled host replaces, sent in place of a join request. A join request
+/// begins with the joining node's name. That field is empty here, so older releases reject the lookup as malformed
+/// instead of admitting a node.
 #[derive(Debug, Serialize, Deserialize)]
 struct PredecessorRequest {
     no_name: String,
     old: String,
 }
 
-/// A node that could be the predecessor.
+/// A member that could be the old node that a reinstalled host replaces.
 #[derive(Clone, Debug)]
 struct Candidate {
     node: NodeId,
@@ -57,8 +58,8 @@ pub enum NoPredecessor {
     },
 }
 
-/// The response, if `request` is a predecessor lookup. The requester is excluded: it may have the same
-/// name, and be admitted already by an interrupted join.
+/// If `request` is a lookup of the old node that a reinstalled host replaces, returns the encoded response. The
+/// requester itself never matches, although an interrupted join may already have admitted it under the same name.
 pub(crate) fn answer_predecessor(
     members: &Membership,
     store: &Store,
@@ -121,8 +122,8 @@ fn find(all: &[Candidate], old: &str) -> Result<NodeId, NoPredecessor> {
     let down = || all.iter().filter(|candidate| !candidate.is_up);
     let id: Option<NodeId> = old.parse().ok();
     let named = |candidate: &&Candidate| candidate.names.iter().any(|name| name.as_str() == old);
-    // If a node with this name seems to be up, it may be the predecessor and have failed undetected. Don't fall back to
-    // an older node with the same name.
+    // If a node with this name appears to be up, match no node by name. That node may be the one to replace, with its
+    // failure not detected yet, so an older node with the same name must not be chosen instead.
     let is_up = all.iter().any(|candidate| candidate.is_up && named(&candidate));
     let last = down().filter(named).filter(|_| !is_up).max_by_key(|candidate| candidate.generation);
     if let Some(found) = down().find(|candidate| Some(candidate.node) == id).or(last) {
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_selects_the_most_recent_node_if_it_is_down() {
+    fn looking_up_a_host_to_replace_finds_the_newest_node_with_that_name_only_if_it_is_down() {
         let all = [
             candidate(0x11, "a", true, 9),
             candidate(0x12, "b", false, 1),
@@ -186,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_predecessor_request_does_not_decode_as_a_join_request() {
+    fn a_lookup_of_the_node_to_replace_cannot_be_mistaken_for_a_join_request() {
         let request = encode_request("b");
         assert!(codec::decode::<Name>(&request[..1]).is_err(), "older members refuse it");
     }

@@ -1,6 +1,6 @@
-//! Hooks for simulations: starting thousands of nodes as a converged cluster, and making a member misbehave.
+//! Hooks for simulations: starting thousands of nodes as an already converged cluster, and making a member misbehave.
 //!
-//! The simulator loads the members and their writes into one node, and the other nodes adopt that state.
+//! The simulator loads the members and their writes into one node, and the other nodes copy that node's state.
 
 use alloc::{sync::Arc, vec::Vec};
 use core::time::Duration;
@@ -84,8 +84,8 @@ impl Node {
                 self.store.mark_unsaved(&name, *writer);
             }
         }
-        // Retire finished writers here instead of at the next housekeeping. Otherwise, every node that adopts this
-        // state would have to repeat the work.
+        // Retire the writers that have no rows left here, instead of at the next periodic clean-up. Otherwise, every
+        // node that copies this state would have to repeat the work.
         self.store.retire_writers(&self.members, &name);
     }
 
@@ -123,12 +123,12 @@ impl Node {
         true
     }
 
-    /// Whether this node certainly shows the same view of a network as `other`, because they share all
-    /// state behind it. False says nothing: equal states may be separate copies.
+    /// Whether this node and `other` share the same copy-on-write state for `network`, and so certainly show the same
+    /// rows. A `false` result proves nothing, because separate copies may still be equal.
     pub fn shares_view(&self, other: &Self, network: &Name) -> bool {
         let replicas = self.store.get(network).zip(other.store.get(network));
-        // Both nodes must be alive, because a node always shows its own rows, while peers show them according to that
-        // node's liveness.
+        // Both nodes must be alive for their views to match. A node always shows its own rows, but a peer shows those
+        // rows according to whether it considers that node alive.
         let alive = |node| self.members.presences().state(node) == MemberState::Alive;
         replicas.is_some_and(|(here, there)| here.replica.is(&there.replica))
             && self.members.is_shared_with(&other.members)

@@ -44,7 +44,7 @@ fn keyring() -> Keyring {
     Keyring::generate(&mut entropy(1))
 }
 
-/// A node that knows all others as members, and follows the last version.
+/// Creates test node `n`, which has all other nodes in its member list and uses the latest protocol version.
 fn node(n: usize) -> Gossip {
     let setup = Setup {
         config: Config::lan(),
@@ -106,7 +106,7 @@ fn received(outputs: &[Output]) -> Vec<&[u8]> {
     frames
 }
 
-/// A packet in the name of node 1, made by another member.
+/// Builds a packet that claims to come from node 1, but is forged by another member.
 fn forged(version: u8, generation: u64, frame: (u8, &[u8])) -> Vec<u8> {
     let mut draft = Draft::new(1400, member(1).id, Generation(generation), 1 << 40);
     assert!(draft.push(frame.0, frame.1));
@@ -115,7 +115,7 @@ fn forged(version: u8, generation: u64, frame: (u8, &[u8])) -> Vec<u8> {
 }
 
 #[test]
-fn a_packet_waits_until_the_keys_of_its_sender_are_known() {
+fn a_received_packet_is_buffered_until_its_senders_public_keys_are_known() {
     let (mut zero, mut one) = (node(0), node(1));
     let wanted = |outputs: &[Output], id| {
         outputs.iter().filter(|o| matches!(o, Output::KeysWanted { of, .. } if *of == id)).count()
@@ -142,7 +142,7 @@ fn frames_with_a_forged_sender_are_not_delivered() {
     let [mut zero, mut one] = acquainted();
     assert_eq!(received(&give(&mut zero, at(1), said(&mut one, at(1), b"a").remove(0))), [b"a"]);
     let later = member(1).generation.0 + 1000;
-    // During and after the grace period for old versions.
+    // Send forged packets both during and after the grace period in which old protocol versions are still accepted.
     for (now, version) in [(2, FIRST_VERSION), (3, 2), (40_000_000, 2), (40_000_001, LAST_VERSION)]
     {
         for frame in [(PLAIN, &b"forged"[..]), (Kind::Acked as u8, b"forged")] {
@@ -157,7 +157,7 @@ fn frames_with_a_forged_sender_are_not_delivered() {
 }
 
 #[test]
-fn an_authenticated_packet_overrides_an_unauthenticated_generation() {
+fn a_forged_packet_claiming_a_peer_restarted_does_not_block_the_peers_real_packets() {
     let [mut zero, mut one] = acquainted();
     let later = member(1).generation.0 + 1000;
     assert_eq!(received(&give(&mut zero, at(1), forged(2, later, (PLAIN, b"x")))), [b"x"]);
@@ -165,7 +165,7 @@ fn an_authenticated_packet_overrides_an_unauthenticated_generation() {
 }
 
 #[test]
-fn gossip_about_a_node_does_not_make_its_own_packets_stale() {
+fn false_gossip_that_a_peer_restarted_or_left_does_not_block_its_authenticated_packets() {
     let [mut zero, mut one] = acquainted();
     zero.meet(at(0), &identity(2).public());
     let mut two = node(2);
@@ -192,7 +192,7 @@ fn gossip_about_a_node_does_not_make_its_own_packets_stale() {
 }
 
 #[test]
-fn only_introductions_are_accepted_without_sender_authentication() {
+fn packets_without_sender_authentication_may_only_introduce_their_sender() {
     let (mut zero, mut one) = (node(0), node(1));
     outputs(&mut one, at(0));
     one.introduce(at(1), (Some(member(0).id), addr(0)), true, b"who I am");
@@ -209,7 +209,7 @@ fn only_introductions_are_accepted_without_sender_authentication() {
 }
 
 #[test]
-fn an_excluded_node_stays_down_and_its_packets_are_dropped() {
+fn a_banned_node_stays_marked_as_down_and_its_packets_are_dropped() {
     let [mut zero, mut one] = acquainted();
     let said = vec![said(&mut one, at(1), b"a").remove(0), forged(2, 1 << 32, (PLAIN, b"b"))];
     zero.exclude(at(1), member(1).id);

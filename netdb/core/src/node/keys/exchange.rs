@@ -18,22 +18,23 @@ use crate::{
 
 /// The minimum interval between keyring requests.
 const MIN_REQUEST_INTERVAL: Duration = Duration::from_millis(500);
-/// The maximum interval between requests for an announced key.
+/// The maximum interval between requests for a new cluster key that was announced but that this node has not received.
 const MAX_REQUEST_INTERVAL: Duration = Duration::from_secs(30);
-/// The cluster-wide interval between attempts to contact a failed node that lacks the current key. Each node multiplies
-/// it by the number of live nodes.
+/// The target interval, across the whole cluster, between attempts to contact a failed node that lacks the current
+/// cluster key. Each node multiplies this interval by the number of live nodes to get its own interval.
 const CONTACT_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum interval between one node's attempts to contact failed nodes.
 const MAX_CONTACT_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// The maximum number of useless exchanges that packets under unknown keys can trigger per
-/// [`EXCHANGE_WINDOW`].
+/// A packet that is encrypted with an unknown key triggers a keyring exchange. This is the maximum number of such
+/// exchanges per [`EXCHANGE_WINDOW`] in which neither side turns out to lack a key.
 ///
-/// Anyone can forge such a packet, and an exchange costs up to a megabyte. Genuine packets mean that one side
-/// has missed a rotation, so their exchanges don't count.
+/// Anyone can forge such a packet, and an exchange costs up to a megabyte. A genuine packet means that one side has
+/// missed a key rotation, so its exchange doesn't count towards the limit.
 pub(crate) const MAX_USELESS_EXCHANGES: u32 = 8;
-/// The window over which useless exchanges are counted.
+/// The time window for counting keyring exchanges in which neither side turned out to lack a key.
 const EXCHANGE_WINDOW: Duration = Duration::from_secs(5 * 60);
-/// How long failed members are contacted at an unknown address that sent a packet under an unknown key.
+/// If a packet with an unknown key arrives from an unknown address, the sender may be a failed member that has moved.
+/// This is how long this node tries to reach the failed members at that address.
 const ADDRESS_TRIAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The rate limits of keyring exchanges.
@@ -42,18 +43,20 @@ pub(super) struct Exchanges {
     requested_at: Option<Time>,
     /// When this node last contacted failed nodes that lack the current key.
     contacted_at: Option<Time>,
-    /// The number of useless exchanges in the current window, and the start of the window.
+    /// The number of keyring exchanges in the current rate limit window in which neither side lacked a key, and the
+    /// start of that window.
     useless_in_window: (u32, Time),
-    /// The last unknown address that sent a packet under an unknown key, and when.
+    /// The most recent address that belongs to no known member and sent a packet encrypted with an unknown key, and the
+    /// time of that packet.
     unknown_sender: Option<(SocketAddr, Time)>,
 }
 
 impl Keys {
-    /// Handles a packet under an unknown key. Either side may have missed a rotation, so they exchange
-    /// keyrings on an authenticated stream.
+    /// Handles a packet that is encrypted with an unknown cluster key. This node or the sender may have missed a key
+    /// rotation, so they exchange keyrings on an authenticated stream.
     ///
-    /// The packet does not identify its sender. An unknown address may belong to any failed member, so these
-    /// members are contacted there in turn.
+    /// The packet does not identify its sender. If its source address is unknown, the sender may be any failed member,
+    /// so this node tries to reach each failed member at that address in turn.
     pub(crate) fn handle_unknown_key(&mut self, cx: &mut Context<'_>, now: Now, from: SocketAddr) {
         let known = cx.members.last_member_at(from);
         if known.is_some() {
@@ -117,8 +120,8 @@ impl Keys {
         cx.send_on_stream(node, wire::encode(&Message::KeysWanted))
     }
 
-    /// Requests an announced key that this node lacks. The interval grows with the time elapsed from `since`,
-    /// because the key may not exist.
+    /// Asks a random peer for an announced cluster key that this node lacks. The retry interval grows with the time
+    /// elapsed from `since`, because the announced key may not exist.
     pub(super) fn request_missing_key(&mut self, cx: &mut Context<'_>, now: Now, since: Time) {
         let pause =
             (now.mono.since(since) / 4).clamp(MIN_REQUEST_INTERVAL * 2, MAX_REQUEST_INTERVAL);
@@ -134,7 +137,8 @@ impl Keys {
         cx.env.timers.set(now.mono + pause, Timer::Keys);
     }
 
-    /// Asks stored peers for their keyring if none is alive: they may have rotated it meanwhile.
+    /// If no peer appears alive, asks the peers stored on disk for their keyrings. They may have rotated the cluster
+    /// key while this node was away.
     pub(crate) fn exchange_if_isolated(&mut self, cx: &mut Context<'_>, now: Now) {
         if cx.members.has_live_peers() {
             return;
@@ -184,7 +188,8 @@ impl Keys {
         cx.env.timers.set(now.mono + every, Timer::Keys);
     }
 
-    /// Exempts an exchange from [`MAX_USELESS_EXCHANGES`], because one side did lack a key.
+    /// Stops counting one keyring exchange towards the rate limit [`MAX_USELESS_EXCHANGES`], because one side really
+    /// lacked a key.
     pub(crate) fn refund_exchange(&mut self) {
         self.exchanges.useless_in_window.0 = self.exchanges.useless_in_window.0.saturating_sub(1);
     }
@@ -192,8 +197,8 @@ impl Keys {
     /// Stores a keyring that has changed from `before`.
     pub(crate) fn save_keyring(&mut self, env: &mut Env, before: &Keyring) {
         if env.gossip.keyring().iter().any(|key| before.get(key.id()).is_none()) {
-            // This node did lack a key, so the undecryptable packets were genuine. Reset the count of useless
-            // exchanges.
+            // This node really lacked a key, so the packets that it could not decrypt were not forged. Reset the rate
+            // limit on keyring exchanges.
             self.exchanges.useless_in_window.0 = 0;
         }
         env.disk.put_keyring(env.gossip.keyring());
@@ -212,8 +217,8 @@ pub(crate) fn send_keys(cx: &mut Context<'_>, to: NodeId) {
     }
     let keyring = cx.env.gossip.keyring().clone();
     if cx.store.is_upgraded() && !cx.store.is_supported_by(to, SIGNED_SINCE) {
-        // An older release can't decode a message with manifests. Send it the protocol version without them first, so
-        // that it learns that it is too old.
+        // An older release can't decode a message that contains row signatures (manifests). First send the cluster's
+        // protocol version without signatures, so that such a peer learns that its release is too old.
         let version = cx.store.batch_with_version(BatchBuilder::new(0).including(Include::None));
         let keys = Message::Keys { keyring: keyring.clone(), admitted: version.finish() };
         cx.send_on_stream(to, wire::encode(&keys));

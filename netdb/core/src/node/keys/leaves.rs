@@ -1,7 +1,7 @@
-//! Replacing the join token and the cluster key after a member has left.
+//! Replaces the join token and the cluster key after a member has left.
 //!
-//! One node acknowledges each leave: it replaces the token, and records which keys the former member may
-//! hold. The [rotation](super::rotation) replaces those keys, so that the former member's state directory and
+//! One node acknowledges each departure by replacing the join token and recording which cluster keys the former member
+//! may hold. The [rotation](super::rotation) then replaces those keys, so that the former member's state directory and
 //! its backups grant no access.
 
 use alloc::{collections::BTreeMap, vec::Vec};
@@ -26,25 +26,29 @@ use crate::{
     replica::Change,
 };
 
-/// A member's leave that is older than this arrived through anti-entropy repair. The same repair may still deliver the
-/// record that the join token was already replaced.
+/// If a member's departure is older than this when this node learns of it, the news came through anti-entropy repair.
+/// Another node may already have replaced the join token, and the same repair may still deliver the record of that.
 const RECENT_LEAVE_AGE: Duration = Duration::from_secs(10);
-/// How long to wait for a repair to deliver the acknowledgement of an old leave.
+/// After learning of a member's departure late, this node waits this long before it replaces the join token.
+/// Anti-entropy repair may meanwhile show that another node has already done so.
 const REPAIR_WAIT: Duration = Duration::from_secs(30);
-/// Hashed with each node's id to rank the nodes.
+/// A constant that is hashed with each node's ID to decide the order in which nodes try to replace the join token after
+/// a member has left.
 const RANKING_KEY: &[u8] = b"leaves";
 
 /// Tracks the departed members for which the join token has been replaced.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Leaves {
-    /// The rows of [`records::LEAVES`].
+    /// The rows of [`records::LEAVES`]: one record for each departed member after whose departure the join token was
+    /// replaced.
     answers: BTreeMap<NodeId, LeaveRecord>,
-    /// When the pending leaves are due to be acknowledged.
+    /// When the join token is due to be replaced because of members that have left.
     due: Option<Time>,
 }
 
 impl Keys {
-    /// Accepts introductions from unknown nodes only under cluster keys that no former member holds.
+    /// Restricts the cluster keys with which unknown nodes may introduce themselves to those keys that no former member
+    /// holds.
     pub(crate) fn limit_introductions(&self, cx: &mut Context<'_>) {
         let (exposed, depth) =
             (self.exposed_epoch(cx.env, cx.store), cx.members.evictions().depth());
@@ -62,11 +66,12 @@ impl Keys {
         self.pending_leaves(env, members).next().is_some()
     }
 
-    /// Handles a changed row of the table of leaves.
+    /// Handles a changed row in the table that records, for each departed member, that the join token was replaced.
     pub(crate) fn leave_changed(&mut self, env: &mut Env, now: Now, change: &Change) {
         let key = change.entry().and_then(|entry| (*entry.row.key).try_into().ok());
         let Some(node) = key.map(NodeId) else { return };
-        // A row written by the leaver itself doesn't count.
+        // Ignore the row if the departed node wrote it itself, because that node must not be able to claim that the
+        // join token was replaced.
         let row = change.new.as_ref().filter(|new| new.dot.writer.node != node);
         match row.and_then(|row| records::decode(row.value.as_ref()?).ok()) {
             Some(record) => self.leaves.answers.insert(node, record),
@@ -75,14 +80,15 @@ impl Keys {
         env.timers.set(now.mono, Timer::Keys);
     }
 
-    /// The highest epoch of a key that a node which left may hold; 0 if there is none.
+    /// The highest epoch (rotation number) of any cluster key that a departed member may hold, or 0 if there is no such
+    /// key.
     pub(super) fn exposed_epoch(&self, env: &Env, store: &Store) -> u64 {
         let answers = &self.leaves.answers;
         if answers.is_empty() {
             return 0;
         }
-        // Ignore epochs above all known keys. A forged epoch would otherwise force one rotation after
-        // another.
+        // Ignore recorded epochs that are higher than those of all known keys. Such an epoch is forged, and would
+        // otherwise force one key rotation after another.
         let highest = highest_epoch(env, store);
         answers.values().map(|answer| answer.epoch).filter(|e| *e <= highest).max().unwrap_or(0)
     }
@@ -106,8 +112,8 @@ impl Keys {
         let due = now.mono + if is_recent { FAREWELL_TIMEOUT } else { REPAIR_WAIT };
         let due = self.leaves.due.map_or(due, |known| known.min(due));
         self.leaves.due = Some(due);
-        // Rank only nodes whose release is at least as new as this one, because older releases don't acknowledge
-        // leaves.
+        // When choosing the node that replaces the join token, consider only nodes that support at least the same
+        // protocol version as this node. Older releases don't replace the token after a departure.
         let spoken = versions.supported_versions(cx.env, cx.members, cx.store, now);
         let answers = |node: &NodeId| spoken.get(node) >= spoken.get(&cx.env.id);
         let delay = cx.members.turn_delay_among(RANKING_KEY, cx.members.live().filter(answers));
@@ -127,7 +133,7 @@ impl Keys {
         self.leaves.answers.contains_key(&node)
     }
 
-    /// The nodes whose leave is not acknowledged yet, with the timestamp of each leave.
+    /// The departed members for which the join token has not been replaced yet, each with the time of its departure.
     fn pending_leaves(
         &self,
         env: &Env,
@@ -140,7 +146,8 @@ impl Keys {
         })
     }
 
-    /// Adopts the leave records of `other`. For simulations.
+    /// Copies from `other` the records of the departures after which the join token was replaced. Only simulations use
+    /// this.
     pub(crate) fn share_leaves(&mut self, other: &Self) {
         self.leaves.clone_from(&other.leaves);
     }

@@ -37,7 +37,8 @@ use crate::{
 pub const STRAGGLER_WAIT: Duration = Duration::from_secs(60);
 /// How often the keyring is checked when no event triggers a check.
 pub(crate) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// How long keyring and announced keys may disagree before this node makes a new key.
+/// How long this node may lack an announced cluster key, or use a key that was never announced, before it generates a
+/// new key.
 const KEY_MISMATCH_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 /// The delay from a member's departure to the key rotation, so that one rotation covers several departures.
 const LEAVE_ROTATION_DELAY: Duration = Duration::from_secs(10);
@@ -46,9 +47,9 @@ const LEAVE_ROTATION_DELAY: Duration = Duration::from_secs(10);
 pub(crate) enum RotationAction {
     /// Generate and announce a new key.
     NewKey,
-    /// Announce this stage for the step's key.
+    /// Announce that the rotation of the key in `Step` moves on to the given stage.
     Advance(Step, KeyStage),
-    /// The rotation is complete: check whether the next one is due.
+    /// The key rotation is complete, so check whether the next rotation is due.
     Finished(Step),
 }
 
@@ -56,7 +57,8 @@ pub(crate) enum RotationAction {
 #[derive(Debug, Default)]
 pub(super) struct Rotation {
     step: Option<Step>,
-    /// When the keyring and the announced keys began to [disagree](Keys::keys_disagree).
+    /// When this node began to lack an announced key or to use an unannounced key (see
+    /// [`keys_disagree`](Keys::keys_disagree)).
     disagree_since: Option<Time>,
     /// When this node noticed that a former member may hold the current key.
     exposed_since: Option<Time>,
@@ -64,7 +66,8 @@ pub(super) struct Rotation {
     future_dated_key: Option<(KeyId, u64)>,
 }
 
-/// The newest announced key that this node has held, at the furthest stage that it has seen.
+/// The progress of a key rotation as this node knows it: the newest announced key that this node has held, and the
+/// furthest stage seen for that key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Step {
     pub(crate) id: KeyId,
@@ -72,12 +75,13 @@ pub(crate) struct Step {
     pub(crate) stage: KeyStage,
     /// When the key was made, by cluster time.
     made_at: u64,
-    /// The depth of the eviction history known to the key's creator. If the current history is deeper, an
-    /// evicted node may hold the key.
+    /// The eviction depth (a counter that increases with each eviction) that the key's creator knew. If the current
+    /// depth is higher, an evicted node may hold the key.
     pub(crate) depth: u64,
-    /// When this node learnt of the stage.
+    /// When this node learnt that the rotation had reached its current stage.
     since: Time,
-    /// When this node learnt of the first key since the last finished rotation.
+    /// When this node learnt that the rotation had begun. If a newer key supersedes an unfinished rotation, this time
+    /// is kept.
     started_at: Time,
 }
 
@@ -97,7 +101,8 @@ impl Keys {
             || self.rotation.step.is_some_and(|step| !step.is_finished())
     }
 
-    /// Brings the keyring up to the announced stage, and requests an announced key that is missing.
+    /// Installs, activates or removes keys in the local keyring to match the announced stage of the rotation. Requests
+    /// the announced key if this node lacks it.
     pub(crate) fn update_keyring(&mut self, cx: &mut Context<'_>, now: Now) {
         install_sealed(cx);
         self.follow_step(cx, now);
@@ -129,10 +134,11 @@ impl Keys {
         next.depth = eviction_depth(cx.env, cx.members, cx.store, next.id);
         if let Some(step) = &mut self.rotation.step {
             if next.id == step.id {
-                // Update the eviction depth, because the encrypted copy of the key that carries it may arrive after the
-                // key itself.
+                // Update the key's eviction depth (the eviction counter at its creation). That value comes with this
+                // node's encrypted copy of the key, which may arrive after the key was obtained from a peer.
                 step.depth = next.depth;
-                // Rewriting the row with a later date must not postpone the next rotation.
+                // Keep the earliest creation time, so that a member can't postpone the next rotation by rewriting the
+                // key's row with a later time.
                 step.made_at = step.made_at.min(next.made_at);
                 next.made_at = step.made_at;
             }
@@ -199,14 +205,16 @@ impl Keys {
         };
         let is_confirmed = unconfirmed_by(cx.env, cx.members, step.id, step.stage).is_empty();
         let wait = if is_confirmed { Duration::ZERO } else { STRAGGLER_WAIT };
-        // A key that supersedes an unfinished rotation inherits that rotation's deadline.
+        // Measure the overall deadline from the start of the first unfinished rotation, so that announcing further keys
+        // can't extend it.
         let latest = step.started_at + STRAGGLER_WAIT * 3 + cx.env.config.key_retire_after;
         let at = (step.since + after + wait).min(latest.max(step.since));
         is_own_turn(cx.env, cx.members, now, at, &step.id.0)
             .then_some(RotationAction::Advance(step, stage))
     }
 
-    /// Whether this node should begin the next rotation, because the key is exposed or has expired.
+    /// Whether this node should begin the next rotation, because the cluster key has expired or a former member may
+    /// hold it.
     pub(crate) fn is_rotation_due(&mut self, cx: &mut Context<'_>, now: Now, step: Step) -> bool {
         let since = self.rotation.exposed_since.unwrap_or(now.mono);
         self.rotation.exposed_since =
@@ -216,7 +224,8 @@ impl Keys {
         is_due || self.is_expired(cx.env, cx.members, now, step)
     }
 
-    /// Asks for a new key if the keyring and the announced keys have disagreed for too long.
+    /// Returns the action to generate a new cluster key if this node has lacked an announced key, or has used an
+    /// unannounced key, for too long.
     fn replace_abandoned_key(&self, cx: &mut Context<'_>, now: Now) -> Option<RotationAction> {
         let since = self.rotation.disagree_since?;
         let is_informed = (cx.members.has_live_peers() || cx.members.admitted().len() <= 1)
@@ -241,12 +250,14 @@ impl Keys {
         let noticed =
             self.rotation.future_dated_key.take().filter(|(key, at)| *key == id && *at <= time);
         let due = if members.is_in_future(env, now, made_at) {
-            // A clock was set back, so the key's age is unknown.
+            // The key's creation time is in the future, so a clock was set back and the key's age is unknown. Treat the
+            // key as due from the moment at which this was noticed.
             self.rotation.future_dated_key.insert(noticed.unwrap_or((id, time))).1
         } else {
             made_at.saturating_add(micros(every))
         };
-        // Leave a distant deadline to the next idle check, because the clock may be corrected meanwhile.
+        // Set no timer if the key expires after the next periodic check. That check computes the deadline again,
+        // because the clock may be corrected in the meantime.
         if left(due) > micros(IDLE_CHECK_INTERVAL) {
             return false;
         }
@@ -284,7 +295,7 @@ impl Keys {
 fn apply_step(env: &mut Env, step: Step) {
     let keyring = env.gossip.keyring_mut();
     if step.stage >= KeyStage::Use {
-        // Refused if a higher key is in use already; the step is obsolete then.
+        // Ignore the error, which means that a newer key is already in use and this rotation step is obsolete.
         let _ = keyring.use_key(step.id);
     }
     if step.is_finished() && keyring.primary().rank() >= step.rank() {
@@ -296,8 +307,9 @@ fn apply_step(env: &mut Env, step: Step) {
     }
 }
 
-/// Whether the time `at`, plus this node's rank-based delay for the decision `about`, has passed. If not,
-/// sets the timer.
+/// Whether it is this node's turn to act on a decision that was due at `at`. Each node waits an additional delay that
+/// depends on its rank for the decision `about`, so that usually only one node acts. If the turn has not come yet, sets
+/// a timer for it.
 fn is_own_turn(env: &mut Env, members: &Membership, now: Now, at: Time, about: &[u8]) -> bool {
     let at = if now.mono < at { at } else { at + members.turn_delay(about) };
     if now.mono < at {
@@ -306,7 +318,7 @@ fn is_own_turn(env: &mut Env, members: &Membership, now: Now, at: Time, about: &
     now.mono >= at
 }
 
-/// Live nodes that have not confirmed a step.
+/// The live nodes that have not confirmed reaching `stage` in the rotation to key `id`.
 fn unconfirmed_by(env: &Env, members: &Membership, id: KeyId, stage: KeyStage) -> Vec<NodeId> {
     let confirmed = |node: &NodeId| {
         if *node == env.id {

@@ -1,4 +1,5 @@
-//! Reading announced keys, and installing those that are sealed to this node or sent by a peer.
+//! Reads the announcements of new cluster keys, and installs keys that were encrypted to this node's public key or sent
+//! by a peer.
 //!
 //! The [rotation](super::rotation) takes a key through its stages.
 
@@ -16,13 +17,15 @@ use crate::{
 
 /// The domain separator for encrypting a new cluster key to a member.
 pub(crate) const SEAL_CONTEXT: &[u8] = b"netdb rotation";
-/// The maximum number of rotations that a node can have missed; records with higher epochs are ignored.
+/// The maximum number of key rotations that a node can have missed. A key announcement is ignored if its epoch
+/// (rotation number) is further ahead than this.
 ///
-/// A rotation lasts at least `key_retire_after`, a minute by default, so this is two years of continuous
-/// rotation. Exhausting the epochs in such steps takes 2^43 consecutive forged keys.
+/// A rotation lasts at least `key_retire_after`, a minute by default, so this limit allows for two years of continuous
+/// rotation. An attacker would need 2^43 consecutive forged keys to exhaust the epochs.
 const MAX_EPOCHS_MISSED: u64 = 1 << 20;
-/// How far the epoch of a key in a peer's keyring may exceed all known epochs. This is higher than the limit for key
-/// records, because a new key's epoch is one above the highest record that its creator accepted.
+/// How far the epoch (rotation number) of a key in a peer's keyring may exceed all epochs known to this node. The limit
+/// is higher than that for key announcements, because an honest node may accept an announcement at that limit and then
+/// create a key with the next epoch.
 const MAX_EPOCHS_AHEAD: u64 = 2 * MAX_EPOCHS_MISSED;
 
 /// Removes implausible keys from a peer's keyring and merges the rest. Returns `false` if the keyring is
@@ -34,7 +37,8 @@ pub(crate) fn merge_keyring(cx: &mut Context<'_>, keyring: &mut Keyring) -> bool
         return false;
     }
     keyring.forget_above(max_epoch);
-    // Ignore removals and unannounced keys above the peer's primary key, because an honest node never has either.
+    // Of the entries that are newer than the peer's primary key, keep only keys that were announced. An honest peer
+    // never has a newer key that is unannounced or removed.
     let announced = cx.store.key_records();
     keyring.forget_newer_unless(|key| announced.iter().any(|(id, _)| *id == key.id()));
     let held = cx.env.gossip.keyring();
@@ -51,14 +55,15 @@ pub(crate) fn merge_keyring(cx: &mut Context<'_>, keyring: &mut Keyring) -> bool
     true
 }
 
-/// The highest epoch that is announced or held.
+/// The highest epoch (rotation number) of any cluster key that was announced or is in the local keyring.
 pub(crate) fn highest_epoch(env: &Env, store: &Store) -> u64 {
     let announced = newest_key(env, store).map_or(0, |(_, record)| record.epoch);
     announced.max(env.gossip.keyring().highest_epoch())
 }
 
-/// The depth of the eviction history when a key was created. Any member can write the key's row, so the value
-/// encrypted with the key takes precedence.
+/// The eviction depth (a counter that increases with each eviction) at the time when key `id` was created. The value
+/// inside this node's encrypted copy of the key is preferred to the value in the key's row, because any member can
+/// write that row.
 pub(super) fn eviction_depth(env: &Env, members: &Membership, store: &Store, id: KeyId) -> u64 {
     if !members.evictions().is_empty()
         && let Some((_, depth)) = unseal(env, store, id)
@@ -72,7 +77,8 @@ pub(super) fn eviction_depth(env: &Env, members: &Membership, store: &Store, id:
     decoded.and_then(Result::ok).and_then(|(_, depth)| depth).unwrap_or(0)
 }
 
-/// The newest announced key. Epochs grow by one, so one far above all known keys is forged.
+/// The newest announced cluster key. Each rotation increases the epoch by one, so an announcement whose epoch is far
+/// above all known keys is forged and is ignored.
 pub(crate) fn newest_key(env: &Env, store: &Store) -> Option<(KeyId, KeyRecord)> {
     let max_epoch = env.gossip.keyring().highest_epoch().saturating_add(MAX_EPOCHS_MISSED);
     let records = store.key_records().into_iter().filter(|(_, r)| r.epoch <= max_epoch);
@@ -92,11 +98,12 @@ fn unseal(env: &Env, store: &Store, id: KeyId) -> Option<(Key, u64)> {
     (key.id() == id).then_some((key, depth))
 }
 
-/// Installs the announced keys that are sealed to this node.
+/// Installs each announced cluster key for which there is a copy encrypted to this node's public key.
 pub(super) fn install_sealed(cx: &mut Context<'_>) {
     let max_epoch = cx.env.gossip.keyring().highest_epoch().saturating_add(MAX_EPOCHS_AHEAD);
     for (id, _) in cx.store.key_records() {
-        // Wait for the eviction that caused a key, or this node could pass the key to the evicted node.
+        // If a key was created after an eviction, install it only once this node knows that eviction. Otherwise, this
+        // node could pass the key to the evicted node.
         if cx.env.gossip.keyring().get(id).is_none()
             && let Some((key, depth)) = unseal(cx.env, cx.store, id)
             && depth <= cx.members.evictions().depth()

@@ -1,7 +1,8 @@
 //! Handles absent members: records absences, declares members dead, and forgets the oldest former members.
 //!
-//! No change is based on one node's view. The node whose turn it is first holds a roll call: it compares the cluster
-//! network with all live peers, and writes only after a majority has confirmed an identical replica.
+//! No change is based on one node's view. The node that is chosen to write a change first holds a *roll call*: it
+//! compares its replica of the cluster's internal tables with all live peers, and writes only after a majority has
+//! confirmed an identical replica.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -30,11 +31,12 @@ use crate::{
 
 /// The first protocol version in which absent nodes are declared dead and forgotten automatically.
 pub(crate) const GIVE_UP_MIN_VERSION: u8 = 4;
-/// How long a member is down before that is recorded.
+/// How long a member must be down before its absence is recorded in the cluster's tables.
 const ABSENCE_RECORD_DELAY: Duration = Duration::from_secs(10);
-/// The maximum number of changes per roll call.
+/// The maximum number of changes to absence and admission records that are written after one confirmation by the
+/// majority (a roll call).
 const MAX_CHANGES: usize = 256;
-/// Hashed with each node's id to rank the nodes.
+/// A constant that is hashed with each node's ID to decide the order in which nodes try to record absences.
 const RANKING_KEY: &[u8] = b"absences";
 
 /// The absent and former members known to this node.
@@ -46,12 +48,13 @@ pub(super) struct Absences {
     pub(super) left: BTreeMap<NodeId, u64>,
     /// Nodes that an administrator declared lost.
     pub(super) lost: BTreeSet<NodeId>,
-    /// Monotonic arrival times of fresh records, so that a wall-clock jump can't shorten these absences.
+    /// The monotonic time at which each newly written absence record arrived, so that a jump of the wall clock can't
+    /// cause the member to be declared dead early.
     received_at: BTreeMap<NodeId, Time>,
-    /// When the pending changes became due.
+    /// When the pending changes to absence and admission records became due to be written.
     due_since: Option<Time>,
-    /// The nodes that have confirmed an identical replica in the current roll call; `None` if none is in
-    /// progress.
+    /// The nodes that have confirmed, in the current vote (roll call), that their copy of the cluster's internal tables
+    /// equals the local copy. `None` if no vote is in progress.
     respondents: Option<BTreeSet<NodeId>>,
 }
 
@@ -91,8 +94,9 @@ impl Membership {
         self.absences.records.insert(node, record);
     }
 
-    /// Opens a roll call if changes are due and it is this node's turn. `is_supported` checks that all
-    /// members support the required protocol version.
+    /// Starts a roll call (a confirmation by the majority that the cluster's tables are in sync) if changes about
+    /// absent members are due and it is this node's turn to write them. `is_supported` checks that all members support
+    /// the required protocol version.
     pub(crate) fn begin_roll_call(
         &mut self,
         env: &Env,
@@ -118,7 +122,8 @@ impl Membership {
         true
     }
 
-    /// Counts a response to the roll call. Returns the changes to write, once a majority has responded.
+    /// Counts one node's confirmation that its copy of the cluster's tables equals the local copy. Once a majority has
+    /// confirmed, returns the membership changes to write.
     pub(crate) fn count_response(
         &mut self,
         env: &Env,
@@ -133,7 +138,8 @@ impl Membership {
         if has_majority && env.phase == Phase::Running {
             self.absences.due_since = None;
             due = self.pending_changes(env, store, now);
-            // A returning node regains its vote only after it has caught up.
+            // Keep the absence record of a returning member until that member has confirmed an up-to-date replica. The
+            // member regains its vote only when the record is deleted.
             let is_behind = |node| self.admits(node) && !respondents.contains(&node);
             let waiting = |(node, due): &mut (_, RosterChange)| {
                 matches!(due, RosterChange::Clear) && is_behind(*node)
@@ -241,14 +247,15 @@ impl Membership {
         oldest.filter(|node| self.may_forget(env, *node)).collect()
     }
 
-    /// Whether a node's admission may be deleted. Any member can claim that a node was declared dead, so the admission
-    /// is kept while this node still holds a record that the node published.
+    /// Whether a node's admission row may be deleted. Any member can falsely claim that a node was declared dead, so
+    /// the row is kept as long as this node still holds the record that `node` published about itself.
     pub(super) fn may_forget(&self, env: &Env, node: NodeId) -> bool {
         env.version >= GIVE_UP_MIN_VERSION && node != self.id && !self.has_record(node)
     }
 
-    /// Whether this node joined while `peer` was absent, and an older member is alive to sync with `peer` instead. Such
-    /// a newcomer can't tell which of the peer's rows are new and which were deleted during the absence.
+    /// Whether this node should leave syncing with the returning `peer` to an older live member. That is the case if
+    /// this node joined while `peer` was absent, because it then can't tell which of the peer's rows are new and which
+    /// were deleted during the absence.
     pub(crate) fn joined_during_absence_of(&self, store: &Store, peer: NodeId) -> bool {
         let Some(absence) = self.absences.records.get(&peer) else { return false };
         let is_older = |node| {
@@ -258,7 +265,8 @@ impl Membership {
         !is_older(self.id) && voters.any(is_older)
     }
 
-    /// A node's `give_up_after` setting, as far as its rows are known.
+    /// The `give_up_after` setting that `node` has published, according to the local tables. This is how long the node
+    /// may be down before it is declared dead.
     pub(crate) fn lease_of(&self, env: &Env, store: &Store, node: NodeId) -> Option<Duration> {
         let row = RowKey::within(records::LEASES.into(), Lifetime::Owner, records::SELF_KEY, node);
         let cluster = store.cluster_network();

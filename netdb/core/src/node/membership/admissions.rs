@@ -1,7 +1,7 @@
-//! Admissions: which nodes are members of the cluster.
+//! Admissions: the rows that record which nodes are members of the cluster.
 //!
-//! From protocol version 3, an admission ends only with the node's own signature or an eviction. Any member
-//! can write these rows, so if one erases another's admission, the others keep the last valid value and
+//! From protocol version 3, an admission ends only with the node's own signature or with an eviction. Any member can
+//! write these rows. If a member erases another node's admission, the remaining nodes keep the last valid value and
 //! restore it. From version 4, the admissions of the oldest former members are [deleted](super::absence).
 
 use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
@@ -23,7 +23,8 @@ use crate::{
     replica::Change,
 };
 
-/// The maximum size in bytes of an admission in an introduction; keys, name and voucher take less.
+/// The maximum size in bytes of the admission row that an unknown node may present to introduce itself. A valid row
+/// (public keys, name and proof of admission) is smaller.
 const MAX_ADMISSION_BYTES: usize = 512;
 
 /// The last valid admission of each node, as encoded in its row.
@@ -64,8 +65,9 @@ impl Membership {
             || (!self.evictions.is_out(node) && self.has_left(env, store, node))
     }
 
-    /// Whether a row is the valid admission of a node that is not known yet. Its writer may be a member that this
-    /// node has missed, or this node itself before it was restored from a backup.
+    /// Whether `entry` is a valid admission row for `node`, and `node` is not yet known as a member. The row's writer
+    /// is not checked: it may be a member that this node hasn't heard of, or this node itself before it was restored
+    /// from a backup.
     pub(crate) fn is_newcomer(&self, env: &Env, node: NodeId, entry: &Entry) -> bool {
         let is_valid = |value: &[u8]| {
             value.len() <= MAX_ADMISSION_BYTES && self.is_admission(env, node, value)
@@ -151,7 +153,8 @@ impl Membership {
         }
     }
 
-    /// Whether the last valid admission of a node still counts, after an eviction.
+    /// Whether a node's last valid admission row is still valid after an eviction, which invalidates admissions that
+    /// only an evicted node vouched for.
     pub(super) fn is_vouched_for(&self, env: &Env, node: NodeId) -> bool {
         self.admissions.get(&node).is_some_and(|value| self.is_admission(env, node, value))
     }
@@ -161,8 +164,8 @@ impl Membership {
         self.classify_admission(env, node, value) == AdmissionStatus::Member
     }
 
-    /// Applies a changed admission row. Returns whether a failed node was forgotten, so that its rows must be
-    /// purged.
+    /// Applies a changed admission row. Returns whether the change deleted the admission of a failed node, in which
+    /// case the caller must purge that node's rows.
     pub(crate) fn apply_admission(
         &mut self,
         env: &mut Env,
@@ -178,8 +181,8 @@ impl Membership {
             None => self.absences.left.remove(&node),
         };
         if status == AdmissionStatus::Left {
-            // Reject introductions from unknown nodes immediately, because the former member still holds the cluster
-            // key and more packets may arrive before the keys timer fires.
+            // Stop accepting introductions from unknown nodes immediately, instead of at the next key check. The member
+            // that has just left still holds the cluster key, and could use it to introduce new nodes.
             env.gossip.hear_newcomers_under(Vec::new());
         }
         match (status, value) {
@@ -214,7 +217,7 @@ impl Membership {
                 env.gossip.meet(now, &record.identity);
             }
         } else if self.admitted.remove(&node) && node != self.id {
-            // The last writes of a leaving node may still be on their way.
+            // Delay closing the departing node's streams, because its last writes may still be in transit.
             let end = now.mono + FAREWELL_TIMEOUT;
             self.dismissed.insert(node, end);
             env.timers.set(end, Timer::Dismissed);
@@ -244,7 +247,8 @@ impl Membership {
         self.erased.iter().map(|(node, since)| (*node, *since)).collect()
     }
 
-    /// Returns an erased admission if it is this node's turn to restore it. Otherwise sets the timer.
+    /// Returns the last valid value of a node's wrongly erased admission row, if it is this node's turn to restore the
+    /// row. Otherwise, sets a timer for that turn.
     pub(crate) fn take_erased_admission(
         &mut self,
         env: &mut Env,
@@ -261,7 +265,7 @@ impl Membership {
         self.admissions.get(&node).map(|value| value.to_vec())
     }
 
-    /// The row value that ends this node's own admission.
+    /// Builds the signed value that this node writes to its own admission row in order to leave the cluster.
     pub(crate) fn signed_leave(&self, env: &Env) -> Option<Vec<u8>> {
         let record = self.admission(self.id)?;
         let record = AdmittedRecord { admitted: false, ..record };
@@ -270,7 +274,8 @@ impl Membership {
         Some(env.encode_with_proof(&record, &proof))
     }
 
-    /// Encodes the row value that admits a node, with a voucher if one is required.
+    /// Encodes the value of a node's admission row. After the cluster's first eviction, the value includes a proof
+    /// (voucher) that a current member admitted the node.
     pub(crate) fn encode_admission(&self, record: &AdmittedRecord) -> Vec<u8> {
         match self.evictions.voucher(&record.identity) {
             None => records::encode(record),

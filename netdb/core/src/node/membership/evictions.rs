@@ -40,9 +40,9 @@ pub(crate) struct EvictionState {
     /// When this node learnt of the latest eviction.
     since: Time,
     backoff: Pauses,
-    /// Members that sent evictions signed by an untrusted authority. Their cluster keys are rejected, because this node
-    /// would pass the keys on to the nodes that they evicted. They are also sent no keys, because those evicted nodes
-    /// hold this node's keys.
+    /// Members that sent evictions signed by a key that this node doesn't trust. No cluster keys are exchanged with
+    /// these members in either direction. This node ignores their evictions, so the nodes that they evicted still share
+    /// this node's keys, and would obtain any key that was exchanged.
     other_authority: BTreeSet<NodeId>,
     /// The authority's key, if this node holds it.
     key: Option<Authority>,
@@ -110,8 +110,8 @@ impl Membership {
         Ok(stay)
     }
 
-    /// The members whose admission is certain. While two partitions' evictions are unmerged, this excludes any member
-    /// that an evicted node could have admitted.
+    /// The nodes that are certainly members. While the evictions from two sides of a partition have not been combined,
+    /// this excludes every member that an evicted node could have admitted.
     pub(crate) fn undisputed_members(&self) -> BTreeSet<NodeId> {
         if self.evictions.are_split() {
             self.evictions.staying_in_all().chain([self.id]).collect()
@@ -221,7 +221,8 @@ impl Membership {
         self.evictions.other_authority.contains(&node)
     }
 
-    /// Schedules sending the evictions if a node's versions row advertises a different set.
+    /// Schedules sending the known evictions to peers, if `entry` (a node's row in the versions table) shows that the
+    /// node knows a different set of evictions.
     pub(crate) fn compare_evictions(&self, env: &mut Env, now: Now, entry: &Entry) {
         let shown = entry.value.as_deref().map(advertised_evictions);
         if env.is_authenticated() && shown.is_some_and(|shown| shown.hash != self.evictions.hash())
@@ -230,7 +231,8 @@ impl Membership {
         }
     }
 
-    /// The authority's key, if evictions are split and this node can sign an eviction that unites them.
+    /// Returns the key that signs evictions, if two sides of a partition have evicted different nodes and this node may
+    /// sign an eviction that combines both sets.
     pub(crate) fn authority_for_merge(&self, env: &Env) -> Option<Authority> {
         let key = self.evictions.key.as_ref().filter(|_| self.evictions.are_split())?;
         let may_sign =
@@ -267,7 +269,8 @@ impl Membership {
         members.filter(|node| state(self.presences.state(*node))).collect()
     }
 
-    /// The other members whose versions row does not satisfy `wanted`.
+    /// The other members whose published row in the versions table, which summarises the evictions that they know, does
+    /// not satisfy `wanted`.
     fn not_advertising(
         &self,
         store: &Store,

@@ -57,7 +57,8 @@ impl Membership {
             let never_ran = Member { id, generation: Generation(0), revision: 0, addr: NO_ADDRESS };
             MemberInfo {
                 member: self.last_known(id).unwrap_or(never_ran),
-                // A node that is only assumed to be up has no name until its record arrives.
+                // A member that is assumed to be up, as after start-up, is listed without a name until the record that
+                // it publishes about itself has arrived.
                 name: up.map_or_else(|| self.name_of(id), name),
                 state,
                 rtt: env.gossip.rtt(id),

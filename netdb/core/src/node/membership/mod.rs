@@ -47,7 +47,7 @@ pub(crate) struct Membership {
     /// This node's ID.
     id: NodeId,
     presences: Shared<Presences>,
-    /// The nodes whose admission has taken effect.
+    /// The IDs of the nodes that are currently admitted as members of the cluster.
     admitted: Shared<BTreeSet<NodeId>>,
     admissions: Shared<Admissions>,
     /// Nodes whose admission another member has deleted or overwritten, and when.
@@ -61,7 +61,8 @@ pub(crate) struct Membership {
     saved_peers: Shared<Vec<Member>>,
 }
 
-/// The nodes attached to a network, each with the generation that published it.
+/// The nodes attached to a network. Each node maps to its attachment record, and to the generation (restart counter) in
+/// which it published that record.
 type AttachedNodes = BTreeMap<NodeId, (Generation, AttachmentRecord)>;
 
 impl Membership {
@@ -118,8 +119,9 @@ impl Membership {
         self.presences.record(node).is_some()
     }
 
-    /// Returns a node's current `Owner` writer in a network, as recorded in the cluster network. Also returns the
-    /// sequence number at which that writer finished publishing its rows, if it has finished.
+    /// Returns the writer ID under which `node` currently writes its `Owner` rows in the network `name`, according to
+    /// the cluster's internal tables. Also returns the sequence number at which that writer finished publishing its
+    /// initial rows, if it has finished.
     pub(crate) fn current_writer(
         &self,
         name: &Name,
@@ -141,7 +143,8 @@ impl Membership {
         node != self.id && self.presences.state(node) == MemberState::Failed
     }
 
-    /// The live admitted nodes and this node. Other nodes get no keys, so no decision waits for them.
+    /// This node and all members that are alive or only suspected. Nodes that are not admitted are left out: they
+    /// receive no cluster keys, so no decision should wait for them.
     pub(crate) fn live(&self) -> impl Iterator<Item = NodeId> {
         let live = self.presences.iter().filter(|(node, p)| {
             **node == self.id
@@ -182,7 +185,8 @@ impl Membership {
         entry: &Entry,
         record: NodeRecord,
     ) -> Option<Transition> {
-        // The hold time runs from when the restart was announced.
+        // A restarting node's rows stay visible for `restart_hold`. Count that period from when the node announced its
+        // restart, not from when the record arrived here.
         let age = env.cluster_time(now).0.saturating_sub(entry.at);
         let hold = env.config.restart_hold.saturating_sub(Duration::from_micros(age));
         self.presences.said(now.mono, hold, entry.dot.writer.generation, record)
@@ -219,8 +223,8 @@ impl Membership {
         self.presences.forget(node);
     }
 
-    /// Whether a writer will make no more writes: its generation is over, its node is not admitted, or it is
-    /// an `Owner` writer whose node is down or no longer uses it.
+    /// Whether a writer will make no more writes. That is the case if its node has restarted or is not a member. For a
+    /// writer of `Owner` rows, it is also the case if its node is down or has switched to a newer writer.
     pub(crate) fn is_finished(&self, name: &Name, writer: &Writer) -> bool {
         if !self.admitted.contains(&writer.node) {
             return true;
@@ -289,7 +293,8 @@ impl Membership {
         self.saved_peers = other.saved_peers.clone();
     }
 
-    /// Whether liveness and attachments are still shared with `other`. For simulations.
+    /// Whether this node and `other` still share one copy-on-write copy of the members' liveness and network
+    /// attachments. Only simulations use this.
     pub(crate) fn is_shared_with(&self, other: &Self) -> bool {
         self.presences.is(&other.presences) && self.attachments.is(&other.attachments)
     }
@@ -299,8 +304,8 @@ impl Membership {
         self.presences.state(node) == MemberState::Alive && env.gossip.is_responsive(node)
     }
 
-    /// The state of a row's owner. `None` if the row is hidden from everybody: its owner left, or is
-    /// not attached (or its attachment is not known yet).
+    /// The liveness of the node that owns a row. Returns `None` if the row is hidden from all readers, because its
+    /// owner has left the cluster or is not known to be attached to the network.
     pub(crate) fn owner_state(&self, name: &Name, entry: &Entry) -> Option<OwnerState> {
         if entry.row.lifetime == Lifetime::Cluster || entry.row.owner == self.id {
             return Some(OwnerState::Alive);
@@ -308,7 +313,8 @@ impl Membership {
         self.node_state(name, entry.row.owner)
     }
 
-    /// The state shown with a node's rows in a network.
+    /// The liveness that readers see on the rows that `node` owns in the network `name`, or `None` if those rows are
+    /// hidden.
     pub(crate) fn node_state(&self, name: &Name, node: NodeId) -> Option<OwnerState> {
         if self.is_attached(name, node) { self.presences.state(node).as_owner() } else { None }
     }

@@ -19,15 +19,17 @@ use netdb_gossip_core::{
 use super::Membership;
 use crate::node::{MemberState, NodeEvent, Output, disk, env::Env, store::Store, timers::Timer};
 
-/// The maximum number of peer addresses returned; any of them is enough to find a route.
+/// The maximum number of peer addresses that are returned for looking up this host's route to the cluster. Any one of
+/// the addresses is enough for that.
 const MAX_ADDRESSES: usize = 16;
-/// The maximum number of peers in a welcome; the joiner learns of the rest by gossip.
+/// The maximum number of peers listed in the response to a join request. The joining node learns of the other peers by
+/// gossip.
 const MAX_WELCOME_PEERS: usize = 2048;
 /// The delay before a changed list of peers is saved, so that changes are batched.
 const SAVE_PEERS_DELAY: Duration = Duration::from_secs(1);
 /// With fewer peers than this on disk, a new peer is saved immediately.
 const SMALL_CLUSTER_PEERS: usize = 16;
-/// The placeholder address of a member that never ran.
+/// The placeholder address of a member that was admitted but has never been seen running.
 pub(crate) const NO_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 impl Membership {
@@ -63,9 +65,9 @@ impl Membership {
             && !others.any(|(_, presence)| presence.is_up())
     }
 
-    /// The peers that a joiner stores: this node, the live members, and then all other voting members. Voters that are
-    /// down are included because their rows can be lost before the joiner starts. The joiner would then undercount the
-    /// cluster and mistake a minority for the majority.
+    /// The peers to list in the response to a join request: this node, the live members, and then all other voting
+    /// members. Voting members that are down are included, because their rows may be gone before the new node starts.
+    /// The new node would then undercount the cluster, and could mistake a minority for the majority.
     pub(crate) fn welcome_peers(&self, env: &Env, joiner: NodeId) -> Vec<Member> {
         let alive = env.gossip.members().filter(|(_, state)| *state == Seen::Alive);
         let voters = self.states().filter(|(node, state)| {
@@ -123,7 +125,8 @@ impl Membership {
         self.saved_peers = Shared::new(peers);
     }
 
-    /// The address to try for a failed `node` instead of its last known address, if there is one.
+    /// An address at which to try the failed `node` instead of its last known address. This is an unknown address that
+    /// recently sent an undecryptable packet, and to which `node` may have moved.
     pub(crate) fn trial_address_of(&self, env: &Env, node: NodeId) -> Option<SocketAddr> {
         env.trial_address.filter(|_| self.is_failed(node)).map(|(addr, _)| addr)
     }
@@ -150,7 +153,8 @@ impl Membership {
         there.max_by_key(|member| member.generation).map(|member| member.id)
     }
 
-    /// Picks a member that the gossip layer has forgotten, if this node should contact one in this round.
+    /// Picks a member that has been down for so long that the gossip layer has forgotten it. Returns `None` unless this
+    /// node should try to contact such a member in this round.
     pub(crate) fn pick_long_absent(&self, env: &mut Env) -> Option<Member> {
         let records = &self.absences.records;
         if self.presences.up().len() > self.saved_peers.len() && records.is_empty() {

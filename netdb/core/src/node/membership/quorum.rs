@@ -20,7 +20,8 @@ use crate::{
     records, rendezvous,
 };
 
-/// How long a node waits for each higher-ranked node before it takes a step itself.
+/// Nodes take turns at cluster-wide tasks in a ranked order. This is how long a node waits for each higher-ranked node
+/// before it performs the task itself.
 pub(crate) const TURN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The number of reachable nodes compared with the number of unreachable nodes.
@@ -33,22 +34,24 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    /// `Greater` if the reachable nodes are the majority, which holds on at most one side of a partition. A
-    /// tie among voters is broken by counting all members.
+    /// Returns `Greater` if the reachable nodes are the majority, which is true on at most one side of a partition. If
+    /// the voting members are split evenly, the count of all members decides.
     pub(crate) fn outcome(self) -> Ordering {
         self.voters.then(self.members)
     }
 }
 
 impl Membership {
-    /// Whether more than half of the voters or of all members are reachable, this node included.
+    /// Whether the reachable nodes, including this node, are more than half of the voting members or more than half of
+    /// all members.
     pub(crate) fn is_majority_reachable(&self) -> bool {
         let tally = self.tally();
         tally.voters.is_gt() || tally.members.is_gt()
     }
 
-    /// Whether the stored time `at` is in the future. This is `true` only if the peers confirm the local clock, so that
-    /// a host that boots with its clock at 1970 doesn't expire the cluster's token and keys.
+    /// Whether the stored timestamp `at` is in the future. Returns `true` only if the peers' clocks agree with the
+    /// local clock. Otherwise, a host that boots with its clock at 1970 would see the join token and the cluster keys
+    /// as dated in the future, and expire them.
     pub(crate) fn is_in_future(&self, env: &Env, now: Now, at: u64) -> bool {
         let is_checked = env.gossip.has_clock_offsets() || self.admitted.len() <= 1;
         let agrees = env.gossip.cluster_offset().unsigned_abs() <= micros(MAX_AHEAD);

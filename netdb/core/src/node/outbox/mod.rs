@@ -1,7 +1,7 @@
 //! The outbox component: batches writes and pushes them to peers.
 //!
-//! The outbox carries this node's own writes, and those that it relays to a span of the ring of node IDs. Lost pushes
-//! are left to the repair component.
+//! The outbox carries this node's own writes, and the writes that this node forwards for others to a range of node IDs
+//! in a tree broadcast. If a push is lost, the anti-entropy repair component recovers its writes.
 
 mod relayed;
 
@@ -32,12 +32,13 @@ use crate::{
     wire::{self, Batch, BatchBuilder, Include, MANIFEST_COST, Push, Unpacked},
 };
 
-/// The maximum number of writes that wait until other nodes' attachments are known; comparisons find the
-/// rest.
+/// The maximum number of writes that are held back until this node knows which peers are attached to each network.
+/// Additional writes are not pushed, and reach the peers through anti-entropy instead.
 const MAX_DEFERRED_WRITES: usize = 65_536;
 /// Writes within this time share packets, unless they fill one sooner.
 const BATCH_DELAY: Duration = Duration::from_millis(1);
-/// The size of a stream probe in bytes: more than a jumbo frame, so that the probe finds a wrong MTU.
+/// The size in bytes of the test message that checks a stream to a peer. It is larger than a jumbo frame, so that the
+/// test fails if the path's MTU is misconfigured.
 const PROBE_BYTES: usize = 10_000;
 /// The maximum number of peers whose streams are probed in one call.
 const MAX_PROBES: usize = 64;
@@ -52,7 +53,8 @@ pub(crate) struct QueuedWrite {
     write: Unpacked,
 }
 
-/// The network, span of recipients and bypassed node. Writes with the same route can share a batch.
+/// Where a write is sent: its network, the ID range of its recipients, and an unresponsive node to bypass, if any.
+/// Writes with the same route can share a batch.
 type Route = (Arc<Name>, Span, Option<NodeId>);
 
 impl QueuedWrite {
@@ -66,8 +68,8 @@ impl QueuedWrite {
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     waiting: Vec<QueuedWrite>,
-    /// Writes held back until the cluster network is in sync, because their recipients are unknown until
-    /// then.
+    /// Writes that are held back until the cluster's internal tables are in sync, because those tables say which peers
+    /// must receive the writes.
     early: Vec<QueuedWrite>,
     /// The approximate total size of the queued writes, in bytes. `last` is the size of the most recent write.
     bytes: usize,
@@ -149,7 +151,8 @@ impl Outbox {
         }
     }
 
-    /// Queues a peer's writes for the nodes in `span`, unless the same push was relayed recently.
+    /// Queues a peer's writes for forwarding to the nodes in the ID range `span`, unless this node has recently
+    /// forwarded the same message.
     pub(crate) fn relay(
         &mut self,
         env: &mut Env,
@@ -211,7 +214,8 @@ pub(crate) fn probe_streams(cx: &mut Context<'_>, network: &Name) -> usize {
     peers.len().min(MAX_PROBES)
 }
 
-/// Sends writes to some nodes, each with the span that it has to forward them to.
+/// Sends `writes` to the receiver of each hop, together with the range of node IDs to which that receiver must forward
+/// them.
 pub(crate) fn send_to_hops(
     cx: &mut Context<'_>,
     now: Now,
@@ -233,7 +237,8 @@ pub(crate) fn send_to_hops(
     }
 }
 
-/// Asks another node to deliver a push to a peer: only the path from here may be broken.
+/// Asks another node to forward pushed writes to the unresponsive peer `to`, because the fault may be only in the
+/// direct path from this node.
 pub(crate) fn relay_via_peer(cx: &mut Context<'_>, now: Now, to: NodeId, push: &Push) {
     let targets = cx.store.targets(cx.members, &push.network);
     let others =
@@ -246,8 +251,8 @@ pub(crate) fn relay_via_peer(cx: &mut Context<'_>, now: Now, to: NodeId, push: &
     cx.send_bytes(now, other, message, true);
 }
 
-/// Packs writes into batches. Writes under one manifest stay together, and unsigned writes fill frames. An
-/// oversized write gets its own batch.
+/// Packs writes into batches. Writes that are covered by the same signature (manifest) go into one batch. Unsigned
+/// writes fill batches of up to `room` bytes, and a larger unsigned write gets its own batch.
 fn pack_batches(writes: &[Unpacked], room: usize) -> Vec<Batch> {
     let new = |room| BatchBuilder::new(room).including(Include::WithoutKeys);
     let (mut batches, mut signed) = (Vec::new(), BTreeMap::new());

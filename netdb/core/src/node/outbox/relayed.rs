@@ -1,5 +1,5 @@
-//! Recently forwarded pushes. A push whose ack was lost or late arrives again, and each copy would go
-//! down the whole tree below this node.
+//! Remembers which push messages this node has recently forwarded. A push is retransmitted if its ack is lost or late,
+//! and without this cache every copy would be forwarded to all nodes below this node in the broadcast tree.
 
 use alloc::collections::{BTreeSet, VecDeque};
 use core::hash::{Hash, Hasher};
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn only_identical_pushes_are_duplicates_and_the_cache_is_bounded() {
+    fn the_cache_of_forwarded_writes_suppresses_only_identical_messages_and_is_bounded() {
         let (mut relayed_pushes, name) = (RelayedPushes::default(), Name::new("net").unwrap());
         let [from, other] = [2, 3].map(|n| NodeId([n; 16]));
         let (here, there) = (Span::all_but(from), Span::only(from));

@@ -1,8 +1,9 @@
-//! Audits: checking the local copy of an owner's rows against the inventory that the owner has signed.
+//! Audits check the local copy of a node's `Owner` rows against the inventory, a hash over all of those rows that the
+//! owning node has signed.
 //!
-//! A peer can't deliver overwritten writes, so it only claims that nothing is missing up to some sequence.
-//! The claim is accepted up to a sequence that the owner has signed, and then audited. If the peer withheld a
-//! row or sent a deleted one, this node compares its rows with the owner directly.
+//! A peer can't deliver writes that were overwritten, so it can only claim that nothing is missing up to some sequence
+//! number. The claim is accepted up to a sequence number that the owner has signed, and is then audited. If the peer
+//! withheld a row or sent a deleted row, this node compares its rows with the owner directly.
 
 use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 use core::time::Duration;
@@ -23,7 +24,8 @@ use crate::{
 /// The initial delay before an audit is repeated. It doubles up to [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// The maximum number of owners queried per round; the rest wait for [`INITIAL_BACKOFF`].
+/// The maximum number of nodes that are asked for their rows after one round of failed audits. The remaining audits are
+/// retried after [`INITIAL_BACKOFF`].
 const MAX_OWNERS_PER_ROUND: usize = 16;
 
 /// Writers whose audit has not passed yet, with the time of the next attempt and the backoff after it.
@@ -34,12 +36,14 @@ enum Outcome {
     /// No audit is needed: the writer was replaced or dropped, or has no manifest.
     Obsolete,
     Failed,
-    /// Writes are in flight, so the inventory and the replica are at different sequences.
+    /// The audit can't be decided yet, because writes are in flight: the owner's signed hash and the local rows reflect
+    /// different sequence numbers.
     Inconclusive,
 }
 
 impl Repair {
-    /// Audits a writer whose rows were changed on the basis of another node's claim.
+    /// Schedules a check of the local rows of `writer` against the hash that the writer has signed. Call this after
+    /// those rows were changed on the basis of another node's unverified claim.
     pub(crate) fn audit_soon(
         &mut self,
         env: &mut Env,
@@ -79,7 +83,8 @@ impl Repair {
         }
     }
 
-    /// Runs the audits that are due. Returns the writers that passed, and the live owners whose audit failed.
+    /// Runs the audits that are due, each of which checks a writer's rows against the hash that the writer signed.
+    /// Returns the writers that passed, and the live nodes whose rows failed the check.
     pub(crate) fn run_audits(
         &mut self,
         cx: &mut Context<'_>,
@@ -120,7 +125,8 @@ impl Repair {
 fn audit(replica: &Replica, writer: &Writer) -> Outcome {
     let digest = replica.digest();
     let mut writers = digest.writers_of(writer.node).map(|(other, _)| other);
-    // Skip the audit if the node has a later writer, because its rows gradually replace this writer's rows.
+    // Skip the audit if the same node has a newer writer ID, as after a restart. The newer writer's rows gradually
+    // replace this writer's rows, so the signed hash would not match.
     let is_replaced = writers.any(|other| other.lifetime == Lifetime::Owner && other > writer);
     let latest = digest.manifest(writer).filter(|_| !is_replaced && !digest.is_abandoned(writer));
     let Some(statement) = latest.map(|latest| latest.statement) else { return Outcome::Obsolete };

@@ -1,4 +1,5 @@
-//! Comparing networks with peers, and narrowing down the differences.
+//! Compares the local replica of each network with a peer's replica, and narrows any difference down to individual
+//! writes.
 
 use alloc::{collections::BTreeSet, sync::Arc, vec::Vec};
 use core::time::Duration;
@@ -65,8 +66,8 @@ impl Repair {
         at <= now.mono
     }
 
-    /// Picks a random peer: first those that returned from a partition, then those not compared with
-    /// lately, and unsuspected ones if there are any.
+    /// Picks a random peer to compare a network's replica with. Peers that have returned from a partition come first.
+    /// Otherwise, picks a peer that was not compared with recently, and avoids suspected peers if possible.
     fn pick_peer(&mut self, cx: &mut Context<'_>, name: &Name) -> Option<NodeId> {
         let returned_peers = core::mem::take(&mut self.networks.get_mut(name)?.returned_peers);
         if let Some(peer) = cx.env.pick(&returned_peers)
@@ -126,7 +127,7 @@ impl Repair {
         });
     }
 
-    /// Schedules a comparison after a write, once that has had time to arrive everywhere.
+    /// Schedules a comparison of replicas for when a new write should have reached every node.
     pub(crate) fn compare_after_write(&mut self, env: &mut Env, now: Now, name: &Name) {
         self.update_schedule(env, name, |schedule, config| schedule.record_write(now.mono, config));
     }
@@ -147,7 +148,8 @@ impl Repair {
         }
     }
 
-    /// Schedules a comparison soon, and another once writes have had time to arrive.
+    /// Schedules a comparison of the network's replica with a peer soon, and a second comparison once writes in transit
+    /// have had time to arrive.
     pub(crate) fn compare_soon(&mut self, env: &mut Env, now: Now, name: &Name) {
         self.update_schedule(env, name, |schedule, config| schedule.expedite(now.mono, config));
     }
@@ -166,7 +168,8 @@ impl Repair {
         }
     }
 
-    /// The new sync state of a network that is known to have no peers.
+    /// If it is certain that no peer is attached to the network, returns the sync state to give the local replica,
+    /// which has nothing to catch up with. Returns `None` if there may be peers, or if the state need not change.
     pub(crate) fn sync_if_alone(
         &self,
         cx: &mut Context<'_>,
@@ -249,8 +252,8 @@ impl Repair {
         }
     }
 
-    /// Pulls the writes that a peer's digest has and this node lacks. `silent` means that no further ranges
-    /// were sent to the peer.
+    /// Fetches the writes that the peer's summary (`theirs`) lists and that this node lacks. `silent` is `true` if this
+    /// node sent no reply that narrows the difference down further.
     pub(crate) fn pull_missing(
         &mut self,
         cx: &mut Context<'_>,
@@ -264,14 +267,14 @@ impl Repair {
         if !wants.is_empty() {
             self.pull(cx, now, from, name, PullWhat::Ranges(wants));
         } else if silent && !expects_repair(cx.store, now, name, theirs) {
-            // Neither side will fetch anything, yet the digests differ: compare the rows as well, in
-            // case they differ too.
+            // The two nodes' summaries of received writes (digests) differ, but neither node has anything to fetch.
+            // Compare the stored rows too, in case they differ.
             compare_stored_rows(cx, now, from, name);
         }
     }
 
-    /// Fetches a node's purged rows again when it returns with the same generation. Its node record was
-    /// purged too, so its writer in the cluster network is derived from `member`.
+    /// Fetches the rows of a failed node again if they were purged here and the node returns without having restarted.
+    /// The node's own record was purged too, so its writer ID in the cluster network is derived from `member`.
     pub(crate) fn refetch_purged_rows(&mut self, cx: &mut Context<'_>, now: Now, member: Member) {
         let Member { id: node, generation, .. } = member;
         let writer = Writer { node, lifetime: Lifetime::Owner, generation, attachment: 1 };
@@ -287,8 +290,8 @@ impl Repair {
         }
     }
 
-    /// Reactivates a writer whose node was considered gone. If its rows were dropped (after a long failure,
-    /// or while its attachment was unknown), they are fetched again.
+    /// Includes a writer in replica comparisons again after its node was considered gone. If the writer's rows were
+    /// dropped, after a long failure or while its network attachment was unknown, they are fetched again.
     pub(crate) fn reactivate_writer(
         &mut self,
         env: &mut Env,
@@ -340,8 +343,9 @@ fn missing_ranges(cx: &mut Context<'_>, now: Now, name: &Name, theirs: &[Reached
     theirs.iter().filter_map(want).collect()
 }
 
-/// Whether pulls will resolve a difference between the digests. That is the case if the peer is behind and will fetch
-/// the missing ranges, or if this node refused writes for lack of room and will fetch them later.
+/// Whether a difference between the local and the peer's summaries of received writes (digests) will be resolved
+/// without further action. That is the case if the peer is behind and will fetch the missing writes, or if this node
+/// refused writes for lack of room and will fetch them later.
 fn expects_repair(store: &Store, now: Now, name: &Name, theirs: &[Reached]) -> bool {
     let Some(network) = store.get(name) else { return false };
     let digest = network.replica.digest();
@@ -352,10 +356,11 @@ fn expects_repair(store: &Store, now: Now, name: &Name, theirs: &[Reached]) -> b
     theirs.iter().any(|r| behind(r) || network.refuses(now.mono, &r.writer))
 }
 
-/// Builds the first ranges to send when narrowing down a difference. `theirs` is the peer's hash over all items.
+/// Builds the first reply in the search for the items that differ from a peer's: hash ranges that the peer can compare
+/// with its own. `theirs` is the peer's hash over all items.
 fn initial_ranges<T: narrow::Item>(items: &[T], theirs: u64) -> Vec<Part<T>> {
-    // The comparison found a difference as of its cutoff time, so always send a range, even if the current hashes
-    // happen to be equal.
+    // Always send at least one range, even if the current hashes happen to be equal. The comparison did find a
+    // difference among the writes up to its cutoff time.
     let whole = Part { from: 0, through: u64::MAX, content: PartContent::Hash(theirs) };
     let parts = narrow::answer(items, alloc::vec![whole]).answer;
     if parts.is_empty() { alloc::vec![narrow::whole(items)] } else { parts }

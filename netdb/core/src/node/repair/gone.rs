@@ -1,9 +1,9 @@
-//! Deciding whether to accept a peer's report that a row is deleted, when no tombstone proves it.
+//! Decides whether to accept a peer's report that a row is deleted, when no tombstone proves the deletion.
 //!
-//! Tombstones expire, so a node that was away for longer learns of deletions from such reports. A row of a
-//! live owner is removed only if the owner confirms, and a row of an absent owner only if a second peer does.
-//! Any member may delete `Cluster` rows. From protocol version 6, only the owner's report removes a visible
-//! row, and other removals are [audited](super::audits).
+//! Tombstones expire, so a node that was away for longer than they last learns of deletions from such reports. A row
+//! whose owner is alive is removed only if the owner confirms the deletion. A row whose owner is absent is removed only
+//! if a second peer confirms it. Any member may delete `Cluster` rows. From protocol version 6, only the owner's report
+//! removes a visible row, and other removals are [audited](super::audits).
 
 use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 use core::time::Duration;
@@ -21,13 +21,15 @@ use crate::{
     wire::{Holding, Message, Part, PartContent},
 };
 
-/// After this time one peer's report is enough, because peers that were also away may never confirm it.
+/// How long to wait for a second peer to confirm a report that a row is deleted. After this time the single report is
+/// accepted, because peers that also missed the deletion may never confirm it.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long after an owner's failure to ignore peers' reports that its signed rows are deleted. The period is capped at
-/// half of `purge_failed_after`. After that, peers may have purged the rows, or purged a tombstone that this node never
-/// received.
+/// For this long after a node fails, peers' reports that its signed rows are deleted are ignored. The period is capped
+/// at half of `purge_failed_after`. Later reports are accepted, because by then peers may have purged the rows, or
+/// purged a tombstone that this node never received.
 const FAILED_OWNER_GRACE: Duration = Duration::from_secs(10 * 60);
-/// The maximum number of unconfirmed reports per network; further rows wait for the next comparison.
+/// The maximum number of rows per network that a peer has reported as deleted and that await confirmation. Reports
+/// about further rows are left for the next comparison.
 const MAX_GONE_REPORTS: usize = 4096;
 
 /// Rows of absent owners that only one peer has reported as deleted, with that peer and the time.
@@ -69,8 +71,8 @@ impl Repair {
             return if owner == cx.env.id { GoneVerdict::Keep } else { GoneVerdict::Ask(owner) };
         }
         if is_present {
-            // Ask the owner to confirm only rows of its current writer. It has no record of rows from its earlier
-            // generations and attachments.
+            // Ask the owning node to confirm the deletion only if it wrote the row in its current run and network
+            // attachment. The owner has no record of older rows, so those are removed without asking.
             let is_current = stream == Some(dot.writer);
             return if is_current { GoneVerdict::Ask(owner) } else { GoneVerdict::Remove };
         }
@@ -85,7 +87,7 @@ impl Repair {
             }
             Some(_) => GoneVerdict::Ask(witness),
             None => {
-                // Expire old reports that were never repeated.
+                // If the table is full, make room by discarding old deletion reports that no peer has confirmed.
                 if reports.len() >= MAX_GONE_REPORTS {
                     reports.retain(|_, (_, at)| now.mono < *at + CONFIRMATION_TIMEOUT * 2);
                 }
@@ -99,14 +101,15 @@ impl Repair {
     }
 }
 
-/// Whether only the owner's own report may remove its rows, because they are visible and signed.
+/// Whether the rows of `node` may be removed only when `node` itself reports them as deleted. That is the case if rows
+/// are signed, and the node is attached and has not failed.
 pub(crate) fn is_protected(members: &Membership, store: &Store, name: &Name, node: NodeId) -> bool {
     let state = members.node_state(name, node);
     store.is_signing() && state.is_some_and(|state| state != OwnerState::Failed)
 }
 
-/// Whether `writer` is a member's current, signing writer, and the member failed within
-/// [`FAILED_OWNER_GRACE`].
+/// Whether `writer` signs its rows and is the current writer of a member that failed less than [`FAILED_OWNER_GRACE`]
+/// ago.
 pub(crate) fn has_just_failed(
     env: &Env,
     members: &Membership,
@@ -141,7 +144,8 @@ pub(crate) fn confirm_deletions(
     cx.send(now, node, &Message::Held { network: name.clone(), parts });
 }
 
-/// Whether `dot` could identify a newer write to the row of `entry`, which must be a signed `Owner` row.
+/// Whether the write ID `dot` could belong to a newer write of the same row as `entry`. This requires that `entry` is a
+/// signed `Owner` row, and that `dot` is a later write by the row's owner.
 pub(crate) fn is_later_write(dot: &Dot, entry: &Entry) -> bool {
     entry.is_signed() && entry.owner() == Some(dot.writer.node) && *dot > entry.dot
 }

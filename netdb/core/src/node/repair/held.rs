@@ -1,4 +1,4 @@
-//! Narrowing down a difference in held rows with a peer, and repairing each row that differs.
+//! Finds the stored rows that differ between this node and a peer, and repairs each of those rows.
 
 use alloc::{sync::Arc, vec::Vec};
 
@@ -24,13 +24,15 @@ use crate::{
     wire::{Content, Gone, Holding, Message, Part, PartContent, PullWhat, Unpacked},
 };
 
-/// The maximum number of tombstones beyond a sequence gap that are sent in one response.
+/// The maximum number of tombstones that one response sends directly, because they were received out of order and the
+/// peer would not fetch them itself.
 const MAX_TOMBSTONES_PAST_GAP: usize = 64;
 
-/// Ranges of rows, and whether their stamps and values are compared too.
+/// Ranges of rows to compare with a peer, and whether the comparison also covers the rows' timestamps and values.
 type Parts = (Vec<Part<Content>>, bool);
 
-/// The actions for rows that only the peer holds.
+/// What to do about the rows that the peer holds and this node doesn't: report them as deleted, fetch them, or send
+/// their tombstones.
 struct Repairs {
     gone: Vec<Gone>,
     forgotten: Vec<Gone>,
@@ -65,8 +67,8 @@ impl Repair {
         let in_full = parts.iter().all(|part| matches!(part.content, PartContent::Hash(_)));
         let found = narrow::answer(&sync::contents(replica, by_content), parts);
         if in_full && found.answer.is_empty() {
-            // The digests differ, but the rows are the same, because one side retired a finished writer before the
-            // other. Report the replicas as equal.
+            // The stored rows are the same. The summaries of received writes (digests) differ only because one side
+            // dropped a finished writer from its summary before the other side did. Report the replicas as equal.
             let same = alloc::vec![(name.clone(), network.is_fully_synced())];
             cx.send(now, from, &Message::Same(same));
             return;
@@ -126,7 +128,8 @@ fn plan_repairs(
             forgotten.push(Gone { dot, by: None });
             continue;
         }
-        // The write was received here but is not held, so it was deleted or overwritten.
+        // This node received the peer's write earlier but doesn't store it any more, so the write was deleted or
+        // overwritten.
         let Some(standing) = replica.standing(place) else {
             gone.push(Gone { dot, by: None });
             continue;
@@ -136,17 +139,17 @@ fn plan_repairs(
             && !standing.is_tombstone()
             && standing.dot < dot
         {
-            // The digest marks this newer write as received, but the stored row is older. A peer withheld the write, so
-            // fetch it.
+            // The peer's write is recorded here as received, yet the stored row is older than that write. Some peer
+            // must have withheld the write, so fetch it.
             wanted.push(dot);
             continue;
         }
         if Clock::is_recent(settled_before, standing.at) {
-            // The newer write is probably still in flight to the peer.
+            // The local row is newer and was written recently, so it is probably still in transit to the peer. Skip it.
             continue;
         }
-        // A digest doesn't cover writes beyond a sequence gap, so the peer would never fetch such a tombstone. Send it
-        // directly.
+        // If the local tombstone was received out of order, after a missing write, this node's summary of received
+        // writes (digest) doesn't list it. The peer would then never fetch the tombstone, so send it directly.
         let counted = standing.dot.sequence <= replica.digest().contiguous(&standing.dot.writer);
         if counted || !standing.is_tombstone() {
             gone.push(Gone { dot, by: Some(standing.dot) });
@@ -175,7 +178,8 @@ pub(super) fn send_held(
     cx.send(now, to, &message);
 }
 
-/// Compares all held rows, because tombstones may have been purged.
+/// Starts comparing all stored rows of a network with `peer`. This finds deletions whose tombstones were already
+/// purged.
 pub(crate) fn compare_stored_rows(cx: &mut Context<'_>, now: Now, peer: NodeId, name: &Name) {
     let Some(network) = cx.store.get(name) else { return };
     let content = PartContent::Hash(network.replica.hash());

@@ -37,7 +37,7 @@ pub(crate) struct Repair {
     networks: BTreeMap<Arc<Name>, NetworkRepair>,
     /// The ID of the most recent pull.
     last_pull_id: u64,
-    /// The end of the period after start-up in which a stored peer may still respond.
+    /// The end of the start-up period in which this node still waits for a response from the peers stored on its disk.
     boot_until: Time,
 }
 
@@ -53,9 +53,10 @@ struct NetworkRepair {
     pull: Option<PullState>,
     /// Whether the last pull timed out. The next pull is then requested on a stream.
     pull_timed_out: bool,
-    /// When to request the writes in sequence gaps, and from which peer.
+    /// When to request the writes that were skipped in a writer's sequence, and from which peer.
     gap: Option<(Time, NodeId)>,
-    /// Gaps are not requested before this time, because bulk pushes are arriving.
+    /// Missing writes are not requested before this time, because large batches of writes are arriving and may contain
+    /// them.
     gaps_wait_until: Time,
     audits: Audits,
     gone_reports: GoneReports,

@@ -23,17 +23,19 @@ use crate::{
 
 /// How long a pull waits for its next chunk before it is cancelled.
 const PULL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of ranges or dots in one pull; the next comparison finds the rest.
+/// The maximum number of sequence ranges or individual writes that one pull requests. The next comparison finds the
+/// rest.
 const MAX_WANTS: usize = 8192;
-/// The maximum number of writers that the chunks of one pull may mention.
+/// The maximum number of distinct writers that a peer may list in all its responses (chunks) to one request for rows.
 const MAX_WRITERS: usize = 1 << 17;
 /// The maximum number of writers whose gaps are requested in one pull.
 const MAX_GAPS: usize = 64;
-/// How long after a bulk push gaps are not requested. Packets overtake stream messages, so the missing
-/// writes are probably on their way.
+/// How long to wait after a large batch of writes arrives on a stream before requesting missing writes. UDP packets
+/// overtake stream messages, so the missing writes are probably still in transit on the stream.
 const GAP_DELAY_AFTER_BULK: Duration = Duration::from_millis(200);
 
-/// The contribution of one merged chunk to the [`PullState`].
+/// What one received batch of rows (a chunk) adds to the [`PullState`] of the running transfer, after its rows were
+/// merged.
 #[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(crate) struct ChunkSummary {
     pub(crate) complete: Vec<Reached>,
@@ -48,9 +50,10 @@ pub(crate) struct ChunkSummary {
 /// The work that remains after a completed pull.
 pub(crate) struct PullOutcome {
     pub(crate) from: NodeId,
-    /// The nodes whose writers may have advanced.
+    /// The nodes for which the pull may have recorded more writes as received.
     pub(crate) nodes: BTreeSet<NodeId>,
-    /// Whether the held rows may still differ, because tombstones were purged or writes refused.
+    /// Whether the stored rows must still be compared with the peer's, because tombstones were purged or this node
+    /// refused some writes.
     pub(crate) compare_rows: bool,
     /// If the peer's entire replica was fetched: whether the peer was in sync itself.
     pub(crate) peer_is_synced: Option<bool>,
@@ -66,11 +69,14 @@ pub(crate) struct PullState {
     pub(super) deadline: Time,
     /// Whether the peer's entire replica was requested.
     pub(super) all: bool,
-    /// The ID of the peer's replica, known after the first chunk.
+    /// Identifies the peer's replica, so that this node notices if the peer recreates it during the transfer. `None`
+    /// until the first batch of rows has arrived.
     copy: Option<u64>,
-    /// The sequence number per writer to record as received once all chunks have arrived.
+    /// For each writer, the sequence number up to which its writes are recorded as received once the whole transfer has
+    /// arrived.
     complete: BTreeMap<Writer, u64>,
-    /// The latest manifest received for each writer, which proves its progress.
+    /// The latest signed statement (manifest) received for each writer, which proves how many writes that writer has
+    /// made.
     manifests: BTreeMap<Writer, Arc<Manifest>>,
     /// Writers with rows that were rejected.
     skipped: BTreeSet<Writer>,
@@ -143,8 +149,9 @@ impl Repair {
         self.last_pull_id += 1;
         let id = self.last_pull_id;
         let message = Message::Pull(Pull { network: name.clone(), id, what });
-        // The request opens a stream if the peer may be unable to open one for its answer: the peer is not known as
-        // admitted, or a firewall blocks incoming connections.
+        // Send the request on a stream if the peer may be unable to open a stream for its response. That can happen if
+        // the peer is not known to be a member, or if the last pull timed out because a firewall blocks incoming
+        // connections.
         let network = self.networks.get_mut(name);
         let timed_out = network.is_some_and(|network| mem::take(&mut network.pull_timed_out));
         let sent = if cx.members.admits(peer) && !timed_out {
@@ -191,8 +198,9 @@ impl Repair {
             summary;
         let state = self.networks.get_mut(name)?;
         let pull = state.pull.as_mut()?;
-        // In a full pull of unsigned rows, use only the writer progress in the first chunk. A repeated first chunk may
-        // claim later writes, but those may belong to rows that the pull has already passed.
+        // When fetching a whole replica of unsigned rows, take each writer's last sequence number only from the first
+        // chunk. If the first chunk is sent again, it may claim later writes to rows that the transfer has already
+        // passed, and those writes would be missed.
         if !pull.all || store.is_signing() || pull.complete.is_empty() {
             for Reached { writer, contiguous } in complete {
                 let reached = pull.complete.entry(writer).or_default();
@@ -232,7 +240,8 @@ impl Repair {
             return false;
         };
         if *pull.copy.get_or_insert(copy) != copy {
-            // The peer has recreated its replica, so the chunks are inconsistent.
+            // Cancel the pull. The peer has recreated its replica during the transfer, so the chunks come from two
+            // different replicas.
             self.drop_pull(cx.env, now, name, id);
             return false;
         }
@@ -254,7 +263,8 @@ impl Repair {
         }
     }
 
-    /// Advances the digest by the progress that a completed pull has delivered.
+    /// After a pull has completed, records each writer's writes as received up to the sequence number that the peer
+    /// reported.
     pub(crate) fn apply_progress(
         &mut self,
         cx: &mut Context<'_>,
@@ -271,7 +281,7 @@ impl Repair {
             {
                 continue;
             }
-            // If some of the pull's writes were refused, it does not complete their writer.
+            // If this node refused some of the writer's writes, don't record the writer's sequence numbers as received.
             if cx.store.get(name).is_some_and(|network| network.refuses(now.mono, writer)) {
                 refused = true;
                 continue;
@@ -285,13 +295,15 @@ impl Repair {
             nodes,
             compare_rows: pull.purged || refused,
             peer_is_synced: is_full_copy.then_some(!pull.peer_unsynced),
-            // A peer that claims writes but delivers none must not monopolise this node's comparisons.
+            // Compare again only if the pull achieved something. Otherwise, a peer that claims to have writes but
+            // delivers none could keep this node comparing with it forever.
             compare_again: has_new_writes || is_full_copy || !cx.store.is_signing(),
         }
     }
 
-    /// Accepts a peer's claim that a writer is complete up to a sequence, capped at the sequence that the
-    /// writer has signed. Returns whether the digest advanced.
+    /// Accepts a peer's claim that it has delivered all writes of a writer up to the sequence number `claimed`. The
+    /// claim is capped at the last sequence number that the writer has signed. Returns whether more writes were
+    /// recorded as received.
     fn accept_progress(
         &mut self,
         cx: &mut Context<'_>,
@@ -350,8 +362,8 @@ impl Repair {
         }
     }
 
-    /// If any `fresh` write arrived beyond a sequence gap, schedules a request to its sender for the missing
-    /// writes.
+    /// If any of the newly received (`fresh`) writes skips a sequence number, schedules a request to the sender `from`
+    /// for the missing writes.
     pub(crate) fn schedule_gap_pull(
         &mut self,
         env: &mut Env,
