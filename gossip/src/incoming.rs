@@ -162,7 +162,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_inbox_alternates_between_packets_and_stream_events_and_ends_when_both_queues_close() {
+    async fn the_inbox_alternates_between_packets_and_stream_events_and_ends_when_both_queues_close()
+     {
         let (channels, mut inbox) = channels(8, 8);
         for n in 0..4 {
             channels.packets.try_send((([127, 0, 0, 1], n).into(), Vec::new())).unwrap();

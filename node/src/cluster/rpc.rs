@@ -119,7 +119,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn querying_many_hosts_keeps_the_concurrency_limit_and_result_order_if_one_host_is_slow() {
+    async fn querying_many_hosts_keeps_the_concurrency_limit_and_result_order_if_one_host_is_slow()
+    {
         let (running, peak, last_started) = (Cell::new(0), Cell::new(0), Notify::new());
         let ask = async |target: u8| {
             running.set(running.get() + 1);

@@ -56,7 +56,11 @@ pub(crate) fn knock(from: &Path, to: &str) {
 
 #[test]
 fn policy_rules_added_by_command_are_validated_limited_in_number_and_removable() {
-    let Some(site) = Site::new("policy_rules_added_by_command_are_validated_limited_in_number_and_removable", 1) else { return };
+    let Some(site) =
+        Site::new("policy_rules_added_by_command_are_validated_limited_in_number_and_removable", 1)
+    else {
+        return;
+    };
     site.daemons[0].create("bridge", "local", false);
     let many = (1..=1025).map(|port| format!("lan:{port}")).collect::<Vec<_>>().join(" ");
     let long = |len| format!("policy egress web db {}.org", "a".repeat(len));
@@ -103,7 +107,8 @@ fn policy_rules_added_by_command_are_validated_limited_in_number_and_removable()
 
 #[test]
 fn invalid_policy_rules_fail_an_attach_and_block_traffic_if_set_on_a_running_container() {
-    let test = "invalid_policy_rules_fail_an_attach_and_block_traffic_if_set_on_a_running_container";
+    let test =
+        "invalid_policy_rules_fail_an_attach_and_block_traffic_if_set_on_a_running_container";
     let Some(site) = Site::new(test, 1) else { return };
     let (daemon, unused) = (&site.daemons[0], site.lab.namespace("unused"));
     daemon.create("bridge", "local", false);
@@ -135,7 +140,8 @@ fn invalid_policy_rules_fail_an_attach_and_block_traffic_if_set_on_a_running_con
 
 #[test]
 fn denial_counts_cover_all_hosts_and_an_endpoint_moved_off_a_stopped_host_keeps_its_rules() {
-    let test = "denial_counts_cover_all_hosts_and_an_endpoint_moved_off_a_stopped_host_keeps_its_rules";
+    let test =
+        "denial_counts_cover_all_hosts_and_an_endpoint_moved_off_a_stopped_host_keeps_its_rules";
     let Some(mut site) = Site::new(test, 2) else { return };
     run(&site, 0, "network create --isolate shop", 0, &[]);
     until_known(&site.daemons, "shop");
@@ -165,7 +171,11 @@ fn denial_counts_cover_all_hosts_and_an_endpoint_moved_off_a_stopped_host_keeps_
 
 #[test]
 fn the_why_command_names_the_denying_rules_and_suggests_a_label() {
-    let Some(mut site) = Site::new("the_why_command_names_the_denying_rules_and_suggests_a_label", 1) else { return };
+    let Some(mut site) =
+        Site::new("the_why_command_names_the_denying_rules_and_suggests_a_label", 1)
+    else {
+        return;
+    };
     site.daemons[0].stop();
     site.daemons[0].set("NETNODE_DNS_RESOLVERS", "192.0.2.2");
     site.daemons[0].start();

@@ -135,7 +135,11 @@ fn connects(sandbox: &Path, address: IpAddr, port: u16) -> bool {
 
 #[test]
 fn dns_queries_denied_by_egress_rules_are_not_forwarded_upstream() {
-    let Some((lab, daemon, upstream)) = site("dns_queries_denied_by_egress_rules_are_not_forwarded_upstream") else { return };
+    let Some((lab, daemon, upstream)) =
+        site("dns_queries_denied_by_egress_rules_are_not_forwarded_upstream")
+    else {
+        return;
+    };
     let open = lab.namespace("open");
     daemon.attach("web", "open", &open);
     assert_eq!(status(&open, "cached.example"), "NOERROR");
@@ -182,7 +186,11 @@ fn resolvers_try_the_next_search_domain_after_egress_rules_deny_a_name() {
 
 #[test]
 fn dns_queries_wait_until_the_containers_egress_rules_are_known() {
-    let Some((lab, daemon, upstream)) = site("dns_queries_wait_until_the_containers_egress_rules_are_known") else { return };
+    let Some((lab, daemon, upstream)) =
+        site("dns_queries_wait_until_the_containers_egress_rules_are_known")
+    else {
+        return;
+    };
     let job = lab.namespace("job");
     attach(&daemon, "job", &job, EndpointPolicy { pending: true, ..EndpointPolicy::default() });
     let queries = ["api.example", "other.example"].map(|name| send(&job, 53, name));
@@ -196,7 +204,9 @@ fn dns_queries_wait_until_the_containers_egress_rules_are_known() {
 
 #[test]
 fn resolving_an_allowed_domain_permits_egress_to_its_addresses() {
-    let Some((lab, mut daemon, _upstream)) = site("resolving_an_allowed_domain_permits_egress_to_its_addresses") else {
+    let Some((lab, mut daemon, _upstream)) =
+        site("resolving_an_allowed_domain_permits_egress_to_its_addresses")
+    else {
         return;
     };
     let listen =
@@ -228,7 +238,11 @@ fn resolving_an_allowed_domain_permits_egress_to_its_addresses() {
 
 #[test]
 fn dns_lookups_refresh_allowed_egress_addresses_and_a_full_set_evicts_the_oldest() {
-    let Some((lab, daemon, _upstream)) = site("dns_lookups_refresh_allowed_egress_addresses_and_a_full_set_evicts_the_oldest") else { return };
+    let Some((lab, daemon, _upstream)) =
+        site("dns_lookups_refresh_allowed_egress_addresses_and_a_full_set_evicts_the_oldest")
+    else {
+        return;
+    };
     let (job, host) = (lab.namespace("job"), &lab.hosts[0].namespace);
     attach(&daemon, "job", &job, egress("*.many.example"));
     let resolve = |n: usize| assert_eq!(status(&job, &format!("{n}.many.example")), "NOERROR");
@@ -251,7 +265,9 @@ fn dns_lookups_refresh_allowed_egress_addresses_and_a_full_set_evicts_the_oldest
 
 #[test]
 fn a_container_cannot_bypass_its_egress_rules_through_dockers_resolver() {
-    let Some((lab, mut daemon, _upstream)) = site("a_container_cannot_bypass_its_egress_rules_through_dockers_resolver") else {
+    let Some((lab, mut daemon, _upstream)) =
+        site("a_container_cannot_bypass_its_egress_rules_through_dockers_resolver")
+    else {
         return;
     };
     let job = lab.namespace("job");

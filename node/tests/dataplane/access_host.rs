@@ -97,7 +97,10 @@ pub(crate) fn plug_into_docker(host: &Path, sandbox: &Path, number: u8) {
 
 #[test]
 fn egress_rules_distinguish_internet_lan_and_host_and_denials_are_counted() {
-    let Some(site) = site("egress_rules_distinguish_internet_lan_and_host_and_denials_are_counted") else { return };
+    let Some(site) = site("egress_rules_distinguish_internet_lan_and_host_and_denials_are_counted")
+    else {
+        return;
+    };
     let (job, endpoint) = start(&site, egress("any"));
     until("IPv6 is ready", || call(&job, INTERNET_V6).is_ok());
     let mut running = call(&job, LAN).unwrap();
@@ -131,7 +134,9 @@ fn egress_rules_distinguish_internet_lan_and_host_and_denials_are_counted() {
 
 #[test]
 fn a_connection_survives_expiry_of_its_dns_answer_but_not_removal_of_its_egress_rule() {
-    let Some(site) = site("a_connection_survives_expiry_of_its_dns_answer_but_not_removal_of_its_egress_rule") else {
+    let Some(site) =
+        site("a_connection_survives_expiry_of_its_dns_answer_but_not_removal_of_its_egress_rule")
+    else {
         return;
     };
     let (job, endpoint) = start(&site, egress("example.org:81"));
@@ -150,7 +155,10 @@ fn a_connection_survives_expiry_of_its_dns_answer_but_not_removal_of_its_egress_
 
 #[test]
 fn allow_rules_restrict_a_published_port_to_clients_in_the_listed_subnets() {
-    let Some(site) = site("allow_rules_restrict_a_published_port_to_clients_in_the_listed_subnets") else { return };
+    let Some(site) = site("allow_rules_restrict_a_published_port_to_clients_in_the_listed_subnets")
+    else {
+        return;
+    };
     let allow =
         |rules: &str| EndpointPolicy { allow: Some(rules.into()), ..EndpointPolicy::default() };
     let (job, endpoint) = start(&site, allow("proxy"));
@@ -172,7 +180,9 @@ fn allow_rules_restrict_a_published_port_to_clients_in_the_listed_subnets() {
 
 #[test]
 fn a_restricted_docker_container_is_blocked_until_its_gateway_bridge_port_is_known() {
-    let Some(mut site) = site("a_restricted_docker_container_is_blocked_until_its_gateway_bridge_port_is_known") else {
+    let Some(mut site) =
+        site("a_restricted_docker_container_is_blocked_until_its_gateway_bridge_port_is_known")
+    else {
         return;
     };
     let host = site.host(0).to_owned();
@@ -228,7 +238,9 @@ fn a_restricted_docker_container_is_blocked_until_its_gateway_bridge_port_is_kno
 
 #[test]
 fn a_failed_interface_hand_over_to_docker_is_reported_and_blocks_only_that_container() {
-    let Some(site) = site("a_failed_interface_hand_over_to_docker_is_reported_and_blocks_only_that_container") else {
+    let Some(site) =
+        site("a_failed_interface_hand_over_to_docker_is_reported_and_blocks_only_that_container")
+    else {
         return;
     };
     let (host, daemon) = (site.host(0), &site.daemons[0]);

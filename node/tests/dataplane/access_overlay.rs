@@ -78,7 +78,12 @@ fn nft(daemon: &Daemon, command: &str) -> String {
 
 #[test]
 fn changing_a_clients_service_or_a_servers_policy_also_affects_established_flows() {
-    let Some(lab) = Lab::new("changing_a_clients_service_or_a_servers_policy_also_affects_established_flows", 2) else { return };
+    let Some(lab) = Lab::new(
+        "changing_a_clients_service_or_a_servers_policy_also_affects_established_flows",
+        2,
+    ) else {
+        return;
+    };
     let daemons = cluster(&lab, 2);
     let service = "a-service-with-a-long-name";
     let db = Container::start(&lab, &daemons[0], "db", allowing(&format!("{service}:80/udp, app")));
@@ -109,7 +114,11 @@ fn changing_a_clients_service_or_a_servers_policy_also_affects_established_flows
 
 #[test]
 fn network_policies_block_neither_allowed_vip_traffic_nor_doctors_tunnel_probes() {
-    let Some(lab) = Lab::new("network_policies_block_neither_allowed_vip_traffic_nor_doctors_tunnel_probes", 2) else { return };
+    let Some(lab) =
+        Lab::new("network_policies_block_neither_allowed_vip_traffic_nor_doctors_tunnel_probes", 2)
+    else {
+        return;
+    };
     let daemons = cluster(&lab, 2);
     let (daemon, netns) = (&daemons[0], lab.namespace("backend"));
     let service =
@@ -171,7 +180,11 @@ fn address_spoofing_is_blocked_even_on_hosts_whose_own_endpoints_have_no_policy(
 
 #[test]
 fn an_endpoint_is_disconnected_while_its_policy_rules_cannot_be_installed() {
-    let Some(lab) = Lab::new("an_endpoint_is_disconnected_while_its_policy_rules_cannot_be_installed", 1) else { return };
+    let Some(lab) =
+        Lab::new("an_endpoint_is_disconnected_while_its_policy_rules_cannot_be_installed", 1)
+    else {
+        return;
+    };
     let daemons = cluster(&lab, 1);
     let daemon = &daemons[0];
     let [app, db] =

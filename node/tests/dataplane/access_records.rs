@@ -30,7 +30,8 @@ fn until_denied(site: &Site, line: &str, mut attempt: impl FnMut()) {
 
 #[test]
 fn denied_overlay_published_and_egress_connections_are_listed_with_client_server_and_port() {
-    let test = "denied_overlay_published_and_egress_connections_are_listed_with_client_server_and_port";
+    let test =
+        "denied_overlay_published_and_egress_connections_are_listed_with_client_server_and_port";
     let Some(site) = Site::new(test, 2) else { return };
     let client = attach(&site, 0, "app-1", "-n web --service app --egress lan:80");
     attach(&site, 1, "db", "-n web -p 8080:80 --allow app:80 --allow 198.51.100.0/24:80");
@@ -57,7 +58,11 @@ fn denied_overlay_published_and_egress_connections_are_listed_with_client_server
 
 #[test]
 fn a_denied_dns_query_is_counted_and_listed_without_control_characters() {
-    let Some(site) = Site::new("a_denied_dns_query_is_counted_and_listed_without_control_characters", 1) else { return };
+    let Some(site) =
+        Site::new("a_denied_dns_query_is_counted_and_listed_without_control_characters", 1)
+    else {
+        return;
+    };
     let job = attach(&site, 0, "job", "-n web --egress none");
     let mut query = netdb_tests::dns::question(1, "abcdef.example");
     query[13..19].copy_from_slice(b"\x1b[2J\n\t");
@@ -157,7 +162,11 @@ fn policy_learning_expires_and_removes_its_nftables_table_from_the_container() {
 
 #[test]
 fn policy_rules_are_restored_after_nft_flush_ruleset_and_an_event_is_recorded() {
-    let Some(site) = Site::new("policy_rules_are_restored_after_nft_flush_ruleset_and_an_event_is_recorded", 1) else { return };
+    let Some(site) =
+        Site::new("policy_rules_are_restored_after_nft_flush_ruleset_and_an_event_is_recorded", 1)
+    else {
+        return;
+    };
     let job = attach(&site, 0, "job", "-n web --egress lan:81");
     let is_recorded = || run(&site, 0, "events --since 1h", 0, &[]).contains("nft flush ruleset");
     assert!(!is_recorded());

@@ -49,14 +49,22 @@ const RULE_PORTS: [&str; 8] =
 
 #[test]
 fn the_kernel_enforces_random_policies_exactly_as_the_reference_model_predicts() {
-    run("the_kernel_enforces_random_policies_exactly_as_the_reference_model_predicts", 4, few_or_many(6, 80));
+    run(
+        "the_kernel_enforces_random_policies_exactly_as_the_reference_model_predicts",
+        4,
+        few_or_many(6, 80),
+    );
 }
 
 /// Runs few enough containers and rounds for the slow virtual machine, which is needed to test a kernel with
 /// `nf_conntrack_bridge`.
 #[test]
 fn a_small_table_of_test_connections_is_filtered_as_the_policy_model_predicts() {
-    run("a_small_table_of_test_connections_is_filtered_as_the_policy_model_predicts", 3, few_or_many(2, 6));
+    run(
+        "a_small_table_of_test_connections_is_filtered_as_the_policy_model_predicts",
+        3,
+        few_or_many(2, 6),
+    );
 }
 
 fn run(test: &str, containers: u16, rounds: usize) {

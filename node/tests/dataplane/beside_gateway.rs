@@ -88,7 +88,9 @@ fn link_addresses(sandbox: &Path) -> Vec<IpAddr> {
 
 #[test]
 fn a_container_interface_added_only_for_published_ports_sends_nothing_but_replies() {
-    let Some(site) = site("a_container_interface_added_only_for_published_ports_sends_nothing_but_replies") else {
+    let Some(site) =
+        site("a_container_interface_added_only_for_published_ports_sends_nothing_but_replies")
+    else {
         return;
     };
     let sandbox = site.sandbox("app");
@@ -171,7 +173,9 @@ fn a_containers_gateway_interface_has_no_carrier_until_its_policy_rules_are_inst
 
 #[test]
 fn a_pre_created_gateway_interface_is_removed_if_the_container_fails_to_start() {
-    let Some(site) = site("a_pre_created_gateway_interface_is_removed_if_the_container_fails_to_start") else {
+    let Some(site) =
+        site("a_pre_created_gateway_interface_is_removed_if_the_container_fails_to_start")
+    else {
         return;
     };
     let (sandbox, daemon) = (site.sandbox("app"), &site.daemons[0]);

@@ -23,7 +23,11 @@ const CYCLES: (usize, usize) = (50, 1_000);
 
 #[test]
 fn many_endpoints_on_one_host_are_reachable_and_have_distinct_addresses() {
-    let Some(lab) = Lab::new("many_endpoints_on_one_host_are_reachable_and_have_distinct_addresses", 2) else { return };
+    let Some(lab) =
+        Lab::new("many_endpoints_on_one_host_are_reachable_and_have_distinct_addresses", 2)
+    else {
+        return;
+    };
     let mut daemons = cluster(&lab, 2);
     let elsewhere = lab.namespace("elsewhere");
     daemons[1].attach("web", "elsewhere", &elsewhere);

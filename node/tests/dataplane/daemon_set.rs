@@ -126,7 +126,11 @@ fn dns_queries_are_answered_throughout_a_rolling_update() {
 
 #[test]
 fn the_old_daemonset_pod_runs_the_daemon_again_after_a_failed_rolling_update() {
-    let Some(lab) = Lab::new("the_old_daemonset_pod_runs_the_daemon_again_after_a_failed_rolling_update", 1) else { return };
+    let Some(lab) =
+        Lab::new("the_old_daemonset_pod_runs_the_daemon_again_after_a_failed_rolling_update", 1)
+    else {
+        return;
+    };
     let mut daemon = cluster(&lab, 1).remove(0);
     daemon.kill();
     let old = Container::start(&daemon, &lab, &[], &[]);
@@ -165,7 +169,8 @@ fn the_liveness_probe_fails_only_if_the_daemon_hangs() {
 
 #[test]
 fn a_handwritten_cni_configuration_stays_in_effect_until_it_is_removed() {
-    let Some(lab) = Lab::new("a_handwritten_cni_configuration_stays_in_effect_until_it_is_removed", 1)
+    let Some(lab) =
+        Lab::new("a_handwritten_cni_configuration_stays_in_effect_until_it_is_removed", 1)
     else {
         return;
     };
@@ -182,7 +187,9 @@ fn a_handwritten_cni_configuration_stays_in_effect_until_it_is_removed() {
 
 #[test]
 fn a_pod_subnet_conflict_error_names_the_kubernetes_manifest_variable_to_change() {
-    let Some(lab) = Lab::new("a_pod_subnet_conflict_error_names_the_kubernetes_manifest_variable_to_change", 1) else {
+    let Some(lab) =
+        Lab::new("a_pod_subnet_conflict_error_names_the_kubernetes_manifest_variable_to_change", 1)
+    else {
         return;
     };
     let mut daemon = cluster(&lab, 1).remove(0);

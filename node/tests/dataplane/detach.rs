@@ -49,7 +49,11 @@ fn leaked(
 
 #[test]
 fn a_hosts_last_container_cannot_forge_packets_while_it_is_being_detached() {
-    let Some(site) = Site::new("a_hosts_last_container_cannot_forge_packets_while_it_is_being_detached", 1) else { return };
+    let Some(site) =
+        Site::new("a_hosts_last_container_cannot_forge_packets_while_it_is_being_detached", 1)
+    else {
+        return;
+    };
     site.daemons[0].create("bridge", "side", false);
     for network in ["web", "side"] {
         let container = site.lab.namespace(network);
@@ -61,7 +65,11 @@ fn a_hosts_last_container_cannot_forge_packets_while_it_is_being_detached() {
 
 #[test]
 fn a_hosts_last_container_receives_no_forged_frames_while_it_is_being_detached() {
-    let Some(site) = Site::new("a_hosts_last_container_receives_no_forged_frames_while_it_is_being_detached", 1) else { return };
+    let Some(site) =
+        Site::new("a_hosts_last_container_receives_no_forged_frames_while_it_is_being_detached", 1)
+    else {
+        return;
+    };
     let (daemon, container) = (&site.daemons[0], site.lab.namespace("last"));
     let endpoint = daemon.attach("web", "last", &container);
     let frame = attacks::frame(attacks::vni(daemon, "web"), &endpoint, VXLAN_PORT, &[0; 8]);
@@ -70,7 +78,11 @@ fn a_hosts_last_container_receives_no_forged_frames_while_it_is_being_detached()
 
 #[test]
 fn a_routed_container_is_unreachable_from_the_lan_while_it_is_being_detached() {
-    let Some(site) = Site::new("a_routed_container_is_unreachable_from_the_lan_while_it_is_being_detached", 1) else { return };
+    let Some(site) =
+        Site::new("a_routed_container_is_unreachable_from_the_lan_while_it_is_being_detached", 1)
+    else {
+        return;
+    };
     run(&site, &["network", "create", "-o", "routed=true", "pods"]);
     let container = site.lab.namespace("last");
     let address = addresses(&site.daemons[0].attach("pods", "last", &container))[0];

@@ -173,7 +173,10 @@ fn check_life_cycle(daemon: &mut Daemon, sandbox: &Path) {
 
 #[test]
 fn names_resolve_without_socket_owned_nftables_tables() {
-    let Some((lab, mut daemon)) = start("names_resolve_without_socket_owned_nftables_tables") else { return };
+    let Some((lab, mut daemon)) = start("names_resolve_without_socket_owned_nftables_tables")
+    else {
+        return;
+    };
     let sandbox = lab.namespace("one");
     by_hand(&sandbox, PREVENT_OWNED_TABLE);
     check_life_cycle(&mut daemon, &sandbox);
@@ -220,7 +223,11 @@ fn the_fallback_dns_redirect_is_repaired_and_yields_to_docker_when_netnode_dies(
 
 #[test]
 fn an_endpoint_is_reported_as_degraded_if_the_kernel_rejects_its_dns_redirect() {
-    let Some(lab) = Lab::new("an_endpoint_is_reported_as_degraded_if_the_kernel_rejects_its_dns_redirect", 1) else { return };
+    let Some(lab) =
+        Lab::new("an_endpoint_is_reported_as_degraded_if_the_kernel_rejects_its_dns_redirect", 1)
+    else {
+        return;
+    };
     // Make the DNS server listen on IPv6, for which the port 53 redirect has no fallback method.
     let daemon = members_with(&lab, &[[("NETNODE_DNS_LISTEN", "[::1]:53")]]).remove(0);
     daemon.create("overlay", "web", false);

@@ -27,7 +27,11 @@ fn open_and_close_socket() {
 
 #[test]
 fn the_dns_redirect_is_not_removed_when_unrelated_netlink_sockets_close() {
-    let Some(lab) = Lab::new("the_dns_redirect_is_not_removed_when_unrelated_netlink_sockets_close", 1) else { return };
+    let Some(lab) =
+        Lab::new("the_dns_redirect_is_not_removed_when_unrelated_netlink_sockets_close", 1)
+    else {
+        return;
+    };
     let server: SocketAddr = "127.0.0.11:53".parse().unwrap();
     let mut port_ids = BTreeSet::new();
     for round in 0..ROUNDS {

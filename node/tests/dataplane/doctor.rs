@@ -139,7 +139,10 @@ fn blocked_gossip_is_reported_as_one_firewall_fault_and_fixed() {
 
 #[test]
 fn doctor_reports_a_host_that_is_down_as_a_note_rather_than_a_fault() {
-    let Some(lab) = Lab::new("doctor_reports_a_host_that_is_down_as_a_note_rather_than_a_fault", 3) else { return };
+    let Some(lab) = Lab::new("doctor_reports_a_host_that_is_down_as_a_note_rather_than_a_fault", 3)
+    else {
+        return;
+    };
     let mut daemons = members(&lab, 3);
     daemons[2].kill();
     let (code, out) = typed(&lab, 0, &daemons[0], &[]);
@@ -223,7 +226,10 @@ fn each_cause_of_lost_packets_is_reported_first_with_a_fix() {
 
 #[test]
 fn doctor_reports_an_advertised_address_that_the_host_does_not_have() {
-    let Some(lab) = Lab::new("doctor_reports_an_advertised_address_that_the_host_does_not_have", 2) else { return };
+    let Some(lab) = Lab::new("doctor_reports_an_advertised_address_that_the_host_does_not_have", 2)
+    else {
+        return;
+    };
     let mut daemons = members(&lab, 2);
     daemons[1].stop();
     daemons[1].set("NETNODE_ADVERTISE", "192.0.2.99:7117");

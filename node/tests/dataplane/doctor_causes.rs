@@ -89,7 +89,9 @@ fn all_missing_firewall_rules_of_a_new_host_are_reported_and_fixed() {
 #[test]
 fn doctor_does_not_mistake_a_reinstalled_host_for_a_firewall_that_blocks_udp() {
     use_fast_detection();
-    let Some(lab) = Lab::new("doctor_does_not_mistake_a_reinstalled_host_for_a_firewall_that_blocks_udp", 3) else {
+    let Some(lab) =
+        Lab::new("doctor_does_not_mistake_a_reinstalled_host_for_a_firewall_that_blocks_udp", 3)
+    else {
         return;
     };
     let mut daemons = members(&lab, 3);
@@ -111,7 +113,9 @@ fn doctor_does_not_mistake_a_reinstalled_host_for_a_firewall_that_blocks_udp() {
 
 #[test]
 fn doctor_advises_renaming_the_newer_of_two_hosts_with_the_same_name() {
-    let Some(lab) = Lab::new("doctor_advises_renaming_the_newer_of_two_hosts_with_the_same_name", 2) else {
+    let Some(lab) =
+        Lab::new("doctor_advises_renaming_the_newer_of_two_hosts_with_the_same_name", 2)
+    else {
         return;
     };
     let mut daemons = members(&lab, 2);

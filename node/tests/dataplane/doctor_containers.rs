@@ -25,7 +25,12 @@ fn only_fault(daemon: &Daemon) -> Finding {
 
 #[test]
 fn doctor_reports_missing_listeners_unhealthy_backends_and_dead_upstream_resolvers() {
-    let Some(lab) = Lab::new("doctor_reports_missing_listeners_unhealthy_backends_and_dead_upstream_resolvers", 2) else { return };
+    let Some(lab) = Lab::new(
+        "doctor_reports_missing_listeners_unhealthy_backends_and_dead_upstream_resolvers",
+        2,
+    ) else {
+        return;
+    };
     let mut daemons = cluster(&lab, 1);
     daemons[0].stop();
     daemons[0].set("NETNODE_DNS_RESOLVERS", "192.0.2.2");
@@ -74,7 +79,11 @@ fn a_state_directory_that_is_read_only_is_a_fault() {
 
 #[test]
 fn doctor_reports_the_packet_loss_rate_and_clears_the_fault_when_the_loss_stops() {
-    let Some(lab) = Lab::new("doctor_reports_the_packet_loss_rate_and_clears_the_fault_when_the_loss_stops", 2) else { return };
+    let Some(lab) =
+        Lab::new("doctor_reports_the_packet_loss_rate_and_clears_the_fault_when_the_loss_stops", 2)
+    else {
+        return;
+    };
     let daemons = cluster(&lab, 2);
     for (daemon, name) in daemons.iter().zip(["a", "b"]) {
         daemon.attach("web", name, &lab.namespace(name));

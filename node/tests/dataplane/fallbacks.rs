@@ -16,7 +16,11 @@ fn has_note(daemon: &Daemon, text: &str) -> bool {
 
 #[test]
 fn doctor_reports_non_fatal_failures_as_notes_until_they_are_resolved() {
-    let Some(lab) = Lab::new("doctor_reports_non_fatal_failures_as_notes_until_they_are_resolved", 1) else { return };
+    let Some(lab) =
+        Lab::new("doctor_reports_non_fatal_failures_as_notes_until_they_are_resolved", 1)
+    else {
+        return;
+    };
     let mut daemon = members(&lab, 1).remove(0);
     let files = ["contacts.json", "ingress-ports.json", "program-ports.json"];
     daemon.stop();

@@ -218,7 +218,8 @@ fn published_ports_forward_to_endpoints() {
 
 #[test]
 fn external_changes_to_netnodes_firewall_are_repaired_and_other_programs_rules_are_kept() {
-    let test = "external_changes_to_netnodes_firewall_are_repaired_and_other_programs_rules_are_kept";
+    let test =
+        "external_changes_to_netnodes_firewall_are_repaired_and_other_programs_rules_are_kept";
     let Some(mut site) = Site::new(test) else { return };
     site.nft("add table ip netnode");
     site.nft("add table inet theirs");
@@ -319,7 +320,8 @@ fn flushed_ruleset_is_restored_immediately() {
 
 #[test]
 fn an_nftables_update_fails_after_a_concurrent_change_and_is_planned_again() {
-    let Some(mut site) = Site::new("an_nftables_update_fails_after_a_concurrent_change_and_is_planned_again")
+    let Some(mut site) =
+        Site::new("an_nftables_update_fails_after_a_concurrent_change_and_is_planned_again")
     else {
         return;
     };

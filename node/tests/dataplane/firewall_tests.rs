@@ -34,7 +34,8 @@ fn only_finding(daemon: &Daemon) -> Finding {
 
 #[test]
 fn doctor_detects_a_chain_that_blocks_egress_and_its_fix_covers_networks_created_later() {
-    let test = "doctor_detects_a_chain_that_blocks_egress_and_its_fix_covers_networks_created_later";
+    let test =
+        "doctor_detects_a_chain_that_blocks_egress_and_its_fix_covers_networks_created_later";
     let Some(site) = Site::new(test, 1) else { return };
     let (daemon, host) = (&site.daemons[0], site.host(0));
     in_shell(host, FORWARD);
@@ -61,7 +62,8 @@ fn doctor_detects_a_chain_that_blocks_egress_and_its_fix_covers_networks_created
 
 #[test]
 fn firewall_probes_detect_blocked_replies_and_published_ports_without_leaving_the_host() {
-    let test = "firewall_probes_detect_blocked_replies_and_published_ports_without_leaving_the_host";
+    let test =
+        "firewall_probes_detect_blocked_replies_and_published_ports_without_leaving_the_host";
     let Some(site) = Site::new(test, 1) else { return };
     let (daemon, host) = (&site.daemons[0], site.host(0));
     daemon.publish("web", "w", &site.sandbox("w"), &["8080:80"]).unwrap();
@@ -93,7 +95,11 @@ fn firewall_probes_detect_blocked_replies_and_published_ports_without_leaving_th
 
 #[test]
 fn firewall_probes_skip_an_ip_version_for_which_the_host_has_no_route() {
-    let Some(site) = Site::new("firewall_probes_skip_an_ip_version_for_which_the_host_has_no_route", 1) else { return };
+    let Some(site) =
+        Site::new("firewall_probes_skip_an_ip_version_for_which_the_host_has_no_route", 1)
+    else {
+        return;
+    };
     let (daemon, host) = (&site.daemons[0], site.host(0));
     in_shell(host, &FORWARD.replace("inet", "ip6"));
     daemon.attach("web", "w", &site.sandbox("w"));

@@ -192,7 +192,8 @@ fn container_cannot_inject_vxlan_frames_with_any_address() {
 
 #[test]
 fn the_filter_against_forged_vxlan_frames_is_restored_when_a_host_restarts_without_peers() {
-    let test = "the_filter_against_forged_vxlan_frames_is_restored_when_a_host_restarts_without_peers";
+    let test =
+        "the_filter_against_forged_vxlan_frames_is_restored_when_a_host_restarts_without_peers";
     let Some(lab) = Lab::new(test, 3) else { return };
     let mut daemons = members(&lab, 2);
     let forgery = bank(&lab, &daemons);

@@ -120,7 +120,9 @@ fn host_mode_port_is_open_only_on_hosts_with_a_backend() {
 /// throughout.
 #[test]
 fn an_ongoing_udp_flow_to_a_published_port_switches_to_the_ports_new_backend() {
-    let Some(site) = Site::new("an_ongoing_udp_flow_to_a_published_port_switches_to_the_ports_new_backend", 1) else {
+    let Some(site) =
+        Site::new("an_ongoing_udp_flow_to_a_published_port_switches_to_the_ports_new_backend", 1)
+    else {
         return;
     };
     let plug = |name: &str, ports: &[&str]| {

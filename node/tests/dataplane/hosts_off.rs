@@ -263,7 +263,9 @@ fn full_disk_blocks_neither_backend_withdrawal_nor_startup() {
 
 #[test]
 fn dropping_a_test_daemon_removes_its_state_directory() {
-    let Some(lab) = Lab::new("dropping_a_test_daemon_removes_its_state_directory", 1) else { return };
+    let Some(lab) = Lab::new("dropping_a_test_daemon_removes_its_state_directory", 1) else {
+        return;
+    };
     let daemon = cluster(&lab, 1).remove(0);
     daemon.attach("web", "one", &lab.namespace("one"));
     let state = daemon.state_dir().to_owned();

@@ -343,8 +343,10 @@ fn existing_firewall_is_reported_and_the_suggested_rules_fix_ingress() {
 
 #[test]
 fn the_publish_on_option_opens_a_services_port_only_on_hosts_with_that_label() {
-    let Some(mut site) = Site::new("the_publish_on_option_opens_a_services_port_only_on_hosts_with_that_label", HOSTS)
-    else {
+    let Some(mut site) = Site::new(
+        "the_publish_on_option_opens_a_services_port_only_on_hosts_with_that_label",
+        HOSTS,
+    ) else {
         return;
     };
     site.daemons[0].kill();
@@ -363,7 +365,10 @@ fn the_publish_on_option_opens_a_services_port_only_on_hosts_with_that_label() {
 
 #[test]
 fn routing_mesh_with_masquerading_works_without_policy_routing_rules_for_replies() {
-    let Some(site) = Site::new("routing_mesh_with_masquerading_works_without_policy_routing_rules_for_replies", HOSTS) else {
+    let Some(site) = Site::new(
+        "routing_mesh_with_masquerading_works_without_policy_routing_rules_for_replies",
+        HOSTS,
+    ) else {
         return;
     };
     let ingress = CreateNetwork {

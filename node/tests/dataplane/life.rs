@@ -60,7 +60,8 @@ fn containers_of_a_dead_daemon_stay_resolvable_and_reachable_while_they_answer_p
 #[test]
 fn container_names_stop_resolving_when_their_host_is_switched_off() {
     use_fast_detection();
-    let Some(mut site) = Site::new("container_names_stop_resolving_when_their_host_is_switched_off", 2)
+    let Some(mut site) =
+        Site::new("container_names_stop_resolving_when_their_host_is_switched_off", 2)
     else {
         return;
     };
@@ -76,7 +77,9 @@ fn container_names_stop_resolving_when_their_host_is_switched_off() {
 
 #[test]
 fn containers_can_start_after_the_host_joins_a_lan_that_overlaps_their_subnets() {
-    let Some(site) = Site::new("containers_can_start_after_the_host_joins_a_lan_that_overlaps_their_subnets", 1) else {
+    let Some(site) =
+        Site::new("containers_can_start_after_the_host_joins_a_lan_that_overlaps_their_subnets", 1)
+    else {
         return;
     };
     let app = attach(&site, 0, "app", "-n web");
@@ -149,7 +152,8 @@ fn a_moved_and_then_detached_endpoint_does_not_reappear_when_its_old_host_return
 
 #[test]
 fn a_corrupt_state_file_is_renamed_and_ignored_unless_that_would_disconnect_containers() {
-    let test = "a_corrupt_state_file_is_renamed_and_ignored_unless_that_would_disconnect_containers";
+    let test =
+        "a_corrupt_state_file_is_renamed_and_ignored_unless_that_would_disconnect_containers";
     let Some(mut site) = Site::new(test, 1) else { return };
     let app = attach(&site, 0, "app", "-n web");
     let path = |site: &Site, name: &str| site.daemons[0].state_dir().join(name);

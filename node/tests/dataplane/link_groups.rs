@@ -29,7 +29,9 @@ fn removals(names: &[&str]) -> Vec<Action> {
 
 #[test]
 fn bulk_link_removal_deletes_only_the_requested_links() {
-    let Some(mut lab) = Lab::new("bulk_link_removal_deletes_only_the_requested_links", 1) else { return };
+    let Some(mut lab) = Lab::new("bulk_link_removal_deletes_only_the_requested_links", 1) else {
+        return;
+    };
     let host = lab.hosts[0].namespace.clone();
     add_marked(&host, "stays", 0x6e6e);
     // Simulate a link that an earlier netnode had moved into its deletion group, but was killed before deleting.
@@ -49,7 +51,11 @@ fn bulk_link_removal_deletes_only_the_requested_links() {
 
 #[test]
 fn failing_to_remove_one_link_does_not_prevent_removing_the_others() {
-    let Some(mut lab) = Lab::new("failing_to_remove_one_link_does_not_prevent_removing_the_others", 1) else { return };
+    let Some(mut lab) =
+        Lab::new("failing_to_remove_one_link_does_not_prevent_removing_the_others", 1)
+    else {
+        return;
+    };
     let host = lab.hosts[0].namespace.clone();
     let before = links(&host);
     for name in ["a", "b"] {

@@ -64,7 +64,10 @@ fn lookups_report_the_state_and_location_of_a_backend() {
 
 #[test]
 fn endpoint_detach_does_not_confuse_names_with_ids_or_id_prefixes() {
-    let Some(lab) = Lab::new("endpoint_detach_does_not_confuse_names_with_ids_or_id_prefixes", 1) else { return };
+    let Some(lab) = Lab::new("endpoint_detach_does_not_confuse_names_with_ids_or_id_prefixes", 1)
+    else {
+        return;
+    };
     let daemons = cluster(&lab, 1);
     let (daemon, namespace) = (&daemons[0], lab.namespace("a"));
     let mut request = serving("web", "app.n0", &namespace);

@@ -26,7 +26,10 @@ const FEW: u32 = 100;
 #[test]
 fn a_host_installs_forwarding_entries_for_ten_thousand_remote_endpoints() {
     for count in [FEW, MANY] {
-        endpoints_elsewhere("a_host_installs_forwarding_entries_for_ten_thousand_remote_endpoints", count);
+        endpoints_elsewhere(
+            "a_host_installs_forwarding_entries_for_ten_thousand_remote_endpoints",
+            count,
+        );
     }
 }
 
@@ -77,7 +80,10 @@ fn endpoints_elsewhere(test: &str, count: u32) {
 
 #[test]
 fn a_host_installs_rules_for_ten_thousand_published_ports() {
-    let Some(mut lab) = Lab::new("a_host_installs_rules_for_ten_thousand_published_ports", 1) else { return };
+    let Some(mut lab) = Lab::new("a_host_installs_rules_for_ten_thousand_published_ports", 1)
+    else {
+        return;
+    };
     let kernel = &mut lab.hosts[0].kernel;
     let subnets = ["10.1.0.0/16".parse().unwrap()].into();
     let bridge = Bridge { subnets, egress: Egress::Masqueraded };

@@ -86,7 +86,11 @@ fn rules(host: &Path) -> String {
 
 #[test]
 fn external_changes_to_the_routing_meshs_configuration_are_repaired() {
-    let Some(mut site) = Site::new("external_changes_to_the_routing_meshs_configuration_are_repaired") else { return };
+    let Some(mut site) =
+        Site::new("external_changes_to_the_routing_meshs_configuration_are_repaired")
+    else {
+        return;
+    };
     let host = site.host();
     let report = reconcile(&mut site.lab.hosts[0].kernel, &site.wanted).unwrap();
     assert!(report.is_settled() && report.failures.is_empty(), "{report:?}");
@@ -133,7 +137,9 @@ fn external_changes_to_the_routing_meshs_configuration_are_repaired() {
 
 #[test]
 fn no_routes_are_added_to_another_programs_link_that_is_also_named_mesh0() {
-    let Some(mut site) = Site::new("no_routes_are_added_to_another_programs_link_that_is_also_named_mesh0") else {
+    let Some(mut site) =
+        Site::new("no_routes_are_added_to_another_programs_link_that_is_also_named_mesh0")
+    else {
         return;
     };
     let host = site.host();
@@ -167,7 +173,11 @@ fn routing(host: &Path) -> String {
 
 #[test]
 fn external_changes_to_the_routing_meshs_ip_rules_and_routes_are_repaired() {
-    let Some(mut site) = Site::new("external_changes_to_the_routing_meshs_ip_rules_and_routes_are_repaired") else { return };
+    let Some(mut site) =
+        Site::new("external_changes_to_the_routing_meshs_ip_rules_and_routes_are_repaired")
+    else {
+        return;
+    };
     // Use 17 nodes, because netnode adds its `goto` routing rule only in a large cluster.
     site.wanted.policy = Some(policy(&(2..=18).collect::<Vec<_>>()));
     let host = site.host();

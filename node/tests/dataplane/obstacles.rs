@@ -153,7 +153,8 @@ fn a_dead_resolver_and_a_route_that_makes_a_peer_unreachable_are_diagnosed() {
 
 #[test]
 fn diagnostics_identify_a_leftover_nat_rule_that_captures_a_published_port() {
-    let Some((site, _resolver)) = online_site("diagnostics_identify_a_leftover_nat_rule_that_captures_a_published_port")
+    let Some((site, _resolver)) =
+        online_site("diagnostics_identify_a_leftover_nat_rule_that_captures_a_published_port")
     else {
         return;
     };
@@ -167,7 +168,11 @@ fn diagnostics_identify_a_leftover_nat_rule_that_captures_a_published_port() {
 
 #[test]
 fn diagnostics_identify_faults_inside_either_container_of_a_connection() {
-    let Some(site) = Site::new("diagnostics_identify_faults_inside_either_container_of_a_connection", 2) else { return };
+    let Some(site) =
+        Site::new("diagnostics_identify_faults_inside_either_container_of_a_connection", 2)
+    else {
+        return;
+    };
     let (app, db) = (attach(&site, 0, "app", "-n web"), attach(&site, 1, "db", "-n web"));
     let ([client, _], [server, _]) = (addresses_of(&site, 0, "app"), addresses_of(&site, 1, "db"));
     let (to, why) = (format!("{server}:80"), format!("why app {server}:80"));

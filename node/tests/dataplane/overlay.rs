@@ -76,7 +76,11 @@ fn all_endpoint_pairs_can_ping_over_ipv4_and_ipv6_underlays() {
 
 #[test]
 fn an_mtu_sized_packet_crosses_the_overlay_without_fragmentation() {
-    let Some(mut lab) = Lab::new("an_mtu_sized_packet_crosses_the_overlay_without_fragmentation", 2) else { return };
+    let Some(mut lab) =
+        Lab::new("an_mtu_sized_packet_crosses_the_overlay_without_fragmentation", 2)
+    else {
+        return;
+    };
     let mut net = Net::new(1, DUAL);
     let boxes = dual(&lab, &mut net);
     let mtu = usize::try_from(net.desired(&lab, 0).mtu).unwrap();
@@ -142,7 +146,11 @@ fn a_moved_endpoint_is_reached_at_once() {
 
 #[test]
 fn overlay_configuration_that_other_programs_change_or_delete_is_repaired() {
-    let Some(mut lab) = Lab::new("overlay_configuration_that_other_programs_change_or_delete_is_repaired", 2) else { return };
+    let Some(mut lab) =
+        Lab::new("overlay_configuration_that_other_programs_change_or_delete_is_repaired", 2)
+    else {
+        return;
+    };
     let mut net = Net::new(1, DUAL);
     let boxes = dual(&lab, &mut net);
     settle(&mut lab, &[&net]);

@@ -17,7 +17,10 @@ const ADVERTISEMENT: [u8; 24] =
 
 #[test]
 fn router_advertisement_is_not_mistaken_for_a_reply_to_a_duplicate_address_probe() {
-    let Some(lab) = Lab::new("router_advertisement_is_not_mistaken_for_a_reply_to_a_duplicate_address_probe", 2) else {
+    let Some(lab) = Lab::new(
+        "router_advertisement_is_not_mistaken_for_a_reply_to_a_duplicate_address_probe",
+        2,
+    ) else {
         return;
     };
     let (host, router) = (&lab.hosts[0].namespace, &lab.hosts[1].namespace);

@@ -18,7 +18,11 @@ fn alarm(host: &Path) {
 
 #[test]
 fn tunnel_health_probes_resume_after_deleted_overlay_links_are_recreated() {
-    let Some(lab) = Lab::new("tunnel_health_probes_resume_after_deleted_overlay_links_are_recreated", 2) else { return };
+    let Some(lab) =
+        Lab::new("tunnel_health_probes_resume_after_deleted_overlay_links_are_recreated", 2)
+    else {
+        return;
+    };
     let daemons = cluster(&lab, 2);
     let here = lab.namespace("a");
     daemons[0].attach_slowly("web", "a", &here);

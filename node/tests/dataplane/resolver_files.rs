@@ -48,7 +48,8 @@ fn text(path: &Path) -> String {
 
 #[test]
 fn the_original_resolv_conf_is_restored_on_detach_even_if_the_daemon_was_killed_meanwhile() {
-    let test = "the_original_resolv_conf_is_restored_on_detach_even_if_the_daemon_was_killed_meanwhile";
+    let test =
+        "the_original_resolv_conf_is_restored_on_detach_even_if_the_daemon_was_killed_meanwhile";
     let Some(lab) = Lab::new(test, 1) else { return };
     let mut daemons = cluster(&lab, 1);
     let folder = tempfile::tempdir().unwrap();

@@ -113,7 +113,8 @@ fn offline_host_rejoins_after_its_only_known_peer_was_replaced() {
 
 #[test]
 fn the_first_host_restored_from_an_old_backup_tells_the_user_how_to_rejoin_the_cluster() {
-    let test = "the_first_host_restored_from_an_old_backup_tells_the_user_how_to_rejoin_the_cluster";
+    let test =
+        "the_first_host_restored_from_an_old_backup_tells_the_user_how_to_rejoin_the_cluster";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut founder = found(&lab);
     founder.create("overlay", "web", false);
@@ -135,7 +136,9 @@ fn the_first_host_restored_from_an_old_backup_tells_the_user_how_to_rejoin_the_c
 
 #[test]
 fn docker0s_address_is_never_advertised_as_the_hosts_address() {
-    let Some(lab) = Lab::new("docker0s_address_is_never_advertised_as_the_hosts_address", 1) else { return };
+    let Some(lab) = Lab::new("docker0s_address_is_never_advertised_as_the_hosts_address", 1) else {
+        return;
+    };
     let namespace = &lab.hosts[0].namespace;
     by_hand(namespace, "ip link add docker0 up type bridge");
     by_hand(namespace, "ip address add 172.17.0.1/16 dev docker0");

@@ -26,7 +26,8 @@ fn names(daemon: &Daemon) -> Vec<String> {
 
 #[test]
 fn short_lived_containers_reuse_the_addresses_of_a_small_subnet() {
-    let Some(lab) = Lab::new("short_lived_containers_reuse_the_addresses_of_a_small_subnet", 2) else {
+    let Some(lab) = Lab::new("short_lived_containers_reuse_the_addresses_of_a_small_subnet", 2)
+    else {
         return;
     };
     let daemons = cluster(&lab, 2);
@@ -45,7 +46,8 @@ fn short_lived_containers_reuse_the_addresses_of_a_small_subnet() {
 
 #[test]
 fn a_moved_endpoints_address_is_not_reused_while_its_host_is_cut_off_and_the_rest_restart() {
-    let test = "a_moved_endpoints_address_is_not_reused_while_its_host_is_cut_off_and_the_rest_restart";
+    let test =
+        "a_moved_endpoints_address_is_not_reused_while_its_host_is_cut_off_and_the_rest_restart";
     let Some(lab) = Lab::new(test, 3) else { return };
     let mut daemons = cluster(&lab, 3);
     let address = addresses(&daemons[0].attach("web", "db", &lab.namespace("old")))[0];
@@ -69,7 +71,8 @@ fn a_moved_endpoints_address_is_not_reused_while_its_host_is_cut_off_and_the_res
 #[test]
 fn a_host_returning_after_being_declared_lost_keeps_only_addresses_not_reallocated_since() {
     use_fast_detection();
-    let test = "a_host_returning_after_being_declared_lost_keeps_only_addresses_not_reallocated_since";
+    let test =
+        "a_host_returning_after_being_declared_lost_keeps_only_addresses_not_reallocated_since";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, 2);
     let kept = lab.namespace("kept");

@@ -53,7 +53,10 @@ fn seen_by(to: impl Into<SocketAddr>, from: &Path) -> IpAddr {
 
 #[test]
 fn a_pod_on_a_routed_network_has_one_interface_and_all_its_traffic_passes_through_its_host() {
-    let Some(mut site) = Site::new("a_pod_on_a_routed_network_has_one_interface_and_all_its_traffic_passes_through_its_host", 2) else {
+    let Some(mut site) = Site::new(
+        "a_pod_on_a_routed_network_has_one_interface_and_all_its_traffic_passes_through_its_host",
+        2,
+    ) else {
         return;
     };
     create(&site, "pods", false);
@@ -172,9 +175,10 @@ fn routed_networks_are_isolated_and_are_removed_completely() {
 
 #[test]
 fn a_host_joins_a_routed_network_once_a_bridge_with_an_overlapping_subnet_is_removed() {
-    let Some(site) =
-        Site::new("a_host_joins_a_routed_network_once_a_bridge_with_an_overlapping_subnet_is_removed", 2)
-    else {
+    let Some(site) = Site::new(
+        "a_host_joins_a_routed_network_once_a_bridge_with_an_overlapping_subnet_is_removed",
+        2,
+    ) else {
         return;
     };
     let [first, second] = &site.daemons[..] else { panic!("the site has two hosts") };

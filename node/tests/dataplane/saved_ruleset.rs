@@ -140,7 +140,10 @@ fn netnode_replaces_a_stale_copy_of_its_tables_and_keeps_the_administrators_rule
 
 #[test]
 fn an_nftables_ruleset_saved_while_netnode_probes_the_firewall_can_be_loaded_again() {
-    let Some(lab) = Lab::new("an_nftables_ruleset_saved_while_netnode_probes_the_firewall_can_be_loaded_again", 1) else {
+    let Some(lab) = Lab::new(
+        "an_nftables_ruleset_saved_while_netnode_probes_the_firewall_can_be_loaded_again",
+        1,
+    ) else {
         return;
     };
     let mut packets = Vec::new();

@@ -93,9 +93,10 @@ fn deny_all_names(socket: &UdpSocket) {
 
 #[test]
 fn names_backends_and_listeners_that_break_a_connection_are_diagnosed_by_the_why_command() {
-    let Some(Shop { site, resolv_conf, backend }) =
-        Shop::new("names_backends_and_listeners_that_break_a_connection_are_diagnosed_by_the_why_command", 1)
-    else {
+    let Some(Shop { site, resolv_conf, backend }) = Shop::new(
+        "names_backends_and_listeners_that_break_a_connection_are_diagnosed_by_the_why_command",
+        1,
+    ) else {
         return;
     };
     let daemon = &site.daemons[0];
@@ -187,7 +188,9 @@ fn firewalls_and_failed_hosts_are_diagnosed_by_the_why_command_on_any_host() {
 
 #[test]
 fn the_why_command_diagnoses_packet_loss_and_a_path_mtu_that_is_too_small() {
-    let Some(Shop { site, .. }) = Shop::new("the_why_command_diagnoses_packet_loss_and_a_path_mtu_that_is_too_small", 2) else {
+    let Some(Shop { site, .. }) =
+        Shop::new("the_why_command_diagnoses_packet_loss_and_a_path_mtu_that_is_too_small", 2)
+    else {
         return;
     };
     let (daemon, host) = (&site.daemons[0], site.host(1));

@@ -121,7 +121,8 @@ async fn call(machine: &Machine, command: &str, netns: &str, more: &Value) -> (E
 
 #[tokio::test]
 async fn an_ineffective_cni_config_field_fails_for_a_new_network_but_warns_for_an_existing_one() {
-    let test = "an_ineffective_cni_config_field_fails_for_a_new_network_but_warns_for_an_existing_one";
+    let test =
+        "an_ineffective_cni_config_field_fails_for_a_new_network_but_warns_for_an_existing_one";
     let Some(engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
     let (node, machine) = (&engines.cluster.nodes[0], &engines.machines[0]);
     machine.install_cni(node).unwrap();

@@ -85,7 +85,11 @@ async fn wait_status(node: &Node, text: &str) {
 
 #[tokio::test]
 async fn the_read_only_docker_socket_lists_labelled_containers_and_exposes_no_secrets() {
-    let engines = Engines::start("the_read_only_docker_socket_lists_labelled_containers_and_exposes_no_secrets", 2).await;
+    let engines = Engines::start(
+        "the_read_only_docker_socket_lists_labelled_containers_and_exposes_no_secrets",
+        2,
+    )
+    .await;
     let Some(engines) = engines.unwrap() else { return };
     let ([a, b], nodes) = (&engines.machines[..], &engines.cluster.nodes) else { panic!() };
     create_networks([a, b], &["proxy", "metrics"]).await;
@@ -153,7 +157,11 @@ async fn the_read_only_docker_socket_lists_labelled_containers_and_exposes_no_se
 
 #[tokio::test]
 async fn a_proxy_using_the_read_only_docker_socket_keeps_its_routes_across_restarts_and_updates() {
-    let engines = Engines::start("a_proxy_using_the_read_only_docker_socket_keeps_its_routes_across_restarts_and_updates", 2).await;
+    let engines = Engines::start(
+        "a_proxy_using_the_read_only_docker_socket_keeps_its_routes_across_restarts_and_updates",
+        2,
+    )
+    .await;
     let Some(mut engines) = engines.unwrap() else { return };
     let ([a, b], nodes) = (&engines.machines[..], &mut engines.cluster.nodes) else { panic!() };
     create_networks([a, b], &["proxy"]).await;

@@ -14,7 +14,11 @@ const PAGE: &str = include_str!("../../../docs/getting-started.md");
 
 #[tokio::test]
 async fn the_docker_steps_of_the_getting_started_guide_work() {
-    let Some(mut engines) = Engines::start("the_docker_steps_of_the_getting_started_guide_work", 2).await.unwrap() else { return };
+    let Some(mut engines) =
+        Engines::start("the_docker_steps_of_the_getting_started_guide_work", 2).await.unwrap()
+    else {
+        return;
+    };
     let section = PAGE.split("<!-- needs Docker").nth(1).unwrap();
     let mut blocks = section.split("```").skip(1).step_by(2);
     // Remove the `name:` line from the Compose file, as the page instructs users of Compose 1. The command is adjusted

@@ -57,7 +57,9 @@ async fn start(test: &str) -> Option<(Engines, String)> {
 
 #[tokio::test]
 async fn the_compose_guide_works_with_compose_2() {
-    let Some((engines, programs)) = start("the_compose_guide_works_with_compose_2").await else { return };
+    let Some((engines, programs)) = start("the_compose_guide_works_with_compose_2").await else {
+        return;
+    };
     let [a, b] = &engines.machines[..] else { panic!("two hosts") };
     let caddy = r#"CMD ["caddy", "run", "--config", "/etc/caddy/Caddyfile"]"#;
     a.import_with("caddy:2", &format!("{programs}/caddy"), caddy).await.unwrap();
@@ -116,7 +118,12 @@ async fn a_stack_migrates_from_docker_swarm_to_netnode_with_compose_2() {
     let deploy = "echo 'networks: { default: { attachable: true } }' >>old.yml
         sed -i 's/{ image/{ deploy: { endpoint_mode: dnsrr }, image/' old.yml
         docker swarm init --advertise-addr eth0 && docker stack deploy --resolve-image never -c old.yml shop";
-    move_stack("a_stack_migrates_from_docker_swarm_to_netnode_with_compose_2", "From a swarm", deploy).await;
+    move_stack(
+        "a_stack_migrates_from_docker_swarm_to_netnode_with_compose_2",
+        "From a swarm",
+        deploy,
+    )
+    .await;
 }
 
 /// Deploys a stack with the command `deploy`, and migrates it to netnode by following `section` of the guide. After

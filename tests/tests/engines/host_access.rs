@@ -18,7 +18,9 @@ async fn get(from: &Machine, address: &str) -> Result<String> {
 
 #[tokio::test]
 async fn host_access_reaches_containers_and_does_not_block_network_removal() {
-    let engines = Engines::start("host_access_reaches_containers_and_does_not_block_network_removal", 2).await;
+    let engines =
+        Engines::start("host_access_reaches_containers_and_does_not_block_network_removal", 2)
+            .await;
     let Some(mut engines) = engines.unwrap() else { return };
     let ([a, b], nodes) = (&engines.machines[..], &mut engines.cluster.nodes) else { panic!() };
     nodes[0].add_flags(&["--host-access", "*"]);

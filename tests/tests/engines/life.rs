@@ -36,7 +36,10 @@ async fn cut_off(machine: &Machine, nodes: &[Node]) {
     }
 }
 
-on_old_and_new_docker!(networks_created_during_a_partition_merge_only_if_no_container_loses_a_peer, 2);
+on_old_and_new_docker!(
+    networks_created_during_a_partition_merge_only_if_no_container_loses_a_peer,
+    2
+);
 async fn networks_created_during_a_partition_merge_only_if_no_container_loses_a_peer(
     mut engines: Engines,
 ) {
@@ -93,7 +96,8 @@ async fn networks_created_during_a_partition_merge_only_if_no_container_loses_a_
 
 #[tokio::test]
 async fn a_service_vip_allocated_while_a_host_is_off_leaves_low_addresses_free_for_static_ips() {
-    let test = "a_service_vip_allocated_while_a_host_is_off_leaves_low_addresses_free_for_static_ips";
+    let test =
+        "a_service_vip_allocated_while_a_host_is_off_leaves_low_addresses_free_for_static_ips";
     let Some(mut engines) = Engines::start(test, 2).await.unwrap() else { return };
     use_fast_detection(&mut engines).await;
     let ([a, b], nodes) = (&engines.machines[..], &engines.cluster.nodes) else { panic!() };

@@ -210,7 +210,8 @@ async fn a_container_on_netnode_and_podman_networks_resolves_all_names_at_either
 
 #[tokio::test]
 async fn a_podman_networks_dns_servers_are_used_and_doctor_warns_that_dns_flags_may_be_ignored() {
-    let test = "a_podman_networks_dns_servers_are_used_and_doctor_warns_that_dns_flags_may_be_ignored";
+    let test =
+        "a_podman_networks_dns_servers_are_used_and_doctor_warns_that_dns_flags_may_be_ignored";
     let Some(mut engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
     start_resolver(&engines.machines[0].host.namespace, [127, 0, 0, 77]);
     let mut network = call(&engines, 0, &["create"], &json!({ "name": "shop" })).await.unwrap();

@@ -26,7 +26,11 @@ async fn expect(node: &Node, line: &str, code: i32, text: &str) {
 
 #[tokio::test]
 async fn netdbctl_why_explains_docker_published_ports_gateway_and_container_states() {
-    let engines = Engines::start("netdbctl_why_explains_docker_published_ports_gateway_and_container_states", 1).await;
+    let engines = Engines::start(
+        "netdbctl_why_explains_docker_published_ports_gateway_and_container_states",
+        1,
+    )
+    .await;
     let Some(engines) = engines.unwrap() else { return };
     let (machine, node) = (&engines.machines[0], &engines.cluster.nodes[0]);
     machine.docker(&[&CREATE[..], &["null", "shop"]].concat()).await.unwrap();
@@ -175,9 +179,11 @@ async fn a_broken_way_out_to_the_internet_is_distinguished_from_a_firewall(mut e
 
 #[tokio::test]
 async fn why_reports_containers_that_lost_their_network_and_a_missing_no_proxy_entry() {
-    let engines =
-        Engines::start("why_reports_containers_that_lost_their_network_and_a_missing_no_proxy_entry", 1)
-            .await;
+    let engines = Engines::start(
+        "why_reports_containers_that_lost_their_network_and_a_missing_no_proxy_entry",
+        1,
+    )
+    .await;
     let Some(engines) = engines.unwrap() else { return };
     let (machine, node) = (&engines.machines[0], &engines.cluster.nodes[0]);
     machine.docker(&[&CREATE[..], &["null", "shop"]].concat()).await.unwrap();
@@ -243,7 +249,8 @@ async fn running_containers_are_reconnected_after_leave_and_join(mut engines: En
 
 #[tokio::test]
 async fn bash_completes_netdbctl_commands_and_object_names() {
-    let Some(engines) = Engines::start("bash_completes_netdbctl_commands_and_object_names", 1).await.unwrap()
+    let Some(engines) =
+        Engines::start("bash_completes_netdbctl_commands_and_object_names", 1).await.unwrap()
     else {
         return;
     };

@@ -188,7 +188,8 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn supported_features_are_persisted_before_being_advertised_unless_the_disk_is_too_slow() {
+    async fn supported_features_are_persisted_before_being_advertised_unless_the_disk_is_too_slow()
+    {
         use Lifetime::{Cluster, Owner};
         for (delay, order) in
             [(STORE_TIMEOUT / 2, [Cluster, Owner]), (STORE_TIMEOUT * 2, [Owner, Cluster])]

@@ -158,7 +158,8 @@ fn dashboard_shows_containers_traffic_and_faults() {
 
 #[test]
 fn the_dashboard_lists_services_and_hides_netnodes_internal_networks() {
-    let Some((lab, browser)) = start("the_dashboard_lists_services_and_hides_netnodes_internal_networks", 1)
+    let Some((lab, browser)) =
+        start("the_dashboard_lists_services_and_hides_netnodes_internal_networks", 1)
     else {
         return;
     };

@@ -168,5 +168,10 @@ fn a_host_that_restarts_while_partitioned_load_balances_across_its_local_backend
         Step::Restart(0),
         Step::Toggle(Member(6), Net::Red, PLAIN),
     ];
-    run("a_host_that_restarts_while_partitioned_load_balances_across_its_local_backends", "", &steps, 5);
+    run(
+        "a_host_that_restarts_while_partitioned_load_balances_across_its_local_backends",
+        "",
+        &steps,
+        5,
+    );
 }

@@ -36,7 +36,12 @@ fn fates(from: &Path, (address, port): (&str, &str)) -> [Fate; 3] {
 
 #[test]
 fn a_packet_probe_distinguishes_a_blocked_request_a_lost_reply_and_an_answered_request() {
-    let Some(lab) = Lab::new("a_packet_probe_distinguishes_a_blocked_request_a_lost_reply_and_an_answered_request", 2) else { return };
+    let Some(lab) = Lab::new(
+        "a_packet_probe_distinguishes_a_blocked_request_a_lost_reply_and_an_answered_request",
+        2,
+    ) else {
+        return;
+    };
     let [from, to] = [0, 1].map(|host| lab.hosts[host].namespace.as_path());
     let delivered = || Fate::Delivered(vec![to.to_owned()]);
     for (_, port) in TARGETS {

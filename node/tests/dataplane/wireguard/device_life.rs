@@ -24,7 +24,8 @@ use crate::{
 
 #[test]
 fn a_wireguard_client_keeps_its_key_when_networks_are_added_or_replaced_or_it_changes_host() {
-    let test = "a_wireguard_client_keeps_its_key_when_networks_are_added_or_replaced_or_it_changes_host";
+    let test =
+        "a_wireguard_client_keeps_its_key_when_networks_are_added_or_replaced_or_it_changes_host";
     let Some(lab) = lab(test, 3) else { return };
     let mut site = Site::new(&lab);
     let [shop, blog] = ["shop", "blog"].map(|network| site.start_db(network));
@@ -62,7 +63,10 @@ fn a_wireguard_client_keeps_its_key_when_networks_are_added_or_replaced_or_it_ch
 
 #[test]
 fn a_removed_wireguard_client_stays_removed_after_a_backup_is_restored() {
-    let Some(lab) = lab("a_removed_wireguard_client_stays_removed_after_a_backup_is_restored", 3) else { return };
+    let Some(lab) = lab("a_removed_wireguard_client_stays_removed_after_a_backup_is_restored", 3)
+    else {
+        return;
+    };
     let mut site = Site::new(&lab);
     let db = site.start_db("shop");
     let [laptop, phone] =

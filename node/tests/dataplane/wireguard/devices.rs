@@ -22,7 +22,11 @@ use crate::{
 
 #[test]
 fn wireguard_client_devices_reach_only_the_network_that_they_were_added_to() {
-    let Some(lab) = lab("wireguard_client_devices_reach_only_the_network_that_they_were_added_to", 3) else { return };
+    let Some(lab) =
+        lab("wireguard_client_devices_reach_only_the_network_that_they_were_added_to", 3)
+    else {
+        return;
+    };
     let mut site = Site::new(&lab);
     site.a_port_in_use_leaves_nothing_behind();
     let router = router(&lab, 2, Router::Strict);

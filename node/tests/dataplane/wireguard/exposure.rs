@@ -36,7 +36,12 @@ fn a_cluster_member_cannot_reach_another_hosts_lan_address_through_wireguard() {
 
 #[test]
 fn icmp_errors_from_a_router_whose_address_is_in_the_wireguard_subnet_are_not_dropped() {
-    let Some(lab) = lab("icmp_errors_from_a_router_whose_address_is_in_the_wireguard_subnet_are_not_dropped", 1) else { return };
+    let Some(lab) = lab(
+        "icmp_errors_from_a_router_whose_address_is_in_the_wireguard_subnet_are_not_dropped",
+        1,
+    ) else {
+        return;
+    };
     let hop = router(&lab, 0, Router::Open);
     let rules = "table ip as {
         chain out { type filter hook postrouting priority 200; icmp type destination-unreachable ip saddr set 244.5.0.1; }
