@@ -137,6 +137,8 @@ impl UpdateTask {
                 () = std::future::ready(()), if !unchecked.is_empty() => {
                     let batch = unchecked.drain(unchecked.len().saturating_sub(SANDBOXES_PER_CHECK)..);
                     self.servers.reconcile(&self.sandboxes, &batch.collect()).await;
+                    // Healthy servers are checked without waiting, so let other tasks run.
+                    task::yield_now().await;
                     Ok(())
                 }
             }
