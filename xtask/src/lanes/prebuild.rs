@@ -1,7 +1,7 @@
 //! Compiles for the lanes `clippy` and `api` in the background, while the tests of earlier lanes wait for timers.
 //!
 //! The compilers use only idle CPU time, so they don't delay a test. Their result is ignored: the lanes run as usual
-//! afterwards, and find their build cached.
+//! afterwards, and reuse whatever has been compiled.
 
 use std::{
     path::PathBuf,
