@@ -146,11 +146,11 @@ pub(crate) fn run(size: Size, options: &Options) -> Result<ExitCode> {
         "--resume needs a git commit without uncommitted changes; commit or stash them"
     );
     let is_whole_ci = size == Size::Ci && options.only.is_empty();
-    let prebuilt = [checks::CLIPPY.name, api::LANE.name];
-    let mut prebuild = is_whole_ci.then(|| Prebuild::start(&prebuilt)).flatten();
+    let compiling = [checks::CLIPPY.name, api::LANE.name];
+    let mut prebuild = is_whole_ci.then(|| Prebuild::start(&compiling)).flatten();
     for lane in chosen(ALL, size, options)? {
         // An unfinished background build would keep the lane waiting for Cargo's lock, at idle priority.
-        drop(prebuild.take_if(|_| prebuilt.contains(&lane.name)));
+        drop(prebuild.take_if(|_| compiling.contains(&lane.name)));
         let earlier = record.as_ref().filter(|_| options.resume).and_then(|it| it.get(lane.name));
         if let Some((took, mut notes)) = earlier {
             notes.insert(0, "in an earlier run on this commit".to_owned());

@@ -12,6 +12,8 @@ const DOCKER: &str = "docker ";
 const COMPOSE: &str = "yaml";
 /// The code block language of configuration files. A separate test checks those blocks.
 const SETTINGS: &str = "toml";
+/// The language of a diagram, which has nothing to run.
+const DIAGRAM: &str = "text";
 
 /// A command from the manual and the host that runs it. An empty command means that the host is lost at this point.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,10 +39,11 @@ pub(super) fn steps(page: &str, until: Option<&str>) -> Vec<Step> {
         if line == DOCKER_START {
             assert!(lines.any(|(line, _)| line == DOCKER_END), "line {number}: no {DOCKER_END}");
         } else if let Some(language) = line.strip_prefix("```") {
-            let is_known = within || is_file || ["console", COMPOSE, SETTINGS].contains(&language);
+            let is_known =
+                within || is_file || ["console", COMPOSE, SETTINGS, DIAGRAM].contains(&language);
             assert!(is_known, "line {number}: a block of `{language}`");
             within = language == "console";
-            is_file = [COMPOSE, SETTINGS].contains(&language);
+            is_file = [COMPOSE, SETTINGS, DIAGRAM].contains(&language);
         } else if let Some(host) = line.strip_prefix(GONE) {
             let host = host.trim_end_matches(" -->").to_owned();
             steps.push(Step { line: number, host, command: String::new(), output: vec![] });
