@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_with_a_published_record_counts_as_failed_until_gossip_reports_it_alive() {
+    fn a_node_known_only_from_its_record_counts_as_failed_until_gossip_reports_it_alive() {
         let mut p = Presences::default();
         assert_eq!(said(&mut p, 0, 1, NodeStatus::Active), MemberState::Failed);
         assert!(p.long_gone(Time(0) + HOLD, HOLD).contains(&NodeId([1; 16])));

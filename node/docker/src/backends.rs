@@ -68,12 +68,10 @@ pub(crate) async fn join_services(
             Err(error) => outcome = Err(error),
         }
     }
-    // The container has one service per network, but only one of them can publish its ports, so sort the preferred
-    // service first. The ports are published before the backend is registered, so that the backend's initial setup
-    // includes them.
+    // Only one of the container's services can publish its ports, so sort the preferred service first. The ports are
+    // published before the backend is registered, so that the backend's initial setup includes them.
     found.sort_by_key(|(service, _, it)| (it.is_internal, service.name != spec.service));
-    // Check whether none of the container's current services stores its publish label. That happens if the container
-    // has left the network whose service published the ports.
+    // No service stores the publish label if the container has left the network whose service published its ports.
     let lacks_label =
         has_ports && found.iter().all(|(service, ..)| ports::stored_label(service).is_empty());
     if let Some(((first, is_new, attached), others)) = found.split_first_mut() {

@@ -20,8 +20,8 @@ pub use crate::runtime::watchdog::Heartbeat;
 const IDLE_TO_SCAN_RATIO: u32 = 100;
 /// Upper bound on the pause that results from [`IDLE_TO_SCAN_RATIO`].
 const MAX_PAUSE: Duration = Duration::from_mins(1);
-/// The base delay for exponential backoff after a reconciliation that did not converge. For example, the
-/// kernel frees the VNI of a deleted namespace asynchronously.
+/// The base delay for exponential backoff after a reconciliation that did not converge. The cause is often temporary:
+/// for example, a VNI stays in use briefly after its namespace is deleted.
 pub const RETRY: Duration = Duration::from_millis(50);
 /// The delay before a new desired state is applied, which combines a burst of changes.
 pub const DEBOUNCE: Duration = Duration::from_millis(1);

@@ -282,8 +282,8 @@ impl Endpoints {
         if let Some(subnet) = v6_subnet.filter(|_| !has_v6()) {
             return Err(AttachError::NoV6(subnet.prefix));
         }
-        // Withdraw ended sandboxes first, so that a restarted container can reuse its name, ports and
-        // addresses.
+        // First remove conflicting endpoints whose network namespace is gone, so that a restarted container can
+        // reuse its name, ports and addresses.
         let withdrawals = self.withdraw_ended(|local| request.may_collide(network, local)).await;
         if let Some(existing) = self.find_by_key(request.key.as_deref()) {
             return Ok(existing);

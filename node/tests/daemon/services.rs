@@ -160,8 +160,8 @@ fn allocating_a_vip_waits_until_the_host_that_owns_the_address_has_restarted() {
     until("the other has it", || two.ctl("network inspect shop").code == 0);
     one.stop();
     until("it is restarting", || state(&two, "one") == "restarting");
-    // The requested address belongs to a range of the stopped host, so the request must wait until that host has
-    // restarted.
+    // The stopped host created the network and therefore owns the requested address, so the request must wait until
+    // that host has restarted.
     thread::scope(|scope| {
         scope.spawn(|| two.ok("service create --network shop --vip 10.9.0.2 web"));
         one.start(&[]);

@@ -153,8 +153,8 @@ fn doctor_reports_a_host_that_is_down_as_a_note_rather_than_a_fault() {
 }
 
 #[test]
-fn each_cause_of_lost_packets_is_reported_first_with_a_fix() {
-    let test = "each_cause_of_lost_packets_is_reported_first_with_a_fix";
+fn doctors_first_finding_names_the_cause_of_packet_loss_and_a_fix() {
+    let test = "doctors_first_finding_names_the_cause_of_packet_loss_and_a_fix";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, 2);
     let [here, there] = ["a", "b"].map(|name| lab.namespace(name));

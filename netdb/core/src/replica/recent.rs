@@ -13,8 +13,8 @@ use crate::{
     entry::{Dot, Writer},
 };
 
-/// How long a write counts as recent, in microseconds of cluster time. A timestamp that is further from cluster time in
-/// either direction comes from a wrong clock, and doesn't count as recent.
+/// How long a write counts as recent, in microseconds of cluster time. A timestamp that is further in the future comes
+/// from a wrong clock, and doesn't count as recent either.
 const RECENT_WINDOW_US: u64 = 5_000_000;
 
 /// Maximum number of writes remembered. Beyond that, the oldest are no longer excluded from comparisons,

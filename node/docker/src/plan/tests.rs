@@ -195,7 +195,7 @@ fn concurrent_creates_converge_to_one_network() {
 }
 
 #[test]
-fn a_docker_config_that_differs_from_its_cluster_network_is_skipped_when_mirroring() {
+fn one_hosts_conflicting_network_options_are_not_copied_to_docker_on_other_hosts() {
     let mut cluster = Cluster::with(&["a", "b"]);
     cluster.networks.extend([network("n", "web", false), network("m", "db", false)]);
     let spec = Spec { name: "web".into(), internal: true, ..Spec::default() };

@@ -72,7 +72,7 @@ fn private_requests_travel_on_streams_only() {
     let took = net.until(DELAY * 9, |net| !net.hosts[1].told.is_empty());
     assert_eq!(took, DELAY * 3);
     assert!(matches!(net.hosts[1].told[..], [Output::Request { private: true, .. }]));
-    // A response in a packet must be ignored, because any holder of the cluster key could have forged it.
+    // A private request ignores a response in a packet, because any holder of the cluster key could have forged it.
     let forged = wire::encode(&Message::Response(id.unwrap(), Some(vec![0])));
     net.call(0, |node, now| node.receive_message(now, other, &forged, Channel::Frame));
     assert_eq!(net.ended(0), []);

@@ -3,8 +3,8 @@
 use alloc::{collections::BTreeMap, vec, vec::Vec};
 
 /// The largest total number of slots with which backend weights are represented exactly. If exact weights need more,
-/// each backend's share is rounded to within one slot. The total is then this number or twice the number of backends,
-/// whichever is greater.
+/// the shares are approximated with this number of slots or twice the number of backends, whichever is greater. Each
+/// backend gets at least one slot, which can raise the total and distort the shares.
 pub const MAX_EXACT: usize = 256;
 
 /// Returns the slot count of each backend. A weight of 0 gets no slots.

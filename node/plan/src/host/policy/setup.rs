@@ -16,7 +16,7 @@ pub struct HostSetup {
     /// The addresses of the links that netnode doesn't manage, each with its prefix length.
     pub addresses: BTreeSet<IpNet>,
     /// The public networks to which the host has on-link routes. They can't be derived from `addresses` if an address
-    /// is a /32 or /128, as with DHCPv6.
+    /// is a /32 or /128, as with `DHCPv6`.
     pub lans: Vec<IpNet>,
     /// The routing rules of other programs, in the kernel's order.
     pub rules: Vec<ForeignRule>,
