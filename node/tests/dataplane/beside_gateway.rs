@@ -149,11 +149,11 @@ fn the_ipv6_default_route_is_restored_unless_the_container_removed_it() {
     until("IPv6 leads outside", || ask(&sandbox, &outside).is_some());
     // Simulate a rollback to release 0.2.0, which replaces the route with one that has a different metric.
     site.daemons[0].stop();
-    let route = by_hand(&sandbox, "ip -6 route show default").replace("2048", "512");
+    let route = by_hand(&sandbox, "ip -6 route show default").replace("metric 2048", "metric 512");
     in_shell(&sandbox, &format!("ip -6 route del default && ip -6 route add {route}"));
     site.daemons[0].start();
     until("the route is back", || {
-        defaults(&sandbox).contains("2048") && !defaults(&sandbox).contains("512")
+        defaults(&sandbox).contains("metric 2048") && !defaults(&sandbox).contains("metric 512")
     });
     by_hand(&sandbox, "ip -6 route del default");
     compare_again(&mut site, &sandbox);

@@ -96,7 +96,11 @@ fn netnode_replaces_a_stale_copy_of_its_tables_and_keeps_the_administrators_rule
     daemons[1].ask(daemons[1].client.detach_endpoint("web", &old.name)).unwrap();
 
     let load = || in_shell(host, &format!("nft -f {}", file.display()));
-    let is_replaced = || !by_hand(host, "nft list table inet netnode").contains("7070");
+    let is_replaced = || {
+        // Compare whole words, because the names of chains contain random IDs.
+        let rules = by_hand(host, "nft list table inet netnode");
+        !rules.split(|letter: char| !letter.is_alphanumeric()).any(|word| word == "7070")
+    };
     // Attach the host itself to the network, so that netnode also runs a DNS server in the host's namespace.
     daemons[1].attach("web", "host", Path::new("host"));
     let query = || {
