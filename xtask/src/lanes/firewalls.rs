@@ -39,11 +39,13 @@ const MANAGERS: [Manager; 2] = [
     },
 ];
 
-/// Moves the far end of the host's link into a namespace that acts as router and external client.
+/// Moves the far end of the host's link into a namespace that acts as router, DNS server and external client.
 const OUTSIDE: &str = "set -e
 ip netns add outside && ip link set wire netns outside
 ip -n outside address add 192.0.2.9/24 dev wire && ip -n outside link set wire up
-ip route add default via 192.0.2.9";
+ip route add default via 192.0.2.9
+echo 'nameserver 192.0.2.9' >/etc/resolv.conf
+ip netns exec outside dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --address=/#/ -i 192.0.2.9 >/dev/null 2>&1 &";
 /// Attaches one container to an overlay with a published port, and another, with its own `/etc/hosts`, to a
 /// bridge.
 const ATTACH: &str = "set -e
