@@ -46,7 +46,7 @@ pub(super) async fn follow(
             own.min_by_key(|(id, _)| id.attached_ms()).map(|(_, it)| it.interface.to_string())
         };
         let Some(link) = link else {
-            CONFIGURE.check(Ok::<_, String>(()));
+            CONFIGURE.succeed();
             local_state.changed().await.ok()?;
             continue;
         };

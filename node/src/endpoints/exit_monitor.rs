@@ -89,7 +89,7 @@ impl Endpoints {
         if servers.is_empty() {
             // With no containers that publish UDP ports, as on most hosts, there is nothing to install. Clear any
             // earlier error and return, without using a blocking thread.
-            KEEP_SOURCE.check(Ok::<_, String>(()));
+            KEEP_SOURCE.succeed();
             return;
         }
         let sandboxes = self.sandboxes();

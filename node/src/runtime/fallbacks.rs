@@ -78,6 +78,11 @@ impl Fallback {
         self.add(&mut record(), HOST, &error, Instant::now());
     }
 
+    /// Removes the recorded failure of an operation that concerns no endpoint.
+    pub(crate) fn succeed(self) {
+        self.clear(HOST);
+    }
+
     /// Records the result for the endpoint with this ID, or for all endpoints of the sandbox with this path.
     pub(crate) fn check_for<T>(self, subject: &str, result: Result<T, impl Display>) -> Option<T> {
         match &result {

@@ -1,6 +1,6 @@
 //! The task that probes the MTU of each WireGuard path, and gives every narrow path a route with its MTU.
 
-use std::{collections::BTreeMap, io, net::Ipv4Addr, time::Duration};
+use std::{collections::BTreeMap, net::Ipv4Addr, time::Duration};
 
 use netdb::Time;
 use netnode_api::doctor::Cause;
@@ -29,7 +29,7 @@ pub(super) async fn run(
         if link.own.stage == Stage::Off || link.obstacle.is_some() {
             (search, prober) = (None, None);
             shown.send_replace(BTreeMap::new());
-            ADAPT.check(Ok::<_, io::Error>(()));
+            ADAPT.succeed();
             status.changed().await.ok()?;
             continue;
         }
