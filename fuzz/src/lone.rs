@@ -1,7 +1,6 @@
 //! Runs one node of a two-node cluster. The fuzzer plays the second node, an admitted member that may send anything.
 //!
-//! Whatever the real node receives, it must stay within its limits, answer queries, and be able to restart from its
-//! disk.
+//! For any input, the real node must stay within its limits, answer queries, and be able to restart from its disk.
 
 use std::{sync::OnceLock, time::Duration};
 

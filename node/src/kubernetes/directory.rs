@@ -31,8 +31,8 @@ pub(super) enum Entry {
     Unknown,
 }
 
-/// What other nodes need to join the cluster through one member. Each member publishes its own join token, so an
-/// outdated token affects only joins through that member.
+/// The details that other nodes need to join the cluster through one member. Each member publishes its own join token,
+/// so an outdated token affects only joins through that member.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Member {
     pub(super) cluster: String,

@@ -36,7 +36,7 @@ pub(crate) struct StateFileError {
     error: Arc<io::Error>,
 }
 
-/// What happens if a file is damaged. The file is never deleted or overwritten.
+/// The way to recover from a damaged file. The file is never deleted or overwritten.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Recovery {
     /// Nothing important is lost, so the file is renamed and counts as missing.

@@ -15,7 +15,7 @@ use crate::outside::{
     HEALTHY, Outside, REFUSING, SILENT, SLOW, STOPPED, WEB_V4, WEB_V6, kill_switch, look_up, run_in,
 };
 
-/// What the containers and the outside world saw, by the name of each observation.
+/// The results of the probes from the containers and from outside, by probe name.
 type Observations = BTreeMap<String, String>;
 
 /// The flags that select each kind of network, and the name of that network.

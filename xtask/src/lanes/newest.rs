@@ -18,7 +18,7 @@ use crate::shell::{Shell, cargo, output, root, target_dir};
 pub(crate) const LANE: Lane = Lane {
     name: "newest",
     size: Size::Long,
-    about: "each package by itself, with the newest dependencies that the manifests allow",
+    about: "each package separately, with the newest dependencies that the manifests allow",
     limit: Duration::from_mins(30),
     run: |shell| {
         let folder = target_dir().join("newest");

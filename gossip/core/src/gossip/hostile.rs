@@ -239,7 +239,7 @@ fn any_frame() -> impl Strategy<Value = (u8, Vec<u8>)> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    /// Whatever authenticated peers send, the node must not panic, exceed a limit, list itself as a member, or set a
+    /// No frame from an authenticated peer may make the node panic, exceed a limit, list itself as a member, or set a
     /// deadline in the past.
     #[test]
     fn arbitrary_authenticated_frames_cause_no_panic_and_respect_limits(

@@ -26,8 +26,8 @@ pub(crate) const MAX_LEAVES: usize = 1024;
 /// An Ed25519 signature, in halves since serde has no larger arrays.
 pub(crate) type Signature = [[u8; 32]; 2];
 
-/// What the write hashes (`leaves`) in a [`Manifest`] list: the new writes that it signs, all live rows of the writer
-/// (the inventory), or nothing.
+/// The kind of hashes in the `leaves` of a [`Manifest`]: those of the new writes that it signs, those of all live rows
+/// of the writer (the inventory), or none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Lists {
     News,

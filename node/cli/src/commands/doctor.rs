@@ -148,7 +148,7 @@ fn describe_tests(Tested { containers, names, exits, peers, ports }: Tested) -> 
     format!("tested {kinds} from {}{ports}", text::counted(containers, "container"))
 }
 
-/// Whether the diagnosis has a connectivity fault, which may clear by itself once the hosts notice that they can reach
+/// Whether the diagnosis has a connectivity fault, which may clear once the hosts notice that they can reach
 /// each other again.
 fn has_transient_faults(diagnosis: &Diagnosis) -> bool {
     let mut faults = diagnosis.findings.iter().filter(|finding| finding.is_fault);

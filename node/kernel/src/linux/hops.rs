@@ -54,7 +54,7 @@ pub struct HopLink {
     mtu: u32,
 }
 
-/// What the kernel knows about the MAC address of a machine on a link.
+/// The state of a machine's MAC address in the kernel's neighbour table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Neighbour {
     /// The kernel has sent ARP or neighbour discovery requests, but got no answer.

@@ -192,7 +192,7 @@ async fn explain(
     (explained, symptoms)
 }
 
-/// What is known about a failed probe.
+/// The diagnosis of a failed probe.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Verdict {
     Explained,

@@ -34,7 +34,7 @@ const PAYLOAD: usize = 56;
 /// time.
 const CLUSTER_PORT: u16 = 7117;
 
-/// What happened to a probe.
+/// The outcome of a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
     /// No namespace received it: it was dropped, or a packet filter or the routing table rejected it.

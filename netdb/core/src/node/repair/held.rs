@@ -31,7 +31,7 @@ const MAX_TOMBSTONES_PAST_GAP: usize = 64;
 /// Ranges of rows to compare with a peer, and whether the comparison also covers the rows' timestamps and values.
 type Parts = (Vec<Part<Content>>, bool);
 
-/// What to do about the rows that the peer holds and this node doesn't: report them as deleted, fetch them, or send
+/// The actions for the rows that the peer holds and this node doesn't: report them as deleted, fetch them, or send
 /// their tombstones.
 struct Repairs {
     gone: Vec<Gone>,

@@ -34,8 +34,7 @@ const MAX_GAPS: usize = 64;
 /// overtake stream messages, so the missing writes are probably still in transit on the stream.
 const GAP_DELAY_AFTER_BULK: Duration = Duration::from_millis(200);
 
-/// What one received batch of rows (a chunk) adds to the [`PullState`] of the running transfer, after its rows were
-/// merged.
+/// The result of merging one received batch of rows (a chunk). It updates the [`PullState`] of the running transfer.
 #[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(crate) struct ChunkSummary {
     pub(crate) complete: Vec<Reached>,

@@ -181,7 +181,7 @@ fn key_messages_round_trip_and_invalid_messages_are_rejected() {
     assert!(!alloc::format!("{answer:?}").contains('7'));
 }
 
-/// What happens to a key request in the simulated exchange, such as delivery or loss.
+/// The outcome of a key request in the simulated exchange, such as delivery or loss.
 #[derive(Clone, Copy, Debug)]
 enum Fate {
     Done,

@@ -27,7 +27,7 @@ pub struct TraceEvent {
     pub drops: bool,
 }
 
-/// What is known about `iptables-legacy` on this host. Its rules don't appear in nftables packet traces.
+/// The state of `iptables-legacy` on this host. Its rules don't appear in nftables packet traces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LegacyTables {
     /// The tables that are in use.
