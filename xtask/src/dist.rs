@@ -227,6 +227,7 @@ fn lay_out(shell: &Shell, arch: Arch, programs: &Binaries, generators: &Binaries
         let from = root().join(file);
         fs::copy(&from, to.join(folder).join(from.file_name().unwrap_or_default()))?;
     }
+    image::notices::add_crates(&share.join("doc/netnode/crates"))?;
     // Install the manual at this path, because error messages and help texts refer to it there.
     shell.run(Command::new("cp").arg("-R").arg(root().join("docs")).arg(share.join("doc/netnode")))
 }

@@ -3,7 +3,7 @@
 //! The build must never need a container engine, a registry or root. The tools and shared libraries in the
 //! image come from this machine.
 
-mod notices;
+pub mod notices;
 
 use std::{
     collections::BTreeSet,

@@ -1,5 +1,5 @@
-//! Adds licence notices to the container image. For system files copied from this machine, the notices come from the
-//! Debian packages that own those files.
+//! Adds licence notices to the container image and the packages. For system files copied from this machine, the notices
+//! come from the Debian packages that own those files.
 
 use std::{
     collections::BTreeSet,
@@ -43,7 +43,7 @@ pub(super) fn add(files: &BTreeSet<&str>, root: &Path) -> Result<()> {
 }
 
 /// Copies the licence files of the crates that are compiled into the programs, each into a directory of its own.
-fn add_crates(to: &Path) -> Result<()> {
+pub fn add_crates(to: &Path) -> Result<()> {
     let cargo = |arguments: &str| {
         run(Command::new(env!("CARGO"))
             .args(arguments.split(' '))

@@ -206,6 +206,7 @@ pub(crate) async fn try_out(package: &Path, old: Option<&Path>) -> Result<()> {
     let contents = debian.run(&format!("{list} /run/new.{extension}"))?;
     let guide = "/usr/share/doc/netnode/docs/guides/firewalls.md";
     ensure!(contents.lines().any(|line| line.ends_with(guide)), "the package lacks {guide}");
+    ensure!(contents.contains("/doc/netnode/crates/foca-"), "the package lacks the crates' licences");
 
     debian.run(&format!("{install} /run/old.{extension}"))?;
     let config = edit_config(&debian)?;
