@@ -41,7 +41,7 @@ fn check_each(shell: &Shell, copy: &Path, target: &Path) -> Result<()> {
             shell.run(&mut check).is_err()
         })
         .collect();
-    ensure!(failed.is_empty(), "these don't compile by themselves: {}", failed.join(", "));
+    ensure!(failed.is_empty(), "these don't compile separately: {}", failed.join(", "));
     Ok(())
 }
 
