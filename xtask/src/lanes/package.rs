@@ -88,11 +88,13 @@ const CONFIG: &str = "/etc/netnode/netnode.toml";
 /// The commit of the last release with version 0.1.0.
 const RELEASE_0_1: &str = "220cd37";
 /// A script that recreates the package of release 0.1.0 as `$OUT/old.deb`, from the current package and the programs in
-/// `$OLD`. In that release, the configuration file was a dpkg conffile.
+/// `$OLD`. In that release, the configuration file was a dpkg conffile, and there was no read-only Docker socket.
 const OLD_PACKAGE_SCRIPT: &str = r#"cd "$OUT"
 umask 022
 dpkg-deb --raw-extract "$PACKAGE" old
 cp "$OLD/netnode" "$OLD/netdbctl" old/usr/bin
+rm old/usr/lib/systemd/system/netnode-docker.*
+sed -i /^Sockets=/d old/usr/lib/systemd/system/netnode.service
 mkdir -p old/etc/netnode
 NETNODE_CONFIG=/dev/null "$OLD/netnode" config template > old/etc/netnode/netnode.toml
 echo /etc/netnode/netnode.toml > old/DEBIAN/conffiles
@@ -180,6 +182,8 @@ async fn roll_back(package: &Path, old: &Path) -> Result<()> {
     debian.run(&format!("cd /run && {command} --yes"))?;
     ensure!(debian.run(&format!("cat {CONFIG}"))? == config, "the rollback changed {CONFIG}");
     until("the old release runs", async || debian.run("netdbctl status")).await?;
+    let socket = debian.run("! systemctl is-active netnode-docker.socket");
+    socket.context("the rollback left the read-only Docker socket running")?;
     println!("rolled back to {}", debian.run("netnode --version")?.trim());
     Ok(())
 }
@@ -206,7 +210,10 @@ pub(crate) async fn try_out(package: &Path, old: Option<&Path>) -> Result<()> {
     let contents = debian.run(&format!("{list} /run/new.{extension}"))?;
     let guide = "/usr/share/doc/netnode/docs/guides/firewalls.md";
     ensure!(contents.lines().any(|line| line.ends_with(guide)), "the package lacks {guide}");
-    ensure!(contents.contains("/doc/netnode/crates/foca-"), "the package lacks the crates' licences");
+    ensure!(
+        contents.contains("/doc/netnode/crates/foca-"),
+        "the package lacks the crates' licences"
+    );
 
     debian.run(&format!("{install} /run/old.{extension}"))?;
     let config = edit_config(&debian)?;
