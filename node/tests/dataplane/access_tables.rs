@@ -207,7 +207,8 @@ impl Site {
             daemon.ask(daemon.client.remove_rules("web", &rules)).unwrap();
         } else if rng.random_bool(0.5) {
             let rules = ChangeRules {
-                subject: pick(rng, "any c0 s1 db"),
+                // Use only full names. The daemon would expand `db` to `shop_db`, which the model doesn't do.
+                subject: pick(rng, "any c0 s1 shop_db"),
                 allow: vec![pick(rng, "none c2 s0:80 cache:81/udp 192.0.2.3:81")],
                 egress: vec![pick(rng, "none lan internet:80")],
                 all: false,
