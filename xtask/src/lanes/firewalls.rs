@@ -45,7 +45,7 @@ ip netns add outside && ip link set wire netns outside
 ip -n outside address add 192.0.2.9/24 dev wire && ip -n outside link set wire up
 ip route add default via 192.0.2.9
 echo 'nameserver 192.0.2.9' >/etc/resolv.conf
-ip netns exec outside dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --address=/#/ -i 192.0.2.9 >/dev/null 2>&1 &";
+ip netns exec outside dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --address=/#/ >/dev/null 2>&1 &";
 /// Attaches one container to an overlay with a published port, and another, with its own `/etc/hosts`, to a
 /// bridge.
 const ATTACH: &str = "set -e
