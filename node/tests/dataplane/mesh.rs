@@ -97,7 +97,7 @@ fn external_changes_to_the_routing_meshs_configuration_are_repaired() {
     assert_eq!(site.settle(), 0, "a second look finds nothing to do");
     let ours = rules(&host);
     for part in [
-        "iifname \"mesh0\" ether saddr vmap @mesh-senders",
+        "iifname != \"mesh0\" accept",
         "iifname \"mesh0\" ct state new ct mark set ether saddr map @mesh-marks",
         "ct direction reply ct mark 0x4d000000/8 meta mark set ct mark",
         "iifname \"mesh0\" meta nfproto ipv4 ct direction original meta mark set 0x4e000000",
@@ -105,9 +105,9 @@ fn external_changes_to_the_routing_meshs_configuration_are_repaired() {
         "oifname \"mesh0\" tcp flags syn tcp option maxseg size set rt mtu",
         "iif 0 oifname \"mesh0\" masquerade",
         "oifname \"mesh0\" ct status dnat masquerade",
-        "ct original zone set 2",
+        "ether saddr 02:00:00:00:00:02 ct original zone set 2 accept",
         "02:00:00:00:00:02 : 0x4d000002",
-        "02:00:00:00:00:02 : jump mesh-zone-2",
+        "ether saddr & 00:00:00:00:00:0f == 00:00:00:00:00:02 goto mesh-zone-2",
         "elements = { \"mesh0\" }",
     ] {
         assert!(ours.contains(part), "{part} is not in\n{ours}");
@@ -116,7 +116,7 @@ fn external_changes_to_the_routing_meshs_configuration_are_repaired() {
         "nft flush ruleset",
         "nft delete table inet netnode",
         "nft flush chain inet netnode mesh-zone-1",
-        "nft flush map inet netnode mesh-senders",
+        "nft flush chain inet netnode mesh-zone",
         "nft add element inet netnode mesh-marks { 02:00:00:00:00:07 : 0x4d000007 }",
         "nft add table netdev netnode ; add chain netdev netnode mesh-back",
         "ip link delete mesh0",

@@ -4,7 +4,7 @@
 //! | chain or map | hook, priority | purpose |
 //! | --- | --- | --- |
 //! | `guard` | prerouting, raw + 5 | drops packets for this host's mesh address that arrive on other links |
-//! | `mesh-zone` | prerouting, raw + 6 | assigns a conntrack zone per entry node, because a client may use one source port with two nodes (`mesh-senders`, `mesh-zone-N`) |
+//! | `mesh-zone` | prerouting, raw + 6 | assigns a conntrack zone per entry node, because a client may use one source port with two nodes (`mesh-zone-N`) |
 //! | `mesh-publish` | prerouting, dstnat - 5 | sends connections from the link to `publish`, before other software can translate the same port |
 //! | `mesh-in` | prerouting, mangle + 5 | marks connections and their replies with the entry node (`mesh-marks`) |
 //! | `mesh-out` | output, mangle + 5 | marks locally generated replies, such as errors |
@@ -40,7 +40,6 @@ use crate::{
     records::{LinkName, Mac},
 };
 
-const SENDERS_MAP: &str = "mesh-senders";
 const MARKS_MAP: &str = "mesh-marks";
 const PUBLISH_CHAIN: &str = "mesh-publish";
 const HOSTS_SET: &str = "mesh-hosts";
@@ -50,6 +49,8 @@ const MANGLE_PRIORITY: i32 = -145;
 /// Just before `dstnat` (`NF_IP_PRI_NAT_DST`), the priority at which container engines translate their
 /// published ports.
 const BEFORE_DSTNAT: i32 = -105;
+/// The bits of a MAC address's last byte that select the chain with the node's conntrack zone.
+const ZONE_GROUP_MASK: u8 = 0x0f;
 /// The interface type of Ethernet links.
 const ARPHRD_ETHER: u16 = 1;
 /// The TCP SYN flag.
@@ -130,24 +131,31 @@ impl Mesh {
     }
 
     /// Assigns a separate conntrack zone to the connections that each other node forwards to this node. Only the
-    /// original direction is zoned, because replies arrive on links that set no zone. Each zone is set by its own
-    /// chain, because `nft` has no type for a map whose values are zones.
+    /// original direction is zoned, because replies arrive on links that set no zone.
+    ///
+    /// Each node has a rule, and the rules are spread over 16 chains to keep the search short. A map would not work:
+    /// `nft` has no type for zones as values, and release 0.1.0 can't remove a verdict map after a rollback.
     fn render_zones(&self, table: &mut Table) {
-        let mut senders = Set::new(&[Field::Mac], &[Field::Chain]);
-        for (mac, number) in &self.nodes {
+        let mut groups = BTreeMap::<u8, Vec<Rule>>::new();
+        for (Mac(mac @ [.., last]), number) in &self.nodes {
             let [_, _, high, low] = number.to_be_bytes();
-            let zone = u16::from_be_bytes([high, low]);
-            let load = Expr::Immediate(zone.to_ne_bytes().into(), FIRST);
-            let (name, rule) =
-                (format!("mesh-zone-{zone}"), vec![load, Expr::Put(Target::OriginalZone, FIRST)]);
-            senders.elements.insert(mac.0.into(), name.clone().into());
-            table.add_regular_chain(name, vec![rule]);
+            let zone = Expr::Immediate(u16::from_be_bytes([high, low]).to_ne_bytes().into(), FIRST);
+            let set_zone = vec![equals(mac.into()), zone, Expr::Put(Target::OriginalZone, FIRST)];
+            let rule = rule(&[Self::load_sender().into(), set_zone], Verdict::Accept);
+            groups.entry(last & ZONE_GROUP_MASK).or_default().push(rule);
         }
-        table.sets.insert(SENDERS_MAP.into(), senders);
-        let mut rule = self.match_input();
-        rule.extend(Self::load_sender());
-        rule.push(Expr::Dispatch { map: SENDERS_MAP.into(), key: FIRST });
-        table.add_chain("mesh-zone", chain(Kind::Filter, Hook::Prerouting, RAW + 1, vec![rule]));
+        let link = encode_link_name(self.link.as_str());
+        let other_link = Expr::Compare { from: FIRST, equal: false, value: link };
+        let mut rules =
+            vec![rule(&[vec![Expr::Meta(Meta::InLink, FIRST), other_link]], Verdict::Accept)];
+        for (group, members) in groups {
+            let (name, last_byte) = (format!("mesh-zone-{group}"), |it| vec![0, 0, 0, 0, 0, it]);
+            let is_member =
+                vec![Expr::Mask(FIRST, last_byte(ZONE_GROUP_MASK)), equals(last_byte(group))];
+            rules.push(rule(&[Self::load_sender().into(), is_member], Verdict::Goto(name.clone())));
+            table.add_regular_chain(name, members);
+        }
+        table.add_chain("mesh-zone", chain(Kind::Filter, Hook::Prerouting, RAW + 1, rules));
     }
 
     fn mark_connection(&self) -> Rule {

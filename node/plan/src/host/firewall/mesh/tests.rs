@@ -1,4 +1,4 @@
-//! Tests that the rules of the mesh don't depend on its link, and that adding a node changes no existing rule.
+//! Tests that the rules of the mesh don't depend on its link, and that adding a node changes few rules.
 
 use alloc::vec;
 
@@ -62,23 +62,23 @@ fn mesh_table_is_created_once_and_removed_when_unused() {
 }
 
 #[test]
-fn adding_a_mesh_node_adds_one_chain_and_one_element_per_map() {
+fn adding_a_mesh_node_rewrites_only_the_zone_rules_of_nodes_with_similar_mac_addresses() {
     let mut model = model();
-    settle(&mut model, &firewall(&[1]));
-    let mac = vec![2, 0, 0, 0, 0, 7];
-    let element = |value: &[u8]| [(mac.clone(), value.to_vec())].into();
-    let zone = vec![
-        Expr::Immediate(7_u16.to_ne_bytes().into(), FIRST),
-        Expr::Put(Target::OriginalZone, FIRST),
-    ];
-    let expected = [
-        Edit::AddChain("mesh-zone-7".into(), None),
-        Edit::AddElements("mesh-marks".into(), element(&0x4d00_0007_u32.to_ne_bytes())),
-        Edit::AddJumps("mesh-senders".into(), element(b"mesh-zone-7")),
-        Edit::SetRules("mesh-zone-7".into(), vec![zone]),
-    ];
-    let expected = expected.map(|edit| (Layer::Packets, edit));
-    assert_eq!(settle(&mut model, &firewall(&[1, 7])), expected);
+    let mut nodes: Vec<u8> = (1..=48).collect();
+    settle(&mut model, &firewall(&nodes));
+    nodes.push(0x37);
+    let edits = settle(&mut model, &firewall(&nodes));
+    let [(_, marks), (_, Edit::SetRules(chain, rules))] = &edits[..] else { panic!("{edits:?}") };
+    let mark = (vec![2, 0, 0, 0, 0, 0x37], 0x4d00_0037_u32.to_ne_bytes().into());
+    assert_eq!(*marks, Edit::AddElements("mesh-marks".into(), [mark].into()));
+    assert_eq!((chain.as_str(), rules.len()), ("mesh-zone-7", 4));
+}
+
+/// Release 0.1.0 removes unknown chains before unknown maps. The kernel refuses that while a map refers to the chains.
+#[test]
+fn the_mesh_has_no_verdict_map_that_would_block_a_rollback() {
+    let table = firewall(&[1, 2]).table().unwrap();
+    assert!(table.sets.values().all(|set| set.value != [Field::Chain]));
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn mesh_map_keys_and_values_have_the_byte_lengths_of_their_nftables_types() {
     for set in tables.values().flat_map(|table| table.sets.values()) {
         for (key, value) in &set.elements {
             assert_eq!(key.len(), Field::width(&set.key));
-            assert!(set.value == [Field::Chain] || value.len() == Field::width(&set.value));
+            assert_eq!(value.len(), Field::width(&set.value));
         }
     }
 }
