@@ -120,6 +120,8 @@ const BOOTS: &[Boot] = &[
         tests: &[
             "bridge::",
             "overlay::",
+            // This test blocks netnode with a table that has an owner, which requires Linux 5.12.
+            "--skip=access_overlay::an_endpoint_is_disconnected_while",
             "firewall::",
             "mesh::",
             "mesh_routes::",
@@ -199,7 +201,7 @@ mod tests {
     fn every_vm_lane_filter_matches_a_test() {
         for boot in BOOTS {
             for test in boot.tests {
-                assert_test_exists(boot.binary, test);
+                assert_test_exists(boot.binary, test.trim_start_matches("--skip="));
             }
         }
     }
