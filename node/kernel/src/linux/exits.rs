@@ -6,7 +6,7 @@ use std::{
     net::{IpAddr, SocketAddr, UdpSocket},
 };
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_REPLACE, NLM_F_REQUEST};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST};
 use netlink_packet_route::{
     AddressFamily, IpProtocol, RouteNetlinkMessage,
     route::{RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteProtocol},
@@ -16,8 +16,8 @@ use netnode_plan::host::links::{Kind, REPLY_TABLE, Route};
 use socket2::{Domain, Socket as Datagrams, Type};
 
 use super::{
-    PROTOCOL, filter, identity::Namespace, links, namespace::inside, read, route_address,
-    socket::Socket, write::family_of,
+    PROTOCOL, filter::udp_replies, identity::Namespace, links, namespace::inside, read,
+    route_address, socket::Socket, write::family_of,
 };
 
 /// The priority of the routing rules that send replies back through the link that received the request. These rules run
@@ -52,7 +52,27 @@ pub(super) fn reply_rule(from: Option<IpAddr>) -> RuleMessage {
 /// # Errors
 /// The namespace can't be entered, or the kernel rejected the rules.
 pub fn keep_udp_reply_source(sandbox: &Namespace, address: IpAddr) -> io::Result<()> {
-    filter::udp_replies::install(&mut inside(&sandbox.file, Socket::netfilter)??, address)
+    let mut filter = inside(&sandbox.file, Socket::netfilter)??;
+    if udp_replies::is_installed(&mut filter, address) {
+        return Ok(());
+    }
+    if address.is_ipv6() {
+        route_marked_replies(sandbox, address)?;
+    }
+    udp_replies::install(&mut filter, address)
+}
+
+/// Adds the routing rule for the replies from `address` that carry [`udp_replies::MARK`].
+fn route_marked_replies(sandbox: &Namespace, address: IpAddr) -> io::Result<()> {
+    let mut rule = reply_rule(Some(address));
+    rule.attributes.retain(|it| !matches!(it, RuleAttribute::SourcePortRange(_)));
+    rule.attributes.push(RuleAttribute::FwMark(udp_replies::MARK));
+    let flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
+    match inside(&sandbox.file, Socket::route)??.request(RouteNetlinkMessage::NewRule(rule), flags)
+    {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        added => added.map(drop),
+    }
 }
 
 /// Whether IPv6 is disabled on an interface of a sandbox. The name `default` stands for new interfaces.

@@ -9,7 +9,7 @@
 use std::{io, net::IpAddr};
 
 use netlink_packet_core::NLM_F_CREATE;
-use netnode_plan::host::firewall::{Expr, Header, Meta, Protocol, Register};
+use netnode_plan::host::firewall::{Expr, Header, Meta, Protocol, Register, Target, mark};
 
 use super::{
     builder::{RuleBuilder, SCRATCH, Transaction},
@@ -37,12 +37,22 @@ const KEY: Register = Register(4);
 /// The `nft` data type number for IPv6 addresses, which tells `nft` how to print set elements.
 const ADDRESS_TYPE_V6: u32 = 8;
 
-/// Installs the rules for requests to `address`, unless the socket's namespace has them.
+/// The packet mark of IPv6 replies, for a routing rule to match. Before Linux 5.13, the kernel ignores the ports of a
+/// packet that it routes again, so the usual rule for IPv6 replies doesn't match.
+pub(in super::super) const MARK: u32 = mark::BACK;
+
+fn input_chain(address: IpAddr) -> String {
+    format!("to-{address}").replace(':', "-")
+}
+
+/// Whether the socket's namespace has the rules for requests to `address`.
+pub(in super::super) fn is_installed(socket: &mut Socket, address: IpAddr) -> bool {
+    has_chain(socket, (address, 0).into(), TABLE, &input_chain(address))
+}
+
+/// Installs the rules for requests to `address`.
 pub(in super::super) fn install(socket: &mut Socket, address: IpAddr) -> io::Result<()> {
-    let input_chain = format!("to-{address}").replace(':', "-");
-    if has_chain(socket, (address, 0).into(), TABLE, &input_chain) {
-        return Ok(());
-    }
+    let input_chain = input_chain(address);
     let (family, address_type, bytes, length, (source, destination)) = match address {
         IpAddr::V4(at) => {
             (IP, ADDRESS_TYPE, at.octets().to_vec(), 4, (SOURCE_OFFSET, DESTINATION_OFFSET))
@@ -80,7 +90,12 @@ pub(in super::super) fn install(socket: &mut Socket, address: IpAddr) -> io::Res
     } else {
         let write =
             payload(Header::Network, source, length).number(expr::PAYLOAD_SREG, register(SCRATCH));
-        reply.raw(("payload", write.number(expr::PAYLOAD_CSUM_FLAGS, expr::PSEUDO_HEADER)))
+        reply
+            .raw(("payload", write.number(expr::PAYLOAD_CSUM_FLAGS, expr::PSEUDO_HEADER)))
+            // Keep an existing mark, because the container's own firewall may depend on it.
+            .match_meta(Meta::Mark, true, &[0; 4])
+            .expr(&Expr::Immediate(MARK.to_ne_bytes().into(), SCRATCH))
+            .expr(&Expr::Put(Target::Mark, SCRATCH))
     };
     transaction.append_rule(OUTPUT_CHAIN, reply);
     transaction.commit(socket)
