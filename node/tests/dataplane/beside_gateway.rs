@@ -167,7 +167,9 @@ fn a_containers_gateway_interface_has_no_carrier_until_its_policy_rules_are_inst
     let sandbox = site.sandbox("app");
     let policy = EndpointPolicy { egress: Some("none".into()), ..EndpointPolicy::default() };
     let endpoint = join(&site.daemons[0], &sandbox, true, policy);
-    assert!(by_hand(&sandbox, "ip link show gw0").contains("NO-CARRIER"));
+    // Check `LOWER_UP` instead of `NO-CARRIER`, which older kernels set up to a second late.
+    let link = by_hand(&sandbox, "ip link show gw0");
+    assert!(!link.contains("LOWER_UP"), "{link}");
     start(&site, &sandbox, &endpoint);
 }
 
