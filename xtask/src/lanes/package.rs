@@ -193,6 +193,15 @@ fn edit_config(debian: &Debian) -> Result<String> {
     debian.run(&format!("sed -i '1i log_level = \"info\"' {CONFIG} && cat {CONFIG}"))
 }
 
+/// Checks that a package's file list has the crates' licences, and the firewall guide, which error messages refer to.
+/// The installed files can't be checked instead, because minimal systems don't unpack documentation.
+fn check_contents(list: &str) -> Result<()> {
+    let guide = "/usr/share/doc/netnode/docs/guides/firewalls.md";
+    ensure!(list.lines().any(|line| line.ends_with(guide)), "the package lacks {guide}");
+    ensure!(list.contains("/doc/netnode/crates/foca-"), "the package lacks the crates' licences");
+    Ok(())
+}
+
 /// Runs the whole test on a Debian booted for it. Without an `old` package, `package` replaces itself.
 pub(crate) async fn try_out(package: &Path, old: Option<&Path>) -> Result<()> {
     let Format { list, install, reinstall, remove, purge, plugins, extension } =
@@ -205,15 +214,7 @@ pub(crate) async fn try_out(package: &Path, old: Option<&Path>) -> Result<()> {
         let copied = fs::copy(file, debian.path(&format!("/run/{name}.{extension}")));
         copied.with_context(|| format!("reading {}", file.display()))?;
     }
-    // Check that the package contains the firewall guide, which error messages refer to. Inspect the archive rather
-    // than the installed files, because minimal systems don't unpack documentation.
-    let contents = debian.run(&format!("{list} /run/new.{extension}"))?;
-    let guide = "/usr/share/doc/netnode/docs/guides/firewalls.md";
-    ensure!(contents.lines().any(|line| line.ends_with(guide)), "the package lacks {guide}");
-    ensure!(
-        contents.contains("/doc/netnode/crates/foca-"),
-        "the package lacks the crates' licences"
-    );
+    check_contents(&debian.run(&format!("{list} /run/new.{extension}"))?)?;
 
     debian.run(&format!("{install} /run/old.{extension}"))?;
     let config = edit_config(&debian)?;
