@@ -153,6 +153,15 @@ pub(crate) fn by_hand(namespace: &Path, command: &str) -> String {
     namespaces::by_hand(namespace, command).unwrap()
 }
 
+/// Runs an `nft list` command for a table or map that netnode may be about to create or replace. Returns `None` while
+/// the object doesn't exist.
+pub(crate) fn list_if_present(namespace: &Path, command: &str) -> Option<String> {
+    match namespaces::by_hand(namespace, command) {
+        Err(error) if error.to_string().contains("No such file or directory") => None,
+        listed => Some(listed.unwrap()),
+    }
+}
+
 /// Runs a command line in a namespace, as a user would paste it.
 pub(crate) fn in_shell(namespace: &Path, line: &str) {
     let run = || Command::new("sh").args(["-c", line]).output().unwrap();

@@ -9,7 +9,7 @@ use netnode_api::{
 
 use crate::{
     daemon::{serving, until},
-    lab::{by_hand, inside},
+    lab::{by_hand, inside, list_if_present},
     outbound::Site,
     talk::{Call, serve_as},
 };
@@ -117,8 +117,8 @@ fn a_port_published_on_a_floating_ip_opens_on_whichever_host_has_that_ip() {
     };
     until("nobody has the address, and nothing is wrong", || is_known(0) && is_known(1));
     until("the first host knows of the backend", || {
-        by_hand(site.host(0), "nft list map inet netnode address-ports-v4-slots")
-            .contains("192.0.2.100")
+        list_if_present(site.host(0), "nft list map inet netnode address-ports-v4-slots")
+            .is_some_and(|map| map.contains("192.0.2.100"))
     });
     for (host, before) in [(0, None), (1, Some(0)), (0, Some(1))] {
         if let Some(before) = before {

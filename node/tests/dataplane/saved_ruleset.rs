@@ -21,7 +21,7 @@ use netnode_plan::{
 
 use crate::{
     daemon::{Daemon, cluster, serving, until},
-    lab::{Lab, by_hand, in_shell, inside},
+    lab::{Lab, by_hand, in_shell, inside, list_if_present},
     talk::{ask, serve},
 };
 
@@ -98,8 +98,9 @@ fn netnode_replaces_a_stale_copy_of_its_tables_and_keeps_the_administrators_rule
     let load = || in_shell(host, &format!("nft -f {}", file.display()));
     let is_replaced = || {
         // Compare whole words, because the names of chains contain random IDs.
-        let rules = by_hand(host, "nft list table inet netnode");
-        !rules.split(|letter: char| !letter.is_alphanumeric()).any(|word| word == "7070")
+        list_if_present(host, "nft list table inet netnode").is_some_and(|rules| {
+            !rules.split(|letter: char| !letter.is_alphanumeric()).any(|word| word == "7070")
+        })
     };
     // Attach the host itself to the network, so that netnode also runs a DNS server in the host's namespace.
     daemons[1].attach("web", "host", Path::new("host"));
@@ -131,14 +132,15 @@ fn netnode_replaces_a_stale_copy_of_its_tables_and_keeps_the_administrators_rule
     // Simulate a rollback by adding the nftables table of an earlier release. After a real rollback, the inherited DNS
     // sockets own that table, so netnode must replace the sockets.
     let header = || {
-        by_hand(host, "nft -a list table ip netnode-host-names").lines().next().map(str::to_owned)
+        let table = list_if_present(host, "nft -a list table ip netnode-host-names")?;
+        table.lines().next().map(str::to_owned)
     };
     until("the host resolves names", resolves);
-    let before = header();
+    let before = header().unwrap();
     daemons[1].stop();
     by_hand(host, "nft add table ip netnode-names");
     daemons[1].start();
-    until("the host has a new redirect", || header() != before);
+    until("the host has a new redirect", || header().is_some_and(|now| now != before));
     until("the host resolves names", resolves);
 }
 
