@@ -104,6 +104,14 @@ impl Mesh {
         match_link(Meta::InLink, self.link.as_str())
     }
 
+    /// Matches packets that arrive on none of these links.
+    fn match_input_except(links: &[&str]) -> Vec<Expr> {
+        let not = |name| Expr::Compare { from: FIRST, equal: false, value: encode_link_name(name) };
+        let mut matches = vec![Expr::Meta(Meta::InLink, FIRST)];
+        matches.extend(links.iter().copied().map(not));
+        matches
+    }
+
     fn match_output(&self) -> Vec<Expr> {
         match_link(Meta::OutLink, self.link.as_str())
     }
@@ -119,8 +127,7 @@ impl Mesh {
     /// `iifname != { link, lo } ip daddr ADDRESS drop`.
     fn guard_address(&self, at: IpAddr) -> Rule {
         let of = Family::of(at);
-        let not = |name| Expr::Compare { from: FIRST, equal: false, value: encode_link_name(name) };
-        let from = vec![Expr::Meta(Meta::InLink, FIRST), not(self.link.as_str()), not(LOOPBACK)];
+        let from = Self::match_input_except(&[self.link.as_str(), LOOPBACK]);
         let to = vec![load(address_field(of), FIRST), equals(address(at))];
         rule(&[from, family(of), to], Verdict::Drop)
     }
@@ -144,10 +151,8 @@ impl Mesh {
             let rule = rule(&[Self::load_sender().into(), set_zone], Verdict::Accept);
             groups.entry(last & ZONE_GROUP_MASK).or_default().push(rule);
         }
-        let link = encode_link_name(self.link.as_str());
-        let other_link = Expr::Compare { from: FIRST, equal: false, value: link };
-        let mut rules =
-            vec![rule(&[vec![Expr::Meta(Meta::InLink, FIRST), other_link]], Verdict::Accept)];
+        let other_link = Self::match_input_except(&[self.link.as_str()]);
+        let mut rules = vec![rule(&[other_link], Verdict::Accept)];
         for (group, members) in groups {
             let (name, last_byte) = (format!("mesh-zone-{group}"), |it| vec![0, 0, 0, 0, 0, it]);
             let is_member =

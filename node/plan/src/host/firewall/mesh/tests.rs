@@ -72,6 +72,12 @@ fn adding_a_mesh_node_rewrites_only_the_zone_rules_of_nodes_with_similar_mac_add
     let mark = (vec![2, 0, 0, 0, 0, 0x37], 0x4d00_0037_u32.to_ne_bytes().into());
     assert_eq!(*marks, Edit::AddElements("mesh-marks".into(), [mark].into()));
     assert_eq!((chain.as_str(), rules.len()), ("mesh-zone-7", 4));
+    let set_zone = vec![
+        equals(vec![2, 0, 0, 0, 0, 0x37]),
+        Expr::Immediate(0x37_u16.to_ne_bytes().into(), FIRST),
+        Expr::Put(Target::OriginalZone, FIRST),
+    ];
+    assert_eq!(rules[3], rule(&[Mesh::load_sender().into(), set_zone], Verdict::Accept));
 }
 
 /// Release 0.1.0 removes unknown chains before unknown maps. The kernel refuses that while a map refers to the chains.
