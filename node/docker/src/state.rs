@@ -80,8 +80,8 @@ impl StoredState {
     /// Records the Docker installation and node that this state belongs to.
     ///
     /// If the installation has changed, as after a restore on a new machine, its missing networks are forgotten instead
-    /// of being treated as removed by the user. If either has changed, as after rejoining a cluster, all cluster
-    /// networks are mirrored again.
+    /// of being treated as removed by the user. If either has changed, as after leaving a cluster and joining again,
+    /// all cluster networks are mirrored again.
     pub(crate) fn set_owner(&mut self, engine: &str, node: &str, exists: impl Fn(&str) -> bool) {
         let Some((last_engine, last_node)) = self.owner.replace((engine.into(), node.into()))
         else {
