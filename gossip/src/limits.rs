@@ -20,7 +20,7 @@ pub const MAX_REFUSAL_TEXT: usize = 512;
 /// counted.
 pub const MAX_DATAGRAM: usize = 9000;
 
-/// Maximum number of source addresses whose handshake rate is tracked; beyond that, new ones share one
+/// Maximum number of source addresses whose handshake rate is tracked; beyond that, new addresses share one
 /// allowance.
 pub const MAX_SOURCES: usize = 4096;
 

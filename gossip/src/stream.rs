@@ -1,4 +1,4 @@
-//! A running stream: reads the peer's messages, writes queued ones, acknowledges, and closes gracefully.
+//! A running stream: reads the peer's messages, writes queued messages, sends acks, and closes gracefully.
 //!
 //! Both directions run in one task and end together. A message counts as delivered when the peer has
 //! acknowledged it, which it does once its owner's channel has taken it. A side without more messages sends

@@ -1,6 +1,6 @@
 //! The `netnode` daemon, which runs this host's cluster node and serves the control API on a Unix socket.
 //!
-//! Each module uses only those listed before it.
+//! Each module uses only the modules above it in this table.
 //!
 //! | Module | Purpose |
 //! | --- | --- |

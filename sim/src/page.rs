@@ -23,7 +23,7 @@ pub struct Section {
     pub rows: Vec<Vec<String>>,
 }
 
-/// The colours, first those of the light theme, then those of the dark one.
+/// The colours of the light theme, followed by the colours of the dark theme.
 const COLOURS: &str = include_str!("page/colours.css");
 const STYLE: &str = include_str!("page/style.css");
 /// The CSS for plots, both inline and in standalone SVG files.

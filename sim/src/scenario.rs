@@ -169,7 +169,7 @@ fn short_value(n: usize) -> String {
     format!("{n:0>84}")
 }
 
-/// A random key of 16 bytes, like those of endpoints: prefix compression saves nothing on it.
+/// A random key of 16 bytes, like an endpoint's key: prefix compression saves nothing on it.
 fn random_key(world: &mut World) -> String {
     format!("{:016x}", world.draws.any())
 }

@@ -452,7 +452,7 @@ impl World {
         Ok(())
     }
 
-    /// Adds a custom invariant, which is checked like those of [`check::standard`].
+    /// Adds a custom invariant, which is checked like the invariants in [`check::standard`].
     pub fn add_check(&mut self, check: Box<dyn Check>) {
         self.checks.push(check);
     }

@@ -1,8 +1,8 @@
 //! `cargo xtask dist`: builds the Debian package, the RPM, the tarball and the container image, all from the same
 //! binaries.
 //!
-//! The binaries generate their own manual pages, shell completions and configuration file, so those always match the
-//! code. When packaging for another architecture, a native build of the same source generates them.
+//! The binaries generate their own manual pages, shell completions and configuration file, so these files always match
+//! the code. When packaging for another architecture, a native build of the same source generates them.
 
 mod arch;
 

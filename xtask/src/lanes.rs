@@ -128,7 +128,7 @@ struct Row {
     notes: Vec<String>,
 }
 
-/// Runs the lanes of one size, or those that the options name, and prints the table.
+/// Runs the lanes of one size, or the lanes that the options name, and prints the table.
 ///
 /// In CI a skipped lane counts as failed.
 pub(crate) fn run(size: Size, options: &Options) -> Result<ExitCode> {

@@ -37,7 +37,7 @@ pub struct Eviction {
     /// The sequence number of this eviction. It exceeds the [depth](Evictions::depth) of all evictions that the signer
     /// knew, so that this eviction sorts after them.
     number: u64,
-    /// All evicted nodes, including those of earlier evictions, sorted by ID.
+    /// All evicted nodes, including the nodes that earlier evictions removed, sorted by ID.
     out: Vec<NodeId>,
     /// The remaining members, sorted by ID.
     stay: Vec<NodeId>,
@@ -382,7 +382,7 @@ mod tests {
 
         /// Evictions that were signed on different sides of a partition converge in any merge order. Whenever the set
         /// of evicted nodes grows, the eviction depth must grow too, at the latest once a new eviction has combined the
-        /// conflicting ones.
+        /// conflicting evictions.
         #[test]
         fn merging_eviction_sets_is_commutative_associative_and_idempotent(
             steps in prop::collection::vec((0..3usize, 1..6u8, prop::option::of(0..3usize)), 1..8),

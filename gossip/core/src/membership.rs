@@ -8,11 +8,11 @@
 //!
 //! - **Probing** (`probing`): each node probes the next live member on the ring of IDs, and now and then a
 //!   random one. When one fails, the next on the ring is probed immediately.
-//! - **Indirect probes** (`indirect`): through random relays, and through those that worked before.
+//! - **Indirect probes** (`indirect`): through random relays, and through relays that worked before.
 //! - **Suspicion** (`suspicion`): runs at the accuser and, with a longer timeout, at every node that
 //!   learns of it, so that it also ends when the accuser dies.
 //! - **Dissemination** (`dissemination`): updates go to all members immediately, down a tree, and by random
-//!   gossip to those that the tree missed.
+//!   gossip to the members that the tree missed.
 //! - **Comparing** (`compare`): pings and acks carry a hash of the member list, so that a missed update
 //!   is noticed within about a probe period.
 //! - **Reconnects** (`reconnect`): down members are announced to, so that partitions heal.
@@ -313,7 +313,7 @@ impl Membership {
         }
     }
 
-    /// Merges updates into foca, those about this node included. Returns the members whose state,
+    /// Merges updates into foca, including updates about this node. Returns the members whose state,
     /// identity or incarnation changed.
     fn apply_updates(&mut self, now: Time, updates: Vec<Update>) -> BTreeSet<NodeId> {
         let touched: BTreeSet<NodeId> = updates.iter().map(|update| update.id().id).collect();

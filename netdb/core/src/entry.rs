@@ -98,7 +98,7 @@ impl fmt::Debug for Writer {
 pub struct Dot {
     /// The writer that made the write.
     pub writer: Writer,
-    /// The write's position among those of its writer, starting at 1.
+    /// The write's position among all writes by the same writer, starting at 1.
     pub sequence: u64,
 }
 

@@ -158,7 +158,7 @@ impl Filter {
             && row.key.starts_with(&self.prefix)
     }
 
-    /// Returns a row key that sorts at or before all selected rows, at which a scan can start. Returns `None` if the
+    /// Returns the start key for a scan: a row key that sorts at or before all selected rows. Returns `None` if the
     /// filter names no table.
     pub(crate) fn first(&self) -> Option<RowKey> {
         let table = self.table.as_ref()?.as_str().into();

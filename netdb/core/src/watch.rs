@@ -2,7 +2,7 @@
 //!
 //! A watcher's queue holds at most one pending change per row, from the last reported state to the current
 //! one; further changes are merged into it. So a slow watcher delays nobody, and its memory is bounded by the
-//! rows already reported to it plus those in view.
+//! rows already reported to it plus the rows that are currently visible.
 
 use alloc::{collections::BTreeMap, sync::Arc};
 

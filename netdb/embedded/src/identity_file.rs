@@ -166,7 +166,7 @@ mod tests {
                     let text = error.to_string();
                     assert!(text.contains(path.to_str().unwrap()), "{text}");
                 }
-                // X25519 ignores some bits of the secret, so flipping one of those still yields the same identity.
+                // X25519 ignores some bits of the secret, so flipping such a bit still yields the same identity.
                 Ok(Some(found)) => assert_eq!(found.public(), identity.public()),
                 other => panic!("{other:?}"),
             }

@@ -129,7 +129,7 @@ impl<'c> Layout<'c> {
                 continue;
             }
             let Some(room) = *room else { continue };
-            // Later rows may be wider than those that the widths were chosen from.
+            // Later rows may be wider than the rows that determined the column widths.
             let text = fit(cell.displayed(), self.limit.map_or(usize::MAX, |_| room), column.cut);
             self.is_truncated |= text != cell.displayed();
             let padding = " ".repeat(room.saturating_sub(width(&text)));

@@ -80,7 +80,7 @@ pub trait Names: Send + Sync + 'static {
     /// Writes the names of an address to `out`, which is empty: in ASCII, without a trailing dot.
     fn pointers(&self, address: IpAddr, out: &mut Vec<String>) -> Verdict;
 
-    /// The TTL of answers from the tables in seconds, including negative ones.
+    /// The TTL, in seconds, of positive and negative answers from the tables.
     fn ttl(&self) -> u32;
 
     /// Whether other names may be forwarded to upstream resolvers: not if all networks of the sandbox

@@ -83,7 +83,7 @@ impl Services {
             .map(|it| it.definition);
         // Pick the virtual IPs here only if the user specified a subnet but no IP range. Without an explicit subnet,
         // containers can't request static addresses. With an IP range, static addresses are already separate from
-        // allocated ones.
+        // automatically allocated addresses.
         if let Some(definition) = definition
             .filter(|definition| !definition.subnets.is_empty() && definition.ip_ranges.is_empty())
         {

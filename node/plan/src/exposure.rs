@@ -51,7 +51,7 @@ pub struct Overlay {
     subject: String,
     labels: PolicyLabels,
     workload: Workload,
-    /// The ingress rules for this container, without those for the whole network.
+    /// The ingress rules for this container, excluding the rules for the whole network.
     own: Option<Rules<Source>>,
     /// The directions (ingress, egress) in which this container has a rule that was added with `netdbctl policy`.
     stored: BTreeSet<Direction>,

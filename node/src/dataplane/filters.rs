@@ -237,7 +237,7 @@ fn rate_limited_indexes(firewall: &Firewall, seen: &Seen, at: &Netns) -> Vec<u32
 }
 
 /// Builds the actions that apply `edits` to a sandbox's ruleset. If `gone` is set, also deletes stale conntrack
-/// entries, including those for the addresses in `gone`, which are no longer load-balanced.
+/// entries, including the entries for the addresses in `gone`, which are no longer load-balanced.
 fn build_update(
     at: &Netns,
     (firewall, limited): (&Firewall, Vec<u32>),

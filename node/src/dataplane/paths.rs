@@ -219,8 +219,7 @@ impl PathTester {
         self.sockets.is_some() && !is_whole
     }
 
-    /// Opens and closes sockets so that each network has one, and schedules tests for the paths on those
-    /// networks.
+    /// Keeps one socket open for each network, and schedules tests for the networks' paths.
     async fn open_sockets(&mut self) {
         let Some(sockets) = self.sockets.clone() else { return };
         let TestTargets { mut paths_to_test, networks, tests, focus, .. } =

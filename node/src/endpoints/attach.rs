@@ -498,7 +498,7 @@ impl Endpoints {
         }
     }
 
-    /// Stores, plans and publishes an endpoint. Clears `allocated` once the stored endpoint owns those addresses.
+    /// Stores, plans and publishes an endpoint. Clears `allocated` once the stored endpoint owns the addresses in it.
     async fn store_and_publish(
         &self,
         id: EndpointId,

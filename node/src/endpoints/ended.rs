@@ -81,10 +81,10 @@ impl Endpoints {
         self.sandboxes.release_unused(&existing);
     }
 
-    /// Checks whether the sandboxes of the endpoints that match `is_suspect` still exist, and removes all endpoints of
-    /// those that don't. On return, their names, ports and addresses are free.
+    /// Checks the sandbox of each endpoint that matches `is_suspect`. If a sandbox no longer exists, removes all of its
+    /// endpoints. On return, the names, ports and addresses of the removed endpoints are free.
     ///
-    /// Returns a counter of all such cleanups so far, including those by other tasks.
+    /// Returns a counter of all such cleanups so far, including cleanups by other tasks.
     pub(super) async fn withdraw_ended(&self, is_suspect: impl Fn(&Local) -> bool) -> u64 {
         // Taking the lock makes an attach wait for any withdrawal that is already in progress.
         let mut count = self.sandboxes.lock_withdrawals().await;

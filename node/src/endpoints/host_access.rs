@@ -140,8 +140,8 @@ impl Endpoints {
         }
         for endpoint in own {
             let network = endpoint.local.network;
-            // Detach endpoints that are unwanted or have lost their address. The next round reattaches the latter, and
-            // retries any detach that fails.
+            // Detach endpoints that are unwanted or have lost their address. The next round reattaches the endpoints
+            // that are still wanted, and retries any detach that fails.
             if wanted.remove(&network).is_none() || matches!(endpoint.state, State::Conflict(_)) {
                 let _ = self.detach_by_id(network, endpoint.id).await;
             }

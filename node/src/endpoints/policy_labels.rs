@@ -51,7 +51,7 @@ pub(crate) struct Details {
     pub(crate) other_networks: Vec<OtherNetwork>,
     /// The reason why the host can't enforce the endpoint's rules.
     pub(crate) obstacle: Option<String>,
-    /// The error with which the kernel has rejected those rules.
+    /// The error with which the kernel has rejected the endpoint's rules.
     pub(crate) rejection: Option<String>,
 }
 

@@ -90,7 +90,7 @@ impl Directory {
 }
 
 impl Entry {
-    /// The IDs of the netnode cluster and host that the entry refers to, including those from before a reinstallation.
+    /// The IDs of the netnode cluster and host that the entry refers to, even if they predate a reinstallation.
     pub(super) fn host(&self) -> Option<(&str, &str)> {
         match self {
             Self::Member(Member { cluster, host, .. }) | Self::Reinstalled { cluster, host } => {

@@ -141,7 +141,7 @@ impl Networks {
         Ok(count)
     }
 
-    /// Deletes the rules for which `is_selected` is true from those preserved for the removed network `name`. Returns
+    /// Deletes each preserved rule of the removed network `name` that matches `is_selected`. Returns
     /// whether any rule was deleted.
     pub(crate) async fn remove_kept_rules(
         &self,

@@ -44,7 +44,7 @@ pub(crate) enum HostState {
 /// The ingress or egress rules of one subject that come from one origin, such as a label or a command.
 pub(crate) struct Listed {
     pub(crate) policy: Policy,
-    /// Descriptions of the ways in which traffic escapes these rules, except those that another `doctor` check reports.
+    /// Describes the ways in which traffic escapes these rules. Omits faults that another `doctor` check reports.
     pub(crate) faults: Vec<String>,
 }
 

@@ -212,8 +212,8 @@ fn resolving_an_allowed_domain_permits_egress_to_its_addresses() {
     let listen =
         |port| inside(&lab.hosts[1].namespace, || TcpListener::bind(("::", port)).unwrap());
     let (_listeners, [v4, v6]) = ([80, 443].map(listen), server_addresses(&lab));
-    // Run the check for two containers. The second gets its DNS responses from netnode's cache, and those must permit
-    // egress too.
+    // Run the check for two containers. The second gets its DNS responses from netnode's cache, and cached responses
+    // must permit egress too.
     let [job, _] = ["job", "second"].map(|name| {
         let sandbox = lab.namespace(name);
         attach(&daemon, name, &sandbox, egress("*.api.example:443 other.example:80"));

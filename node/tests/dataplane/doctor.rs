@@ -249,7 +249,7 @@ sockopt_impl!(
 /// Bytes of `struct virtio_net_hdr`, which says that a checksum is still to be calculated.
 const HEADER: usize = 10;
 
-/// A socket for all frames of a link on the switch. It does not get those that it sent itself.
+/// A socket for all frames of a link on the switch. It does not receive the frames that it sent itself.
 fn frames_of(name: &str) -> OwnedFd {
     let kind = (AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC);
     let fd = socket(kind.0, kind.1, kind.2, SockProtocol::EthAll).unwrap();

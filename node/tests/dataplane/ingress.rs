@@ -307,7 +307,7 @@ fn existing_firewall_is_reported_and_the_suggested_rules_fix_ingress() {
             nft(&format!("{chain} {{ type filter hook {hook} priority 0 ; policy drop ; }}"));
             nft(&format!("add rule inet wall {hook} ct state established,related accept"));
         }
-        // The ports that an administrator opens for netnode: its own, those of tunnels, and IPv6 neighbour discovery.
+        // Allow what an administrator would for netnode: the gossip port, the VXLAN port and IPv6 neighbour discovery.
         nft("add rule inet wall input iifname lo accept");
         nft("add rule inet wall input udp dport 7117 accept");
         nft("add rule inet wall input tcp dport 7117 accept");

@@ -85,9 +85,9 @@ fn rules(host: &Path) -> String {
 }
 
 #[test]
-fn external_changes_to_the_routing_meshs_configuration_are_repaired() {
+fn external_changes_to_the_routing_mesh_configuration_are_repaired() {
     let Some(mut site) =
-        Site::new("external_changes_to_the_routing_meshs_configuration_are_repaired")
+        Site::new("external_changes_to_the_routing_mesh_configuration_are_repaired")
     else {
         return;
     };
@@ -172,9 +172,9 @@ fn routing(host: &Path) -> String {
 }
 
 #[test]
-fn external_changes_to_the_routing_meshs_ip_rules_and_routes_are_repaired() {
+fn external_changes_to_routing_mesh_ip_rules_and_routes_are_repaired() {
     let Some(mut site) =
-        Site::new("external_changes_to_the_routing_meshs_ip_rules_and_routes_are_repaired")
+        Site::new("external_changes_to_routing_mesh_ip_rules_and_routes_are_repaired")
     else {
         return;
     };

@@ -321,8 +321,8 @@ fn tcp_mss_is_clamped_to_the_mesh_mtu() {
 }
 
 #[test]
-fn senders_of_oversized_packets_learn_the_meshs_mtu() {
-    let test = "senders_of_oversized_packets_learn_the_meshs_mtu";
+fn senders_of_oversized_packets_learn_the_mtu_of_the_routing_mesh() {
+    let test = "senders_of_oversized_packets_learn_the_mtu_of_the_routing_mesh";
     let Some(site) = Site::new(test) else { return };
     for (v6, headers) in versions().iter().zip([28, 48]) {
         let (any, full) = (if *v6 { "[::]:0" } else { "0.0.0.0:0" }, vec![0; 1500 - headers]);

@@ -132,8 +132,8 @@ fn a_port_published_on_a_floating_ip_opens_on_whichever_host_has_that_ip() {
 }
 
 #[test]
-fn a_port_published_on_one_ip_is_unreachable_via_the_routing_meshs_internal_addresses() {
-    let test = "a_port_published_on_one_ip_is_unreachable_via_the_routing_meshs_internal_addresses";
+fn a_port_published_on_one_ip_is_unreachable_via_internal_routing_mesh_addresses() {
+    let test = "a_port_published_on_one_ip_is_unreachable_via_internal_routing_mesh_addresses";
     let Some(site) = Site::new(test, 2) else { return };
     publish(&site, "inner", &[("192.0.2.1", 80)]);
     plug(&site, 1, "inner", &[80]);

@@ -1,4 +1,4 @@
-//! Services with real endpoints: the state of backends, and virtual addresses beside those of endpoints.
+//! Tests services with real endpoints: the state of backends, and how virtual IPs coexist with endpoint addresses.
 
 use std::{net::IpAddr, path::Path};
 

@@ -1,5 +1,5 @@
-//! Two sites: hosts have a public address, and those of one site also a private network, with the same addresses at each
-//! site.
+//! Tests a cluster with two sites. Each host has a public address, and the hosts within a site also share a private
+//! network. Both sites use the same private addresses.
 
 use std::path::Path;
 

@@ -19,7 +19,7 @@ use crate::{
     resolvers::Dnsmasq,
 };
 
-/// The address in honest answers, and that in forged ones.
+/// The addresses in honest and forged answers, respectively.
 const REAL_ADDRESS: [u8; 4] = [198, 51, 100, 1];
 const FORGED_ADDRESS: [u8; 4] = [203, 0, 113, 66];
 /// How long the fake resolver delays a slow answer. The tests still pass if a loaded machine makes the delay so long

@@ -23,8 +23,8 @@ impl Check for Agreement {
     }
 }
 
-/// The first difference between the rows that two hosts show of a network, with or without those of
-/// failed nodes.
+/// The first difference between the rows that two hosts show of a network. The rows of failed nodes are compared only
+/// if `include_failed` is set.
 pub(super) fn find_difference(world: &World, name: &Name, include_failed: bool) -> Option<String> {
     let filter = Filter { network: Some(name.clone()), include_failed, ..Filter::default() };
     let hosts = world.attached(name);

@@ -35,7 +35,7 @@ use crate::world::World;
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 const GRACE_MARGIN: Duration = Duration::from_secs(10);
 
-/// Checks the answers of one node each second, in turn, and those of all nodes at rest.
+/// Checks the DNS answers of one node each second, in turn. Checks all nodes once the cluster has settled.
 #[derive(Default)]
 pub struct Names {
     node_zones: BTreeMap<usize, NodeZones>,

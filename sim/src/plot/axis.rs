@@ -25,7 +25,7 @@ impl Axis {
         Self { label, ticks: ticks.collect(), is_logarithmic: false }
     }
 
-    /// A logarithmic axis with a tick below and one above these values. Zero and negative ones are
+    /// A logarithmic axis with a tick below and one above these values. Zero and negative values are
     /// drawn at its beginning.
     pub fn logarithmic(label: &'static str, values: impl IntoIterator<Item = f64>) -> Self {
         let (smallest, largest) = range(values).unwrap_or((1.0, 10.0));

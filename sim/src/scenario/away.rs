@@ -115,7 +115,7 @@ fn churn(world: &mut World, span: Duration, pace_ms: u64) -> Outcome {
     Ok(())
 }
 
-/// The remaining hosts take over the addresses of those that are `away` and use them up. In some runs a
+/// The remaining hosts take over the addresses of the `away` hosts and use them up. In some runs a
 /// host is partitioned meanwhile.
 fn take_over(world: &mut World, away: &[usize]) -> Outcome {
     let there = world.running();

@@ -21,7 +21,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 /// for the whole cluster rather than per datagram, because the traffic during restarts grows with the cluster size.
 /// Idle traffic uses a tenth of a slow host's capacity.
 const ROUND_TIME: Duration = Duration::from_millis(240);
-/// The maximum number of queued datagrams at which a slow host still counts as having caught up.
+/// A slow host counts as having caught up if at most this many datagrams are queued.
 const MAX_BACKLOG: usize = 5;
 
 fn run(world: &mut World) -> Outcome {

@@ -395,7 +395,7 @@ impl Ipam {
         self.cluster_updated = now.mono;
     }
 
-    /// Tells the allocator that its writes in `commits` are durable, as well as those in all earlier commits.
+    /// Tells the allocator that its writes in `commits` and in all earlier commits are durable.
     pub(crate) fn handle_committed(&mut self, node: &Node, now: Now, commits: &[u64]) {
         let Some(last) = commits.iter().max() else { return };
         let later = self.writes.split_off(&(last + 1));

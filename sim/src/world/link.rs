@@ -104,7 +104,7 @@ pub struct Topology {
     pub zones: Vec<u16>,
     /// Links between two zones, in this direction.
     pub between: BTreeMap<(u16, u16), Link>,
-    /// Links between two hosts, in this direction; they take precedence over those of zones.
+    /// Links between two hosts, in this direction; they take precedence over the links between zones.
     pub single: BTreeMap<(usize, usize), Link>,
 }
 

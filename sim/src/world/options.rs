@@ -31,7 +31,7 @@ pub struct Options {
     pub seed: Seed,
     /// The number of hosts.
     pub nodes: usize,
-    /// The link between any two hosts, or between those of one zone.
+    /// The link between any two hosts in the same zone.
     pub link: Link,
     /// Typical one-way latencies between zones, in microseconds, by row and column; hosts are assigned
     /// to the zones in turn. Empty if there is only one zone.

@@ -1,6 +1,6 @@
 //! Future events, ordered by time, then by the order of scheduling.
 //!
-//! Events are never removed before their time: a receiver ignores those that it no longer wants.
+//! Events are never removed before their time: a receiver ignores the events that it no longer wants.
 
 use std::{cmp::Reverse, collections::BinaryHeap};
 

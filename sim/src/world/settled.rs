@@ -21,8 +21,8 @@ use crate::broken::Outcome;
 
 /// The time allowed for a node's first commit to become durable.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time after the start at which nodes have nothing left to send, and their initial writes are old enough to be
-/// included when nodes compare their rows.
+/// How long it takes after the start until nodes have nothing left to send, and their initial writes are old enough to
+/// be included when nodes compare their rows.
 const QUIET_AFTER: Duration = Duration::from_millis(1500);
 /// The host that collects the state of all other hosts.
 const FIRST_HOST: usize = 0;

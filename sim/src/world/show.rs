@@ -110,7 +110,7 @@ impl World {
         self.select(host, &filter)
     }
 
-    /// The rows of a network on one host, those of failed nodes included.
+    /// The rows of a network on one host, including the rows of failed nodes.
     pub fn held_rows(&self, host: usize, network: &Name) -> BTreeMap<RowKey, Arc<Entry>> {
         let network = Some(network.clone());
         self.select(host, &Filter { network, include_failed: true, ..Filter::default() })
@@ -238,7 +238,7 @@ impl World {
         (who, state)
     }
 
-    /// The number of members that a node sees in each state, and the names of those in unusual states.
+    /// Counts the members that a node sees in each state, and names members that are not in the most common state.
     fn describe_members(&self, node: &Node) -> String {
         let mut states: BTreeMap<String, Vec<usize>> = BTreeMap::new();
         for (id, state) in node.states() {

@@ -230,7 +230,7 @@ impl Machine {
         command
     }
 
-    /// Runs Compose with these variables, for the project `shop` unless they name another. Later files add to earlier ones.
+    /// Runs Compose on `files`, merged in order. The project is `shop`, unless `variables` names another project.
     pub async fn compose(
         &self,
         files: &[&str],

@@ -39,7 +39,7 @@ async fn table_rows_are_replicated_only_to_nodes_attached_to_their_gossip_scope(
     let dump = dump.failed_with(NOT_FOUND).unwrap();
     assert!(dump.stderr.contains("not attached to scope green"), "{}", dump.describe());
 
-    // After a node detaches, the other nodes drop its rows, and it drops theirs.
+    // After a node detaches, the other nodes drop its rows, and the detached node drops their rows.
     let detach = right.netdbctl(&["scope", "detach", "green"]).await.unwrap();
     detach.succeeded().unwrap();
     wait_agreed_on(&[both], "green", 0).await.unwrap();

@@ -30,7 +30,7 @@ const MEMBERSHIP_TIMEOUT: Duration = Duration::from_mins(3);
 struct Lab {
     engines: Engines,
     running: Vec<usize>,
-    /// The hosts' addresses are 192.0.2.`first_address` and the following ones.
+    /// The hosts have consecutive addresses, starting at 192.0.2.`first_address`.
     first_address: usize,
 }
 

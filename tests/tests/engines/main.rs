@@ -1,7 +1,7 @@
 //! Tests netnode with real container engines, one topic per file.
 //!
 //! `cargo xtask test --lane engines` installs the engines where it can. Each test has its own simulated hosts and
-//! engines, and neither uses nor changes those of the machine.
+//! engines, and neither uses nor changes the machine's own engines.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

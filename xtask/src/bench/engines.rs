@@ -81,7 +81,7 @@ pub(super) fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Starts hosts whose daemons have the timers that users get, which are longer than those of the tests.
+/// Starts hosts whose daemons have the production timers, which are longer than the test timers.
 pub(super) async fn start_hosts(count: u8) -> Result<Engines> {
     let mut engines =
         Engines::start("bench", count).await?.context("this machine can't run Docker")?;

@@ -1,7 +1,7 @@
 //! `bench policies`: the cost of network policies, compared with an equal network without rules.
 //!
-//! Clients run on the first host. The second host has the servers with rules, and the third host those
-//! without. Samples alternate between the two networks, so that noise affects both alike.
+//! Clients run on the first host. The second host has the servers with rules, and the third host has the servers
+//! without rules. Samples alternate between the two networks, so that noise affects both alike.
 
 mod egress;
 

@@ -52,8 +52,8 @@ impl Links {
         self.rerouted.pop_front()
     }
 
-    /// Builds the reply to a probe that came from a different address than the one at which this node sends to the
-    /// peer. The reply goes to the probe's source address, because the peer may be probing after the usual path failed.
+    /// Builds the reply to a probe whose source is not the address that this node uses for the peer. The reply goes to
+    /// the probe's source address, because the peer may be probing after the usual path failed.
     pub(super) fn reply_to_probe(
         &mut self,
         now: Now,

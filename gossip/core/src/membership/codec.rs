@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! kind 1 | revision varint | incarnation varint | address | receiver tag 4 | message | updates
-//! message: ping and ack: number 1 | view 4; indirect ones: number 1 | member;
+//! message: ping and ack: number 1 | view 4; indirect probes: number 1 | member;
 //!          relay with a span: after 16 | through 16; others: nothing
 //! member: id 16 | generation varint | revision varint | address
 //! update: member | incarnation varint | state 1
@@ -75,8 +75,8 @@ pub(crate) struct Header {
 pub(crate) struct Incoming {
     pub(crate) header: Header,
     pub(crate) updates: Vec<Update>,
-    /// Whether the message was addressed to this node's current generation, revision and address, and not to earlier
-    /// ones.
+    /// Whether the message was addressed to this node's current generation, revision and address, and not to an earlier
+    /// identity of this node.
     pub(crate) is_for_me: bool,
     /// In pings and acks: the [digest](super::view::View::digest) of the sender's member list.
     pub(crate) view: Option<u32>,

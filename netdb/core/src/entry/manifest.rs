@@ -26,8 +26,8 @@ pub(crate) const MAX_LEAVES: usize = 1024;
 /// An Ed25519 signature, in halves since serde has no larger arrays.
 pub(crate) type Signature = [[u8; 32]; 2];
 
-/// The kind of hashes in the `leaves` of a [`Manifest`]: those of the new writes that it signs, those of all live rows
-/// of the writer (the inventory), or none.
+/// What the hashes in the `leaves` of a [`Manifest`] cover: the new writes that the manifest signs, all live rows of
+/// the writer (the inventory), or nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Lists {
     News,

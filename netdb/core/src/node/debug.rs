@@ -40,7 +40,7 @@ pub struct Insides {
     pub queue_bytes: usize,
     /// The next timers, earliest first.
     pub timers: Vec<Due>,
-    /// The number of timers, without those of membership and links.
+    /// The number of timers, excluding the membership and link timers.
     pub timer_count: usize,
     /// Time until the node's next timer is due.
     pub next_deadline: Option<Duration>,

@@ -208,7 +208,7 @@ impl Node {
             MemberState::Left => DeleteReason::OwnerLeft,
             _ => DeleteReason::OwnerFailed,
         };
-        // The rows of an unknown node are treated as those of a failed one.
+        // Treat the rows of a previously unknown node as if that node had failed.
         let before = before.unwrap_or(MemberState::Failed).as_owner();
         let names = self.store.names();
         for name in &names {

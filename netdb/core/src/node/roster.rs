@@ -4,7 +4,7 @@ use alloc::collections::BTreeMap;
 
 use netdb_gossip_core::{identity::NodeId, time::Wall};
 
-/// The members of a cluster and its former ones, as one node knows them.
+/// The current and former members of a cluster, as one node knows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Roster {

@@ -324,7 +324,7 @@ impl Replica {
         changes
     }
 
-    /// Purges expired tombstones, and the oldest ones beyond the limit. Returns them.
+    /// Purges expired tombstones, and the oldest tombstones beyond the limit. Returns the purged tombstones.
     pub fn purge(&mut self, now: Time) -> Vec<Arc<Entry>> {
         self.purge_at(now, Wall(u64::MAX))
     }

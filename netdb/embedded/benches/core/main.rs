@@ -8,7 +8,7 @@
 //! | `signatures` | a write from one node to another, without and with signatures |
 //! | `commits` | acknowledged `Cluster` writes of an open node, with its disk |
 //!
-//! Rows have 16 bytes of key and 100 bytes of value, like those of the simulator's figures.
+//! Rows have 16 bytes of key and 100 bytes of value, as in the simulator's measurements.
 
 #![allow(missing_docs, reason = "criterion's macros make public functions")]
 #![allow(clippy::unwrap_used, reason = "a figure of what failed is none")]

@@ -53,7 +53,7 @@ pub(crate) type WriterId = u64;
 /// An entry of a backlog.
 pub(super) enum Queued {
     Request(WriteRequest),
-    /// The deletion of a row whose time to live has ended, with the deadline at which it expired.
+    /// The deletion of a row whose time to live has ended, with the row's expiry time.
     Expiry(WriterId, Write, Time),
 }
 

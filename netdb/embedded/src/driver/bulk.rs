@@ -18,7 +18,7 @@ use tokio::time::Instant;
 pub(super) const BATCH_WRITES: usize = 128;
 /// A batch ends early when it has this many bytes.
 pub(super) const BATCH_BYTES: usize = 32 * 1024;
-/// Number of unacknowledged stream messages to one peer at which writers must wait.
+/// Writers must wait once this many stream messages to one peer are unacknowledged.
 pub(super) const WINDOW: usize = 8;
 
 /// How long an incomplete batch waits for further writes.

@@ -17,7 +17,7 @@ use crate::{
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 
-/// Addresses that no other test uses. The ports are below those that the system allocates.
+/// Addresses that no other test uses. The ports are below the system's ephemeral port range.
 fn addresses<const N: usize>() -> [SocketAddr; N] {
     static NEXT_PORT: AtomicU16 = AtomicU16::new(12_000);
     let ip = in_memory(0).listen.ip();

@@ -1,4 +1,4 @@
-//! Queries over UDP: received and answered in batches; forwarded ones get a task each.
+//! Receives and answers UDP queries in batches. Each forwarded query gets its own task.
 //!
 //! Must never wait for a full socket: an answer that can't be sent is dropped and counted, and the
 //! client asks again.

@@ -6,7 +6,7 @@ use std::{
 };
 
 /// The address in a lower-case reverse name (RFC 1035, section 3.5; RFC 3596, section 2.5); `None` for
-/// other names and for those of address ranges.
+/// other names and for the reverse names of address ranges.
 pub fn address(name: &str) -> Option<IpAddr> {
     if let Some(labels) = name.strip_suffix(".in-addr.arpa") {
         return parse_v4(labels).map(IpAddr::V4);

@@ -68,8 +68,8 @@ impl Listing {
         self.containers.iter().filter(|(_, container)| container.is_reader)
     }
 
-    /// The networks and addresses of a container. If it shares another container's network namespace, returns those of
-    /// that container.
+    /// The networks and addresses of a container. If it shares another container's network namespace, returns the other
+    /// container's networks and addresses.
     pub fn placement_of<'a>(&'a self, container: &'a LocalContainer) -> &'a Placement {
         let owner = container.placement.mode.strip_prefix("container:");
         &owner.and_then(|id| self.containers.get(id)).unwrap_or(container).placement
@@ -155,7 +155,7 @@ impl SharedListing {
     }
 
     /// Starts a full refresh of the listing from the container IDs that Docker reports. Returns the IDs to inspect,
-    /// which also include previously listed containers, because those may have been removed.
+    /// which also include previously listed containers, because these containers may have been removed.
     pub(crate) fn begin_resync(&self, mut ids: BTreeSet<String>) -> BTreeSet<String> {
         self.0.send_modify(|listing| {
             ids.extend(listing.containers.keys().cloned());

@@ -221,7 +221,7 @@ pub(crate) struct NetworkSettings {
     pub(crate) sandbox_key: String,
     #[serde(deserialize_with = "or_default")]
     pub(crate) networks: BTreeMap<String, ContainerNetwork>,
-    /// The ports that Docker has published, including those that it chose. Only an inspection has them.
+    /// The published ports, including host ports that Docker chose. Docker returns this field only on inspection.
     #[serde(deserialize_with = "or_default")]
     pub(crate) ports: BTreeMap<String, Option<Vec<PortBinding>>>,
 }

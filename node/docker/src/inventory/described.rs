@@ -132,7 +132,7 @@ fn own_names(container: &Container, has_service: bool) -> BTreeSet<String> {
     names
 }
 
-/// The ports that Docker publishes for a container, except for those that Docker chooses.
+/// The ports that Docker publishes for a container, except for bindings whose host port Docker chooses.
 pub(crate) fn docker_ports(container: &Container) -> Vec<PublishedPort> {
     let mut all = Vec::new();
     for (port, bindings) in &container.host_config.port_bindings {

@@ -16,7 +16,7 @@ const SAVE_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Inventory {
     /// Loads the container entries that an earlier netnode process saved. Does nothing if the inventory already has
-    /// entries, because those are newer.
+    /// entries, because the existing entries are newer.
     pub(crate) fn load(&self, path: &Path) {
         if !self.read().containers.is_empty() {
             return;

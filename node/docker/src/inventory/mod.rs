@@ -123,7 +123,7 @@ impl Inventory {
     }
 
     /// Starts a full refresh of the inventory from Docker's list of running containers. Returns the IDs to inspect,
-    /// which also include previously known containers, because those may have been removed.
+    /// which also include previously known containers, because these containers may have been removed.
     pub(crate) fn begin_resync(&self, running: &BTreeSet<String>) -> BTreeSet<String> {
         let mut all = BTreeSet::new();
         self.change(|index| {

@@ -45,8 +45,8 @@ impl Mounts {
         if !is_only_process_in_namespace().unwrap_or(false) {
             return Self::default();
         }
-        // Try the mount namespace of PID 1 before those of our ancestors. If netnode was started in a container from
-        // outside, its parent process is not visible there.
+        // Try the mount namespace of PID 1 before the namespaces of our ancestor processes. If netnode was started in a
+        // container from outside, its parent process is not visible there.
         let mut all = iter::once(INIT_PID).chain(ancestors().into_iter().rev());
         let host = all.find_map(|process| HostMounts::for_process(process, folder));
         Self { is_transient: host.is_none() && !is_shared(folder), host }
@@ -126,11 +126,11 @@ fn is_only_process_in_namespace() -> io::Result<bool> {
     Ok(!mounts.any(|mounts| file_id(&mounts).is_ok_and(|found| found == own)))
 }
 
-/// Whether mounts in a folder propagate to other mount namespaces, as those in a container's volume can
+/// Whether mounts in a folder propagate to other mount namespaces, which is possible in a container's volume
 /// (`bind-propagation`).
 fn is_shared(folder: &Path) -> bool {
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    // Fields of proc_pid_mountinfo(5): the fifth is the mount point, the seventh and later ones tell the propagation.
+    // In proc_pid_mountinfo(5), field 5 is the mount point, and the propagation flags start at field 7.
     let mounts = mounts.lines().filter_map(|line| {
         let (mount, _) = line.split_once(" - ")?;
         let mut fields = mount.split(' ').skip(4);

@@ -149,8 +149,8 @@ impl Watches {
         self.removals = Removals::new(ours.collect());
     }
 
-    /// Subscribes to notifications about a namespace's packet filter, and discards earlier ones. If that fails, only the
-    /// periodic comparison finds changes.
+    /// Subscribes to notifications about a namespace's packet filter, and discards earlier notifications. If that
+    /// fails, only the periodic comparison finds changes.
     pub(super) fn add(&mut self, at: &Netns, namespaces: &Namespaces) {
         let Ok(netns) = namespaces.open(at) else {
             self.watched.remove(at);

@@ -50,7 +50,7 @@ pub enum Source {
 pub enum Target {
     /// Every destination.
     Any,
-    /// Public addresses, except those of the host and its LANs.
+    /// Public addresses, except the host's own addresses and addresses on its LANs.
     Internet,
     /// Private addresses and the host's LANs, except the host itself.
     Lan,

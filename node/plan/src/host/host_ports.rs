@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn host_port_is_denied_with_a_reason_for_unreachable_endpoints() {
+    fn a_host_port_that_cannot_reach_its_endpoint_is_denied_with_a_reason() {
         let v6 = port(8080, PublishMode::Host, Some("::"));
         let mut all = [one("web-1")];
         let denied = |ports: &[PublishedPort], all: &[TestEndpoint]| {

@@ -1,5 +1,5 @@
 //! Computes the desired state of a host from the replicated tables, without I/O. `planner` is the entry
-//! point. Each module uses only those listed before it.
+//! point. Each module uses only the modules above it in this table.
 //!
 //! | module | purpose |
 //! | --- | --- |

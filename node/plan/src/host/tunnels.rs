@@ -1,6 +1,6 @@
 //! Selects the source and destination addresses of tunnels between hosts that have several addresses.
 //!
-//! Tunnels use the same address as gossip: the first one at which the other node responds.
+//! Tunnels use the same address as gossip: the first of the other node's addresses that responds.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::{

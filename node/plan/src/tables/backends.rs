@@ -89,7 +89,7 @@ pub fn settle(all: impl IntoIterator<Item = Serving>) -> Vec<Serving> {
     by_endpoint.into_values().collect()
 }
 
-/// Counts all backends, and those that accept new connections.
+/// Counts the total number of backends, and how many of them accept new connections.
 pub fn tally<'a>(all: impl IntoIterator<Item = &'a Serving>) -> Tally {
     let mut tally = Tally::default();
     for serving in all {

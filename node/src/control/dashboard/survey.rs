@@ -203,7 +203,7 @@ impl Survey {
             let parts = parts.into_iter().filter_map(|(_, mut part)| {
                 if let ReportPart::Event(noted) = &mut part {
                     // Label each event with the host that reported it. Keep events about hosts joining, leaving or
-                    // failing only if this host reported them, because every host reports the same ones.
+                    // failing only if this host reported them, because every host reports the same events.
                     noted.event.host = names.who(node);
                     return (node == own || noted.event.kind != Kind::Host).then_some(part);
                 }

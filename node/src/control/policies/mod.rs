@@ -243,8 +243,8 @@ fn invalid(message: impl std::fmt::Display) -> ApiError {
 }
 
 impl Control {
-    /// Lists the policies of all networks, including the rules that were saved from removed networks in case those are
-    /// recreated.
+    /// Lists the policies of all networks, including the rules that were saved from removed networks in case the
+    /// networks are recreated.
     pub(super) async fn list_policies(&self) -> Result<Policies, Stopped> {
         let (overview, silent) = self.policy_overview().await?;
         let mut policies: Vec<_> = overview.policies().into_iter().map(|it| it.policy).collect();

@@ -201,8 +201,8 @@ impl Control {
         Ok((name, session))
     }
 
-    /// Makes all hosts record their containers' current connections, and waits for those rows to arrive. Returns a note
-    /// for the hosts whose records are missing.
+    /// Makes all hosts record their containers' current connections, and waits for the records to arrive. Returns a
+    /// note for the hosts whose records are missing.
     async fn flush_observations(&self, network: &str) -> Result<Vec<String>, Stopped> {
         let (learning, mut notes) = (&self.policies.learning, Vec::new());
         let next = |_, _: Option<&usize>| HostRequest::Learned { network: network.to_owned() };

@@ -80,7 +80,7 @@ impl ProcessPorts {
         self.docker_ports = ports;
     }
 
-    /// Adds the ports that were found in use, and drops those that no service publishes.
+    /// Adds the ports that were found in use, and drops any recorded port that no service publishes.
     pub(super) fn update(&mut self, busy: &Busy, services: &Services) {
         let in_use = busy.iter().filter(|(_, why)| **why != Hindrance::NoAddress { is_free: true });
         let (ranges, mut known): (Vec<_>, Vec<_>) =

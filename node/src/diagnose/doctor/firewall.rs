@@ -330,7 +330,7 @@ fn check_docker_gateway(freshness: Freshness) -> io::Result<Option<Finding>> {
         all.find(|(link, net)| link.as_str() == DOCKER_GATEWAY_BRIDGE && net.addr().is_ipv4());
     let Some((link, net)) = bridge else { return Ok(None) };
     // Send the test packets from the highest address. Docker assigns the lowest addresses first, and egress rules of
-    // those containers would distort the result.
+    // containers at these addresses would distort the result.
     let Some(client) = net.hosts().rfind(|it| *it != net.addr()) else { return Ok(None) };
     // A bridge that is down has no route, and can't receive test packets.
     if peer_at(client).is_none_or(|it| it.link != link) {

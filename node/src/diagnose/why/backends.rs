@@ -202,8 +202,8 @@ pub(super) async fn check_paths(
     Ok(steps)
 }
 
-/// Checks the route and firewall rules for this host's outgoing tunnel packets and, with `asks_peer`, for those of the
-/// other host. The path tests would misreport such faults as packet loss between the hosts.
+/// Checks the route and firewall rules for this host's outgoing tunnel packets and, with `asks_peer`, for the other
+/// host's too. The path tests would misreport such faults as packet loss between the hosts.
 async fn check_ways(
     cluster: &Cluster,
     node: NodeId,

@@ -53,7 +53,7 @@ pub(super) struct Recorder {
     requests: mpsc::Receiver<oneshot::Sender<()>>,
     /// The running sessions, by network name.
     sessions: BTreeMap<String, Running>,
-    /// The containers on those networks, by sandbox.
+    /// The containers on networks with a running session, by sandbox.
     watched: BTreeMap<String, Watched>,
     /// The service or container that most recently had each address. Entries outlive their containers, because a client
     /// may exit before its connection is read.
@@ -276,7 +276,7 @@ impl Running {
         }
     }
 
-    /// Stores the new facts, and keeps those that fail for the next call.
+    /// Stores the new facts. A fact that can't be written is kept for the next call.
     async fn save(&mut self, learning: &Learning, network: &str) {
         let (session, unsaved) = ((network, self.session), mem::take(&mut self.unsaved));
         let written = join_all(

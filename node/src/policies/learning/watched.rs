@@ -243,7 +243,7 @@ fn describe(container: &Container) -> BTreeSet<Fact> {
 }
 
 /// Returns the facts for an outbound connection. Omits UDP flows that the rules deny, because the container's conntrack
-/// table lists those too.
+/// table lists denied flows too.
 fn outbound(
     around: &Surroundings,
     workload: &Workload,

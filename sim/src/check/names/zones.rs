@@ -128,7 +128,7 @@ fn own_names(record: &EndpointRecord) -> BTreeSet<String> {
     plain.map(|name| name.as_str().to_owned()).chain(task).collect()
 }
 
-/// All names of an endpoint, those of its service included.
+/// All names of an endpoint, including the names of its service.
 pub(super) fn names(record: &EndpointRecord) -> BTreeSet<String> {
     let serves = record.backend.iter().flat_map(|backend| service_names(backend.service.as_str()));
     own_names(record).into_iter().chain(serves).collect()

@@ -134,7 +134,7 @@ impl Crowd<'_> {
         self.attach_ready("other-1".into(), &other, Some("other")).await?;
         let server = inside(&backend, || TcpListener::bind(("0.0.0.0", TARGET_PORT)))??;
         // Use the sandbox that netnode updates last. netnode updates sandboxes in path order, and this path sorts after
-        // those of all the other sandboxes on the host.
+        // the paths of all the other sandboxes on the host.
         let last = &self.testbed.sandbox(0)?.0;
         let mut samples = Vec::new();
         for _ in 0..rounds.min(MAX_BACKEND_ROUNDS) {

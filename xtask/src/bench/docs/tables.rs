@@ -36,7 +36,7 @@ pub(super) fn regenerate(page: &str, figures: &AllFigures) -> Result<String> {
     })
 }
 
-/// Picks, from a benchmark's `measured` values, those that the table templates refer to. Fails if one of them is
+/// Picks the `measured` values of a benchmark that the table templates refer to. Fails if one of them is
 /// missing.
 pub(super) fn select(benchmark: &str, measured: &Figures) -> Result<Figures> {
     let start = format!("{{{benchmark}/");

@@ -47,8 +47,7 @@ pub(super) struct Leaves {
 }
 
 impl Keys {
-    /// Restricts the cluster keys with which unknown nodes may introduce themselves to those keys that no former member
-    /// holds.
+    /// Allows unknown nodes to introduce themselves only with cluster keys that no former member holds.
     pub(crate) fn limit_introductions(&self, cx: &mut Context<'_>) {
         let (exposed, depth) =
             (self.exposed_epoch(cx.env, cx.store), cx.members.evictions().depth());
@@ -87,7 +86,7 @@ impl Keys {
         if answers.is_empty() {
             return 0;
         }
-        // Ignore recorded epochs that are higher than those of all known keys. Such an epoch is forged, and would
+        // Ignore recorded epochs above the highest epoch of any known key. Such an epoch is forged, and would
         // otherwise force one key rotation after another.
         let highest = highest_epoch(env, store);
         answers.values().map(|answer| answer.epoch).filter(|e| *e <= highest).max().unwrap_or(0)

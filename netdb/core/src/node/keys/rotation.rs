@@ -251,7 +251,7 @@ impl Keys {
             self.rotation.future_dated_key.take().filter(|(key, at)| *key == id && *at <= time);
         let due = if members.is_in_future(env, now, made_at) {
             // The key's creation time is in the future, so a clock was set back and the key's age is unknown. Treat the
-            // key as due from the moment at which this was noticed.
+            // key as due from the moment when this node noticed the future date.
             self.rotation.future_dated_key.insert(noticed.unwrap_or((id, time))).1
         } else {
             made_at.saturating_add(micros(every))

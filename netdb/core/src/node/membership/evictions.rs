@@ -240,7 +240,7 @@ impl Membership {
         may_sign.then(|| key.clone())
     }
 
-    /// Picks the next live members to send the evictions to, among those that have not confirmed them.
+    /// Picks the next recipients of the evictions among the live members that have not confirmed them.
     pub(crate) fn pick_uninformed(
         &mut self,
         env: &mut Env,

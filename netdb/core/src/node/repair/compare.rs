@@ -319,8 +319,8 @@ fn compare_item(
 ) -> Option<Compare> {
     let network = store.get(name)?;
     let replica = &network.replica;
-    // Comparisons normally ignore recent writes. Include them if the replica isn't in sync yet, because it may lack
-    // those too.
+    // Comparisons normally ignore recent writes. Include them if the replica isn't in sync yet, because the replica may
+    // lack recent writes too.
     let settled = env.cluster_time(now).0.saturating_sub(micros(PROPAGATION_TIME));
     let cutoff = if store.is_in_sync(members, network) { settled } else { u64::MAX };
     let as_of = replica.recent().as_of(cutoff, replica.digest(), replica.hash());

@@ -72,7 +72,7 @@ impl Repair {
         }
         if is_present {
             // Ask the owning node to confirm the deletion only if it wrote the row in its current run and network
-            // attachment. The owner has no record of older rows, so those are removed without asking.
+            // attachment. The owner has no record of older rows, so older rows are removed without asking.
             let is_current = stream == Some(dot.writer);
             return if is_current { GoneVerdict::Ask(owner) } else { GoneVerdict::Remove };
         }
@@ -127,7 +127,7 @@ pub(crate) fn has_just_failed(
         && members.current_writer(name, writer.node).is_some_and(|(current, _)| current == *writer)
 }
 
-/// Asks a node to confirm that rows are deleted. It responds with `Gone` for those that are.
+/// Asks a node to confirm that rows are deleted. The node responds with `Gone` for each deleted row.
 pub(crate) fn confirm_deletions(
     cx: &mut Context<'_>,
     now: Now,

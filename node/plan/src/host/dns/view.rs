@@ -35,7 +35,7 @@ pub struct Seat<'a> {
     pub synced: bool,
 }
 
-/// The names visible to one sandbox, which are those of its networks.
+/// The names visible to one sandbox: the names on the networks that it is attached to.
 #[derive(Clone, Copy, Debug)]
 pub struct View<'a> {
     /// The sandbox's networks in lookup order. Only the first network that has a name answers for it, even if

@@ -21,7 +21,7 @@ use super::{
 pub const HALF_CLOSED: &str = "half-closed";
 /// The time for which a half-closed connection may be idle. The kernel's default for open connections is five days.
 pub const HALF_CLOSED_TIMEOUT_S: u32 = 24 * 60 * 60;
-/// The chain's priority, just before `srcnat`, at which other programs masquerade.
+/// The chain's priority. The chain runs just before other programs' masquerade rules, which use priority `srcnat`.
 const BEFORE_SRCNAT: i32 = 95;
 
 /// Adds the chain that extends the conntrack timeout of half-closed TCP connections, if the table has DNAT rules.

@@ -1,7 +1,7 @@
 //! The desired packet filter, and the nftables tables that implement it.
 //!
 //! Each kind of namespace has its own variant of [`Firewall`]. Drivers describe their needs in that variant,
-//! [`Firewall::tables`] renders it as nftables tables, and [`edits`] compares those with the kernel's.
+//! [`Firewall::tables`] renders it as nftables tables, and [`edits`] compares these tables with the kernel's tables.
 //!
 //! netnode owns `inet netnode`, `netdev netnode` (bandwidth limits) and `bridge netnode` (`isolation.rs`). The only
 //! change to any other table is one rule in `DOCKER-USER` and two in `FORWARD`. `render.rs` lists the chains with their

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::MAX_KEYS;
 
-/// The lowest SPI: those below are reserved (RFC 4303, section 2.1).
+/// The lowest usable SPI. Lower values are reserved (RFC 4303, section 2.1).
 pub const MIN_SPI: u32 = 256;
 
 /// A request for outbound keys.

@@ -324,7 +324,7 @@ impl Seen {
         kept.saturating_sub(self.forgotten(local, question, now_s).len()) < MAX_KEYS
     }
 
-    /// Lists the inbound keys to remove when `local` serves a request: those that the requester doesn't use.
+    /// Lists the inbound keys that the requester doesn't use, for `local` to remove when it serves the request.
     pub fn forgotten(&self, local: IpAddr, question: &Question, now_s: u64) -> Vec<IpsecChange> {
         let unused = self.keys_between(question.from, local).filter(|(association, made)| {
             Some(association.spi) != question.uses && made.at_s.abs_diff(now_s) >= NEW_KEY_GRACE_S

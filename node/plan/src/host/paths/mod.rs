@@ -254,7 +254,7 @@ impl Paths {
         }
     }
 
-    /// Tests all paths again, the ones that don't work first.
+    /// Tests all paths again, starting with the faulty paths.
     pub fn test_all(&mut self, now: Time) {
         let mut all: Vec<Path> = self.tested.keys().copied().collect();
         all.sort_by_key(|path| self.tested.get(path).is_none_or(|tested| tested.fault.is_none()));

@@ -1,4 +1,4 @@
-//! Test packets: UDP over IPv4 in an Ethernet frame, so that network cards treat them like those of containers.
+//! Test packets: UDP over IPv4 in an Ethernet frame, so that network cards treat them like container traffic.
 //!
 //! ```text
 //! Ethernet 14 | IPv4 20 | UDP 8 | "netnodep" 8 | kind 1 | sender 16 | nonce 8 | zeros

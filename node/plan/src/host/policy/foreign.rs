@@ -102,7 +102,7 @@ pub struct Routing {
 pub struct Fit {
     /// The routing rules to install.
     pub routing: Routing,
-    /// The packet marks that those rules match.
+    /// The packet marks that the rules in `routing` match.
     pub uplinks: Uplinks,
     /// Other programs' catch-all rules whose priority number is too low for netnode's rules to fit before them. Each is
     /// paired with the lowest priority that would leave enough room.

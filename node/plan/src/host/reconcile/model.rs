@@ -31,7 +31,7 @@ pub struct Model {
 pub struct Refused(pub Action);
 
 impl Model {
-    /// Creates a model with the given links. New links get indexes that don't collide with theirs.
+    /// Creates a model with the given links. New links get indexes that none of the given links uses.
     pub fn of(seen: Seen) -> Self {
         Self { seen, next_index: 1 << 31, ..Self::default() }
     }

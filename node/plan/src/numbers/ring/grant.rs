@@ -18,7 +18,7 @@ use super::{
     outbox::{Outbox, Purpose},
 };
 
-/// The number of ranges in a space at which splitting stops. Whole ranges can still be transferred.
+/// Ranges are no longer split once a space has this many. Whole ranges can still be transferred.
 pub const MAX_ROWS: usize = 65_536;
 /// Maximum number of peer requests whose replies wait for the row of one range transfer to reach the disk.
 const MAX_WAITING_PER_PROMISE: usize = 16;

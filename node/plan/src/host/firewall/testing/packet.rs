@@ -56,7 +56,7 @@ const NONCE_OFFSET: u32 = 24;
 const SEGMENT_LEN: u8 = 32;
 /// The TTL. If the table disappears during a test, the next router discards the packet.
 const HOP_LIMIT: u8 = 2;
-/// The priorities of the test table's first and last chains, which run before and after those of any firewall.
+/// The priorities of the test table's first and last chains, which run before and after the chains of any firewall.
 /// `i32::MAX` itself is taken by the hook that confirms conntrack entries.
 const FIRST_PRIORITY: i32 = i32::MIN + 1;
 const LAST_PRIORITY: i32 = i32::MAX - 1;
