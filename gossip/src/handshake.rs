@@ -12,15 +12,15 @@
 //!
 //! The signature covers a domain string, the role, the Noise handshake hash so far and the signer's own
 //! X25519 key. A certificate made once (over the X25519 key and the cluster ID) would be cheaper, but a thief
-//! of the X25519 key alone could replay it forever, and it would prove nothing about the present. The
+//! of the X25519 key alone could replay it forever, and it would not prove freshness. The
 //! handshake hash before the responder's message covers the prologue and the initiator's fresh ephemeral key;
 //! the one before the initiator's message covers everything that the responder sent too. So each signature
 //! answers a challenge of the other side, belongs to one connection, one cluster and one direction, and needs
-//! both secret keys now. The signer's own X25519 key is covered so that no node can pass off another's
+//! both secret keys. The signer's own X25519 key is covered so that no node can pass off another's
 //! Ed25519 key as part of its own identity.
 //!
-//! The prologue is the hello and the whole [`ClusterId`], of which the hello shows four bytes: neither
-//! an equal tag of another cluster nor a copied one completes a handshake. An eavesdropper learns no
+//! The prologue is the hello and the whole [`ClusterId`], of which the hello shows four bytes. A peer
+//! that knows only those four bytes can't complete a handshake. An eavesdropper learns no
 //! identity. Anyone who connects can learn the responder's public keys, which are no secret (a prologue
 //! is authenticated, not hidden).
 //!

@@ -295,7 +295,7 @@ fn newer_of_two_conflicting_services_shows_the_conflict_on_all_hosts() {
 }
 
 #[test]
-fn every_node_reports_a_services_backend_count_even_without_replicating_its_network() {
+fn a_node_reports_backend_counts_for_networks_that_it_does_not_replicate() {
     use_fast_detection();
     let (one, two) = two_hosts();
     one.ok("network create --subnet 10.9.0.0/24 shop");

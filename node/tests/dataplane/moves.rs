@@ -101,9 +101,9 @@ fn an_endpoint_moved_to_two_hosts_at_once_shows_a_conflict_on_the_losing_host() 
 }
 
 #[test]
-fn a_host_cleaning_up_endpoints_that_moved_away_keeps_an_endpoint_that_has_moved_back() {
+fn cleanup_keeps_an_endpoint_that_has_moved_away_and_back() {
     use_fast_detection();
-    let test = "a_host_cleaning_up_endpoints_that_moved_away_keeps_an_endpoint_that_has_moved_back";
+    let test = "cleanup_keeps_an_endpoint_that_has_moved_away_and_back";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, lab.hosts.len());
     let names: Vec<String> = (0..24).map(|nth| format!("api{nth}")).collect();

@@ -12,7 +12,7 @@ use crate::lab::inside;
 
 /// How long a client tries; enough for a first packet over a link that is just coming up.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long one attempt waits if the caller repeats it until a state is reached.
+/// The timeout of each attempt in a polling loop.
 const POLL_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Answers clients of this TCP and UDP port in a namespace with their own address, until the test ends.

@@ -48,8 +48,8 @@ impl Lease {
     }
 
     pub(crate) fn lease_ends(&self, env: &Env) -> Option<Wall> {
-        // Enforce the lease even if this node's protocol version never declares absent nodes dead. The majority may
-        // have upgraded to a version that does while this node was partitioned.
+        // Enforce the lease even if this node's protocol version never declares absent nodes dead. During a
+        // partition, the majority may have switched to a newer version that declares this node dead.
         let after = env.config.give_up_after?;
         Some(self.renewed_at + after.saturating_sub(after / MARGIN_DIVISOR))
     }

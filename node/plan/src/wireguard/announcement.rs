@@ -57,7 +57,7 @@ pub struct Announcement {
     /// When the host first had a WireGuard interface, in Unix seconds. Older hosts are preferred as relays, so that
     /// adding a host doesn't change which relay other hosts use.
     pub since: u64,
-    /// The index of the candidate [addresses](Addresses::of) that the host uses.
+    /// Selects which candidate [pair of addresses](Addresses::of) the host uses.
     pub draw: u8,
     /// The host's progress in migrating to WireGuard.
     pub stage: Stage,
