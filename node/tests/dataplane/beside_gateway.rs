@@ -17,6 +17,7 @@ use netnode_api::{
 use crate::{
     access_host::plug_into_docker,
     daemon::{Daemon, until},
+    doctor::doctor,
     handed_over::take,
     lab::{by_hand, in_shell, inside, links},
     outbound::Site,
@@ -133,6 +134,55 @@ fn a_container_interface_added_only_for_published_ports_sends_nothing_but_replie
     assert!(ask_udp(site.outside(), "192.0.2.1:8080").is_some());
     server.set_nonblocking(true).unwrap();
     assert!(server.recv(&mut [0; 16]).is_err(), "a datagram has left");
+}
+
+/// Returns the notes in which `doctor` reports that a container diverts its replies.
+fn reply_notes(site: &Site) -> Vec<String> {
+    let all = doctor(&site.daemons[0]).findings.into_iter().map(|it| it.what);
+    all.filter(|what| what.contains("may not reach the published ports of container app")).collect()
+}
+
+#[test]
+fn doctor_suggests_a_working_rule_if_wg_quick_captures_replies() {
+    let Some(site) = site("doctor_suggests_a_working_rule_if_wg_quick_captures_replies") else {
+        return;
+    };
+    let sandbox = site.sandbox("app");
+    start(&site, &sandbox, &join(&site.daemons[0], &sandbox, false, EndpointPolicy::default()));
+    assert_eq!(reply_notes(&site), [""; 0]);
+    by_hand(&sandbox, "ip link add vpn up type bridge");
+    for ip in ["ip -4", "ip -6"] {
+        by_hand(&sandbox, &format!("{ip} route add default dev vpn table 51820"));
+        by_hand(&sandbox, &format!("{ip} rule add not fwmark 51820 table 51820"));
+        by_hand(&sandbox, &format!("{ip} rule add table main suppress_prefixlength 0"));
+    }
+    let notes = reply_notes(&site);
+    assert_eq!(notes.len(), 2, "{notes:?}");
+    for note in notes {
+        assert!(note.contains("through vpn instead of gw0"), "{note}");
+        by_hand(&sandbox, note.split('`').nth(1).unwrap());
+    }
+    for to in ["192.0.2.1:8080".into(), format!("[{}]:8080", site.lab.hosts[0].v6)] {
+        until("the port works again", || ask(site.outside(), &to).is_some());
+    }
+    assert_eq!(reply_notes(&site), [""; 0]);
+}
+
+#[test]
+fn doctor_reports_replies_that_have_lost_their_ipv6_route() {
+    let Some(site) = site("doctor_reports_replies_that_have_lost_their_ipv6_route") else { return };
+    let sandbox = site.sandbox("app");
+    start(&site, &sandbox, &join(&site.daemons[0], &sandbox, true, EndpointPolicy::default()));
+    assert_eq!(reply_notes(&site), [""; 0]);
+    for (change, problem) in [
+        ("ip -6 route del default", "has no route"),
+        ("ip -6 route add default dev inner", "through inner instead of gw0"),
+    ] {
+        by_hand(&sandbox, change);
+        let notes = reply_notes(&site);
+        let [note] = &notes[..] else { panic!("{notes:?}") };
+        assert!(note.contains("IPv6 clients") && note.contains(problem), "{note}");
+    }
 }
 
 #[test]

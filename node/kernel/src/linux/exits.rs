@@ -21,7 +21,7 @@ use super::{
 };
 
 /// The priority of the routing rules that send replies back through the link that received the request. These rules run
-/// before the rules of VPN clients, which use fixed priorities of 98 and above.
+/// before the rules of most VPN clients, which use priorities of 98 and above. `wg-quick` always puts its rules first.
 const REPLY_PRIORITY: u32 = 77;
 /// A routing rule priority that applies only if the main table (priority 32766) has no matching route.
 const LAST_RESORT_PRIORITY: u32 = 32_777;

@@ -1,6 +1,9 @@
 //! Looks up routes, neighbours and conntrack entries in the kernel, for diagnostics.
 
-use std::{io, net::IpAddr};
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+};
 
 use netlink_packet_core::NLM_F_REQUEST;
 use netlink_packet_route::{
@@ -73,7 +76,13 @@ pub fn next_hop(namespace: Option<&Namespace>, to: IpAddr) -> Option<Hop> {
 
 /// Looks up the host's route for a packet that it has received from an address on the interface with this index.
 pub fn forwarded_hop(from: IpAddr, interface: u32, to: IpAddr) -> Option<Hop> {
-    look_up(&mut route_socket(None)?, to, Some((from, interface)))
+    look_up(&mut route_socket(None)?, to, Some((from, RouteAttribute::Iif(interface))))
+}
+
+/// Looks up the route for the replies that a server in a namespace sends to a client.
+pub fn reply_hop(namespace: &Namespace, server: SocketAddr, client: IpAddr) -> Option<Hop> {
+    let origin = (server.ip(), RouteAttribute::Sport(server.port()));
+    look_up(&mut route_socket(Some(namespace))?, client, Some(origin))
 }
 
 /// Reads the neighbour entry for an address on an interface.
@@ -155,17 +164,15 @@ fn route_socket(namespace: Option<&Namespace>) -> Option<Socket> {
 pub(super) fn look_up(
     socket: &mut Socket,
     to: IpAddr,
-    origin: Option<(IpAddr, u32)>,
+    origin: Option<(IpAddr, RouteAttribute)>,
 ) -> Option<Hop> {
     let mut message = RouteMessage::default();
     let header = &mut message.header;
     (header.address_family, header.destination_prefix_length) = write::family_of(to);
     message.attributes.push(RouteAttribute::Destination(route_address(to)));
-    if let Some((from, interface)) = origin {
+    if let Some((from, selector)) = origin {
         message.header.source_prefix_length = write::family_of(from).1;
-        message
-            .attributes
-            .extend([RouteAttribute::Source(route_address(from)), RouteAttribute::Iif(interface)]);
+        message.attributes.extend([RouteAttribute::Source(route_address(from)), selector]);
     }
     let answer = socket.request(RouteNetlinkMessage::GetRoute(message), NLM_F_REQUEST).ok()?;
     let Some(RouteNetlinkMessage::NewRoute(route)) = answer else { return None };

@@ -89,7 +89,7 @@ pub use firewall_tests::{
 };
 pub use hops::{
     Hop, HopLink, Neighbour, flows_in, forwarded_hop, host_link, link_in, neighbour, next_hop,
-    traffic_control_drops,
+    reply_hop, traffic_control_drops,
 };
 pub use identity::{Namespace, NamespaceId};
 pub use listen::{

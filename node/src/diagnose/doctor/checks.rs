@@ -23,7 +23,7 @@ use super::{
     host, host_access, identity, kernel, keys, listeners, networks, ports,
     reach::{self, Reach},
     refused::refused_by,
-    resolvers, roster, routing, saved_ruleset, services, settings, wireguard,
+    replies, resolvers, roster, routing, saved_ruleset, services, settings, wireguard,
 };
 use crate::diagnose::Context;
 
@@ -68,6 +68,7 @@ const CHECKS: &[Check] = &[
     Check(Passive, Containers, |it| now(host_access::obstacles(it.context))),
     Check(Slow, Containers, |it| later(host_access::check_names(it.context).map(Ok))),
     Check(Passive, Containers, |it| later(listeners::examine(it.context).map(Ok))),
+    Check(Slow, Containers, |it| later(replies::examine(it.context).map(Ok))),
     Check(Passive, Containers, |it| now(it.context.plugin_warnings.findings())),
     Check(Passive, Containers, |it| later(resolvers::examine(&it.context.dns).map(Ok))),
     Check(Passive, Containers, |_| now(host::failed_operations())),

@@ -28,6 +28,7 @@ pub(super) mod published;
 pub(crate) mod reach;
 pub(crate) mod refused;
 pub(crate) mod remote;
+mod replies;
 pub(super) mod resolvers;
 mod roster;
 mod routing;
