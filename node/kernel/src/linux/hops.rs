@@ -15,7 +15,7 @@ use netlink_packet_route::{
 };
 use netnode_plan::{
     host::firewall::Flow,
-    records::{LinkName, Mac},
+    records::{LinkName, Mac, Protocol},
 };
 
 use super::{
@@ -76,13 +76,21 @@ pub fn next_hop(namespace: Option<&Namespace>, to: IpAddr) -> Option<Hop> {
 
 /// Looks up the host's route for a packet that it has received from an address on the interface with this index.
 pub fn forwarded_hop(from: IpAddr, interface: u32, to: IpAddr) -> Option<Hop> {
-    look_up(&mut route_socket(None)?, to, Some((from, RouteAttribute::Iif(interface))))
+    look_up(&mut route_socket(None)?, to, Some((from, vec![RouteAttribute::Iif(interface)])))
 }
 
 /// Looks up the route for the replies that a server in a namespace sends to a client.
-pub fn reply_hop(namespace: &Namespace, server: SocketAddr, client: IpAddr) -> Option<Hop> {
-    let origin = (server.ip(), RouteAttribute::Sport(server.port()));
-    look_up(&mut route_socket(Some(namespace))?, client, Some(origin))
+pub fn reply_hop(
+    namespace: &Namespace,
+    protocol: Protocol,
+    server: SocketAddr,
+    client: IpAddr,
+) -> Option<Hop> {
+    let mut selectors = vec![RouteAttribute::Sport(server.port())];
+    // The kernel rejects a lookup that specifies SCTP.
+    selectors
+        .extend((protocol != Protocol::Sctp).then(|| RouteAttribute::IpProto(protocol.number())));
+    look_up(&mut route_socket(Some(namespace))?, client, Some((server.ip(), selectors)))
 }
 
 /// Reads the neighbour entry for an address on an interface.
@@ -164,15 +172,16 @@ fn route_socket(namespace: Option<&Namespace>) -> Option<Socket> {
 pub(super) fn look_up(
     socket: &mut Socket,
     to: IpAddr,
-    origin: Option<(IpAddr, RouteAttribute)>,
+    origin: Option<(IpAddr, Vec<RouteAttribute>)>,
 ) -> Option<Hop> {
     let mut message = RouteMessage::default();
     let header = &mut message.header;
     (header.address_family, header.destination_prefix_length) = write::family_of(to);
     message.attributes.push(RouteAttribute::Destination(route_address(to)));
-    if let Some((from, selector)) = origin {
+    if let Some((from, selectors)) = origin {
         message.header.source_prefix_length = write::family_of(from).1;
-        message.attributes.extend([RouteAttribute::Source(route_address(from)), selector]);
+        message.attributes.push(RouteAttribute::Source(route_address(from)));
+        message.attributes.extend(selectors);
     }
     let answer = socket.request(RouteNetlinkMessage::GetRoute(message), NLM_F_REQUEST).ok()?;
     let Some(RouteNetlinkMessage::NewRoute(route)) = answer else { return None };

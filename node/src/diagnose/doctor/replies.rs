@@ -18,7 +18,8 @@ use tokio::task::spawn_blocking;
 use super::warning;
 use crate::diagnose::Context;
 
-/// The priority of the suggested routing rule. `wg-quick` takes 75 and 76, just before netnode's own rule.
+/// The priority of the suggested routing rule. `wg-quick` takes 75 and 76, just before netnode's own rule. If
+/// the suggested rule is still there when `wg-quick` starts again, `wg-quick` takes 68 and 69 instead.
 const RULE_PRIORITY: u32 = 70;
 
 /// Returns a note for each container and IP version whose replies don't use the gateway link.
@@ -44,7 +45,9 @@ fn find_diverted(context: &Context) -> Vec<Finding> {
         let sandbox = sandboxes.find(&local.netns).ok()?;
         let clients = clients.iter().filter(|it| it.address.is_ipv4() == address.is_ipv4());
         let diverted = clients
-            .map(|client| reply_hop(&sandbox, (address, port.to).into(), client.address))
+            .map(|client| {
+                reply_hop(&sandbox, port.front.protocol, (address, port.to).into(), client.address)
+            })
             .find(|hop| hop.as_ref().is_none_or(|hop| hop.link.name != link.interface))?;
         Some(describe(local, link, address, diverted))
     };
@@ -76,11 +79,12 @@ fn describe(local: &Local, link: &EgressLink, address: IpAddr, hop: Option<Hop>)
     // A link that carries outbound IPv6 has no IPv6 routes for replies, because new connections could use those routes
     // to bypass the VPN.
     let advice = if link.exit.allows_connections(address) {
-        "Recreate its netnode networks without `enable_ipv6`, which published ports do not need"
+        "Recreate its netnode networks without `enable_ipv6`, and then run `netdbctl doctor` again"
             .to_owned()
     } else {
         format!(
-            "In the container, run `ip -{version} rule add pref {RULE_PRIORITY} from {address} lookup {REPLY_TABLE}`"
+            "In the container, run `ip -{version} rule add pref {RULE_PRIORITY} from {address} lookup {REPLY_TABLE}` \
+             after its VPN starts, and delete that rule when the VPN stops (`PostUp` and `PreDown` in wg-quick)"
         )
     };
     let what = format!(
