@@ -49,8 +49,13 @@ impl Endpoints {
                 // Clear the cache so that the rules are installed again, in case a container has flushed them.
                 served.clear();
                 self.limit_all(&locals).await;
+                // The endpoint that has a container's gateway link may not be the endpoint that has its ports.
+                let with_ports = locals.values().filter(|it| it.may_have_ports());
+                let with_ports: BTreeSet<&String> = with_ports.map(|it| &it.netns).collect();
                 for (id, local) in locals.iter() {
-                    self.update_v6(*id, local).await;
+                    if with_ports.contains(&local.netns) {
+                        self.update_v6(*id, local).await;
+                    }
                 }
             }
             let new = &udp_servers(&locals, &services.all()) - &served;
@@ -74,8 +79,7 @@ impl Endpoints {
     /// Records whether a container has disabled IPv6. Its published ports then refuse IPv6 clients, which switch
     /// to IPv4 instead of timing out.
     async fn update_v6(&self, id: EndpointId, local: &Local) {
-        let link = local.egress_link.as_ref().filter(|_| local.may_have_ports());
-        let Some(link) = link else { return };
+        let Some(link) = &local.egress_link else { return };
         let Some(sandbox) = self.container_of(local) else { return };
         let interface = link.interface.clone();
         let lacks_v6 = tasks::blocking(move || is_v6_disabled(&sandbox, interface.as_str())).await;

@@ -258,6 +258,23 @@ fn a_containers_sysctls_are_never_overridden() {
 }
 
 #[test]
+fn ipv6_clients_are_refused_if_a_container_on_two_networks_disables_ipv6() {
+    let test = "ipv6_clients_are_refused_if_a_container_on_two_networks_disables_ipv6";
+    let Some(site) = Site::new(test, 1) else { return };
+    let (daemon, sandbox) = (&site.daemons[0], site.sandbox("app"));
+    let wanted = CreateNetwork { name: "first".into(), ..CreateNetwork::default() };
+    daemon.ask(daemon.client.create_network(&wanted)).unwrap();
+    // This endpoint gets the gateway link, although it has no ports.
+    daemon.attach("first", "app", &sandbox);
+    daemon.publish("web", "app", &sandbox, &["8080:80"]).unwrap();
+    let over_v6 = format!("[{}]:8080", site.lab.hosts[0].v6);
+    until("IPv6 works", || ask(site.outside(), &over_v6).is_some());
+    by_hand(&sandbox, "busybox sysctl -w net.ipv6.conf.all.disable_ipv6=1");
+    let connect = || Call::to(site.outside(), over_v6.parse().unwrap()).err().map(|it| it.kind());
+    until("IPv6 clients are refused", || connect() == Some(ErrorKind::ConnectionRefused));
+}
+
+#[test]
 fn a_containers_default_routes_use_the_smallest_mtu_among_its_networks() {
     let test = "a_containers_default_routes_use_the_smallest_mtu_among_its_networks";
     let Some(site) = Site::new(test, 1) else { return };
