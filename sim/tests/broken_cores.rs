@@ -122,6 +122,16 @@ fn every_mutation_pattern_occurs_exactly_once_in_its_file() {
 }
 
 #[test]
+fn the_copied_workspace_has_every_package_that_the_simulator_needs() {
+    let output = cargo()
+        .args(["metadata", "--offline", "--no-deps", "--format-version=1"])
+        .current_dir(copy("copied-cores"))
+        .output()
+        .expect("cargo starts");
+    assert!(output.status.success(), "add the missing package to `ROOMS`: {}", text(&output));
+}
+
+#[test]
 fn the_simulator_detects_mutations_of_the_cores() {
     let long = env::var_os("NETDB_LONG").is_some();
     let others = OTHERS.iter().filter(|_| long);
@@ -147,6 +157,10 @@ fn complaint(simulator: &Path, Break { shows, .. }: &Break, seed: u64) -> Option
     (!output.status.success()).then(|| text(&output))
 }
 
+fn cargo() -> Command {
+    Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+}
+
 fn text(output: &Output) -> String {
     let [out, err] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     format!("{out}{err}")
@@ -154,7 +168,7 @@ fn text(output: &Output) -> String {
 
 /// Builds the simulator with one mutation applied to its source, and returns the path of the program.
 fn build(Break { what, file, rule, broken, .. }: &Break) -> PathBuf {
-    let tree = copy();
+    let tree = copy("broken-cores");
     let path = tree.join(PLACE).join(file);
     let text_before = fs::read_to_string(&path).expect("it was copied");
     assert_eq!(text_before.matches(rule).count(), 1, "{what}");
@@ -165,7 +179,7 @@ fn build(Break { what, file, rule, broken, .. }: &Break) -> PathBuf {
     let sound = Path::new(env!("CARGO_BIN_EXE_netdb-sim"));
     let profile = sound.parent().expect("programs are in a directory");
     let release = profile.file_name().is_some_and(|name| name == "release");
-    let output = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+    let output = cargo()
         .args(["build", "--offline", "--quiet", "--package", COPY])
         .args(release.then_some("--release"))
         .env("CARGO_TARGET_DIR", profile.parent().expect("profiles are in a directory"))
@@ -188,12 +202,12 @@ const COPY: &str = "netdb-sim-broken";
 /// path, so this keeps their builds apart from the originals.
 const PLACE: &str = "broken";
 /// The packages that the simulator is built from.
-const ROOMS: [&str; 4] = ["gossip/core", "netdb/core", "node/plan", "sim"];
+const ROOMS: [&str; 5] = ["gossip/core", "netdb/core", "node/fix", "node/plan", "sim"];
 
 /// Copies the simulator's source packages, so that they can be mutated. Unchanged files are not written again, so that
 /// Cargo rebuilds little.
-fn copy() -> PathBuf {
-    let (from, to) = (root(), Path::new(env!("CARGO_TARGET_TMPDIR")).join("broken-cores"));
+fn copy(directory: &str) -> PathBuf {
+    let (from, to) = (root(), Path::new(env!("CARGO_TARGET_TMPDIR")).join(directory));
     for room in ROOMS {
         let (here, there) = (from.join(room), to.join(PLACE).join(room));
         // Copy `benches` too, because the manifest refers to them.
