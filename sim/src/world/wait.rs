@@ -47,9 +47,9 @@ impl World {
         let since = self.now();
         // Remember the last two hosts whose rows differed, and compare them first next time, because they usually still
         // differ.
-        let last = Cell::new((0, 0));
+        let last = Cell::new(None);
         let apart = |world: &Self| {
-            if hosts_differ(world, &name, last.get()) {
+            if last.get().is_some_and(|pair| hosts_differ(world, &name, pair)) {
                 return true;
             }
             let hosts = world.attached(&name);
@@ -57,7 +57,8 @@ impl World {
             let pairs = hosts.iter().map(|host| (*host, *host));
             let mut pairs = pairs.chain(others.iter().map(|other| (*one, *other)));
             let found = pairs.find(|pair| hosts_differ(world, &name, *pair));
-            found.inspect(|pair| last.set(*pair)).is_some()
+            last.set(found);
+            found.is_some()
         };
         if apart(self) && !self.run_while(since + within, apart)? {
             let what = difference(self).unwrap_or_default();
