@@ -46,6 +46,7 @@ mod rotation;
 mod routers;
 mod slow;
 mod spot;
+mod start_alone;
 mod steady;
 mod vast;
 
@@ -94,6 +95,7 @@ pub fn all() -> Vec<Scenario> {
         rolling::SCENARIO,
         all_restart::SCENARIO,
         cold_start::SCENARIO,
+        start_alone::SCENARIO,
         leave::SCENARIO,
         partition::SCENARIO,
         long_partition::SCENARIO,

@@ -66,7 +66,7 @@ const OTHERS: [Break; 10] = [
         file: "netdb/core/src/node/store/peers.rs",
         rule: "here.all(|peer| peer == self.id || known.binary_search(&peer).is_ok())",
         broken: "here.all(|peer| peer == self.id || known.len() < usize::MAX)",
-        shows: "addresses-away",
+        shows: "start-alone",
     },
     Break {
         what: "moves: of two nodes that took an endpoint over at once, both give it up",
@@ -183,6 +183,8 @@ fn build(Break { what, file, rule, broken, .. }: &Break) -> PathBuf {
         .args(["build", "--offline", "--quiet", "--package", COPY])
         .args(release.then_some("--release"))
         .env("CARGO_TARGET_DIR", profile.parent().expect("profiles are in a directory"))
+        // Consecutive builds differ in only a few expressions.
+        .env("CARGO_INCREMENTAL", "1")
         // Don't optimise the mutated cores: that would take minutes, and the simulator only runs for seconds.
         // Dependencies keep their settings.
         .args(
