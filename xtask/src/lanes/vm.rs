@@ -139,9 +139,15 @@ const BOOTS: &[Boot] = &[
             "access_dns::",
             "access_host::",
             "access_records::",
-            "beside_gateway::",
             "dns_fallbacks::",
         ],
+    },
+    // These tests have their own boot, so that the first one changes the ruleset while the kernel loads its modules.
+    Boot {
+        size: Size::Long,
+        options: "-t 1200 -d bullseye",
+        binary: DATAPLANE,
+        tests: &["beside_gateway::"],
     },
     Boot {
         size: Size::Long,

@@ -1,5 +1,8 @@
 //! A blocking netlink socket, with single requests, dumps, batches and transactions.
 
+#[cfg(test)]
+mod tests;
+
 use std::{
     io,
     ops::ControlFlow,
@@ -262,20 +265,33 @@ impl Socket {
 
     /// Returns the queued notifications without their headers. Never blocks.
     pub(super) fn drain_notifications(&self) -> io::Result<Vec<Vec<u8>>> {
-        let (mut buffer, mut all, mut kept) = (vec![0; READ_BUFFER_BYTES], Vec::new(), 0);
-        while kept < SOCKET_BUFFER_BYTES {
+        let mut all = Vec::new();
+        self.drain(SOCKET_BUFFER_BYTES, |_, message| {
+            all.push(message.get(HEADER_LEN..).unwrap_or_default().to_vec());
+        })?;
+        Ok(all)
+    }
+
+    /// Passes the queued messages to `take`, until the queue is empty or `max_bytes` have been read. Never blocks.
+    fn drain(
+        &self,
+        max_bytes: usize,
+        mut take: impl FnMut(&NetlinkHeader, &[u8]),
+    ) -> io::Result<()> {
+        let (mut buffer, mut read) = (vec![0; READ_BUFFER_BYTES], 0);
+        while read < max_bytes {
             let length = match recv(self.fd.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) {
                 Err(Errno::EAGAIN) => break,
                 length => length?,
             };
             let mut rest = buffer.get(..length).unwrap_or_default();
-            while let Some((_, message, after)) = split(rest) {
-                all.push(message.get(HEADER_LEN..).unwrap_or_default().to_vec());
+            while let Some((header, message, after)) = split(rest) {
+                take(&header, message);
                 rest = after;
             }
-            kept += length;
+            read += length;
         }
-        Ok(all)
+        Ok(())
     }
 
     /// Sends an nfnetlink transaction. The first and last messages must be the batch delimiters.
@@ -296,23 +312,24 @@ impl Socket {
             setsockopt(&self.fd, sockopt::SndBufForce, &bytes.len().saturating_mul(2))?;
         }
         self.send(&bytes)?;
-        let mut result = Ok(());
-        self.for_each_message(|header, message| {
-            let index = usize::try_from(header.sequence_number.wrapping_sub(first));
-            let index = index.ok().filter(|index| *index <= last);
-            let (NLMSG_ERROR, Some(index)) = (header.message_type, index) else {
-                return ControlFlow::Continue(());
-            };
-            let error = decode_error(message);
-            // Stop at the response to the last change. Also stop at an error for the opening batch delimiter, which the
-            // kernel sends only if the whole transaction failed.
-            let end = index == last || (index == 0 && error.is_some());
-            if let (Ok(()), Some(error)) = (&result, error) {
-                result = Err(error);
+        self.read_transaction_result(first)
+    }
+
+    /// Returns the first error of the transaction that was just sent, which starts at sequence number `first`.
+    ///
+    /// The kernel queues all replies before `send` returns, so the empty queue marks their end. No sequence number can
+    /// mark the end: when the kernel restarts a transaction after loading a module, it may reply to the opening
+    /// delimiter with the sequence number of the message that needed the module.
+    fn read_transaction_result(&self, first: u32) -> io::Result<()> {
+        let mut result = None;
+        self.drain(usize::MAX, |header, message| {
+            let is_reply = header.message_type == NLMSG_ERROR
+                && header.sequence_number.wrapping_sub(first) <= self.sequence.wrapping_sub(first);
+            if is_reply && !matches!(result, Some(Err(_))) {
+                result = Some(decode_error(message).map_or(Ok(()), Err));
             }
-            if end { ControlFlow::Break(Ok(())) } else { ControlFlow::Continue(()) }
         })?;
-        result
+        result.ok_or_else(|| io::Error::other("the kernel did not acknowledge the transaction"))?
     }
 
     /// Sends many independent changes, [`MAX_BATCH`] at most; returns the errors.

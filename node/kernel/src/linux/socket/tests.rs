@@ -1,0 +1,55 @@
+//! Tests how the replies to a transaction are read. A Unix socket stands in for the kernel.
+
+use std::{os::unix::net::UnixDatagram, time::Duration};
+
+use super::*;
+
+/// The sequence numbers of a transaction with two changes. They wrap around.
+const BEGIN: u32 = u32::MAX - 1;
+const FIRST_CHANGE: u32 = u32::MAX;
+const LAST_CHANGE: u32 = 0;
+const END: u32 = 1;
+const ACK: i32 = 0;
+
+/// Sends the transaction, to which the kernel replies with these sequence numbers and error codes.
+fn transact(replies: &[(u32, i32)]) -> Result<(), Option<i32>> {
+    let (ours, kernel) = UnixDatagram::pair().unwrap();
+    ours.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+    let mut kernel = Socket::from(OwnedFd::from(kernel));
+    for (sequence, error) in replies {
+        kernel.sequence = sequence.wrapping_sub(1);
+        let body = (-error).to_ne_bytes().to_vec();
+        let reply = kernel.encode_raw(RawMessage { kind: NLMSG_ERROR, flags: 0, body });
+        kernel.send(&reply).unwrap();
+    }
+    let messages = (0..4).map(|_| RawMessage { kind: 0, flags: 0, body: Vec::new() }).collect();
+    let mut socket = Socket { fd: ours.into(), sequence: BEGIN - 1 };
+    socket.transact(messages).map_err(|error| error.raw_os_error())
+}
+
+#[test]
+fn a_single_error_for_any_message_ends_the_transaction() {
+    for sequence in [BEGIN, FIRST_CHANGE, LAST_CHANGE, END] {
+        assert_eq!(transact(&[(sequence, libc::ERESTART)]), Err(Some(libc::ERESTART)));
+    }
+}
+
+#[test]
+fn an_early_acknowledgement_does_not_hide_an_error() {
+    let replies = [(LAST_CHANGE, ACK), (LAST_CHANGE, libc::ENOENT)];
+    assert_eq!(transact(&replies), Err(Some(libc::ENOENT)));
+}
+
+#[test]
+fn the_first_error_is_returned() {
+    for later in [ACK, libc::ENOENT] {
+        let replies = [(FIRST_CHANGE, libc::EBUSY), (LAST_CHANGE, later)];
+        assert_eq!(transact(&replies), Err(Some(libc::EBUSY)));
+    }
+}
+
+#[test]
+fn replies_to_earlier_requests_are_ignored() {
+    assert_eq!(transact(&[(BEGIN - 1, libc::EBUSY), (LAST_CHANGE, ACK)]), Ok(()));
+    assert_eq!(transact(&[(BEGIN - 1, ACK)]), Err(None));
+}
