@@ -322,13 +322,18 @@ impl Socket {
     /// delimiter with the sequence number of the message that needed the module.
     fn read_transaction_result(&self, first: u32) -> io::Result<()> {
         let mut result = None;
-        self.drain(usize::MAX, |header, message| {
+        let mut take = |header: &NetlinkHeader, message: &[u8]| {
             let is_reply = header.message_type == NLMSG_ERROR
                 && header.sequence_number.wrapping_sub(first) <= self.sequence.wrapping_sub(first);
             if is_reply && !matches!(result, Some(Err(_))) {
                 result = Some(decode_error(message).map_or(Ok(()), Err));
             }
-        })?;
+        };
+        if let Err(overflow) = self.drain(usize::MAX, &mut take) {
+            // After an overflow, the kernel drops all replies to this socket until its queue has been emptied.
+            self.drain(usize::MAX, take)?;
+            return Err(result.and_then(Result::err).unwrap_or(overflow));
+        }
         result.ok_or_else(|| io::Error::other("the kernel did not acknowledge the transaction"))?
     }
 

@@ -1,4 +1,4 @@
-//! Tests how the replies to a transaction are read. A Unix socket stands in for the kernel.
+//! Tests how the replies to a transaction are read.
 
 use std::{os::unix::net::UnixDatagram, time::Duration};
 
@@ -11,7 +11,7 @@ const LAST_CHANGE: u32 = 0;
 const END: u32 = 1;
 const ACK: i32 = 0;
 
-/// Sends the transaction, to which the kernel replies with these sequence numbers and error codes.
+/// Sends the transaction to a fake kernel, which replies with these sequence numbers and error codes.
 fn transact(replies: &[(u32, i32)]) -> Result<(), Option<i32>> {
     let (ours, kernel) = UnixDatagram::pair().unwrap();
     ours.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
@@ -52,4 +52,16 @@ fn the_first_error_is_returned() {
 fn replies_to_earlier_requests_are_ignored() {
     assert_eq!(transact(&[(BEGIN - 1, libc::EBUSY), (LAST_CHANGE, ACK)]), Ok(()));
     assert_eq!(transact(&[(BEGIN - 1, ACK)]), Err(None));
+}
+
+/// Uses the real kernel's rtnetlink, which rejects each message of an unknown type and needs no privileges.
+#[test]
+fn the_socket_stays_usable_after_errors_overflow_its_queue() {
+    let mut socket = Socket::route().unwrap();
+    setsockopt(&socket.fd, sockopt::RcvBuf, &0).unwrap();
+    for count in [100, 1] {
+        let unknown = |_| RawMessage { kind: u16::MAX, flags: NLM_F_REQUEST, body: Vec::new() };
+        let error = socket.transact((0..count).map(unknown).collect()).unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(libc::EOPNOTSUPP), "{error}");
+    }
 }
