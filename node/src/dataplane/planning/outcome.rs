@@ -128,6 +128,12 @@ fn failure_state(Failure { action, error }: &Failure, wanted: &Desired) -> State
              the port, or set a different vxlan_port on all hosts"
         ));
     }
+    if is(Errno::ERESTART) {
+        return State::Pending(format!(
+            "failed to {action}: another program keeps changing the ruleset. netnode will try again; if this \
+             persists, find the program with `nft monitor`"
+        ));
+    }
     if is(Errno::EXFULL) {
         return State::Error(
             "the bridge is full: Linux allows 1,023 ports per bridge, which limits each host to 1,023 endpoints per \

@@ -67,6 +67,8 @@ fn kernel_errors_are_translated_into_readable_messages() {
     );
     let [_, State::Error(message)] = states_after(Errno::EBUSY) else { panic!("no error") };
     assert!(message.contains("eth9 belongs to a bridge"), "{message}");
+    let [_, State::Pending(message)] = states_after(Errno::ERESTART) else { panic!("not pending") };
+    assert!(message.contains("another program keeps changing the ruleset"), "{message}");
     let [_, State::Error(message)] = states_after(Errno::EXFULL) else { panic!("no error") };
     assert!(message.starts_with("the bridge is full: Linux allows 1,023 ports"), "{message}");
     let [_, State::Pending(message)] = states_after(Errno::EINVAL) else { panic!("not pending") };
