@@ -1,16 +1,21 @@
 //! Tests that `doctor` and `status` report the same faults in and around containers.
 
-use std::net::TcpListener;
+use std::{
+    net::{TcpListener, UdpSocket},
+    thread,
+    time::Duration,
+};
 
 use netnode_api::{
     doctor::{Cause, Finding},
-    endpoints::ChangeBackend,
+    endpoints::{ChangeBackend, EndpointState},
     services::CreateService,
 };
 
 use crate::{
+    attacks::VXLAN_PORT,
     daemon::{Daemon, cluster, serving, until},
-    doctor::{faults, first},
+    doctor::{doctor, faults, first},
     lab::{Lab, by_hand, in_shell, inside},
     names::status,
 };
@@ -100,4 +105,26 @@ fn doctor_reports_the_packet_loss_rate_and_clears_the_fault_when_the_loss_stops(
     until("the loss is over", || {
         daemons[0].ask(daemons[0].client.findings()).unwrap().iter().all(|it| !it.is_fault)
     });
+}
+
+#[test]
+fn doctor_probes_a_container_that_becomes_ready_during_the_run() {
+    let test = "doctor_probes_a_container_that_becomes_ready_during_the_run";
+    let Some(lab) = Lab::new(test, 1) else { return };
+    let daemon = &cluster(&lab, 1)[0];
+    let other_tunnel =
+        inside(&lab.hosts[0].namespace, || UdpSocket::bind(("0.0.0.0", VXLAN_PORT)).unwrap());
+    let endpoint = daemon.publish("web", "a", &lab.namespace("a"), &[]).unwrap();
+    assert!(matches!(endpoint.state, EndpointState::Pending(_)), "{endpoint:?}");
+    let found = thread::scope(|scope| {
+        let running = scope.spawn(|| doctor(daemon));
+        thread::sleep(Duration::from_millis(300));
+        drop(other_tunnel);
+        // A new endpoint makes the reconciler retry at once.
+        daemon.attach_slowly("web", "b", &lab.namespace("b"));
+        running.join().unwrap()
+    });
+    // On a slow machine, the endpoint may still be pending when `doctor` stops waiting.
+    let is_reported = found.findings.iter().any(|it| it.cause == Cause::Endpoint);
+    assert!(found.tested.containers > 0 || is_reported, "{found:?}");
 }

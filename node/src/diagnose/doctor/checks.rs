@@ -62,7 +62,7 @@ const CHECKS: &[Check] = &[
     Check(Slow, Host, |_| later(saved_ruleset::examine().map(Ok))),
     Check(SendsPackets, Host, |it| later(wireguard::examine(it))),
     Check(Passive, Containers, |it| later(devices::examine(it).map(Ok))),
-    Check(Passive, Containers, |it| later(endpoints::examine(it.context).map(Ok))),
+    Check(Passive, Containers, |it| later(it.endpoint_findings().map(Ok))),
     Check(Passive, Containers, |it| later(docker::findings(it).map(Ok))),
     Check(Passive, Containers, |it| later(discovery::examine(it))),
     Check(Passive, Containers, |it| now(host_access::obstacles(it.context))),
@@ -121,13 +121,15 @@ pub(super) struct Inputs<'a> {
     pub(super) reach: Reach,
     is_passive: bool,
     firewall: OnceCell<FirewallTest>,
+    endpoints: OnceCell<Vec<Finding>>,
 }
 
 impl<'a> Inputs<'a> {
     /// Prepares a run of the checks of all modes.
     pub(super) async fn full(context: &'a Context, reach: Reach) -> Result<Self, Stopped> {
         let (info, members) = (context.db.info().await?, context.db.members().await?);
-        Ok(Self { context, info, members, reach, is_passive: false, firewall: OnceCell::new() })
+        let (firewall, endpoints) = (OnceCell::new(), OnceCell::new());
+        Ok(Self { context, info, members, reach, is_passive: false, firewall, endpoints })
     }
 
     /// Prepares a run of the passive checks.
@@ -135,6 +137,18 @@ impl<'a> Inputs<'a> {
         let mut inputs = Self { is_passive: true, ..Self::full(context, Reach::default()).await? };
         inputs.reach.refused_by = refused_by(&context.db, &inputs.info, &inputs.members).await?;
         Ok(inputs)
+    }
+
+    /// Reports the endpoints that don't work, after a short wait for pending endpoints.
+    async fn endpoint_findings(&self) -> Vec<Finding> {
+        self.endpoints.get_or_init(|| endpoints::examine(self.context)).await.clone()
+    }
+
+    /// Runs `probes` after the wait for pending endpoints. Otherwise, an endpoint that becomes ready during that wait
+    /// would be neither reported nor probed.
+    pub(super) async fn after_pending_endpoints<T>(&self, probes: impl Future<Output = T>) -> T {
+        self.endpoint_findings().await;
+        probes.await
     }
 
     /// Runs the checks of the given scopes.

@@ -87,8 +87,8 @@ pub(crate) async fn examine(
     // concurrently with those tests.
     let before = Inputs::full(context, Reach::default()).await?;
     let (outcomes, (closed_ports, ports), policies, paths, reach, of_containers) = tokio::join!(
-        Box::pin(outcomes::test(&before)),
-        Box::pin(published::test(context)),
+        before.after_pending_endpoints(Box::pin(outcomes::test(&before))),
+        before.after_pending_endpoints(Box::pin(published::test(context))),
         policies,
         context.endpoints.test_paths(BTreeSet::new()),
         reach::test(context, before.members.clone()),
