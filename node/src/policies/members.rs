@@ -56,6 +56,9 @@ impl LocalMembers {
 pub(super) fn container(catalog: &Catalog, host: &str, members: &[&Member]) -> Container {
     let mut container = Container { host: host.to_owned(), ..Container::default() };
     let mut published = BTreeSet::new();
+    // Advice quotes the first matching rule or network, which must not depend on the random IDs of the endpoints.
+    let mut members = members.to_vec();
+    members.sort_by_key(|member| catalog.get(member.network).map(|it| it.record.name.as_str()));
     for member in members {
         let network = (member.network, catalog);
         match Overlay::new(network, member.subject(), member.identity(), &member.labels) {
@@ -82,4 +85,45 @@ pub(super) fn container(catalog: &Catalog, host: &str, members: &[&Member]) -> C
         }
     }
     Container { published: published.into_iter().collect(), ..container }
+}
+
+#[cfg(test)]
+mod tests {
+    use netnode_plan::{
+        exposure::gaps,
+        records::{Driver, NetworkId, NetworkOptions, NetworkRecord, PolicyLabels},
+    };
+
+    use super::*;
+    use crate::endpoints::Denied;
+
+    #[test]
+    fn policy_advice_does_not_depend_on_the_order_of_endpoints() {
+        let networks = [(1, "one"), (2, "two")].map(|(number, name)| {
+            let record = NetworkRecord {
+                name: name.parse().unwrap(),
+                driver: Driver::Overlay,
+                subnets: Vec::new(),
+                options: NetworkOptions::default(),
+                created_us: 0,
+            };
+            (NetworkId([number; 16]), record)
+        });
+        let catalog = Catalog::new(networks, []);
+        let [one, two] = [(1, "web:8080"), (2, "192.0.2.1:8080")].map(|(number, allow)| Member {
+            id: EndpointId([number; 16]),
+            network: NetworkId([number; 16]),
+            name: "db".parse().unwrap(),
+            service: None,
+            labels: PolicyLabels { allow: Some(allow.into()), ..PolicyLabels::default() },
+            denied: Denied::default(),
+            details: Some(Details {
+                published: vec!["8080:80".parse().unwrap()],
+                ..Details::default()
+            }),
+        });
+        let advice = |members: &[&Member]| gaps(&[container(&catalog, "", members)]);
+        assert_eq!(advice(&[&one, &two]).len(), 1);
+        assert_eq!(advice(&[&one, &two]), advice(&[&two, &one]));
+    }
 }
