@@ -55,7 +55,7 @@ impl Report {
             matches!(&it.action, Action::Filter { at, .. } if !is_sandbox(at))
                 && !matches!(rejected_in(it), Some(Netns::Network(_)))
         };
-        self.failures.iter().find(is_filter).map(|failure| failure.error.to_string())
+        self.failures.iter().find(is_filter).map(|failure| rejections::explain(&failure.error))
     }
 
     /// Whether only failed actions remain, so that callers waiting for other actions can stop waiting.

@@ -178,8 +178,21 @@ impl Frozen {
 /// other failure, including a race with a concurrent change.
 pub(crate) fn rejected_in(failure: &Failure) -> Option<&Netns> {
     let Action::Filter { at, edits, .. } = &failure.action else { return None };
-    let is_race = failure.error.raw_os_error() == Some(Errno::ERESTART as i32);
-    (!is_race && !edits.values().flatten().all(Edit::is_foreign)).then_some(at)
+    (!is_race(&failure.error) && !edits.values().flatten().all(Edit::is_foreign)).then_some(at)
+}
+
+/// Whether a transaction failed because the ruleset changed after netnode had read it.
+fn is_race(error: &io::Error) -> bool {
+    error.raw_os_error() == Some(Errno::ERESTART as i32)
+}
+
+/// Returns the text of a kernel error. A race gets an explanation, because the system's text doesn't mention nftables.
+pub(super) fn explain(error: &io::Error) -> String {
+    if is_race(error) {
+        "another program keeps changing the ruleset (`nft monitor` shows which one)".into()
+    } else {
+        error.to_string()
+    }
 }
 
 pub(super) fn describe(feature: FilterFeature, error: &io::Error) -> String {

@@ -20,7 +20,10 @@ use netnode_plan::{
 };
 use nix::errno::Errno;
 
-use crate::dataplane::reconcile::{Report, required_feature};
+use crate::dataplane::{
+    reconcile::{Report, required_feature},
+    rejections::explain,
+};
 
 /// Derives one endpoint's state from the reconciler's report.
 pub(super) fn state_of(wanted: &Desired, report: &Report, id: EndpointId, local: &Local) -> State {
@@ -128,12 +131,6 @@ fn failure_state(Failure { action, error }: &Failure, wanted: &Desired) -> State
              the port, or set a different vxlan_port on all hosts"
         ));
     }
-    if is(Errno::ERESTART) {
-        return State::Pending(format!(
-            "failed to {action}: another program keeps changing the ruleset. netnode will try again; if this \
-             persists, find the program with `nft monitor`"
-        ));
-    }
     if is(Errno::EXFULL) {
         return State::Error(
             "the bridge is full: Linux allows 1,023 ports per bridge, which limits each host to 1,023 endpoints per \
@@ -170,5 +167,5 @@ fn failure_state(Failure { action, error }: &Failure, wanted: &Desired) -> State
             }
         }
     }
-    State::Pending(format!("failed to {action}: {error}"))
+    State::Pending(format!("failed to {action}: {}", explain(error)))
 }
