@@ -116,27 +116,19 @@ impl WireGuard {
         // Register first, because a joiner that gets no response assumes that the cluster has no WireGuard.
         let joiners = db.serve_joiners().await.map_err(Failure::new)?;
         let checks = db.serve(switch::TOPIC).await.map_err(Failure::new)?;
-        let mut stored = load(&settings.state_dir)?;
+        let saved = load(&settings.state_dir)?;
         let (host, keys) =
             (Arc::new(Host::from(settings)), Arc::new(Keys::new(db.cluster(), db.identity())));
         let cluster = db.network(CLUSTER_NETWORK).await.and_then(|found| found.ok_or(Stopped));
         let table =
             cluster.map_err(Failure::new)?.table(TABLE, Lifetime::Cluster).map_err(Failure::new)?;
-        let view = rows::start(db, &table, &stored).await?;
-        if let Some(own) = view.borrow().directory.get(db.id()).filter(|_| stored.serial == 0) {
-            // The state file was lost, so recover from this host's published announcement.
-            (stored.since, stored.draw) = (own.since, own.draw);
+        let view = rows::start(db, &table, &saved).await?;
+        let mut stored = saved.clone();
+        if let Some(own) = view.borrow().directory.get(db.id()) {
+            stored.complete_from(own, &host.options.further);
         }
         let (want, wanted) = watch::channel(stored.stage);
         let (resolve, resolved) = watch::channel(Arc::default());
-        if let Some(own) = view.borrow().directory.get(db.id())
-            && stored.outside.was_dialled
-            && stored.outside.dialled_on.is_none()
-        {
-            // The state file comes from an older release, which didn't record the local address at which this host was
-            // reached. Take the address from the host's published announcement.
-            stored.outside.record_dialled(&own.local);
-        }
         let (outside, seen) = watch::channel(stored.outside);
         let inputs = paths::Inputs { view: view.clone(), wanted, named: resolved, outside: seen };
         let status = paths::start(&host, &keys, &stored, inputs).await;
@@ -164,7 +156,7 @@ impl WireGuard {
         tasks::stateless("the WireGuard name resolver", &this, move |it| {
             names::run(it, resolve.clone())
         });
-        publish::start(&this, keys, (Store::new(&settings.state_dir), stored), copied);
+        publish::start(&this, keys, (Store::new(&settings.state_dir), saved), copied);
         tasks::restartable(
             "the WireGuard join server",
             (this.clone(), joiners),

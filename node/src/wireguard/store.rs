@@ -110,6 +110,24 @@ impl StoredState {
         }
     }
 
+    /// Fills in what the file lacks from `own`, the announcement that this host last published. `further` contains the
+    /// addresses of the `advertise_additional` setting.
+    pub(super) fn complete_from(&mut self, own: &Announcement, further: &[IpAddr]) {
+        if self.stage == Stage::Off && self.serial < own.serial {
+            // The file is lost or out of date. The host must not announce `Off`, because the other hosts would remove
+            // it as a peer, and the tunnel may be its only path to them.
+            (self.stage, self.since, self.draw) = (own.stage, own.since, own.draw);
+            self.observed.clone_from(&own.observed);
+            self.has_spare_port = own.port == own.addresses().spare_port();
+            self.outside.address = own.local.iter().copied().find(|at| !further.contains(at));
+            self.outside.was_dialled |= own.is_public && own.name.is_none();
+        }
+        // Files from older releases also lack the local address at which this host was reached.
+        if self.outside.was_dialled && self.outside.dialled_on.is_none() {
+            self.outside.record_dialled(&own.local);
+        }
+    }
+
     /// Builds this host's initial announcement, without uplink information.
     pub(super) fn announcement(&self, keys: &Keys) -> Announcement {
         let mut own = keys.announcement(self.since, DEFAULT_PORT);
@@ -128,7 +146,10 @@ impl Store {
         Self(StateFile::new(
             state_dir,
             FILE,
-            Recovery::Manual("reinstall this host, and join with `netnode join --replace`"),
+            Recovery::Manual(
+                "move the file aside and start netnode. If this host then can't reach the other hosts, run `netnode \
+                 join` again",
+            ),
         ))
     }
 
@@ -143,7 +164,38 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
+    use netdb::{ClusterId, Identity};
+
     use super::*;
+
+    fn published() -> Announcement {
+        let keys = Keys::new(ClusterId([7; 16]), &Identity::from_bytes(&[1; Identity::LEN]));
+        let mut own = keys.announcement(5, DEFAULT_PORT);
+        (own.stage, own.serial, own.draw) = (Stage::On, 9, 1);
+        own
+    }
+
+    #[test]
+    fn lost_file_is_restored_from_the_published_announcement() {
+        let [private, lan] = ["10.9.0.1", "192.168.1.2"].map(|at| at.parse().unwrap());
+        let mut own = published();
+        (own.local, own.is_public) = (vec![private, lan], true);
+        own.port = own.addresses().spare_port();
+        let mut stored = StoredState::default();
+        stored.complete_from(&own, &[private]);
+        assert_eq!((stored.stage, stored.since, stored.draw), (Stage::On, 5, 1));
+        assert_eq!(stored.outside.address, Some(lan));
+        assert!(stored.has_spare_port && stored.outside.is_dialable(&own.local));
+    }
+
+    #[test]
+    fn file_that_was_saved_after_the_last_announcement_is_kept() {
+        let own = published();
+        let saved = StoredState { serial: own.serial, ..StoredState::default() };
+        let mut stored = saved.clone();
+        stored.complete_from(&own, &[]);
+        assert_eq!(stored, saved);
+    }
 
     #[test]
     fn host_counts_as_reachable_only_while_it_keeps_the_address_at_which_a_joiner_reached_it() {

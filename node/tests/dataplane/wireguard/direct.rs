@@ -87,11 +87,14 @@ impl Cloud {
         }
     }
 
-    /// Restarts a member without its WireGuard state, and waits until the member is back.
+    /// Restarts a member without its WireGuard state, and checks that the member keeps using WireGuard.
     fn readmit_without_state(&self, member: &mut Daemon) {
         member.kill();
         fs::remove_file(member.state("wireguard.json")).unwrap();
         member.start();
+        let hosts = member.ask(member.client.wireguard()).unwrap().hosts;
+        let own = hosts.iter().find(|host| host.node.name.as_ref() == Some(&member.name));
+        assert_eq!(own.map(|own| own.stage), Some(Stage::On), "{hosts:?}");
         until_path(member, &self.daemon, "direct");
         until_slowly("a host without its file is back", || {
             let hosts = self.daemon.ask(self.daemon.client.wireguard()).unwrap().hosts;
