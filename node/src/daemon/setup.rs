@@ -345,8 +345,7 @@ pub(crate) async fn join_cluster(
     print_warnings(&warnings);
     let (addresses, stored) =
         joining::prepare(&newcomer, Host::from(&resolved.settings), &given).await?;
-    let uses_v6 =
-        stored.is_none() && (addresses.iter().all(SocketAddr::is_ipv6) || ipv6::is_only_option());
+    let uses_v6 = addresses.iter().all(SocketAddr::is_ipv6) || ipv6::is_only_option();
     if stored.is_none() && !uses_v6 && dual_stack.listen != config.listen {
         // IPv6 isn't needed, so stop listening on the dual-stack address. Join from the configured listen address
         // instead, which the daemon will use too.

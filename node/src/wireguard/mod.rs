@@ -91,6 +91,9 @@ pub(crate) fn node_config(resolved: &Resolved) -> Result<netdb::Config, Failure>
         Host::from(settings).check_listen().map_err(Failure::new)?;
         let address = Addresses::of(node, stored.draw).cluster();
         config.advertise = Some(SocketAddr::new(address.into(), settings.listen.port()));
+    }
+    // A host whose tunnels ran over IPv6 still needs IPv6 after WireGuard has been turned off.
+    if stored.stage == Stage::On || stored.outside.address.is_some_and(|at| at.is_ipv6()) {
         config.listen = listen_address(resolved);
     }
     Ok(config)

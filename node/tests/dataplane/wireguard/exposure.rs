@@ -1,8 +1,13 @@
-//! The traffic that the WireGuard link admits, and joining an IPv6-only host.
+//! The traffic that the WireGuard link admits, and clusters of IPv6-only hosts.
 
-use std::{io::ErrorKind, net::UdpSocket};
+use std::{fs, io::ErrorKind, net::UdpSocket};
 
-use super::site::{Router, batch, behind, found, join, lab, router, until_path};
+use netnode_api::wireguard::Stage;
+
+use super::{
+    site::{Router, batch, behind, found, join, lab, router, until_path},
+    switch::{switch, until_stage},
+};
 use crate::{
     daemon::{Daemon, until},
     lab::{by_hand, inside},
@@ -58,8 +63,8 @@ fn icmp_errors_from_a_router_whose_address_is_in_the_wireguard_subnet_are_not_dr
 }
 
 #[test]
-fn a_new_host_can_join_an_ipv6_only_member_at_the_join_address_that_it_prints() {
-    let test = "a_new_host_can_join_an_ipv6_only_member_at_the_join_address_that_it_prints";
+fn ipv6_only_hosts_join_with_wireguard_and_stay_connected_after_it_is_turned_off() {
+    let test = "ipv6_only_hosts_join_with_wireguard_and_stay_connected_after_it_is_turned_off";
     let Some(lab) = lab(test, 2) else { return };
     let [mut cloud, mut home] = [(0, "cloud"), (1, "home")].map(|(host, name)| {
         by_hand(&lab.hosts[host].namespace, "ip -4 address flush dev eth0");
@@ -74,4 +79,15 @@ fn a_new_host_can_join_an_ipv6_only_member_at_the_join_address_that_it_prints() 
     home.once(&["join", &token.text, &token.address]);
     home.start();
     until_path(&home, &cloud, "direct [");
+    let mut daemons = [cloud, home];
+    until_stage(&daemons, Stage::On);
+    switch(&daemons[0], false, false).unwrap();
+    until_stage(&daemons, Stage::Off);
+    daemons[1].stop();
+    // A host that joined with 0.2.0 doesn't have this file.
+    fs::remove_file(daemons[1].state("ipv6")).unwrap();
+    daemons[1].start();
+    let address = daemons[1].ask(daemons[1].client.status()).unwrap().address;
+    assert_eq!(address, format!("[{}]:7940", lab.hosts[1].v6));
+    until_stage(&daemons, Stage::Off);
 }

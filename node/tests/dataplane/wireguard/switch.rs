@@ -20,12 +20,12 @@ use crate::{
 const ANYWHERE: [(&str, &str); 2] =
     [("NETNODE_LISTEN", "0.0.0.0:7117"), ("NETNODE_PROFILE", "lan")];
 
-fn switch(daemon: &Daemon, on: bool, force: bool) -> Result<(), String> {
+pub(super) fn switch(daemon: &Daemon, on: bool, force: bool) -> Result<(), String> {
     let switched = daemon.ask(daemon.client.switch_wireguard(SwitchWireGuard { on, force }));
     switched.map(drop).map_err(|error| error.to_string())
 }
 
-fn until_stage(daemons: &[Daemon], stage: Stage) {
+pub(super) fn until_stage(daemons: &[Daemon], stage: Stage) {
     for daemon in daemons {
         until_slowly("all hosts follow", || {
             let hosts = daemon.ask(daemon.client.wireguard()).unwrap().hosts;
