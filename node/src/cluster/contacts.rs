@@ -58,9 +58,7 @@ impl Contacts {
     /// Loads the stored `netnode join` addresses, and tries to reach the cluster at them every `period` while this node
     /// is isolated.
     pub(crate) fn start(db: &NetDb, state_dir: &Path, period: Duration) -> Self {
-        let ContactsFile { peers } = LOAD
-            .check(StateFile::new(state_dir, FILE, Recovery::Rebuild).load())
-            .unwrap_or_default();
+        let peers = load(state_dir);
         let contacts = Self { state_dir: state_dir.to_owned(), peers: Arc::new(Mutex::new(peers)) };
         tasks::periodic(
             "the search for other hosts",
@@ -94,6 +92,13 @@ impl Contacts {
         }
         Some(())
     }
+}
+
+/// Reads the stored contacts. If the file is unreadable, reports the error and returns no contacts.
+pub(crate) fn load(state_dir: &Path) -> Vec<String> {
+    let file = StateFile::new(state_dir, FILE, Recovery::Rebuild);
+    let ContactsFile { peers } = LOAD.check(file.load()).unwrap_or_default();
+    peers
 }
 
 /// Replaces the stored contacts.

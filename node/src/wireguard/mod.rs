@@ -53,6 +53,7 @@ pub(crate) use switch::SwitchError;
 
 use crate::{
     Failure,
+    cluster::contacts,
     runtime::tasks,
     settings::{Endpoint, Resolved, Settings},
 };
@@ -129,6 +130,10 @@ impl WireGuard {
         let mut stored = saved.clone();
         if let Some(own) = view.borrow().directory.get(db.id()) {
             stored.complete_from(own, &host.options.further);
+        }
+        if stored.names.is_empty() {
+            // The host joined before WireGuard was turned on, or has lost its state file.
+            stored.names = PeerName::from_contacts(&contacts::load(&settings.state_dir));
         }
         let (want, wanted) = watch::channel(stored.stage);
         let (resolve, resolved) = watch::channel(Arc::default());

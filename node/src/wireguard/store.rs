@@ -12,10 +12,13 @@ use std::{
 
 use data_encoding::BASE64;
 use netdb::NodeId;
-use netnode_plan::wireguard::{Announcement, DEFAULT_PORT, Keys, Stage};
+use netnode_plan::wireguard::{Announcement, DEFAULT_PORT, Keys, Stage, is_public};
 use serde::{Deserialize, Serialize};
 
-use crate::runtime::state_file::{Recovery, StateFile, StateFileError};
+use crate::{
+    runtime::state_file::{Recovery, StateFile, StateFileError},
+    settings::Endpoint,
+};
 
 /// The file in the state directory. It is absent on hosts that have never used WireGuard.
 pub(crate) const FILE: &str = "wireguard.json";
@@ -73,8 +76,17 @@ impl UnderlayInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PeerName {
     pub(super) host: String,
-    /// The member's ID, or `None` if it did not respond during the join.
+    /// The member's ID, or `None` if it is unknown, for example because the member did not respond during the join.
     pub(super) node: Option<NodeId>,
+}
+
+impl PeerName {
+    /// Extracts the host names from the arguments of `netnode join`. Skips addresses, which the members announce.
+    pub(super) fn from_contacts(contacts: &[String]) -> Vec<Self> {
+        let hosts = contacts.iter().filter_map(|contact| Some(Endpoint::split(contact)?.0));
+        let names = hosts.filter(|host| host.parse::<IpAddr>().is_err());
+        names.map(|host| Self { host: host.to_owned(), node: None }).collect()
+    }
 }
 
 /// A host's signed announcement as stored in the table, serialised as base64.
@@ -119,10 +131,15 @@ impl StoredState {
             (self.stage, self.since, self.draw) = (own.stage, own.since, own.draw);
             self.observed.clone_from(&own.observed);
             self.has_spare_port = own.port == own.addresses().spare_port();
-            self.outside.address = own.local.iter().copied().find(|at| !further.contains(at));
-            self.outside.was_dialled |= own.is_public && own.name.is_none();
+            let mut uplinks = own.local.clone();
+            uplinks.retain(|at| !further.contains(at));
+            self.outside.address = uplinks.first().copied();
+            let has_public_address = own.local.iter().any(|at| at.is_ipv4() && is_public(*at));
+            if own.is_public && own.name.is_none() && !has_public_address {
+                self.outside.record_dialled(&uplinks);
+            }
         }
-        // Files from older releases also lack the local address at which this host was reached.
+        // Files from older releases lack the local address at which this host was reached.
         if self.outside.was_dialled && self.outside.dialled_on.is_none() {
             self.outside.record_dialled(&own.local);
         }
@@ -186,6 +203,7 @@ mod tests {
         assert_eq!((stored.stage, stored.since, stored.draw), (Stage::On, 5, 1));
         assert_eq!(stored.outside.address, Some(lan));
         assert!(stored.has_spare_port && stored.outside.is_dialable(&own.local));
+        assert!(!stored.outside.is_dialable(&[private]));
     }
 
     #[test]

@@ -11,11 +11,11 @@ use std::{
 
 use netdb::NetDb;
 use netnode_api::wireguard::Stage;
-use nix::mount::{MsFlags, mount};
 use tempfile::NamedTempFile;
 
 use super::site::{
-    Router, behind, found, lab, outage, plug, renumber, router, until_path, until_well, way,
+    Router, behind, found, lab, outage, plug, private_hosts_file, renumber, router, until_path,
+    until_well, way,
 };
 use crate::{
     daemon::{Daemon, addresses, until, until_known, until_slowly},
@@ -61,12 +61,7 @@ struct Cloud {
 
 impl Cloud {
     fn found(lab: &Lab) -> Self {
-        // Bind-mount a private `/etc/hosts`. This affects only the test, because its thread has its own mount
-        // namespace.
-        let hosts_file = NamedTempFile::new().unwrap();
-        fs::write(&hosts_file, format!("192.0.2.1 {CLOUD_NAME}\n")).unwrap();
-        mount(Some(hosts_file.path()), "/etc/hosts", None::<&str>, MsFlags::MS_BIND, None::<&str>)
-            .unwrap();
+        let hosts_file = private_hosts_file(&format!("192.0.2.1 {CLOUD_NAME}\n"));
         let (daemon, token) = found(&lab.hosts[0].namespace, "cloud");
         Self { daemon, token, hosts_file }
     }

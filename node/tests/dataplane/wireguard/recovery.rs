@@ -1,7 +1,12 @@
 //! Hosts find their best path again automatically: after an outage, in a renumbered LAN, over a private network, and beside
 //! a forwarded port.
 
-use super::site::{Router, batch, behind, findings, found, join, lab, router, until_path, way};
+use std::fs;
+
+use super::site::{
+    Router, batch, behind, findings, found, join, lab, private_hosts_file, renumber, router,
+    until_path, way,
+};
 use crate::{
     daemon::{Daemon, until, until_slowly},
     lab::by_hand,
@@ -28,6 +33,26 @@ fn host_behind_nat_reconnects_after_an_uplink_outage() {
     by_hand(strict, "conntrack -F");
     by_hand(strict, "nft delete table ip line");
     until_path(&home, &cloud, "direct");
+}
+
+#[test]
+fn host_that_lost_its_state_file_still_finds_the_public_host_by_name() {
+    let test = "host_that_lost_its_state_file_still_finds_the_public_host_by_name";
+    let Some(lab) = lab(test, 2) else { return };
+    let hosts_file = private_hosts_file("192.0.2.1 cloud.example.org\n");
+    let at = behind(&lab, router(&lab, 1, Router::Strict), "home", 2);
+    let (cloud, token) = found(&lab.hosts[0].namespace, "cloud");
+    let mut home = join(&at, "home", &token, "cloud.example.org");
+    until_path(&home, &cloud, "direct");
+    home.stop();
+    fs::remove_file(home.state("wireguard.json")).unwrap();
+    by_hand(&at, "ip link del nn-wg");
+    renumber(&lab, 0, 101);
+    fs::write(&hosts_file, "192.0.2.101 cloud.example.org\n").unwrap();
+    home.start();
+    until_slowly("the name leads to the new address", || {
+        way(&home, "cloud") == "direct 192.0.2.101:7941"
+    });
 }
 
 #[test]

@@ -10,6 +10,8 @@ use std::{
 
 use netdb_tests::{ping::gap_during, skips};
 use netnode_api::{doctor::Finding, wireguard::Way};
+use nix::mount::{MsFlags, mount};
+use tempfile::NamedTempFile;
 
 use crate::{
     daemon::{Daemon, until, within},
@@ -46,7 +48,7 @@ pub(super) fn has_wireguard(lab: &Lab) -> bool {
 
 /// Runs many `ip` or `nft` commands in one process, because starting a process is slow in the virtual machine.
 pub(super) fn batch(namespace: &Path, program: &str, lines: &str) {
-    let file = tempfile::NamedTempFile::new().unwrap();
+    let file = NamedTempFile::new().unwrap();
     fs::write(file.path(), format!("{lines}\n")).unwrap();
     let flag = if program == "ip" { "-batch" } else { "-f" };
     by_hand(namespace, &format!("{program} {flag} {}", file.path().display()));
@@ -100,6 +102,15 @@ pub(super) fn renumber(lab: &Lab, host: usize, last: u8) {
         lab.hosts[host].v4
     );
     batch(&lab.hosts[host].namespace, "ip", &lines);
+}
+
+/// Mounts a file with these lines over `/etc/hosts`. This affects only the test, because its thread has its own mount
+/// namespace.
+pub(super) fn private_hosts_file(lines: &str) -> NamedTempFile {
+    let file = NamedTempFile::new().unwrap();
+    fs::write(&file, lines).unwrap();
+    mount(Some(file.path()), "/etc/hosts", None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
+    file
 }
 
 /// Creates a cluster, and returns its first host and the token.
