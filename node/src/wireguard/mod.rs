@@ -131,10 +131,7 @@ impl WireGuard {
         if let Some(own) = view.borrow().directory.get(db.id()) {
             stored.complete_from(own, &host.options.further);
         }
-        if stored.names.is_empty() {
-            // The host joined before WireGuard was turned on, or has lost its state file.
-            stored.names = PeerName::from_contacts(&contacts::load(&settings.state_dir));
-        }
+        stored.add_names(&contacts::load(&settings.state_dir));
         let (want, wanted) = watch::channel(stored.stage);
         let (resolve, resolved) = watch::channel(Arc::default());
         let (outside, seen) = watch::channel(stored.outside);

@@ -80,15 +80,6 @@ pub(super) struct PeerName {
     pub(super) node: Option<NodeId>,
 }
 
-impl PeerName {
-    /// Extracts the host names from the arguments of `netnode join`. Skips addresses, which the members announce.
-    pub(super) fn from_contacts(contacts: &[String]) -> Vec<Self> {
-        let hosts = contacts.iter().filter_map(|contact| Some(Endpoint::split(contact)?.0));
-        let names = hosts.filter(|host| host.parse::<IpAddr>().is_err());
-        names.map(|host| Self { host: host.to_owned(), node: None }).collect()
-    }
-}
-
 /// A host's signed announcement as stored in the table, serialised as base64.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
@@ -142,6 +133,16 @@ impl StoredState {
         // Files from older releases lack the local address at which this host was reached.
         if self.outside.was_dialled && self.outside.dialled_on.is_none() {
             self.outside.record_dialled(&own.local);
+        }
+    }
+
+    /// Adds the host names among `contacts`, the arguments of `netnode join`. The names are missing if the file was lost,
+    /// or if WireGuard was off during the join.
+    pub(super) fn add_names(&mut self, contacts: &[String]) {
+        for (host, _) in contacts.iter().filter_map(|contact| Endpoint::split(contact)) {
+            if host.parse::<IpAddr>().is_err() && self.names.iter().all(|name| name.host != host) {
+                self.names.push(PeerName { host: host.to_owned(), node: None });
+            }
         }
     }
 
@@ -204,6 +205,14 @@ mod tests {
         assert_eq!(stored.outside.address, Some(lan));
         assert!(stored.has_spare_port && stored.outside.is_dialable(&own.local));
         assert!(!stored.outside.is_dialable(&[private]));
+    }
+
+    #[test]
+    fn each_join_name_is_added_once_and_addresses_are_skipped() {
+        let mut stored = StoredState::default();
+        stored.add_names(&["a.example:7940".into(), "192.0.2.1".into(), "[2001:db8::1]:7".into()]);
+        stored.add_names(&["b.example".into(), "a.example".into()]);
+        assert!(stored.names.iter().map(|name| &name.host).eq(["a.example", "b.example"]));
     }
 
     #[test]
