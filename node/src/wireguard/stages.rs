@@ -131,16 +131,17 @@ impl Stages {
         Ok(())
     }
 
-    /// Returns the addresses at which the other members may listen outside the tunnel.
+    /// Returns the addresses at which the other members may listen outside the tunnel. Prefers an IP version that
+    /// all members have, because VXLAN tunnels can't connect hosts that advertise different versions.
     fn underlay_addresses(&self) -> Vec<SocketAddr> {
         let (view, db) = (self.wireguard.view(), &self.wireguard.db);
-        let others = view
-            .directory
-            .iter()
-            .filter(|(node, _)| *node != db.id() && view.members.contains_key(node));
+        let members = || view.directory.iter().filter(|(node, _)| view.members.contains_key(node));
+        let is_shared = has_shared_ip_version(members().map(|(_, host)| host.local.as_slice()));
+        let others = members().filter(|(node, _)| *node != db.id());
         others
             .filter_map(|(_, other)| {
-                Some(SocketAddr::new(*other.local.first()?, other.gossip_port))
+                let at = other.local.iter().find(|at| is_shared(**at)).or(other.local.first())?;
+                Some(SocketAddr::new(*at, other.gossip_port))
             })
             .collect()
     }
@@ -167,6 +168,16 @@ impl Stages {
         }
         Ok(true)
     }
+}
+
+/// Returns a test for whether all `hosts` have the IP version of an address. Ignores hosts without any address.
+fn has_shared_ip_version<'a>(hosts: impl Iterator<Item = &'a [IpAddr]>) -> impl Fn(IpAddr) -> bool {
+    let (mut all_have_v4, mut all_have_v6) = (true, true);
+    for addresses in hosts.filter(|addresses| !addresses.is_empty()) {
+        all_have_v4 &= addresses.iter().any(IpAddr::is_ipv4);
+        all_have_v6 &= addresses.iter().any(IpAddr::is_ipv6);
+    }
+    move |at| if at.is_ipv4() { all_have_v4 } else { all_have_v6 }
 }
 
 impl WireGuard {

@@ -1,4 +1,4 @@
-//! The traffic that the WireGuard link admits, and clusters of IPv6-only hosts.
+//! The traffic that the WireGuard link admits, and clusters that use IPv6.
 
 use std::{fs, io::ErrorKind, net::UdpSocket};
 
@@ -90,4 +90,32 @@ fn ipv6_only_hosts_join_with_wireguard_and_stay_connected_after_it_is_turned_off
     let address = daemons[1].ask(daemons[1].client.status()).unwrap().address;
     assert_eq!(address, format!("[{}]:7940", lab.hosts[1].v6));
     until_stage(&daemons, Stage::Off);
+}
+
+#[test]
+fn dual_stack_hosts_advertise_ipv4_without_wireguard_if_a_member_has_no_ipv6() {
+    let test = "dual_stack_hosts_advertise_ipv4_without_wireguard_if_a_member_has_no_ipv6";
+    let Some(lab) = lab(test, 4) else { return };
+    by_hand(&lab.hosts[3].namespace, "ip -6 address flush dev eth0 scope global");
+    let mut daemons = [0, 1, 2, 3].map(|host| {
+        by_hand(&lab.hosts[host].namespace, "ip route add default via 192.0.2.254");
+        let mut daemon = Daemon::anywhere(&lab.hosts[host].namespace, &format!("n{host}"));
+        daemon.use_default_listen();
+        daemon
+    });
+    let token = daemons[0].once(&["init", "--wireguard"]);
+    daemons[0].start();
+    let first = &lab.hosts[0];
+    for (host, address) in [(1, &first.v6), (2, &first.v6), (3, &first.v4)] {
+        daemons[host].once(&["join", &token, address]);
+        daemons[host].start();
+        daemons[..host].iter().for_each(|other| until_path(&daemons[host], other, "direct"));
+    }
+    until_stage(&daemons, Stage::On);
+    switch(&daemons[0], false, false).unwrap();
+    until_stage(&daemons, Stage::Off);
+    for (daemon, host) in daemons.iter().zip(&lab.hosts) {
+        let address = daemon.ask(daemon.client.status()).unwrap().address;
+        assert_eq!(address, format!("{}:7940", host.v4));
+    }
 }
