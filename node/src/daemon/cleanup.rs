@@ -39,13 +39,14 @@ const MAX_CLEANUP_PASSES: u32 = 40;
 /// Maximum number of endpoints detached concurrently.
 const MAX_CONCURRENT_DETACHES: usize = 32;
 /// The cluster-specific files in the state directory, which are deleted when the host leaves.
-const CLUSTER_FILES: [&str; 10] = [
+const CLUSTER_FILES: [&str; 11] = [
     crate::discovery::FILE,
     ENDPOINTS_FILE,
     journal::FILE,
     "founder",
     "replaces",
     wireguard::FILE,
+    wireguard::INITIAL_FILE,
     contacts::FILE,
     crate::cluster::ipv6::FILE,
     devices::FILE,

@@ -125,7 +125,8 @@ async fn save(
         let own =
             |of: &StoredState| (of.stage, of.draw, of.has_spare_port, of.outside, of.names.clone());
         let mut is_behind = stored != *saved && stored.serial > 0;
-        if is_behind && (own(&stored) != own(saved) || saved_at.elapsed() >= SAVE_INTERVAL) {
+        let is_urgent = saved.serial == 0 || own(&stored) != own(saved);
+        if is_behind && (is_urgent || saved_at.elapsed() >= SAVE_INTERVAL) {
             let store = Arc::clone(store);
             match SAVE.check(tasks::blocking(move || store.save(&stored).map(|()| stored)).await) {
                 Some(stored) => (*saved, is_behind) = (stored, false),

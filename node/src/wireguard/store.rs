@@ -5,8 +5,9 @@
 //! the rows.
 
 use std::{
+    io,
     net::{IpAddr, SocketAddr},
-    path::Path,
+    path::{Path, PathBuf},
     sync::Arc,
 };
 
@@ -16,12 +17,18 @@ use netnode_plan::wireguard::{Announcement, DEFAULT_PORT, Keys, Stage, is_public
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    runtime::state_file::{Recovery, StateFile, StateFileError},
+    runtime::state_file::{Recovery, StateFile, StateFileError, remove_file},
     settings::Endpoint,
 };
 
 /// The file in the state directory. It is absent on hosts that have never used WireGuard.
 pub(crate) const FILE: &str = "wireguard.json";
+/// A copy of the state that `netnode init` or `netnode join` wrote. It exists until the daemon has published an
+/// announcement, from which a lost [`FILE`] can be restored instead.
+pub(crate) const INITIAL_FILE: &str = "initial-wireguard.json";
+const RECOVERY: Recovery = Recovery::Manual(
+    "move the file aside and start netnode. If this host then can't reach the other hosts, run `netnode join` again",
+);
 
 /// The contents of the file. Undocumented fields mirror this host's announcement.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,12 +112,13 @@ impl StoredState {
         Self { stage: Stage::On, ..Self::default() }
     }
 
-    /// Writes the file, or removes a previous cluster's file if `stored` is `None`.
-    pub(crate) fn prepare(stored: Option<&Self>, state_dir: &Path) -> std::io::Result<()> {
-        match stored {
-            Some(stored) => Store::new(state_dir).save(stored).map_err(std::io::Error::other),
-            None => crate::runtime::state_file::remove_file(&state_dir.join(FILE)),
-        }
+    /// Writes the file and its copy, or removes a previous cluster's files if `stored` is `None`.
+    pub(crate) fn prepare(stored: Option<&Self>, state_dir: &Path) -> io::Result<()> {
+        let store = Store::new(state_dir);
+        [FILE, INITIAL_FILE].into_iter().try_for_each(|name| match stored {
+            Some(stored) => store.file(name).save(stored).map_err(io::Error::other),
+            None => remove_file(&state_dir.join(name)),
+        })
     }
 
     /// Fills in what the file lacks from `own`, the announcement that this host last published. `further` contains the
@@ -157,26 +165,28 @@ impl StoredState {
 
 /// Loads and saves the WireGuard state file.
 #[derive(Debug)]
-pub(super) struct Store(StateFile);
+pub(super) struct Store {
+    state_dir: PathBuf,
+}
 
 impl Store {
     pub(super) fn new(state_dir: &Path) -> Self {
-        Self(StateFile::new(
-            state_dir,
-            FILE,
-            Recovery::Manual(
-                "move the file aside and start netnode. If this host then can't reach the other hosts, run `netnode \
-                 join` again",
-            ),
-        ))
+        Self { state_dir: state_dir.to_owned() }
     }
 
     pub(super) fn load(&self) -> Result<StoredState, StateFileError> {
-        self.0.load()
+        let is_missing = matches!(self.state_dir.join(FILE).try_exists(), Ok(false));
+        self.file(if is_missing { INITIAL_FILE } else { FILE }).load()
     }
 
-    pub(super) fn save(&self, stored: &StoredState) -> Result<(), StateFileError> {
-        self.0.save(stored)
+    /// Replaces the file, and removes the copy of the initial state, which is then out of date.
+    pub(super) fn save(&self, stored: &StoredState) -> io::Result<()> {
+        self.file(FILE).save(stored).map_err(io::Error::other)?;
+        remove_file(&self.state_dir.join(INITIAL_FILE))
+    }
+
+    fn file(&self, name: &str) -> StateFile {
+        StateFile::new(&self.state_dir, name, RECOVERY)
     }
 }
 

@@ -56,6 +56,27 @@ fn host_that_lost_its_state_file_still_finds_the_public_host_by_name() {
 }
 
 #[test]
+fn hosts_that_lose_their_state_file_before_the_first_start_use_wireguard() {
+    let test = "hosts_that_lose_their_state_file_before_the_first_start_use_wireguard";
+    let Some(lab) = lab(test, 2) else { return };
+    let start_without_file = |host: usize, name, command: &[&str]| {
+        let mut daemon = Daemon::anywhere(&lab.hosts[host].namespace, name);
+        let output = daemon.once(command);
+        fs::remove_file(daemon.state("wireguard.json")).unwrap();
+        daemon.start();
+        assert!(daemon.ask(daemon.client.wireguard()).unwrap().on);
+        until("the file has replaced its copy", || {
+            daemon.state("wireguard.json").exists()
+                && !daemon.state("initial-wireguard.json").exists()
+        });
+        (daemon, output)
+    };
+    let (one, token) = start_without_file(0, "one", &["init", "--wireguard"]);
+    let (two, _) = start_without_file(1, "two", &["join", &token, "192.0.2.1:7117"]);
+    until_path(&one, &two, "direct");
+}
+
+#[test]
 fn hosts_of_one_lan_find_each_other_with_new_addresses() {
     let Some(lab) = lab("hosts_of_one_lan_find_each_other_with_new_addresses", 1) else { return };
     let strict = router(&lab, 0, Router::Strict);
