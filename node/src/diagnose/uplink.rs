@@ -1,15 +1,20 @@
 //! Checks the host's own route, interface and gateway towards an address that has just failed to answer.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
+use netdb::{MemberInfo, MemberState};
 use netnode_kernel::{
     Hop, Namespace, Neighbour, default_routes, host_nets, neighbour, next_hop,
     traffic_control_drops,
 };
-use netnode_plan::host::links::HOST;
+use netnode_plan::{host::links::HOST, wireguard::is_inside};
 use tokio::task::spawn_blocking;
 
 use super::{obstacle::Obstacle, probe};
+use crate::cluster::members::{host_list, host_name};
 
 /// The cause code that is reported when an address is on a directly connected link, but no machine there answers ARP or
 /// neighbour discovery.
@@ -34,6 +39,33 @@ pub(super) async fn check_default_route(internet: IpAddr) -> Option<Obstacle> {
     let found = check_to_host(internet).await?;
     let what = found.what.replace(&format!("the route to {internet}"), "the default route");
     Some(Obstacle { what, advice: found.advice.replace(&format!(" get {internet}"), ""), ..found })
+}
+
+/// Reports the `hosts` whose IP version differs from that of `own`, the address that this host advertises.
+pub(super) fn check_ip_versions<'a>(
+    own: SocketAddr,
+    hosts: impl IntoIterator<Item = &'a MemberInfo>,
+) -> Option<Obstacle> {
+    // Ignore unknown addresses. Also ignore WireGuard's addresses, to which the hosts switch one after another.
+    let version = |at: SocketAddr| {
+        let version = if at.ip().to_canonical().is_ipv4() { "IPv4" } else { "IPv6" };
+        (at.port() != 0 && !at.ip().is_unspecified() && !is_inside(at.ip())).then_some(version)
+    };
+    let (ours, port) = (version(own)?, own.port());
+    let differs = |it: &&MemberInfo| {
+        it.state != MemberState::Left && version(it.member.addr).is_some_and(|it| it != ours)
+    };
+    let others: Vec<_> = hosts.into_iter().filter(differs).collect();
+    let theirs = version(others.first()?.member.addr)?;
+    let others = host_list(others.into_iter().map(host_name));
+    let what = format!(
+        "containers have no tunnel to {others}, because the advertised address is {theirs} there but {ours} on this host"
+    );
+    let advice = format!(
+        "Set `advertise` to an address of the same IP version on every host, and restart netnode where you changed \
+         it. An IPv6 address also needs `listen = \"[::]:{port}\"`"
+    );
+    Some(Obstacle::new("setting", what, advice))
 }
 
 /// Explains why the host has no usable route to `to`. Blocks the thread.

@@ -8,12 +8,14 @@ use netnode_api::{
     doctor::{Cause, Place},
     endpoints::AttachEndpoint,
     networks::CreateNetwork,
+    why::{Step, WhyRequest},
 };
 
 use crate::{
-    daemon::{Daemon, cluster, members, until, until_known},
+    daemon::{Daemon, addresses, cluster, members, until, until_known},
     doctor::{doctor, faults, first, typed},
     lab::{Lab, by_hand, inside},
+    ping::answers,
 };
 
 /// The texts of all findings with a cause.
@@ -204,4 +206,36 @@ fn full_conntrack_table_is_the_first_finding() {
     assert!(first(&daemons[0], Cause::Conntrack).told().contains("nf_conntrack_max="));
     assert!(first(&daemons[1], Cause::Conntrack).what.contains("is full on host n0"));
     by_hand(&lab.hosts[0].namespace, "conntrack --flush");
+}
+
+#[test]
+fn doctor_and_why_report_hosts_that_advertise_different_ip_versions() {
+    let test = "doctor_and_why_report_hosts_that_advertise_different_ip_versions";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let mut daemons = cluster(&lab, 2);
+    let advertise = |daemon: &mut Daemon, address| {
+        daemon.stop();
+        daemon.set("NETNODE_LISTEN", "[::]:7117");
+        daemon.set("NETNODE_ADVERTISE", address);
+        daemon.start();
+    };
+    let sandbox = lab.namespace("a");
+    let a = addresses(&daemons[0].attach("web", "a", &sandbox))[0];
+    let b = addresses(&daemons[1].attach("web", "b", &lab.namespace("b")))[0];
+    advertise(&mut daemons[0], "192.0.2.1:7117");
+    advertise(&mut daemons[1], "[2001:db8::2]:7117");
+    for (daemon, from, to, cause) in [
+        (&daemons[0], "a", b, "host n1, because the advertised address is IPv6 there but IPv4"),
+        (&daemons[1], "b", a, "host n0, because the advertised address is IPv4 there but IPv6"),
+    ] {
+        until("doctor names the cause", || texts(daemon, Cause::Address).contains(cause));
+        until("why names the cause first", || {
+            let request = WhyRequest::new(from, to.to_string());
+            let steps = daemon.ask(daemon.client.why(&request)).unwrap().steps;
+            steps.into_iter().find(Step::is_failure).is_some_and(|it| it.detail.contains(cause))
+        });
+    }
+    advertise(&mut daemons[0], "[2001:db8::1]:7117");
+    until("the advice has restored the tunnel", || answers(&sandbox, b, 56));
+    until("the fault is gone", || texts(&daemons[1], Cause::Address).is_empty());
 }

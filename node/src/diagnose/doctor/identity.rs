@@ -8,7 +8,7 @@ use netnode_api::doctor::{Cause, Finding, Place};
 use super::{Inputs, fault, with_command};
 use crate::{
     cluster::members::{host_label, host_list, host_name},
-    diagnose::duplicates,
+    diagnose::{duplicates, uplink},
     runtime::systemd::UNIT,
     settings::DEFAULT_CONFIG,
 };
@@ -93,8 +93,15 @@ pub(super) async fn duplicate_identities(inputs: &Inputs<'_>) -> Result<Vec<Find
     Ok(findings)
 }
 
+/// Reports the advertised addresses that this host can't use.
+pub(super) fn unusable_addresses(inputs: &Inputs<'_>) -> impl Iterator<Item = Finding> {
+    let mismatch = uplink::check_ip_versions(inputs.info.node.member.addr, &inputs.members);
+    let mismatch = mismatch.map(|it| fault(Cause::Address, format!("{}. {}", it.what, it.advice)));
+    local_addresses(inputs).into_iter().chain(mismatch)
+}
+
 /// Reports members that advertise a loopback, link-local or metadata address, to which this host never sends.
-pub(super) fn unusable_addresses(inputs: &Inputs<'_>) -> Option<Finding> {
+fn local_addresses(inputs: &Inputs<'_>) -> Option<Finding> {
     let (own, members) = (inputs.info.node.member.addr, &inputs.members);
     let is_unusable = |info: &&MemberInfo| {
         let addr = info.member.addr;

@@ -157,7 +157,12 @@ pub(super) async fn check_paths(
     // may have noticed its failure only during the test.
     let alive = &alive_hosts(&cluster.context).await? - &silent;
     let (shown, mut steps) = (cluster.context.endpoints.watch().borrow().clone(), Vec::new());
+    let own = cluster.context.db.info().await?.node.member.addr;
     for node in hosts {
+        if let Some(mismatch) = uplink::check_ip_versions(own, cluster.member(node)) {
+            steps.push(mismatch.step("path", &format!("on {}", cluster.host(cluster.own))));
+            continue;
+        }
         let route = format!("{} to {}", cluster.host(cluster.own), cluster.host(node));
         if let Some(faults) = shown.paths.by_path.get(&Path { node, encrypted }) {
             let is_unexplained = faults.iter().any(|it| it.cause == Cause::Between);
