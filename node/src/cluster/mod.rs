@@ -3,6 +3,7 @@
 pub(crate) mod clock;
 pub(crate) mod compat;
 pub(crate) mod contacts;
+pub(crate) mod former;
 pub(crate) mod ipv6;
 pub(crate) mod locks;
 pub(crate) mod members;

@@ -26,6 +26,7 @@ use super::{
     problem::{ApiError, JsonBody, write_problem},
 };
 use crate::{
+    cluster::former,
     dataplane::planning::{AddError, ports::PortError},
     diagnose::doctor::docker,
     dns::NoResolvConf,
@@ -60,6 +61,9 @@ pub(super) async fn attach(
     State(control): State<Arc<Control>>,
     JsonBody(mut wanted): JsonBody<AttachEndpoint>,
 ) -> Result<(StatusCode, Json<Endpoint>), ApiError> {
+    if let Some(fault) = former::fault() {
+        return Err(Problem::new(Code::Conflict, fault).into());
+    }
     let file = wanted.resolv_conf.take();
     let mut request = attach_request(wanted)?;
     if let Some(BackendRequest { name, .. }) = &request.service {

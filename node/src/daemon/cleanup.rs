@@ -39,7 +39,7 @@ const MAX_CLEANUP_PASSES: u32 = 40;
 /// Maximum number of endpoints detached concurrently.
 const MAX_CONCURRENT_DETACHES: usize = 32;
 /// The cluster-specific files in the state directory, which are deleted when the host leaves.
-const CLUSTER_FILES: [&str; 11] = [
+const CLUSTER_FILES: [&str; 12] = [
     crate::discovery::FILE,
     ENDPOINTS_FILE,
     journal::FILE,
@@ -48,6 +48,7 @@ const CLUSTER_FILES: [&str; 11] = [
     wireguard::FILE,
     wireguard::INITIAL_FILE,
     contacts::FILE,
+    crate::cluster::former::FILE,
     crate::cluster::ipv6::FILE,
     devices::FILE,
     disk_reserve::FILE,

@@ -120,10 +120,22 @@ impl ApiServer {
             .map(drop)
     }
 
-    /// The name of one Node that has the [`MEMBER_LABEL`].
-    pub(super) async fn labelled_node(&self) -> Result<Option<String>, Failure> {
-        let list = self.get(&format!("nodes?labelSelector={MEMBER_LABEL}&limit=1")).await?;
-        Ok(list.pointer("/items/0/metadata/name").and_then(Value::as_str).map(str::to_owned))
+    /// The name of one Node that has the [`MEMBER_LABEL`], with a value other than `except`.
+    pub(super) async fn labelled_node(
+        &self,
+        except: Option<&str>,
+    ) -> Result<Option<String>, Failure> {
+        let except = except.map(|id| format!(",{MEMBER_LABEL}!%3D{id}")).unwrap_or_default();
+        let query = format!("nodes?labelSelector={MEMBER_LABEL}{except}&limit=1");
+        let mut page = self.get(&query).await?;
+        loop {
+            let text = |at| page.pointer(at).and_then(Value::as_str).filter(|it| !it.is_empty());
+            // A page of a filtered list may be empty although a later page has a match.
+            match (text("/items/0/metadata/name"), text("/metadata/continue")) {
+                (None, Some(next)) => page = self.get(&format!("{query}&continue={next}")).await?,
+                (name, _) => return Ok(name.map(str::to_owned)),
+            }
+        }
     }
 
     /// Identifies the Kubernetes cluster by the UID of a namespace that can't be deleted.
@@ -134,6 +146,7 @@ impl ApiServer {
     }
 
     /// Saves the exported authority key in a Secret, in the format that `netdbctl authority import` reads.
+    /// This replaces the whole Secret, because the response to a PATCH would reveal the key to every pod.
     pub(super) async fn store_authority(&self, text: &str) -> Result<(), Failure> {
         // Set this annotation, because `kubectl apply` prints a warning for an object that lacks it.
         let annotations = json!({ "kubectl.kubernetes.io/last-applied-configuration": "{}" });

@@ -75,6 +75,15 @@ impl Directory {
         }
     }
 
+    /// Returns a member of another cluster, if fewer than half of the listed members belong to `cluster`. One stray
+    /// entry must not put all other nodes at fault.
+    pub(super) fn outnumbering_node(&self, node: &str, cluster: &str) -> Option<&str> {
+        let members = self.entries.values().filter_map(Entry::member);
+        let own = members.filter(|it| it.cluster == cluster).count();
+        let mut foreign = self.other_members(node).filter(|(_, it)| it.cluster != cluster);
+        foreign.nth(own).map(|(other, _)| other)
+    }
+
     /// Returns the members other than `node`.
     pub(super) fn other_members(&self, node: &str) -> impl Iterator<Item = (&str, &Member)> {
         self.others(node).filter_map(|(other, entry)| Some((other, entry.member()?)))

@@ -15,8 +15,8 @@ use netnode_kernel::has_nat_chain;
 use tokio::time::Instant;
 
 use super::{
-    api::ApiServer, cni, daemon_failure, explain, file_failure, node_object, options::Options,
-    schedule::Schedule,
+    api::ApiServer, cni, daemon_failure, directory::Entry, explain, file_failure, node_object,
+    options::Options, schedule::Schedule,
 };
 use crate::{
     Failure, diagnose::doctor::firewall::cuts_off_routed_networks, runtime::state_file::remove_file,
@@ -56,13 +56,18 @@ impl<'a> Health<'a> {
         findings.iter().find(is_fatal).map_or(Ok(()), |it| Err(Failure::new(it.told())))
     }
 
-    /// Publishes the result of the health check. A fault is published only after it has outlasted the grace period.
-    /// `cluster` is the netnode cluster's ID.
-    pub(super) async fn publish(&mut self, verdict: Option<String>, cluster: &str) {
+    /// Publishes the result of the health check. A fault is published only after it has outlasted the grace period,
+    /// unless it `is_lasting`. `cluster` is the netnode cluster's ID.
+    pub(super) async fn publish(
+        &mut self,
+        verdict: Option<String>,
+        is_lasting: bool,
+        cluster: &str,
+    ) {
         self.failing_since =
             verdict.as_ref().map(|_| self.failing_since.unwrap_or_else(Instant::now));
         let state = (verdict, has_nat_chain(FLANNEL_CHAIN));
-        if self.failing_since.is_some_and(|since| since.elapsed() < GRACE_PERIOD)
+        if self.failing_since.is_some_and(|since| !is_lasting && since.elapsed() < GRACE_PERIOD)
             || !self.report.is_due(&state)
         {
             return;
@@ -83,7 +88,7 @@ impl<'a> Health<'a> {
         has_flannel: bool,
         cluster: &str,
     ) -> Result<(), Failure> {
-        write_fault(self.client.socket(), fault)?;
+        write_fault(&network_fault_file(self.client.socket()), fault)?;
         let name = self.options.node_name.as_str();
         let node = self.api.node(name).await?;
         let updated = node_object::update(&self.api, (name, &node), cluster, fault).await;
@@ -99,12 +104,18 @@ impl<'a> Health<'a> {
             messages: subnets.into_iter().chain(flannel).collect(),
         };
         self.client.set_warnings(&warnings).await.map_err(daemon_failure)?;
-        updated.and(self.store_authority().await)
+        updated.and(self.store_authority(cluster).await)
     }
 
     /// Copies the authority key to Kubernetes, so that it survives a reinstallation of this node.
-    async fn store_authority(&mut self) -> Result<(), Failure> {
+    async fn store_authority(&mut self, cluster: &str) -> Result<(), Failure> {
         if !self.client.authority().await.map_err(daemon_failure)?.here {
+            return Ok(());
+        }
+        // The founder of a former cluster must not overwrite the key of the current cluster.
+        let directory = self.api.directory().await?;
+        let own = directory.entries.get(&self.options.node_name).and_then(Entry::member);
+        if own.is_none_or(|own| own.cluster != cluster) {
             return Ok(());
         }
         if self.authority.is_none() {
@@ -119,12 +130,11 @@ impl<'a> Health<'a> {
     }
 }
 
-/// Writes or removes the file that the plugin's STATUS command reads.
-pub(super) fn write_fault(socket: &Path, fault: Option<&str>) -> Result<(), Failure> {
-    let path = network_fault_file(socket);
+/// Writes or removes a file that describes a fault to the CNI plugin or to the daemon.
+pub(super) fn write_fault(path: &Path, fault: Option<&str>) -> Result<(), Failure> {
     let written = match fault {
-        Some(fault) => files::replace(&path, fault.as_bytes(), Fsync::Never),
-        None => remove_file(&path),
+        Some(fault) => files::replace(path, fault.as_bytes(), Fsync::FileAndDirectory),
+        None => remove_file(path),
     };
-    written.map_err(file_failure("update", &path))
+    written.map_err(file_failure("update", path))
 }

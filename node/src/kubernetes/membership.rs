@@ -1,6 +1,8 @@
 //! Creates or joins the cluster that the [directory](super::directory) describes, and maintains this node's
 //! entry. It must never discard the state of a host that belongs to a cluster.
 
+use std::{fs, path::PathBuf};
+
 use netdb::LAST_VERSION;
 use netnode_api::{
     client::Client,
@@ -12,11 +14,13 @@ use super::{
     api::ApiServer,
     daemon_failure,
     directory::{Directory, Entry, Member, Step},
-    file_failure, node_object,
+    file_failure,
+    health::write_fault,
+    node_object,
     options::Options,
     schedule::Schedule,
 };
-use crate::{Failure, daemon::setup, ipam::replace, settings::Resolved};
+use crate::{Failure, cluster::former, daemon::setup, ipam::replace, settings::Resolved};
 
 /// The number of members that check for deleted Kubernetes Nodes and reclaim their address ranges.
 const PRUNERS: usize = 3;
@@ -80,6 +84,37 @@ impl<'a> Membership<'a> {
         ))
     }
 
+    /// Reads the directory, and records whether the other nodes have replaced `cluster`, to which this host belongs.
+    pub(super) async fn compare(&self, cluster: &str) -> Result<Directory, Failure> {
+        let (node, directory) = (&self.options.node_name, self.api.directory().await?);
+        let mut other = directory.outnumbering_node(node, cluster).map(str::to_owned);
+        let recorded = self.fault();
+        if recorded.is_some() && directory.other_members(node).next().is_none() {
+            // The Secret may just have been emptied. If this node wrote the first entry, all others would be at fault.
+            other = self.api.labelled_node(Some(cluster)).await?;
+        }
+        let fault = other.map(|other| {
+            format!(
+                "node {node} belongs to a different netnode cluster than node {other}, so new pods would be cut off \
+                 and are refused. To discard the netnode state of {node} and join the other nodes, drain {node}, run \
+                 `netdbctl leave --yes` in its netnode pod, and uncordon it"
+            )
+        });
+        if fault != recorded {
+            write_fault(&self.fault_file(), fault.as_deref())?;
+        }
+        Ok(directory)
+    }
+
+    /// The fault that [`Self::compare`] has recorded, possibly in an earlier pod.
+    pub(super) fn fault(&self) -> Option<String> {
+        fs::read_to_string(self.fault_file()).ok()
+    }
+
+    pub(super) fn fault_file(&self) -> PathBuf {
+        self.resolved.settings.state_dir.join(former::FILE)
+    }
+
     /// Removes this node's entry, label and condition.
     pub(super) async fn withdraw(&self) -> Result<(), Failure> {
         node_object::withdraw(&self.api, &self.options.node_name).await?;
@@ -95,7 +130,7 @@ impl<'a> Membership<'a> {
         }
         // An empty Secret doesn't prove that there is no cluster, because it may just have been deleted and applied
         // again. Check the Node labels too.
-        if let Some(other) = self.api.labelled_node().await? {
+        if let Some(other) = self.api.labelled_node(None).await? {
             let failure =
                 Failure::new(format!("waiting for node {other} to publish its join token"));
             return Err(failure.with_hint(deletion_hint(&other)));
@@ -134,10 +169,11 @@ impl<'a> Membership<'a> {
     }
 
     async fn refresh(&mut self, client: &Client, own: &Member) -> Result<(), Failure> {
-        let (node, directory) = (&self.options.node_name, self.api.directory().await?);
+        let (node, directory) = (&self.options.node_name, self.compare(&own.cluster).await?);
         let foreign = directory.other_members(node).find(|(_, other)| other.cluster != own.cluster);
         self.foreign_node = foreign.map(|(other, _)| other.to_owned());
-        if foreign.is_none() && directory.entries.get(node).and_then(Entry::member) != Some(own) {
+        let may_publish = foreign.is_none() && self.fault().is_none();
+        if may_publish && directory.entries.get(node).and_then(Entry::member) != Some(own) {
             // Make the write conditional on the Secret's version only if no other member is listed, because the first
             // entry decides which netnode cluster all nodes join. Entries of later members can't conflict with each
             // other.

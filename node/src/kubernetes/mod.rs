@@ -18,7 +18,10 @@ mod turn;
 use std::{convert::Infallible, env, fs, io, mem, path::Path, time::Duration};
 
 use netdb::NetDb;
-use netnode_api::client::{Client, ClientError};
+use netnode_api::{
+    client::{Client, ClientError},
+    start_failure::network_fault_file,
+};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     net::UnixStream,
@@ -28,6 +31,7 @@ use tokio::{
 
 use crate::{
     Failure,
+    cluster::former,
     daemon::{self, Signals},
     runtime::state_file::remove_file,
     settings::{Resolved, Sources, table::flag_of},
@@ -177,8 +181,15 @@ impl Pod<'_> {
         // Tolerate unreadable state, which an interrupted move to a backup directory may have left incomplete.
         let cluster = cluster.ok().flatten().map(|id| id.to_string());
         let deadline = Instant::now() + ORIGIN_TIMEOUT;
-        while self.origin.has_new_ca() && Instant::now() < deadline {
-            match self.origin.is_foreign(cluster.as_deref()).await {
+        while self.origin.needs_check() && Instant::now() < deadline {
+            let check = async {
+                // Record a former netnode cluster now, because the kubelet starts pods as soon as the daemon runs.
+                if let Some(cluster) = &cluster {
+                    self.membership.compare(cluster).await?;
+                }
+                self.origin.is_foreign(cluster.as_deref()).await
+            };
+            match check.await {
                 Ok(is_foreign) => return is_foreign,
                 Err(failure) => self.readiness.set(Err(failure)),
             }
@@ -208,6 +219,7 @@ impl Pod<'_> {
 
     fn spawn_daemon(&self) -> io::Result<Child> {
         let mut command = Command::new(env::current_exe()?);
+        command.env(former::VARIABLE, self.membership.fault_file());
         if let Some(config) = &self.sources.config {
             command.arg("--config").arg(config);
         }
@@ -247,10 +259,12 @@ impl Pod<'_> {
                     (setup, health.check().await)
                 }
             };
-            let fault = verdict.as_ref().err().map(explain);
-            self.readiness.set(setup.and(verdict));
+            let membership = self.membership.fault().map(Failure::new).map_or(Ok(()), Err);
+            let is_lasting = membership.is_err();
+            let fault = membership.as_ref().and(verdict.as_ref()).err().map(explain);
+            self.readiness.set(membership.and(setup).and(verdict));
             if let Some(cluster) = &cluster {
-                health.publish(fault, cluster).await;
+                health.publish(fault, is_lasting, cluster).await;
             }
             sleep(CHECK_PERIOD).await;
         }
@@ -260,7 +274,7 @@ impl Pod<'_> {
         let settings = &self.resolved.settings;
         self.membership.withdraw().await?;
         cni::uninstall(&self.options.root)?;
-        health::write_fault(&settings.socket, None)?;
+        health::write_fault(&network_fault_file(&settings.socket), None)?;
         daemon::clean_up(settings).await?;
         delete_state(&settings.state_dir).map_err(file_failure("empty", &settings.state_dir))?;
         tracing::info!("removed netnode from this node");

@@ -47,12 +47,12 @@ impl<'a> Origin<'a> {
         }
     }
 
-    /// Whether the pod's certificate authority differs from the authority that was recorded when the state was last
-    /// used.
-    pub(super) fn has_new_ca(&self) -> bool {
-        self.api
-            .account_file("ca.crt")
-            .is_ok_and(|ca| !self.load().is_ok_and(|stored| stored.ca == ca))
+    /// Whether to consult the API server before the daemon starts. That is necessary if the pod's certificate authority
+    /// has changed. It is also done if no running pod needs the daemon, because the node may have been off.
+    pub(super) fn needs_check(&self) -> bool {
+        self.api.account_file("ca.crt").is_ok_and(|ca| {
+            !self.load().is_ok_and(|stored| stored.ca == ca) || matches!(self.has_pods(), Ok(false))
+        })
     }
 
     /// Whether the state, which belongs to the netnode cluster `cluster`, is from another Kubernetes cluster.

@@ -1,23 +1,28 @@
-//! The pods of `node/package/netnode.yaml` on a host that belongs to a cluster, without an API server.
+//! The pods of `node/package/netnode.yaml` on a host that belongs to a cluster. The API server is absent or imitated.
 
 use std::{
-    fs,
-    io::Read,
+    env, fs,
+    io::{Read, Write},
     net::UdpSocket,
     os::unix::{fs::PermissionsExt, net::UnixListener},
-    process::{Child, Command},
+    path::Path,
+    process::{Child, Command, Stdio},
     time::Duration,
 };
 
+use data_encoding::BASE64;
 use netdb_tests::{dns::question, image};
+use netnode_api::start_failure::network_fault_file;
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::{
     daemon::{Daemon, cluster, until},
+    doctor::{doctor, netdbctl},
     lab::{Lab, in_shell, inside},
 };
 
@@ -34,6 +39,16 @@ struct Container {
 impl Container {
     /// Runs the manifest's command, with this daemon's flags and state directory.
     fn start(daemon: &Daemon, lab: &Lab, flags: &[&str], configs: &[(&str, &str)]) -> Self {
+        Self::start_with(daemon, lab, flags, configs, None)
+    }
+
+    fn start_with(
+        daemon: &Daemon,
+        lab: &Lab,
+        flags: &[&str],
+        configs: &[(&str, &str)],
+        api: Option<&ApiServer>,
+    ) -> Self {
         let root = tempfile::tempdir().unwrap();
         for directory in ["tmp", "etc/cni/net.d", "opt/cni/bin", "usr/lib/cni"] {
             fs::create_dir_all(root.path().join(directory)).unwrap();
@@ -47,6 +62,9 @@ impl Container {
         // A separate IPC namespace identifies the container's processes, as a control group does for a real container.
         init.arg("--ipc").arg(netnode.get_program()).args(netnode.get_args());
         init.args(flags).arg("--root").arg(root.path());
+        if let Some(api) = api {
+            api.connect(&mut init, root.path());
+        }
         Self { init: inside(&lab.hosts[0].namespace, || init.spawn().unwrap()), root }
     }
 
@@ -85,6 +103,140 @@ impl Drop for Container {
     fn drop(&mut self) {
         self.stop(Signal::SIGKILL);
     }
+}
+
+/// Imitates the API server with a script that replaces `curl`. A read returns the file that is named after the last
+/// part of the URL, and a write is only logged.
+struct ApiServer(TempDir);
+
+impl ApiServer {
+    const CURL: &str = r#"#!/bin/sh
+        cd "${0%/*}"; request=$(cat)
+        case $request in
+            *data-raw*) printf '%s\n' "$request" >>writes;;
+            *) cat "$(echo "$request" | sed -n '1s/.*[/&]\(.*\)"/\1/p')" || exit;;
+        esac
+        printf 200"#;
+
+    fn new() -> Self {
+        let api = Self(tempfile::tempdir().unwrap());
+        let curl = api.0.path().join("curl");
+        fs::write(&curl, Self::CURL).unwrap();
+        fs::set_permissions(curl, fs::Permissions::from_mode(0o755)).unwrap();
+        for name in ["kube-system", "a", "b", "limit=1"] {
+            api.set(name, &json!({ "metadata": { "uid": name } }));
+        }
+        api.set_members(&[]);
+        api
+    }
+
+    fn connect(&self, init: &mut Command, root: &Path) {
+        let account = root.join("etc/netnode/account");
+        fs::create_dir_all(&account).unwrap();
+        for name in ["ca.crt", "token", "namespace"] {
+            fs::write(account.join(name), name).unwrap();
+        }
+        init.env("PATH", format!("{}:{}", self.0.path().display(), env::var("PATH").unwrap()));
+        init.env("KUBERNETES_SERVICE_HOST", "127.0.0.1").env("KUBERNETES_SERVICE_PORT", "1");
+    }
+
+    fn set(&self, name: &str, object: &Value) {
+        let new = self.0.path().join("new");
+        fs::write(&new, object.to_string()).unwrap();
+        fs::rename(new, self.0.path().join(name)).unwrap();
+    }
+
+    /// Lists these nodes in the Secret, each with its cluster.
+    fn set_members(&self, members: &[(&str, &str)]) {
+        let entries = members.iter().map(|(node, cluster)| {
+            let entry = json!({ "state": "member", "cluster": cluster, "host": node, "address": "", "token": "" });
+            (*node, BASE64.encode(entry.to_string().as_bytes()))
+        });
+        let data: Value = entries.collect();
+        self.set("netnode-hosts", &json!({ "metadata": { "resourceVersion": "1" }, "data": data }));
+    }
+
+    /// Waits for a write that contains `text`.
+    fn until_written(&self, text: &str) {
+        until(text, || self.writes().contains(text));
+    }
+
+    fn writes(&self) -> String {
+        fs::read_to_string(self.0.path().join("writes")).unwrap_or_default()
+    }
+
+    fn clear_writes(&self) {
+        fs::write(self.0.path().join("writes"), "").unwrap();
+    }
+}
+
+/// Calls the CNI plugin as soon as the daemon responds, as the kubelet does after a reboot.
+fn add_pod(daemon: &Daemon, sandbox: &Path) -> Result<(), String> {
+    until("the daemon responds", || daemon.ask(daemon.client.network("pods")).is_ok());
+    let mut plugin =
+        Command::new(Path::new(env!("CARGO_BIN_EXE_netnode")).with_file_name("netnode-cni"));
+    plugin.envs([("CNI_COMMAND", "ADD"), ("CNI_CONTAINERID", "pod"), ("CNI_IFNAME", "eth0")]);
+    plugin.env("CNI_NETNS", sandbox).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut plugin = plugin.spawn().unwrap();
+    let config = json!({ "cniVersion": "1.0.0", "name": "pods", "type": "netnode-cni", "socket": daemon.socket() });
+    write!(plugin.stdin.take().unwrap(), "{config}").unwrap();
+    let output = plugin.wait_with_output().unwrap();
+    if output.status.success() { Ok(()) } else { Err(String::from_utf8(output.stdout).unwrap()) }
+}
+
+#[test]
+fn a_node_in_a_former_cluster_refuses_pods_until_it_leaves_that_cluster() {
+    const FAULT: &str = "node a belongs to a different netnode cluster than node b";
+    let test = "a_node_in_a_former_cluster_refuses_pods_until_it_leaves_that_cluster";
+    let Some(lab) = Lab::new(test, 1) else { return };
+    let (mut daemon, sandbox) = (cluster(&lab, 1).remove(0), lab.namespace("pod"));
+    let (api, former) = (ApiServer::new(), daemon.ask(daemon.client.status()).unwrap().cluster);
+    daemon.kill();
+    api.set_members(&[("a", &former)]);
+    let mut pod = Container::start_with(&daemon, &lab, &[], &[], Some(&api));
+    api.until_written("secrets/netnode-authority");
+    until("the pod is ready", || pod.probe(&daemon).is_ok());
+    // Node b has a label, but the first page of the list is empty.
+    api.set("limit=1", &json!({ "metadata": { "continue": "next" } }));
+    api.set("continue=next", &json!({ "items": [{ "metadata": { "name": "b" } }] }));
+    // The fault must also last while the Secret is empty.
+    for members in [&[("b", "new")][..], &[]] {
+        pod.stop(Signal::SIGTERM);
+        api.clear_writes();
+        api.set_members(members);
+        pod = Container::start_with(&daemon, &lab, &[], &[], Some(&api));
+        assert!(add_pod(&daemon, &sandbox).unwrap_err().contains(FAULT));
+        api.until_written(FAULT);
+        assert!(
+            fs::read_to_string(network_fault_file(daemon.client.socket())).unwrap().contains(FAULT)
+        );
+        assert!(doctor(&daemon).findings.iter().any(|it| it.is_fault && it.what.contains(FAULT)));
+        assert_eq!(daemon.ask(daemon.client.status()).unwrap().cluster, former);
+        assert!(!api.writes().contains("secrets/"), "{}", api.writes());
+    }
+    assert_eq!(netdbctl(&lab, 0, &daemon, &["leave", "--yes"]).0, 0);
+    until("the node waits instead of creating a cluster", || {
+        pod.probe(&daemon).is_err_and(|why| why.contains("waiting for node b"))
+    });
+    assert!(!api.writes().contains("secrets/"), "{}", api.writes());
+    api.set("continue=next", &json!({}));
+    api.until_written("NetnodeIsReady");
+    until("the pod is ready again", || pod.probe(&daemon).is_ok());
+    add_pod(&daemon, &sandbox).unwrap();
+}
+
+#[test]
+fn a_stray_entry_of_another_cluster_affects_only_the_netnode_pod() {
+    let test = "a_stray_entry_of_another_cluster_affects_only_the_netnode_pod";
+    let Some(lab) = Lab::new(test, 1) else { return };
+    let (mut daemon, api) = (cluster(&lab, 1).remove(0), ApiServer::new());
+    daemon.create("overlay", "pods", false);
+    api.set_members(&[("a", &daemon.ask(daemon.client.status()).unwrap().cluster), ("b", "other")]);
+    daemon.kill();
+    let pod = Container::start_with(&daemon, &lab, &[], &[], Some(&api));
+    api.until_written("NetnodeIsReady");
+    assert!(pod.probe(&daemon).unwrap_err().contains("different netnode clusters"));
+    add_pod(&daemon, &lab.namespace("pod")).unwrap();
 }
 
 #[test]

@@ -9,7 +9,8 @@ use crate::{
 };
 
 const FLANNEL_GUIDE: &str = include_str!("../../../docs/guides/kubernetes-from-flannel.md");
-const UNINSTALL_GUIDE: &str = include_str!("../../../docs/guides/kubernetes-uninstall.md");
+pub(crate) const UNINSTALL_GUIDE: &str =
+    include_str!("../../../docs/guides/kubernetes-uninstall.md");
 pub(crate) const LOGS: &str =
     "kubectl -n kube-system logs -l app=netnode --tail -1 --ignore-errors";
 

@@ -5,7 +5,7 @@ use netdb_tests::image::manifest;
 use crate::{
     cluster::{Cluster, Origin::Host},
     lab::CLIENT,
-    lifecycle::{LOGS, assert_connected, start_pod, step},
+    lifecycle::{LOGS, UNINSTALL_GUIDE, assert_connected, start_pod, step},
 };
 
 const GUIDE: &str = include_str!("../../../docs/guides/kubernetes.md");
@@ -23,6 +23,41 @@ fn cluster_members_track_kubernetes_nodes_and_a_broken_node_is_marked_unavailabl
     state_of_another_cluster_is_set_aside(&cluster);
     ranges_of_deleted_nodes_are_reclaimed(&mut cluster);
     cluster.lab.run(CLIENT, step(GUIDE, "authority import"));
+}
+
+#[test]
+fn a_node_that_missed_a_reinstallation_starts_no_pods_until_it_changes_clusters() {
+    let test = "a_node_that_missed_a_reinstallation_starts_no_pods_until_it_changes_clusters";
+    let Some(mut cluster) = Cluster::start(test, false) else { return };
+    cluster.lab.write(CLIENT, "netnode.yaml", &manifest());
+    cluster.apply(&manifest());
+    cluster.wait_for_rollout();
+    cluster.lab.power_cycle(2);
+    cluster.kubectl("delete node host2");
+    cluster.kubectl("-n kube-system delete pod --field-selector spec.nodeName=host2 --force");
+    cluster.lab.run(CLIENT, step(UNINSTALL_GUIDE, "set env"));
+    cluster.lab.run(CLIENT, step(UNINSTALL_GUIDE, "kubectl delete"));
+    cluster.kubectl("-n kube-system wait pod --all --for delete --timeout -1s");
+    cluster.apply(&manifest());
+    start_pod(&cluster, "one", 1);
+
+    cluster.add_node(2);
+    cluster.pod("two", 2, "", "");
+    let fault = "grep 'different netnode cluster than node host1'";
+    cluster.lab.wait(CLIENT, &format!("kubectl describe pod two | {fault}"));
+    cluster.kubectl("wait node host2 --for condition=NetworkUnavailable --timeout -1s");
+    cluster.kubectl("wait node host1 --for condition=NetworkUnavailable=false --timeout 0");
+    cluster.lab.run(2, &format!("netdbctl doctor | {fault}"));
+    assert_eq!(cluster.field("pod two", ".status.phase"), "Pending");
+
+    cluster.kubectl("drain host2 --ignore-daemonsets --force");
+    let pod =
+        cluster.kubectl("-n kube-system get pod --field-selector spec.nodeName=host2 -o name");
+    cluster.kubectl(&format!("-n kube-system exec {pod} -- netdbctl leave --yes"));
+    cluster.kubectl("uncordon host2");
+    cluster.kubectl("wait node host2 --for condition=NetworkUnavailable=false --timeout -1s");
+    start_pod(&cluster, "two", 2);
+    assert_connected(&cluster, "one", "two");
 }
 
 fn wrong_subnet_is_refused(cluster: &Cluster) {

@@ -9,7 +9,8 @@ use std::{
 
 use netnode_api::doctor::{Cause, Finding, PluginWarnings};
 
-use super::warning;
+use super::{fault, warning};
+use crate::cluster::former;
 
 /// Maximum number of sources whose warnings are kept. At the limit, the oldest source is evicted.
 const MAX_SOURCES: usize = 16;
@@ -46,13 +47,15 @@ impl WarningStore {
         new
     }
 
+    /// Returns the plugins' warnings, and the fault that netnode's Kubernetes pod has recorded.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let current = all.iter().filter(|(at, _)| at.elapsed() < WARNING_TTL);
         let texts = current.flat_map(|(_, PluginWarnings { source, messages })| {
             messages.iter().map(move |message| format!("{source}: {message}"))
         });
-        texts.map(|text| warning(Cause::Network, text)).collect()
+        let membership = former::fault().map(|what| fault(Cause::Setting, what));
+        texts.map(|text| warning(Cause::Network, text)).chain(membership).collect()
     }
 }
 
