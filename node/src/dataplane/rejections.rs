@@ -161,14 +161,13 @@ impl Frozen {
                 continue;
             }
             let action = Action::Filter { at: at.clone(), generation: found.generation, edits };
-            match kernel.act(&[action]).pop() {
-                None => found = kernel.firewall(at).ok()?,
-                Some(failure) => {
-                    rejected_in(&failure)?;
-                    rejected.insert(feature, describe(feature, &failure.error));
-                    firewall.sandbox_mut()?.frozen.insert(feature);
-                }
+            if let Some(failure) = kernel.act(&[action]).pop() {
+                rejected_in(&failure)?;
+                rejected.insert(feature, describe(feature, &failure.error));
+                firewall.sandbox_mut()?.frozen.insert(feature);
             }
+            // Even a rejected action may have changed the ruleset, if it took several transactions.
+            found = kernel.firewall(at).ok()?;
         }
         Some(rejected)
     }
@@ -204,6 +203,10 @@ pub(super) fn describe(feature: FilterFeature, error: &io::Error) -> String {
         Some(Errno::EBUSY) => {
             "A rule that netnode didn't add uses one of its sets or chains. Find the rule with `nft list table inet \
              netnode`, and remove it"
+        }
+        Some(Errno::EMSGSIZE) => {
+            "The rules exceed the socket buffer of an unprivileged container. Run `sysctl net.core.wmem_max=67108864` \
+             on the machine that hosts the container, and netnode will try again"
         }
         Some(Errno::ENOMEM | Errno::ENOBUFS) => "Free some memory, and netnode will try again",
         _ => "Install all netfilter modules of this kernel, or upgrade the kernel",

@@ -18,7 +18,7 @@ use std::{
     process::{self, Command, Stdio},
 };
 
-use nix::sys::socket::{setsockopt, sockopt};
+use netnode_kernel::request_send_buffer;
 use rustix::{
     cmsg_space,
     io::Errno,
@@ -64,8 +64,7 @@ pub(crate) fn save(file: &Path, sockets: &SavedSockets) -> io::Result<()> {
         SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
         None,
     )?;
-    // Exceeding the system limit requires privileges. Without them, the default size applies.
-    let _ = setsockopt(&to, sockopt::SndBufForce, &SEND_BUFFER_BYTES);
+    request_send_buffer(&to, SEND_BUFFER_BYTES);
     send(&to, sockets)?;
     let from = File::from(from);
     let inode = from.metadata()?.ino();

@@ -91,6 +91,7 @@ mod sctp;
 mod services;
 mod silence;
 mod sites;
+mod small_buffers;
 mod spellings;
 mod strays;
 #[cfg(debug_assertions)]

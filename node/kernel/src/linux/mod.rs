@@ -7,6 +7,7 @@
 mod act;
 mod announce;
 mod attributes;
+mod buffers;
 mod capabilities;
 mod conntrack;
 mod container;
@@ -72,6 +73,7 @@ use netnode_plan::{
 };
 use tokio::sync::Notify;
 
+pub use buffers::{request_receive_buffer, request_send_buffer};
 pub use capabilities::{
     EGRESS, MissingFeature, bridge_tracking, conntrack_fill, has_v6, missing_feature,
     missing_features, missing_sctp, supports, unprivileged_ports,

@@ -22,7 +22,7 @@ use nix::{
         epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout},
         socket::{
             self, AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind,
-            recv, setsockopt, sockopt,
+            recv,
         },
     },
 };
@@ -37,6 +37,7 @@ use super::{
     namespace::{Namespaces, inside},
     policy,
     removals::Removals,
+    request_receive_buffer,
     socket::{Socket, split},
 };
 
@@ -357,9 +358,7 @@ impl Subscription {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let fd = socket::socket(AddressFamily::Netlink, SockType::Raw, flags, protocol)?;
         bind(fd.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
-        // Ignore errors: a buffer above the system limit requires privileges, and without them the socket keeps its
-        // default size.
-        let _ = setsockopt(&fd, sockopt::RcvBufForce, &SOCKET_BUFFER_BYTES);
+        request_receive_buffer(&fd, SOCKET_BUFFER_BYTES);
         Ok(Self { fd, is_ours })
     }
 

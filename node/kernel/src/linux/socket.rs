@@ -18,15 +18,17 @@ use nix::{
     errno::Errno,
     libc,
     sys::{
-        socket::{MsgFlags, NetlinkAddr, bind, recv, send, setsockopt, sockopt},
+        socket::{MsgFlags, NetlinkAddr, bind, getsockopt, recv, send, setsockopt, sockopt},
         time::TimeVal,
     },
 };
 use socket2::{Domain, Protocol, Type};
 
+use super::{request_receive_buffer, request_send_buffer};
+
 /// Maximum number of messages per `send`. This amortises the system call, and all errors still fit in the
-/// receive buffer.
-pub(super) const MAX_BATCH: usize = 400;
+/// receive buffer, even if `net.core.rmem_max` limits it to 416 KiB.
+pub(super) const MAX_BATCH: usize = 256;
 /// Receive timeout in seconds. It is long enough to expire only when the kernel sends no response at all.
 const RECEIVE_TIMEOUT_S: i64 = 10;
 /// Buffer size for one datagram. Dump datagrams are at most 32 KiB (`NLMSG_GOODSIZE` and `netlink_dump`).
@@ -39,6 +41,8 @@ pub(super) const HEADER_LEN: usize = 16;
 const MAX_DUMP_BYTES: usize = 64 * 1024 * 1024;
 /// Size of the send and the receive buffer, in bytes.
 const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
+/// The part of the send buffer that is left for a transaction's delimiters and for the kernel's own use.
+const TRANSACTION_OVERHEAD_BYTES: usize = 128;
 /// The lowest netlink port ID that is chosen at random. The range avoids the IDs that the kernel assigns, which are
 /// either a process ID (below 2^22) or at least 2^31.
 const FIRST_PORT_ID: u32 = 1 << 30;
@@ -114,10 +118,8 @@ impl Socket {
         let fd = OwnedFd::from(socket2::Socket::new(family, Type::RAW, Some(protocol))?);
         bind_random_port(&fd, groups)?;
         setsockopt(&fd, sockopt::ReceiveTimeout, &TimeVal::new(RECEIVE_TIMEOUT_S, 0))?;
-        // Ignore errors: a buffer above the system limit requires privileges, and without them the socket keeps its
-        // default size.
-        let _ = setsockopt(&fd, sockopt::RcvBufForce, &SOCKET_BUFFER_BYTES);
-        let _ = setsockopt(&fd, sockopt::SndBufForce, &SOCKET_BUFFER_BYTES);
+        request_receive_buffer(&fd, SOCKET_BUFFER_BYTES);
+        request_send_buffer(&fd, SOCKET_BUFFER_BYTES);
         Ok(Self { fd, sequence: 0 })
     }
 
@@ -294,6 +296,12 @@ impl Socket {
         Ok(())
     }
 
+    /// Requests room for a transaction of this size, which is a single `send`. Returns the largest size that fits.
+    pub(super) fn reserve(&self, bytes: usize) -> io::Result<usize> {
+        request_send_buffer(&self.fd, bytes.max(SOCKET_BUFFER_BYTES));
+        Ok(getsockopt(&self.fd, sockopt::SndBuf)?.saturating_sub(TRANSACTION_OVERHEAD_BYTES))
+    }
+
     /// Sends an nfnetlink transaction. The first and last messages must be the batch delimiters.
     pub(super) fn transact(&mut self, mut messages: Vec<RawMessage>) -> io::Result<()> {
         let first = self.sequence.wrapping_add(1);
@@ -306,10 +314,6 @@ impl Socket {
         let mut bytes = Vec::new();
         for message in messages {
             bytes.extend(self.encode_raw(message));
-        }
-        if bytes.len() > SOCKET_BUFFER_BYTES {
-            // A transaction is one send, which has to fit the send buffer.
-            setsockopt(&self.fd, sockopt::SndBufForce, &bytes.len().saturating_mul(2))?;
         }
         self.send(&bytes)?;
         self.read_transaction_result(first)
@@ -439,6 +443,11 @@ enum ResponsePart<'a> {
     Inconsistent,
     /// The response is complete.
     End,
+}
+
+/// The size of these messages in bytes, with their headers and padding.
+pub(super) fn encoded_len(messages: &[RawMessage]) -> usize {
+    messages.iter().map(|it| HEADER_LEN + it.body.len().next_multiple_of(4)).sum()
 }
 
 /// Splits off the first netlink message. Returns its header, the whole message and the remaining bytes.

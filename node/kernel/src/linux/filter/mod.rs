@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `encode`, `decode` | convert between the planner's types and netlink messages |
 //! | `builder` | builds rules and transactions |
+//! | `stages` | divides edits that exceed the send buffer |
 //! | `counting` | building blocks for tables that count packets |
 //! | `flows` | on-demand traffic counters by source and destination |
 //! | `denied` | counters and headers of connections that policies denied |
@@ -33,13 +34,14 @@ mod numbers;
 mod podman_redirect;
 mod resolved;
 mod sent;
+mod stages;
 #[cfg(test)]
 mod tests;
 mod trace;
 mod tracking;
 pub(super) mod udp_replies;
 
-use std::{fs::File, io};
+use std::{fs::File, io, mem};
 
 use netlink_packet_core::NLM_F_REQUEST;
 use netnode_plan::host::firewall::{
@@ -71,7 +73,7 @@ pub use self::{
 use super::{
     attributes::{AttributeReader, Attributes},
     namespace::inside,
-    socket::{RawMessage, Socket, kept_changing},
+    socket::{RawMessage, Socket, encoded_len, kept_changing},
 };
 
 /// Maximum number of attempts to get a consistent read while the ruleset is changing.
@@ -116,14 +118,22 @@ pub(super) fn read_ruleset(
 }
 
 /// Applies the edits in one transaction, which fails if the ruleset's generation is no longer `generation`.
+/// Edits that exceed the send buffer take several transactions, and only the first checks the generation.
 pub(super) fn edit(socket: &mut Socket, generation: u32, edits: &Edits) -> io::Result<()> {
-    let unchanged = Attributes::default().number(BATCH_GENID, generation);
-    let mut messages = vec![batch_delimiter(BATCH_BEGIN, &unchanged.end())];
+    let mut all = Vec::new();
     for (layer, edits) in edits {
-        messages.extend(edits.iter().flat_map(|edit| encode::edit(*layer, edit)));
+        all.extend(edits.iter().flat_map(|edit| encode::edit(*layer, edit)));
     }
-    messages.push(batch_delimiter(BATCH_END, &[]));
-    socket.transact(messages)
+    let bytes = encoded_len(&all);
+    let max_bytes = socket.reserve(bytes)?;
+    let transactions =
+        if bytes <= max_bytes { vec![all] } else { stages::split(edits, max_bytes)? };
+    let mut unchanged = Attributes::default().number(BATCH_GENID, generation).end();
+    transactions.into_iter().try_for_each(|mut messages| {
+        messages.insert(0, batch_delimiter(BATCH_BEGIN, &mem::take(&mut unchanged)));
+        messages.push(batch_delimiter(BATCH_END, &[]));
+        socket.transact(messages)
+    })
 }
 
 /// Whether Docker's nftables backend has its rules in the kernel. That backend adds nothing to iptables.

@@ -65,8 +65,8 @@ use core::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 use ipnet::IpNet;
 
 pub use access_host::{
-    DOCKER_GATEWAY_BRIDGE, DOMAIN_SET_PREFIX, GuardedContainer, HostAccess, HostBridge, HostPort,
-    PortHold, domain_set,
+    DOCKER_GATEWAY_BRIDGE, DOMAIN_SET_PREFIX, EGRESS_CHAIN_PREFIX, GuardedContainer, HostAccess,
+    HostBridge, HostPort, PortHold, domain_set,
 };
 pub use access_overlay::{
     BridgeTracking, Clients, GroupList, OverlayAccess, OverlayPort, PortMode,

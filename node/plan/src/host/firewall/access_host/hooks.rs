@@ -15,7 +15,7 @@ use ipnet::IpNet;
 use super::{
     DOCKER_GATEWAY_BRIDGE, HostAccess, HostBridge,
     ports::{ADDRESSES_SET, in_set, render_addresses},
-    rules::{self, HOST_SET, match_untranslated},
+    rules::{self, EGRESS_CHAIN_PREFIX, HOST_SET, match_untranslated},
 };
 use crate::{
     host::firewall::{
@@ -51,7 +51,8 @@ pub(super) fn render(access: &HostAccess, firewall: &HostFirewall, table: &mut T
     for (sandbox, container) in &access.containers {
         if let Some((id, allowed)) = &container.egress {
             rules::render_egress(*id, sandbox, allowed, access, table);
-            add_jumps(table, EGRESS_MAP, container.addresses(), &format!("egress-{id}"));
+            let chain = format!("{EGRESS_CHAIN_PREFIX}{id}");
+            add_jumps(table, EGRESS_MAP, container.addresses(), &chain);
         }
         if let Some((id, allowed)) = &container.ingress {
             rules::render_inbound(*id, container.addresses(), allowed, access, table);

@@ -20,7 +20,7 @@ use core::net::IpAddr;
 use ipnet::IpNet;
 
 pub use hold::{DOCKER_GATEWAY_BRIDGE, PortHold};
-pub use rules::{DOMAIN_SET_PREFIX, domain_set};
+pub use rules::{DOMAIN_SET_PREFIX, EGRESS_CHAIN_PREFIX, domain_set};
 
 use super::{HostFirewall, Layer, SeenFirewall, Tables};
 use crate::{

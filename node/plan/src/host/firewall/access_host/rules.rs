@@ -39,6 +39,8 @@ use crate::{
 pub(super) const HOST_SET: &str = "host";
 /// The start of every name that [`domain_set`] returns.
 pub const DOMAIN_SET_PREFIX: &str = "domain-";
+/// The name prefix of the chains with one container's egress rules.
+pub const EGRESS_CHAIN_PREFIX: &str = "egress-";
 
 /// The name of the set to which the resolver adds the addresses that it returns to a sandbox for a domain.
 pub fn domain_set(sandbox: &str, domain: &Domain, family: Family) -> String {
@@ -53,7 +55,7 @@ pub(super) fn render_egress(
     host: &HostAccess,
     table: &mut Table,
 ) {
-    let (denied, lan_chain) = (format!("denied-{id}"), format!("egress-lan-{id}"));
+    let (denied, lan_chain) = (format!("denied-{id}"), format!("{EGRESS_CHAIN_PREFIX}lan-{id}"));
     let deny = |matches| rule(&[matches], Verdict::Goto(denied.clone()));
     let to_block = |block: &IpNet| match_block(block, Ct::Destination);
     let to_host = || Family::BOTH.map(|of| match_destination(of, &set_name(HOST_SET, of)));
@@ -107,7 +109,7 @@ pub(super) fn render_egress(
         table.add_regular_chain(lan_chain, lan);
     }
     rules.push(deny(Vec::new()));
-    table.add_regular_chain(format!("egress-{id}"), rules);
+    table.add_regular_chain(format!("{EGRESS_CHAIN_PREFIX}{id}"), rules);
     table.add_regular_chain(denied, reject_attempts(id, host.lacks_log));
 }
 
