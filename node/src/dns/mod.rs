@@ -54,6 +54,7 @@ use follow::{LastInputs, UpdateTask};
 use hostnames::Hostnames;
 pub(crate) use lookups::{Lookups, Resolved};
 pub(crate) use query::{AttachedNetwork, ExplainedLookup};
+pub(crate) use resolved::is_resolved_running;
 use servers::Servers;
 use store::NameStore;
 use worker::Worker;

@@ -6,6 +6,7 @@
 use std::{net::SocketAddr, path::Path, process::Stdio, sync::Arc, time::Duration};
 
 use netnode_api::doctor::Cause;
+use netnode_kernel::route_loopback_address;
 use netnode_plan::host::planner::State;
 use nix::net::if_::if_nametoindex;
 use tokio::{
@@ -15,10 +16,13 @@ use tokio::{
 };
 
 use super::Settings;
-use crate::{dataplane::planning::EndpointsSnapshot, runtime::fallbacks::Fallback};
+use crate::{
+    dataplane::planning::EndpointsSnapshot,
+    runtime::{fallbacks::Fallback, tasks},
+};
 
-/// This file's existence shows that systemd-resolved has started.
-const STUB_FILE: &str = "/run/systemd/resolve/stub-resolv.conf";
+/// systemd keeps this symbolic link while resolved is running. The files of resolved itself remain after it has stopped.
+const INVOCATION_LINK: &str = "/run/systemd/units/invocation:systemd-resolved.service";
 /// Contains a file for each interface that has settings, named by its index. The files outlast a restart of resolved.
 const SETTINGS_DIR: &str = "/run/systemd/resolve/netif";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,6 +33,11 @@ const CONFIGURE: Fallback = Fallback::retried(
     Cause::Container,
     "add netnode's domain to systemd-resolved for `host_access`",
 );
+
+/// Whether systemd-resolved is running. Unlike `resolvectl`, this never starts the service.
+pub(crate) fn is_resolved_running() -> bool {
+    Path::new(INVOCATION_LINK).is_symlink()
+}
 
 /// Runs until the node stops.
 pub(super) async fn follow(
@@ -50,12 +59,12 @@ pub(super) async fn follow(
             local_state.changed().await.ok()?;
             continue;
         };
-        if let Some(index) = if_nametoindex(&*link).ok().filter(|_| Path::new(STUB_FILE).exists())
+        if let Some(index) = if_nametoindex(&*link).ok().filter(|_| is_resolved_running())
             && (configured != Some(index)
                 || !Path::new(SETTINGS_DIR).join(index.to_string()).exists())
         {
-            configured =
-                CONFIGURE.check(configure(&link, &settings.domain, server).await).map(|()| index);
+            let result = configure(&link, index, &settings.domain, server).await;
+            configured = CONFIGURE.check(result).map(|()| index);
             if configured.is_none() {
                 sleep(RETRY_DELAY).await;
             }
@@ -66,7 +75,12 @@ pub(super) async fn follow(
 
 /// Configures DNS for `link` with `resolvectl`. The server is set last, so that it never receives queries for other
 /// domains.
-async fn configure(link: &str, domain: &str, server: SocketAddr) -> Result<(), String> {
+async fn configure(link: &str, index: u32, domain: &str, server: SocketAddr) -> Result<(), String> {
+    if server.is_ipv4() && server.ip().is_loopback() {
+        // Older releases of resolved, such as 249, send queries through the link even if the server is on the loopback.
+        let routed = tasks::blocking(move || route_loopback_address(index, server.ip())).await;
+        routed.map_err(|error| format!("failed to add a local route on {link}: {error}"))?;
+    }
     let server = if server.port() == 53 { server.ip().to_string() } else { server.to_string() };
     for (verb, value) in [
         ("default-route", "no"),

@@ -6,7 +6,7 @@ use std::{
     os::fd::OwnedFd,
 };
 
-use netnode_plan::host::reconcile::LinkChange;
+use netnode_plan::host::{links::Implied, reconcile::LinkChange};
 use socket2::{Domain, Type};
 
 use super::{
@@ -27,7 +27,7 @@ pub fn open_dns_sockets(netns: &Namespace, at: SocketAddr) -> io::Result<DnsSock
     let is_host = netns.is_hosts();
     inside(&netns.file, || {
         if at.ip().is_loopback() {
-            loopback_up()?;
+            change_link(LOOPBACK, &LinkChange::Up)?;
         }
         DnsSockets::open(at, is_host)
     })?
@@ -115,10 +115,18 @@ pub fn reuse_dns_sockets(
     DnsSockets::reuse((netns.cookie()?, netns.is_hosts()), at, inherited)
 }
 
-fn loopback_up() -> io::Result<()> {
-    let up = change(LOOPBACK, &LinkChange::Up, None).into_iter().collect();
-    match Socket::route()?.batch(up)?.pop() {
-        Some((_, error)) => Err(error),
-        None => Ok(()),
+/// Adds a local route, so that sockets which are bound to the link `index` reach an IPv4 loopback address. The kernel
+/// still drops packets for that address that arrive on the link, and removes the route together with the link.
+///
+/// # Errors
+/// The link doesn't exist.
+pub fn route_loopback_address(index: u32, address: IpAddr) -> io::Result<()> {
+    change_link(index, &LinkChange::Restore(Implied::Local(address.into())))
+}
+
+fn change_link(index: u32, wanted: &LinkChange) -> io::Result<()> {
+    match Socket::route()?.batch(change(index, wanted, None).into_iter().collect())?.pop() {
+        Some((_, error)) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+        _ => Ok(()),
     }
 }

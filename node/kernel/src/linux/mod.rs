@@ -97,6 +97,7 @@ pub use identity::{Namespace, NamespaceId};
 pub use listen::{
     ENGINE_RESOLVER, connect_to_resolver, end_dns_redirect, end_host_dns_redirect, guard_engine,
     is_dns_redirected, open_dns_sockets, redirect_podman, reuse_dns_sockets,
+    route_loopback_address,
 };
 pub use listeners::{listeners_in, listening_ports, server_ports, unaccepted_connections};
 pub use modules::{bridge_tracking_advice, missing_modules_advice};

@@ -7,7 +7,7 @@ use netnode_plan::host::planner::State;
 use tokio::{net::lookup_host, time::timeout};
 
 use super::{network_fault, warning};
-use crate::diagnose::Context;
+use crate::{diagnose::Context, dns::is_resolved_running};
 
 /// The timeout of the test lookup. netnode's resolver answers immediately, so a slower query was either lost or sent to
 /// a different resolver.
@@ -44,8 +44,14 @@ pub(super) async fn check_names(context: &Context) -> Option<Finding> {
             return None;
         }
     }
+    let advice = if is_resolved_running() {
+        ", although systemd-resolved is running. Link /etc/resolv.conf to /run/systemd/resolve/stub-resolv.conf and \
+         restart netnode"
+    } else {
+        ". Use systemd-resolved"
+    };
     let what = format!(
-        "this host reaches containers by address, but cannot resolve names under {}. Use systemd-resolved, or put \
+        "this host reaches containers by address, but cannot resolve names under {}{advice}, or put \
          `nameserver {}` first in /etc/resolv.conf",
         dns.domain(),
         server.ip()

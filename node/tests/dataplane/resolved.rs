@@ -1,0 +1,68 @@
+//! Tests the names of `host_access` with a stand-in for systemd-resolved.
+
+use std::{
+    env, fs,
+    io::{Read, Write},
+    net::SocketAddr,
+    os::unix::fs::{PermissionsExt, symlink},
+    path::Path,
+};
+
+use netdb_tests::wait::WAIT_TIMEOUT;
+use socket2::{Domain, Socket, Type};
+
+use crate::{
+    daemon::{cluster, until},
+    lab::{Lab, by_hand, inside},
+};
+
+/// A query for the IPv4 address of `db.web.netnode.internal`.
+const QUERY: &[u8] =
+    b"\0\x01\x01\0\0\x01\0\0\0\0\0\0\x02db\x03web\x07netnode\x08internal\0\0\x01\0\x01";
+
+/// Connects to netnode's DNS server as systemd 249 does, from a socket that is bound to the interface.
+fn connect(host: &Path, link: &str, kind: Type) -> Socket {
+    let socket = inside(host, || Socket::new(Domain::IPV4, kind, None).unwrap());
+    socket.bind_device(Some(link.as_bytes())).unwrap();
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    socket.connect(&SocketAddr::from(([127, 0, 0, 11], 53)).into()).unwrap();
+    socket
+}
+
+#[test]
+fn resolved_is_configured_only_while_it_runs_and_reaches_netnode_through_the_interface() {
+    let test =
+        "resolved_is_configured_only_while_it_runs_and_reaches_netnode_through_the_interface";
+    let Some(lab) = Lab::new(test, 1) else { return };
+    let host = &lab.hosts[0].namespace;
+    // The lab has its own mounts. A stopped resolved leaves its files behind.
+    by_hand(host, "mount -t tmpfs tmpfs /run");
+    by_hand(host, "mkdir -p /run/systemd/resolve /run/systemd/units /run/bin");
+    fs::write("/run/systemd/resolve/stub-resolv.conf", "").unwrap();
+    fs::write("/run/bin/resolvectl", "#!/bin/sh\necho \"$@\" >>/run/calls\n").unwrap();
+    fs::set_permissions("/run/bin/resolvectl", fs::Permissions::from_mode(0o755)).unwrap();
+    let calls = || fs::read_to_string("/run/calls").unwrap_or_default();
+
+    let mut daemon = cluster(&lab, 1).remove(0);
+    daemon.stop();
+    daemon.set("PATH", &format!("/run/bin:{}", env::var("PATH").unwrap()));
+    daemon.add_flags(&["--host-access", "*"]);
+    daemon.start();
+    daemon.attach_slowly("web", "db", &lab.namespace("db"));
+    let advises = |text: &str| {
+        let findings = daemon.ask(daemon.client.doctor()).unwrap().findings;
+        findings.iter().any(|it| it.what.contains(text))
+    };
+    until("doctor suggests resolved", || advises("Use systemd-resolved"));
+    assert_eq!(calls(), "", "resolvectl would start the stopped service");
+
+    symlink("id", "/run/systemd/units/invocation:systemd-resolved.service").unwrap();
+    until("resolved is configured", || calls().contains("127.0.0.11"));
+    let link = calls().split(' ').nth(1).unwrap().to_owned();
+    let (mut udp, mut response) = (connect(host, &link, Type::DGRAM), [0; 512]);
+    udp.write_all(QUERY).unwrap();
+    assert!(udp.read(&mut response).unwrap() > QUERY.len());
+    assert_eq!(response[6..8], [0, 1], "the response has one answer");
+    connect(host, &link, Type::STREAM);
+    assert!(advises("although systemd-resolved is running"));
+}
