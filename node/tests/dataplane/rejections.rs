@@ -1,7 +1,7 @@
 //! Tests that everything else keeps working when the kernel rejects the nftables rules of network policies.
 
 use std::{
-    io::Write,
+    io::{ErrorKind, Write},
     process::{Command, Stdio},
 };
 
@@ -16,7 +16,7 @@ use netnode_plan::host::firewall::Capability;
 use crate::{
     daemon::{Daemon, cluster, until},
     lab::{Lab, by_hand, inside},
-    talk::{ask, serve},
+    talk::{Call, ask, serve, serve_as},
 };
 
 const OUTSIDE: &str = "192.0.2.2:80";
@@ -58,6 +58,25 @@ fn a_policy_command_fails_and_stores_nothing_if_the_kernel_rejects_its_nftables_
     owner.wait().unwrap();
     daemon.ask(daemon.client.add_rules("web", &rules)).unwrap();
     assert!(ask(&job, OUTSIDE).is_none());
+}
+
+/// The lane `dataplane` also runs this test in a user namespace, where some kernels reject the rules for `::1`.
+#[test]
+fn a_published_port_at_ipv6_localhost_either_answers_or_refuses_with_a_note() {
+    let test = "a_published_port_at_ipv6_localhost_either_answers_or_refuses_with_a_note";
+    let Some(lab) = Lab::new(test, 1) else { return };
+    let host = &lab.hosts[0].namespace;
+    let (daemon, www) = (cluster(&lab, 1).remove(0), lab.namespace("www"));
+    serve_as(&www, "[::]:80", "www");
+    daemon.until_ready(&daemon.publish("web", "www", &www, &["8080:80"]).unwrap());
+    Call::to(host, "127.0.0.1:8080".parse().unwrap()).unwrap();
+
+    let findings = daemon.ask(daemon.client.doctor()).unwrap().findings;
+    let note = findings.iter().find(|it| it.what.contains("[::1]"));
+    let error = Call::to(host, "[::1]:8080".parse().unwrap()).err().map(|it| it.kind());
+    assert_eq!(error, note.map(|_| ErrorKind::ConnectionRefused));
+    assert!(note.is_none_or(|it| !it.is_fault));
+    assert!(daemon.ask(daemon.client.endpoints()).unwrap()[0].degraded.is_empty());
 }
 
 /// The lane `vm` runs this test on Linux 5.10 without the module `nft_counter`.

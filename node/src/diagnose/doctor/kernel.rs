@@ -50,7 +50,7 @@ pub(super) fn rejected_rules(endpoints: &Endpoints) -> Vec<Finding> {
     let messages: BTreeSet<_> =
         rejected.iter().map(|((_, feature), why)| (*feature, why)).collect();
     let finding = |(feature, why): (_, &String)| Finding {
-        is_fault: feature != FilterFeature::NestedDns,
+        is_fault: !matches!(feature, FilterFeature::NestedDns | FilterFeature::Localhost),
         ..warning(Cause::Kernel, why)
     };
     messages.into_iter().map(finding).collect()

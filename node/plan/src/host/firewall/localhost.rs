@@ -5,6 +5,7 @@
 //!
 //! | chain | hook, priority | purpose |
 //! | --- | --- | --- |
+//! | `localhost-out` | none | translates the host's requests to `::1` |
 //! | `localhost-back` | prerouting, dstnat + 5 | sends such replies to another address of this host |
 //! | `localhost-in` | input, srcnat + 5 | restores `::1` when they have arrived |
 //!
@@ -15,18 +16,19 @@ use alloc::{string::String, vec, vec::Vec};
 use core::net::{IpAddr, Ipv6Addr};
 
 use super::{
-    Chain, Ct, Expr, Family, Field, Header, Hook, Kind, Meta, Rule,
+    Chain, Ct, Expr, Family, Field, Header, Hook, Kind, Meta, Rule, Verdict,
     render::{
-        BRIDGES_SET, DSTNAT, FIRST, SRCNAT, address, chain, equals, family, load, match_source_v6,
-        meta_in_set,
+        BRIDGES_SET, DSTNAT, FIRST, SRCNAT, address, chain, equals, family, jump_to_publish, load,
+        match_source_v6, meta_in_set, rule,
     },
 };
 
 /// Offset of the destination address in an IPv6 header.
 const DESTINATION_OFFSET: u32 = 24;
+const REQUEST_CHAIN: &str = "localhost-out";
 
-/// Builds both chains. Replies are temporarily addressed to `by`, another address of this host.
-pub(super) fn chains(by: Ipv6Addr) -> [(String, Chain); 2] {
+/// Builds the chains. Replies are temporarily addressed to `by`, another address of this host.
+pub(super) fn chains(by: Ipv6Addr) -> [(String, Chain); 3] {
     let comes = || [meta_in_set(Meta::InLink, BRIDGES_SET), family(Family::V6)].concat();
     let rewrite_to = |to: Ipv6Addr| {
         let from = FIRST;
@@ -50,9 +52,17 @@ pub(super) fn chains(by: Ipv6Addr) -> [(String, Chain); 2] {
     comes_in.extend(match_source_v6(Ipv6Addr::LOCALHOST));
     comes_in.extend(rewrite_to(Ipv6Addr::LOCALHOST));
     [
+        (REQUEST_CHAIN.into(), Chain { base: None, rules: vec![jump_to_publish()] }),
         ("localhost-back".into(), chain(Kind::Filter, Hook::Prerouting, DSTNAT, vec![back])),
         ("localhost-in".into(), chain(Kind::Filter, Hook::Input, SRCNAT, vec![comes_in])),
     ]
+}
+
+/// Passes requests for `::1` to a chain that stays empty if the kernel rejects the rules for replies, as it may in a
+/// user namespace. A client of `localhost` is then refused and tries IPv4, instead of waiting for its timeout.
+pub(super) fn request_rule() -> Rule {
+    let to_localhost = vec![load(Field::V6, FIRST), equals(Ipv6Addr::LOCALHOST.octets().into())];
+    rule(&[family(Family::V6), to_localhost], Verdict::Goto(REQUEST_CHAIN.into()))
 }
 
 /// Masquerades the host's requests from `::1` to endpoints.

@@ -188,6 +188,7 @@ impl HostFirewall {
         keeps_stub
             .then(|| rule(&to_stub, Verdict::Accept))
             .into_iter()
+            .chain(self.localhost_via.map(|_| localhost::request_rule()))
             .chain([jump_to_publish()])
             .collect()
     }

@@ -152,6 +152,7 @@ fn a_feature_whose_rules_the_kernel_never_accepted_installs_no_rules() {
         "forward",
         "guard",
         "leaving",
+        "localhost-out",
         "output",
         "postrouting",
         "prerouting",
