@@ -13,13 +13,32 @@ use crate::{
 
 /// The test binaries with lanes of their own. The lane `unit` runs all others, so no test can be forgotten.
 const OTHER_BINARIES: &str =
-    "binary(/^(tidy|daemon|loopback|dataplane|e2e|engines|kubernetes|upgrade)$/)";
+    "binary(/^(tidy|daemon|loopback|dataplane|e2e|engines|kubernetes|twin|upgrade)$/)";
 /// The nextest filter for the mutation test, which rebuilds the simulator with deliberate bugs.
 pub(super) const MUTATION_TEST: &str = "test(=the_simulator_detects_mutations_of_the_cores)";
 /// Name prefixes of the basic data plane tests, which even a quick run includes. They need only the tools that the demo
 /// needs.
 const SAMPLE_TESTS: &[&str] =
     &["daemon::", "overlay::", "bridge::", "firewall::", "services::", "host_ports::"];
+/// Name prefixes of the data plane tests that also run in a user namespace, as in an unprivileged LXC container.
+const USER_NAMESPACE_TESTS: &[&str] = &[
+    "access_dns::",
+    "access_host::",
+    "access_overlay::",
+    "bridge::",
+    "daemon::killing_and_restarting",
+    "firewall::",
+    "firewall_tests::doctor_detects_a_chain",
+    "hairpin::",
+    "ingress::request_to_another",
+    "names::dns_queries_wait",
+    "names::endpoint_names",
+    "rejections::a_published_port",
+    "resolved::",
+];
+/// The option that makes nextest start each test in a new user namespace.
+const USER_NAMESPACE_RUNNER: &str =
+    "--config=target.'cfg(unix)'.runner='unshare --map-root-user --net --mount'";
 /// The engine tests that only long runs include: tests that need Debian 13 or 14, and a scenario that takes
 /// minutes.
 const LONG_ENGINE_TESTS: &str =
@@ -77,7 +96,7 @@ pub(super) const SAMPLE: Lane = Lane {
         if let Err(why) = tools::namespaces(shell) {
             return Ok(Verdict::Skipped(format!("{why:#}")));
         }
-        nextest::run(shell, &format!("binary(dataplane) & {}", sample()))
+        nextest::run(shell, &format!("binary(dataplane) & {}", starting_with(SAMPLE_TESTS)))
     },
 };
 
@@ -92,7 +111,11 @@ pub(super) const DATAPLANE: Lane = Lane {
         }
         tools::clients(shell);
         let left_to_vm = "test(/^wireguard::(devices|direct|exposure|recovery|relayed)::/)";
-        nextest::run(shell, &format!("binary(dataplane) - {left_to_vm} - {}", sample()))
+        let sample = starting_with(SAMPLE_TESTS);
+        nextest::run(shell, &format!("binary(dataplane) - {left_to_vm} - {sample}"))?;
+        let filter = format!("binary(dataplane) & {}", starting_with(USER_NAMESPACE_TESTS));
+        shell.run(nextest::command(shell, &filter)?.arg(USER_NAMESPACE_RUNNER))?;
+        Ok(Verdict::Passed)
     },
 };
 
@@ -134,8 +157,8 @@ pub(super) const KUBERNETES: Lane = Lane {
 /// The time limit of a lane, which may have to build first.
 const LIMIT: Duration = Duration::from_mins(30);
 
-fn sample() -> String {
-    format!("test(/^({})/)", SAMPLE_TESTS.join("|"))
+fn starting_with(prefixes: &[&str]) -> String {
+    format!("test(/^({})/)", prefixes.join("|"))
 }
 
 /// Runs the engine tests. The whole lane is skipped if an engine is missing. Individual tests are skipped
@@ -202,7 +225,7 @@ pub(super) mod tests {
 
     #[test]
     fn every_sample_lane_filter_matches_a_test() {
-        for test in SAMPLE_TESTS {
+        for test in SAMPLE_TESTS.iter().chain(USER_NAMESPACE_TESTS) {
             assert_test_exists("node/tests/dataplane", test);
         }
     }
