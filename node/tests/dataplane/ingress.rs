@@ -17,6 +17,7 @@ use netnode_api::{
 
 use crate::{
     daemon::{serving, until, until_known},
+    hosts_off::until_alive,
     lab::{by_hand, in_shell, inside, links},
     outbound::Site,
     silence::{Fate, Probe},
@@ -190,6 +191,32 @@ fn active_udp_flow_fails_over_to_another_backend() {
     by_hand(site.host(2), "ip link set eth0 down");
     site.daemons[2].kill();
     turns(&flow, "api-1 ");
+}
+
+#[test]
+fn a_restart_keeps_the_connections_of_a_published_port_that_wait_for_an_absent_host() {
+    use_fast_detection();
+    let test = "a_restart_keeps_the_connections_of_a_published_port_that_wait_for_an_absent_host";
+    let Some(mut site) = Site::new(test, 2) else { return };
+    create(&site, &["tcp"], CreateService::default());
+    plug(&site, 1);
+    let call = |to: &String| Call::to(site.outside(), to.parse().unwrap());
+    until("the port is open", || at(0).iter().all(|to| call(to).is_ok()));
+    let calls = at(0).map(|to| call(&to).unwrap());
+    site.lab.set_connected(1, false);
+    until_alive(&site.daemons[0], 1);
+    site.daemons[0].stop();
+    site.daemons[0].start();
+    // A new backend after the first plan makes the new process check all connections.
+    site.daemons[0].attach("web", "other", &site.lab.namespace("other"));
+    plug(&site, 0);
+    until("the local backend answers", || answering(&site, &at(0)).len() == 1);
+    site.lab.set_connected(1, true);
+    until_alive(&site.daemons[0], 2);
+    until("both backends answer", || answering(&site, &at(0)).len() == 2);
+    for mut call in calls {
+        call.goes_on().unwrap();
+    }
 }
 
 #[test]

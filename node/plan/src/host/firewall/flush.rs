@@ -43,6 +43,10 @@ pub struct ConntrackFlush {
     /// Addresses of endpoints that were just removed. The next user of an address must not receive replies to
     /// the old connections.
     gone: BTreeSet<IpAddr>,
+    /// The subnets that contain the backends on other nodes.
+    remote_subnets: BTreeSet<IpNet>,
+    /// The value of `endpoints` before the change.
+    previous_endpoints: BTreeMap<IpAddr, Kept>,
 }
 
 impl ConntrackFlush {
@@ -70,7 +74,8 @@ impl ConntrackFlush {
             masqueraded,
             yielded: wanted.yielded.clone(),
             attached: wanted.attached.clone(),
-            gone: BTreeSet::new(),
+            remote_subnets: wanted.away.subnets.clone(),
+            ..Self::default()
         }
     }
 
@@ -97,7 +102,7 @@ impl ConntrackFlush {
             || !self.yielded.is_subset(&before.yielded);
         ends.then(|| {
             let subnets = self.subnets.union(&before.subnets).copied().collect_small();
-            Self { subnets, gone, ..self.clone() }
+            Self { subnets, gone, previous_endpoints: before.endpoints.clone(), ..self.clone() }
         })
     }
 
@@ -137,7 +142,9 @@ impl ConntrackFlush {
                 is_tcp || !(is_own(flow.front.ip()) && now.any(|l| l.is_ipv4() == to.is_ipv4()))
             }
             Some(Kept::Connections) => is_tcp,
-            None => false,
+            None if self.previous_endpoints.contains_key(&to.ip()) => false,
+            // This node has had no row of the other node since it restarted, so that node may only be absent.
+            None => is_tcp && self.remote_subnets.iter().any(|it| it.contains(&to.ip())),
         }
     }
 
