@@ -209,18 +209,37 @@ impl Endpoints {
         if locals.is_empty() {
             return;
         }
-        for network in networks.into_iter().filter(|network| !self.networks.is_host_local(*network))
-        {
+        for &network in networks.iter().filter(|it| !self.networks.is_host_local(**it)) {
             scopes.wait_synced(network).await;
         }
         // Errors mean that the node is stopping.
         let _ = self.networks.tables().latest().await;
         let _ = self.planning.send(Command::StartReconciling).await;
         if self.wait_for_peers(timings.alone_after).await.is_ok() {
-            let _ = self.planning.send(Command::PeersReached).await;
+            let _ = self.planning.send(Command::FailRecoveredBackends).await;
+            let mut is_waiting = self.has_absent_hosts(&networks).await;
             sleep(timings.rows_complete_after).await;
             let _ = self.planning.send(Command::RowsComplete).await;
+            // No running host may have the rows of an absent host, so its backends keep their connections until it has
+            // returned and has had time to send its rows.
+            while is_waiting {
+                is_waiting = self.has_absent_hosts(&networks).await;
+                sleep(timings.rows_complete_after).await;
+            }
+            let _ = self.planning.send(Command::ForgetRecoveredBackends).await;
         }
+    }
+
+    /// Whether a host that is unreachable or still starting may have endpoints on one of these networks.
+    async fn has_absent_hosts(&self, networks: &BTreeSet<NetworkId>) -> bool {
+        let catalog = self.networks.catalog();
+        for &id in networks {
+            let Some(listed) = catalog.get(id) else { continue };
+            if self.networks.unreachable_users(id, listed).await.is_ok_and(|it| !it.is_empty()) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Waits until this node is no longer isolated, and notifies the planner if that takes longer than
@@ -230,7 +249,7 @@ impl Endpoints {
         while self.db.info().await?.node.isolated {
             waiting = waiting.map(|left| left.saturating_sub(ISOLATION_POLL_INTERVAL));
             if waiting.take_if(|left| left.is_zero()).is_some() {
-                self.planning.send(Command::Isolated).await?;
+                self.planning.send(Command::FailRecoveredBackends).await?;
             }
             sleep(ISOLATION_POLL_INTERVAL).await;
         }

@@ -34,7 +34,8 @@ use netnode_plan::{
 };
 
 use crate::{
-    daemon::{Daemon, addresses, cluster, serving, until},
+    daemon::{Daemon, addresses, cluster, serving, until, until_slowly},
+    hosts_off::until_alive,
     lab::{Lab, by_hand, inside},
     ping::answers,
     silence::{Fate, Probe, is_silent},
@@ -317,6 +318,61 @@ fn backends_on_a_failed_node_keep_tcp_connections_but_get_no_new_ones() {
     site.daemons[0].start();
     site.until_served_by(&["api-1", "api-2"]);
     assert!(calls.iter_mut().all(|call| call.goes_on().is_ok()));
+}
+
+#[test]
+fn a_restart_keeps_the_connections_that_wait_for_an_absent_host() {
+    restart_while_a_host_is_absent(
+        "a_restart_keeps_the_connections_that_wait_for_an_absent_host",
+        2,
+    );
+}
+
+#[test]
+fn a_restart_keeps_waiting_connections_although_a_host_outside_the_network_responds() {
+    let test = "a_restart_keeps_waiting_connections_although_a_host_outside_the_network_responds";
+    restart_while_a_host_is_absent(test, 3);
+}
+
+fn restart_while_a_host_is_absent(test: &str, hosts: u8) {
+    use_fast_detection();
+    let Some(mut site) = Site::new(test, hosts) else { return };
+    let own = usize::from(hosts) - 1;
+    site.serve(0, "api-1", 1);
+    site.serve(0, "api-2", 1);
+    site.serve(own, "api-3", 1);
+    site.until_served_by(&["api-1", "api-2", "api-3"]);
+    let (mut calls, flows) = begin(&site, "api-1");
+    let (mut orphans, _) = begin(&site, "api-2");
+    site.lab.set_connected(0, false);
+    until_alive(&site.daemons[own], own);
+    site.until_served_by(&["api-3"]);
+    site.daemons[own].stop();
+    site.daemons[own].start();
+    // The removal of a backend makes the new process check all connections.
+    site.serve(own, "api-4", 1);
+    let detach = |host: usize, name| {
+        site.daemons[host].ask(site.daemons[host].client.detach_endpoint("web", name)).unwrap();
+    };
+    detach(own, "api-3");
+    detach(0, "api-2");
+    ended(&mut [], &flows, "api-4");
+    site.lab.set_connected(0, true);
+    until_alive(&site.daemons[own], own + 1);
+    site.until_served_by(&["api-1", "api-4"]);
+    // Drain the backend, so that a connection that has lost its translation can't reach it again by chance.
+    let state = Some("draining".to_owned());
+    site.change(0, "api-1", &ChangeBackend { state, health: None, grace_s: Some(3_600) });
+    site.until_served_by(&["api-4"]);
+    for call in &mut calls {
+        call.goes_on().unwrap();
+    }
+    detach(0, "api-1");
+    for call in calls.iter_mut().chain(&mut orphans) {
+        until_slowly("the connection to a removed backend is reset", || {
+            call.goes_on().is_err_and(|error| error.kind() != io::ErrorKind::WouldBlock)
+        });
+    }
 }
 
 #[test]

@@ -14,9 +14,12 @@ use netlink_packet_route::{
     address::{AddressAttribute, AddressMessage},
 };
 use netnode_plan::{
-    host::firewall::{
-        Flow,
-        testing::{PacketKind, TestPacket, Transport},
+    host::{
+        firewall::{
+            Flow,
+            testing::{PacketKind, TestPacket, Transport},
+        },
+        links::Netns,
     },
     learned::Tracked,
     records::{Family, Protocol},
@@ -24,6 +27,7 @@ use netnode_plan::{
 use nix::errno::Errno;
 
 use super::{
+    Linux,
     attributes::{AttributeReader, Attributes},
     namespace::inside,
     socket::{MAX_BATCH, RawMessage, Socket},
@@ -77,6 +81,25 @@ const SEEN_REPLY: u32 = 1 << 1;
 const TEST_TIMEOUT_S: u32 = 5;
 /// Maximum number of entries deleted per dump, which bounds memory use.
 const MAX_DELETES_PER_DUMP: usize = 100_000;
+
+impl Linux {
+    /// Returns the original and the translated destination of a namespace's TCP connections with DNAT.
+    ///
+    /// # Errors
+    /// The namespace no longer exists, or the kernel can't be read.
+    pub fn translations(&self, at: &Netns) -> io::Result<BTreeSet<(IpAddr, IpAddr)>> {
+        let (netns, mut all) = (self.namespaces.open(at)?, BTreeSet::new());
+        for_each_connection(
+            &mut inside(&netns, Socket::netfilter)??,
+            |_, Tracked { flow, .. }| {
+                if flow.protocol == Protocol::Tcp.number() && flow.front.ip() != flow.to.ip() {
+                    all.insert((flow.front.ip(), flow.to.ip()));
+                }
+            },
+        )?;
+        Ok(all)
+    }
+}
 
 /// Deletes the entries that match `should_delete`, up to [`MAX_DELETES_PER_DUMP`] per dump.
 pub(super) fn delete_matching(

@@ -109,11 +109,10 @@ pub(crate) enum Command {
     Survey { survey: Survey, reply: oneshot::Sender<()> },
     /// Describes how this host load-balances the virtual IPs of these services.
     Explain { services: Vec<ServiceId>, reply: oneshot::Sender<Vec<(ServiceId, Vec<Explained>)>> },
-    /// Reports that no other node is reachable, so the planner treats all other nodes as failed.
-    Isolated,
-    /// Reports that this node is not isolated: it has received the rows of another running node, or it is the only
-    /// member of the cluster.
-    PeersReached,
+    /// Stops sending new connections to the backends that were recovered from the kernel and still have no row.
+    FailRecoveredBackends,
+    /// Ends the connections to those backends, because no node is left that could announce them.
+    ForgetRecoveredBackends,
     /// Returns the paths that are ready for tests.
     TestablePaths { reply: oneshot::Sender<BTreeSet<paths::Path>> },
     /// Retests all paths to other hosts, and returns those paths.

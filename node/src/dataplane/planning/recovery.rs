@@ -1,5 +1,5 @@
-//! Recovers service backends from the packet filters of sandboxes after a restart, so that remote backends
-//! stay in use until another host is reachable.
+//! Recovers service backends from the packet filters and connections of sandboxes after a restart, so that remote
+//! backends stay in use until their rows arrive.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -48,7 +48,7 @@ pub(super) async fn start(
 }
 
 fn read_backends(
-    kernel: &mut impl Kernel,
+    kernel: &mut Linux,
     locals: &Locals,
     quarantined: &[QuarantinedAddress],
 ) -> BTreeMap<NetworkId, Remembered> {
@@ -62,14 +62,14 @@ fn read_backends(
         let own = locals.values().flat_map(Local::all_addresses).chain(of_ended);
         let own = own.filter(|(on, _)| *on == network).map(|(_, net)| net.addr()).collect();
         // Skip sandboxes that have ended.
-        let mut read = sandboxes.into_iter().filter_map(|sandbox| {
+        let read = sandboxes.iter().filter_map(|sandbox| {
             let found = kernel.firewall(&Netns::of_sandbox(sandbox)).ok()?;
             Some(firewall::slots(&found))
         });
-        if let Some(slots) = read.by_ref().take(MAX_SANDBOXES_READ).find(|slots| !slots.is_empty())
-        {
-            all.insert(network, Remembered::new(slots, own));
-        }
+        let slots = read.take(MAX_SANDBOXES_READ).find(|slots| !slots.is_empty());
+        let connected =
+            sandboxes.iter().filter_map(|it| kernel.translations(&Netns::of_sandbox(it)).ok());
+        all.insert(network, Remembered::new(slots.unwrap_or_default(), connected.flatten(), &own));
     }
     all
 }

@@ -197,11 +197,11 @@ impl Planning {
             Command::Explain { services, reply } => {
                 drop(reply.send(self.planner.explain(services)));
             }
-            Command::Isolated => {
+            Command::FailRecoveredBackends => {
                 self.planner.handle_alone();
                 self.replan();
             }
-            Command::PeersReached => {
+            Command::ForgetRecoveredBackends => {
                 self.planner.handle_met();
                 self.replan();
             }

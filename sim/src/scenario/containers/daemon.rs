@@ -167,7 +167,7 @@ impl Daemon {
             let own =
                 self.used_addresses.iter().filter(|(on, _)| on == network).map(|(_, own)| *own);
             if !slots.is_empty() {
-                all.entry(*network).or_insert_with(|| Remembered::new(slots, own.collect()));
+                all.entry(*network).or_insert_with(|| Remembered::new(slots, [], &own.collect()));
             }
         }
         all

@@ -12,28 +12,42 @@ use crate::records::Backend;
 /// The backends of a network's virtual addresses, as read from the packet filter at startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Remembered {
-    /// The slot count of each backend, by virtual address.
+    /// The slot count of each backend, by virtual address. It is 0 if the backend only has open connections.
     slots: BTreeMap<IpAddr, BTreeMap<IpAddr, usize>>,
-    /// Addresses of local endpoints, which are ignored because their current state is known.
-    own: BTreeSet<IpAddr>,
+    /// The remote backends whose rows have not arrived. The current state of all other backends is known.
+    awaited: BTreeSet<IpAddr>,
     /// Whether the backends' nodes are considered failed.
     failed: bool,
 }
 
 impl Remembered {
-    /// Takes one (virtual address, backend) pair per slot. `own` holds the addresses of local endpoints
+    /// Takes one (virtual address, backend) pair per slot, and the pairs that have TCP connections. A backend that is
+    /// draining, unhealthy or on a failed node has connections but no slot. `own` holds the addresses of local endpoints
     /// before the restart, including those that have since terminated.
-    pub fn new(slots: impl IntoIterator<Item = (IpAddr, IpAddr)>, own: BTreeSet<IpAddr>) -> Self {
+    pub fn new(
+        slots: impl IntoIterator<Item = (IpAddr, IpAddr)>,
+        connected: impl IntoIterator<Item = (IpAddr, IpAddr)>,
+        own: &BTreeSet<IpAddr>,
+    ) -> Self {
         let mut all: BTreeMap<IpAddr, BTreeMap<IpAddr, usize>> = BTreeMap::new();
         for (vip, to) in slots {
             *all.entry(vip).or_default().entry(to).or_default() += 1;
         }
-        Self { slots: all, own, failed: false }
+        for (vip, to) in connected {
+            all.entry(vip).or_default().entry(to).or_default();
+        }
+        let remote = all.values().flat_map(BTreeMap::keys).filter(|to| !own.contains(to));
+        Self { awaited: remote.copied().collect(), slots: all, failed: false }
     }
 
     /// Whether there are no remote backends.
     pub fn is_empty(&self) -> bool {
-        self.slots.values().flat_map(BTreeMap::keys).all(|to| self.own.contains(to))
+        self.awaited.is_empty()
+    }
+
+    /// Discards a backend whose row has arrived, so that the removal of that row ends its connections.
+    pub(super) fn discard(&mut self, backend: IpAddr) {
+        self.awaited.remove(&backend);
     }
 
     /// Treats the backends' nodes as failed, so that they get no new connections.
@@ -47,7 +61,6 @@ impl Remembered {
     pub(super) fn add_backends(
         &self,
         (vip, is_local_only): (IpAddr, bool),
-        is_described: impl Fn(&IpAddr) -> bool,
         weights: &mut BTreeMap<IpAddr, u16>,
         keeps: &mut BTreeMap<IpAddr, Kept>,
     ) {
@@ -58,12 +71,10 @@ impl Remembered {
             Some(usize::from(*weights.get(to)?).checked_div(*count)?.max(1))
         });
         let unit = known.unwrap_or_else(|| usize::from(Backend::DEFAULT_WEIGHT));
-        for (to, count) in slots {
-            if self.own.contains(to) || is_described(to) {
-                continue;
-            }
-            keeps.insert(*to, if self.failed { Kept::Connections } else { Kept::All });
-            if !self.failed && !is_local_only {
+        for (to, count) in slots.iter().filter(|(to, _)| self.awaited.contains(to)) {
+            let is_serving = !self.failed && *count > 0;
+            keeps.insert(*to, if is_serving { Kept::All } else { Kept::Connections });
+            if is_serving && !is_local_only {
                 let weight = u16::try_from(count.saturating_mul(unit)).unwrap_or(u16::MAX);
                 weights.insert(*to, weight);
             }

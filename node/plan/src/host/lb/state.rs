@@ -194,7 +194,8 @@ impl Balances {
         }
     }
 
-    /// Adds remote backends recovered from the kernel. They are used until [`Self::forget`] is called.
+    /// Adds remote backends recovered from the kernel. Call this before adding any remote row. Each backend is used
+    /// until its row arrives or [`Self::forget`] is called.
     pub fn remember(&mut self, network: NetworkId, remembered: Remembered) {
         self.networks.entry(network).or_default().remembered = remembered;
         self.rebalance_all(network);
@@ -329,6 +330,7 @@ impl Network {
             }
         }
         for address in after {
+            self.remembered.discard(*address);
             self.claimants.entry(*address).or_default().insert(id);
         }
         let others = before.iter().chain(after).filter_map(|address| self.claimants.get(address));
@@ -393,13 +395,7 @@ impl Network {
                 keeps.insert(address, kept);
             }
         }
-        let is_described = |to: &IpAddr| self.claimants.contains_key(to);
-        self.remembered.add_backends(
-            (vip, choice.is_local_only()),
-            is_described,
-            &mut weights,
-            &mut keeps,
-        );
+        self.remembered.add_backends((vip, choice.is_local_only()), &mut weights, &mut keeps);
         Spread::new(self.balance.get(vip), &weights, keeps)
     }
 }

@@ -206,7 +206,7 @@ proptest! {
         let addresses =
             |number: u8| endpoint(number, None, 0).addresses.into_iter().map(|net| net.addr());
         let slots = before.iter().flat_map(|number| vips.iter().copied().zip(addresses(*number)));
-        all.remember(NETWORK, Remembered::new(slots, (1..5).flat_map(addresses).collect()));
+        all.remember(NETWORK, Remembered::new(slots, [], &(1..5).flat_map(addresses).collect()));
         let mut put = |number: u8, node: u8, state| {
             let (node, id) = (NodeId([node; 16]), EndpointId([number; 16]));
             all.put_endpoint(NETWORK, node, id, Some((&ready(number), state)));
@@ -248,7 +248,7 @@ fn remote_backends_keep_their_traffic_share_after_a_restart_unless_prefer_local_
     let heavy = endpoint(1, Some(backend(1, 5)), 0);
     let count = |local| {
         let mut all = balances(&[(0, &heavy, OwnerState::Alive)], local);
-        all.remember(NETWORK, Remembered::new(slots, [[10, 0, 0, 1].into()].into()));
+        all.remember(NETWORK, Remembered::new(slots, [], &[[10, 0, 0, 1].into()].into()));
         let spread = all.of(NETWORK).get(vip).cloned().unwrap();
         [1, 2].map(|last| spread.count([10, 0, 0, last].into()))
     };

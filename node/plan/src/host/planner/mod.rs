@@ -375,15 +375,15 @@ impl Planner {
         }
     }
 
-    /// Call this if no other node responds after startup. The remote load balancer backends that were found in the
-    /// kernel at startup are then treated as failed.
+    /// Call this when the wait for other nodes after startup ends. The remote load balancer backends that were found in
+    /// the kernel at startup, and still have no row, are then treated as failed.
     pub fn handle_alone(&mut self) {
         self.balances.fail_remembered();
         self.stale = true;
     }
 
-    /// Discards the load balancer backends that were found in the kernel at startup. Call this once another node's rows
-    /// have arrived, or if the cluster has no other node.
+    /// Discards the load balancer backends that were found in the kernel at startup. Call this once the rows of all
+    /// nodes have arrived.
     pub fn handle_met(&mut self) {
         self.balances.forget();
         self.stale = true;
