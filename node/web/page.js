@@ -221,7 +221,7 @@ const CAUSES = {
 };
 const namesOf = (ids) => ids.map((id) => hostOf(id).name).sort(collator.compare);
 
-const isSilent = (host) => !host.is_shut_down && (host.is_silent || host.state === 'suspect' || host.state === 'restarting');
+const isSilent = (host) => !host.is_shut_down && !host.lacks_daemon && (host.is_silent || host.state === 'suspect' || host.state === 'restarting');
 
 function titled(problem) {
   const names = namesOf(problem.hosts);
@@ -238,6 +238,8 @@ function problems() {
   const all = cluster.problems.map(titled);
   const add = (subjects, noun, title, rest) => subjects.length
     && all.push({ title: `${title} ${listed(subjects.map(({ name }) => name), noun)}`, lines: [], commands: [], ...rest });
+  const stopped = cluster.hosts.filter((it) => it.lacks_daemon);
+  add(stopped, 'host', 'netnode is not running on', { is_fault: true, commands: [{ command: 'systemctl restart netnode', hosts: stopped.map(({ id }) => id) }] });
   const commands = [{ command: 'netdbctl service ls', hosts: [] }];
   const unserved = cluster.services.filter((it) => it.all && !it.ready);
   const isEffect = unserved.every(({ reported }) => reported.length && reported.every(({ host }) => host.state === 'failed'));
@@ -480,6 +482,7 @@ function showServices({ services }) {
 function trouble(host) {
   const problem = cluster.problems.find((it) => it.is_fault && it.hosts.includes(host.id));
   if (problem) return ['bad', CAUSES[problem.cause]?.[1] ?? 'trouble'];
+  if (host.lacks_daemon) return ['bad', 'netnode is not running'];
   if (host.is_shut_down) return ['doubtful', 'shut down'];
   if (host.state !== 'alive') return ['doubtful', { suspect: 'not responding', restarting: 'netnode is stopped' }[host.state] ?? host.state];
   return host.is_silent ? ['doubtful', 'no report'] : [];

@@ -80,7 +80,7 @@ pub(crate) async fn withdraw(db: NetDb) -> Option<()> {
     }
 }
 
-/// The members that are down after an orderly shutdown.
+/// The members whose netnode has stopped in an orderly way. Their hosts may still be running.
 pub(crate) async fn list(
     db: &NetDb,
     members: &[MemberInfo],

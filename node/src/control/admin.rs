@@ -20,7 +20,10 @@ use super::{
     problem::{ApiError, JsonBody},
     upgrade,
 };
-use crate::diagnose::doctor;
+use crate::diagnose::{
+    doctor,
+    survivors::hosts::{self, Absence},
+};
 
 pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<Status>, ApiError> {
     let info = control.db.info().await?;
@@ -60,14 +63,14 @@ pub(super) async fn members(
     let route = |info: &MemberInfo| routes.get(&info.member.id).map(ToString::to_string);
     let status = control.wireguard.status();
     let path = |info: &MemberInfo| super::wireguard::path_to(&status, info.member.id, &members);
-    let shut_down = crate::cluster::shutdowns::list(&control.db, &members).await?;
+    let absences = hosts::absences(&control, &members).await?;
+    let absence = |info: &MemberInfo| absences.get(&info.member.id);
     let shown = |info: &MemberInfo| Member {
-        name: info
-            .name
-            .as_ref()
-            .or(shut_down.get(&info.member.id).map(|it| &it.name))
-            .map(ToString::to_string),
-        shut_down_us: shut_down.get(&info.member.id).map(|it| it.at_us),
+        name: absence(info).map(|(name, _)| name).or(info.name.as_ref()).map(ToString::to_string),
+        shut_down_us: match absence(info) {
+            Some((_, Absence::ShutDown(it))) => Some(it.at_us),
+            _ => None,
+        },
         route: route(info),
         way: path(info),
         ..convert::member(info, this)

@@ -4,6 +4,8 @@
 //! therefore comes from a local endpoint that may connect to the container. It is half of a TCP handshake, which the
 //! application never sees, and a ping.
 
+pub(crate) mod hosts;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
@@ -58,6 +60,10 @@ struct Probe {
 
 /// Runs until the node stops.
 pub(crate) async fn follow(context: Context) -> Result<(), Stopped> {
+    tokio::try_join!(follow_containers(&context), hosts::follow(&context)).map(drop)
+}
+
+async fn follow_containers(context: &Context) -> Result<(), Stopped> {
     let tables = context.networks.tables();
     let mut changes = tables.replicated.clone();
     // For each answering endpoint, the number of further probes that it may miss before it counts as gone.
@@ -65,7 +71,7 @@ pub(crate) async fn follow(context: Context) -> Result<(), Stopped> {
     let mut silent = BTreeMap::<NodeId, Silence>::new();
     loop {
         changes.mark_unchanged();
-        let mut targets = plan(&context).await?;
+        let mut targets = plan(context).await?;
         let (nodes, now): (BTreeSet<_>, _) =
             (targets.keys().map(|(_, (node, _))| *node).collect(), Instant::now());
         silent.retain(|node, _| nodes.contains(node));
@@ -84,9 +90,9 @@ pub(crate) async fn follow(context: Context) -> Result<(), Stopped> {
             } else {
                 credit.insert(key, left)
             };
-            publish(&context, credit.keys().copied().collect());
+            publish(context, credit.keys().copied().collect());
         }
-        publish(&context, credit.keys().copied().collect());
+        publish(context, credit.keys().copied().collect());
         let members = context.db.members().await?;
         let failed = members.iter().filter(|it| it.state == MemberState::Failed);
         let failed = failed.map(|it| it.member.id).filter(|it| nodes.contains(it));

@@ -10,7 +10,9 @@ use std::{
 };
 
 use futures_util::{FutureExt, future::select_all};
-use netdb::{CLUSTER_NETWORK, Event, Filter, Lifetime, Name, NetDb, OwnerState, Stopped, Watch};
+use netdb::{
+    CLUSTER_NETWORK, Event, Filter, Lifetime, Name, NetDb, NodeId, OwnerState, Stopped, Watch,
+};
 use netnode_plan::{
     numbers::spaces::{self, SpaceId},
     records::{
@@ -25,7 +27,10 @@ use netnode_plan::{
         survivors::{self, Answering},
     },
 };
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    time::Instant,
+};
 
 use crate::{
     cluster::StartError,
@@ -54,6 +59,8 @@ pub(crate) struct Tables {
     pub(crate) replicated: watch::Receiver<Arc<tables::Tables>>,
     /// The endpoints that still answer probes, and therefore stay in service if their node fails.
     pub(crate) answering: watch::Sender<Answering>,
+    /// For each absent node that has been probed, the time since which its host has answered, or `None` if it is silent.
+    pub(crate) running_since: watch::Sender<BTreeMap<NodeId, Option<Instant>>>,
     requests: mpsc::Sender<Request>,
     removed: RemovedNames,
 }
@@ -115,6 +122,7 @@ impl Tables {
             rows: reader.rows.subscribe(),
             replicated: reader.replicated.subscribe(),
             answering: probes,
+            running_since: watch::Sender::default(),
             requests,
             removed: reader.removed.clone(),
         };

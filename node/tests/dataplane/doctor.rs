@@ -144,6 +144,7 @@ fn doctor_reports_a_host_that_is_down_as_a_note_rather_than_a_fault() {
         return;
     };
     let mut daemons = members(&lab, 3);
+    lab.set_connected(2, false);
     daemons[2].kill();
     let (code, out) = typed(&lab, 0, &daemons[0], &[]);
     assert_eq!(code, 0, "{out}");

@@ -8,7 +8,7 @@ use netnode_api::node::MemberState;
 use crate::{
     access_commands::{attach, run},
     access_records::addresses_of,
-    daemon::{Daemon, until, until_known},
+    daemon::{Daemon, until, until_known, until_slowly},
     lab::{Lab, by_hand, in_shell},
     names::short,
     outbound::Site,
@@ -55,6 +55,46 @@ fn containers_of_a_dead_daemon_stay_resolvable_and_reachable_while_they_answer_p
     run(&site, 0, "host rm n1 --yes --no-wait", 0, &[]);
     until("a removed host is not used", || short(&app, "db-1 A").is_empty());
     assert!(!run(&site, 0, "service ps db", 0, &[]).contains("db-1"));
+}
+
+#[test]
+fn a_running_host_whose_netnode_was_stopped_is_a_fault_until_it_is_switched_off() {
+    use_fast_detection();
+    let test = "a_running_host_whose_netnode_was_stopped_is_a_fault_until_it_is_switched_off";
+    let Some(mut site) = Site::new(test, 2) else { return };
+    run(&site, 0, "service create db --network web", 0, &[]);
+    let app = attach(&site, 0, "app", "-n web");
+    attach(&site, 1, "db-1", "-n web --service db");
+    until("the name resolves", || !short(&app, "db-1 A").is_empty());
+    let is_shut_down = |daemon: &Daemon| {
+        daemon.ask(daemon.client.members()).unwrap().iter().any(|it| it.shut_down_us.is_some())
+    };
+    let until_reported = |site: &Site| {
+        let (daemon, command) = (&site.daemons[0], "systemctl restart netnode");
+        until_slowly("the fault is reported", || {
+            let all = daemon.ask(daemon.client.findings()).unwrap();
+            all.iter().any(|it| it.is_fault && it.command.as_deref() == Some(command))
+        });
+        let said = run(site, 0, "doctor", 1, &["netnode on host n1 is not running", command]);
+        assert!(!said.contains("shut down") && !said.contains("isolated"), "{said}");
+        assert!(!is_shut_down(daemon));
+        for to in ["db", "db-1"] {
+            run(site, 0, &format!("why new {to}:80"), 1, &["netnode is not running", command]);
+        }
+    };
+
+    site.daemons[1].stop();
+    let resolv_conf = site.daemons[0].state("resolv.conf");
+    attach(&site, 0, "new", &format!("-n web --resolv-conf {}", resolv_conf.display()));
+    until_reported(&site);
+    // After a restart, this host no longer knows the other host's containers.
+    site.daemons[0].stop();
+    site.daemons[0].start();
+    until_reported(&site);
+
+    site.lab.set_connected(1, false);
+    until("the host is shut down", || is_shut_down(&site.daemons[0]));
+    assert!(!run_doctor(&site).contains("not running"));
 }
 
 #[test]

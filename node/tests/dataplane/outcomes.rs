@@ -107,6 +107,8 @@ fn doctor_reports_a_cleanly_shut_down_host_as_a_note_and_a_vanished_host_as_a_fa
         all.into_iter().find(|it| !it.is_self).unwrap()
     };
     site.daemons[1].stop();
+    site.lab.set_connected(1, false);
+    until("the other host is off", || other(&site).shut_down_us.is_some());
     run(&site, 0, "doctor", 0, &["note down: host n1 was shut down at"]);
     site.daemons[0].stop();
     site.daemons[0].start();
@@ -115,6 +117,7 @@ fn doctor_reports_a_cleanly_shut_down_host_as_a_note_and_a_vanished_host_as_a_fa
     assert!(!said.contains("reclaim"), "{said}");
     run(&site, 0, "hosts", 0, &["n1\tfailed"]);
 
+    site.lab.set_connected(1, true);
     site.daemons[1].start();
     until("both hosts have withdrawn their records", || {
         other(&site).state == MemberState::Alive

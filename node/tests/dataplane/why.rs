@@ -176,6 +176,7 @@ fn firewalls_and_failed_hosts_are_diagnosed_by_the_why_command_on_any_host() {
         "firewall",
         "Run `netdbctl doctor --fix` on host n1",
     );
+    site.lab.set_connected(1, false);
     site.daemons[1].kill();
     let daemon = &site.daemons[0];
     until("the host is down", || {

@@ -23,12 +23,13 @@ use super::{
     verdict::{self, HostFindings, Line, Problem},
 };
 use crate::{
-    cluster::{clock, compat::text, shutdowns},
+    cluster::{clock, compat::text},
     control::{
         Control, convert,
         hosts::{HostRequest, HostResponses},
         traffic::{FlowReportItem, sum_flows},
     },
+    diagnose::survivors::hosts::{self, Absence},
     observe::journal::is_provisional,
 };
 
@@ -81,6 +82,8 @@ struct Host {
     /// Whether the host is alive but sent no report.
     is_silent: bool,
     is_shut_down: bool,
+    /// Whether the host is running without netnode.
+    lacks_daemon: bool,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -172,7 +175,7 @@ impl Survey {
         };
         let HostResponses { names, items, silent } = control.query_hosts(report, next).await?;
         let absent = control.endpoints_from_rows(&silent, &BTreeSet::new()).await?;
-        let shut_down = shutdowns::list(&control.db, &members).await?;
+        let absences = hosts::absences(control, &members).await?;
 
         // There is no `await` below, so a cancelled request cannot leave a round half applied.
         self.version += 1;
@@ -185,13 +188,12 @@ impl Survey {
                 address: info.member.addr.to_string(),
                 state: convert::member_state(info.state),
                 is_silent: info.state == MemberState::Alive && silent.contains(&node),
-                is_shut_down: shut_down.contains_key(&node),
+                is_shut_down: matches!(absences.get(&node), Some((_, Absence::ShutDown(_)))),
+                lacks_daemon: matches!(absences.get(&node), Some((_, Absence::NoDaemon))),
             };
             down.extend((info.state == MemberState::Failed).then(|| node.to_string()));
-            self.hosts.insert(
-                node,
-                HostState { shown: Some(host), ..before.remove(&node).unwrap_or_default() },
-            );
+            let state = before.remove(&node).unwrap_or_default();
+            self.hosts.insert(node, HostState { shown: Some(host), ..state });
         }
         self.merge_row_endpoints(
             &silent,
@@ -216,7 +218,7 @@ impl Survey {
         self.latest.flows = sum_flows(std::mem::take(&mut self.latest.flows));
         self.latest.flows.truncate(MAX_FLOWS);
         let problems = verdict::problems(&own.to_string(), &found, &down);
-        self.latest.problems = verdict::excuse(problems, &shut_down);
+        self.latest.problems = verdict::excuse(problems, &absences);
         self.next = Some(Instant::now() + self.poll_interval(members.len()));
         Ok(())
     }

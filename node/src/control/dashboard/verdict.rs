@@ -119,17 +119,17 @@ pub(super) fn problems(
     all
 }
 
-/// Removes the hosts that were shut down in an orderly way from the "host is down" problems, and drops any such problem
+/// Removes the hosts whose absence has a known reason from the "host is down" problems, and drops any such problem
 /// that has no hosts left.
 pub(super) fn excuse<T>(
     mut problems: Vec<Problem>,
-    shut_down: &BTreeMap<netdb::NodeId, T>,
+    absences: &BTreeMap<netdb::NodeId, T>,
 ) -> Vec<Problem> {
     problems.retain_mut(|problem| {
         let is_down = problem.cause == Cause::Down && problem.lines.is_empty();
         let commands = problem.commands.iter_mut().map(|it| &mut it.hosts);
         for hosts in commands.chain([&mut problem.hosts]).filter(|_| is_down) {
-            hosts.retain(|it| !it.parse().is_ok_and(|node| shut_down.contains_key(&node)));
+            hosts.retain(|it| !it.parse().is_ok_and(|node| absences.contains_key(&node)));
         }
         !is_down || !problem.hosts.is_empty()
     });

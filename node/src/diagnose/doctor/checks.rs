@@ -74,8 +74,7 @@ const CHECKS: &[Check] = &[
     Check(Passive, Containers, |_| now(host::failed_operations())),
     Check(Slow, Containers, |it| later(docker::stranded_containers(it.context).map(Ok))),
     Check(Passive, Host, |it| later(it.context.unsynced.examine(&it.context.db))),
-    Check(Passive, Services, |it| now(cut_off::dead_daemons(it))),
-    Check(Passive, Services, |it| later(cut_off::shut_down_hosts(it))),
+    Check(Passive, Services, |it| later(cut_off::absent_hosts(it))),
     Check(Passive, Services, |it| later(services::examine(&it.context.services).map(Ok))),
 ];
 

@@ -8,12 +8,15 @@ use netnode_plan::host::firewall::Opening;
 
 use super::{Inputs, fault, refused, warning, with_command};
 use crate::{
-    cluster::{members::host_name, shutdowns},
-    diagnose::Context,
+    cluster::shutdowns,
+    diagnose::{
+        Context,
+        survivors::hosts::{self, Absence, RESTART_COMMAND},
+    },
 };
 
-/// Maximum number of notes about hosts that were shut down.
-const MAX_SHUTDOWNS: usize = 8;
+/// Maximum number of findings about absent hosts.
+const MAX_ABSENCES: usize = 8;
 
 /// Like [`examine`], but reports nothing if this host is isolated because of its own firewall or routing.
 pub(super) async fn examine_unless_blocked(
@@ -52,32 +55,36 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Option<Finding>, Stop
     Ok(Some(fault(Cause::CutOff, what)))
 }
 
-/// Returns a note about each host that is down after an orderly shutdown.
-pub(super) async fn shut_down_hosts(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
-    let all = shutdowns::list(&inputs.context.db, &inputs.members)
-        .await?
-        .into_values()
-        .take(MAX_SHUTDOWNS);
-    Ok(all.map(|it| warning(Cause::Down, format!("host {} {}", it.name, it.describe()))).collect())
-}
-
-/// Returns a fault for each host whose containers run without its daemon.
-pub(super) fn dead_daemons(inputs: &Inputs<'_>) -> Vec<Finding> {
-    let finding = |member| {
-        let what = format!(
-            "netnode on host {} is not running or not responding. Its containers still answer and stay in service, but \
-             no container can start there",
-            host_name(member)
-        );
-        with_command(fault(Cause::Down, what), Place::There, "systemctl restart netnode")
+/// Returns a fault for each host that runs without netnode, and a note about each host that has stopped on purpose.
+pub(super) async fn absent_hosts(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
+    let Inputs { context, members, .. } = inputs;
+    let finding = |(node, (name, absence))| {
+        let evidence = match absence {
+            Absence::ShutDown(it) => {
+                return warning(Cause::Down, format!("host {name} {}", it.describe()));
+            }
+            Absence::Restarting => {
+                return warning(
+                    Cause::Down,
+                    format!("netnode on host {name} has stopped, and may be restarting"),
+                );
+            }
+            Absence::NoDaemon if context.count_survivors(node) > 0 => {
+                " or not responding. Its containers still answer, but newly started containers can't reach them, and \
+                 no container can start there"
+            }
+            Absence::NoDaemon => {
+                ": a machine answers at that host's address, but netnode's port is closed"
+            }
+        };
+        let what = format!("netnode on host {name} is not running{evidence}");
+        with_command(fault(Cause::Down, what), Place::There, RESTART_COMMAND)
     };
-    inputs
-        .members
-        .iter()
-        .filter(|it| has_survivors(inputs, it))
-        .take(MAX_SHUTDOWNS)
-        .map(finding)
-        .collect()
+    let mut all: Vec<_> =
+        hosts::absences(context, members).await?.into_iter().map(finding).collect();
+    all.sort_by_key(|it| !it.is_fault);
+    all.truncate(MAX_ABSENCES);
+    Ok(all)
 }
 
 fn has_survivors(inputs: &Inputs<'_>, member: &MemberInfo) -> bool {

@@ -19,9 +19,9 @@ use super::{
 use crate::{
     cluster::{
         members::{host_list, host_name},
-        rpc, shutdowns,
+        rpc,
     },
-    diagnose::{Context, obstacle::Obstacle, probe::is_port_open, uplink},
+    diagnose::{Context, obstacle::Obstacle, probe::is_port_open, survivors::hosts, uplink},
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -209,11 +209,11 @@ async fn check_reachability(context: &Context, members: &[MemberInfo]) -> Reach 
     let is_silent = |it: &&MemberInfo| context.count_survivors(it.member.id) == 0;
     let silent: Vec<_> = hung.iter().copied().filter(is_silent).collect();
     let hanging = hung_warning(&silent).filter(|_| refused_by.is_none());
-    let shut_down = shutdowns::list(db, members).await.unwrap_or_default();
+    let explained = hosts::absences(context, members).await.unwrap_or_default();
     let vanished: Vec<_> = down
         .iter()
         .copied()
-        .filter(|it| !shut_down.contains_key(&it.member.id) && is_silent(it))
+        .filter(|it| !explained.contains_key(&it.member.id) && is_silent(it))
         .collect();
     let unreached = [replaced_warning(&replaced), hanging, explain_down(&vanished).await];
     Reach {

@@ -84,8 +84,9 @@ pub(super) async fn check_readiness<'a>(
             steps.push(missing::explain_host_down(cluster, "backends", first).await);
         }
         _ if ready.is_empty() => {
+            let missing_daemon = cluster.missing_daemon_advice();
             let advice = if all.is_empty() {
-                "Start a container for the service."
+                missing_daemon.as_deref().unwrap_or("Start a container for the service.")
             } else {
                 "Run `netdbctl service ps NAME` to list the backends, and `docker inspect` to see \
                  their health checks."

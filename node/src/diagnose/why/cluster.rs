@@ -19,12 +19,19 @@ use super::{
     remote::{self, RemoteCheck},
     run_probe,
 };
-use crate::{cluster::members::host_name_in, diagnose::Context};
+use crate::{
+    cluster::members::host_name_in,
+    diagnose::{
+        Context,
+        survivors::hosts::{self, Absence, Absences, RESTART_COMMAND},
+    },
+};
 
 pub(super) struct Cluster {
     pub(super) context: Context,
     pub(super) own: NodeId,
     pub(super) members: Vec<MemberInfo>,
+    pub(super) absences: Absences,
     pub(super) catalog: Arc<Catalog>,
     pub(super) containers: Vec<Container>,
     pub(super) services: Vec<ServiceRecord>,
@@ -43,10 +50,12 @@ impl Cluster {
         let container = |HostEndpoint { host, endpoint }| {
             Some(Container { node: host.id.parse().ok()?, endpoint })
         };
+        let members = context.db.members().await?;
         Ok(Self {
             context: context.clone(),
             own: context.db.id(),
-            members: context.db.members().await?,
+            absences: hosts::absences(context, &members).await?,
+            members,
             catalog: context.networks.catalog(),
             containers: all.filter_map(container).collect(),
             services: context.services.all().iter().map(|(_, it)| it.record.clone()).collect(),
@@ -83,6 +92,14 @@ impl Cluster {
         self.member(node)
             .is_none_or(|it| matches!(it.state, MemberState::Failed | MemberState::Left))
             && self.context.count_survivors(node) == 0
+    }
+
+    /// Advice for a container that is not found, if a host runs without netnode and so can't announce its containers.
+    pub(super) fn missing_daemon_advice(&self) -> Option<String> {
+        let (name, _) = self.absences.values().find(|(_, it)| matches!(it, Absence::NoDaemon))?;
+        Some(format!(
+            "The container may be on host {name}, where netnode is not running. Run `{RESTART_COMMAND}` there."
+        ))
     }
 
     /// Returns the other live members.

@@ -13,10 +13,11 @@ use super::{
     remote::RemoteCheck,
 };
 use crate::{
-    cluster::{members::short_list, rpc, shutdowns},
+    cluster::{members::short_list, rpc},
     diagnose::{
         doctor::firewall::closed,
         probe::{self, ProbeResult},
+        survivors::hosts::{Absence, RESTART_COMMAND},
         uplink,
     },
 };
@@ -41,13 +42,18 @@ pub(super) async fn explain_host_down(
         return firewall::failure(check, &closed.dropper.name(), &own, &subject)
             .with_advice(format!("Run `netdbctl doctor --fix` on {own}."));
     }
-    let shut_down =
-        shutdowns::list(&cluster.context.db, &cluster.members).await.unwrap_or_default();
     let name = &container.endpoint.name;
     let step =
         |what: &str| Step::fail(check, "host-down", format!("{name} is on {host}, which {what}"));
-    if let Some(shutdown) = shut_down.get(&container.node) {
-        return step(&shutdown.describe()).with_advice("Start that host.");
+    match cluster.absences.get(&container.node) {
+        Some((_, Absence::ShutDown(it))) => {
+            return step(&it.describe()).with_advice("Start that host.");
+        }
+        Some(_) => {
+            return step("is switched on, but netnode is not running there")
+                .with_advice(format!("Run `{RESTART_COMMAND}` on that host."));
+        }
+        None => {}
     }
     let Some(address) = cluster.member(container.node).map(|it| it.member.addr) else {
         return step("is down").with_advice("Start that host.");

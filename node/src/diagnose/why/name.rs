@@ -443,7 +443,8 @@ async fn explain_unknown_name(cluster: &Cluster, source: &Source, name: &str) ->
     let down = (!down.is_empty()).then(|| {
         format!("The container may be on a host that is down: {}.", host_list(down.into_iter()))
     });
-    let hints: Vec<String> = down.into_iter().chain(similar).collect();
+    let hints: Vec<String> =
+        cluster.missing_daemon_advice().or(down).into_iter().chain(similar).collect();
     if hints.is_empty() {
         step.with_advice(
             "Run `netdbctl ps --all` and `netdbctl service ls` to list the available names.",

@@ -102,7 +102,7 @@ pub(super) async fn find(
             .with_hint(hint)
             .into());
     };
-    Ok(if cluster.is_down(found.node) {
+    Ok(if cluster.is_down(found.node) || cluster.absences.contains_key(&found.node) {
         Err(missing::explain_host_down(cluster, "source", found).await.into())
     } else if found.node == cluster.own {
         local_source(cluster, found)

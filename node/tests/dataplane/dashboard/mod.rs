@@ -421,5 +421,7 @@ fn the_dashboard_traffic_graph_flags_a_blocked_tunnel_but_not_a_cleanly_stopped_
         daemon.ask(daemon.client.doctor()).unwrap();
     }
     daemons[1].stop();
+    shows(&browser, &["netnode is not running on n1", "systemctl restart netnode"]);
+    lab.set_connected(1, false);
     shows(&browser, &["All is well", "shut down"]);
 }

@@ -2,12 +2,13 @@
 
 use netnode_api::{
     client::Client,
+    doctor::{Cause, Place},
     hosts::AllEndpoints,
     node::{Member, MemberState},
     traffic::HostLink,
 };
 
-use super::overview::{count_containers, from_all_hosts, local_links, percent};
+use super::overview::{best_effort, count_containers, from_all_hosts, local_links, percent};
 use crate::{
     Io,
     args::Format,
@@ -60,6 +61,13 @@ pub(in crate::commands) async fn members(
                 "Host {} was shut down at {minute} UTC on {date}.",
                 text::escaped(name)
             )?;
+        }
+    }
+    if live < members.len() && io.terminal.width.is_some() {
+        let all = best_effort(client.findings()).await.unwrap_or_default();
+        for it in all.iter().filter(|it| it.cause == Cause::Down && it.place == Some(Place::There))
+        {
+            writeln!(io.out, "{}.", text::escaped(&it.told()))?;
         }
     }
     if problems > 0 && io.terminal.width.is_some() {
