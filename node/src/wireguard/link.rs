@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use netnode_kernel::{LinkSetup, SentCounter, WireGuardLink};
+use netnode_kernel::{LinkSetup, SentCounter, WireGuardLink, request_receive_buffer};
 use netnode_plan::wireguard::{Addresses, Device, DeviceChange, Key, LINK, MESSAGE_PORT};
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::{net::UdpSocket, task::spawn_blocking};
@@ -150,12 +150,7 @@ fn bind(at: Ipv4Addr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
     socket.bind_device(Some(LINK.as_bytes()))?;
     socket.set_nonblocking(true)?;
-    // Ignore a failure to enlarge the receive buffer, because a smaller buffer only causes some retransmissions.
-    let _ = nix::sys::socket::setsockopt(
-        &socket,
-        nix::sys::socket::sockopt::RcvBufForce,
-        &RECEIVE_BUFFER_SIZE,
-    );
+    request_receive_buffer(&socket, RECEIVE_BUFFER_SIZE);
     socket.bind(&SocketAddr::from((at, MESSAGE_PORT)).into())?;
     UdpSocket::from_std(socket.into())
 }
