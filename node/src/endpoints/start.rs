@@ -216,7 +216,7 @@ impl Endpoints {
         let _ = self.networks.tables().latest().await;
         let _ = self.planning.send(Command::StartReconciling).await;
         if self.wait_for_peers(timings.alone_after).await.is_ok() {
-            let _ = self.planning.send(Command::FailRecoveredBackends).await;
+            let _ = self.planning.send(Command::PeersReached).await;
             let mut is_waiting = self.has_absent_hosts(&networks).await;
             sleep(timings.rows_complete_after).await;
             let _ = self.planning.send(Command::RowsComplete).await;

@@ -111,7 +111,9 @@ pub(crate) enum Command {
     Explain { services: Vec<ServiceId>, reply: oneshot::Sender<Vec<(ServiceId, Vec<Explained>)>> },
     /// Stops sending new connections to the backends that were recovered from the kernel and still have no row.
     FailRecoveredBackends,
-    /// Ends the connections to those backends, because no node is left that could announce them.
+    /// Reports that this node has the rows of another running node, or is the only member of the cluster.
+    PeersReached,
+    /// Ends the connections to all recovered backends, because no node is left that could announce them.
     ForgetRecoveredBackends,
     /// Returns the paths that are ready for tests.
     TestablePaths { reply: oneshot::Sender<BTreeSet<paths::Path>> },

@@ -1,7 +1,11 @@
 //! Recovers service backends from the packet filters and connections of sandboxes after a restart, so that remote
 //! backends stay in use until their rows arrive.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use netdb::Stopped;
 use netnode_kernel::{Kernel, Linux, bridge_tracking};
@@ -22,6 +26,8 @@ use super::store::QuarantinedAddress;
 /// Maximum number of sandboxes per network to search for backends. All sandboxes have the same backends,
 /// unless an attach was interrupted.
 const MAX_SANDBOXES_READ: usize = 3;
+/// The time after which no further sandbox's connections are read. Each takes milliseconds, and DNS queries wait.
+const CONNTRACK_TIME_LIMIT: Duration = Duration::from_secs(1);
 
 /// Creates a planner with the recovered backends, and returns whether the kernel still forwards ingress
 /// ports. Must run before the kernel is changed.
@@ -53,7 +59,12 @@ fn read_backends(
     quarantined: &[QuarantinedAddress],
 ) -> BTreeMap<NetworkId, Remembered> {
     let mut sandboxes: BTreeMap<NetworkId, Vec<&str>> = BTreeMap::new();
+    let (mut connections, start) = (BTreeMap::new(), Instant::now());
     for local in locals.values().filter(|local| !local.is_waiting()) {
+        if start.elapsed() < CONNTRACK_TIME_LIMIT {
+            let read = || kernel.translations(&Netns::of_sandbox(&local.netns)).unwrap_or_default();
+            connections.entry(local.netns.as_str()).or_insert_with(read);
+        }
         sandboxes.entry(local.network).or_default().push(&local.netns);
     }
     let mut all = BTreeMap::new();
@@ -67,9 +78,8 @@ fn read_backends(
             Some(firewall::slots(&found))
         });
         let slots = read.take(MAX_SANDBOXES_READ).find(|slots| !slots.is_empty());
-        let connected =
-            sandboxes.iter().filter_map(|it| kernel.translations(&Netns::of_sandbox(it)).ok());
-        all.insert(network, Remembered::new(slots.unwrap_or_default(), connected.flatten(), &own));
+        let connected = sandboxes.iter().filter_map(|it| connections.get(it)).flatten().copied();
+        all.insert(network, Remembered::new(slots.unwrap_or_default(), connected, &own));
     }
     all
 }

@@ -201,6 +201,10 @@ impl Planning {
                 self.planner.handle_alone();
                 self.replan();
             }
+            Command::PeersReached => {
+                self.planner.handle_first_rows();
+                self.replan();
+            }
             Command::ForgetRecoveredBackends => {
                 self.planner.handle_met();
                 self.replan();

@@ -16,8 +16,6 @@ pub struct Remembered {
     slots: BTreeMap<IpAddr, BTreeMap<IpAddr, usize>>,
     /// The remote backends whose rows have not arrived. The current state of all other backends is known.
     awaited: BTreeSet<IpAddr>,
-    /// Whether the backends' nodes are considered failed.
-    failed: bool,
 }
 
 impl Remembered {
@@ -37,12 +35,12 @@ impl Remembered {
             all.entry(vip).or_default().entry(to).or_default();
         }
         let remote = all.values().flat_map(BTreeMap::keys).filter(|to| !own.contains(to));
-        Self { awaited: remote.copied().collect(), slots: all, failed: false }
+        Self { awaited: remote.copied().collect(), slots: all }
     }
 
-    /// Whether there are no remote backends.
+    /// Whether nothing was recovered. Discarded backends count, because their services may not be rebalanced yet.
     pub fn is_empty(&self) -> bool {
-        self.awaited.is_empty()
+        self.slots.is_empty()
     }
 
     /// Discards a backend whose row has arrived, so that the removal of that row ends its connections.
@@ -50,9 +48,16 @@ impl Remembered {
         self.awaited.remove(&backend);
     }
 
+    /// Discards the backends that still get new connections.
+    pub(super) fn discard_serving(&mut self) {
+        for (backend, _) in self.slots.values().flatten().filter(|(_, count)| **count > 0) {
+            self.awaited.remove(backend);
+        }
+    }
+
     /// Treats the backends' nodes as failed, so that they get no new connections.
     pub(super) fn mark_failed(&mut self) {
-        self.failed = true;
+        self.slots.values_mut().flat_map(BTreeMap::values_mut).for_each(|count| *count = 0);
     }
 
     /// Adds to `weights` and `keeps` the backends of `vip` that were recovered from the kernel and whose rows have not
@@ -72,7 +77,7 @@ impl Remembered {
         });
         let unit = known.unwrap_or_else(|| usize::from(Backend::DEFAULT_WEIGHT));
         for (to, count) in slots.iter().filter(|(to, _)| self.awaited.contains(to)) {
-            let is_serving = !self.failed && *count > 0;
+            let is_serving = *count > 0;
             keeps.insert(*to, if is_serving { Kept::All } else { Kept::Connections });
             if is_serving && !is_local_only {
                 let weight = u16::try_from(count.saturating_mul(unit)).unwrap_or(u16::MAX);

@@ -206,6 +206,11 @@ impl Balances {
         self.change_remembered(Remembered::mark_failed);
     }
 
+    /// Discards the recovered backends, except for those that only have open connections.
+    pub fn forget_serving(&mut self) {
+        self.change_remembered(Remembered::discard_serving);
+    }
+
     /// Discards the recovered backends, so that only rows determine the backends.
     pub fn forget(&mut self) {
         self.change_remembered(|remembered| *remembered = Remembered::default());

@@ -242,6 +242,28 @@ proptest! {
 }
 
 #[test]
+fn a_recovered_backend_whose_address_was_reused_leaves_the_service() {
+    let (mut all, vip) = (balances(&[], false), service(1, false).1.vips[0]);
+    all.remember(NETWORK, Remembered::new([(vip, [10, 0, 0, 5].into())], [], &BTreeSet::new()));
+    let stranger = Some((&endpoint(5, None, 0), OwnerState::Alive));
+    all.put_endpoint(NETWORK, NodeId([2; 16]), EndpointId([5; 16]), stranger);
+    all.forget_serving();
+    assert!(served(&all).is_empty());
+}
+
+#[test]
+fn only_backends_that_were_out_of_service_keep_their_connections_once_rows_have_arrived() {
+    let (mut all, vip) = (balances(&[], false), service(1, false).1.vips[0]);
+    let [removed, absent] = [5, 6].map(|last| (vip, IpAddr::from([10, 0, 0, last])));
+    all.remember(NETWORK, Remembered::new([removed], [removed, absent], &BTreeSet::new()));
+    all.forget_serving();
+    assert_eq!(
+        [removed, absent].map(|(vip, to)| all.of(NETWORK).keeps(vip, to, true)),
+        [false, true]
+    );
+}
+
+#[test]
 fn remote_backends_keep_their_traffic_share_after_a_restart_unless_prefer_local_is_set() {
     let [vip, _] = service(1, false).1.vips[..] else { panic!("two addresses") };
     let slots = [1, 2, 2].map(|last| (vip, IpAddr::from([10, 0, 0, last])));

@@ -375,10 +375,17 @@ impl Planner {
         }
     }
 
-    /// Call this when the wait for other nodes after startup ends. The remote load balancer backends that were found in
-    /// the kernel at startup, and still have no row, are then treated as failed.
+    /// Call this if no other node responds after startup. The remote load balancer backends that were found in the
+    /// kernel at startup are then treated as failed.
     pub fn handle_alone(&mut self) {
         self.balances.fail_remembered();
+        self.stale = true;
+    }
+
+    /// Call this once another node's rows have arrived. A backend that was in service at startup and still has no row
+    /// has been removed. The other backends from the kernel may belong to an absent node, and keep their connections.
+    pub fn handle_first_rows(&mut self) {
+        self.balances.forget_serving();
         self.stale = true;
     }
 
