@@ -70,11 +70,12 @@ pub(super) async fn absent_hosts(inputs: &Inputs<'_>) -> Result<Vec<Finding>, St
                 );
             }
             Absence::NoDaemon if context.count_survivors(node) > 0 => {
-                " or not responding. Its containers still answer, but newly started containers can't reach them, and \
-                 no container can start there"
+                " or not responding. The host still answers, but newly started containers can't reach its containers, \
+                 and no container can start there"
             }
             Absence::NoDaemon => {
-                ": a machine answers at that host's address, but netnode's port is closed"
+                ": a machine answers at that host's address, but netnode's port is closed. If the host is switched \
+                 off, another machine has taken its address"
             }
         };
         let what = format!("netnode on host {name} is not running{evidence}");

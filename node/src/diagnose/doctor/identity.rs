@@ -95,8 +95,14 @@ pub(super) async fn duplicate_identities(inputs: &Inputs<'_>) -> Result<Vec<Find
 
 /// Reports the advertised addresses that this host can't use.
 pub(super) fn unusable_addresses(inputs: &Inputs<'_>) -> impl Iterator<Item = Finding> {
-    let mismatch = uplink::check_ip_versions(inputs.info.node.member.addr, &inputs.members);
-    let mismatch = mismatch.map(|it| fault(Cause::Address, format!("{}. {}", it.what, it.advice)));
+    let (own, members) = (inputs.info.node.member.addr, &inputs.members);
+    // A host that is off may return with another address, so it only causes a note.
+    let alive = members.iter().filter(|it| it.state == MemberState::Alive);
+    let is_fault = uplink::check_ip_versions(own, alive).is_some();
+    let mismatch = uplink::check_ip_versions(own, members).map(|it| Finding {
+        is_fault,
+        ..fault(Cause::Address, format!("{}. {}", it.what, it.advice))
+    });
     local_addresses(inputs).into_iter().chain(mismatch)
 }
 

@@ -49,8 +49,9 @@ pub(super) async fn explain_host_down(
         Some((_, Absence::ShutDown(it))) => {
             return step(&it.describe()).with_advice("Start that host.");
         }
-        Some(_) => {
-            return step("is switched on, but netnode is not running there")
+        Some((_, absence)) => {
+            let is = if matches!(absence, Absence::NoDaemon) { "is" } else { "may be" };
+            return step(&format!("{is} switched on, but netnode is not running there"))
                 .with_advice(format!("Run `{RESTART_COMMAND}` on that host."));
         }
         None => {}
