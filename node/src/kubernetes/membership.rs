@@ -100,8 +100,11 @@ impl<'a> Membership<'a> {
                  `netdbctl leave --yes` in its netnode pod, and uncordon it"
             )
         });
-        if fault != recorded {
-            write_fault(&self.fault_file(), fault.as_deref())?;
+        // A full disk must not hide the directory from the checks that decide this pod's readiness.
+        if fault != recorded
+            && let Err(failure) = write_fault(&self.fault_file(), fault.as_deref())
+        {
+            tracing::warn!("{}", failure.message);
         }
         Ok(directory)
     }

@@ -183,11 +183,12 @@ impl Pod<'_> {
         let deadline = Instant::now() + ORIGIN_TIMEOUT;
         while self.origin.needs_check() && Instant::now() < deadline {
             let check = async {
+                let is_foreign = self.origin.is_foreign(cluster.as_deref()).await?;
                 // Record a former netnode cluster now, because the kubelet starts pods as soon as the daemon runs.
-                if let Some(cluster) = &cluster {
+                if let Some(cluster) = cluster.as_ref().filter(|_| !is_foreign) {
                     self.membership.compare(cluster).await?;
                 }
-                self.origin.is_foreign(cluster.as_deref()).await
+                Ok(is_foreign)
             };
             match check.await {
                 Ok(is_foreign) => return is_foreign,
