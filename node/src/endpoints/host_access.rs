@@ -20,6 +20,7 @@ use netnode_plan::{
     records::{Driver, INGRESS, LinkName, NetworkId, address_in, host_endpoint_name},
     tables::{catalog::Listed, host_nets::HostNets},
 };
+use nix::net::if_::if_nametoindex;
 use tokio::{sync::watch, time::sleep};
 
 use super::{AttachError, AttachRequest, Endpoints};
@@ -124,7 +125,8 @@ impl Endpoints {
             if !needs_endpoint(listed) || others.iter().any(|it| it.local.network == id) {
                 continue;
             }
-            let is_attached = own.iter().any(|it| it.local.network == id);
+            // Ask the kernel, because the interface and its route outlast a lost endpoints file.
+            let is_attached = if_nametoindex(interface_name(id).as_str()).is_ok();
             let mut subnets = listed.record.subnets.iter().map(|it| it.prefix);
             let overlap = subnets.find_map(|subnet| {
                 let rival = nets.rival_of(subnet, is_attached)?;
@@ -159,7 +161,7 @@ impl Endpoints {
     async fn attach_host(&self, id: NetworkId, listed: &Listed) -> Result<(), AttachError> {
         let name = Name::new(&host_endpoint_name(self.db.id()))?;
         let mut request = AttachRequest::new(id.to_string(), name, HOST.into());
-        request.interface = Some(LinkName::new(&format!("{HOST_ACCESS_PREFIX}{}", id.short()))?);
+        request.interface = Some(LinkName::new(&interface_name(id))?);
         let [seed, ..] = self.db.id().0;
         for attempt in 0..PREFERRED_ATTEMPTS {
             let offset = seed.wrapping_add(attempt) % PREFERRED_ADDRESSES;
@@ -174,6 +176,10 @@ impl Endpoints {
         }
         Box::pin(self.attach_to((id, listed.clone()), request)).await.map(drop)
     }
+}
+
+fn interface_name(network: NetworkId) -> String {
+    format!("{HOST_ACCESS_PREFIX}{}", network.short())
 }
 
 /// Whether `host_access` applies to a network: it must be an overlay for users' containers that the host can't reach

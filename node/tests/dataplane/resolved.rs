@@ -1,4 +1,4 @@
-//! Tests the names of `host_access` with a stand-in for systemd-resolved.
+//! Tests `host_access` and its names, with a stand-in for systemd-resolved.
 
 use std::{
     env, fs,
@@ -65,4 +65,23 @@ fn resolved_is_configured_only_while_it_runs_and_reaches_netnode_through_the_int
     assert_eq!(response[6..8], [0, 1], "the response has one answer");
     connect(host, &link, Type::STREAM);
     assert!(advises("although systemd-resolved is running"));
+}
+
+#[test]
+fn host_access_returns_after_the_endpoints_file_is_lost() {
+    let Some(lab) = Lab::new("host_access_returns_after_the_endpoints_file_is_lost", 1) else {
+        return;
+    };
+    let mut daemon = cluster(&lab, 1).remove(0);
+    daemon.stop();
+    daemon.add_flags(&["--host-access", "*"]);
+    for _ in 0..2 {
+        daemon.start();
+        until("the host is attached", || {
+            let all = daemon.ask(daemon.client.endpoints()).unwrap();
+            all.iter().any(|it| it.state == netnode_api::endpoints::EndpointState::Ready)
+        });
+        daemon.stop();
+        fs::remove_file(daemon.state_dir().join("endpoints.json")).unwrap();
+    }
 }
