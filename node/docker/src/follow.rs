@@ -34,10 +34,12 @@ const MAX_ROUNDS: usize = 8;
 /// Keeps Docker's networks in sync with the cluster's. Never returns.
 pub(crate) async fn follow_networks(env: &Env, registry: &Registry) {
     let reconcile = async {
-        let mut has_reattached = false;
+        let (mut has_reattached, mut interval) = (false, RECONCILE_INTERVAL);
+        let mut backoff = RETRY_DELAY;
         loop {
             // Ignore the timeout error, because reconciliation also runs periodically when no change is signalled.
-            let _ = timeout(RECONCILE_INTERVAL, env.networks_changed.notified()).await;
+            let _ = timeout(interval, env.networks_changed.notified()).await;
+            interval = RECONCILE_INTERVAL;
             // Reattach containers in this task, so that a reconciliation can't remove a network while its containers
             // are disconnected.
             reattach::resume(env).await;
@@ -46,9 +48,16 @@ pub(crate) async fn follow_networks(env: &Env, registry: &Registry) {
             env.notes
                 .record_attempt("switch to the older of two networks with one name", merged.err());
             if !has_reattached {
-                has_reattached = reattach::reattach_lost(env, registry).await.unwrap_or(false);
-                if has_reattached {
-                    env.networks_changed.notify_one();
+                let reattached = reattach::reattach_lost(env, registry).await;
+                has_reattached = matches!(reattached, Ok(true));
+                // If Docker is down, the event loop wakes this task after it has reconnected.
+                if !matches!(reattached, Err(CallError::Engine(EngineError::Unreachable { .. }))) {
+                    interval = backoff;
+                    backoff = if has_reattached {
+                        RETRY_DELAY
+                    } else {
+                        RECONCILE_INTERVAL.min(backoff * 2)
+                    };
                 }
             }
             let failed = match reconcile_networks(env, registry).await {
