@@ -140,3 +140,36 @@ async fn leaving_the_cluster_removes_unused_docker_networks_and_lists_attached_c
         .unwrap();
     assert_eq!(left.trim(), "used");
 }
+
+#[tokio::test]
+async fn containers_on_a_network_that_was_removed_during_a_partition_are_reported_with_a_remedy() {
+    let test =
+        "containers_on_a_network_that_was_removed_during_a_partition_are_reported_with_a_remedy";
+    let Some(mut engines) = Engines::start(test, 2).await.unwrap() else { return };
+    use_fast_detection(&mut engines).await;
+    let (b, nodes) = (&engines.machines[1], &engines.cluster.nodes);
+    b.docker(&[&CREATE[..], &["null", "own"]].concat()).await.unwrap();
+    b.container("app", &["--network=own", "--stop-timeout=0"], &[]).await.unwrap();
+    let on_a = async |words: &[&str]| nodes[0].netdbctl(words).await?.succeeded();
+    until("the other host has the network", async || on_a(&["network", "inspect", "own"]).await)
+        .await
+        .unwrap();
+    cut_off(b, nodes).await;
+    on_a(&["network", "rm", "--force", "own"]).await.unwrap();
+    b.shell("ip link set eth0 up").await.unwrap();
+    let commands = async || {
+        let findings = nodes[1].client().findings().await.unwrap();
+        findings.into_iter().filter_map(|it| it.command).collect::<Vec<_>>()
+    };
+    let remedy = "docker restart app".to_owned();
+    until("doctor suggests a restart", async || {
+        ensure!(commands().await.contains(&remedy));
+        Ok(())
+    })
+    .await
+    .unwrap();
+    b.docker(&["restart", "app"]).await.unwrap();
+    b.container("db", &["--network=own"], &[]).await.unwrap();
+    crate::docker::wait_ping(b, "app", "db").await;
+    assert!(!commands().await.contains(&remedy));
+}

@@ -46,7 +46,7 @@ const CHECKS: &[Check] = &[
     Check(Passive, StatusOnly, |it| now(endpoints::conflicts(it.context))),
     Check(Passive, Host, |it| later(routing::examine(&it.context.endpoints).map(Ok))),
     Check(Passive, Host, |it| now(kernel::rejected_rules(&it.context.endpoints))),
-    Check(Passive, Host, |it| now(networks::check_removed_networks(&it.context.endpoints))),
+    Check(Passive, Host, |it| later(networks::check_removed_networks(it.context).map(Ok))),
     Check(Passive, Node, |it| now(networks::address_conflicts(&it.context.endpoints))),
     Check(Passive, Node, |it| later(roster::check_minority(it))),
     Check(Passive, Node, |it| later(identity::copied_hosts(it))),

@@ -2,13 +2,13 @@
 //! writes.
 
 use netdb::{NetDb, NetworkInfo, Stopped};
-use netnode_api::doctor::{Cause, Finding};
+use netnode_api::doctor::{Cause, Finding, Place};
 use netnode_plan::{
     records::{Feature, INGRESS},
     tables::catalog::{Catalog, Claim, Scope},
 };
 
-use super::{fault, network_fault, warning};
+use super::{fault, network_fault, warning, with_command};
 use crate::{
     cluster::{compat, members::short_list},
     diagnose::Context,
@@ -16,17 +16,36 @@ use crate::{
 };
 
 /// Returns a fault for each removed network that still has local endpoints.
-pub(super) fn check_removed_networks(endpoints: &Endpoints) -> Vec<Finding> {
+pub(super) async fn check_removed_networks(context: &Context) -> Vec<Finding> {
+    let (removed, mut containers) = (context.endpoints.on_removed_networks(), Vec::new());
+    if let Some(docker) = context.docker.as_ref().filter(|_| !removed.is_empty()) {
+        let (catalog, all) = (context.networks.catalog(), context.endpoints.list());
+        let cut_off = all.iter().filter(|it| catalog.get(it.local.network).is_none());
+        let keys: Vec<_> = cut_off.filter_map(|it| it.local.key.as_ref()).collect();
+        containers = netnode_docker::running_containers(docker).await;
+        containers.retain(|it| it.endpoints.values().any(|key| keys.contains(&key)));
+    }
+    let containers: Vec<_> = containers.into_iter().map(|it| it.name).collect();
     let finding = |(network, names): (String, Vec<String>)| {
         let names = short_list(names.into_iter());
         let what = format!(
             "this host still has endpoints ({names}) on network {network}, which was removed from the cluster, so \
-             they have no connectivity on that network. Recreate the network, then restart the containers or \
-             reattach the endpoints"
+             they have no connectivity on that network"
         );
-        network_fault(Cause::Network, network, what)
+        let fault = |advice| network_fault(Cause::Network, network, format!("{what}. {advice}"));
+        if containers.is_empty() {
+            return fault(
+                "Recreate the network, then restart the containers or reattach the endpoints",
+            );
+        }
+        let command = format!("docker restart {}", containers.join(" "));
+        with_command(
+            fault("Restarting a Docker container recreates its networks"),
+            Place::Here,
+            command,
+        )
     };
-    endpoints.on_removed_networks().into_iter().map(finding).collect()
+    removed.into_iter().map(finding).collect()
 }
 
 /// Returns a fault for each duplicate VNI or subnet. A duplicate network name is a fault if this host uses the newer
