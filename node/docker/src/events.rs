@@ -19,6 +19,7 @@ use crate::{
     engine::{Actor, EngineError, Event, Events},
     env::Env,
     error::{CallError, Result, if_found, ignore_not_found},
+    failed_restarts,
     health::STOP_TIMEOUT,
     keys::{KEY, RESERVATION_PREFIX, endpoint_key},
     names, panics,
@@ -63,6 +64,7 @@ impl Plugin {
                     tokio::select! {
                         () = self.clone().follow_events(events) => {}
                         () = follow_services(&self.env, &self.policies, &self.publisher) => {}
+                        never = failed_restarts::log(&self.env) => match never {},
                     }
                     self.env.inventory.set_connected(false);
                     self.env.listing.clear();

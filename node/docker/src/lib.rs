@@ -29,7 +29,7 @@
 //! | `review`, `usage` | tracking which hosts use a service, and removing unused services |
 //! | `inventory` | container data for netnode's DNS server and port publishing |
 //! | `discovery` | the contents of the read-only Docker API that shows the containers of all hosts |
-//! | `notes`, `deploy_labels`, `differences`, `lookup` | diagnostics |
+//! | `notes`, `deploy_labels`, `differences`, `failed_restarts`, `lookup` | diagnostics |
 //! | `error`, `retry`, `panics` | handling failures |
 //!
 //! The plugin is a client of the control API and does not depend on the daemon's internals. netnode runs it
@@ -52,6 +52,7 @@ mod engine;
 mod env;
 mod error;
 mod events;
+mod failed_restarts;
 mod follow;
 mod gateway;
 mod hand_over;
@@ -106,6 +107,7 @@ pub use engine::DnsSettings;
 use env::Env;
 use error::Result;
 pub use events::FORGOTTEN_AFTER;
+pub use failed_restarts::failed_restarts;
 use hand_over::HandOvers;
 pub use inventory::{DockerPort, Index, Inventory, Resolution, Resolver};
 pub use keys::KEY;

@@ -138,6 +138,10 @@ impl ContainerSummary {
         self.state == "created"
     }
 
+    pub(crate) fn has_exited(&self) -> bool {
+        self.state == "exited"
+    }
+
     pub(crate) fn is_paused(&self) -> bool {
         self.state == "paused"
     }
@@ -153,6 +157,20 @@ pub(crate) struct HostConfig {
     /// The ports that Docker publishes, by `PORT/PROTOCOL` of the container.
     #[serde(deserialize_with = "or_default")]
     pub(crate) port_bindings: BTreeMap<String, Option<Vec<PortBinding>>>,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) restart_policy: RestartPolicy,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct RestartPolicy {
+    name: String,
+}
+
+impl RestartPolicy {
+    pub(crate) fn is_enabled(&self) -> bool {
+        !matches!(self.name.as_str(), "" | "no")
+    }
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -189,6 +207,8 @@ pub(crate) struct ContainerState {
     pub(crate) pid: u32,
     /// The time of the container's latest start, as an RFC 3339 timestamp.
     pub(crate) started_at: String,
+    /// The reason why the latest start failed, or an empty string.
+    pub(crate) error: String,
     pub(crate) health: Option<Health>,
 }
 

@@ -64,6 +64,7 @@ const CHECKS: &[Check] = &[
     Check(Passive, Containers, |it| later(devices::examine(it).map(Ok))),
     Check(Passive, Containers, |it| later(it.endpoint_findings().map(Ok))),
     Check(Passive, Containers, |it| later(docker::findings(it).map(Ok))),
+    Check(Passive, Containers, |it| later(docker::failed_restarts(it.context).map(Ok))),
     Check(Passive, Containers, |it| later(discovery::examine(it))),
     Check(Passive, Containers, |it| now(host_access::obstacles(it.context))),
     Check(Slow, Containers, |it| later(host_access::check_names(it.context).map(Ok))),

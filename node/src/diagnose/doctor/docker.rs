@@ -87,6 +87,11 @@ pub(super) async fn findings(inputs: &Inputs<'_>) -> Vec<Finding> {
         .collect()
 }
 
+/// Reports the containers that netnode has kept from restarting.
+pub(super) async fn failed_restarts(context: &Context) -> Option<Finding> {
+    netnode_docker::failed_restarts(context.docker.as_ref()?).await
+}
+
 /// Reports running containers that have lost their endpoint on a netnode network. Also reports containers that shared
 /// the network namespace of a netnode container, and were left behind when that container restarted.
 pub(super) async fn stranded_containers(context: &Context) -> Vec<Finding> {
