@@ -11,7 +11,7 @@ use crate::{
     engine::{Engine, EngineNetwork},
     networks::{self, NETWORK_OPTION, cluster_name},
     policy_labels::ignored_network_labels,
-    state::{State, StoredState},
+    state::StoredState,
 };
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,7 +41,7 @@ pub async fn check_networks(
     let engine = Engine::new(&config.engine);
     let listed = timeout(LIST_TIMEOUT, engine.networks()).await;
     let all = listed.map_err(|_| "Docker did not respond")?.map_err(|error| error.to_string())?;
-    let (driver, stored) = (config.driver(), State::load(&config.state).snapshot());
+    let (driver, stored) = (config.driver(), StoredState::read(&config.state).unwrap_or_default());
     let ours = all.iter().filter(|in_docker| in_docker.driver == driver);
     let ignored = ours
         .clone()

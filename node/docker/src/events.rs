@@ -102,7 +102,7 @@ impl Plugin {
                     }
                     outdated.set(self.starting.outdated_weights(&self.env));
                 }
-                _ = to_list.tick() => drop(work.spawn(resync_all(self.env.clone()))),
+                _ = to_list.tick() => drop(work.spawn(resync_all(self.clone()))),
                 _ = to_clean.tick() => drop(work.spawn(remove_orphans(self.env.clone()))),
                 event = events.next(), if queue.has_room() => match event {
                     Ok(event) => {
@@ -208,7 +208,10 @@ async fn missed_signals(env: Arc<Env>) -> TaskResult {
 
 /// Requests a sync of all containers, because Docker events may have been missed, or a DNS name that a container
 /// couldn't get may have become free.
-async fn resync_all(env: Arc<Env>) -> TaskResult {
+async fn resync_all(plugin: Arc<Plugin>) -> TaskResult {
+    let env = &plugin.env;
+    let restored = plugin.registry.restore_lost(env).await;
+    env.notes.record_attempt("restore its records of Docker's networks", restored.err());
     let log = |error| tracing::debug!(%error, "failed to list Docker's containers");
     let list = || async { env.engine.containers().await.map_err(log) };
     let all = retry::until_ok(RECONNECT_DELAY, list).await;

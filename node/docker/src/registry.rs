@@ -20,7 +20,8 @@ use tokio::sync::Mutex;
 use crate::{
     engine::Spec,
     env::Env,
-    error::{Result, ignore_not_found},
+    error::{Result, if_found, ignore_not_found},
+    keys::endpoint_key,
     networks::{
         MANAGED_LABEL, PROVISIONAL_PREFIX, cluster_name, create_request, definition,
         find_by_subnet, is_unspecified_pool, network_option,
@@ -130,6 +131,27 @@ impl Registry {
             all.networks.insert(id.to_owned(), known)
         })?;
         Ok(network.id)
+    }
+
+    /// Registers the Docker networks that have endpoints in netnode, but were lost with the state file. At the next
+    /// boot, Docker starts their containers before its API could describe the networks.
+    pub(crate) async fn restore_lost(&self, env: &Env) -> Result<()> {
+        let all = env.engine.networks().await?;
+        for lost in
+            all.iter().filter(|it| it.driver == env.driver && env.state.network(&it.id).is_none())
+        {
+            env.local_node().await?;
+            let found = if_found(env.engine.network(&lost.id).await)?.unwrap_or_default();
+            for attached in found.containers.values() {
+                if if_found(env.node.endpoint(&endpoint_key(&attached.endpoint_id)).await)?
+                    .is_some()
+                {
+                    self.register(env, &lost.id).await?;
+                    env.containers_changed.notify_one();
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Registers a Docker network whose cluster network has been removed.

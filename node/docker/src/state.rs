@@ -77,6 +77,15 @@ pub(crate) struct StoredNetwork {
 }
 
 impl StoredState {
+    /// Reads the state file without changing it.
+    pub(crate) fn read(path: &Path) -> io::Result<Self> {
+        match fs::read(path) {
+            Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Records the Docker installation and node that this state belongs to.
     ///
     /// If the installation has changed, as after a restore on a new machine, its missing networks are forgotten instead
@@ -120,17 +129,13 @@ impl State {
     /// Loads the saved state. An unreadable file counts as empty, because the Engine API can restore most of
     /// it.
     pub(crate) fn load(path: &Path) -> Self {
-        let read = match fs::read(path) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::from),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(StoredState::default()),
-            Err(error) => Err(error),
-        };
+        let read = StoredState::read(path);
         let loss = read.as_ref().err().map(|error| {
             // Move the unreadable file aside, because the next change would overwrite it.
             let path = files::set_aside(path).unwrap_or(path.to_owned());
             Note::warning(format!(
-                "netnode failed to load {}: {error}. Restart the Docker containers on netnode networks, and then \
-                 netnode, to restore their names and labels",
+                "netnode failed to load {}: {error}, and restores its contents from Docker. Check the disk with \
+                 `dmesg`, then delete the damaged file",
                 path.display()
             ))
         });

@@ -185,9 +185,9 @@ async fn short_lived_containers_leak_no_network_interfaces_or_state() {
 async fn a_damaged_plugin_state_is_reported_and_detaches_no_container() {
     let test = "a_damaged_plugin_state_is_reported_and_detaches_no_container";
     let Some(mut engines) = Engines::start(test, 1).await.unwrap() else { return };
-    let (node, machine) = (&mut engines.cluster.nodes[0], &engines.machines[0]);
+    let (node, machine) = (&mut engines.cluster.nodes[0], &mut engines.machines[0]);
     machine.docker(&[&CREATE[..], &["null", "web"]].concat()).await.unwrap();
-    machine.container("kept", &["--network=web"], &[]).await.unwrap();
+    machine.container("kept", &["--network=web", "--restart=always"], &[]).await.unwrap();
     wait_endpoints(node, &["kept"]).await;
     // Add an endpoint that has no container. Its removal later proves that netnode has searched for orphaned endpoints.
     let orphan = AttachEndpoint {
@@ -207,6 +207,10 @@ async fn a_damaged_plugin_state_is_reported_and_detaches_no_container() {
     machine.shell("mv /run/hidden.sock /run/docker.sock").await.unwrap();
     wait_finding(node, "docker.json").await;
     wait_endpoints(node, &["kept"]).await;
+    // A starting engine can't describe its networks, so netnode must have restored its own record by now.
+    machine.end("dockerd", Signal::SIGKILL).await.unwrap();
+    machine.start_docker(&[]).await.unwrap();
+    wait_ping(machine, "kept", "kept").await;
 }
 
 #[tokio::test]
