@@ -81,7 +81,9 @@ impl Env {
             let deadline = Instant::now() + STARTUP_TIMEOUT;
             loop {
                 match self.node.status().await {
-                    Err(ClientError::Unreachable { .. }) if Instant::now() < deadline => {
+                    Err(ClientError::Unreachable { .. } | ClientError::Broken(_))
+                        if Instant::now() < deadline =>
+                    {
                         sleep(STARTUP_RETRY_DELAY).await;
                     }
                     Err(error) => return Err(error),

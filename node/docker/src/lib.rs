@@ -185,6 +185,9 @@ pub async fn run(config: Config) -> Infallible {
     let answer = move |method: String, body: Bytes| {
         let (plugin, mut ended) = (shared.clone(), ended.clone());
         async move {
+            if let Some(answer) = static_response(&method) {
+                return Ok(answer);
+            }
             tokio::select! {
                 biased;
                 _ = ended.changed() => Err("netnode's plugin stopped; try again".to_owned()),
@@ -192,8 +195,14 @@ pub async fn run(config: Config) -> Infallible {
             }
         }
     };
+    let serve = async {
+        // Leave Docker waiting until the daemon has started. If a failed start ended the plugin in the middle of
+        // Docker's handshake, Docker would be unable to use the driver until its own next restart.
+        let _ = plugin.env.local_node().await;
+        socket.serve(answer, config.notes.clone()).await
+    };
     tokio::join!(
-        socket.serve(answer, config.notes.clone()),
+        serve,
         follow::follow_networks(&plugin.env, &plugin.registry),
         plugin.clone().follow_containers(),
         config.inventory.save_on_change(&descriptions)
@@ -264,9 +273,6 @@ impl Plugin {
     }
 
     async fn handle_request(&self, method: &str, body: &[u8]) -> Result<Value, String> {
-        if let Some(answer) = static_response(method) {
-            return Ok(answer);
-        }
         tracing::debug!(method, body = %String::from_utf8_lossy(body), "received a request from Docker");
         self.dispatch(method, body).await.map_err(|error| {
             tracing::warn!(method, %error, "rejected a request from Docker");

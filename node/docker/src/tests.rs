@@ -44,6 +44,7 @@ async fn a_panic_in_the_service_reconciliation_loop_stops_the_plugin_which_resta
     assert!(!config.plugin.exists());
 
     engine.abort();
+    serve(&config.node, node_response);
     config.notes.set("docker:e1", "c1", vec![Note::fault("from the first run")]);
     tokio::spawn(run(config.clone()));
     assert!(call(&config, "Plugin.Activate", &Value::Null).await.contains("NetworkDriver"));
@@ -56,16 +57,30 @@ async fn in_flight_requests_are_cancelled_when_the_plugin_stops() {
     let (_folder, config) = host();
     let node = UnixListener::bind(&config.node).unwrap();
     let running = tokio::spawn(run(config.clone()));
-    let _request =
-        send(&config, "NetworkDriver.DeleteNetwork", &json!({ "NetworkID": "d1" })).await;
+    let endpoint = json!({ "NetworkID": "d1", "EndpointID": "e1" });
+    let _request = send(&config, "NetworkDriver.DeleteEndpoint", &endpoint).await;
     let mut stalled = loop {
-        let (path, stream) = accept(&node).await;
-        if path == paths::STATUS {
+        let (path, mut stream) = accept(&node).await;
+        if path.ends_with("e1") {
             break stream;
         }
+        send_response(&mut stream, node_response(&path)).await;
     };
     running.abort();
     timeout(DEADLINE, stalled.read_to_end(&mut Vec::new())).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn dockers_handshake_gets_no_response_from_a_daemon_that_fails_to_start() {
+    let (_folder, config) = host();
+    let node = UnixListener::bind(&config.node).unwrap();
+    let running = tokio::spawn(run(config.clone()));
+    let mut request = send(&config, "Plugin.Activate", &Value::Null).await;
+    for _ in 0..3 {
+        while timeout(DEADLINE, accept(&node)).await.unwrap().0 != paths::STATUS {}
+    }
+    running.abort();
+    assert_eq!(request.read(&mut [0]).await.unwrap_or(0), 0);
 }
 
 /// Builds a plugin configuration whose state has the network `d1`, and whose `check_rules` callback always panics.
@@ -124,15 +139,19 @@ fn serve(socket: &Path, respond: fn(&str) -> Option<Value>) -> JoinHandle<()> {
         let mut open = Vec::new();
         loop {
             let (path, mut stream) = accept(&listener).await;
-            let rest = match respond(&path).map(|body| body.to_string()) {
-                Some(body) => format!("Content-Length: {}\r\n\r\n{body}", body.len()),
-                None => "Transfer-Encoding: chunked\r\n\r\n".to_owned(),
-            };
-            // The plugin may have abandoned the request.
-            let _ = stream.write_all(format!("HTTP/1.1 200 OK\r\n{rest}").as_bytes()).await;
+            send_response(&mut stream, respond(&path)).await;
             open.push(stream);
         }
     })
+}
+
+async fn send_response(stream: &mut BufReader<UnixStream>, body: Option<Value>) {
+    let rest = match body.map(|body| body.to_string()) {
+        Some(body) => format!("Content-Length: {}\r\n\r\n{body}", body.len()),
+        None => "Transfer-Encoding: chunked\r\n\r\n".to_owned(),
+    };
+    // The plugin may have abandoned the request.
+    let _ = stream.write_all(format!("HTTP/1.1 200 OK\r\n{rest}").as_bytes()).await;
 }
 
 /// Returns the path and the connection of the next request.
