@@ -5,7 +5,7 @@
 //! | Module | Purpose |
 //! | --- | --- |
 //! | [`settings`] | loading and validating settings |
-//! | `runtime` | task supervision, the watchdog, systemd, state files and failed operations |
+//! | `runtime` | task supervision, the watchdog, systemd, state and configuration files, and failed operations |
 //! | `cluster` | requests to other hosts, cluster-wide locks, and compatibility with other releases |
 //! | `ipam` | allocating addresses, subnets and VNIs |
 //! | `networks` | networks, their gossip scopes, and decoded snapshots of the replicated tables |
@@ -68,7 +68,8 @@ use cli::{
 };
 use daemon::{logging, setup};
 use observe::metrics;
-use runtime::{systemd, tasks};
+use runtime::{config_file::ConfigFile, dns_sockets, systemd, tasks};
+use settings::Sources;
 
 /// The names under which earlier releases exported these modules.
 pub use {dataplane as drivers, netnode_kernel as kernel};
@@ -169,71 +170,81 @@ pub fn main_with_version(
 
 fn run(command_line: CommandLine) -> Result<(), Failure> {
     let CommandLine { action, sources } = command_line;
-    let resolved = match sources.resolve() {
-        Err(error) if action == Action::Run => {
-            let socket = sources.raw_value("socket").unwrap_or_else(|| DEFAULT_SOCKET.to_owned());
-            save_start_failure(socket.as_ref(), &Failure::new(&error));
-            let plugin = sources.raw_value("docker_plugin").filter(|path| !path.is_empty());
-            let Some(plugin) = plugin.filter(|_| systemd::is_managed()) else {
-                return Err(error.into());
-            };
-            logging::start(&settings::Settings::of_profile(settings::Profile::default()));
-            return block_on(daemon::serve_error_to_docker(plugin.as_ref(), &error));
-        }
-        resolved => resolved?,
-    };
     forbid_core_dumps();
+    let resolved = || sources.resolve();
     let out = &mut io::stdout().lock();
     match action {
-        Action::ConfigCheck => {
-            let group = resolved.settings.socket_group.as_deref();
-            let found = group.map_or(Ok(()), control::check_group);
-            found.map_err(|error| resolved.error_for("socket_group", error))?;
-            setup::config_check(&resolved, out)
-        }
-        Action::ConfigShow { json } => setup::config_show(&resolved, json, out),
+        Action::Run => run_daemon(&sources),
+        Action::ConfigCheck => setup::config_check(&sources.resolve_on_host()?, out),
+        Action::ConfigShow { json } => setup::config_show(&resolved()?, json, out),
         Action::ConfigTemplate => generated::config(out),
         Action::ConfigManual => Ok(write!(out, "{}", generated::manual())?),
-        Action::Cleanup => block_on(daemon::clean_up(&resolved.settings)),
+        Action::Cleanup => block_on(daemon::clean_up(&resolved()?.settings)),
         Action::Metrics => Ok(out.write_all(metrics::page().as_bytes())?),
         Action::Openapi => Ok(out.write_all(control::openapi().as_bytes())?),
         Action::Completions(shell) => generated::completions(shell, out),
         Action::Man(dir) => generated::man(&dir, out),
         Action::Init { protocol, wireguard } => {
-            block_on(setup::init(&resolved, protocol, wireguard, out))
+            block_on(setup::init(&resolved()?, protocol, wireguard, out))
         }
         Action::Join { token, peers, replaces } => {
-            block_on(setup::join(&resolved, &token, &peers, replaces.as_deref(), out))
+            block_on(setup::join(&resolved()?, &token, &peers, replaces.as_deref(), out))
         }
         Action::Kubernetes(options) if options.check => kubernetes::check(&options.root),
         Action::Kubernetes(options) if options.check_daemon => {
-            block_on(kubernetes::check_daemon(&resolved))
+            block_on(kubernetes::check_daemon(&resolved()?))
         }
         Action::Kubernetes(options) => {
+            let resolved = resolved()?;
             logging::start(&resolved.settings);
             block_on(kubernetes::run(&options, &sources, &resolved))
         }
-        Action::Run => {
-            let logging = logging::start(&resolved.settings);
-            let docker = docker_plugin(&resolved.settings);
-            block_on(async {
-                // The plugin starts first and stops last, because Docker starts no containers while it is
-                // missing.
-                let plugin = docker.clone().map(|config| {
-                    tasks::stateless("the Docker plugin", &config, netnode_docker::run)
-                });
-                let socket = resolved.settings.socket.clone();
-                let ran = Box::pin(daemon::run(sources, resolved, logging, docker)).await;
-                let ran = ran.inspect_err(|failure| save_start_failure(&socket, failure));
-                if let Some(plugin) = plugin {
-                    plugin.abort();
-                    // Wait until the plugin has removed its socket.
-                    let _ = plugin.await;
-                }
-                ran
-            })
-        }
     }
+}
+
+fn run_daemon(sources: &Sources) -> Result<(), Failure> {
+    dns_sockets::begin_start();
+    let (file, resolved) = match ConfigFile::open(sources) {
+        Ok(opened) => opened,
+        Err(error) => return reject_settings(sources, error),
+    };
+    let logging = logging::start(&resolved.settings);
+    let docker = docker_plugin(&resolved.settings);
+    block_on(async {
+        // The plugin starts first and stops last, because Docker starts no containers while it is missing.
+        let plugin = docker
+            .clone()
+            .map(|config| tasks::stateless("the Docker plugin", &config, netnode_docker::run));
+        let socket = resolved.settings.socket.clone();
+        let ran = Box::pin(daemon::run(file.clone(), resolved, logging, docker)).await;
+        dns_sockets::close_inherited();
+        let ran = ran.map_err(|failure| match file.fault() {
+            Some(fault) => {
+                Failure { message: format!("{}\nIn addition, {fault}", failure.message), ..failure }
+            }
+            None => failure,
+        });
+        let ran = ran.inspect_err(|failure| save_start_failure(&socket, failure));
+        if let Some(plugin) = plugin {
+            plugin.abort();
+            // Wait until the plugin has removed its socket.
+            let _ = plugin.await;
+        }
+        ran
+    })
+}
+
+/// Reports that the daemon can't start with its settings. The service stays active to give Docker the error.
+fn reject_settings(sources: &Sources, error: settings::SettingsError) -> Result<(), Failure> {
+    dns_sockets::close_inherited();
+    let socket = sources.raw_value("socket").unwrap_or_else(|| DEFAULT_SOCKET.to_owned());
+    save_start_failure(socket.as_ref(), &Failure::new(&error));
+    let plugin = sources.raw_value("docker_plugin").filter(|path| !path.is_empty());
+    let Some(plugin) = plugin.filter(|_| systemd::is_managed()) else {
+        return Err(error.into());
+    };
+    logging::start(&settings::Settings::of_profile(settings::Profile::default()));
+    block_on(daemon::serve_error_to_docker(plugin.as_ref(), &error))
 }
 
 /// Disables core dumps, which would contain the cluster keys. The kernel ignores the size limit when it pipes

@@ -6,8 +6,8 @@
 
 use std::{
     fs::{self, DirBuilder, File, Metadata, OpenOptions, TryLockError},
-    io::{self, ErrorKind, Read, Seek, Write},
-    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt},
+    io::{self, ErrorKind, Read},
+    os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
@@ -228,10 +228,10 @@ impl StateDir {
             Err(TryLockError::Error(error)) => return Err(fail("lock", &error)),
         }
         // The process ID is only used in error messages; a full disk must not keep a node from starting.
-        let _ = file
-            .set_len(0)
-            .and_then(|()| file.rewind())
-            .and_then(|()| writeln!(file, "{}", std::process::id()));
+        // Its fixed width allows overwriting it in place, and lets netnode tell this release from 0.3.0 and earlier.
+        let line = format!("{:>10}\n", std::process::id());
+        let _ =
+            file.write_all_at(line.as_bytes(), 0).and_then(|()| file.set_len(line.len() as u64));
         Ok(StateLock { file, dir: self.clone() })
     }
 

@@ -74,7 +74,7 @@ use crate::{
 pub(crate) use openapi::text as openapi;
 use problem::ApiError;
 pub(crate) use serve::Server;
-pub(crate) use socket::{ControlSocket, check_group};
+pub(crate) use socket::ControlSocket;
 
 /// Maximum size of a JSON body in bytes: the largest key and value with worst-case escaping.
 pub(crate) const MAX_BODY: usize = 512 * 1024;

@@ -12,11 +12,13 @@ use std::{
 };
 
 use netnode_api::{files::SocketFile, start_failure::StartFailure};
-use nix::unistd::{Gid, Group, chown};
+use nix::unistd::{Gid, chown};
 use tokio::{
     net::{UnixListener, UnixStream},
     time::timeout,
 };
+
+use crate::settings::{UnknownGroup, find_group};
 
 /// The socket's file mode: read and write access for the owner and group.
 const SOCKET_MODE: u32 = 0o660;
@@ -40,8 +42,8 @@ pub(crate) enum SocketError {
     /// The path is longer than the system's limit of about 100 bytes.
     #[error("control socket path {} is too long; choose a shorter path with --socket", .0.display())]
     TooLong(PathBuf),
-    #[error("group {0} does not exist; create it, or choose a different group with --socket-group")]
-    UnknownGroup(String),
+    #[error(transparent)]
+    UnknownGroup(#[from] UnknownGroup),
     #[error("failed to change the group of control socket {} to {group}: {error}", path.display())]
     Group { path: PathBuf, group: String, error: nix::Error },
     #[error("failed to {operation} control socket {}: {error}", path.display())]
@@ -63,7 +65,7 @@ pub(crate) struct ControlSocket {
 impl ControlSocket {
     /// Listens at `path`.
     pub(crate) async fn bind(path: &Path, group: Option<&str>) -> Result<Self, SocketError> {
-        let gid = group.map(find_group).transpose()?;
+        let gid = group.map(str::to_owned).zip(group.map(find_group).transpose()?);
         check_available(path).await?;
         StartFailure::remove(path);
         // Bind under a temporary name, so that the mode and group are set before clients can find the socket.
@@ -104,18 +106,6 @@ impl ControlSocket {
         fs::rename(temporary, path).map_err(io("rename the temporary socket to"))?;
         Ok(Self { _file: SocketFile { path: path.to_owned(), metadata }, listener })
     }
-}
-
-/// Checks that this host has a group with this name or number.
-pub(crate) fn check_group(group: &str) -> Result<(), SocketError> {
-    find_group(group).map(|_| ())
-}
-
-fn find_group(text: &str) -> Result<(String, Gid), SocketError> {
-    let named = Group::from_name(text).ok().flatten().map(|group| group.gid);
-    let numbered = || text.parse().ok().map(Gid::from_raw);
-    let gid = named.or_else(numbered).ok_or_else(|| SocketError::UnknownGroup(text.to_owned()))?;
-    Ok((text.to_owned(), gid))
 }
 
 /// Checks that the path is unused or holds a stale socket.

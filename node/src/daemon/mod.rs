@@ -29,7 +29,8 @@ use crate::{
         members::{host_list, host_name},
     },
     control::{self, COMMAND_QUEUE_SIZE, Control, ControlSocket, DaemonCommand, Server},
-    devices::Devices,
+    dataplane::planning,
+    devices::{self, Devices},
     diagnose::{
         Context, WarningStore,
         doctor::{self, back, refused, remote},
@@ -39,11 +40,13 @@ use crate::{
     dns::Dns,
     endpoints::Endpoints,
     ipam::{Handover, replace},
-    networks::{Networks, scopes::Scopes},
+    networks::{self, Networks, scopes::Scopes},
     policies::Policies,
-    runtime::{fallbacks::Fallback, systemd, tasks, watchdog},
+    runtime::{
+        config_file::ConfigFile, dns_sockets, fallbacks::Fallback, systemd, tasks, watchdog,
+    },
     services::Services,
-    settings::{self, MetricsAddress, Resolved, Settings, Sources},
+    settings::{self, MetricsAddress, Resolved, Settings},
     wireguard::{self, WireGuard},
 };
 pub(crate) use cleanup::clean_up;
@@ -84,7 +87,7 @@ enum ExitReason {
 
 /// Runs the daemon until a signal or a leave request stops it.
 pub(crate) async fn run(
-    sources: Sources,
+    file: ConfigFile,
     resolved: Resolved,
     logging: Logging,
     docker: Option<netnode_docker::Config>,
@@ -96,6 +99,7 @@ pub(crate) async fn run(
     let socket = ControlSocket::bind(&settings.socket, settings.socket_group.as_deref());
     let socket = socket.await.map_err(Failure::new)?;
     let metrics = bind_metrics(settings.metrics_listen).await?;
+    check_state_files(&settings.state_dir)?;
     let db = match disk_reserve::open(wireguard::node_config(&resolved)?).await {
         Ok(db) => db,
         Err(OpenError::NotAMember(state_dir)) if systemd::is_managed() => {
@@ -105,22 +109,22 @@ pub(crate) async fn run(
     };
     let (commands, mut command_queue) = mpsc::channel(COMMAND_QUEUE_SIZE);
     let (stop, stopping) = watch::channel(false);
-    let parts = start_components(&db, settings, docker).await?;
+    let parts = start_components(&db, settings, file, docker).await?;
     start_monitors(&db, &parts, settings.timings().monitor_period);
     let control = Control::new(parts.clone(), &settings.state_dir, commands, stopping.clone());
     let servers = serve(socket, metrics, &control, &stopping);
     let log = tasks::stateless("the event logger", &db, events::log);
-    let status = announce_ready(&db, settings);
-    let mut live = LiveSettings { sources, resolved, logging, parts: parts.clone() };
+    announce_start(&parts, &resolved);
+    let mut live = LiveSettings { resolved, logging, parts: parts.clone() };
     let mut watchdog = pin!(watchdog::run(Some(&db)));
     supervise_store(&db);
     let end = loop {
         tokio::select! {
-            _ = signals.terminate.recv() => break ExitReason::Signalled,
-            _ = signals.interrupt.recv() => break ExitReason::Signalled,
+            _ = signals.terminate.recv() => break after_signal(),
+            _ = signals.interrupt.recv() => break after_signal(),
             _ = signals.hangup.recv() => {
                 // Errors are logged, and there is no client to report them to.
-                let _ = reload(&mut live, &status).await;
+                let _ = reload(&mut live).await;
             }
             Some(command) = command_queue.recv() => match command {
                 DaemonCommand::Leave(reply) => {
@@ -137,7 +141,7 @@ pub(crate) async fn run(
                 }
                 DaemonCommand::Reload(reply) => {
                     // The client may have gone away.
-                    let _ = reply.send(reload(&mut live, &status).await);
+                    let _ = reply.send(reload(&mut live).await);
                 }
             },
             never = &mut watchdog => match never {},
@@ -148,18 +152,47 @@ pub(crate) async fn run(
     let result = stop_node(&parts, &end, &mut signals, &stop, servers).await;
     if end != ExitReason::Left {
         control.save_events().await;
+        parts.config_file.retry_save(&live.resolved);
     }
     log.abort();
     result
 }
 
-/// Logs that the node is running and notifies the service manager. Returns the status line.
-fn announce_ready(db: &NetDb, settings: &Settings) -> String {
-    let status = format!("host {} listening on {}", db.id(), db.local_addr());
+/// Fails on a damaged state file before gossip starts. In a restart loop, the other hosts would otherwise hear from
+/// this host every second, and never notice that its netnode is down.
+fn check_state_files(state_dir: &Path) -> Result<(), Failure> {
+    let checks = [networks::check_file, planning::store::check_file, devices::check_file];
+    checks.iter().try_for_each(|check| check(state_dir)).map_err(Failure::new)
+}
+
+/// Records and announces that the daemon has started with these settings.
+fn announce_start(parts: &Context, resolved: &Resolved) {
+    let db = &parts.db;
+    parts.config_file.save_copy(resolved);
     tracing::info!(node = %db.id(), cluster = %db.cluster(), listen = %db.local_addr(),
-        socket = %settings.socket.display(), "running");
+        socket = %resolved.settings.socket.display(), "running");
+    notify_ready(parts);
+    tasks::job("the detection of restart loops", async {
+        tokio::time::sleep(dns_sockets::STABLE_AFTER).await;
+        dns_sockets::mark_stable();
+    });
+}
+
+/// Notifies the service manager, and sets the line that `systemctl status` shows.
+fn notify_ready(Context { db, config_file, .. }: &Context) {
+    let status = match config_file.fault() {
+        Some(fault) => {
+            tracing::error!("{fault}");
+            format!("fault: {fault}")
+        }
+        None => format!("host {} listening on {}", db.id(), db.local_addr()),
+    };
     systemd::notify_ready(&status);
-    status
+}
+
+/// The reason to exit after a stop signal, which must not hide an earlier failure.
+fn after_signal() -> ExitReason {
+    tasks::failure_so_far().map_or(ExitReason::Signalled, ExitReason::Failed)
 }
 
 /// Spawns the background tasks that detect, log and publish problems until the node stops.
@@ -179,6 +212,7 @@ fn start_monitors(db: &NetDb, parts: &Context, period: Duration) {
 async fn start_components(
     db: &NetDb,
     settings: &Settings,
+    config_file: ConfigFile,
     docker: Option<netnode_docker::Config>,
 ) -> Result<Context, Failure> {
     // Ignore errors, because leftover temporary nftables tables affect no traffic, and a daemon without privileges
@@ -233,6 +267,7 @@ async fn start_components(
         devices,
         wireguard,
         contacts,
+        config_file,
         docker,
         discovery,
         plugin_warnings: WarningStore::default(),
@@ -360,11 +395,10 @@ async fn hand_over_docker_api(parts: &Context) {
 
 async fn reload(
     live: &mut LiveSettings,
-    status: &str,
 ) -> Result<netnode_api::node::Reloaded, netnode_api::error::Problem> {
     systemd::notify_reloading();
     let reloaded = live.reload().await;
-    systemd::notify_ready(status);
+    notify_ready(&live.parts);
     reloaded
 }
 
@@ -383,6 +417,7 @@ async fn stop_node(
                 dns.hand_over().await;
                 hand_over_docker_api(parts).await;
                 if matches!(end, ExitReason::Signalled) {
+                    dns_sockets::mark_stable();
                     crate::cluster::shutdowns::record(db).await;
                 }
                 let how = stop_reason().await;

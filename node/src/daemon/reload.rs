@@ -9,14 +9,13 @@ use crate::{
     daemon::logging::Logging,
     diagnose::Context,
     settings::{
-        Resolved, Settings, Sources,
+        Resolved, Settings,
         table::{SETTINGS, Setting},
     },
 };
 
 /// The active settings, and the handles through which a reload applies changes.
 pub(super) struct LiveSettings {
-    pub(super) sources: Sources,
     pub(super) resolved: Resolved,
     pub(super) logging: Logging,
     pub(super) parts: Context,
@@ -25,7 +24,7 @@ pub(super) struct LiveSettings {
 impl LiveSettings {
     /// Rereads the sources that were used at startup. On error, no setting changes.
     pub(super) async fn reload(&mut self) -> Result<Reloaded, Problem> {
-        let wanted = self.sources.resolve().map_err(|error| {
+        let wanted = self.parts.config_file.read().map_err(|error| {
             tracing::error!(
                 "failed to reload the configuration; keeping the current settings: {error}"
             );
@@ -43,6 +42,8 @@ impl LiveSettings {
             self.logging.set_level(&settings.log_level);
         }
         self.parts.endpoints.host_access.set(&settings.host_access);
+        self.parts.config_file.record_reload(&settings, !reloaded.needs_restart.is_empty());
+        self.parts.config_file.save_copy(&wanted);
         let live = SETTINGS.iter().filter(|setting| setting.live).map(|setting| setting.name);
         self.resolved.take(settings, &wanted, &live.collect::<Vec<_>>());
         for Change { setting, from, to } in &reloaded.changed {
@@ -86,6 +87,7 @@ fn diff_setting(setting: &Setting, now: &Settings, wanted: &Settings) -> Option<
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::settings::Sources;
 
     fn settings(flags: &[(&'static str, &str)]) -> Settings {
         let flags = flags.iter().map(|(name, text)| (*name, (*text).to_owned())).collect();

@@ -12,7 +12,7 @@ use super::{NO_CLUSTER_HINT, Signals};
 use crate::{
     Failure,
     control::{self, ControlSocket, Server},
-    runtime::{systemd, watchdog},
+    runtime::{dns_sockets, systemd, watchdog},
     settings::SettingsError,
 };
 
@@ -54,6 +54,8 @@ pub(crate) async fn serve_error_to_docker(
 
 /// Reports `status` to the service manager, and keeps notifying its watchdog until SIGTERM or SIGINT.
 async fn idle(status: &str, signals: &mut Signals) {
+    dns_sockets::close_inherited();
+    dns_sockets::mark_stable();
     systemd::notify_ready(status);
     let mut watchdog = pin!(watchdog::run(None));
     loop {

@@ -19,9 +19,18 @@ use super::{
 };
 use crate::{
     dataplane::planning::NAMESPACES_DIR,
-    runtime::state_file::{Recovery, StateFile},
+    runtime::state_file::{Recovery, StateFile, StateFileError},
     wireguard::is_udp_port_free,
 };
+
+const RECOVERY: Recovery = Recovery::Manual(
+    "move it aside, start netnode, and run `netdbctl device update` for each device",
+);
+
+/// Fails if the devices file would keep the daemon from starting.
+pub(crate) fn check_file(state_dir: &Path) -> Result<(), StateFileError> {
+    StateFile::new(state_dir, FILE, RECOVERY).check::<Stored>()
+}
 
 pub(super) struct Gateways {
     pub(super) registry: Registry,
@@ -41,13 +50,7 @@ pub(crate) struct Running {
 
 impl Gateways {
     pub(super) fn load(state_dir: &Path, sandboxes: Sandboxes) -> Result<Self, DeviceError> {
-        let file = StateFile::new(
-            state_dir,
-            FILE,
-            Recovery::Manual(
-                "move it aside, start netnode, and run `netdbctl device update` for each device",
-            ),
-        );
+        let file = StateFile::new(state_dir, FILE, RECOVERY);
         let registry = file.load::<Stored>().map_err(DeviceError::Load)?.into();
         let kernel = DeviceGateways::new(&state_dir.join(NAMESPACES_DIR), sandboxes)?;
         Ok(Self { registry, file, is_unsaved: false, kernel })

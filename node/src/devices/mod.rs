@@ -34,7 +34,7 @@ use tokio::{
 
 use self::{gateways::Gateways, maintain::Startup, registry::next_epoch, rows::DeviceTables};
 pub(crate) use self::{
-    gateways::Running,
+    gateways::{Running, check_file},
     registry::{Device, Grant, NewDevice, Refusal, Tunnel},
     rows::Listed,
 };

@@ -19,8 +19,8 @@ use netnode_docker::FoundContainer;
 pub(crate) use self::doctor::{plugin_warnings::WarningStore, sync::Unsynced};
 use crate::{
     cluster::contacts::Contacts, devices::Devices, discovery::Discovery, dns::Dns,
-    endpoints::Endpoints, networks::Networks, policies::Policies, services::Services,
-    wireguard::WireGuard,
+    endpoints::Endpoints, networks::Networks, policies::Policies, runtime::config_file::ConfigFile,
+    services::Services, wireguard::WireGuard,
 };
 
 /// Handles to the daemon's components, which diagnoses examine and API handlers use.
@@ -35,6 +35,7 @@ pub(crate) struct Context {
     pub(crate) devices: Arc<Devices>,
     pub(crate) wireguard: WireGuard,
     pub(crate) contacts: Contacts,
+    pub(crate) config_file: ConfigFile,
     pub(crate) unsynced: Unsynced,
     /// Whether this host has had a default route since the daemon started.
     pub(crate) has_had_default_route: Arc<AtomicBool>,

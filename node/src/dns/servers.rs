@@ -39,6 +39,7 @@ use crate::{
     dataplane::planning::EndpointsSnapshot,
     endpoints::Endpoints,
     runtime::{
+        dns_sockets,
         fallbacks::{self, Fallback},
         handover::{self, SavedSockets},
         systemd, tasks,
@@ -53,11 +54,9 @@ const REDIRECT_RETRIES: usize = 10;
 /// Delay between attempts to redirect port 53, which is roughly the time needed to close the old sockets.
 const REDIRECT_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long the DNS sockets inherited from the previous netnode process are kept open while no known sandbox claims
-/// them.
-const SAVED_SOCKETS_TTL: Duration = Duration::from_mins(1);
+/// them. They keep queries from Docker's resolver, and clients don't wait any longer.
+const SAVED_SOCKETS_TTL: Duration = Duration::from_secs(5);
 
-/// The start of the names under which the sockets are stored.
-const FD_PREFIX: &str = "names-";
 /// Maximum number of sandboxes whose sockets are opened concurrently. Each blocks a thread in the kernel.
 const MAX_CONCURRENT_OPENS: usize = 4;
 
@@ -195,7 +194,7 @@ impl Servers {
         worker: Worker,
         status_tx: watch::Sender<ServerStatuses>,
     ) -> Self {
-        let mut saved = systemd::take_fds(|name| name.starts_with(FD_PREFIX));
+        let mut saved = dns_sockets::take_inherited();
         saved.extend(
             TAKE_SOCKETS.check(handover::take(&settings.handover_file)).unwrap_or_default(),
         );
@@ -218,7 +217,7 @@ impl Servers {
     pub(super) fn start_check(&mut self, sandboxes: &Sandboxes) -> Vec<String> {
         if self.saved_until < Instant::now() || self.settings.listen.is_none() {
             for (name, _) in mem::take(&mut self.saved) {
-                systemd::remove_stored_fds(&name);
+                dns_sockets::remove(&name);
             }
         }
         let statuses = self.status_tx.borrow();
@@ -394,7 +393,7 @@ impl Servers {
     /// Stops a sandbox's server, and removes its sockets from the service manager's descriptor store.
     fn stop(&mut self, path: &str) {
         if let Some(server) = self.running.remove(path) {
-            systemd::remove_stored_fds(&fd_store_name(server.namespace.id()));
+            dns_sockets::remove(&fd_store_name(server.namespace.id()));
         }
     }
 }
@@ -427,7 +426,7 @@ pub(super) fn socket_opener(netns: Arc<Namespace>, access: watch::Receiver<Acces
 
 /// The name of a sandbox's sockets in the service manager's descriptor store.
 fn fd_store_name(namespace: NamespaceId) -> String {
-    format!("{FD_PREFIX}{:x}", namespace.seed())
+    format!("{}{:x}", dns_sockets::PREFIX, namespace.seed())
 }
 
 /// Reuses inherited sockets, or opens new sockets and stores them with the service manager.
@@ -453,7 +452,7 @@ fn open(
     }
     // Make systemd close its copies of the old sockets first. Port 53 stays redirected to those sockets for as long as
     // any copy is open.
-    systemd::remove_stored_fds(name);
+    dns_sockets::remove(name);
     let mut tries = REDIRECT_RETRIES;
     let opened = loop {
         match open_dns_sockets(netns, at) {
@@ -464,7 +463,7 @@ fn open(
             opened => break opened?,
         }
     };
-    systemd::store_fds(name, &opened.files());
+    dns_sockets::store(name, &opened.files())?;
     with_copies(opened)
 }
 

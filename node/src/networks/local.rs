@@ -26,6 +26,11 @@ struct ContentRef<'a> {
     networks: Vec<(NetworkId, &'a NetworkRecord)>,
 }
 
+/// Fails if the file of host-local networks would keep the daemon from starting.
+pub(crate) fn check_file(state_dir: &Path) -> Result<(), StateFileError> {
+    StateFile::new(state_dir, FILE, RECOVERY).check::<Content>()
+}
+
 /// The host-local networks and the file that stores them.
 #[derive(Debug)]
 pub(super) struct LocalNetworks {

@@ -57,6 +57,7 @@ use crate::{
 };
 pub(crate) use create::NetworkError;
 use local::LocalNetworks;
+pub(crate) use local::check_file;
 pub(crate) use pools::PoolSettings;
 use pools::{LocalPools, PoolsWatch};
 pub(crate) use rules::AddRulesError;

@@ -44,7 +44,7 @@ const LOCK_FILE: &str = "lock";
 /// Exiting early matters if the new netnode is a release without handover: it opens its own sockets, which
 /// receive no queries until the old sockets are closed.
 const HOLDER_SCRIPT: &str = r#"left=$0
-while [ "$left" -gt 0 ] && [ "$(cat "$1")" = "$2" ]; do sleep 1; left=$((left - 1)); done
+while [ "$left" -gt 0 ] && [ "$(cat "$1")" -eq "$2" ]; do sleep 1; left=$((left - 1)); done
 exec sleep 2"#;
 /// Send buffer size in bytes. Sockets that don't fit in the queue are closed.
 const SEND_BUFFER_BYTES: usize = 16 * 1024 * 1024;
@@ -155,7 +155,7 @@ mod tests {
     fn saved_sockets_are_closed_if_the_next_daemon_does_not_take_them() {
         let folder = tempfile::tempdir().unwrap();
         let (file, lock) = (folder.path().join("sockets"), folder.path().join(LOCK_FILE));
-        let own = format!("{}\n", process::id());
+        let own = format!("{:>10}\n", process::id());
         fs::write(&lock, &own).unwrap();
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let at = socket.local_addr().unwrap();

@@ -89,6 +89,14 @@ impl StateFile {
         content.or_else(|error| self.recover(&error).map(|()| T::default()))
     }
 
+    /// Fails if the file needs manual recovery. Changes nothing, so the state directory need not be locked.
+    pub(crate) fn check<T: DeserializeOwned + Default>(&self) -> Result<(), StateFileError> {
+        match self.recovery {
+            Recovery::Manual(_) if self.path.exists() => self.load::<T>().map(drop),
+            _ => Ok(()),
+        }
+    }
+
     /// Handles a damaged file. On success, the file no longer exists under its name.
     pub(crate) fn recover(&self, damage: &dyn Display) -> Result<(), StateFileError> {
         if let Recovery::Manual(steps) = self.recovery {

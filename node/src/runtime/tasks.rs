@@ -18,7 +18,7 @@ use std::{
     collections::BTreeMap,
     future::pending,
     panic::{AssertUnwindSafe, resume_unwind},
-    sync::{LazyLock, Mutex, MutexGuard, PoisonError},
+    sync::{LazyLock, Mutex, MutexGuard, OnceLock, PoisonError},
     time::Duration,
 };
 
@@ -42,6 +42,8 @@ const UNWIND_TIME: Duration = Duration::from_secs(2);
 
 /// Describes the first failure that the daemon can't survive.
 static FATAL: LazyLock<watch::Sender<Option<String>>> = LazyLock::new(watch::Sender::default);
+/// Describes the first essential task that has returned, even before [`UNWIND_TIME`] has passed.
+static RETURNED: OnceLock<String> = OnceLock::new();
 /// The time and description of each task's latest panic.
 static PANICS: Mutex<BTreeMap<&'static str, (Instant, String)>> = Mutex::new(BTreeMap::new());
 
@@ -49,8 +51,9 @@ static PANICS: Mutex<BTreeMap<&'static str, (Instant, String)>> = Mutex::new(BTr
 pub(crate) fn essential(name: &'static str, task: impl Future + Send + 'static) {
     exit_on_panic(name, async move {
         task.await;
+        let reason = RETURNED.get_or_init(|| format!("{name} stopped unexpectedly"));
         sleep(UNWIND_TIME).await;
-        exit(format!("{name} stopped unexpectedly"));
+        exit(reason.clone());
     });
 }
 
@@ -131,6 +134,11 @@ pub(crate) async fn fatal_failure() -> String {
     // The sender is static, so the wait can't fail.
     let reason = fatal.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
     reason.unwrap_or_default()
+}
+
+/// Like [`fatal_failure`], but doesn't wait for a failure or for its most likely cause.
+pub(crate) fn failure_so_far() -> Option<String> {
+    FATAL.borrow().as_ref().or(RETURNED.get()).cloned()
 }
 
 /// Describes the recent panics that the daemon has survived.

@@ -52,6 +52,26 @@ pub enum SettingsError {
     Problems(Vec<Problem>),
 }
 
+impl SettingsError {
+    pub(crate) fn is_missing_file(&self) -> bool {
+        matches!(self, Self::Unreadable { error, .. } if error.kind() == io::ErrorKind::NotFound)
+    }
+
+    /// Describes the error in one short line.
+    pub(crate) fn summary(&self) -> String {
+        const MAX_CHARS: usize = 300;
+        let text = self.to_string();
+        let line = match self {
+            // The lines that follow the position quote the file.
+            Self::Syntax { error, .. } => {
+                format!("{}: {}", text.lines().next().unwrap_or_default(), error.message())
+            }
+            _ => text.replace('\n', "; "),
+        };
+        invisible::escape(&line).chars().take(MAX_CHARS).collect()
+    }
+}
+
 impl std::error::Error for SettingsError {}
 
 impl fmt::Display for SettingsError {

@@ -20,11 +20,11 @@ use super::{
 /// Maximum size of a configuration file, in bytes.
 pub(super) const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// Reads the file's assignments. Invalid keys and values are added to `problems`.
+/// Returns the file's text and its assignments. Invalid keys and values are added to `problems`.
 pub(super) fn read(
     path: &Path,
     problems: &mut Vec<Problem>,
-) -> Result<Vec<Assignment>, SettingsError> {
+) -> Result<(String, Vec<Assignment>), SettingsError> {
     let unreadable = |error| SettingsError::Unreadable { path: path.into(), error };
     let unusable = |what: String| unreadable(io::Error::other(what));
     let mut content = Vec::new();
@@ -57,7 +57,7 @@ pub(super) fn read(
             problems.push(Problem { setting: key, text: value.to_string(), origin, what });
         }
     }
-    Ok(given)
+    Ok((content, given))
 }
 
 fn line_number(content: &str, span: Range<usize>) -> usize {

@@ -10,6 +10,7 @@ mod dns;
 mod endpoint;
 mod error;
 mod file;
+mod group;
 mod host_access;
 mod invisible;
 mod labels;
@@ -41,6 +42,7 @@ pub use advertise::Further;
 pub use dns::{DnsAddress, Domain, Resolvers};
 pub use endpoint::Endpoint;
 pub use error::{Problem, SettingsError};
+pub(crate) use group::{UnknownGroup, find_group};
 pub use host_access::NetworkSelection;
 pub(crate) use invisible::escape_message;
 pub use labels::Labels;
@@ -281,9 +283,15 @@ pub struct Resolved {
     pub warnings: Vec<String>,
     /// The settings whose values were corrected automatically, such as a subnet pool with host bits set.
     corrected: Vec<Problem>,
+    file_text: String,
 }
 
 impl Resolved {
+    /// The text of the configuration file, which is empty if there is no file.
+    pub(crate) fn file_text(&self) -> &str {
+        &self.file_text
+    }
+
     /// Whether a setting was set explicitly.
     pub(crate) fn is_set(&self, name: &str) -> bool {
         self.origins.contains_key(name)
@@ -303,6 +311,7 @@ impl Resolved {
     /// variable or file) from `wanted`.
     pub(crate) fn take(&mut self, settings: Settings, wanted: &Self, names: &[&'static str]) {
         self.settings = settings;
+        self.file_text.clone_from(&wanted.file_text);
         for name in names {
             match wanted.origins.get(name) {
                 Some(origin) => self.origins.insert(name, origin.clone()),
@@ -354,13 +363,16 @@ impl Sources {
         Self { usual_config: Some(DEFAULT_CONFIG.into()), ..Self::default() }
     }
 
+    /// The configuration file to read, if any.
+    pub(crate) fn file(&self) -> Option<&PathBuf> {
+        self.config.as_ref().or_else(|| self.usual_config.as_ref().filter(|path| path.exists()))
+    }
+
     /// Returns the unparsed value of one setting, even if other settings are invalid or the file is
     /// unreadable.
     pub(crate) fn raw_value(&self, name: &str) -> Option<String> {
-        let usual = || self.usual_config.as_ref().filter(|path| path.exists());
-        let file = self.config.as_ref().or_else(usual);
-        let in_file = file.and_then(|path| file::read(path, &mut Vec::new()).ok());
-        let in_file = in_file.into_iter().flatten();
+        let in_file = self.file().and_then(|path| file::read(path, &mut Vec::new()).ok());
+        let in_file = in_file.into_iter().flat_map(|(_, given)| given);
         let in_file = in_file.filter(|given| given.setting.name == name).map(|given| given.text);
         let is_it = |variable: &str| setting_of_variable(variable).is_some_and(|s| s.name == name);
         let variables = self.variables.iter().filter(|(variable, _)| is_it(variable));
@@ -370,14 +382,20 @@ impl Sources {
         in_file.chain(others).last()
     }
 
+    /// Like [`Self::resolve`], but also checks that this host has the group of the control socket.
+    pub(crate) fn resolve_on_host(&self) -> Result<Resolved, SettingsError> {
+        let resolved = self.resolve()?;
+        if let Some(Err(error)) = resolved.settings.socket_group.as_deref().map(find_group) {
+            return Err(resolved.error_for("socket_group", error));
+        }
+        Ok(resolved)
+    }
+
     /// Merges and validates all sources, and reports all problems together.
     pub fn resolve(&self) -> Result<Resolved, SettingsError> {
         let mut problems = Vec::new();
-        let mut given = Vec::new();
-        let usual = || self.usual_config.as_ref().filter(|path| path.exists());
-        if let Some(path) = self.config.as_ref().or_else(usual) {
-            given.extend(file::read(path, &mut problems)?);
-        }
+        let read = self.file().map(|path| file::read(path, &mut problems));
+        let (file_text, mut given) = read.transpose()?.unwrap_or_default();
         let mut warnings = Vec::new();
         for (name, text) in &self.variables {
             match setting_of_variable(name) {
@@ -397,7 +415,7 @@ impl Sources {
             }
         }
         problems.extend(alias_conflicts(&given));
-        let resolved = apply(given, warnings, &mut problems);
+        let resolved = Resolved { file_text, ..apply(given, warnings, &mut problems) };
         problems.extend(check(&resolved));
         if problems.is_empty() { Ok(resolved) } else { Err(SettingsError::Problems(problems)) }
     }
@@ -469,7 +487,7 @@ fn apply(
             corrected.push(problem);
         }
     }
-    Resolved { settings, origins, spellings, warnings, corrected }
+    Resolved { settings, origins, spellings, warnings, corrected, file_text: String::new() }
 }
 
 /// The valid range of `takeover_after`, which must exceed the time needed to detect a partition.

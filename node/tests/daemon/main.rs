@@ -3,6 +3,7 @@
 
 mod cluster;
 mod commands;
+mod config_file;
 mod docker;
 mod evict;
 mod harness;

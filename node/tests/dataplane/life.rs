@@ -209,10 +209,10 @@ fn a_corrupt_state_file_is_renamed_and_ignored_unless_that_would_disconnect_cont
         "{said}"
     );
     assert!(ask(&app, "192.0.2.2:80").is_some());
-    assert_eq!(fs::read(path(&site, "founder.damaged")).unwrap(), [0; 64]);
 
     fs::write(path(&site, "endpoints.json"), whole).unwrap();
     site.daemons[0].start();
+    assert_eq!(fs::read(path(&site, "founder.damaged")).unwrap(), [0; 64]);
     run(&site, 0, "endpoint detach app", 0, &[]);
     until("nothing is attached", || {
         !crate::lab::links(site.host(0)).iter().any(|it| it.starts_with("nn-"))

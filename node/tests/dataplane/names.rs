@@ -287,7 +287,7 @@ fn dns_sockets_from_the_systemd_fd_store_are_not_reused_for_a_different_namespac
 }
 
 /// Reads netnode's notifications to the service manager until one contains `order`, such as `FDSTORE=1`. Returns the
-/// name and the sockets that came with it.
+/// name and the sockets that came with it. Skips the marker for restart loops.
 fn kept_by(manager: &UnixDatagram, order: &str) -> (String, Vec<OwnedFd>) {
     loop {
         let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(3))];
@@ -296,7 +296,7 @@ fn kept_by(manager: &UnixDatagram, order: &str) -> (String, Vec<OwnedFd>) {
         let length = recvmsg(manager, room, &mut control, RecvFlags::CMSG_CLOEXEC).unwrap().bytes;
         let text = String::from_utf8_lossy(&text[..length]);
         let mut lines = text.lines();
-        if lines.any(|line| line == order) {
+        if lines.any(|line| line == order) && !text.contains("FDNAME=names-unstable") {
             let name = text.lines().find_map(|line| line.strip_prefix("FDNAME=")).unwrap();
             let sockets = control.drain().filter_map(|message| match message {
                 RecvAncillaryMessage::ScmRights(sockets) => Some(sockets),

@@ -58,6 +58,11 @@ struct Content {
     history: History,
 }
 
+/// Fails if the endpoints file would keep the daemon from starting.
+pub(crate) fn check_file(state_dir: &Path) -> Result<(), StateFileError> {
+    StateFile::new(state_dir, FILE, recovery(state_dir)).check::<Content>()
+}
+
 /// Chooses how to recover from a damaged endpoints file. Starting without the file would disconnect the running
 /// containers, so it is rebuilt automatically only if no netnode networks exist on the host, as after a reboot.
 fn recovery(state_dir: &Path) -> Recovery {

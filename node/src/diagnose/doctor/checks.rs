@@ -57,6 +57,7 @@ const CHECKS: &[Check] = &[
     }),
     Check(Passive, Host, |it| now(ports::contested_ports(&it.context.endpoints))),
     Check(Passive, Node, |it| later(settings::examine(it))),
+    Check(Passive, Host, |it| later(settings::check_file(it.context).map(Ok))),
     Check(SendsPackets, Host, |it| later(reach::examine(it))),
     Check(Slow, Host, |it| later(kernel::examine(it.context).map(Ok))),
     Check(Slow, Host, |_| later(saved_ruleset::examine().map(Ok))),

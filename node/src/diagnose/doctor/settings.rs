@@ -1,14 +1,15 @@
-//! Warns about unsafe settings, an exhausted cluster key, and hosts whose release is too old.
+//! Reports an invalid configuration file, unsafe settings, an exhausted cluster key, and hosts whose release is too old.
 
 use netdb::{KeysInfo, MemberInfo, Stopped, VersionsInfo};
 use netnode_api::doctor::{Cause, Finding};
 use netnode_kernel::unprivileged_ports;
 use netnode_plan::host::firewall::SOURCE_PORTS;
 
-use super::{Inputs, warning};
+use super::{Inputs, fault, warning};
 use crate::{
     diagnose::{Context, host_name},
     endpoints::Endpoint,
+    runtime::tasks,
 };
 
 pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
@@ -17,6 +18,12 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
     all.extend(tunnel_spoofing_warning(inputs.context));
     all.extend(version_warnings(&db.versions().await?, &inputs.members));
     Ok(all.into_iter().map(|what| warning(Cause::Setting, what)).collect())
+}
+
+/// Reports a configuration file that wouldn't load, or that the daemon had to replace with its copy.
+pub(super) async fn check_file(context: &Context) -> Option<Finding> {
+    let file = context.config_file.clone();
+    Some(fault(Cause::Setting, tasks::blocking(move || file.fault()).await?))
 }
 
 /// Warns if unprivileged users can bind the tunnels' source ports, which would let them inject frames.

@@ -35,6 +35,8 @@ async fn a_panicked_task_is_restarted_with_backoff_and_keeps_its_state() {
 #[tokio::test(start_paused = true)]
 async fn an_essential_task_that_returns_stops_the_daemon() {
     essential("the short task", async {});
+    sleep(UNWIND_TIME / 2).await;
+    assert!(failure_so_far().is_some(), "a stop signal at this time must not hide the failure");
     assert_eq!(fatal_failure().await, "the short task stopped unexpectedly");
 }
 

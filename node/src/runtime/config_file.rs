@@ -1,0 +1,151 @@
+//! Loads the daemon's settings, and falls back to a copy of the last valid configuration file.
+//!
+//! Only the systemd service has a copy. It is kept in the unit's `StateDirectory=`, because `state_dir` is itself a
+//! setting. A copy that may be outdated must never be used: it could grant access that has since been withdrawn.
+
+use std::{
+    env,
+    fs::{self, File},
+    io,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use netnode_api::{
+    doctor::Cause,
+    files::{self, Fsync},
+};
+
+use super::{fallbacks::Fallback, state_file::remove_file, systemd};
+use crate::settings::{Resolved, Settings, SettingsError, Sources, file_line, table};
+
+const COPY_FILE: &str = "last-valid.toml";
+/// The file in `state_dir` to which every release writes its process ID when it starts.
+const LOCK_FILE: &str = "lock";
+/// The size of the lock file in the releases that maintain the copy. Earlier releases write fewer bytes.
+const LOCK_FILE_BYTES: u64 = 11;
+/// The settings that grant access. An edit that is not in force may have been meant to restrict them.
+const ACCESS_SETTINGS: [&str; 3] = ["host_access", "socket_group", "listen"];
+
+const SAVE_COPY: Fallback = Fallback::note(
+    Cause::Disk,
+    "save a copy of the configuration file",
+    "after a mistake in that file, netnode would fail to start or use outdated settings. Check the disk, then run \
+     `systemctl reload netnode`",
+);
+
+/// The daemon's sources of settings. Clones share the record of the active settings.
+#[derive(Clone)]
+pub(crate) struct ConfigFile {
+    sources: Sources,
+    /// The path of the copy, if this process is the service.
+    copy: Option<PathBuf>,
+    active: Arc<Mutex<Active>>,
+}
+
+struct Active {
+    settings: Settings,
+    is_from_copy: bool,
+}
+
+impl ConfigFile {
+    /// Loads the settings with which the daemon starts.
+    pub(crate) fn open(sources: &Sources) -> Result<(Self, Resolved), SettingsError> {
+        let directories = env::var_os("STATE_DIRECTORY").filter(|_| systemd::is_managed());
+        let copy = directories.and_then(|all| Some(env::split_paths(&all).next()?.join(COPY_FILE)));
+        let saved = copy.as_deref().and_then(|copy| load_copy(sources, copy));
+        let (resolved, is_from_copy) = match (sources.resolve_on_host(), saved) {
+            (Ok(resolved), _) => (resolved, false),
+            (Err(error), Some(saved)) if !error.is_missing_file() => (saved, true),
+            // An unknown group fails the start only later, so that systemd retries. A directory service may be late.
+            (Err(_), _) => (sources.resolve()?, false),
+        };
+        let active = Active { settings: resolved.settings.clone(), is_from_copy };
+        let file = Self { sources: sources.clone(), copy, active: Arc::new(Mutex::new(active)) };
+        Ok((file, resolved))
+    }
+
+    /// Rereads the sources that were used at startup.
+    pub(crate) fn read(&self) -> Result<Resolved, SettingsError> {
+        self.sources.resolve_on_host()
+    }
+
+    /// Records the settings that are active after a successful reload. If some of the changes need a restart, the
+    /// corresponding values from the copy stay in force.
+    pub(crate) fn record_reload(&self, settings: &Settings, needs_restart: bool) {
+        let mut active = self.active();
+        active.settings = settings.clone();
+        active.is_from_copy &= needs_restart;
+    }
+
+    /// Saves the text from which `loaded` was parsed, because the file may have changed since.
+    pub(crate) fn save_copy(&self, loaded: &Resolved) {
+        let Some(copy) = &self.copy else { return };
+        let text = loaded.file_text().as_bytes();
+        if fs::read(copy).is_ok_and(|saved| saved == text) {
+            return SAVE_COPY.succeed();
+        }
+        let lock = self.active().settings.state_dir.join(LOCK_FILE);
+        let save = || -> io::Result<()> {
+            // The lock file must survive a power cut too, because it shows that the copy is current.
+            File::open(lock)?.sync_all()?;
+            files::replace(copy, text, Fsync::FileAndDirectory)
+        };
+        if SAVE_COPY.check(save()).is_none() {
+            // The previous copy is outdated. A failure to remove it has the cause that was just reported.
+            let _ = remove_file(copy);
+        }
+    }
+
+    /// Replaces an outdated copy that a disk error has left behind.
+    pub(crate) fn retry_save(&self, loaded: &Resolved) {
+        if self.copy.as_ref().is_some_and(|copy| copy.exists()) {
+            self.save_copy(loaded);
+        }
+    }
+
+    /// Describes why the file on disk is not in force, if it is invalid or the daemon runs with the copy.
+    pub(crate) fn fault(&self) -> Option<String> {
+        // A pipe can't be read twice, and opening it could block.
+        let is_special = |path: &PathBuf| path.exists() && !path.is_file() && !path.is_dir();
+        let error = (!self.sources.file().is_some_and(is_special)).then(|| self.read().err());
+        let Active { settings, is_from_copy } = &*self.active();
+        let (problem, remedy) = match error.flatten() {
+            Some(error) => (error.summary(), "Correct the file, then restart netnode"),
+            None if *is_from_copy => {
+                ("it was invalid when netnode started".to_owned(), "Restart netnode to apply it")
+            }
+            None => return None,
+        };
+        let value = |name| table::find(name).and_then(|setting| (setting.get)(settings));
+        let values =
+            ACCESS_SETTINGS.map(|name| file_line(name, value(name).or(Some(String::new()))));
+        Some(format!(
+            "the edited configuration file is not in force: {problem}. netnode uses the last valid settings, \
+             including {}. {remedy}",
+            values.join(", ")
+        ))
+    }
+
+    fn active(&self) -> MutexGuard<'_, Active> {
+        self.active.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Loads the copy with this process's flags and variables. Deletes the copy if an earlier release has run since it was
+/// saved, because this process is about to overwrite the evidence in the lock file.
+fn load_copy(sources: &Sources, copy: &Path) -> Option<Resolved> {
+    let saved = Sources { config: Some(copy.to_owned()), ..sources.clone() }.resolve().ok()?;
+    let has_old_lock =
+        |dir: &Path| Some(fs::metadata(dir.join(LOCK_FILE)).ok()?.len() != LOCK_FILE_BYTES);
+    // The earlier release may have run with the `state_dir` of the edited file.
+    let edited_dir = sources.raw_value("state_dir");
+    if has_old_lock(&saved.settings.state_dir)?
+        || edited_dir.and_then(|it| has_old_lock(it.as_ref())) == Some(true)
+    {
+        // If the copy can't be deleted, a successful start replaces it or reports the error.
+        let _ = remove_file(copy);
+        return None;
+    }
+    Some(saved)
+}
