@@ -14,6 +14,7 @@ pub(crate) mod prebuild;
 mod record;
 mod simulator;
 mod suites;
+mod twin;
 pub(crate) mod upgrade;
 mod vm;
 
@@ -49,6 +50,7 @@ const ALL: &[Lane] = &[
     suites::DATAPLANE,
     suites::END_TO_END,
     suites::ENGINES,
+    twin::LANE,
     vm::LANE,
     upgrade::LANE,
     checks::CLIPPY,

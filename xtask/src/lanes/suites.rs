@@ -13,7 +13,7 @@ use crate::{
 
 /// The test binaries with lanes of their own. The lane `unit` runs all others, so no test can be forgotten.
 const OTHER_BINARIES: &str =
-    "binary(/^(tidy|daemon|loopback|dataplane|e2e|engines|kubernetes|twin|upgrade)$/)";
+    "binary(/^(tidy|daemon|loopback|dataplane|e2e|engines|kubernetes|upgrade)$/)";
 /// The nextest filter for the mutation test, which rebuilds the simulator with deliberate bugs.
 pub(super) const MUTATION_TEST: &str = "test(=the_simulator_detects_mutations_of_the_cores)";
 /// Name prefixes of the basic data plane tests, which even a quick run includes. They need only the tools that the demo

@@ -19,6 +19,8 @@ const TRIXIE_PACKAGES: &str = "aardvark-dns,busybox-static,conmon,containerd,cru
                      iproute2,iptables,netavark,nftables,podman,runc,tini,util-linux";
 const FORKY_PACKAGES: &str = "busybox-static,containerd,curl,docker-cli,docker-compose,docker.io,iproute2,iptables,nftables,runc,\
                      tini,util-linux";
+const DOCKER_HOST_PACKAGES: &str =
+    "busybox-static,dbus,docker-cli,docker-compose,docker.io,iproute2,iptables,procps,systemd";
 const ARM64_PACKAGES: &str =
     "busybox,iproute2,kmod,libc-bin,linux-image-arm64,linux-image-arm64-16k";
 const TOOLS: [Tool; 4] = [
@@ -48,6 +50,12 @@ pub(crate) fn files(shell: &Shell, debian: Debian) -> Result<PathBuf> {
         }
     };
     bootstrap(shell, &debian.number().to_string(), packages, tool, suite, script)
+}
+
+/// Returns the root file system of a Debian 13 host with systemd, Docker and Compose.
+pub(crate) fn docker_host(shell: &Shell) -> Result<PathBuf> {
+    let tool = ["mmdebstrap", "--mode=root", "--variant=essential"];
+    bootstrap(shell, "docker-host", DOCKER_HOST_PACKAGES, &tool, "trixie", None)
 }
 
 /// Returns a directory with unpacked arm64 packages of Debian 13. mmdebstrap has its own apt directories, so this
