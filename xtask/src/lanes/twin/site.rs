@@ -116,9 +116,10 @@ impl Host {
         let Self { name, address, .. } = *self;
         let guest =
             tokio::runtime::Runtime::new()?.block_on(Debian::boot_from(&self.files, &self.disk))?;
+        // Like a real machine, the host keeps its MAC address, so that its neighbours' ARP caches stay valid.
         let (link, init) = (format!("{name}{}", guest.init()), guest.init());
         outside(&format!(
-            "ip link add {link} up master switch type veth peer name eth0 netns {init}"
+            "ip link add {link} up master switch type veth peer name eth0 address 02:00:00:00:00:0{name} netns {init}"
         ))?;
         self.guest = Some(guest);
         self.run(&format!(
