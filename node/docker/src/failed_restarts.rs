@@ -21,8 +21,8 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// plugin's interface is missing.
 const PLUGIN_ERRORS: [&str; 5] =
     ["remote: ", "Plugin.Activate", "NetworkDriver.", "IpamDriver.", "failed to add interface"];
-/// The parts of Docker's errors that recur until Docker restarts. They appear if netnode was killed during Docker's
-/// handshake with the plugin.
+/// The parts of Docker's errors that recur until Docker restarts. They appear if Docker has failed to load the
+/// plugin, and so has no driver or couldn't delete an endpoint.
 const LASTING_ERRORS: [&str; 2] = ["could not resolve", "already exists in network"];
 
 #[derive(Default)]
@@ -55,7 +55,14 @@ async fn examine(engine: &Engine, driver: &str) -> Option<Finding> {
     // Report the containers that were found before an error. Another check reports an unreachable engine.
     let _ = timeout(TIMEOUT, search(engine, driver, &mut failures)).await;
     let Failures { names, needs_engine_restart } = failures;
-    let restart = if needs_engine_restart { "systemctl restart docker && " } else { "" };
+    let (restart, warning) = if needs_engine_restart {
+        (
+            "systemctl restart docker && ",
+            ". Docker must restart first, which can interrupt all containers",
+        )
+    } else {
+        ("", "")
+    };
     let containers = match names.as_slice() {
         [] => return None,
         [name] => format!("container {name}"),
@@ -66,7 +73,7 @@ async fn examine(engine: &Engine, driver: &str) -> Option<Finding> {
         is_fault: true,
         what: format!(
             "Docker failed to restart {containers} because the network was unavailable, and won't try again. \
-             Leave out any container that you have moved to another host, and remove it or its restart policy"
+             Leave out any container that you have moved to another host, and remove it or its restart policy{warning}"
         ),
         command: Some(format!("{restart}docker start {}", names.join(" "))),
         place: Some(Place::Here),
