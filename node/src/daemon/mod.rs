@@ -117,7 +117,6 @@ pub(crate) async fn run(
     announce_start(&parts, &resolved);
     let mut live = LiveSettings { resolved, logging, parts: parts.clone() };
     let mut watchdog = pin!(watchdog::run(Some(&db)));
-    supervise_store(&db);
     let end = loop {
         tokio::select! {
             _ = signals.terminate.recv() => break after_signal(),
@@ -197,6 +196,7 @@ fn after_signal() -> ExitReason {
 
 /// Spawns the background tasks that detect, log and publish problems until the node stops.
 fn start_monitors(db: &NetDb, parts: &Context, period: Duration) {
+    supervise_store(db);
     tasks::stateless("the health check server", parts, |it| {
         control::health::serve(it.services, it.endpoints)
     });
