@@ -20,11 +20,12 @@ use crate::{
 /// The tests that need released programs.
 const TESTS: &str = "binary(upgrade) - test(/^stored::/)";
 /// The commit of the latest release.
-pub(crate) const LATEST_RELEASE: &str = "9c27499b";
+pub(crate) const LATEST_RELEASE: &str = "6393c241";
 /// The commit of each release, latest first, and whether the cluster first switches to that release's highest
 /// protocol version.
-const RUNS: [(&str, bool); 5] = [
+const RUNS: [(&str, bool); 6] = [
     (LATEST_RELEASE, false),
+    ("9c27499b", false),
     ("220cd37", false),
     ("ede4904", false),
     ("ede4904", true),
