@@ -218,7 +218,7 @@ fn run_daemon(sources: &Sources) -> Result<(), Failure> {
         let socket = resolved.settings.socket.clone();
         let ran = Box::pin(daemon::run(file.clone(), resolved, logging, docker)).await;
         dns_sockets::close_inherited();
-        let ran = ran.map_err(|failure| match file.fault() {
+        let ran = ran.map_err(|failure| match file.fault().filter(|_| file.uses_copy()) {
             Some(fault) => {
                 Failure { message: format!("{}\nIn addition, {fault}", failure.message), ..failure }
             }

@@ -53,16 +53,25 @@ impl ConfigFile {
     pub(crate) fn open(sources: &Sources) -> Result<(Self, Resolved), SettingsError> {
         let directories = env::var_os("STATE_DIRECTORY").filter(|_| systemd::is_managed());
         let copy = directories.and_then(|all| Some(env::split_paths(&all).next()?.join(COPY_FILE)));
-        let saved = copy.as_deref().and_then(|copy| load_copy(sources, copy));
-        let (resolved, is_from_copy) = match (sources.resolve_on_host(), saved) {
-            (Ok(resolved), _) => (resolved, false),
-            (Err(error), Some(saved)) if !error.is_missing_file() => (saved, true),
+        // Load the settings only once, because a pipe is empty when it is read again.
+        let loaded = sources.resolve();
+        let is_invalid = match &loaded {
+            Ok(resolved) => resolved.check_group().is_err(),
+            Err(error) => !error.is_missing_file(),
+        };
+        let (resolved, is_from_copy) = match copy.as_deref().and_then(|it| load_copy(sources, it)) {
+            Some(saved) if is_invalid => (saved, true),
             // An unknown group fails the start only later, so that systemd retries. A directory service may be late.
-            (Err(_), _) => (sources.resolve()?, false),
+            _ => (loaded?, false),
         };
         let active = Active { settings: resolved.settings.clone(), is_from_copy };
         let file = Self { sources: sources.clone(), copy, active: Arc::new(Mutex::new(active)) };
         Ok((file, resolved))
+    }
+
+    /// Whether any of the active settings come from the copy.
+    pub(crate) fn uses_copy(&self) -> bool {
+        self.active().is_from_copy
     }
 
     /// Rereads the sources that were used at startup.

@@ -325,6 +325,12 @@ impl Resolved {
         self.origins.get(name).unwrap_or(&Origin::Default)
     }
 
+    /// Checks that this host has the group of the control socket.
+    pub(crate) fn check_group(&self) -> Result<(), SettingsError> {
+        let found = self.settings.socket_group.as_deref().map(find_group).transpose();
+        found.map(drop).map_err(|error| self.error_for("socket_group", error))
+    }
+
     /// Builds the error for a setting that cannot be applied on this host.
     pub(crate) fn error_for(&self, name: &str, what: impl fmt::Display) -> SettingsError {
         SettingsError::Problems(vec![self.problem(name, what.to_string())])
@@ -385,9 +391,7 @@ impl Sources {
     /// Like [`Self::resolve`], but also checks that this host has the group of the control socket.
     pub(crate) fn resolve_on_host(&self) -> Result<Resolved, SettingsError> {
         let resolved = self.resolve()?;
-        if let Some(Err(error)) = resolved.settings.socket_group.as_deref().map(find_group) {
-            return Err(resolved.error_for("socket_group", error));
-        }
+        resolved.check_group()?;
         Ok(resolved)
     }
 

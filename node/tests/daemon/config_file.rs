@@ -1,6 +1,6 @@
 //! The service's fallback to its last valid configuration file. The lane `twin` tests it with the real systemd.
 
-use std::{fs, process::Command};
+use std::{fs, io::Write, process::Command};
 
 use crate::harness::Host;
 
@@ -136,4 +136,20 @@ fn a_failed_start_with_the_copy_also_reports_the_mistake_in_the_file() {
     assert_eq!(host.ended().code(), Some(1));
     let error = host.ctl("doctor").err;
     assert!(error.contains("networks.json") && error.contains(FAULT), "{error}");
+}
+
+#[test]
+fn an_invalid_configuration_from_a_pipe_is_rejected() {
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    writer.write_all(BROKEN.as_bytes()).unwrap();
+    drop(writer);
+    let host = Host::bare("a");
+    let output = host.command(&["--config", "/dev/stdin"]).stdin(reader).output().unwrap();
+    assert_eq!(output.status.code(), Some(2), "{output:?}");
+}
+
+#[test]
+fn a_failed_start_without_the_copy_does_not_claim_to_use_earlier_settings() {
+    let error = Host::bare("a").netnode(&["--socket-group", "no-such-group"]).stderr;
+    assert!(error.contains("no-such-group does not exist") && !error.contains(FAULT), "{error}");
 }
