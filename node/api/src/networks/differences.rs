@@ -78,7 +78,7 @@ impl CreateNetwork {
         all
     }
 
-    /// Whether `network` has a setting that this request doesn't mention.
+    /// Whether `network` has a setting that this request doesn't mention. Ignores the VNI, which every overlay has.
     pub fn omits_settings_of(&self, network: &Network) -> bool {
         let names = |options: &BTreeMap<String, String>| -> BTreeSet<String> {
             options.iter().map(|(name, value)| normalize_option(name, value).0.to_owned()).collect()
@@ -86,7 +86,7 @@ impl CreateNetwork {
         let has_v6 = network.subnets.iter().any(|subnet| subnet.subnet.contains(':'));
         (network.internal && !self.internal)
             || (has_v6 && !self.ipv6)
-            || !names(&network.options).is_subset(&names(&self.options))
+            || names(&network.options).difference(&names(&self.options)).any(|name| name != "vni")
     }
 
     /// Whether the request turns the option `isolate` on.
