@@ -27,7 +27,7 @@ use crate::{
 impl Plugin {
     pub(crate) async fn create_endpoint(&self, request: &CreateEndpoint) -> Result<Value> {
         let Self { env, registry, .. } = self;
-        crate::merge::switch(env, &request.network_id, false).await?;
+        let _no_merge = registry.prepare_endpoint(env, &request.network_id).await;
         let network = registry.register(env, &request.network_id).await?;
         let endpoint = match attach_endpoint(env, &network, request).await {
             // The network was removed from the cluster, but a Docker container still needs it. Recreate it.

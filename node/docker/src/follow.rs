@@ -10,7 +10,6 @@ use crate::{
     engine::EngineError,
     env::Env,
     error::{CallError, Result, ignore_not_found},
-    merge,
     networks::MANAGED_LABEL,
     plan::{Claim, Snapshot, Step, steps},
     reattach,
@@ -22,7 +21,7 @@ use crate::{
 
 /// The cluster table in which each host records the cluster networks that its Docker uses (see [`Claim`]). The key is
 /// `NETWORK/NODE`, and the value is the network's Docker configuration on that node.
-const CLAIMS_TABLE: &str = "docker-networks";
+pub const CLAIMS_TABLE: &str = "docker-networks";
 /// The tables whose changes trigger a reconciliation.
 const WATCHED_TABLES: [&str; 2] = ["networks", CLAIMS_TABLE];
 /// The interval between reconciliations when no change is signalled.
@@ -34,32 +33,10 @@ const MAX_ROUNDS: usize = 8;
 /// Keeps Docker's networks in sync with the cluster's. Never returns.
 pub(crate) async fn follow_networks(env: &Env, registry: &Registry) {
     let reconcile = async {
-        let (mut has_reattached, mut interval) = (false, RECONCILE_INTERVAL);
-        let mut backoff = RETRY_DELAY;
         loop {
             // Ignore the timeout error, because reconciliation also runs periodically when no change is signalled.
-            let _ = timeout(interval, env.networks_changed.notified()).await;
-            interval = RECONCILE_INTERVAL;
-            // Reattach containers in this task, so that a reconciliation can't remove a network while its containers
-            // are disconnected.
+            let _ = timeout(RECONCILE_INTERVAL, env.networks_changed.notified()).await;
             reattach::resume(env).await;
-            let merged = merge_networks(env).await;
-            has_reattached &= matches!(merged, Ok(false));
-            env.notes
-                .record_attempt("switch to the older of two networks with one name", merged.err());
-            if !has_reattached {
-                let reattached = reattach::reattach_lost(env, registry).await;
-                has_reattached = matches!(reattached, Ok(true));
-                // If Docker is down, the event loop wakes this task after it has reconnected.
-                if !matches!(reattached, Err(CallError::Engine(EngineError::Unreachable { .. }))) {
-                    interval = backoff;
-                    backoff = if has_reattached {
-                        RETRY_DELAY
-                    } else {
-                        RECONCILE_INTERVAL.min(backoff * 2)
-                    };
-                }
-            }
             let failed = match reconcile_networks(env, registry).await {
                 Ok(failed) => failed,
                 // If Docker is down, the event loop signals `networks_changed` after it has reconnected.
@@ -77,24 +54,6 @@ pub(crate) async fn follow_networks(env: &Env, registry: &Registry) {
     tokio::join!(reconcile, tables::watch(env, WATCHED_TABLES, &env.networks_changed));
 }
 
-/// Resolves duplicate cluster networks with the same name by pointing each Docker network at the older duplicate, where
-/// that is safe. Returns whether any Docker network was switched, in which case running containers may have to be
-/// reattached.
-async fn merge_networks(env: &Env) -> Result<bool> {
-    let has_switched = merge::switch_where_safe(env).await?;
-    for (id, known) in env.state.snapshot().networks {
-        // After a Docker network has switched to another cluster network, keep this host's claim (its record of use) on
-        // the previous one until all local containers have left it. That network can't be removed any earlier.
-        if let Some(network) = known.predecessor
-            && env.node.endpoints().await?.iter().all(|it| !merge::is_user(it, &network))
-        {
-            release_claim(env, &network).await?;
-            env.state.change(|all| all.networks.get_mut(&id).map(|it| it.predecessor.take()))?;
-        }
-    }
-    Ok(has_switched)
-}
-
 /// Returns the errors of the steps that failed in the last round.
 async fn reconcile_networks(env: &Env, registry: &Registry) -> Result<Vec<String>> {
     let mut failed = Vec::new();
@@ -104,6 +63,7 @@ async fn reconcile_networks(env: &Env, registry: &Registry) -> Result<Vec<String
             env.state.network(id).filter(|known| !known.is_local())?.network
         });
         let (cluster, claims) = (env.node.networks().await?, claims(env).await?);
+        registry.record_duplicates(&cluster);
         let own = &env.local_node().await?.id;
         let stored = env.state.change(|all| {
             // Docker creates the network `none` once, with a random ID, so that ID identifies the Docker installation.
@@ -159,6 +119,12 @@ async fn apply_step(env: &Env, registry: &Registry, step: Step) -> Result<bool> 
             env.state.set_followed(&id, true)?;
         }
         Step::Remove { id } => return remove_unused_network(env, &id).await,
+        Step::Merge { id } => {
+            // A network with containers is merged when one of them starts. Right after the hosts have met, the rows
+            // about the other side's containers may still be missing.
+            let is_empty = env.engine.containers_on(&id).await?.is_empty();
+            return Ok(is_empty && registry.merge(env, &id).await);
+        }
         Step::Drop { network } => {
             // Removing the cluster network fails while it is still in use. Treat that as "nothing changed" instead of
             // as an error.
@@ -205,7 +171,7 @@ pub(crate) async fn delete_network(env: &Env, id: &str) -> Result<()> {
     }
 }
 
-async fn release_claim(env: &Env, network: &str) -> Result<()> {
+pub(crate) async fn release_claim(env: &Env, network: &str) -> Result<()> {
     tables::delete(env, CLAIMS_TABLE, network, &env.local_node().await?.id).await?;
     let mut all = env.node.networks().await?.into_iter();
     let is_for_engines = all.any(|one| one.id == network && one.labels.contains_key(MANAGED_LABEL));
@@ -240,7 +206,7 @@ pub(crate) async fn claims(env: &Env) -> Result<Vec<Claim>> {
 
 /// Removes a plugin-created network from the cluster, along with its idle services. Returns false, and keeps the
 /// network, if Podman has it on a host of the cluster.
-async fn drop_network(env: &Env, network: &str) -> Result<bool> {
+pub(crate) async fn drop_network(env: &Env, network: &str) -> Result<bool> {
     if !prepare_removal(env, network).await? {
         return Ok(false);
     }

@@ -23,7 +23,7 @@
 //! | `gateway` | what a container needs in addition to Docker's gateway |
 //! | `engine` | a client for the Docker Engine API |
 //! | `state`, `tables` | the plugin's state on disk and in cluster tables |
-//! | `networks`, `plan`, `follow`, `replace` | mirroring networks between the cluster and Docker |
+//! | `networks`, `plan`, `follow`, `replace`, `merge` | mirroring networks between the cluster and Docker |
 //! | `queue`, `container_endpoint`, `backends`, `vips` | scheduling a container's sync, and registering it as a backend |
 //! | `names`, `ports`, `health`, `volumes`, `policy_labels` | interpreting a container's labels and state |
 //! | `review`, `usage` | tracking which hosts use a service, and removing unused services |
@@ -108,6 +108,7 @@ use env::Env;
 use error::Result;
 pub use events::FORGOTTEN_AFTER;
 pub use failed_restarts::failed_restarts;
+pub use follow::CLAIMS_TABLE;
 use hand_over::HandOvers;
 pub use inventory::{DockerPort, Index, Inventory, Resolution, Resolver};
 pub use keys::KEY;

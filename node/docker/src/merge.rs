@@ -1,86 +1,69 @@
-//! Merges two cluster networks that hosts created under the same name while they could not reach each other, by
-//! switching the Docker network to the older of the two.
+//! Merges two cluster networks that hosts created under one name while they could not reach each other, by removing the
+//! newer network and linking its Docker network to the older one.
 //!
-//! Containers get new addresses on the older network, and programs such as nginx resolve a name only once. Containers
-//! that can reach each other therefore switch together, when none of them is running.
+//! A merge must never touch a running container, separate containers, or give one name two sets of data. In those cases
+//! the networks stay apart, and `doctor` lets the user choose.
 
-use netnode_api::{
-    endpoints::Endpoint,
-    networks::{Network, Resource},
-};
+use netnode_api::networks::{Network, Resource};
 
 use crate::{
     env::Env,
     error::Result,
-    hand_over::{HOST_ENDPOINT_PREFIX, HOST_NETNS},
+    follow::{claims, drop_network, release_claim},
+    hand_over::HOST_ENDPOINT_PREFIX,
     networks::MANAGED_LABEL,
-    state::StoredNetwork,
+    ports, tables,
 };
 
-/// Finds each Docker network whose cluster network has an older duplicate with the same name, and records that
-/// duplicate as its successor. Switches to the successor if no container would lose contact with another. Returns
-/// whether any Docker network was switched.
-pub(crate) async fn switch_where_safe(env: &Env) -> Result<bool> {
-    let (all, mut has_switched) = (env.node.networks().await?, false);
-    for (id, known) in env.state.snapshot().networks {
-        let mut successor = find_successor(&known, &all);
-        if let Some(network) = known.network.as_deref().filter(|_| successor.is_some()) {
-            // Don't switch to the older duplicate if the current network has policy rules that don't come from
-            // container labels, because those rules would be lost.
-            let policies = env.node.policies(Some(network)).await?.policies;
-            successor.take_if(|_| policies.iter().any(|it| it.origin != "label"));
-        }
-        env.state.change(|all| {
-            all.networks.get_mut(&id).map(|it| it.successor.clone_from(&successor))
-        })?;
-        if successor.is_some() {
-            let endpoints = env.node.all_endpoints().await?.endpoints.into_iter();
-            let is_alone = endpoints
-                .filter(|it| known.network.as_ref().is_some_and(|on| is_user(&it.endpoint, on)))
-                .count()
-                == 1;
-            has_switched |= switch(env, &id, is_alone).await?;
-        }
-    }
-    Ok(has_switched)
+/// The ID of an older network with the same name.
+pub(crate) fn older_namesake(network: &Network) -> Option<&String> {
+    network.conflicts.iter().find(|it| it.kind == Some(Resource::Name)).map(|it| &it.with)
 }
 
-/// Points a Docker network at the older duplicate of its cluster network (its successor), if one is recorded. Unless
-/// `may_run` is set, does nothing while containers on this host are attached. Returns whether it switched.
-pub(crate) async fn switch(env: &Env, id: &str, may_run: bool) -> Result<bool> {
-    let Some(StoredNetwork { network: Some(network), successor: Some(_), .. }) =
-        env.state.network(id)
-    else {
-        return Ok(false);
-    };
-    if !may_run && env.node.endpoints().await?.iter().any(|it| is_user(it, &network)) {
-        return Ok(false);
-    }
-    tracing::info!(network, "switching to the older network with the same name");
-    env.state.change(|all| {
-        let known = all.networks.get_mut(id)?;
-        let successor = known.successor.take()?;
-        known.predecessor = known.network.replace(successor);
-        Some(())
-    })?;
-    env.networks_changed.notify_one();
-    Ok(true)
-}
-
-/// Whether `endpoint` counts as a user of `network`. The endpoint that attaches a host itself doesn't count, because it
-/// is removed together with the network.
-pub(crate) fn is_user(endpoint: &Endpoint, network: &str) -> bool {
-    let is_hosts = endpoint.netns == HOST_NETNS && endpoint.name.starts_with(HOST_ENDPOINT_PREFIX);
-    endpoint.network == network && !is_hosts
-}
-
-fn find_successor(known: &StoredNetwork, all: &[Network]) -> Option<String> {
+/// Removes the cluster network of the Docker network `id`, if it has an older namesake that its containers can use
+/// instead. Returns whether it did. The Docker network must then be registered again.
+pub(crate) async fn remove_newer(env: &Env, id: &str) -> Result<bool> {
+    let (known, all) = (env.state.network(id).unwrap_or_default(), env.node.networks().await?);
     let find =
         |id: &String| all.iter().find(|it| it.id == *id && it.labels.contains_key(MANAGED_LABEL));
-    let own = find(known.network.as_ref()?)?;
-    let older = find(&own.conflicts.iter().find(|it| it.kind == Some(Resource::Name))?.with)?;
-    // Switch to the older network only if its settings match and Docker doesn't know the current network's subnets.
-    // Docker knows them if it uses an IPAM driver, and then requests addresses by subnet without naming the network.
-    let is_alike = known.definition.subnets.is_empty() && known.definition.check(older).is_ok();
-    (is_alike && known.predecessor.is_none()).then(|| older.id.clone())
+    let Some(newer) = known.network.as_ref().and_then(find) else { return Ok(false) };
+    let Some(older) = older_namesake(newer).and_then(find) else { return Ok(false) };
+    // If Docker knows the subnets, it keeps requesting addresses from them.
+    let is_alike = known.definition.subnets.is_empty()
+        && known.definition.check(older).is_ok()
+        && !known.definition.omits_settings_of(older);
+    let (usages, containers) =
+        (tables::usages(env, "").await?, env.engine.containers_on(id).await?);
+    let is_removed = is_alike
+        && (containers.is_empty() || tables::is_synced(env).await?)
+        && containers.iter().all(|it| usages.can_join(it, &older.id))
+        && !has_manual_settings(env, &newer.id).await?
+        && !has_manual_settings(env, &older.id).await?
+        && is_unused(env, &newer.id).await?
+        && drop_network(env, &newer.id).await?;
+    if is_removed {
+        tracing::info!(network = newer.name, "switching to the older network with the same name");
+        release_claim(env, &newer.id).await?;
+    }
+    Ok(is_removed)
+}
+
+/// Whether a network has policy rules or published ports that don't come from labels. A merge would lose them, or apply
+/// them to other containers.
+async fn has_manual_settings(env: &Env, network: &str) -> Result<bool> {
+    let policies = env.node.policies(Some(network)).await?.policies;
+    let mut services = env.node.services().await?.into_iter().filter(|it| it.network == network);
+    Ok(policies.iter().any(|it| it.origin != "label")
+        || services.any(|it| !ports::are_from_label(&it, it.ports.iter())))
+}
+
+/// Whether no container runs on a network, and no other host's Docker has used it. Hosts that are off keep their claims.
+async fn is_unused(env: &Env, network: &str) -> Result<bool> {
+    let own = &env.local_node().await?.id;
+    if claims(env).await?.iter().any(|it| it.network == network && it.node != *own) {
+        return Ok(false);
+    }
+    // The endpoint that attaches a host itself is removed together with the network.
+    let mut endpoints = env.node.all_endpoints().await?.endpoints.into_iter().map(|it| it.endpoint);
+    Ok(endpoints.all(|it| it.network != network || it.name.starts_with(HOST_ENDPOINT_PREFIX)))
 }

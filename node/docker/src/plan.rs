@@ -4,10 +4,11 @@
 //! configuration, which other hosts copy. A cluster network that the plugin created is removed with its last
 //! claim.
 
-use netnode_api::networks::{Network, Resource};
+use netnode_api::networks::Network;
 
 use crate::{
     engine::{EngineNetwork, Spec},
+    merge::older_namesake,
     networks::{
         MANAGED_LABEL, PROVISIONAL_PREFIX, cluster_name, differences, for_older_engine,
         is_cluster_wide, portable_spec, to_docker_spec, with_subnets,
@@ -58,6 +59,8 @@ pub(crate) enum Step {
     Create { network: String, spec: Spec },
     /// Remove a Docker network that is a duplicate or no longer exists in the cluster.
     Remove { id: String },
+    /// Link a Docker network to the older cluster network with the same name, if that is safe.
+    Merge { id: String },
     /// Remove a cluster network that no host's Docker uses.
     Drop { network: String },
 }
@@ -70,6 +73,7 @@ impl Step {
             Self::Settle { id }
             | Self::Forget { id }
             | Self::Remove { id }
+            | Self::Merge { id }
             | Self::Drop { network: id } => {
                 engine.iter().find(|it| it.id == *id).map_or(id, |it| &it.spec.name)
             }
@@ -100,6 +104,13 @@ pub(crate) fn steps(snapshot: &Snapshot<'_>) -> Vec<Step> {
                 if !known.followed && !snapshot.claims.iter().any(is_own) {
                     let spec = portable_spec(in_docker.spec.clone());
                     steps.push(Step::Claim { network: network.clone(), spec });
+                }
+                if snapshot
+                    .cluster
+                    .iter()
+                    .any(|it| it.id == *network && older_namesake(it).is_some())
+                {
+                    steps.push(Step::Merge { id: id.clone() });
                 }
             }
         }
@@ -134,7 +145,7 @@ fn create_or_drop(snapshot: &Snapshot<'_>, network: &Network) -> Option<Step> {
         && network.name != INGRESS
         && !network.options.contains_key("routed")
         && !network.name.starts_with(PROVISIONAL_PREFIX)
-        && !network.conflicts.iter().any(|conflict| conflict.kind == Some(Resource::Name));
+        && older_namesake(network).is_none();
     if !can_be || snapshot.stored.removed.contains(&id) {
         return None;
     }

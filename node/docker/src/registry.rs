@@ -15,13 +15,14 @@ use netnode_api::{
     networks::{CreateNetwork, Network},
 };
 use serde_json::{Value, json};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, RwLock, RwLockReadGuard};
 
 use crate::{
     engine::Spec,
     env::Env,
     error::{Result, if_found, ignore_not_found},
     keys::endpoint_key,
+    merge,
     networks::{
         MANAGED_LABEL, PROVISIONAL_PREFIX, cluster_name, create_request, definition,
         find_by_subnet, is_unspecified_pool, network_option,
@@ -51,6 +52,10 @@ pub(crate) struct Registry {
     register_lock: Mutex<()>,
     /// Set while the plugin creates a Docker network to mirror an existing cluster network.
     is_mirroring: AtomicBool,
+    /// Whether two cluster networks have the same name.
+    has_duplicates: AtomicBool,
+    /// Held exclusively during a merge, so that no endpoint is created on the network that the merge removes.
+    merge_lock: RwLock<()>,
 }
 
 impl Registry {
@@ -158,6 +163,29 @@ impl Registry {
     pub(crate) async fn register_again(&self, env: &Env, id: &str) -> Result<String> {
         env.state.change(|all| all.networks.get_mut(id).map(|known| known.network.take()))?;
         self.register(env, id).await
+    }
+
+    pub(crate) fn record_duplicates(&self, all: &[Network]) {
+        let has_duplicates = all.iter().any(|it| merge::older_namesake(it).is_some());
+        self.has_duplicates.store(has_duplicates, Ordering::Relaxed);
+    }
+
+    /// Tries to merge a network before it gets a new endpoint. The guard prevents merges until that endpoint exists.
+    pub(crate) async fn prepare_endpoint(&self, env: &Env, id: &str) -> RwLockReadGuard<'_, ()> {
+        // A merge needs Docker's API, which doesn't answer while Docker restarts its containers at boot.
+        if self.has_duplicates.load(Ordering::Relaxed) && env.inventory.read().is_connected() {
+            self.merge(env, id).await;
+        }
+        self.merge_lock.read().await
+    }
+
+    /// Merges a Docker network into its older namesake if that is safe, and returns whether it did. `doctor` reports
+    /// networks that stay apart, so an error must not keep a container from starting.
+    pub(crate) async fn merge(&self, env: &Env, id: &str) -> bool {
+        let _merging = self.merge_lock.write().await;
+        let log = |error| tracing::info!(%error, "failed to merge two networks with one name");
+        merge::remove_newer(env, id).await.map_err(log) == Ok(true)
+            && self.register_again(env, id).await.map_err(log).is_ok()
     }
 
     async fn create_in_cluster(&self, env: &Env, definition: &CreateNetwork) -> Result<Network> {

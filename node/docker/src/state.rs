@@ -37,7 +37,7 @@ pub(crate) struct StoredState {
     pub(crate) reattachments: Vec<Reattachment>,
 }
 
-/// A container that is about to be disconnected from a Docker network, or that has not been connected again.
+/// A container that release 0.3 has disconnected from a Docker network, and has not connected again.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Reattachment {
     pub(crate) container: String,
@@ -67,13 +67,6 @@ pub(crate) struct StoredNetwork {
     /// Whether netnode allocated the subnets before it knew the network's name.
     #[serde(default)]
     pub(crate) chosen: bool,
-    /// An older cluster network with the same name and settings, to which this network is going to switch.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) successor: Option<String>,
-    /// The cluster network that this Docker network used before it switched to an older network with the same name. It
-    /// is cleared once this host has withdrawn its record of using that previous network.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) predecessor: Option<String>,
 }
 
 impl StoredState {

@@ -41,7 +41,7 @@ pub(crate) struct NetworkUsage {
     /// The mistakes in the policy labels of the running containers.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     mistakes: BTreeSet<String>,
-    /// The path of a writable volume in a running container, unless the `netnode.volumes` label marks it as intended.
+    /// The path of a writable volume in a container, unless the `netnode.volumes` label marks it as intended.
     #[serde(skip_serializing_if = "Option::is_none")]
     volume: Option<String>,
 }
@@ -85,14 +85,18 @@ pub(crate) fn rows(containers: &[ContainerSummary], ids: &ClusterIds) -> BTreeMa
                 on.images.insert(truncate(short_image(&container.image)));
                 let [low, high, ..] = hash(&container.command).to_le_bytes();
                 on.commands.insert(u16::from_le_bytes([low, high]));
-                let data = container.mounts.iter().filter(|mount| holds_data(mount));
-                let data = data.filter(|_| !names::allows_multi_host_volumes(&container.labels));
-                on.volume =
-                    data.map(|mount| truncate(&mount.destination)).chain(on.volume.take()).min();
             }
+            on.volume = data_path(container).into_iter().chain(on.volume.take()).min();
         }
     }
     rows
+}
+
+/// A path at which a container keeps data on its host, unless a label allows separate data on each host.
+fn data_path(container: &ContainerSummary) -> Option<String> {
+    let data = container.mounts.iter().filter(|mount| holds_data(mount));
+    let first = data.map(|mount| truncate(&mount.destination)).min();
+    first.filter(|_| !names::allows_multi_host_volumes(&container.labels))
 }
 
 /// Reports running containers that have netnode labels but are not on a netnode network.
@@ -176,6 +180,33 @@ impl Usages {
         closed.chain(split_data_warning(&running)).chain(mismatch_warning(&running)).collect()
     }
 
+    /// The name of a service that has writable volumes on both networks.
+    pub fn with_data_on_both(&self, first: &str, second: &str) -> Option<String> {
+        let has_data = |service: &str, network: &str| {
+            self.rows_for(service, network).any(|(_, on)| on.volume.is_some())
+        };
+        self.0.keys().find(|it| has_data(it, first) && has_data(it, second)).map(|it| truncate(it))
+    }
+
+    /// Whether a container can move to `network` without sharing its name with other data or another program.
+    pub(crate) fn can_join(&self, container: &ContainerSummary, network: &str) -> bool {
+        let is_stateless = data_path(container).is_none();
+        // The table lists only services, so another container may have a namesake that is stopped.
+        let Some(spec) = names::service_spec(container.name(), &container.labels) else {
+            return is_stateless;
+        };
+        let image = truncate(short_image(&container.image));
+        let in_any_project = spec.alias.map(|alias| format!("_{alias}"));
+        let mut others = self.iter().filter_map(|(name, _, row)| Some((name, row.get(network)?)));
+        others.all(|(name, on)| {
+            if *name == spec.service {
+                is_stateless && on.volume.is_none() && on.images.iter().all(|it| *it == image)
+            } else {
+                in_any_project.as_ref().is_none_or(|suffix| !name.ends_with(suffix))
+            }
+        })
+    }
+
     fn rows_for(
         &self,
         service: &str,
@@ -225,7 +256,8 @@ fn mismatch_warning(hosts: &BTreeMap<String, &NetworkUsage>) -> Option<Note> {
     };
     Some(Note::warning(format!(
         "{what}. Requests are balanced across all of these containers. If they belong to unrelated stacks, \
-         give each Compose project its own `name:`"
+         give each Compose project its own `name:`. Named volumes include the project's name, so first set each \
+         volume's `name:` to the one in `docker volume ls`"
     )))
 }
 
@@ -311,6 +343,38 @@ mod tests {
         };
         assert!(note(&["a", "b"], "").unwrap().contains("(/data) on each of the hosts a, b"));
         assert_eq!((note(&["a"], ""), note(&["a", "b"], "per-host")), (None, None));
+    }
+
+    #[test]
+    fn a_container_joins_an_older_network_only_as_a_stateless_replica_or_under_a_new_name() {
+        let of = |state, project, service, image, has_data: bool| {
+            let mut it = container(state, (image, ""), &json!({ "app": { "NetworkID": "" } }));
+            let labels = json!({
+                "com.docker.compose.project": project, "com.docker.compose.service": service,
+                "com.docker.compose.oneoff": "False", "com.docker.compose.container-number": "1",
+            });
+            let mounts = json!([{ "Type": "volume", "Driver": "local", "Destination": "/data", "RW": has_data }]);
+            it.labels = serde_json::from_value(labels).unwrap();
+            it.mounts = serde_json::from_value(mounts).unwrap();
+            it
+        };
+        let there =
+            [of("exited", "shop", "db", "pg", true), of("running", "shop", "web", "nginx", false)];
+        let mut table = Usages::default();
+        for (service, row) in rows(&there, &[("app".to_owned(), "n1".to_owned())].into()) {
+            table.add(format!("{service}/a").as_bytes(), &serde_json::to_vec(&row).unwrap());
+        }
+        for (project, service, image, has_data, can_join) in [
+            ("shop", "web", "nginx", false, true),
+            ("shop", "queue", "redis", true, true),
+            ("shop", "web", "caddy", false, false),
+            ("shop", "web", "nginx", true, false),
+            ("shop", "db", "pg", false, false),
+            ("blog", "db", "pg", true, false),
+        ] {
+            let own = of("exited", project, service, image, has_data);
+            assert_eq!(table.can_join(&own, "n1"), can_join, "{own:?}");
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@ pub(crate) mod doctor;
 pub(crate) mod duplicates;
 mod endpoint_state;
 mod inside;
+mod namesakes;
 mod obstacle;
 mod probe;
 pub(crate) mod survivors;

@@ -9,7 +9,7 @@ use netdb_tests::{
 };
 use netnode_api::node::MemberState;
 
-use crate::docker::CREATE;
+use crate::docker::{CREATE, wait_ping};
 
 async fn use_fast_detection(engines: &mut Engines) {
     for node in &mut engines.cluster.nodes {
@@ -36,58 +36,79 @@ async fn cut_off(machine: &Machine, nodes: &[Node]) {
     }
 }
 
-on_old_and_new_docker!(
-    networks_created_during_a_partition_merge_only_if_no_container_loses_a_peer,
-    2
-);
-async fn networks_created_during_a_partition_merge_only_if_no_container_loses_a_peer(
+on_old_and_new_docker!(networks_created_during_a_partition_merge_only_if_that_harms_nothing, 3);
+async fn networks_created_during_a_partition_merge_only_if_that_harms_nothing(
     mut engines: Engines,
 ) {
     use_fast_detection(&mut engines).await;
-    let ([a, b], nodes) = (&engines.machines[..], &engines.cluster.nodes) else { panic!() };
-    cut_off(b, nodes).await;
-    for (machine, names) in [
-        (a, &[("one", "db1"), ("two", "db2")][..]),
-        (b, &[("one", "solo"), ("two", "app"), ("two", "job")]),
-    ] {
-        for network in ["one", "two"] {
-            machine.docker(&[&CREATE[..], &["null", network]].concat()).await.unwrap();
-        }
-        for (network, name) in names {
-            machine.container(name, &["--network", network], &["httpd", "-f"]).await.unwrap();
-        }
-    }
-    let address = async || {
-        b.docker(&["inspect", "-f", "{{.NetworkSettings.Networks.two.IPAddress}}", "app"])
-            .await
-            .unwrap()
-    };
-    let before = address().await;
-    b.shell("ip link set eth0 up").await.unwrap();
-    let connects = async |from, to| nodes[1].netdbctl(&["why", from, to]).await?.succeeded();
-    until("the single container has moved", async || connects("solo", "db1:80").await)
-        .await
-        .unwrap();
-    let said = nodes[1].netdbctl(&["doctor"]).await.unwrap().stdout;
-    assert!(
-        said.contains("fault network: two networks are named two")
-            && said.contains("docker compose down"),
-        "{said}"
-    );
-    assert_eq!(address().await, before);
-    connects("app", "job:80").await.unwrap();
+    let ([a, b, c], nodes) = (&engines.machines[..], &engines.cluster.nodes) else { panic!() };
+    cut_off(a, nodes).await;
+    start_on_both_sides([a, b, c]).await;
+    let routes = async || b.docker(&["exec", "vpn", "ip", "route"]).await.unwrap();
+    b.docker(&["exec", "vpn", "ip", "route", "del", "default"]).await.unwrap();
+    let before = routes().await;
+    a.shell("ip link set eth0 up").await.unwrap();
+    wait_split(&nodes[1], &["data", "lone", "options", "spread"]).await;
 
-    b.docker(&["kill", "app", "job"]).await.unwrap();
-    until("both have stopped", async || {
-        ensure!(nodes[1].client().endpoints().await?.len() == 1);
+    let faults = async |node: &Node, network: &str| {
+        let all = node.client().findings().await.unwrap().into_iter();
+        let all = all.filter(|it| it.is_fault && it.network.as_deref() == Some(network));
+        all.map(|it| it.what).collect::<Vec<_>>()
+    };
+    until("all hosts report the same fault", async || {
+        let said = faults(&nodes[0], "spread").await;
+        ensure!(said.len() == 1 && said[0].contains("SERVICE...` on hosts "), "{said:?}");
+        ensure!(
+            faults(&nodes[1], "spread").await == said && faults(&nodes[2], "spread").await == said
+        );
+        ensure!(faults(&nodes[0], "data").await.concat().contains("one copy of service store"));
+        let why = nodes[1].netdbctl(&["why", "app", "job:80"]).await?.stdout;
+        ensure!(why.contains("docker compose stop"), "{why}");
         Ok(())
     })
     .await
     .unwrap();
-    b.docker(&["start", "app", "job"]).await.unwrap();
-    until("one network of each name is left", async || {
-        connects("app", "db2:80").await?;
-        ensure!(nodes[0].client().networks().await?.iter().all(|it| it.conflicts.is_empty()));
+    assert_eq!(routes().await, before);
+
+    b.docker(&["restart", "-t0", "app", "store2", "open", "vpn"]).await.unwrap();
+    wait_split(&nodes[1], &["data", "options", "spread"]).await;
+    wait_ping(b, "vpn", "web").await;
+    wait_ping(b, "app", "db").await;
+}
+
+/// Creates the same networks on host `a` and on the hosts that `a` can't reach, each with another obstacle to a merge.
+async fn start_on_both_sides([a, b, c]: [&Machine; 3]) {
+    for (machine, option) in [(a, "--internal"), (b, "--internal=false")] {
+        for words in [&["data"][..], &["empty"], &["lone"], &["spread"], &[option, "options"]] {
+            machine.docker(&[&CREATE[..], &["null"], words].concat()).await.unwrap();
+        }
+    }
+    until("c has the network", async || c.docker(&["network", "inspect", "spread"]).await)
+        .await
+        .unwrap();
+    let store = ["--network=data", "--label=netnode.service=store", "--volume=/data"];
+    for (machine, name, flags) in [
+        (a, "store1", &store[..]),
+        (b, "store2", &store),
+        (a, "web", &["--network=lone"]),
+        (b, "vpn", &["--network=lone", "--cap-add=NET_ADMIN"]),
+        (a, "job", &["--network=spread"]),
+        (b, "app", &["--network=spread"]),
+        (c, "db", &["--network=spread"]),
+        (b, "open", &["--network=options"]),
+    ] {
+        machine.container(name, flags, &[]).await.unwrap();
+    }
+}
+
+/// Waits until exactly these names belong to two networks.
+async fn wait_split(node: &Node, expected: &[&str]) {
+    until("the other networks have merged", async || {
+        let all = node.client().networks().await?.into_iter();
+        let mut split: Vec<_> =
+            all.filter(|it| !it.conflicts.is_empty()).map(|it| it.name).collect();
+        split.sort();
+        ensure!(split == expected, "{split:?}");
         Ok(())
     })
     .await
@@ -170,6 +191,6 @@ async fn containers_on_a_network_that_was_removed_during_a_partition_are_reporte
     .unwrap();
     b.docker(&["restart", "app"]).await.unwrap();
     b.container("db", &["--network=own"], &[]).await.unwrap();
-    crate::docker::wait_ping(b, "app", "db").await;
+    wait_ping(b, "app", "db").await;
     assert!(!commands().await.contains(&remedy));
 }

@@ -211,8 +211,8 @@ async fn why_reports_containers_that_lost_their_network_and_a_missing_no_proxy_e
     expect(node, "doctor", 0, "no faults").await;
 }
 
-on_old_and_new_docker!(running_containers_are_reconnected_after_leave_and_join, 2);
-async fn running_containers_are_reconnected_after_leave_and_join(mut engines: Engines) {
+on_old_and_new_docker!(containers_are_reported_but_not_reconnected_after_leave_and_join, 2);
+async fn containers_are_reported_but_not_reconnected_after_leave_and_join(mut engines: Engines) {
     let (machines, nodes) = (&engines.machines, &mut engines.cluster.nodes);
     for machine in machines {
         machine.docker(&[&CREATE[..], &["null", "shop"]].concat()).await.ok();
@@ -225,7 +225,8 @@ async fn running_containers_are_reconnected_after_leave_and_join(mut engines: En
         "9090:80",
         "--label=netnode.allow=app:80,0.0.0.0/0:80",
     ];
-    let pid = machines[1].container("postgres", &flags, &["httpd", "-f"]).await.unwrap();
+    machines[1].container("postgres", &flags, &["httpd", "-f"]).await.unwrap();
+    machines[1].container("backup", &["--network=container:postgres"], &[]).await.unwrap();
     let connects = async |node: &Node| {
         let said = node.netdbctl(&["why", "app", "db:80"]).await?.succeeded()?.stdout;
         ensure!(said.contains("ok    policy"), "{said}");
@@ -242,8 +243,17 @@ async fn running_containers_are_reconnected_after_leave_and_join(mut engines: En
     .await
     .unwrap();
     nodes[1].start().await.unwrap();
+    let remedy = "docker restart postgres backup";
+    until("status suggests a restart", async || {
+        let said = nodes[1].netdbctl(&["status"]).await?;
+        ensure!((said.stdout + &said.stderr).contains(remedy));
+        Ok(())
+    })
+    .await
+    .unwrap();
+    expect(&nodes[1], "doctor", 1, remedy).await;
+    machines[1].shell(remedy).await.unwrap();
     until("the containers connect again", async || connects(&nodes[0]).await).await.unwrap();
-    assert_eq!(machines[1].pid("postgres").await.unwrap(), pid);
     expect(&nodes[1], "doctor", 0, "no faults").await;
 }
 

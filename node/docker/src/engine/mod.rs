@@ -129,33 +129,6 @@ impl Engine {
         Ok(created.id)
     }
 
-    /// The settings with which the user has connected a container to a network.
-    pub(crate) async fn endpoint_settings(
-        &self,
-        container: &str,
-        network: &str,
-    ) -> Result<Value, EngineError> {
-        let found: Value =
-            self.call(Method::GET, &format!("/containers/{container}/json"), None).await?;
-        let all = found.pointer("/NetworkSettings/Networks").and_then(Value::as_object);
-        let on = all.and_then(|all| {
-            all.values().find(|it| it.get("NetworkID").is_some_and(|id| id == network))
-        });
-        let fields = ["Aliases", "IPAMConfig", "Links", "DriverOpts", "GwPriority", "MacAddress"];
-        Ok(fields.into_iter().filter_map(|name| Some((name, on?.get(name)?.clone()))).collect())
-    }
-
-    pub(crate) async fn disconnect(
-        &self,
-        network: &str,
-        container: &str,
-    ) -> Result<(), EngineError> {
-        let body = json!({ "Container": container }).to_string().into();
-        self.exchange(Method::POST, &format!("/networks/{network}/disconnect"), Some(body))
-            .await
-            .map(drop)
-    }
-
     pub(crate) async fn connect(
         &self,
         network: &str,

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use netnode_api::networks::{CreateNetwork, NetworkConflict, Subnet};
 
+use netnode_api::networks::Resource;
+
 use super::*;
 use crate::state::StoredNetwork;
 

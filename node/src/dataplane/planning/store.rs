@@ -77,7 +77,7 @@ fn recovery(state_dir: &Path) -> Recovery {
     if has_overlay || !links.is_ok_and(|all| all.iter().all(|it| !is_ours(it.name().to_bytes()))) {
         return Recovery::Manual(
             "reboot this host, or move the file aside and start netnode. Running containers then lose their netnode \
-             networks: Docker's are reconnected, and the others must be restarted or attached again",
+             networks, and must be restarted or attached again",
         );
     }
     Recovery::Rebuild

@@ -23,7 +23,7 @@ use super::{
     host, host_access, identity, kernel, keys, listeners, networks, ports,
     reach::{self, Reach},
     refused::refused_by,
-    replies, resolvers, roster, routing, saved_ruleset, services, settings, wireguard,
+    replies, resolvers, roster, routing, saved_ruleset, services, settings, stranded, wireguard,
 };
 use crate::diagnose::Context;
 
@@ -52,9 +52,7 @@ const CHECKS: &[Check] = &[
     Check(Passive, Node, |it| later(identity::copied_hosts(it))),
     Check(Passive, Host, |it| later(networks::check_routed(it.context))),
     Check(Passive, Host, |it| later(access::examine(it))),
-    Check(Passive, Host, |it| {
-        now(networks::conflicts(&it.context.networks.catalog(), &it.context.endpoints))
-    }),
+    Check(Passive, Host, |it| later(networks::conflicts(it.context))),
     Check(Passive, Host, |it| now(ports::contested_ports(&it.context.endpoints))),
     Check(Passive, Node, |it| later(settings::examine(it))),
     Check(Passive, Host, |it| later(settings::check_file(it.context).map(Ok))),
@@ -74,7 +72,7 @@ const CHECKS: &[Check] = &[
     Check(Passive, Containers, |it| now(it.context.plugin_warnings.findings())),
     Check(Passive, Containers, |it| later(resolvers::examine(&it.context.dns).map(Ok))),
     Check(Passive, Containers, |_| now(host::failed_operations())),
-    Check(Slow, Containers, |it| later(docker::stranded_containers(it.context).map(Ok))),
+    Check(Passive, Containers, |it| later(stranded::examine(it.context).map(Ok))),
     Check(Passive, Host, |it| later(it.context.unsynced.examine(&it.context.db))),
     Check(Passive, Services, |it| later(cut_off::absent_hosts(it))),
     Check(Passive, Services, |it| later(services::examine(&it.context.services).map(Ok))),

@@ -4,18 +4,17 @@ use std::collections::BTreeSet;
 
 use netdb::{CLUSTER_NETWORK, Filter, Lifetime, MemberState, Name, NetDb, NodeId, Stopped};
 use netnode_api::{
-    doctor::{Cause, Finding, Place},
+    doctor::{Cause, Finding},
     services::PublishedPort,
 };
 use netnode_docker::{Difference, Inventory, KEY, Note, USAGE, Usages, listed_as};
 use netnode_plan::{host::publish::Published, records::ServiceRecord};
 
-use super::{Inputs, fault, network_fault, with_command};
+use super::{Inputs, fault, network_fault};
 use crate::{diagnose::Context, networks::api};
 
 /// Maximum number of container findings in one diagnosis.
 const MAX_FINDINGS: usize = 20;
-const STOP_TIME: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// Reads the usage rows that each host's Docker plugin publishes, for one service or for all services.
 pub(crate) async fn usages(db: &NetDb, only: Option<&ServiceRecord>) -> Result<Usages, Stopped> {
@@ -90,54 +89,6 @@ pub(super) async fn findings(inputs: &Inputs<'_>) -> Vec<Finding> {
 /// Reports the containers that netnode has kept from restarting.
 pub(super) async fn failed_restarts(context: &Context) -> Option<Finding> {
     netnode_docker::failed_restarts(context.docker.as_ref()?).await
-}
-
-/// Reports running containers that have lost their endpoint on a netnode network. Also reports containers that shared
-/// the network namespace of a netnode container, and were left behind when that container restarted.
-pub(super) async fn stranded_containers(context: &Context) -> Vec<Finding> {
-    let Some(docker) = &context.docker else { return Vec::new() };
-    let look = async || {
-        let all = netnode_docker::running_containers(docker).await;
-        let keys: BTreeSet<_> =
-            context.endpoints.list().into_iter().filter_map(|it| it.local.key).collect();
-        let is_ours =
-            |name: &&String| all.iter().any(|it| it.name == **name && !it.endpoints.is_empty());
-        let reasons = all.iter().filter_map(|it| {
-            let lost = it.endpoints.iter().find(|(_, key)| !keys.contains(*key));
-            let lost = lost.map(|(network, _)| {
-                (format!("has no endpoint on network {network}"), Some(network.clone()))
-            });
-            let owner = it.shares_network_of.as_ref().filter(|_| it.is_stranded).filter(is_ours);
-            Some((
-                it.name.clone(),
-                lost.or(owner.map(|it| (format!("lost its network when {it} restarted"), None)))?,
-            ))
-        });
-        reasons.collect::<BTreeSet<_>>()
-    };
-    let mut found = look().await;
-    if !found.is_empty() {
-        // Check again after a delay, because Docker lists a stopping container as running until it has disconnected the
-        // container.
-        tokio::time::sleep(STOP_TIME).await;
-        found = &found & &look().await;
-    }
-    let mut mismatched = Vec::new();
-    if !found.is_empty() {
-        let all: Vec<_> =
-            context.networks.catalog().iter().map(|(id, it)| api::network(id, it)).collect();
-        mismatched = netnode_docker::check_networks(docker, &all).await.unwrap_or_default().0;
-    }
-    let finding = |(name, (why, network)): (String, (String, Option<String>))| {
-        let what = format!("the Docker container {name} is running, but {why}");
-        // Don't suggest a restart if the network's settings differ between Docker and the cluster, because the
-        // container would fail to start.
-        if mismatched.iter().any(|it| Some(&it.name) == network.as_ref()) {
-            return fault(Cause::Endpoint, format!("{what}. Recreate that network first"));
-        }
-        with_command(fault(Cause::Endpoint, what), Place::Here, format!("docker restart {name}"))
-    };
-    found.into_iter().take(MAX_FINDINGS).map(finding).collect()
 }
 
 /// Returns a fault if the Docker Engine API is unreachable although Docker containers are attached to netnode's

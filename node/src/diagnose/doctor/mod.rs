@@ -36,6 +36,7 @@ mod sample;
 mod saved_ruleset;
 mod services;
 pub(crate) mod settings;
+mod stranded;
 pub(super) mod sync;
 mod wireguard;
 

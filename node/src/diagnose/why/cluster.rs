@@ -23,6 +23,7 @@ use crate::{
     cluster::members::host_name_in,
     diagnose::{
         Context,
+        namesakes::{self, Namesakes},
         survivors::hosts::{self, Absence, Absences, RESTART_COMMAND},
     },
 };
@@ -33,6 +34,7 @@ pub(super) struct Cluster {
     pub(super) members: Vec<MemberInfo>,
     pub(super) absences: Absences,
     pub(super) catalog: Arc<Catalog>,
+    pub(super) namesakes: Vec<Namesakes>,
     pub(super) containers: Vec<Container>,
     pub(super) services: Vec<ServiceRecord>,
 }
@@ -56,6 +58,7 @@ impl Cluster {
             own: context.db.id(),
             absences: hosts::absences(context, &members).await?,
             members,
+            namesakes: namesakes::list(context).await?,
             catalog: context.networks.catalog(),
             containers: all.filter_map(container).collect(),
             services: context.services.all().iter().map(|(_, it)| it.record.clone()).collect(),

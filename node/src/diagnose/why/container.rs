@@ -396,6 +396,7 @@ impl Checks<'_> {
                 Some(Step::fail("name", "unknown-address", detail).with_advice(advice))
             }
             (Some(other), None) => Some(name::no_common_network(
+                self.cluster,
                 source,
                 &self.cluster.describe(other),
                 other.network(),

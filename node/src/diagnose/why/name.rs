@@ -408,11 +408,25 @@ async fn explain_known_name(cluster: &Cluster, source: &Source, name: &str) -> O
         ));
     }
     let of_service = || Some(cluster.network(services().next()?.network)?.name.to_string());
-    let network = named.first().map(|it| it.network().to_owned()).or_else(of_service)?;
-    Some(no_common_network(source, name, &network))
+    let own = || source.locals.iter().filter_map(|it| cluster.network(it.network));
+    let likeliest = named.iter().min_by_key(|it| own().all(|on| on.name.as_str() != it.network()));
+    let network = likeliest.map(|it| it.network().to_owned()).or_else(of_service)?;
+    Some(no_common_network(cluster, source, name, &network))
 }
 
-pub(super) fn no_common_network(source: &Source, name: &str, network: &str) -> Step {
+pub(super) fn no_common_network(
+    cluster: &Cluster,
+    source: &Source,
+    name: &str,
+    network: &str,
+) -> Step {
+    let mut own = source.locals.iter().filter_map(|it| cluster.network(it.network));
+    if let Some(split) = cluster.namesakes.iter().find(|it| it.name.as_str() == network)
+        && own.any(|it| it.name == split.name)
+    {
+        return Step::fail("name", "no-common-network", split.what.clone())
+            .with_advice(format!("{}.", split.advice));
+    }
     let detail =
         format!("{name} is on network {network}, but {} is on {}", source.name, source.networks);
     Step::fail("name", "no-common-network", detail)

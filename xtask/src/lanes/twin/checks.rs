@@ -41,9 +41,9 @@ pub(super) fn recovers(site: &Site) -> Result<()> {
         expected.extend(["web reaches remote".to_owned(), "db reaches remote".to_owned()]);
     }
     let matches_twin = || require(&expected, &abilities(site, NETNODE, &names)?);
-    // Waiting can't help a container that Docker has abandoned.
-    if site.a.run("netdbctl status | grep 'docker start'").is_ok() {
-        follow_advice(site, |command| command.contains("docker start"))?;
+    // Waiting can't help a container that Docker has abandoned, or that has lost its endpoint.
+    if site.a.run("netdbctl status | grep -E 'docker (re)?start'").is_ok() {
+        follow_advice(site, |command| command.contains("docker "))?;
     }
     if let Err(error) = eventually(RECOVERY_TIME, matches_twin) {
         ensure!(follow_advice(site, |_| true)?, "doctor suggests no command, but {error:#}");
