@@ -141,9 +141,8 @@ impl Publisher {
             let container = &local.description;
             let networks = listing.placement_of(local).networks.values();
             let endpoints = networks.filter_map(|on| by_key.get(on.endpoint_key.as_ref()?));
-            for &(endpoint, network) in
-                endpoints.filter(|_| container.is_up() && container.is_labelled())
-            {
+            let is_shared = container.is_up() && container.is_labelled() && !container.is_one_off();
+            for &(endpoint, network) in endpoints.filter(|_| is_shared) {
                 let value = serde_json::to_string(&Record { endpoint, container: &**container });
                 if let Some(value) = value.ok().filter(|value| value.len() <= MAX_ROW_BYTES) {
                     rows.entry(network.to_string()).or_default().insert(id.clone(), value);

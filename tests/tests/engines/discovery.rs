@@ -12,6 +12,7 @@ use crate::docker::{CREATE, wait_network};
 
 pub(crate) const MOUNT: &str = "--volume=/run/netnode/docker.sock:/var/run/docker.sock:ro";
 const CURL: &str = "/usr/bin/curl -s -m 20 --unix-socket /var/run/docker.sock";
+const ENABLE: &str = "-l=traefik.enable=true";
 const SECRET: &str = "marker-in-environment";
 
 async fn create_networks([a, b]: [&Machine; 2], names: &[&str]) {
@@ -102,6 +103,7 @@ async fn the_read_only_docker_socket_lists_labelled_containers_and_exposes_no_se
     .await;
     b.docker(&["network", "connect", "metrics", "web"]).await.unwrap();
     serve(b, "db", "b", &["--network=proxy"]).await;
+    serve(b, "job", "b", &["--network=proxy", ENABLE, "-l=com.docker.compose.oneoff=True"]).await;
     serve(b, "exporter", "b", &["--network=metrics", "-l=prometheus.io/scrape=true"]).await;
     assert!(
         !tables(&nodes[1]).await.contains("traefik.http"),
@@ -185,7 +187,7 @@ async fn a_proxy_using_the_read_only_docker_socket_keeps_its_routes_across_resta
     .unwrap();
     nodes[1].terminate().await.unwrap();
     nodes[1].start().await.unwrap();
-    serve(b, "later", "b", &["--network=proxy", "-l=traefik.enable=true"]).await;
+    serve(b, "later", "b", &["--network=proxy", ENABLE]).await;
     serve(a, "web", "a", &flags).await;
     wait_listed(a, "traefik", &["later@n2", "web@n1", "web@n2"]).await;
     assert!(

@@ -10,7 +10,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::{engine, keys::endpoint_key};
+use crate::{engine, keys::endpoint_key, names};
 
 /// The maximum number of entries in [`Description::ports`]. Proxies use the lowest port, and a range can have
 /// thousands.
@@ -106,6 +106,11 @@ impl Description {
             key.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
         };
         self.labels.keys().any(|key| SHARED_PREFIXES.iter().any(|prefix| has_prefix(key, prefix)))
+    }
+
+    /// Whether `compose run` created the container. It has its service's labels, but usually runs another command.
+    pub fn is_one_off(&self) -> bool {
+        names::is_one_off(&self.labels)
     }
 
     /// Whether `docker ps` lists the container without `--all`.

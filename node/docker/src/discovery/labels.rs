@@ -93,5 +93,6 @@ pub(super) fn are_replicas(one: &Description, other: &Description) -> bool {
     let is_significant =
         |(key, _): &(&String, &String)| !BOOKKEEPING.iter().any(|it| key.starts_with(it));
     service_of(one) == service_of(other)
+        && one.is_one_off() == other.is_one_off()
         && one.labels.iter().filter(is_significant).eq(other.labels.iter().filter(is_significant))
 }
