@@ -117,6 +117,8 @@ async fn the_read_only_docker_socket_lists_labelled_containers_and_exposes_no_se
     assert_eq!(web["Labels"]["zone"], "private");
     assert!(web["NetworkSettings"]["Networks"].as_object().unwrap().keys().eq(["proxy"]), "{web}");
 
+    check_mixed_service(a, &nodes[0]).await;
+
     serve(a, "local", "a", &["-l=traefik.http.routers.web.rule=other"]).await;
     let large = format!("-l=traefik.large={}", "x".repeat(40_000));
     serve(b, "large", "b", &["--network=proxy", &large]).await;
@@ -214,4 +216,11 @@ async fn a_proxy_using_the_read_only_docker_socket_keeps_its_routes_across_resta
     wait_status(&nodes[0], "docker restart traefik").await;
     a.docker(&["restart", "traefik"]).await.unwrap();
     wait_listed(a, "traefik", &["later@n2", "web@n1"]).await;
+}
+
+/// Starts a second site whose implied Traefik service has the same name as that of `web` on the other host.
+async fn check_mixed_service(on: &Machine, node: &Node) {
+    serve(on, "web", "a", &["--network=none", "-l=traefik.http.routers.second.rule=two"]).await;
+    wait_status(node, "have different routers, but share traefik.http.services.web").await;
+    on.docker(&["rm", "--force", "web"]).await.unwrap();
 }

@@ -1,6 +1,6 @@
 //! Reads just enough of Traefik's labels to tell replicas from containers that are in conflict.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::Description;
 use crate::names::{COMPOSE_PROJECT, COMPOSE_SERVICE};
@@ -22,6 +22,8 @@ pub(super) type Options = BTreeMap<String, String>;
 pub(super) struct Definitions {
     /// The objects by their label prefix, such as `traefik.http.routers.shop`.
     pub(super) objects: BTreeMap<String, Options>,
+    /// The services that have the container as a server, each with the container's routers that lead to it.
+    pub(super) routes: BTreeMap<String, BTreeSet<Options>>,
 }
 
 impl Definitions {
@@ -45,7 +47,7 @@ impl Definitions {
 
     /// Fills in the `service` option that Traefik assumes for a router without one: the container's only service, or
     /// else a service named after the container. Two containers with identical labels can therefore still define a
-    /// router differently.
+    /// router differently. Also collects [`Self::routes`].
     fn add_implied_services(&mut self, container: &Description) {
         let default = match service_of(container) {
             ("", name) => name.to_owned(),
@@ -53,11 +55,17 @@ impl Definitions {
         };
         for protocol in ["http", "tcp", "udp"] {
             let services = format!("traefik.{protocol}.services.");
-            let own = self.objects.keys().find_map(|object| object.strip_prefix(&services));
-            let implied = own.unwrap_or(&default).to_owned();
+            let own = self.objects.keys().filter_map(|object| object.strip_prefix(&services));
+            let own: Vec<String> = own.map(str::to_owned).collect();
+            let implied = own.first().unwrap_or(&default);
             let routers = format!("traefik.{protocol}.routers.");
             for (_, options) in self.objects.iter_mut().filter(|(it, _)| it.starts_with(&routers)) {
-                options.entry("service".to_owned()).or_insert_with(|| implied.clone());
+                let name = options.entry("service".to_owned()).or_insert_with(|| implied.clone());
+                let name = name.trim_end_matches("@docker").to_owned();
+                if name == *implied || own.contains(&name) {
+                    let routers = self.routes.entry(format!("{services}{name}")).or_default();
+                    routers.insert(options.clone());
+                }
             }
         }
     }

@@ -172,3 +172,23 @@ fn a_one_off_container_is_listed_only_on_its_own_host_and_replaces_no_replica() 
     let suspected = Container { is_suspected: true, ..web(3, "b", "x") };
     assert_eq!(shown([one_off(1, "a"), one_off(2, "b"), suspected]), "13");
 }
+
+#[test]
+fn a_service_is_mixed_only_if_its_servers_on_different_hosts_have_different_routers() {
+    let port = ("traefik.http.services.own.loadbalancer.server.port", "80");
+    let other = ("traefik.http.routers.other.rule", "y");
+    let mixed = |first: &[_], host, second: &[_]| -> String {
+        let view =
+            View::new(vec![container(1, "a", "web", first), container(2, host, "web", second)]);
+        view.mixed_services().into_keys().collect()
+    };
+    let shop = (RULE, "x");
+    assert_eq!(mixed(&[shop], "b", &[other]), "traefik.http.services.web");
+    assert_eq!(mixed(&[shop], "b", &[shop, other]), "traefik.http.services.web");
+    assert_eq!(mixed(&[shop, port], "b", &[other, port]), "traefik.http.services.own");
+    assert_eq!(mixed(&[shop], "a", &[other]), "");
+    assert_eq!(mixed(&[shop], "b", &[(other.0, "x")]), "");
+    assert_eq!(mixed(&[shop], "b", &[other, port]), "");
+    let dashboard = ("traefik.http.routers.other.service", "api@internal");
+    assert_eq!(mixed(&[shop], "b", &[other, dashboard]), "");
+}

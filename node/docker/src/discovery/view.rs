@@ -48,6 +48,23 @@ impl View {
         Self { containers, conflicts, addresses }
     }
 
+    /// Finds the Traefik services whose servers are on different hosts and have different routers, with two such
+    /// servers each. Traefik merges services by name, so each of these routers leads to both containers.
+    pub fn mixed_services(&self) -> BTreeMap<String, [&Container; 2]> {
+        let mut servers = BTreeMap::<String, Vec<(&Container, BTreeSet<Options>)>>::new();
+        let mut mixed = BTreeMap::new();
+        for container in self.containers.values().filter(|it| it.description.is_ready()) {
+            for (service, routers) in Definitions::of(&container.description).routes {
+                let known = servers.entry(service.clone()).or_default();
+                let other =
+                    known.iter().find(|(it, its)| it.host != container.host && *its != routers);
+                mixed.extend(other.map(|(other, _)| (service, [*other, container])));
+                known.push((container, routers));
+            }
+        }
+        mixed
+    }
+
     /// Finds a container by ID, name or ID prefix. Among containers of one name, this host's comes first.
     pub fn find(&self, text: &str) -> Option<&Container> {
         let all = || self.containers.values();

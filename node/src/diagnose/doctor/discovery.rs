@@ -1,10 +1,14 @@
 //! Reports why a proxy that mounts the read-only Docker socket doesn't see a container.
 
-use std::{collections::BTreeSet, fs, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::Path,
+};
 
 use netdb::{MemberState, Stopped};
 use netnode_api::doctor::{Cause, Finding, Place};
-use netnode_docker::discovery::{Conflict, Container, Listing};
+use netnode_docker::discovery::{Conflict, Container, Listing, View};
 use netnode_plan::records::Feature;
 
 use super::{Inputs, fault, warning, with_command};
@@ -18,6 +22,9 @@ use crate::{
 const MAX_FINDINGS: usize = 10;
 /// The number of characters shown of a name from another host.
 const MAX_NAME_CHARS: usize = 120;
+/// The advice for containers that are not meant to be replicas. Renaming only the router would leave them in one service.
+const SEPARATE: &str = "If they are separate sites, give each its own router and service names, with a label such as \
+    `traefik.http.services.NAME.loadbalancer.server.port=PORT`";
 
 pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
     let context = inputs.context;
@@ -57,6 +64,8 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
     let snapshot = discovery.snapshot.borrow().clone().unwrap_or_default();
     let conflicts = snapshot.views().flat_map(|view| &view.conflicts);
     findings.extend(conflicts.take(MAX_FINDINGS).map(conflict));
+    let mixed: BTreeMap<_, _> = snapshot.views().flat_map(View::mixed_services).collect();
+    findings.extend(mixed.into_iter().take(MAX_FINDINGS).map(mixed_service));
     findings.extend(unread_networks(context, &listing));
     findings.extend(older_hosts(inputs, &listing).await?);
     Ok(findings)
@@ -72,16 +81,32 @@ fn too_large(container: &str) -> Finding {
 }
 
 fn conflict(Conflict { object, winner, loser }: &Conflict) -> Finding {
-    let shorten = |text: &str| text.escape_debug().take(MAX_NAME_CHARS).collect::<String>();
-    let name = |it: &Container| format!("{} on {}", shorten(&it.description.name), it.host);
     let what = format!(
         "container {} is hidden from this host's proxy, because it defines {} differently from {}. Give both the same \
-         labels and run `docker compose up -d`, or rename that object in one of them",
-        name(loser),
+         labels, or rename that object in one of them. {SEPARATE}. Then run `docker compose up -d`",
+        name_and_host(loser),
         shorten(object),
-        name(winner)
+        name_and_host(winner)
     );
     fault(Cause::Container, what)
+}
+
+fn mixed_service((service, containers): (String, [&Container; 2])) -> Finding {
+    let [one, other] = containers.map(name_and_host);
+    let what = format!(
+        "containers {one} and {other} have different routers, but share {}, so Traefik sends each router's requests \
+         to both. {SEPARATE}. If they are replicas, give both the same labels. Then run `docker compose up -d`",
+        shorten(&service)
+    );
+    fault(Cause::Container, what)
+}
+
+fn name_and_host(container: &Container) -> String {
+    format!("{} on {}", shorten(&container.description.name), container.host)
+}
+
+fn shorten(text: &str) -> String {
+    text.escape_debug().take(MAX_NAME_CHARS).collect()
 }
 
 /// Reports the readers (containers that mount the read-only Docker socket) whose mount refers to a socket file that has
