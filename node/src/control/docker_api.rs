@@ -31,8 +31,8 @@ use crate::{
     observe::journal::CALLER,
 };
 
-/// How long a request waits for the container list to become available. Waiting is safe: a reverse proxy keeps its
-/// existing routes while its request is pending, and also if the request fails.
+/// How long a request waits for the container list to become available. A reverse proxy keeps its routes while its
+/// request is pending. If the request fails, Traefik still keeps them, but caddy-docker-proxy drops them.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of event streams, which leaves most connections for other requests.
 const MAX_SUBSCRIBERS: usize = 64;
@@ -51,6 +51,7 @@ struct Api {
 struct Parameters {
     all: String,
     filters: String,
+    until: String,
 }
 
 /// An error in Docker's format.
@@ -88,16 +89,19 @@ impl Api {
             |kind, name| Refusal(StatusCode::NOT_FOUND, format!("No such {kind}: {name}"));
         let parameters =
             || Query::<Parameters>::try_from_uri(uri).map_err(|it| invalid(it.body_text()));
+        let filters =
+            |supported| Filters::parse(&parameters()?.filters, supported).map_err(invalid);
         let body: Value = match *if is_read { parts } else { &[] } {
             ["_ping"] => return Ok("OK".into_response()),
             ["version"] => json::version(),
             ["info"] => json::info(&self.host),
-            ["events"] => {
-                return self.events(Filters::parse(&parameters()?.filters).map_err(invalid)?).await;
+            ["events"] if !parameters()?.until.is_empty() => {
+                let why = "netnode keeps no past events, so it doesn't support `until`; omit it";
+                return Err(invalid(why.to_owned()));
             }
+            ["events"] => return self.events(filters(Filters::EVENTS)?).await,
             ["containers", "json"] => {
-                let Query(Parameters { all, filters }) = parameters()?;
-                let filters = Filters::for_containers(&filters).map_err(invalid)?;
+                let (all, filters) = (parameters()?.0.all, filters(Filters::CONTAINERS)?);
                 let all = !["", "0", "no", "false", "none"].contains(&&*all.to_lowercase());
                 let view = self.view().await?;
                 view.containers
@@ -109,7 +113,11 @@ impl Api {
             ["containers", name, "json"] => json::details(
                 self.view().await?.find(name).ok_or_else(|| missing("container", name))?,
             ),
-            ["networks"] => self.snapshot().await?.networks.iter().map(json::network).collect(),
+            ["networks"] => {
+                let (filters, snapshot) = (filters(Filters::NETWORKS)?, self.snapshot().await?);
+                let wanted = snapshot.networks.iter().filter(|it| filters.lists_network(*it));
+                wanted.map(json::network).collect()
+            }
             ["networks", name] => {
                 let all = Arc::clone(&self.snapshot().await?.networks);
                 let found = all
@@ -151,15 +159,15 @@ impl Api {
         let groups = control_groups();
         let first = self.snapshot().await?;
         let mut before = Arc::clone(first.view_for(&groups));
-        let lines = move |changes: Vec<(String, &str)>| {
-            let wanted = changes.into_iter().filter(|(action, _)| filters.streams(action));
-            wanted
-                .map(|(action, id)| json::event(&action, id, SystemTime::now()).to_string() + "\n")
-                .collect::<String>()
+        let lines = move |before: &View, now: &View| -> Vec<String> {
+            let changes = json::changes(before, now).into_iter();
+            let wanted = changes.filter(|(action, it)| filters.streams(action, it));
+            let events = wanted.map(|(action, it)| json::event(&action, &it.id, SystemTime::now()));
+            events.map(|event| format!("{event}\n")).collect()
         };
-        // Start with a dummy event that makes the client list the containers again, because it may have missed a change
-        // between its last listing and this subscription.
-        let refresh = lines(vec![("start".to_owned(), &"0".repeat(64))]);
+        // Repeat one running container's start event to make the client list the containers again, because it may have
+        // missed a change between its last listing and this subscription.
+        let refresh = lines(&View::default(), &before).pop();
         let Self { discovery: Discovery { mut snapshot, followers, .. }, mut stopping, .. } = self;
         snapshot.mark_changed();
         let snapshots = stream::unfold((snapshot, permit), |(mut snapshot, permit)| async {
@@ -172,11 +180,11 @@ impl Api {
                 followers.send_if_modified(|all| all.insert(id.clone()));
             }
             let view = now.view_for(&groups);
-            let text = lines(json::changes(&before, view));
+            let text = lines(&before, view).concat();
             before = Arc::clone(view);
             text
         });
-        let all = stream::iter([refresh]).chain(changes).map(Ok::<_, Infallible>);
+        let all = stream::iter(refresh).chain(changes).map(Ok::<_, Infallible>);
         let body = Body::from_stream(all.take_until(async move { stopped(&mut stopping).await }));
         Ok(([(CONTENT_TYPE, "application/json")], body).into_response())
     }

@@ -140,15 +140,7 @@ async fn the_read_only_docker_socket_lists_labelled_containers_and_exposes_no_se
         said.iter().all(|text| text.contains("prometheus.io") && !text.contains(SECRET)),
         "{said:?}"
     );
-    for request in [
-        "-X POST http://d/containers/local/stop",
-        "-X DELETE http://d/networks/proxy",
-        "http://d/containers/local/export",
-    ] {
-        let status =
-            ask(a, "traefik", &format!("-o /dev/null -w '%{{http_code}}' {request}")).await;
-        assert_eq!(status.unwrap(), "403", "{request}");
-    }
+    check_requests(a).await;
 
     a.docker(&["rm", "--force", "traefik", "prometheus"]).await.unwrap();
     until("the labels are withdrawn", async || {
@@ -223,4 +215,34 @@ async fn check_mixed_service(on: &Machine, node: &Node) {
     serve(on, "web", "a", &["--network=none", "-l=traefik.http.routers.second.rule=two"]).await;
     wait_status(node, "have different routers, but share traefik.http.services.web").await;
     on.docker(&["rm", "--force", "web"]).await.unwrap();
+}
+
+/// Checks that requests are either answered as by Docker or refused.
+async fn check_requests(on: &Machine) {
+    for (request, expected) in [
+        ("-X POST http://d/containers/local/stop", "403"),
+        ("-X DELETE http://d/networks/proxy", "403"),
+        ("http://d/containers/local/export", "403"),
+        ("http://d/events?until=1", "400"),
+        (r#"-G http://d/events --data-urlencode 'filters={"image":["a"]}'"#, "400"),
+    ] {
+        let status =
+            ask(on, "traefik", &format!("-o /dev/null -w '%{{http_code}}' {request}")).await;
+        assert_eq!(status.unwrap(), expected, "{request}");
+    }
+    let parse = |text: Result<String>| serde_json::from_str::<Value>(&text.unwrap()).unwrap();
+    let local = parse(ask(on, "traefik", "http://d/containers/local/json").await);
+    assert_eq!(local["State"].get("Health"), None);
+    let request = r#"-G http://d/networks --data-urlencode 'filters={"name":["proxy"]}'"#;
+    let networks = parse(ask(on, "traefik", request).await);
+    assert!(networks.as_array().unwrap().iter().map(|it| &it["Name"]).eq(["proxy"]), "{networks}");
+
+    let request = r#"-G http://d/events --data-urlencode 'filters={"container":["local"]}'"#;
+    on.shell(&format!("docker exec -d traefik {CURL} -N -o /dev/shm/events {request}"))
+        .await
+        .unwrap();
+    let first = until("the first event arrives", async || {
+        on.shell("docker exec traefik grep -m1 start /dev/shm/events").await
+    });
+    assert_eq!(parse(first.await)["id"], local["Id"]);
 }

@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 use regex_lite::{Regex, RegexBuilder};
 use serde::Deserialize;
 
-use super::{Container, json::HOST_LABEL};
+use super::{Container, LocalNetwork, json::HOST_LABEL};
 
-const CONTAINER_FILTERS: [&str; 6] = ["health", "id", "label", "name", "network", "status"];
 const MAX_VALUES: usize = 64;
 /// The size limit of one compiled name pattern, in bytes.
 const MAX_PATTERN_BYTES: usize = 16 << 10;
@@ -28,11 +27,19 @@ enum Values {
 }
 
 impl Filters {
+    /// The supported filters of `/containers/json`.
+    pub const CONTAINERS: &[&str] = &["health", "id", "label", "name", "network", "status"];
+    /// The supported filters of `/networks`.
+    pub const NETWORKS: &[&str] = &["driver", "id", "label", "name", "scope"];
+    /// The supported filters of `/events`.
+    pub const EVENTS: &[&str] = &["container", "event", "label", "scope", "type"];
+
     /// Parses the parameter, which may be empty.
     ///
     /// # Errors
-    /// The parameter is malformed or too large.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    /// The parameter is malformed or too large, or has a filter that is not `supported`. Ignoring that filter would
+    /// show the client objects that it has excluded.
+    pub fn parse(text: &str, supported: &[&str]) -> Result<Self, String> {
         let text = if text.is_empty() { "{}" } else { text };
         let parsed: BTreeMap<String, Values> =
             serde_json::from_str(text).map_err(|error| format!("invalid filters: {error}"))?;
@@ -44,6 +51,10 @@ impl Filters {
         if values.values().flatten().count() > MAX_VALUES {
             return Err(format!("too many filter values; the limit is {MAX_VALUES}"));
         }
+        if let Some(name) = values.keys().find(|name| !supported.contains(&name.as_str())) {
+            let supported = supported.join(", ");
+            return Err(format!("netnode doesn't support the filter {name:?}; use {supported}"));
+        }
         let names = values.get("name").into_iter().flatten().map(|pattern| {
             let built = RegexBuilder::new(pattern).size_limit(MAX_PATTERN_BYTES).build();
             built.map_err(|error| format!("invalid name filter: {error}"))
@@ -51,33 +62,10 @@ impl Filters {
         Ok(Self { names: names.collect::<Result<_, _>>()?, values })
     }
 
-    /// Like [`Self::parse`], for the filters of a request to list containers.
-    ///
-    /// # Errors
-    /// Fails like `parse`, and also if a filter is unsupported, because ignoring it would show the client containers
-    /// that it has excluded.
-    pub fn for_containers(text: &str) -> Result<Self, String> {
-        let filters = Self::parse(text)?;
-        match filters.values.keys().find(|name| !CONTAINER_FILTERS.contains(&name.as_str())) {
-            Some(name) => Err(format!(
-                "netnode doesn't support the filter {name:?}; use {}",
-                CONTAINER_FILTERS.join(", ")
-            )),
-            None => Ok(filters),
-        }
-    }
-
     /// Whether the response to `/containers/json` should include this container. A stopped container is listed only
     /// with `all` or a `status` filter.
     pub fn lists(&self, container: &Container, all: bool) -> bool {
         let Container { description: it, placement, .. } = container;
-        let has_label = |wanted: &String| {
-            let (key, value) =
-                wanted.split_once('=').map_or((&**wanted, None), |(k, v)| (k, Some(v)));
-            let own = it.labels.get(key).map(String::as_str);
-            let own = if key == HOST_LABEL { Some(&*container.host) } else { own };
-            own.is_some_and(|own| value.is_none_or(|value| own == value))
-        };
         let has_name = |pattern: &Regex| {
             pattern.is_match(&it.name) || pattern.is_match(&format!("/{}", it.name))
         };
@@ -88,7 +76,7 @@ impl Filters {
                 .any(|(name, on)| name == wanted || on.network_id.starts_with(wanted))
         };
         (all || it.is_up() || self.values.contains_key("status"))
-            && self.values.get("label").into_iter().flatten().all(has_label)
+            && self.allows_labels(&it.labels, Some(&container.host))
             && (self.names.is_empty() || self.names.iter().any(has_name))
             && self.allows("id", |prefix| container.id.starts_with(prefix))
             && self.allows("status", |status| it.status == status)
@@ -98,11 +86,33 @@ impl Filters {
             && self.allows("network", is_on)
     }
 
-    /// Whether the `/events` stream should include a container event with this action. Only the `type` and `event`
-    /// filters are applied, because an extra event merely makes the client refresh.
-    pub fn streams(&self, action: &str) -> bool {
+    /// Whether the response to `/networks` should include this network.
+    pub fn lists_network(&self, (name, network): (&String, &LocalNetwork)) -> bool {
+        (self.names.is_empty() || self.names.iter().any(|pattern| pattern.is_match(name)))
+            && self.allows("id", |prefix| network.id.starts_with(prefix))
+            && self.allows("driver", |driver| network.driver == driver)
+            && self.allows("scope", |scope| scope == "local")
+            && self.allows_labels(&network.labels, None)
+    }
+
+    /// Whether the `/events` stream should include this action of a container.
+    pub fn streams(&self, action: &str, container: &Container) -> bool {
+        let Container { id, description: it, host, .. } = container;
         self.allows("type", |kind| kind == "container")
             && self.allows("event", |wanted| action.starts_with(wanted))
+            && self.allows("scope", |scope| scope == "local")
+            && self.allows("container", |start| id.starts_with(start) || it.name.starts_with(start))
+            && self.allows_labels(&it.labels, Some(host))
+    }
+
+    /// Applies the filter `label`. `host` is the value of the label that netnode adds to containers.
+    fn allows_labels(&self, labels: &BTreeMap<String, String>, host: Option<&str>) -> bool {
+        self.values.get("label").into_iter().flatten().all(|wanted| {
+            let (key, value) =
+                wanted.split_once('=').map_or((&**wanted, None), |(k, v)| (k, Some(v)));
+            let own = if key == HOST_LABEL { host } else { labels.get(key).map(String::as_str) };
+            own.is_some_and(|own| value.is_none_or(|value| own == value))
+        })
     }
 
     fn allows(&self, filter: &str, matches: impl Fn(&str) -> bool) -> bool {

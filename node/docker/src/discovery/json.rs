@@ -85,17 +85,20 @@ pub fn details(container: &Container) -> Value {
         let bound = placement.bindings.get(&port).map(|all| all.iter().map(binding).collect());
         (port, bound.unwrap_or(Value::Null))
     });
+    let mut state = json!({
+        "Status": it.status,
+        "Running": it.is_up(),
+        "Paused": it.status == "paused",
+        "Restarting": it.status == "restarting",
+    });
+    if let Some(state) = state.as_object_mut().filter(|_| !it.health.is_empty()) {
+        state.insert("Health".to_owned(), json!({ "Status": it.health }));
+    }
     json!({
         "Id": container.id,
         "Name": format!("/{}", it.name),
         "Created": it.created,
-        "State": {
-            "Status": it.status,
-            "Running": it.is_up(),
-            "Paused": it.status == "paused",
-            "Restarting": it.status == "restarting",
-            "Health": (!it.health.is_empty()).then(|| json!({ "Status": it.health })),
-        },
+        "State": state,
         "Config": { "Image": it.image, "Labels": labels(container), "ExposedPorts": exposed },
         "HostConfig": { "NetworkMode": placement.mode },
         "NetworkSettings": { "Ports": ports.collect::<Map<_, _>>(), "Networks": networks(container) },
@@ -124,8 +127,8 @@ fn networks(container: &Container) -> Map<String, Value> {
     networks.collect()
 }
 
-/// The action and container ID of each event that leads from one view to the next.
-pub fn changes<'a>(before: &'a View, now: &'a View) -> Vec<(String, &'a str)> {
+/// The action and container of each event that leads from one view to the next.
+pub fn changes<'a>(before: &'a View, now: &'a View) -> Vec<(String, &'a Container)> {
     let running =
         |view: &'a View| view.containers.values().filter(|it| it.description.is_running());
     let find =
@@ -143,10 +146,10 @@ pub fn changes<'a>(before: &'a View, now: &'a View) -> Vec<(String, &'a str)> {
             }
             _ => "start".to_owned(),
         };
-        Some((action, &*container.id))
+        Some((action, container))
     });
     let ended = running(before).filter(|it| find(now, &it.id).is_none());
-    started.chain(ended.map(|it| ("die".to_owned(), &*it.id))).collect()
+    started.chain(ended.map(|it| ("die".to_owned(), it))).collect()
 }
 
 /// An element of `/events`.

@@ -140,7 +140,10 @@ fn connections_to_a_container_without_replicas_are_refused_only_after_it_is_gone
     let unhealthy = View::new(vec![with(web(1, "b", "x"), |it| it.health = "unhealthy".into())]);
     let (mut departures, now) = (Departures::default(), Instant::now());
     assert_eq!(departures.update(&healthy, &unhealthy, now), []);
-    assert_eq!(json::changes(&healthy, &unhealthy), [("health_status: unhealthy".into(), "1")]);
+    assert_eq!(
+        json::changes(&healthy, &unhealthy),
+        [("health_status: unhealthy".into(), &unhealthy.containers["1"])]
+    );
     let forwards = departures.update(&unhealthy, &View::default(), now);
     assert!(matches!(&forwards[..], [Forward { to, .. }] if to.is_empty()), "{forwards:?}");
 }
@@ -156,11 +159,15 @@ fn filters_match_as_in_docker_and_unknown_filters_are_rejected() {
         (r#"{"name":["^eb"]}"#, false),
         (r#"{"status":["exited","running"],"id":["1"]}"#, true),
     ] {
-        assert_eq!(Filters::for_containers(text).unwrap().lists(&it, false), expected, "{text}");
+        assert_eq!(
+            Filters::parse(text, Filters::CONTAINERS).unwrap().lists(&it, false),
+            expected,
+            "{text}"
+        );
     }
     for text in [r#"{"volume":["data"]}"#, r#"{"name":["("]}"#, r#"{"name":["a{999}{999}"]}"#, "["]
     {
-        assert!(Filters::for_containers(text).is_err(), "{text}");
+        assert!(Filters::parse(text, Filters::CONTAINERS).is_err(), "{text}");
     }
 }
 
