@@ -3,13 +3,12 @@
 
 use std::{
     convert::Infallible,
-    fs,
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use axum::{
-    Json, Router,
+    Extension, Json, Router,
     body::Body,
     extract::{Query, State},
     http::{HeaderName, Method, StatusCode, Uri, header::CONTENT_TYPE},
@@ -26,14 +25,13 @@ use tokio::{
 };
 
 use super::stopped;
-use crate::{
-    discovery::{Discovery, Snapshot},
-    observe::journal::CALLER,
-};
+use crate::discovery::{Client, Discovery, Snapshot};
 
 /// How long a request waits for the container list to become available. A reverse proxy keeps its routes while its
 /// request is pending. If the request fails, Traefik still keeps them, but caddy-docker-proxy drops them.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a request waits for its container to be listed as a reader. A new container can be faster than its event.
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of event streams, which leaves most connections for other requests.
 const MAX_SUBSCRIBERS: usize = 64;
 
@@ -72,13 +70,18 @@ pub(crate) fn router(
     Router::new().fallback(handle).with_state(api)
 }
 
-async fn handle(State(api): State<Api>, method: Method, uri: Uri) -> Response {
+async fn handle(api: State<Api>, client: Extension<Client>, method: Method, uri: Uri) -> Response {
     let version = [(HeaderName::from_static("api-version"), json::API_VERSION)];
-    (version, api.respond(&method, &uri).await).into_response()
+    (version, api.0.respond(client.0, &method, &uri).await).into_response()
 }
 
 impl Api {
-    async fn respond(mut self, method: &Method, uri: &Uri) -> Result<Response, Refusal> {
+    async fn respond(
+        mut self,
+        client: Client,
+        method: &Method,
+        uri: &Uri,
+    ) -> Result<Response, Refusal> {
         let path = percent_decode_str(uri.path()).decode_utf8_lossy();
         let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
         let is_version = |part: &str| part.starts_with("v1.");
@@ -99,11 +102,11 @@ impl Api {
                 let why = "netnode keeps no past events, so it doesn't support `until`; omit it";
                 return Err(invalid(why.to_owned()));
             }
-            ["events"] => return self.events(filters(Filters::EVENTS)?).await,
+            ["events"] => return self.events(client, filters(Filters::EVENTS)?).await,
             ["containers", "json"] => {
                 let (all, filters) = (parameters()?.0.all, filters(Filters::CONTAINERS)?);
                 let all = !["", "0", "no", "false", "none"].contains(&&*all.to_lowercase());
-                let view = self.view().await?;
+                let view = self.view(&client).await?;
                 view.containers
                     .values()
                     .filter(|it| filters.lists(it, all))
@@ -111,7 +114,7 @@ impl Api {
                     .collect()
             }
             ["containers", name, "json"] => json::details(
-                self.view().await?.find(name).ok_or_else(|| missing("container", name))?,
+                self.view(&client).await?.find(name).ok_or_else(|| missing("container", name))?,
             ),
             ["networks"] => {
                 let (filters, snapshot) = (filters(Filters::NETWORKS)?, self.snapshot().await?);
@@ -145,20 +148,27 @@ impl Api {
     }
 
     /// Returns the discovery data that the requesting container is allowed to see.
-    async fn view(&mut self) -> Result<Arc<View>, Refusal> {
-        Ok(Arc::clone(self.snapshot().await?.view_for(&control_groups())))
+    async fn view(&mut self, client: &Client) -> Result<Arc<View>, Refusal> {
+        self.snapshot().await?;
+        let view_in = |it: &Option<Arc<Snapshot>>| it.as_ref()?.view_for(client).cloned();
+        let known = self.discovery.snapshot.wait_for(|it| view_in(it).is_some());
+        let view = timeout(IDENTIFY_TIMEOUT, known).await.ok().and_then(|it| view_in(&*it.ok()?));
+        view.ok_or_else(|| {
+self.discovery.refused.send_replace(Some((client.clone(), Instant::now())));
+            let why = "netnode can't identify this client as a container that mounts its Docker socket. Run \
+                       `netdbctl doctor` on the host";
+Refusal(StatusCode::FORBIDDEN, why.to_owned())
+})
     }
 
     /// Streams Docker events for changes to the containers that the client may see. Events are not queued: a slow
     /// client gets the difference between the last container list that it saw and the latest list.
-    async fn events(mut self, filters: Filters) -> Result<Response, Refusal> {
+    async fn events(mut self, client: Client, filters: Filters) -> Result<Response, Refusal> {
+        let mut before = self.view(&client).await?;
         let permit = Arc::clone(&self.subscribers).try_acquire_owned().map_err(|_| {
             let why = format!("too many event streams; the limit is {MAX_SUBSCRIBERS}");
             Refusal(StatusCode::TOO_MANY_REQUESTS, why)
         })?;
-        let groups = control_groups();
-        let first = self.snapshot().await?;
-        let mut before = Arc::clone(first.view_for(&groups));
         let lines = move |before: &View, now: &View| -> Vec<String> {
             let changes = json::changes(before, now).into_iter();
             let wanted = changes.filter(|(action, it)| filters.streams(action, it));
@@ -176,10 +186,10 @@ impl Api {
             Some((stream::iter(now), (snapshot, permit)))
         });
         let changes = snapshots.flatten().map(move |now: Arc<Snapshot>| {
-            if let Some(id) = now.reader_in(&groups) {
+            if let Some(id) = now.reader_of(&client) {
                 followers.send_if_modified(|all| all.insert(id.clone()));
             }
-            let view = now.view_for(&groups);
+            let Some(view) = now.view_for(&client) else { return String::new() };
             let text = lines(&before, view).concat();
             before = Arc::clone(view);
             text
@@ -188,12 +198,6 @@ impl Api {
         let body = Body::from_stream(all.take_until(async move { stopped(&mut stopping).await }));
         Ok(([(CONTENT_TYPE, "application/json")], body).into_response())
     }
-}
-
-/// The control groups of the process that has sent the current request; empty if the process can't be identified.
-fn control_groups() -> String {
-    let pid = CALLER.try_with(|caller| caller.and_then(|it| it.pid)).ok().flatten();
-    pid.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()).unwrap_or_default()
 }
 
 impl IntoResponse for Refusal {

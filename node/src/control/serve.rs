@@ -6,7 +6,7 @@
 use std::{future::ready, io, time::Duration};
 
 use axum::{
-    Router,
+    Extension, Router,
     body::{Body, HttpBody as _},
     extract::Request,
     middleware::Next,
@@ -35,6 +35,7 @@ use tokio::{
 
 use super::{ControlSocket, problem::ApiError, stopped};
 use crate::{
+    discovery::Client,
     observe::journal::{CALLER, Caller},
     runtime::tasks,
 };
@@ -73,6 +74,10 @@ pub(crate) trait Listen: Send + 'static {
     fn caller(_stream: &Self::Stream) -> Option<Caller> {
         None
     }
+    /// Returns the router for a new connection.
+    fn router_for(_stream: &Self::Stream, router: Router) -> Router {
+        router
+    }
     fn accept(&self) -> impl Future<Output = io::Result<Self::Stream>> + Send;
 }
 
@@ -90,8 +95,9 @@ impl Listen for ControlSocket {
 impl Listen for UnixListener {
     const NAME: &str = "the read-only Docker socket";
     type Stream = UnixStream;
-    fn caller(stream: &UnixStream) -> Option<Caller> {
-        Caller::of(stream)
+    fn router_for(stream: &UnixStream, router: Router) -> Router {
+        let pid = Caller::of(stream).and_then(|it| it.pid);
+        router.layer(Extension(pid.map(Client::of_process).unwrap_or_default()))
     }
     async fn accept(&self) -> io::Result<UnixStream> {
         Ok(Self::accept(self).await?.0)
@@ -142,8 +148,8 @@ async fn serve<L: Listen>(listener: L, router: Router, mut stopping: signal::Rec
         match accepted {
             Ok(stream) if connections.len() < MAX_CONNECTIONS => {
                 let caller = L::caller(&stream);
-                let served =
-                    handle_connection(stream, router.clone(), HEAD_TIMEOUT, stopping.clone());
+                let router = L::router_for(&stream, router.clone());
+                let served = handle_connection(stream, router, HEAD_TIMEOUT, stopping.clone());
                 connections.spawn(CALLER.scope(caller, served));
             }
             Ok(stream) if refused.len() < MAX_REFUSED => {

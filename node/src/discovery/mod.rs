@@ -7,10 +7,12 @@
 //! | `publisher` | the task that writes this host's rows |
 //! | `viewer` | the task that builds each reader's view from the rows and from this host's containers |
 //! | `forwards` | passes the addresses of containers that have just gone to the load balancer |
+//! | `client` | identifies the process behind a connection |
 //! | `socket` | keeps the socket's file valid across restarts |
 //!
 //! [`netnode_docker::discovery`] decides what readers see, and `control/docker_api.rs` handles their requests.
 
+mod client;
 mod forwards;
 mod publisher;
 mod rows;
@@ -21,6 +23,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
     sync::Arc,
+    time::Instant,
 };
 
 use netdb::NetDb;
@@ -29,6 +32,7 @@ use netnode_plan::records::NetworkId;
 use tokio::sync::watch;
 
 use crate::{cluster::StartError, endpoints::Endpoints, networks::Networks, runtime::tasks};
+pub(crate) use client::Client;
 pub(crate) use publisher::{FILE, Publisher};
 pub(crate) use rows::MAX_ROW_BYTES;
 pub(crate) use socket::{ApiSocket, path_beside};
@@ -40,8 +44,7 @@ pub(crate) struct Snapshot {
     /// The containers that each reader (a container that mounts the read-only Docker socket) may see, by the reader's
     /// container ID.
     readers: BTreeMap<String, Arc<View>>,
-    /// The container list for a client that is not in a container that mounts the socket, such as a process on the
-    /// host. It covers the networks of all the containers that do mount it.
+    /// The container list for a process on the host. It covers the networks of all readers.
     combined: Arc<View>,
     pub(crate) networks: Arc<BTreeMap<String, LocalNetwork>>,
 }
@@ -54,6 +57,8 @@ pub(crate) struct Discovery {
     pub(crate) snapshot: watch::Receiver<Option<Arc<Snapshot>>>,
     /// The IDs of the containers that have subscribed to Docker events through the read-only socket.
     pub(crate) followers: watch::Sender<BTreeSet<String>>,
+    /// The last client that was refused because it could not be identified, and the time of its request.
+    pub(crate) refused: watch::Sender<Option<(Client, Instant)>>,
     /// The names of the local containers whose rows exceed [`MAX_ROW_BYTES`].
     pub(crate) oversized: watch::Receiver<BTreeSet<String>>,
     /// The listening socket, or the reason why it could not be opened.
@@ -83,21 +88,20 @@ impl Discovery {
         tasks::restartable("the container publisher", state, |(it, listing, endpoints)| {
             Box::pin(it.run(listing, endpoints))
         });
-        Ok(Self { snapshot, followers, oversized, socket })
+        Ok(Self { snapshot, followers, refused: watch::Sender::default(), oversized, socket })
     }
 }
 
 impl Snapshot {
-    /// Identifies the container that a client of the socket runs in, from the client's cgroup paths, which contain the
-    /// container's ID.
-    pub(crate) fn reader_in(&self, control_groups: &str) -> Option<&String> {
-        self.readers.keys().find(|id| control_groups.contains(*id))
+    /// Returns the ID of the reader that a client runs in.
+    pub(crate) fn reader_of(&self, client: &Client) -> Option<&String> {
+        self.readers.keys().find(|id| client.is_in(id))
     }
 
-    /// Returns the containers that a client may see. The client is identified by the cgroups of its process.
-    pub(crate) fn view_for(&self, control_groups: &str) -> &Arc<View> {
-        let own = self.reader_in(control_groups).and_then(|id| self.readers.get(id));
-        own.unwrap_or(&self.combined)
+    /// Returns the containers that a client may see, or `None` if it is neither in a reader nor on the host.
+    pub(crate) fn view_for(&self, client: &Client) -> Option<&Arc<View>> {
+        let own = self.reader_of(client).and_then(|id| self.readers.get(id));
+        own.or(client.is_on_host.then_some(&self.combined))
     }
 
     /// Iterates over the container lists that are served, one for each container that mounts the socket.

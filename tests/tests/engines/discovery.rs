@@ -7,6 +7,10 @@ use netdb_tests::{
     wait::until,
 };
 use serde_json::Value;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::UnixStream,
+};
 
 use crate::docker::{CREATE, wait_network};
 
@@ -140,7 +144,7 @@ async fn the_read_only_docker_socket_lists_labelled_containers_and_exposes_no_se
         said.iter().all(|text| text.contains("prometheus.io") && !text.contains(SECRET)),
         "{said:?}"
     );
-    check_requests(a).await;
+    tokio::join!(check_requests(a), check_unidentified_client(&nodes[0]));
 
     a.docker(&["rm", "--force", "traefik", "prometheus"]).await.unwrap();
     until("the labels are withdrawn", async || {
@@ -245,4 +249,18 @@ async fn check_requests(on: &Machine) {
         on.shell("docker exec traefik grep -m1 start /dev/shm/events").await
     });
     assert_eq!(parse(first.await)["id"], local["Id"]);
+}
+
+/// Connects from outside the host's PID namespace, so that netnode finds no process, as if the client had exited.
+async fn check_unidentified_client(node: &Node) {
+    let socket = node.socket().with_extension("").join("docker.sock");
+    let check = async |path: &str| {
+        let mut stream = UnixStream::connect(&socket).await.unwrap();
+        stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).await.unwrap();
+        assert_eq!(String::from_utf8_lossy(&status), "HTTP/1.0 403", "{path}");
+    };
+    tokio::join!(check("/containers/json"), check("/containers/web/json"), check("/events"));
+    wait_status(node, "refused to list containers for an unidentified process").await;
 }

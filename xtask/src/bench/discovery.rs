@@ -3,8 +3,6 @@
 use std::{
     io::{Read, Write},
     net::TcpStream,
-    os::unix::net::UnixStream,
-    path::Path,
     thread,
     time::{Duration, Instant},
 };
@@ -55,24 +53,14 @@ pub(super) async fn measure(rounds: u16) -> Result<Vec<Line>> {
 
     eprintln!("creating {LISTED_CONTAINERS} containers");
     single.shell("docker rm --force $(docker ps -aq)").await?;
-    let sockets = [
-        engines
-            .cluster
-            .nodes
-            .last()
-            .context("a node")?
-            .socket()
-            .with_extension("")
-            .join("docker.sock"),
-        single.folder().join("docker.sock"),
-    ];
+    let sockets = ["/run/netnode/docker.sock", "/run/docker.sock"];
     for number in 0..LISTED_CONTAINERS {
         single
             .docker(&["create", "--name", &format!("c{number}"), &rule_label("listed"), IMAGE])
             .await?;
     }
     until("netnode lists them", async || {
-        let listed = get(&sockets[0], "/containers/json?all=1")?.1;
+        let listed = get(single, sockets[0], "/containers/json?all=1").await?.1;
         ensure!(listed.matches("\"Names\"").count() == LISTED_CONTAINERS);
         Ok(())
     })
@@ -84,7 +72,7 @@ pub(super) async fn measure(rounds: u16) -> Result<Vec<Line>> {
         let mut times = [Vec::new(), Vec::new()];
         for _ in 0..=rounds {
             for (socket, times) in sockets.iter().zip(&mut times) {
-                times.push(get(socket, path)?.0);
+                times.push(get(single, socket, path).await?.0);
             }
         }
         lines.push(line(what, &times[0], &times[1]));
@@ -141,12 +129,13 @@ async fn time_route(
     poller.await??.context("Traefik doesn't route to the container")
 }
 
-/// Sends one request to a Docker socket, and returns its duration and the response.
-fn get(socket: &Path, path: &str) -> Result<(Duration, String)> {
-    let began = Instant::now();
-    let response = exchange(UnixStream::connect(socket)?, &format!("GET {path} HTTP/1.0\r\n\r\n"))?;
-    ensure!(response.starts_with("HTTP/1.0 200"), "{path}: {response}");
-    Ok((began.elapsed(), response))
+/// Sends one request to a Docker socket, and returns its duration and the response. The client runs on the host, because
+/// netnode refuses a process that it can't identify.
+async fn get(on: &Machine, socket: &str, path: &str) -> Result<(Duration, String)> {
+    let request = format!("curl -sf -w ' %{{time_total}}' --unix-socket {socket} 'http://d{path}'");
+    let output = on.shell(&request).await?;
+    let (response, seconds) = output.rsplit_once(' ').context("curl printed no time")?;
+    Ok((Duration::try_from_secs_f64(seconds.parse()?)?, response.to_owned()))
 }
 
 fn exchange(mut stream: impl Read + Write, request: &str) -> std::io::Result<String> {

@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     path::Path,
+    time::Duration,
 };
 
 use netdb::{MemberState, Stopped};
@@ -15,13 +16,15 @@ use super::{Inputs, fault, warning, with_command};
 use crate::{
     cluster::{compat, members::host_list},
     diagnose::Context,
-    discovery::{MAX_ROW_BYTES, cluster_network, read_networks},
+    discovery::{Discovery, MAX_ROW_BYTES, cluster_network, read_networks},
 };
 
 /// The maximum number of findings of one kind.
 const MAX_FINDINGS: usize = 10;
 /// The number of characters shown of a name from another host.
 const MAX_NAME_CHARS: usize = 120;
+/// How long a refused client is reported after its last request.
+const REFUSAL_REPORT_TIME: Duration = Duration::from_mins(10);
 /// The advice for containers that are not meant to be replicas. Renaming only the router would leave them in one service.
 const SEPARATE: &str = "If they are separate sites, give each its own router and service names, with a label such as \
     `traefik.http.services.NAME.loadbalancer.server.port=PORT`";
@@ -35,6 +38,7 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
     let mut findings: Vec<_> =
         oversized.iter().take(MAX_FINDINGS).map(|it| too_large(it)).collect();
     let listing = docker.listing.subscribe().borrow().clone();
+    findings.extend(refused_client(discovery, &listing, &docker.api));
     if listing.readers().next().is_none() {
         return Ok(findings);
     }
@@ -69,6 +73,22 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
     findings.extend(unread_networks(context, &listing));
     findings.extend(older_hosts(inputs, &listing).await?);
     Ok(findings)
+}
+
+/// Reports the last client that could not be identified, unless it has since turned out to be a reader.
+fn refused_client(discovery: &Discovery, listing: &Listing, socket: &Path) -> Option<Finding> {
+    let (client, refused_at) = discovery.refused.borrow().clone()?;
+    let name = match listing.containers.iter().find(|(id, _)| client.is_in(id)) {
+        Some((_, it)) if it.is_reader => return None,
+        Some((_, it)) => format!("container {}", it.description.name),
+        None => "an unidentified process".to_owned(),
+    };
+    let what = format!(
+        "netnode recently refused to list containers for {name}. A client must keep running after it connects, and \
+         be on the host or in a Docker container that mounts {} directly",
+        socket.display()
+    );
+    (refused_at.elapsed() < REFUSAL_REPORT_TIME).then(|| warning(Cause::Container, what))
 }
 
 fn too_large(container: &str) -> Finding {
