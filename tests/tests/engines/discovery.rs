@@ -109,6 +109,8 @@ async fn the_read_only_docker_socket_lists_labelled_containers_and_exposes_no_se
     serve(b, "db", "b", &["--network=proxy"]).await;
     serve(b, "job", "b", &["--network=proxy", ENABLE, "-l=com.docker.compose.oneoff=True"]).await;
     serve(b, "exporter", "b", &["--network=metrics", "-l=prometheus.io/scrape=true"]).await;
+    serve(b, "forgot", "b", &[ENABLE]).await;
+    wait_unseen(&nodes[1], &[]).await;
     assert!(
         !tables(&nodes[1]).await.contains("traefik.http"),
         "labels are shared without a reader"
@@ -121,7 +123,7 @@ async fn the_read_only_docker_socket_lists_labelled_containers_and_exposes_no_se
     assert_eq!(web["Labels"]["zone"], "private");
     assert!(web["NetworkSettings"]["Networks"].as_object().unwrap().keys().eq(["proxy"]), "{web}");
 
-    check_mixed_service(a, &nodes[0]).await;
+    tokio::join!(check_mixed_service(a, &nodes[0]), check_unseen_containers(b, &nodes[1]));
 
     serve(a, "local", "a", &["-l=traefik.http.routers.web.rule=other"]).await;
     let large = format!("-l=traefik.large={}", "x".repeat(40_000));
@@ -263,4 +265,33 @@ async fn check_unidentified_client(node: &Node) {
     };
     tokio::join!(check("/containers/json"), check("/containers/web/json"), check("/events"));
     wait_status(node, "refused to list containers for an unidentified process").await;
+}
+
+/// Checks the notes about labelled containers on a host without a reader, where `forgot` runs on Docker's bridge.
+async fn check_unseen_containers(on: &Machine, node: &Node) {
+    let disabled =
+        ["--network=none", "-l=traefik.enable=false", "-l=traefik.http.routers.off.rule=x"];
+    on.container("disabled", &disabled, &[]).await.unwrap();
+    on.container("home", &["--network=host", ENABLE], &[]).await.unwrap();
+    let home = ("home", "it uses the host's network");
+    wait_unseen(node, &[("forgot", "proxies read (metrics and proxy)"), home]).await;
+    on.container("own-proxy", &["-v=/run/docker.sock:/docker.sock"], &[]).await.unwrap();
+    wait_unseen(node, &[home]).await;
+    let rename = "printf traefik >/proc/$$/comm; sleep 600 & wait";
+    on.docker(&["exec", "--detach", "disabled", "sh", "-c", rename]).await.unwrap();
+    wait_unseen(node, &[]).await;
+}
+
+/// Waits until `doctor` reports exactly these containers as unseen, each with its reason.
+async fn wait_unseen(node: &Node, expected: &[(&str, &str)]) {
+    let reported = until("doctor names the unseen containers", async || {
+        let said = node.netdbctl(&["doctor"]).await?.stdout;
+        let notes: Vec<_> = said.lines().filter(|it| it.contains("no proxy sees it")).collect();
+        ensure!(notes.len() == expected.len(), "{said}");
+        for (name, reason) in expected {
+            ensure!(notes.iter().any(|it| it.contains(name) && it.contains(reason)), "{said}");
+        }
+        Ok(())
+    });
+    reported.await.unwrap();
 }

@@ -81,6 +81,14 @@ fn split_key(key: &str) -> Option<(String, String)> {
         .then(|| (format!("traefik.{protocol}.{kind}.{name}"), option.to_lowercase()))
 }
 
+/// The program name of the reverse proxy from which the container's labels request a route.
+pub(super) fn wanted_proxy(container: &Description) -> Option<&'static str> {
+    if is_enabled(container) == Some(true) || !Definitions::of(container).routes.is_empty() {
+        return Some("traefik");
+    }
+    ["caddy", "caddy_0"].iter().any(|key| container.labels.contains_key(*key)).then_some("caddy")
+}
+
 /// The value of `traefik.enable`, if the container has that label.
 pub(super) fn is_enabled(container: &Description) -> Option<bool> {
     let mut labels = container.labels.iter();

@@ -10,7 +10,7 @@ use std::{
 
 use tokio::sync::watch;
 
-use super::{Description, Placement};
+use super::{Description, Placement, labels};
 use crate::{
     engine::{self, EngineNetwork},
     names::DISCOVER_LABEL,
@@ -37,6 +37,8 @@ pub struct LocalContainer {
     pub placement: Arc<Placement>,
     /// Whether the container mounts the socket of the read-only Docker API.
     pub is_reader: bool,
+    /// Whether the container mounts Docker's socket or the read-only socket.
+    has_socket: bool,
     /// The ID and start time of the main process, if the container is running.
     pub process: Option<(u32, SystemTime)>,
 }
@@ -75,6 +77,17 @@ impl Listing {
         &owner.and_then(|id| self.containers.get(id)).unwrap_or(container).placement
     }
 
+    /// The program name of the reverse proxy that a running container needs. Returns `None` if another container may be
+    /// that proxy, because it mounts a Docker socket and shares a network with the container.
+    pub fn proxy_needed_by(&self, container: &LocalContainer) -> Option<&'static str> {
+        let it = &container.description;
+        let proxy = labels::wanted_proxy(it).filter(|_| it.is_running() && !it.is_one_off())?;
+        let others = self.containers.values().filter(|it| it.has_socket && *it != container);
+        let mut served = others.flat_map(|other| self.placement_of(other).networks.keys());
+        let own = &self.placement_of(container).networks;
+        (!served.any(|name| own.contains_key(name))).then_some(proxy)
+    }
+
     /// The names of the networks on which `reader`, a client of the read-only API, sees the containers of other hosts.
     pub fn networks_read_by<'a>(&'a self, reader: &'a LocalContainer) -> BTreeSet<&'a str> {
         reader.chosen_networks().unwrap_or_else(|| {
@@ -106,6 +119,7 @@ impl LocalContainer {
             description: Arc::new(Description::new(container, is_stopping && has_endpoint)),
             placement: Arc::new(placement),
             is_reader: container.mounts.iter().any(|it| gives_access(it.source.as_ref(), socket)),
+            has_socket: container.mounts.iter().any(|it| it.source.ends_with("/docker.sock")),
             process: Some(container.state.pid).filter(|pid| *pid != 0).zip(started_at),
         }
     }

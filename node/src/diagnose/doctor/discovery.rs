@@ -1,6 +1,7 @@
 //! Reports why a proxy that mounts the read-only Docker socket doesn't see a container.
 
 use std::{
+    cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
     fs,
     path::Path,
@@ -14,7 +15,12 @@ use netnode_plan::records::Feature;
 
 use super::{Inputs, fault, warning, with_command};
 use crate::{
-    cluster::{compat, members::host_list},
+    cluster::{
+        compat,
+        members::{host_list, short_list},
+        network_lists,
+        tables::cluster_table,
+    },
     diagnose::Context,
     discovery::{Discovery, MAX_ROW_BYTES, cluster_network, read_networks},
 };
@@ -39,6 +45,7 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
         oversized.iter().take(MAX_FINDINGS).map(|it| too_large(it)).collect();
     let listing = docker.listing.subscribe().borrow().clone();
     findings.extend(refused_client(discovery, &listing, &docker.api));
+    findings.extend(unseen_containers(context, &listing).await?);
     if listing.readers().next().is_none() {
         return Ok(findings);
     }
@@ -89,6 +96,47 @@ fn refused_client(discovery: &Discovery, listing: &Listing, socket: &Path) -> Op
         socket.display()
     );
     (refused_at.elapsed() < REFUSAL_REPORT_TIME).then(|| warning(Cause::Container, what))
+}
+
+/// Reports the containers whose labels request a route, but which are on no network that another host reads. These are
+/// notes, because netnode can't recognise every proxy that uses Docker's own socket.
+async fn unseen_containers(context: &Context, listing: &Listing) -> Result<Vec<Finding>, Stopped> {
+    let table = cluster_table(&context.db, network_lists::READERS).await?;
+    let mut lists = network_lists::read(&context.db, &table).await?;
+    lists.remove(&context.db.id());
+    let read: BTreeSet<_> = lists.into_values().flatten().collect();
+    if read.is_empty() || !listing.is_complete() {
+        return Ok(Vec::new());
+    }
+    let catalog = context.networks.tables().catalog.borrow().clone();
+    let names = read.iter().filter_map(|id| Some(catalog.get(*id)?.record.name.to_string()));
+    let names = short_list(names.collect::<BTreeSet<_>>().into_iter());
+    let programs = LazyCell::new(running_programs);
+    let findings = listing.containers.values().filter_map(|container| {
+        let (proxy, placement) = (listing.proxy_needed_by(container)?, listing.placement_of(container));
+        let mut networks = placement.networks.keys().filter_map(|it| cluster_network(listing, it));
+        if networks.any(|id| read.contains(&id)) || programs.contains(proxy) {
+            return None;
+        }
+        let why = if placement.mode == "host" {
+            "it uses the host's network. Replace the labels with a route to this host's address, as shown under \
+             \"Route to an application on the host's network\" in netnode's Traefik guide"
+        } else {
+            &format!("it is on none of the netnode networks that proxies read ({names}). Add your proxy's network to its \
+                 `networks`, and run `docker compose up -d`")
+        };
+        let name = &container.description.name;
+        let what = format!("container {name} has {proxy} labels, but no proxy sees it, because {why}");
+        Some(warning(Cause::Container, what))
+    });
+    Ok(findings.take(MAX_FINDINGS).collect())
+}
+
+/// The names of this host's processes. They reveal a proxy that runs outside Docker or behind a socket proxy.
+fn running_programs() -> BTreeSet<String> {
+    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let names = processes.filter_map(|it| fs::read_to_string(it.path().join("comm")).ok());
+    names.map(|name| name.trim_end().to_owned()).collect()
 }
 
 fn too_large(container: &str) -> Finding {
