@@ -1,7 +1,7 @@
 //! Syncs a container's DNS names, health and services to its endpoints. Docker does not pass these to
 //! plugins, so they are read from the Engine API.
 
-use std::{collections::BTreeSet, time::SystemTime};
+use std::{collections::BTreeSet, fs, time::SystemTime};
 
 use netnode_api::endpoints::{ChangeBackend, ChangeEndpoint, Endpoint};
 
@@ -137,7 +137,9 @@ pub(crate) async fn container_info(env: &Env, container: &Container) -> Result<C
     let networks = if needs_order { env.engine.networks().await? } else { Vec::new() };
     let is_internal = |id: &str| networks.iter().any(|it| it.id == id && it.spec.internal);
     let mut info = ContainerInfo::from_container(container, is_ours, is_internal);
-    info.bypasses = bypasses(container);
+    info.bypasses = bypasses(container, |source| {
+        fs::canonicalize(source).is_ok_and(|it| Some(it) == fs::canonicalize(&env.api).ok())
+    });
     // Docker's DNS settings are optional, so a failure to read them must not keep the container from being registered.
     let dns = env.engine.dns_settings().await;
     env.notes.record_attempt("read Docker's version", dns.as_ref().err());

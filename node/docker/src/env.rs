@@ -33,7 +33,7 @@ pub(crate) struct Env {
     pub(crate) inventory: Inventory,
     pub(crate) listing: SharedListing,
     /// The socket of the read-only Docker API.
-    api: PathBuf,
+    pub(crate) api: PathBuf,
     /// Notified when Docker's or the cluster's networks may have changed.
     pub(crate) networks_changed: Notify,
     /// Notified when the containers of a service may have changed.

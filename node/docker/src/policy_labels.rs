@@ -93,14 +93,17 @@ pub fn ignored_network_labels<'a>(
 }
 
 /// Describes the container settings that let it bypass policy rules: privileged mode, and mounts that expose Docker's
-/// socket. Its other networks are not considered here.
-pub(crate) fn bypasses(container: &Container) -> Vec<String> {
+/// socket. Its other networks are not considered here. `is_read_only_api` recognises netnode's own socket.
+pub(crate) fn bypasses(
+    container: &Container,
+    is_read_only_api: impl Fn(&str) -> bool,
+) -> Vec<String> {
     let privileged = container
         .host_config
         .privileged
         .then(|| "it is privileged. Remove that setting".to_owned());
     let sockets = container.mounts.iter().map(|mount| &mount.source).filter(|path| {
-        path.ends_with("/docker.sock")
+        (path.ends_with("/docker.sock") && !is_read_only_api(path))
             || ["", "/run", "/var/run"].contains(&path.trim_end_matches('/'))
     });
     let sockets = sockets.filter(|path| !path.is_empty()).map(|path| {

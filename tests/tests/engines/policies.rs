@@ -92,16 +92,17 @@ async fn check_starts(machine: &Machine, node: &Node) {
     .unwrap();
     assert!(!queries.contains("secret"), "{queries:?}");
 
-    machine
-        .container("late", &["--label=netnode.allow=job", "--volume=/run/docker.sock:/sock"], &[])
-        .await
-        .unwrap();
+    let flags =
+        ["--label=netnode.allow=job", "--volume=/run/docker.sock:/sock", crate::discovery::MOUNT];
+    machine.container("late", &flags, &[]).await.unwrap();
     wait_finding(node, "netnode.allow=job has no effect").await;
     machine.docker(&["network", "connect", "plain", "late"]).await.unwrap();
     let endpoints = node.client().endpoints().await.unwrap();
     assert!(endpoints.iter().any(|it| it.policy.allow.as_deref() == Some("job")));
     wait_gap(node, "late on host n1: it is also on network bridge, where rules don't apply").await;
     wait_finding(node, "the mount of /run/docker.sock").await;
+    let status = node.netdbctl(&["status"]).await.unwrap().stdout;
+    assert_eq!(status.matches("controls Docker").count(), 1, "{status}");
 
     machine
         .docker(&[&CREATE[..], &["null", "--opt=netnode.driver=bridge", "local"]].concat())
