@@ -1,9 +1,9 @@
-//! Follows the guides for Compose stacks with the real Caddy, Traefik, Prometheus and keepalived. The application and its
-//! database are stand-ins.
+//! Follows the guides for migrating a Compose stack and for keepalived, and runs code blocks for other guides' tests.
+//! The application and its database are stand-ins.
 
-use std::{env, fs, process::Command};
+use std::{env, fs, iter, process::Command};
 
-use anyhow::ensure;
+use anyhow::{Result, ensure};
 use netdb_tests::{
     engines::{Debian, Engines, Machine, PROXIES},
     namespaces::by_hand,
@@ -11,8 +11,6 @@ use netdb_tests::{
     wait::until,
 };
 
-const COMPOSE: &str = include_str!("../../../docs/guides/compose.md");
-const PROMETHEUS: &str = include_str!("../../../docs/guides/prometheus.md");
 const MIGRATE: &str = include_str!("../../../docs/guides/migrate.md");
 const FLOATING_IP: &str = include_str!("../../../docs/guides/floating-ip.md");
 /// The Compose file before its migration to netnode. Swarm requires the `version` field.
@@ -30,12 +28,9 @@ systemctl() { ./$2/run -f "$PWD/$2.conf" -p "$PWD/$2.pid" -r "$PWD/vrrp.pid" </d
 /// its stop signal.
 const SHOP: &str = "until nc db 5432 </dev/null; do sleep 1; done; sleep 1; echo shop $0 > /www/index.html; httpd -h /www; \
                     trap 'sleep 1; exit' TERM; sleep 3600 & wait";
-/// Sends requests until the file `stop` exists, and prints each status.
-const LOAD: &str = "rm -f stop; while [ ! -e stop ]; do
-curl -sk -m 10 -o /dev/null -w '%{http_code}\\n' --resolve shop.internal:443:127.0.0.1 https://shop.internal/ || :; done";
 
 /// Starts two hosts with the stand-in images, and returns them with the folder of the real programs.
-async fn start(test: &str) -> Option<(Engines, String)> {
+pub(crate) async fn start(test: &str) -> Option<(Engines, String)> {
     let Ok(programs) = env::var(PROXIES) else {
         skips::left_out(
             test,
@@ -53,56 +48,6 @@ async fn start(test: &str) -> Option<(Engines, String)> {
     let database = r#"CMD ["sh", "-c", "trap exit TERM; nc -ll -p 5432 -e true & wait"]"#;
     engines.machines[0].import_with("postgres:17", "/usr/bin/true", database).await.unwrap();
     Some((engines, programs))
-}
-
-#[tokio::test]
-async fn the_compose_guide_works_with_compose_2() {
-    let Some((engines, programs)) = start("the_compose_guide_works_with_compose_2").await else {
-        return;
-    };
-    let [a, b] = &engines.machines[..] else { panic!("two hosts") };
-    let caddy = r#"CMD ["caddy", "run", "--config", "/etc/caddy/Caddyfile"]"#;
-    a.import_with("caddy:2", &format!("{programs}/caddy"), caddy).await.unwrap();
-    let traefik = r#"ENTRYPOINT ["traefik"]"#;
-    a.import_with("traefik:3", &format!("{programs}/traefik"), traefik).await.unwrap();
-    let mut updates = 0;
-    for block in blocks(COMPOSE) {
-        if block.starts_with("console") && block.contains("VERSION=") {
-            let update = async {
-                follow([a, b], block).await;
-                fs::write(a.folder().join("stop"), "").unwrap();
-            };
-            let (statuses, ()) = tokio::join!(a.shell(LOAD), update);
-            let statuses = statuses.unwrap();
-            let (all, failed) =
-                (statuses.lines().count(), statuses.lines().filter(|it| *it != "200"));
-            assert_eq!(failed.collect::<Vec<_>>(), [""; 0], "of {all} requests");
-            assert!(all > 10, "{all} requests");
-            println!("{all} requests during the update, none lost");
-            updates += 1;
-        } else {
-            follow([a, b], block).await;
-        }
-    }
-    assert_eq!(updates, 2);
-    let services = engines.cluster.nodes[1].client().services().await.unwrap();
-    assert!(services.iter().all(|service| service.notes.is_empty()), "{services:?}");
-}
-
-#[tokio::test]
-async fn prometheus_scrapes_both_hosts_with_compose_2() {
-    let test = "prometheus_scrapes_both_hosts_with_compose_2";
-    let Some((engines, programs)) = start(test).await else { return };
-    let [a, b] = &engines.machines[..] else { panic!("two hosts") };
-    let server = r#"CMD ["prometheus", "--config.file=/etc/prometheus/prometheus.yml"]"#;
-    a.import_with("prom/prometheus", &format!("{programs}/prometheus"), server).await.unwrap();
-    let exporter = r#"CMD ["sh", "-c", "cd /www; mkdir metrics; echo app_up 1 >metrics/m.txt; echo I:m.txt >c; echo .html:text/plain >>c; httpd -f -c c"]"#;
-    for machine in [a, b] {
-        machine.import("example/exporter", &[exporter]).await.unwrap();
-    }
-    for block in blocks(PROMETHEUS) {
-        follow([a, b], block).await;
-    }
 }
 
 #[tokio::test]
@@ -145,7 +90,6 @@ async fn move_stack(test: &str, section: &str, deploy: &str) {
             continue;
         };
         for step in steps.lines() {
-            println!("{step}");
             follow([a, b], &format!("console\n{step}")).await;
             if !step.contains("shop_db") {
                 connects().await;
@@ -182,37 +126,58 @@ async fn a_keepalived_address_fails_over_to_another_host_with_compose_2() {
 }
 
 /// The code blocks of a page, each starting with its language.
-fn blocks(page: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn blocks(page: &str) -> impl Iterator<Item = &str> {
     page.split("```").skip(1).step_by(2)
 }
 
-/// Applies a code block from the guide. A file is saved on both hosts, and the commands of a `console` block are run.
-/// If the block shows a command's output, the command is repeated until it prints that output.
-async fn follow([a, b]: [&Machine; 2], block: &str) {
+async fn follow(machines: [&Machine; 2], block: &str) {
+    follow_in(machines, ".", block).await;
+}
+
+/// Applies a code block from a guide in `directory`. A file is saved on both hosts, and the commands of a `console`
+/// block are run. If the block shows a command's output, the command is repeated until it prints that output.
+pub(crate) async fn follow_in([a, b]: [&Machine; 2], directory: &str, block: &str) {
     let (language, content) = block.split_once('\n').unwrap();
     let mut lines = content.lines().peekable();
     if language != "console" {
-        let name = lines.next().unwrap().rsplit([' ', '/']).next().unwrap();
-        for machine in [a, b] {
-            fs::write(machine.folder().join(name), content).unwrap();
-        }
+        let comment = lines.next().unwrap();
+        let relative = format!("{directory}/{}", comment.rsplit([' ', '/']).next().unwrap());
+        save([a, b], comment.strip_prefix("# ~/").unwrap_or(&relative), content);
         return;
     }
     while let Some(line) = lines.next() {
         let (host, command) = line.split_once("# ").unwrap();
         let machine = if host == "a" { a } else { b };
-        let Some(shown) = lines.next_if(|next| !next.contains("# ")) else {
-            if let Err(error) = machine.shell(&format!("{SHIMS}\n{command}")).await {
-                panic!("{error:#}\n{:?}", machine.shell("docker compose logs").await);
-            }
-            continue;
-        };
-        until(command, async || {
-            let output = machine.shell(command).await?;
-            ensure!(output == shown, "{output}");
-            Ok(())
-        })
-        .await
-        .unwrap();
+        let shown: Vec<_> = iter::from_fn(|| lines.next_if(|next| !next.contains("# "))).collect();
+        println!("{line}");
+        if !shown.is_empty() {
+            wait_output(machine, directory, command, &shown.join("\n")).await;
+        } else if let Err(error) = shell_in(machine, directory, command).await {
+            panic!("{error:#}\n{:?}", shell_in(machine, directory, "docker compose logs").await);
+        }
     }
+}
+
+/// Saves a file on both hosts, at a path relative to the home directory.
+pub(crate) fn save(machines: [&Machine; 2], path: &str, content: &str) {
+    for path in machines.map(|machine| machine.folder().join(path)) {
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, content).unwrap();
+    }
+}
+
+/// Repeats a command until it prints `expected`.
+pub(crate) async fn wait_output(machine: &Machine, directory: &str, command: &str, expected: &str) {
+    until(command, async || {
+        let output = shell_in(machine, directory, command).await?;
+        ensure!(output == expected, "{output}");
+        Ok(())
+    })
+    .await
+    .unwrap();
+}
+
+/// Runs a command in a directory below the host's folder, which serves as the home directory.
+pub(crate) async fn shell_in(machine: &Machine, directory: &str, command: &str) -> Result<String> {
+    machine.shell(&format!("{SHIMS}\nHOME=$PWD; cd {directory} || exit\n{command}")).await
 }

@@ -58,6 +58,7 @@ mod docker_restarts;
 mod docker_upstreams;
 mod events;
 mod getting_started;
+mod guide_sequence;
 mod guides;
 mod home_lab;
 mod host_access;
