@@ -208,7 +208,7 @@ pub struct SuggestedLabels {
     pub name: String,
     /// The value for `netnode.allow`.
     pub allow: String,
-    /// The value for `netnode.egress`. Absent if egress rules can't be enforced for the container.
+    /// The value for `netnode.egress`. Absent if egress rules can't be enforced, or could stop certificate renewals.
     pub egress: Option<String>,
     /// The things to check before using the labels.
     pub notes: Vec<String>,

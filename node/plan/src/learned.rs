@@ -19,8 +19,8 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    access::{NONE, Rule, Source, Target, Zone, normalise},
-    host::firewall::Flow,
+    access::{NONE, Ports, Rule, Source, Target, Zone, normalise},
+    host::{firewall::Flow, publish::Published},
     records::{Direction, MAX_RULES_LEN, NetworkId, Protocol},
 };
 
@@ -109,7 +109,7 @@ pub enum Fact {
 pub struct Labels {
     /// The value of `netnode.allow`.
     pub allow: String,
-    /// The value of `netnode.egress`, unless that label can't be enforced.
+    /// The value of `netnode.egress`, unless that label can't be enforced or could stop certificate renewals.
     pub egress: Option<String>,
     /// The things that the user should check.
     pub notes: Vec<String>,
@@ -264,6 +264,26 @@ impl Labels {
             ));
         }
         Self { allow, egress: has_egress.then_some(egress), notes }
+    }
+
+    /// Moves the egress label into a note if the container publishes port 80 or 443, on either side of the mapping.
+    /// The `facts` contain only the container's side, so `published` lists the mappings of the running containers.
+    pub fn allow_certificate_renewal(&mut self, facts: &BTreeSet<Fact>, published: &[&Published]) {
+        let is_published = |port| {
+            let is_target = |ports: Ports| ports.contains(Some((Protocol::Tcp, port)));
+            let opens = |rule: Rule<Source>| rule.ports.is_some_and(is_target);
+            let mut fronts = published.iter().map(|it| &it.front);
+            fronts.any(|it| it.protocol == Protocol::Tcp && it.offset(port).is_some())
+                || facts
+                    .iter()
+                    .any(|it| matches!(it, Fact::Published(rule) if rule.parse().is_ok_and(opens)))
+        };
+        if let Some(rules) = self.egress.take_if(|_| is_published(80) || is_published(443)) {
+            self.notes.push(format!(
+                "netnode.egress is left out, because a server on port 80 or 443 may renew certificates, which is too \
+                 rare to be recorded. If it doesn't, add netnode.egress: \"{rules}\""
+            ));
+        }
     }
 }
 

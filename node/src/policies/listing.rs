@@ -51,7 +51,7 @@ pub(crate) struct Listed {
 /// The endpoints of a set of hosts, and the ways in which their containers' traffic escapes the policy rules.
 pub(crate) struct Overview {
     catalog: Arc<Catalog>,
-    hosts: Vec<HostMembers>,
+    pub(crate) hosts: Vec<HostMembers>,
     gaps: BTreeMap<EndpointId, Vec<exposure::Gap>>,
 }
 

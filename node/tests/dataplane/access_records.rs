@@ -125,7 +125,9 @@ fn connections_recorded_by_policy_learning_are_kept_after_containers_and_hosts_s
     assert!(ask(site.outside(), "192.0.2.2:8080").is_some());
     run(&site, 0, "endpoint detach job", 0, &[]);
     let expected = [
-        "db, which is not from Compose: --label netnode.allow='any:80, app:61500, job:81' --label netnode.egress='none'",
+        "db, which is not from Compose: --label netnode.allow='any:80, app:61500, job:81'\n",
+        "may renew certificates, which is too rare to be recorded. If it doesn't, add netnode.egress: \"none\"",
+        "Add rules for rare jobs",
         "job, which is not from Compose: --label netnode.allow='none' --label netnode.egress='192.0.2.3:80/udp'",
     ];
     run(&site, 0, "policy suggest web", 0, &expected);
@@ -141,7 +143,9 @@ fn connections_recorded_by_policy_learning_are_kept_after_containers_and_hosts_s
     );
     run(&site, 0, "policy learn web --stop", 0, &[]);
     run(&site, 0, "policy learn web", 0, &[]);
-    run(&site, 0, "policy suggest web", 0, &["recorded nothing"]);
+    // A proxy without privileges listens on another port than it publishes.
+    attach(&site, 0, "proxy", "-n web -p 443:8443");
+    run(&site, 0, "policy suggest web", 0, &["recorded nothing", "netnode.allow='any:8443'\n"]);
 }
 
 #[test]

@@ -52,7 +52,6 @@ const SUGGESTED: &str = r#"services:
   proxy:
     labels:
       netnode.allow: "any:80"
-      netnode.egress: "none"
   web:
     labels:
       netnode.allow: "proxy:80"
@@ -86,7 +85,11 @@ async fn suggested_labels_allow_exactly_the_connections_of_a_stack(mut engines: 
     let lines = labels.lines().filter(|it| !it.trim_start().starts_with('#'));
     assert!(lines.eq(SUGGESTED.lines()), "{labels}");
     say(n1, "policy learn shop_default --stop").await.unwrap();
-    up(machines, &[STACK, &labels]).await;
+    // This proxy has no certificates, so it gets the label that its note offers.
+    let offered = labels.lines().find_map(|it| it.split_once("If it doesn't, add ")).unwrap().1;
+    let proxy =
+        format!("services: {{ proxy: {{ labels: {{ {} }} }} }}", offered.trim_end_matches('.'));
+    up(machines, &[STACK, &labels, &proxy]).await;
 
     let row = async |(machine, client): (&Machine, &str)| {
         let others = PLACEMENT.concat().into_iter().filter(|it| *it != client);

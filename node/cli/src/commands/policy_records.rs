@@ -94,6 +94,7 @@ pub(super) async fn suggest(
         "",
         &format!("The labels for network {name}, from {recorded} of recorded connections."),
     )?;
+    comment(io, "", "Add rules for rare jobs that didn't run, such as backups and updates.")?;
     learning.notes.iter().try_for_each(|note| comment(io, "", &format!("Note: {note}.")))?;
     let mut projects = BTreeMap::<_, Vec<_>>::new();
     for service in &services {

@@ -112,9 +112,16 @@ pub(in crate::control) async fn suggest(
             "{hosts} recorded nothing, so these labels deny any clients that run only there"
         ));
     }
+    let (overview, _) = control.policy_overview().await?;
     for (subject, facts) in observations {
         is_complete &= !facts.iter().any(|it| matches!(it, Fact::Dropped(_)));
-        let Labels { allow, egress, notes: own } = Labels::new(&facts);
+        let members = overview.hosts.iter().flat_map(|it| &it.members);
+        let running = members.filter(|it| it.learned_subject().as_ref() == Some(&subject));
+        let details = running.filter_map(|it| it.details.as_ref());
+        let published = details.flat_map(|it| it.published.iter().chain(&it.docker_ports));
+        let mut labels = Labels::new(&facts);
+        labels.allow_certificate_renewal(&facts, &published.collect::<Vec<_>>());
+        let Labels { allow, egress, notes: own } = labels;
         if subject.name.is_empty() {
             notes.extend(own);
         } else {
