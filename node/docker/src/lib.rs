@@ -113,7 +113,7 @@ use hand_over::HandOvers;
 pub use inventory::{DockerPort, Index, Inventory, Resolution, Resolver};
 pub use keys::KEY;
 pub use leave::remove_networks;
-pub use lookup::{FoundContainer, find_container, publishing_containers, running_containers};
+pub use lookup::{FoundContainer, find_container, running_containers};
 pub use networks::PROVISIONAL_PREFIX;
 pub use notes::{Note, Notes};
 pub use policy_labels::{CheckRules, ignored_network_labels};

@@ -13,7 +13,7 @@ use crate::{
     Config,
     engine::{ContainerSummary, Engine},
     keys::endpoint_key,
-    names::{SHORT_ID_LEN, compose_service},
+    names::{SHORT_ID_LEN, compose_service, service_spec},
 };
 
 /// How long the engine may take to list its containers.
@@ -43,11 +43,16 @@ pub struct FoundContainer {
     pub is_stranded: bool,
 }
 
-/// The container with this name, id or Compose service, preferably a running one. `None` if the engine does not answer.
+/// Finds a container by its name, ID or Compose service, by the key of an endpoint, or by `service:NAME` for a cluster
+/// service. Prefers a running container. Returns `None` if the engine does not answer.
 pub async fn find_container(config: &Config, name: &str) -> Option<FoundContainer> {
     let all = list(config).await;
     let named = all.iter().filter(|it| {
+        if let Some(service) = name.strip_prefix("service:") {
+            return service_spec(it.name(), &it.labels).is_some_and(|it| it.service == service);
+        }
         it.name().eq_ignore_ascii_case(name)
+            || it.network_settings.networks.values().any(|on| endpoint_key(&on.endpoint_id) == name)
             || compose_service(&it.labels).is_some_and(|service| service.eq_ignore_ascii_case(name))
             || (name.len() >= SHORT_ID_LEN && it.id.starts_with(name))
     });
@@ -94,12 +99,6 @@ async fn examine<'a>(
         found.push(described);
     }
     found
-}
-
-/// The containers that have published ports.
-pub async fn publishing_containers(config: &Config) -> Vec<FoundContainer> {
-    let all = list(config).await;
-    all.iter().map(|it| describe(it, &all)).filter(|it| !it.ports.is_empty()).collect()
 }
 
 async fn list(config: &Config) -> Vec<ContainerSummary> {

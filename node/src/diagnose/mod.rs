@@ -69,10 +69,10 @@ impl Context {
         ports.unwrap_or_default()
     }
 
-    /// The containers of this host whose ports Docker publishes.
+    /// This host's running Docker containers, with the ports that Docker publishes for them.
     async fn docker_publishers(&self) -> Vec<FoundContainer> {
         let Some(docker) = &self.docker else { return Vec::new() };
-        netnode_docker::publishing_containers(docker).await
+        netnode_docker::running_containers(docker).await
     }
 }
 

@@ -154,7 +154,7 @@ fn names_backends_and_listeners_that_break_a_connection_are_diagnosed_by_the_why
     expect(daemon, ("client", "api:80"), "inside-container", "inside api-1");
     let change = ChangeBackend { state: Some("draining".into()), ..ChangeBackend::default() };
     daemon.ask(daemon.client.change_backend("api-1", &change)).unwrap();
-    expect(daemon, ("client", "api:80"), "no-ready-backend", "api-1 is draining");
+    expect(daemon, ("client", "api:80"), "no-ready-backend", "api-1 on host n0 is draining");
     fs::write(resolv_conf, "nameserver 192.0.2.2\n").unwrap();
     expect(daemon, ("client", "api:80"), "resolv-conf", "lists 192.0.2.2");
 }

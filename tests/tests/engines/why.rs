@@ -4,12 +4,12 @@ use anyhow::ensure;
 use netdb_tests::{
     engines::{Debian, Engines, Machine},
     namespaces::by_hand,
-    node::Node,
+    node::{FAST_DETECTION, Node},
     wait::until,
 };
 
 use crate::{
-    docker::CREATE,
+    docker::{CREATE, wait_network},
     outside::{HEALTHY, HOSTS_RESOLVER, Outside},
 };
 
@@ -22,6 +22,85 @@ async fn expect(node: &Node, line: &str, code: i32, text: &str) {
         ended.stdout,
         ended.stderr
     );
+}
+
+/// Waits until the output of a command contains `text`, and returns the output.
+async fn wait_output(node: &Node, line: &str, text: &str) -> String {
+    let has_text = async || {
+        let said = node.netdbctl(&line.split(' ').collect::<Vec<_>>()).await?.stdout;
+        ensure!(said.contains(text), "{said}");
+        Ok(said)
+    };
+    until(text, has_text).await.unwrap()
+}
+
+/// Starts a web server with the name and labels that Compose gives to the service `db` of a project.
+async fn start_db(machine: &Machine, project: &str, flags: &[&str]) {
+    let labels = [&format!("project={project}"), "service=db", "oneoff=False"]
+        .map(|it| format!("--label=com.docker.compose.{it}"));
+    let flags = [flags, &labels.each_ref().map(String::as_str)].concat();
+    machine.container(&format!("{project}-db-1"), &flags, &["httpd", "-f"]).await.unwrap();
+}
+
+#[tokio::test]
+async fn why_reports_ambiguous_names_and_the_host_and_state_of_a_stopped_backend() {
+    let test = "why_reports_ambiguous_names_and_the_host_and_state_of_a_stopped_backend";
+    let Some(mut engines) = Engines::start(test, 2).await.unwrap() else { return };
+    let ([a, b], [n1, n2]) = (&engines.machines[..], &mut engines.cluster.nodes[..]) else {
+        panic!()
+    };
+    a.docker(&[&CREATE[..], &["null", "shop"]].concat()).await.unwrap();
+    wait_network(b, "shop", true).await;
+    a.container("web", &["--network=shop"], &[]).await.unwrap();
+    start_db(b, "shop", &["--network=shop", "-p", "9090:81"]).await;
+    // Another project's running `db` must not be mistaken for the backend.
+    start_db(b, "blog", &[]).await;
+    let why = "why web db:80";
+    wait_output(n1, why, "1 of 1 ready").await;
+    expect(n2, "why outside 9090", 1, "listens on 80 instead of port 81").await;
+
+    ambiguous_names_are_reported(a, n1).await;
+
+    b.docker(&["pause", "shop-db-1"]).await.unwrap();
+    for line in [why, "why web shop-db-1:80"] {
+        wait_output(n1, line, "shop-db-1 on host n2 is paused").await;
+    }
+    b.docker(&["unpause", "shop-db-1"]).await.unwrap();
+    b.docker(&["kill", "shop-db-1"]).await.unwrap();
+    wait_output(n1, why, "shop-db-1 on host n2 is not running").await;
+
+    // The backend's host loses power, and the client's host restarts, so that only persistent records remain.
+    b.shell("ip link set eth0 down").await.unwrap();
+    n2.kill().unwrap();
+    n1.add_flags(FAST_DETECTION);
+    n1.terminate().await.unwrap();
+    n1.start().await.unwrap();
+    wait_output(n1, why, "a container of service shop_db is on host n2, which is").await;
+}
+
+/// Adds another project's `db`, first on a Docker bridge and then on a netnode network, and removes it again.
+async fn ambiguous_names_are_reported(machine: &Machine, node: &Node) {
+    let why = "why web db:80";
+    assert!(!wait_output(node, why, "ok    connect").await.contains("ambiguous"));
+    machine.docker(&[&CREATE[..], &["null", "proxy"]].concat()).await.unwrap();
+    machine.docker(&["network", "create", "wiki"]).await.unwrap();
+    machine.docker(&["network", "connect", "wiki", "web"]).await.unwrap();
+    start_db(machine, "wiki", &["--network=wiki", "--network-alias=db"]).await;
+    wait_output(node, why, "service shop_db (network shop) and wiki-db-1 (network wiki)").await;
+
+    for name in ["web", "wiki-db-1"] {
+        machine.docker(&["network", "connect", "proxy", name]).await.unwrap();
+    }
+    let both = "matches service shop_db (network shop) and service wiki_db (network proxy)";
+    for line in [why, "why db web"] {
+        wait_output(node, line, both).await;
+    }
+    wait_output(node, "why web db:81", "Check that this is the intended server").await;
+    for line in ["why web wiki-db-1:80", "why web shop_db:80", "why db@n2 web"] {
+        assert!(!wait_output(node, line, "ok    connect").await.contains("ambiguous"), "{line}");
+    }
+    machine.docker(&["rm", "--force", "wiki-db-1"]).await.unwrap();
+    machine.docker(&["network", "disconnect", "proxy", "web"]).await.unwrap();
 }
 
 #[tokio::test]

@@ -91,6 +91,19 @@ impl Resolver<'_> {
         Resolution::Cluster(in_cluster)
     }
 
+    /// Finds a container that has this lower-case name, and shares only Docker-managed networks with this container.
+    /// Returns the names of that container and of the network.
+    pub fn find_on_docker_networks(&self, name: &str) -> Option<(String, String)> {
+        let own = &self.container.networks;
+        self.index.containers.values().find_map(|other| {
+            let is_shared = |on: &&Attachment| own.iter().any(|it| it.network_id == on.network_id);
+            let mut shared = other.networks.iter().filter(is_shared);
+            let on = shared.clone().find(|on| on.names.contains(name))?;
+            let found = (other.name.clone(), on.network_name.clone());
+            shared.all(|on| on.endpoint_key.is_none()).then_some(found)
+        })
+    }
+
     /// Splits a query for `NAME.NETWORK` into `NAME` and the container's attachment to `NETWORK`, if `NAME` is one of
     /// the container's own names or `links:` aliases. Returns any other name unchanged.
     fn split<'n>(&self, name: &'n str) -> (&'n str, Option<&Attachment>) {

@@ -11,7 +11,7 @@ use netnode_plan::{
         lb::Idle,
         paths::{Advice, Cause, Path, Side},
     },
-    records::{Health, Protocol},
+    records::{Health, Protocol, ServiceRecord},
     wireguard::PeerPath,
 };
 use tokio::task::spawn_blocking;
@@ -47,11 +47,11 @@ pub(super) type Listeners = Option<BTreeSet<SocketAddr>>;
 /// Returns the reason why a backend receives no new connections, or `None` if it is ready.
 pub(super) fn why_unready(cluster: &Cluster, container: &Container) -> Option<String> {
     if cluster.is_down(container.node) {
-        return Some(format!("is on {} (down)", cluster.host(container.node)));
+        return Some("is down with its host".to_owned());
     }
     let backend = container.backend()?;
     Some(match Idle::of(&backend, false)? {
-        _ if backend.health == Health::Unhealthy => "is unhealthy or still starting".to_owned(),
+        _ if backend.health == Health::Unhealthy => "is unhealthy, paused or starting".to_owned(),
         Idle::NoWeight => "has weight 0".to_owned(),
         _ => format!("is {}", backend.state),
     })
@@ -61,36 +61,29 @@ pub(super) fn why_unready(cluster: &Cluster, container: &Container) -> Option<St
 pub(super) fn unready_reasons(cluster: &Cluster, all: &[&Container]) -> String {
     let reasons = all
         .iter()
-        .filter_map(|it| Some(format!("{} {}", it.endpoint.name, why_unready(cluster, it)?)));
-    let reasons: Vec<String> = reasons.collect();
-    if all.is_empty() {
-        "the service has no backends".to_owned()
-    } else {
-        short_list(reasons.into_iter())
-    }
+        .filter_map(|it| Some(format!("{} {}", cluster.describe(it), why_unready(cluster, it)?)));
+    short_list(reasons.collect::<Vec<_>>().into_iter())
 }
 
 /// Appends the steps that describe a service's backends, and returns the ready backends.
 pub(super) async fn check_readiness<'a>(
-    cluster: &Cluster,
-    all: &[&'a Container],
+    cluster: &'a Cluster,
+    service: &ServiceRecord,
     steps: &mut Vec<Step>,
 ) -> Vec<&'a Container> {
-    let mut ready = all.to_vec();
+    let all = &cluster.backends(service);
+    let mut ready = all.clone();
     ready.retain(|it| why_unready(cluster, it).is_none());
     let count = format!("{} of {} ready", ready.len(), all.len());
     match all.first() {
+        None => steps.extend(missing::explain_empty_service(cluster, service).await),
         Some(first) if all.iter().all(|it| cluster.is_down(it.node)) => {
             steps.push(missing::explain_host_down(cluster, "backends", first).await);
         }
         _ if ready.is_empty() => {
-            let missing_daemon = cluster.missing_daemon_advice();
-            let advice = if all.is_empty() {
-                missing_daemon.as_deref().unwrap_or("Start a container for the service.")
-            } else {
-                "Run `netdbctl service ps NAME` to list the backends, and `docker inspect` to see \
-                 their health checks."
-            };
+            steps.extend(missing::explain_paused(cluster, all).await);
+            let advice = "Run `netdbctl service ps NAME` to list the backends, and `docker inspect` to see \
+                 their health checks.";
             steps.push(
                 Step::fail(
                     "backends",

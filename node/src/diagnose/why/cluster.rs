@@ -1,7 +1,7 @@
 //! A snapshot of the cluster's hosts, networks, containers and services, taken at the start of the checks, and the
 //! handles with which the checks probe them.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use ipnet::IpNet;
 use netdb::{MemberInfo, MemberState, Name, NodeId, Stopped};
@@ -9,6 +9,7 @@ use netnode_api::{
     endpoints::Endpoint,
     hosts::{AllEndpoints, HostEndpoint},
 };
+use netnode_docker::{FoundContainer, Usages};
 use netnode_plan::{
     records::{Backend, BackendState, Health, INGRESS, NetworkId, NetworkRecord, ServiceRecord},
     tables::catalog::Catalog,
@@ -20,9 +21,10 @@ use super::{
     run_probe,
 };
 use crate::{
-    cluster::members::host_name_in,
+    cluster::members::{host_list, host_name, host_name_in},
     diagnose::{
         Context,
+        doctor::docker::usages,
         namesakes::{self, Namesakes},
         survivors::hosts::{self, Absence, Absences, RESTART_COMMAND},
     },
@@ -37,6 +39,8 @@ pub(super) struct Cluster {
     pub(super) namesakes: Vec<Namesakes>,
     pub(super) containers: Vec<Container>,
     pub(super) services: Vec<ServiceRecord>,
+    /// The hosts that have running or stopped Docker containers of each service.
+    pub(super) usages: Usages,
 }
 
 /// One endpoint of a container, and the node that hosts it.
@@ -52,16 +56,24 @@ impl Cluster {
         let container = |HostEndpoint { host, endpoint }| {
             Some(Container { node: host.id.parse().ok()?, endpoint })
         };
-        let members = context.db.members().await?;
+        let mut members = context.db.members().await?;
+        let absences = hosts::absences(context, &members).await?;
+        // After a restart of this host, the list of members lacks the names of the hosts that are down.
+        let mut names: BTreeMap<_, _> = context.db.admitted().await?.into_iter().collect();
+        names.extend(absences.iter().map(|(node, (name, _))| (*node, name.clone())));
+        for info in members.iter_mut().filter(|it| it.name.is_none()) {
+            info.name = names.remove(&info.member.id);
+        }
         Ok(Self {
             context: context.clone(),
             own: context.db.id(),
-            absences: hosts::absences(context, &members).await?,
+            absences,
             members,
             namesakes: namesakes::list(context).await?,
             catalog: context.networks.catalog(),
             containers: all.filter_map(container).collect(),
             services: context.services.all().iter().map(|(_, it)| it.record.clone()).collect(),
+            usages: usages(&context.db, None).await?,
         })
     }
 
@@ -97,12 +109,19 @@ impl Cluster {
             && self.context.count_survivors(node) == 0
     }
 
-    /// Advice for a container that is not found, if a host runs without netnode and so can't announce its containers.
-    pub(super) fn missing_daemon_advice(&self) -> Option<String> {
-        let (name, _) = self.absences.values().find(|(_, it)| matches!(it, Absence::NoDaemon))?;
-        Some(format!(
-            "The container may be on host {name}, where netnode is not running. Run `{RESTART_COMMAND}` there."
-        ))
+    /// Advice for a container that is not found, if a host is down or runs without netnode, and so can't announce its
+    /// containers.
+    pub(super) fn absent_host_advice(&self) -> Option<String> {
+        let mut absences = self.absences.values();
+        if let Some((name, _)) = absences.find(|(_, it)| matches!(it, Absence::NoDaemon)) {
+            return Some(format!(
+                "The container may be on host {name}, where netnode is not running. Run `{RESTART_COMMAND}` there."
+            ));
+        }
+        let is_absent = |node| self.is_down(node) || self.absences.contains_key(&node);
+        let down: Vec<_> = self.members.iter().filter(|it| is_absent(it.member.id)).collect();
+        let hosts = host_list(down.iter().copied().map(host_name));
+        (!down.is_empty()).then(|| format!("The container may be on a host that is down: {hosts}."))
     }
 
     /// Returns the other live members.
@@ -141,6 +160,11 @@ impl Cluster {
 }
 
 impl Container {
+    /// Whether this is an endpoint of the Docker container. Their names can differ, so only the key links them.
+    pub(super) fn belongs_to(&self, found: &FoundContainer) -> bool {
+        found.endpoints.values().any(|key| self.endpoint.key.as_ref() == Some(key))
+    }
+
     pub(super) fn service(&self) -> Option<&str> {
         self.endpoint.backend.as_ref().map(|backend| backend.service.as_str())
     }

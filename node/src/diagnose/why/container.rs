@@ -20,7 +20,7 @@ use netnode_plan::{
 use tokio::task::spawn_blocking;
 
 use super::{
-    backends,
+    ambiguity, backends,
     cluster::{Cluster, Container},
     destination::Destination,
     ends::Ends,
@@ -57,6 +57,8 @@ pub(super) async fn check(
     is_forwarded: bool,
 ) -> Result<Vec<Step>, Stopped> {
     let mut checks = Checks { cluster, source, to, steps: source.steps.clone() };
+    let ambiguity = ambiguity::check_destination(cluster, source, &to.host);
+    checks.steps.extend(ambiguity.clone());
     let (addresses, origin) = match to.address() {
         Some(address) => (vec![address], ""),
         None => match name::resolve(cluster, source, to).await {
@@ -102,6 +104,12 @@ pub(super) async fn check(
             .push(step.with_advice(format!("Run this command on {}.", cluster.host(cluster.own))));
     } else {
         checks.check_external(address, origin).await;
+    }
+    // The usual advice, to use another port, could connect the client to another project's server.
+    for step in checks.steps.iter_mut().filter(|_| ambiguity.is_some()) {
+        if step.cause.as_deref() == Some("no-listener") {
+            step.advice = Some("Check that this is the intended server, and then the port.".into());
+        }
     }
     checks.steps.extend(other_version);
     Ok(checks.steps)
@@ -152,8 +160,7 @@ impl Checks<'_> {
             "name",
             format!("{host} is service {name} on network {network} at {vip}{origin}"),
         ));
-        let all = self.cluster.backends(service);
-        let ready = backends::check_readiness(self.cluster, &all, &mut self.steps).await;
+        let ready = backends::check_readiness(self.cluster, service, &mut self.steps).await;
         if !ready.is_empty() {
             self.check_containers(&ready, vip, service.network).await?;
         }
@@ -191,8 +198,7 @@ impl Checks<'_> {
                 self.to.host
             ),
         ));
-        let paused = all.iter().map(|it| missing::explain_paused(self.cluster, it));
-        self.steps.extend(join_all(paused.collect::<Vec<_>>()).await.into_iter().flatten());
+        self.steps.extend(missing::explain_paused(self.cluster, all).await);
         self.check_containers(all, address, first.endpoint.network.parse().unwrap_or_default())
             .await
     }

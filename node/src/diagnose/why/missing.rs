@@ -1,11 +1,15 @@
-//! Explains why a container was not found: its host is down, it is not on a netnode network, or its name is
-//! misspelt.
+//! Explains why a container was not found: its host is down, it is stopped, it is not on a netnode network, or its name
+//! is misspelt. The advice must never be to start another container, because the missing container may hold data.
 
+use futures_util::future::join_all;
 use netdb::NodeId;
 use netnode_api::why::Step;
-use netnode_docker::FoundContainer;
+use netnode_docker::{FoundContainer, listed_as};
 use netnode_kernel::Freshness;
-use netnode_plan::{host::firewall::Opening, records::Protocol};
+use netnode_plan::{
+    host::firewall::Opening,
+    records::{Protocol, ServiceRecord},
+};
 
 use super::{
     cluster::{Cluster, Container},
@@ -32,20 +36,52 @@ pub(super) async fn explain_host_down(
     check: &str,
     container: &Container,
 ) -> Step {
-    let (host, port) = (cluster.host(container.node), cluster.context.db.local_addr().port());
+    explain_absence(cluster, check, container.node, &container.endpoint.name).await
+}
+
+/// Explains why a service has no backends, with one step for each host that has a container of the service.
+pub(super) async fn explain_empty_service(cluster: &Cluster, service: &ServiceRecord) -> Vec<Step> {
+    let name = listed_as(service.name.as_str(), &service.labels);
+    let fail = |detail| Step::fail("backends", "no-ready-backend", detail);
+    let hosts = cluster.usages.nodes(name, &service.network.to_string());
+    let hosts: Vec<NodeId> =
+        hosts.iter().filter_map(|it| it.parse().ok()).take(MAX_QUERIED_HOSTS).collect();
+    if hosts.is_empty() {
+        let advice = cluster.absent_host_advice();
+        let advice = advice.as_deref().unwrap_or("Check its containers where they last ran.");
+        return vec![fail(format!("service {name} has no backends")).with_advice(advice)];
+    }
+    let subject = format!("a container of service {name}");
+    let explain = async |node: NodeId| {
+        if node != cluster.own && !cluster.others().any(|it| it == node) {
+            return explain_absence(cluster, "backends", node, &subject).await;
+        }
+        match docker_container(cluster, node, &format!("service:{name}")).await {
+            Some(found) => explain_docker_container(cluster, "backends", &(node, found)),
+            None => {
+                fail(format!("{subject} is on {}, but its state is unknown", cluster.host(node)))
+                    .with_advice(
+                        "Run `systemctl status docker` and `docker ps --all` on that host.",
+                    )
+            }
+        }
+    };
+    join_all(hosts.into_iter().map(explain)).await
+}
+
+async fn explain_absence(cluster: &Cluster, check: &str, node: NodeId, name: &str) -> Step {
+    let (host, port) = (cluster.host(node), cluster.context.db.local_addr().port());
     let tested =
-        closed(&cluster.context.db, Some(container.node), vec![Opening::Udp(port)], Freshness::Now)
-            .await;
+        closed(&cluster.context.db, Some(node), vec![Opening::Udp(port)], Freshness::Now).await;
     if let Some(closed) = tested.into_iter().flatten().flatten().next() {
         let way = if closed.is_outbound() { "to" } else { "from" };
         let (own, subject) = (cluster.host(cluster.own), format!("UDP port {port} {way} {host}"));
         return firewall::failure(check, &closed.dropper.name(), &own, &subject)
             .with_advice(format!("Run `netdbctl doctor --fix` on {own}."));
     }
-    let name = &container.endpoint.name;
     let step =
         |what: &str| Step::fail(check, "host-down", format!("{name} is on {host}, which {what}"));
-    match cluster.absences.get(&container.node) {
+    match cluster.absences.get(&node) {
         Some((_, Absence::ShutDown(it))) => {
             return step(&it.describe()).with_advice("Start that host.");
         }
@@ -56,7 +92,7 @@ pub(super) async fn explain_host_down(
         }
         None => {}
     }
-    let Some(address) = cluster.member(container.node).map(|it| it.member.addr) else {
+    let Some(address) = cluster.member(node).map(|it| it.member.addr) else {
         return step("is down").with_advice("Start that host.");
     };
     let probed = probe::from_host(address, Protocol::Tcp).await;
@@ -147,17 +183,23 @@ pub(super) fn explain_docker_container(
      with `networks:` in Compose.")
 }
 
-/// Returns a failed diagnostic step if the container is paused. A probe cannot detect this, because the
+/// Returns a failed diagnostic step for each paused container. A probe cannot detect this, because the
 /// kernel still accepts connections.
-pub(super) async fn explain_paused(cluster: &Cluster, container: &Container) -> Option<Step> {
-    if !container.endpoint.handed_over {
-        return None;
-    }
-    docker_container(cluster, container.node, &container.endpoint.name)
-        .await
-        .filter(|it| it.is_paused)?;
-    let step =
-        Step::fail("backends", "not-running", format!("{} is paused", cluster.describe(container)));
+pub(super) async fn explain_paused(cluster: &Cluster, all: &[&Container]) -> Vec<Step> {
+    let checks = all.iter().take(super::backends::MAX_BACKENDS).map(|it| check_paused(cluster, it));
+    join_all(checks.collect::<Vec<_>>()).await.into_iter().flatten().collect()
+}
+
+async fn check_paused(cluster: &Cluster, container: &Container) -> Option<Step> {
+    let key = container.endpoint.key.as_ref().filter(|_| container.endpoint.handed_over)?;
+    let found = match docker_container(cluster, container.node, key).await {
+        // Releases up to 0.3.0 can't look up a key.
+        None => docker_container(cluster, container.node, &container.endpoint.name).await,
+        found => found,
+    };
+    let name = found.filter(|it| it.is_paused && container.belongs_to(it))?.name;
+    let detail = format!("{name} on {} is paused", cluster.host(container.node));
+    let step = Step::fail("backends", "not-running", detail);
     Some(step.with_advice("Run `docker unpause` on that host."))
 }
 

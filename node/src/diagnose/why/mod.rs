@@ -10,6 +10,7 @@
 //! | `cluster` | a snapshot of the cluster's containers and hosts |
 //! | `remote` | requests to other hosts |
 //! | `source` | finding the source container |
+//! | `ambiguity` | warning about names that match unrelated containers |
 //! | `missing` | explaining why a name or address was not found |
 //! | `name` | resolving a name as the container would |
 //! | `backends` | checking the containers behind a destination |
@@ -22,6 +23,7 @@
 //! | `publications` | finding the published port that a destination refers to |
 //! | `outside` | the checks for a published port |
 
+mod ambiguity;
 mod backends;
 mod cluster;
 mod container;
@@ -97,7 +99,8 @@ pub(crate) async fn explain(
             answer.unwrap_or_else(|error| vec![error.step("source", &cluster.host(node))])
         }
     };
-    Ok(steps.into())
+    let warning = ambiguity::check_source(&cluster, &request.from);
+    Ok(warning.into_iter().chain(steps).collect::<Vec<_>>().into())
 }
 
 /// Runs the check that the host `from` has requested. `endpoints` is as for [`explain`].

@@ -24,7 +24,7 @@ use super::{
     source::Source,
 };
 use crate::{
-    cluster::members::{host_list, host_name, short_list},
+    cluster::members::short_list,
     diagnose::{
         doctor::resolvers::ADVICE,
         probe::{self, ProbeResult},
@@ -399,13 +399,18 @@ async fn explain_known_name(cluster: &Cluster, source: &Source, name: &str) -> O
              `netdbctl doctor` on its host.",
         ));
     }
-    if !shared.is_empty() || services().any(|it| source.is_on(it.network)) {
+    if !shared.is_empty() {
         let reasons = super::backends::unready_reasons(cluster, &shared);
         return Some(Step::fail(
             "backends",
             "no-ready-backend",
             format!("{name} has no address, because no backend is ready: {reasons}"),
         ));
+    }
+    if let Some(service) = services().find(|it| source.is_on(it.network)) {
+        let mut steps = Vec::new();
+        super::backends::check_readiness(cluster, service, &mut steps).await;
+        return steps.into_iter().find(Step::is_failure);
     }
     let of_service = || Some(cluster.network(services().next()?.network)?.name.to_string());
     let own = || source.locals.iter().filter_map(|it| cluster.network(it.network));
@@ -446,19 +451,13 @@ async fn explain_unknown_name(cluster: &Cluster, source: &Source, name: &str) ->
         "unknown-name",
         format!("no container or service named {name} was found on {}", source.networks),
     );
-    let down = cluster.members.iter().filter(|it| cluster.is_down(it.member.id));
-    let down: Vec<String> = down.map(host_name).collect();
     if cluster.find_host(name).is_some() {
         return step.with_advice(format!(
             "{name} is a host. Use its address, or the name of a container."
         ));
     }
     let similar = missing::most_similar(name, known).map(|it| format!("Did you mean {it}?"));
-    let down = (!down.is_empty()).then(|| {
-        format!("The container may be on a host that is down: {}.", host_list(down.into_iter()))
-    });
-    let hints: Vec<String> =
-        cluster.missing_daemon_advice().or(down).into_iter().chain(similar).collect();
+    let hints: Vec<String> = cluster.absent_host_advice().into_iter().chain(similar).collect();
     if hints.is_empty() {
         step.with_advice(
             "Run `netdbctl ps --all` and `netdbctl service ls` to list the available names.",

@@ -140,7 +140,7 @@ async fn examine(
         return Ok(steps);
     }
     let ready = match found.mesh {
-        Some(_) => backends::check_readiness(cluster, &found.backends, &mut steps).await,
+        Some((service, _)) => backends::check_readiness(cluster, service, &mut steps).await,
         None => found.backends.clone(),
     };
     if ready.is_empty() && found.mesh.is_some() {
@@ -240,7 +240,7 @@ fn port_step(cluster: &Cluster, found: &Publication<'_>, port: &Published) -> St
             format!("{subject} is not forwarded to {}: {why}", found.owner),
         )
     };
-    let why_closed = found.mesh.as_ref().and_then(|mesh| shown.mesh.closed.get(mesh));
+    let why_closed = found.mesh.as_ref().and_then(|(_, mesh)| shown.mesh.closed.get(mesh));
     match (&port.front.bind, &found.mesh, why_closed) {
         (Bind::Address(at), ..) if at.is_loopback() => {
             closed(&format!("the port is published only on {at}"))
@@ -251,7 +251,7 @@ fn port_step(cluster: &Cluster, found: &Publication<'_>, port: &Published) -> St
                 .with_advice("Publish a different port, or move that process to another port.")
         }
         (.., Some(why)) => closed(why),
-        (_, Some(mesh), _)
+        (_, Some((_, mesh)), _)
             if shown.mesh.elsewhere.contains(mesh) || shown.mesh.absent.contains(mesh) =>
         {
             closed("the port is published only on hosts with a specific label or address")

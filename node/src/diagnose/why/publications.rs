@@ -7,7 +7,7 @@ use netnode_api::why::Step;
 use netnode_docker::FoundContainer;
 use netnode_plan::{
     host::publish::Published,
-    records::{Protocol, PublishMode, PublishedPort},
+    records::{Protocol, PublishMode, PublishedPort, ServiceRecord},
 };
 
 use super::{
@@ -22,8 +22,8 @@ pub(super) struct Publication<'a> {
     /// A description of the publisher, such as "service web".
     pub(super) owner: String,
     pub(super) port: Published,
-    /// The service's port, if it is published on every host through the routing mesh.
-    pub(super) mesh: Option<PublishedPort>,
+    /// The service and its port, if the port is published on every host through the routing mesh.
+    pub(super) mesh: Option<(&'a ServiceRecord, PublishedPort)>,
     /// The publishing host, if the port is open on only one host.
     pub(super) node: Option<NodeId>,
     /// The containers that receive the traffic. Empty for a Docker container that is not on a netnode
@@ -59,7 +59,7 @@ pub(super) fn from_netnode<'a>(
             all.push(Publication {
                 owner,
                 port: (*port).into(),
-                mesh: Some(*port),
+                mesh: Some((service, *port)),
                 node: None,
                 backends,
             });
@@ -81,8 +81,7 @@ pub(super) fn from_docker<'a>(
     node: NodeId,
     found: &FoundContainer,
 ) -> Vec<Publication<'a>> {
-    let endpoint =
-        cluster.containers.iter().find(|it| it.node == node && it.endpoint.name == found.name);
+    let endpoint = cluster.containers.iter().find(|it| it.node == node && it.belongs_to(found));
     let ports = found.ports.iter().filter_map(|text| text.parse::<Published>().ok());
     let owner = format!("Docker container {}", found.name);
     let publication = |port| Publication::on_host(node, owner.clone(), port, endpoint);
