@@ -2,7 +2,7 @@
 
 use alloc::{borrow::ToOwned, format, string::String, vec, vec::Vec};
 
-use crate::{Allow, Arguments, Firewall, Fix, Opening, Step};
+use crate::{ADMIN_TABLE, Allow, Arguments, Firewall, Fix, Opening, Step};
 
 const PERMANENT: &str = "firewall-cmd --permanent";
 
@@ -11,14 +11,17 @@ pub(crate) fn build(Fix { firewall, allow }: &Fix) -> Option<Vec<Step>> {
     let (prefix, rules) = match firewall {
         Firewall::Firewalld { zone } => return firewalld(zone.as_deref(), allow),
         Firewall::Ufw => ("ufw".to_owned(), ufw(allow)?),
-        Firewall::Iptables { v4, is_legacy, table, chain } => {
+        Firewall::Iptables { v4, is_legacy, table, chain, before } => {
             let (version, legacy) =
                 (if *v4 { "" } else { "6" }, if *is_legacy { "-legacy" } else { "" });
             let table = if table == "filter" { String::new() } else { format!("-t {table}") };
-            (format!("ip{version}tables{legacy} {table} -I {chain}"), iptables(allow)?)
+            let place = before.map_or(format!("-A {chain}"), |at| format!("-I {chain} {at}"));
+            (format!("ip{version}tables{legacy} {table} {place}"), iptables(allow)?)
         }
-        Firewall::Nft { family, table, chain } => {
-            (format!("nft insert rule {family} {table} {chain}"), nft(allow)?)
+        Firewall::Nft { table, .. } if table != ADMIN_TABLE => return None,
+        Firewall::Nft { family, table, chain, before } => {
+            let (verb, place) = (before.map_or("add", |_| "insert"), selector(*before, "position"));
+            (format!("nft {verb} rule {family} {table} {chain} {place}"), nft(allow)?)
         }
     };
     Some(rules.iter().map(|rule| run(&format!("{prefix} {rule}"))).collect())
@@ -34,8 +37,7 @@ fn ufw(allow: &Allow) -> Option<Vec<String>> {
                 ((protocol, Some(port)), Some(_)) => format!("proto {protocol} to any port {port}"),
                 ((protocol, None), _) => format!("proto {protocol} from any"),
             };
-            // Prepend the rule, so that it precedes any deny rules.
-            vec![format!("prepend allow {on} {what}")]
+            vec![format!("allow {on} {what}")]
         }
         Allow::Forwarding { prefixes, interfaces } => patterns(prefixes, '+', interfaces)
             .flat_map(|name| {
@@ -120,23 +122,26 @@ fn firewalld(zone: Option<&str>, allow: &Allow) -> Option<Vec<Step>> {
                 copy("service"),
                 copy("port"),
             ];
-            [zone, firewalld_policy("netnode-out", "netnode", "--set-target=ACCEPT")].concat()
+            // With the last priority, the administrator's own policies take precedence.
+            let settings = ["--set-priority=32767", "--set-target=ACCEPT"];
+            [zone, firewalld_policy("netnode-out", "netnode", &settings)].concat()
         }
         Allow::Relay { network, prefix_len } => {
             let range = format!("address={network}/{prefix_len}");
             let rule = format!(
                 "--add-rich-rule=rule family=ipv4 source {range} destination {range} accept"
             );
-            firewalld_policy("netnode-relay", "ANY", &rule)
+            firewalld_policy("netnode-relay", "ANY", &[&rule])
         }
     })
 }
 
-fn firewalld_policy(name: &str, from: &str, setting: &str) -> Vec<Step> {
+fn firewalld_policy(name: &str, from: &str, settings: &[&str]) -> Vec<Step> {
     // firewall-cmd takes one kind of change at a time.
-    let changes = [&format!("--add-ingress-zone={from}"), "--add-egress-zone=ANY", setting];
-    let changes = changes
-        .map(|it| Step::Run(Arguments::split(&format!("{PERMANENT} --policy={name}")).with(it)));
+    let zones = [&format!("--add-ingress-zone={from}"), "--add-egress-zone=ANY"];
+    let change =
+        |it: &&str| Step::Run(Arguments::split(&format!("{PERMANENT} --policy={name}")).with(it));
+    let changes: Vec<_> = zones.iter().chain(settings).map(change).collect();
     [&[firewalld_create("policy", name)][..], &changes, &[run("firewall-cmd --reload")]].concat()
 }
 

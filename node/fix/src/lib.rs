@@ -22,6 +22,8 @@ use serde::{Deserialize, Serialize};
 
 pub use self::step::{Arguments, Step};
 
+/// The only table that is edited with `nft`. Any other table may belong to a program such as a VPN client.
+pub const ADMIN_TABLE: &str = "filter";
 /// Maximum length in bytes of a name in a command.
 const MAX_NAME_LEN: usize = 64;
 
@@ -54,8 +56,11 @@ pub enum Firewall {
         is_legacy: bool,
         /// The table that drops the packets.
         table: String,
-        /// The built-in chain that the dropped packets traverse.
+        /// The chain that gets the new rules.
         chain: String,
+        /// The number of the rule that the new rules precede. By default, they are appended.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        before: Option<u64>,
     },
     /// `nft`.
     Nft {
@@ -63,8 +68,11 @@ pub enum Firewall {
         family: String,
         /// The table that drops the packets.
         table: String,
-        /// The chain that drops the packets.
+        /// The chain that gets the new rules.
         chain: String,
+        /// The handle of the rule that the new rules precede. By default, they are appended.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        before: Option<u64>,
     },
 }
 
@@ -123,7 +131,7 @@ impl Fix {
             Firewall::Firewalld { zone } => zone.iter().collect(),
             Firewall::Ufw => Vec::new(),
             Firewall::Iptables { table, chain, .. } => vec![table, chain],
-            Firewall::Nft { family, table, chain } => vec![family, table, chain],
+            Firewall::Nft { family, table, chain, .. } => vec![family, table, chain],
         };
         let of_traffic: Vec<_> = match &self.allow {
             Allow::Port { interface, .. } => interface.iter().collect(),
@@ -176,16 +184,28 @@ mod tests {
     #[test]
     fn names_cannot_inject_options_or_commands_into_a_firewall_fix() {
         for name in ["a b", "a;flush", "--modprobe=x", "$(id)", "a\"", "", &"x".repeat(65)] {
-            let (bad, good) = (|| name.to_owned(), || "fw".to_owned());
+            let (bad, good) = (|| name.to_owned(), || ADMIN_TABLE.to_owned());
             let port =
                 |interface| Allow::Port { opening: Opening::Esp, is_outgoing: false, interface };
             let firewalls = [
                 Firewall::Firewalld { zone: Some(bad()) },
-                Firewall::Iptables { v4: true, is_legacy: false, table: bad(), chain: good() },
-                Firewall::Iptables { v4: true, is_legacy: false, table: good(), chain: bad() },
-                Firewall::Nft { family: bad(), table: good(), chain: good() },
-                Firewall::Nft { family: good(), table: bad(), chain: good() },
-                Firewall::Nft { family: good(), table: good(), chain: bad() },
+                Firewall::Iptables {
+                    v4: true,
+                    is_legacy: false,
+                    table: bad(),
+                    chain: good(),
+                    before: None,
+                },
+                Firewall::Iptables {
+                    v4: true,
+                    is_legacy: false,
+                    table: good(),
+                    chain: bad(),
+                    before: None,
+                },
+                Firewall::Nft { family: bad(), table: good(), chain: good(), before: None },
+                Firewall::Nft { family: good(), table: bad(), chain: good(), before: None },
+                Firewall::Nft { family: good(), table: good(), chain: bad(), before: None },
             ];
             for firewall in firewalls {
                 assert_eq!(Fix { firewall, allow: port(None) }.steps(), None, "{name}");

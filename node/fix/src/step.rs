@@ -20,7 +20,7 @@ pub enum Step {
 
 impl Arguments {
     /// Splits a line at its spaces. Names in the line must be plain words.
-    pub(crate) fn split(line: &str) -> Self {
+    pub fn split(line: &str) -> Self {
         Self(line.split_ascii_whitespace().map(Into::into).collect())
     }
 

@@ -40,7 +40,7 @@ pub(crate) fn closed(
     let outcomes = test_firewalls(&packets, freshness)?;
     let results = openings.iter().zip(outcomes.chunks(peers.len().max(1)));
     let closed = results.filter_map(|(opening, outcomes)| {
-        let dropper = outcomes.iter().find_map(Outcome::foreign_dropper)?;
+        let dropper = find_dropper(outcomes)?;
         let is_enough =
             matches!(senders, Senders::NonMembers(_)) && outcomes.iter().any(Outcome::has_passed);
         (!is_enough).then(|| (*opening, dropper.clone()))
@@ -63,11 +63,15 @@ pub(crate) fn closed_outbound(
     });
     let outcomes = test_firewalls(&packets.collect::<Vec<_>>(), freshness)?;
     let results = openings.iter().zip(outcomes.chunks(peers.len().max(1)));
-    Ok(results
-        .filter_map(|(opening, all)| {
-            Some((*opening, all.iter().find_map(Outcome::foreign_dropper)?.clone()))
-        })
-        .collect())
+    Ok(results.filter_map(|(opening, all)| Some((*opening, find_dropper(all)?.clone()))).collect())
+}
+
+/// Prefers a block that can be fixed, so that a ban of one host doesn't keep the port closed for the others.
+fn find_dropper(outcomes: &[Outcome]) -> Option<&Dropper> {
+    outcomes
+        .iter()
+        .filter_map(Outcome::foreign_dropper)
+        .min_by_key(|it| it.deliberate_block().is_some())
 }
 
 fn transport_of(opening: Opening) -> (Transport, u16) {

@@ -118,9 +118,11 @@ fn blocked_gossip_is_reported_as_one_firewall_fault_and_fixed() {
     let Some(lab) = Lab::new(test, 3) else { return };
     let daemons = members(&lab, 3);
     let host = &lab.hosts[2].namespace;
-    by_hand(host, "nft add table inet fw");
-    by_hand(host, "nft add chain inet fw input { type filter hook input priority 0 ; }");
-    by_hand(host, "nft add rule inet fw input udp dport 7117 drop");
+    by_hand(host, "nft add table inet filter");
+    by_hand(host, "nft add chain inet filter input { type filter hook input priority 0 ; }");
+    for rule in ["meta l4proto != udp accept", "udp dport != 7117 accept", "drop"] {
+        by_hand(host, &format!("nft add rule inet filter input {rule}"));
+    }
     let status = |daemon: &Daemon| daemon.ask(daemon.client.status()).unwrap();
     until("it is cut off", || {
         status(&daemons[2]).warnings.iter().any(|w| w.contains("is isolated"))
@@ -169,23 +171,23 @@ fn doctors_first_finding_names_the_cause_of_packet_loss_and_a_fix() {
 
     // Add a firewall that drops by default. Tunnel packets bypass connection tracking, so replies don't pass either.
     let host = &lab.hosts[1].namespace;
-    by_hand(host, "nft add table inet fw");
+    by_hand(host, "nft add table inet filter");
     by_hand(
         host,
-        "nft add chain inet fw input { type filter hook input priority 0 ; policy drop ; }",
+        "nft add chain inet filter input { type filter hook input priority 0 ; policy drop ; }",
     );
     for rule in [
         "ct state established,related",
         "iifname lo",
         "meta l4proto { tcp, udp } th dport { 22, 7117 }",
     ] {
-        by_hand(host, &format!("nft add rule inet fw input {rule} accept"));
+        by_hand(host, &format!("nft add rule inet filter input {rule} accept"));
     }
     let (mine, other) = (first(&daemons[1], Cause::Firewall), first(&daemons[0], Cause::Firewall));
     assert_eq!((mine.place, other.place), (Some(Place::Here), Some(Place::There)));
-    assert!(mine.is_safe && !other.is_safe && mine.command == other.command, "{mine:?} {other:?}");
+    assert!(mine.is_safe && !other.is_safe, "{mine:?} {other:?}");
     let shown = daemons[1].ask(daemons[1].client.endpoints()).unwrap().remove(0);
-    assert!(shown.degraded[0].contains("inet fw/input"), "{shown:?}");
+    assert!(shown.degraded[0].contains("inet filter/input"), "{shown:?}");
     assert!(is_silent(&here, addresses(&b)[0]));
     by_hand(host, mine.command.as_deref().unwrap());
     assert!(reaches(56));

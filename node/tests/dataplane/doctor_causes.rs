@@ -63,25 +63,14 @@ fn all_missing_firewall_rules_of_a_new_host_are_reported_and_fixed() {
     };
     let daemons = members(&lab, 2);
     let host = &lab.hosts[1].namespace;
-    for (table, rule) in [
-        ("one", "udp dport 4789 drop"),
-        ("two", "tcp dport 7117 limit rate 1000/second burst 100 packets drop"),
-        ("three", "udp dport 4789 drop"),
-    ] {
-        by_hand(host, &format!("nft add table inet {table}"));
-        by_hand(
-            host,
-            &format!("nft add chain inet {table} input {{ type filter hook input priority 0 ; }}"),
-        );
-        by_hand(host, &format!("nft add rule inet {table} input {rule}"));
+    for family in ["inet", "ip"] {
+        let rules = "tcp dport != 7117 accept ; udp dport != 4789 accept ; drop ;";
+        let chain = format!("chain input {{ type filter hook input priority 0 ; {rules} }}");
+        by_hand(host, &format!("nft table {family} filter {{ {chain} ; }}"));
     }
     let other = first(&daemons[0], Cause::Firewall);
     assert_eq!(other.place, Some(Place::There));
-    assert_eq!(
-        other.command.as_deref(),
-        Some("nft insert rule inet two input tcp dport 7117 accept")
-    );
-    assert_eq!(first(&daemons[1], Cause::Firewall).command, other.command);
+    assert_eq!(other.command.as_deref(), Some("netdbctl doctor"));
     // Two tables drop the VXLAN port, but the second is detected only after the first has been fixed.
     assert!(texts(&daemons[1], Cause::Firewall).contains("udp dport 4789 accept"));
     let (code, out) = typed(&lab, 1, &daemons[1], &["--fix"]);

@@ -1,7 +1,11 @@
 //! Tests that netnode's probe packets detect firewalls that block a host's traffic, and that the commands suggested by
 //! `doctor` fix them.
 
-use std::{net::SocketAddr, path::PathBuf, process::Command};
+use std::{
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use netdb_tests::skips;
 use netnode_api::{
@@ -16,11 +20,12 @@ use crate::{
     doctor::{doctor, netdbctl, typed},
     lab::{by_hand, in_shell, inside},
     outbound::Site,
-    silence::is_blocked,
+    outcomes::chain,
+    silence::{Fate, Probe, is_blocked},
     talk::ask,
 };
 
-const FORWARD: &str = "nft add table inet f && nft add chain inet f f '{ type filter hook forward priority 10; policy drop; }'";
+const FORWARD: &str = "nft add table inet filter && nft add chain inet filter f '{ type filter hook forward priority 10; policy drop; }'";
 
 fn firewall_findings(daemon: &Daemon) -> Vec<Finding> {
     doctor(daemon).findings.into_iter().filter(|it| it.cause == Cause::Firewall).collect()
@@ -39,18 +44,18 @@ fn doctor_detects_a_chain_that_blocks_egress_and_its_fix_covers_networks_created
     let Some(site) = Site::new(test, 1) else { return };
     let (daemon, host) = (&site.daemons[0], site.host(0));
     in_shell(host, FORWARD);
-    by_hand(host, "nft add rule inet f f ct state established,related accept");
-    by_hand(host, "nft add rule inet f f ct status dnat accept");
+    by_hand(host, "nft add rule inet filter f ct state established,related accept");
+    by_hand(host, "nft add rule inet filter f ct status dnat accept");
     let sandbox = site.sandbox("w");
     let endpoint = daemon.publish("web", "w", &sandbox, &["8080:80"]).unwrap();
     assert_eq!(endpoint.state, EndpointState::Ready, "it still reaches other containers");
-    assert!(endpoint.degraded[0].starts_with("inet f/f blocks"), "{endpoint:?}");
+    assert!(endpoint.degraded[0].starts_with("inet filter/f blocks"), "{endpoint:?}");
     assert!(
         is_blocked(&sandbox, "192.0.2.2:80") && ask(site.outside(), "192.0.2.1:8080").is_some()
     );
-    assert_eq!(only_finding(daemon).what, "inet f/f blocks outbound traffic from containers");
+    assert_eq!(only_finding(daemon).what, "inet filter/f blocks outbound traffic from containers");
     let (_, status) = netdbctl(&site.lab, 0, daemon, &["status"]);
-    assert!(status.contains("1 fault") && status.contains("inet f/f blocks"), "{status}");
+    assert!(status.contains("1 fault") && status.contains("inet filter/f blocks"), "{status}");
 
     assert_eq!(typed(&site.lab, 0, daemon, &["--fix"]).0, 0);
     assert!(daemon.ask(daemon.client.endpoints()).unwrap()[0].degraded.is_empty());
@@ -71,12 +76,12 @@ fn firewall_probes_detect_blocked_replies_and_published_ports_without_leaving_th
                  nft add rule inet seen in meta l4proto '{ tcp, udp, icmp }' counter";
     in_shell(site.outside(), watch);
     in_shell(host, FORWARD);
-    by_hand(host, "nft add rule inet f f reject with icmpx admin-prohibited");
-    by_hand(host, "nft insert rule inet f f oifname eth0 accept");
+    by_hand(host, "nft add rule inet filter f reject with icmpx admin-prohibited");
+    by_hand(host, "nft insert rule inet filter f oifname eth0 accept");
     assert!(
         only_finding(daemon).what.ends_with("from containers and connections to published ports")
     );
-    by_hand(host, "nft insert rule inet f f iifname eth0 ct state established accept");
+    by_hand(host, "nft insert rule inet filter f iifname eth0 ct state established accept");
     let note = only_finding(daemon);
     assert!(
         note.what.contains("blocks connections to published ports")
@@ -84,7 +89,7 @@ fn firewall_probes_detect_blocked_replies_and_published_ports_without_leaving_th
             && !note.is_safe,
         "{note:?}"
     );
-    by_hand(host, "nft insert rule inet f f iifname eth0 ct status dnat tcp dport 80 accept");
+    by_hand(host, "nft insert rule inet filter f iifname eth0 ct status dnat tcp dport 80 accept");
     assert_eq!(firewall_findings(daemon), []);
     assert!(by_hand(site.outside(), "nft list table inet seen").contains("packets 0 "));
     until("nothing of the tests is left", || {
@@ -103,7 +108,7 @@ fn firewall_probes_skip_an_ip_version_for_which_the_host_has_no_route() {
     let (daemon, host) = (&site.daemons[0], site.host(0));
     in_shell(host, &FORWARD.replace("inet", "ip6"));
     daemon.attach("web", "w", &site.sandbox("w"));
-    assert!(only_finding(daemon).what.starts_with("ip6 f/f blocks"));
+    assert!(only_finding(daemon).what.starts_with("ip6 filter/f blocks"));
     by_hand(host, "ip -6 address flush dev eth0 scope global");
     assert_eq!(firewall_findings(daemon), []);
 }
@@ -145,7 +150,7 @@ fn single_host_reports_blocked_ports_that_other_hosts_will_need() {
     for port in ["UDP port 7117", "TCP port 7117", "UDP port 4789"] {
         assert!(all.iter().any(|it| it.what.contains(port)), "{port}: {all:?}");
     }
-    by_hand(site.host(0), "nft add rule inet f f ip saddr 192.0.2.0/24 accept");
+    by_hand(site.host(0), "nft add rule inet filter f ip saddr 192.0.2.0/24 accept");
     assert_eq!(firewall_findings(&site.daemons[0]), [], "the LAN is enough");
 }
 
@@ -197,15 +202,15 @@ fn doctor_detects_and_fixes_a_firewall_that_blocks_a_routed_network() {
     in_shell(host, FORWARD);
     assert!(only_finding(daemon).what.ends_with("on routed networks"));
     assert!(is_blocked(&client, &servers[0]));
-    in_shell(host, r#"nft add rule inet f f iifname '"nn-r*"' oifname '"nn-r*"' accept"#);
-    assert_eq!(only_finding(daemon).what, "inet f/f blocks outbound traffic from containers");
+    in_shell(host, r#"nft add rule inet filter f iifname '"nn-r*"' oifname '"nn-r*"' accept"#);
+    assert_eq!(only_finding(daemon).what, "inet filter/f blocks outbound traffic from containers");
     assert_eq!(typed(&site.lab, 0, daemon, &["--fix"]).0, 0);
     assert!(ask(&client, &servers[0]).is_some() && ask(&client, "192.0.2.2:80").is_some());
 
     // A network policy that isolates every container is not a fault.
     let endpoints = daemon.ask(daemon.client.endpoints()).unwrap();
     for address in endpoints.iter().map(|it| addresses(it)[0]) {
-        by_hand(host, &format!("nft insert rule inet f f ip saddr {address} drop"));
+        by_hand(host, &format!("nft insert rule inet filter f ip saddr {address} drop"));
     }
     assert_eq!(firewall_findings(daemon), []);
 }
@@ -236,7 +241,7 @@ fn the_advice_from_doctor_fits_whichever_firewall_blocks_dockers_gateway_bridge(
     // Docker adds no rules to the administrator's own nftables table, whether it uses iptables or nftables.
     in_shell(host, FORWARD);
     check_fix();
-    by_hand(host, "nft delete table inet f");
+    by_hand(host, "nft delete table inet filter");
 
     let policy = || Command::new("iptables-nft").args(["-P", "FORWARD", "DROP"]).output();
     if !inside(host, policy).is_ok_and(|it| it.status.success()) {
@@ -248,9 +253,91 @@ fn the_advice_from_doctor_fits_whichever_firewall_blocks_dockers_gateway_bridge(
     );
     let restart = only_finding(daemon);
     assert!(restart.command.unwrap().ends_with("restart docker") && !restart.is_safe);
+    by_hand(host, "iptables-nft -A FORWARD -i docker_gwbridge -j DROP");
+    assert_eq!(only_finding(daemon).command, None, "Docker would put its rules above the block");
+    by_hand(host, "iptables-nft -D FORWARD -i docker_gwbridge -j DROP");
     by_hand(host, "nft add table ip docker-bridges");
     let command = only_finding(daemon).command.unwrap();
     assert_eq!(command, "ufw route allow in on docker_gwbridge comment netnode");
     by_hand(host, "iptables-nft -F FORWARD");
+    check_fix();
+}
+
+/// Loads an `inet` table whose forward chain has these rules. They may jump to the chain `refuse`.
+fn load_forward_rules(host: &Path, table: &str, rules: &str) {
+    let forward = format!("chain f {{ type filter hook forward priority 10; {rules}; }}");
+    let chains = format!("chain refuse {{ counter; drop; }}; {forward};");
+    in_shell(host, &format!("nft 'table inet {table} {{ {chains} }}'"));
+}
+
+#[test]
+fn doctor_fix_leaves_deliberate_blocks_alone() {
+    let Some(site) = Site::new("doctor_fix_leaves_deliberate_blocks_alone", 1) else { return };
+    let (daemon, host, sandbox) = (&site.daemons[0], site.host(0), site.sandbox("w"));
+    daemon.attach_slowly("web", "w", &sandbox);
+    let holds = |table: &str, rules: &str, reason: &str| {
+        load_forward_rules(host, table, rules);
+        let (code, out) = typed(&site.lab, 0, daemon, &["--fix"]);
+        assert!(code == 1 && out.contains(reason) && !out.contains("nft "), "{rules}: {out}");
+        assert!(is_blocked(&sandbox, "192.0.2.2:80"), "{rules}");
+        by_hand(host, &format!("nft delete table inet {table}"));
+    };
+    holds("vpn", "policy drop", "doesn't edit that table");
+    holds("filter", "oifname eth0 drop", "denies this traffic explicitly");
+    holds("filter", "oifname eth0 jump refuse", "denies this traffic explicitly");
+    in_shell(host, "nft 'add table inet firewalld; add chain inet firewalld filter_FWD_drop'");
+    let by_source = "ip saddr != 192.0.2.99 jump filter_FWD_drop; ip saddr != 192.0.2.99 drop";
+    holds("firewalld", by_source, "denies this traffic explicitly");
+    in_shell(host, &chain("output", "oifname eth0 ip daddr != 192.0.2.0/24 drop"));
+    holds("filter", "policy drop", "are blocked too");
+    by_hand(host, "ip route replace default via 192.0.2.2");
+    holds("filter", "policy drop", "are blocked too");
+
+    load_forward_rules(
+        host,
+        "vpn",
+        r#"iifname "nn-*" accept; udp dport 4789 accept; oifname "nn-*" accept comment "mine""#,
+    );
+    let note = only_finding(daemon);
+    assert!(!note.is_fault && note.what.matches("inet vpn f handle").count() == 2, "{note:?}");
+}
+
+#[test]
+fn doctor_fix_adds_its_rules_between_bans_and_the_final_drop() {
+    let test = "doctor_fix_adds_its_rules_between_bans_and_the_final_drop";
+    let Some(site) = Site::new(test, 1) else { return };
+    let (daemon, host, sandbox) = (&site.daemons[0], site.host(0), site.sandbox("w"));
+    daemon.attach_slowly("web", "w", &sandbox);
+    let check_fix = || {
+        let command = only_finding(daemon).command.unwrap();
+        in_shell(host, &command.replace("iptables ", "iptables-nft "));
+        assert!(ask(&sandbox, "192.0.2.2:80").is_some(), "{command}");
+        assert_eq!(Probe::connect(&sandbox, "192.0.2.2:81").fate(), Fate::Blocked, "{command}");
+    };
+    for end in [
+        "counter",
+        "limit rate 1/hour burst 1 packets reject",
+        "jump refuse",
+        "meta l4proto tcp reject with tcp reset; reject",
+    ] {
+        load_forward_rules(
+            host,
+            "filter",
+            &format!("policy drop; tcp dport 81 jump refuse; {end}"),
+        );
+        check_fix();
+        let rules = by_hand(host, "nft list chain inet filter f");
+        assert!(!rules.trim_end_matches(['}', '\n', '\t']).ends_with("accept"), "{rules}");
+        by_hand(host, "nft delete table inet filter");
+    }
+    let ban = || {
+        Command::new("iptables-nft")
+            .args("-A FORWARD -p tcp --dport 81 -j DROP".split(' '))
+            .output()
+    };
+    if !inside(host, ban).is_ok_and(|it| it.status.success()) {
+        return skips::left_to_vm(test, "iptables or its part of the kernel is missing");
+    }
+    by_hand(host, "iptables-nft -A FORWARD -m comment --comment last -j DROP");
     check_fix();
 }

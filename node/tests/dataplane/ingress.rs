@@ -328,18 +328,18 @@ fn existing_firewall_is_reported_and_the_suggested_rules_fix_ingress() {
     let Some(site) = Site::new(test, HOSTS) else { return };
     for host in 0..usize::from(HOSTS) {
         let nft = |words: &str| by_hand(site.host(host), &format!("nft {words}"));
-        nft("add table inet wall");
+        nft("add table inet filter");
         for hook in ["input", "forward"] {
-            let chain = format!("add chain inet wall {hook}");
+            let chain = format!("add chain inet filter {hook}");
             nft(&format!("{chain} {{ type filter hook {hook} priority 0 ; policy drop ; }}"));
-            nft(&format!("add rule inet wall {hook} ct state established,related accept"));
+            nft(&format!("add rule inet filter {hook} ct state established,related accept"));
         }
         // Allow what an administrator would for netnode: the gossip port, the VXLAN port and IPv6 neighbour discovery.
-        nft("add rule inet wall input iifname lo accept");
-        nft("add rule inet wall input udp dport 7117 accept");
-        nft("add rule inet wall input tcp dport 7117 accept");
-        nft("add rule inet wall input udp dport 4789 accept");
-        nft("add rule inet wall input meta l4proto ipv6-icmp accept");
+        nft("add rule inet filter input iifname lo accept");
+        nft("add rule inet filter input udp dport 7117 accept");
+        nft("add rule inet filter input tcp dport 7117 accept");
+        nft("add rule inet filter input udp dport 4789 accept");
+        nft("add rule inet filter input meta l4proto ipv6-icmp accept");
     }
     create(&site, &["tcp"], CreateService::default());
     let sandbox = site.sandbox("api-2");
@@ -351,7 +351,7 @@ fn existing_firewall_is_reported_and_the_suggested_rules_fix_ingress() {
             for finding in daemon.ask(daemon.client.findings()).unwrap() {
                 if let Some(command) = finding.command.filter(|_| finding.is_safe) {
                     assert!(
-                        finding.what.starts_with("inet wall/forward blocks"),
+                        finding.what.starts_with("inet filter/forward blocks"),
                         "{}",
                         finding.what
                     );

@@ -133,7 +133,7 @@ fn encrypted_overlays_send_and_accept_no_clear_text() {
     until("the endpoint says so", || {
         let all = daemons[1].ask(daemons[1].client.endpoints()).unwrap();
         let mut degraded = all.iter().flat_map(|endpoint| &endpoint.degraded);
-        degraded.any(|why| why.contains("l4proto esp accept"))
+        degraded.any(|why| why.contains("(IP protocol 50) is blocked by inet fw/input"))
     });
     by_hand(host, "nft delete table inet fw");
     for (daemon, name) in daemons.iter().zip(["here", "there"]) {

@@ -93,6 +93,11 @@ fn doctor_identifies_and_fixes_a_firewall_that_drops_outgoing_vxlan_packets() {
         matches!(&found[..], [it] if it.what.starts_with("inet t/c blocks outgoing")),
         "{found:?}"
     );
+    let rules = "meta l4proto != udp accept; udp dport != 4789 accept; drop;";
+    let table = format!(
+        "table inet filter {{ chain c {{ type filter hook output priority 0; {rules} }}; }}"
+    );
+    in_shell(site.host(0), &format!("nft 'delete table inet t; {table}'"));
     run(&site, 0, "doctor --fix", 0, &["no faults"]);
     run(&site, 0, &why, 0, &[]);
 }

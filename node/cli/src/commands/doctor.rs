@@ -104,8 +104,8 @@ fn fix_advice(findings: &[Finding], done: &[Fix]) -> Option<String> {
             .to_owned()
     } else if fixes.iter().all(|it| done.contains(it)) {
         format!(
-            "The firewall still blocks this traffic, probably because a rule denies it explicitly. Remove that \
-             rule (with ufw, see `ufw status numbered`), then run `{FIX}` again."
+            "The firewall still blocks this traffic, probably because a rule denies it explicitly. If the traffic \
+             should be allowed, change or move that rule (with ufw, see `ufw status numbered`), then run `{FIX}` again."
         )
     } else {
         format!("Run `{FIX}` to add these firewall rules.")

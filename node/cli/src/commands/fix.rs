@@ -2,7 +2,7 @@
 
 use std::{env, fs, os::unix::fs::MetadataExt, path::Path, process::Command};
 
-use netnode_api::doctor::{Arguments, FIX, Finding, Fix, Step};
+use netnode_api::doctor::{Arguments, FIX, Finding, Firewall, Fix, Step};
 
 use crate::{Io, failure::Failure};
 
@@ -44,12 +44,22 @@ pub(super) fn apply(
             ))
         };
         for step in fix.steps().ok_or_else(invalid)? {
+            if fix.firewall == Firewall::Ufw && replaces_ufw_denial(&step)? {
+                continue;
+            }
             writeln!(io.err, "running `{step}`")?;
             run_step(&step)?;
         }
         done.push(fix.clone());
     }
     Ok(done.len() > before)
+}
+
+/// ufw replaces a rule that differs only in its action. The daemon can't see such a rule if ufw uses iptables-legacy.
+fn replaces_ufw_denial(step: &Step) -> Result<bool, Failure> {
+    let bare = |line: &str| line.split(" comment ").next().unwrap_or_default().to_owned();
+    let denials = ["deny", "reject"].map(|it| bare(&step.to_string()).replacen("allow", it, 1));
+    Ok(run(&Arguments::split("ufw show added"))?.lines().any(|it| denials.contains(&bare(it))))
 }
 
 fn run_step(step: &Step) -> Result<(), Failure> {

@@ -15,7 +15,7 @@ use std::{
 use netnode_plan::{
     host::firewall::{
         next_generation,
-        testing::{Outcome, Peer, TestPacket},
+        testing::{Outcome, PacketKind, Peer, TestPacket, Transport},
     },
     records::Family,
 };
@@ -120,12 +120,50 @@ pub fn trace_inside(namespace: &Namespace, packets: &[TestPacket]) -> io::Result
 
 impl OutcomeCache {
     fn trace(&mut self, packets: &[TestPacket]) -> io::Result<Vec<Outcome>> {
+        let mut outcomes = self.send(packets)?;
+        if outcomes
+            .iter()
+            .filter_map(Outcome::foreign_dropper)
+            .any(|it| it.deliberate_block().is_none())
+        {
+            let own = self.send(&direct_connections()?)?;
+            for outcome in &mut outcomes {
+                if let Outcome::Dropped(dropper) = outcome {
+                    dropper.is_host_blocked = own.iter().any(|it| it.foreign_dropper().is_some());
+                }
+            }
+        }
+        Ok(outcomes)
+    }
+
+    fn send(&mut self, packets: &[TestPacket]) -> io::Result<Vec<Outcome>> {
         let outcomes = filter::trace(packets)?;
         // Adding and removing the test table advanced the ruleset's generation by two. Expect that generation, so that
         // the cache is invalidated only by other changes.
         self.generation = next_generation(next_generation(self.generation));
         Ok(outcomes)
     }
+}
+
+/// Builds the host's own HTTPS connections to the internet. If the route is missing or leads into a tunnel, every link is
+/// tested, so that a kill switch is also found while its VPN is connected.
+fn direct_connections() -> io::Result<Vec<TestPacket>> {
+    let (mut socket, server) = (Socket::route()?, (INTERNET[0], 443).into());
+    let uplink = hops::look_up(&mut socket, INTERNET[0], None).filter(|it| !it.link.is_tunnel);
+    let sources: Vec<(_, ipnet::IpNet)> = if let Some(hop) = uplink {
+        Vec::from_iter(hop.source.map(|own| (hop.link.name, own.into())))
+    } else {
+        nets::addresses(&mut socket)?
+    };
+    let (transport, kind) = (Transport::Tcp, PacketKind::OutgoingOnLink);
+    let packets = sources.into_iter().map(|(link, net)| TestPacket {
+        link,
+        client: net.addr(),
+        server,
+        transport,
+        kind,
+    });
+    Ok(packets.filter(|it| it.client.is_ipv4()).collect())
 }
 
 fn lock_cache() -> MutexGuard<'static, OutcomeCache> {

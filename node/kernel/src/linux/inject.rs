@@ -111,11 +111,12 @@ impl Drop for Injector {
     }
 }
 
-/// Sends an IP packet as if a process of the host had sent it.
-pub(super) fn send_from_host(to: IpAddr, packet: &[u8]) -> io::Result<()> {
+/// Sends an IP packet as if a process of the host had sent it, optionally from a socket bound to `link`.
+pub(super) fn send_from_host(to: IpAddr, link: Option<&LinkName>, packet: &[u8]) -> io::Result<()> {
     let to = SocketAddr::new(to, 0);
     let socket =
         socket2::Socket::new(Domain::for_address(to), Type::RAW, Some(libc::IPPROTO_RAW.into()))?;
+    link.map_or(Ok(()), |it| socket.bind_device(Some(it.as_str().as_bytes())))?;
     // Ignore errors. Sending fails if a firewall drops the packet, and the packet trace already reports that.
     let _ = socket.send_to(packet, &to.into());
     Ok(())

@@ -10,7 +10,8 @@ use std::{
 use netdb::{MemberState, NetDb, NodeId, Stopped};
 use netnode_api::doctor::{Cause, Finding, Fix, Place};
 use netnode_kernel::{
-    Freshness, docker_uses_nftables, host_nets, outside_peers, peer_at, test_firewalls,
+    Freshness, docker_uses_nftables, earlier_fixes, host_nets, outside_peers, peer_at,
+    test_firewalls,
 };
 use netnode_plan::{
     host::firewall::{
@@ -29,10 +30,12 @@ use crate::dataplane::{
 };
 
 /// Maximum number of members used as sources of test packets. Unresponsive members come first.
-const MAX_SENDERS: usize = 4;
+const MAX_SENDERS: usize = 64;
+/// The same limit for the checks that status displays repeat.
+const MAX_POLLED_SENDERS: usize = 4;
 /// The runtime directory of Docker from a snap.
 const SNAP_DOCKER_DIR: &str = "/run/snap.docker";
-/// The suffixes by which [`cuts_off_routed_networks`] recognises the messages of firewall findings.
+/// The phrases by which [`cuts_off_routed_networks`] recognises the messages of firewall findings.
 const FOR_HOSTS: &str = "is required for communication between hosts";
 const FOR_OVERLAYS: &str = "is required for overlay networks";
 const ROUTED_TRAFFIC: &str = "traffic from containers on routed networks";
@@ -41,7 +44,7 @@ const ROUTED_TRAFFIC: &str = "traffic from containers on routed networks";
 /// containers.
 pub(crate) fn cuts_off_routed_networks(finding: &Finding) -> bool {
     let is_vital =
-        [FOR_HOSTS, FOR_OVERLAYS, ROUTED_TRAFFIC].iter().any(|end| finding.what.ends_with(end));
+        [FOR_HOSTS, FOR_OVERLAYS, ROUTED_TRAFFIC].iter().any(|end| finding.what.contains(end));
     finding.cause == Cause::Firewall && finding.place != Some(Place::There) && is_vital
 }
 
@@ -77,7 +80,7 @@ impl FirewallTest {
         self.closed.iter().any(BlockedPort::is_outbound)
     }
 
-    /// Whether a firewall blocks the port, and netnode knows which rule would open it.
+    /// Whether a firewall blocks the port, and a finding names that firewall.
     pub(super) fn lacks_rule(&self, opening: Opening) -> bool {
         self.findings.iter().flat_map(|it| &it.rule).any(|rule| rule.opening == opening)
     }
@@ -102,14 +105,14 @@ impl BlockedPort {
         let way = if self.is_outbound() { "outgoing traffic to " } else { "" };
         let what = format!("{} blocks {way}{}, which {purpose}", self.dropper.name(), self.opening);
         let fix = self.dropper.open_port(self.opening, self.is_inside);
-        Finding { is_fault, ..fault_with_fix(what, fix) }
+        Finding { is_fault, ..fault_with_fix(what, &self.dropper, fix) }
     }
 }
 
 /// Builds a firewall fault, with the rules that `doctor --fix` may add.
-pub(super) fn fault_with_fix(what: String, fix: Option<Fix>) -> Finding {
+pub(super) fn fault_with_fix(what: String, dropper: &Dropper, fix: Option<Fix>) -> Finding {
     let (is_safe, fixes) = (fix.is_some(), fix.iter().cloned().collect());
-    Finding { is_fault: true, is_safe, fixes, ..note_with_fix(what, fix) }
+    Finding { is_fault: true, is_safe, fixes, ..note_with_fix(what, dropper, fix) }
 }
 
 /// Returns the ports that every host needs. `is_alone` is true if no other host has joined yet.
@@ -152,10 +155,15 @@ pub(super) async fn test(inputs: &Inputs<'_>) -> Result<FirewallTest, Stopped> {
         purpose: "is required for encrypted overlay networks",
         is_used: !is_alone,
     }));
-    let tested =
-        closed(db, None, needs.iter().map(|need| need.opening).collect(), freshness).await?;
+    let openings: Vec<_> = needs.iter().map(|need| need.opening).collect();
+    let tested = closed(db, None, openings.clone(), freshness).await?;
     let forwarding = endpoints.forwarding.test_forwarding(freshness).await?;
     let mut findings = forwarding_findings(&forwarding);
+    if freshness == Freshness::Now {
+        findings.extend(
+            spawn_blocking(move || check_earlier_fixes(&openings)).await.map_err(|_| Stopped)?,
+        );
+    }
     if endpoints.list().iter().any(|it| it.local.handed_over) {
         let tested = spawn_blocking(move || check_docker_gateway(freshness)).await;
         let tested = tested.map_err(|_| Stopped)?;
@@ -212,7 +220,8 @@ pub(crate) async fn closed(
     members.sort_by_key(|info| info.state == MemberState::Alive);
     let addresses =
         members.iter().map(|info| routes.get(&info.member.id).unwrap_or(&info.member.addr));
-    let addresses = addresses.filter(|at| at.port() != 0).take(MAX_SENDERS);
+    let limit = if freshness == Freshness::Now { MAX_SENDERS } else { MAX_POLLED_SENDERS };
+    let addresses = addresses.filter(|at| at.port() != 0).take(limit);
     let addresses: Vec<IpAddr> = addresses.map(|at| at.ip().to_canonical()).collect();
     spawn_blocking(move || blocked_ports_for(own, &addresses, &openings, freshness))
         .await
@@ -266,13 +275,13 @@ pub(crate) fn predict_blocked_forwarding(closed: &[BlockedPort]) -> Option<Findi
         .iter()
         .filter(|it| !it.is_outbound())
         .map(|it| &it.dropper)
-        .find(|dropper| dropper.is_managed())?;
+        .find(|dropper| dropper.is_managed() && dropper.placement.is_some())?;
     let manager = Dropper { hook: Hook::Forward, ..manager.clone() };
     let what =
         format!("by default, {} also blocks outbound traffic from containers", manager.name());
     Some(Finding {
         is_fault: false,
-        ..fault_with_fix(what, manager.open_forwarding(&BTreeSet::new()))
+        ..fault_with_fix(what, &manager, manager.open_forwarding(&BTreeSet::new()))
     })
 }
 
@@ -300,11 +309,11 @@ fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
             let what = format!(
                 "{name} blocks connections to published ports, except from any clients that you have explicitly allowed"
             );
-            return note_with_fix(what, fix);
+            return note_with_fix(what, dropper, fix);
         } else {
             "connections to published ports"
         };
-        fault_with_fix(format!("{name} blocks {blocked}"), fix)
+        fault_with_fix(format!("{name} blocks {blocked}"), dropper, fix)
     };
     let of_ipv6 =
         forwarding.blocked.iter().find(|it| it.is_ipv6_only).map(|Blocked { dropper, .. }| {
@@ -312,15 +321,27 @@ fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
                 "{} blocks IPv6 traffic between containers and external networks (IPv4 is not affected)",
                 dropper.name()
             );
-            note_with_fix(what, dropper.open_forwarding(&forwarding.links))
+            note_with_fix(what, dropper, dropper.open_forwarding(&forwarding.links))
         });
     droppers.into_iter().map(finding).chain(of_ipv6).collect()
 }
 
 /// Builds a note about a restriction that may be intended, so `doctor --fix` doesn't apply `fix`.
-fn note_with_fix(what: String, fix: Option<Fix>) -> Finding {
+fn note_with_fix(what: String, dropper: &Dropper, fix: Option<Fix>) -> Finding {
+    let what = dropper.deliberate_block().map(|why| format!("{what}. {why}")).unwrap_or(what);
     let command = fix.map(|it| it.to_string());
     Finding { command, place: Some(Place::Here), ..warning(Cause::Firewall, what) }
+}
+
+/// Reports the rules that `doctor --fix` of an earlier release may have put into other tables. Blocks the thread.
+fn check_earlier_fixes(openings: &[Opening]) -> Option<Finding> {
+    let rules = earlier_fixes(openings).ok().filter(|it| !it.is_empty())?.join(", ");
+    let what = format!(
+        "`doctor --fix` of an earlier release may have added accept rules that bypass a VPN's kill switch or a ban list: \
+         {rules}. Review them with `nft --handle list ruleset`. Add a comment to each rule that you want, and remove \
+         the others with `nft delete rule`"
+    );
+    Some(warning(Cause::Firewall, what))
 }
 
 /// Tests outbound traffic through Docker's gateway bridge. Blocks the thread.
@@ -357,8 +378,8 @@ fn docker_gateway_finding(dropper: &Dropper) -> Finding {
         }
         _ => false,
     };
-    if !is_opened_by_docker {
-        return fault_with_fix(what, dropper.open_docker_gateway());
+    if !is_opened_by_docker || dropper.deliberate_block().is_some() {
+        return fault_with_fix(what, dropper, dropper.open_docker_gateway());
     }
     let what = format!("{what}. Restarting Docker restores its firewall rules");
     let is_snap = Path::new(SNAP_DOCKER_DIR).exists();

@@ -162,9 +162,11 @@ async fn explain_trace(server: &Server, port: u16, outcomes: &[Outcome]) -> Opti
         (&dropper.tool, &dropper.hook),
         (Tool::User { .. }, _) | (Tool::Ufw, Hook::Forward)
     );
+    let advice =
+        dropper.deliberate_block().unwrap_or("If Docker's rules were flushed, restart Docker");
     let what = format!(
-        "{} blocks connections to port {port} of {name}, except from any clients that you have explicitly allowed. If \
-         Docker's rules were flushed, restart Docker",
+        "{} blocks connections to port {port} of {name}, except from any clients that you have explicitly allowed. \
+         {advice}",
         dropper.name()
     );
     Some(Finding { is_fault: !is_intended, ..fault(Cause::Port, what) })

@@ -133,7 +133,8 @@ pub(super) async fn path_faults(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Sto
     let is_closed = endpoints.tunnel_openings().iter().flatten().any(|it| firewall.blocks(*it));
     let all = endpoints.path_advice();
     let is_explained = |it: &Finding| {
-        is_closed && (it.is_safe || (it.cause == Cause::Blocked && firewall.blocks_outbound()))
+        let is_local = it.cause == Cause::Firewall && it.place == Some(Place::Here);
+        is_closed && (is_local || (it.cause == Cause::Blocked && firewall.blocks_outbound()))
     };
     Ok(all.iter().map(finding_from_advice).filter(|it| !is_explained(it)).collect())
 }
@@ -146,17 +147,13 @@ fn finding_from_advice(Advice { cause, what, remedy }: &Advice) -> Finding {
         paths::Cause::Checksums => Cause::Checksums,
         paths::Cause::Setting => Cause::Setting,
     };
-    let Some(Remedy { at, command, fixes }) = remedy else { return fault(cause, what) };
+    let Some(Remedy { at, command }) = remedy else { return fault(cause, what) };
     let place = match at {
         Side::Here => Place::Here,
         Side::There => Place::There,
         Side::Both => Place::Both,
     };
-    // `doctor --fix` may open the tunnel port in this host's firewall automatically. That is safe, because netnode's
-    // own rules check the sender and purpose of incoming packets.
-    let is_safe = cause == Cause::Firewall && place == Place::Here;
-    let fixes = if is_safe { fixes.clone() } else { Vec::new() };
-    Finding { is_safe, fixes, ..with_command(fault(cause, what), place, command) }
+    with_command(fault(cause, what), place, command)
 }
 
 /// Connects to the other members over TCP, and compares the results with their gossip state.

@@ -13,7 +13,6 @@ use netnode_plan::{
         planner::State,
     },
     records::NetworkId,
-    wireguard::is_inside,
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -157,9 +156,8 @@ pub(super) fn findings(
         let Some(facts) = answers.get(&info.member.id) else { continue };
         if let Some(opening) = missing.opening(info.member.addr.port()) {
             for barrier in &facts.barriers {
-                let command = barrier.command(opening, is_inside(info.member.addr.ip()));
                 filters
-                    .entry((opening.to_string(), barrier.name(), facts.is_guess, command))
+                    .entry((opening.to_string(), barrier.name(), facts.is_guess))
                     .or_default()
                     .push(host_name(info));
             }
@@ -177,14 +175,14 @@ pub(super) fn findings(
         );
         with_command(fault(Cause::Conntrack, what), Place::There, "netdbctl doctor")
     });
-    let filters = filters.into_iter().map(|((opening, firewall, is_guess, command), hosts)| {
+    let filters = filters.into_iter().map(|((opening, firewall, is_guess), hosts)| {
         let hosts = host_list(hosts.into_iter());
         let what = if is_guess {
             format!("either {firewall} on {hosts} or a firewall between the hosts blocks {opening}")
         } else {
             format!("{firewall} on {hosts} blocks {opening}")
         };
-        with_command(fault(Cause::Firewall, what), Place::There, command)
+        with_command(fault(Cause::Firewall, what), Place::There, "netdbctl doctor")
     });
     let broken = broken.into_iter().take(MAX_LISTED).map(|(why, hosts)| {
         let hosts = host_list(hosts.into_iter());

@@ -239,7 +239,7 @@ pub(super) async fn firewall_findings(inputs: &Inputs<'_>) -> Vec<Finding> {
             );
             Finding {
                 is_fault: !is_alone,
-                ..fault_with_fix(what, dropper.open_relay())
+                ..fault_with_fix(what, dropper, dropper.open_relay())
             }
         }));
         findings

@@ -92,9 +92,11 @@ fn dashboard_shows_containers_traffic_and_faults() {
 
     let blocked = &lab.hosts[1].namespace;
     for words in [
-        "table inet wall",
-        "chain inet wall in { type filter hook input priority 0 ; }",
-        "rule inet wall in udp dport 4789 drop",
+        "table inet filter",
+        "chain inet filter in { type filter hook input priority 0 ; }",
+        "rule inet filter in meta l4proto != udp accept",
+        "rule inet filter in udp dport != 4789 accept",
+        "rule inet filter in drop",
     ] {
         by_hand(blocked, &format!("nft add {words}"));
     }

@@ -148,6 +148,7 @@ fn expression(name: &str, read: AttributeReader<'_>) -> Option<Expr> {
         "log" if denied::is_log(read) => Expr::Log(read.text(expr::LOG_PREFIX)?.to_owned()),
         "range" => port_range(read)?,
         "target" => Expr::Other(read.text(expr::TARGET_NAME)?.to_owned()),
+        "match" => Expr::Other(read.text(expr::MATCH_NAME)?.to_owned()),
         "hash" => hash(read)?,
         "cmp" => {
             let equal = match read.number(expr::CMP_OP)? {

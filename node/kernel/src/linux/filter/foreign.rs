@@ -1,10 +1,10 @@
-//! Reads iptables' filter tables. netnode changes only its own rules in `DOCKER-USER` and `FORWARD`.
+//! Reads other programs' tables. netnode changes only its own rules in `DOCKER-USER` and `FORWARD`.
 
 use std::{collections::BTreeMap, io};
 
 use netnode_plan::host::firewall::{
-    Chain, ENGINE_COMMENT, ENGINE_TABLE, ENGINE_USER, ForwardChain, IPTABLES_FORWARD, Other, Rule,
-    Scope, Table, UserChain,
+    Chain, ENGINE_COMMENT, ENGINE_TABLE, ENGINE_USER, ForwardChain, IPTABLES_FORWARD, Opening,
+    Other, Rule, Scope, TABLE, Table, UserChain, testing::is_fix_rule,
 };
 
 use super::{
@@ -37,22 +37,45 @@ pub(super) fn read_tables(socket: &mut Socket) -> io::Result<(Vec<Other>, Vec<Fo
         let Some(scope) = scope(family) else { continue };
         let base = table.chains.get(IPTABLES_FORWARD).and_then(|chain| chain.base.as_ref());
         if let Some(base) = base.filter(|_| scope != Scope::Inet) {
-            let rules = read_chain(socket, family, IPTABLES_FORWARD)?;
+            let rules = read_chain(socket, family, ENGINE_TABLE, IPTABLES_FORWARD)?;
             forward.push(ForwardChain { scope, drops: base.drops, rules });
         }
         if !table.chains.contains_key(ENGINE_USER) {
             continue;
         }
         read_rules(socket, family, ENGINE_TABLE, &mut table)?;
-        let user = UserChain::of(&read_chain(socket, family, ENGINE_USER)?);
+        let user = UserChain::of(&read_chain(socket, family, ENGINE_TABLE, ENGINE_USER)?);
         others.push(Other { scope, table, user });
     }
     Ok((others, forward))
 }
 
+/// Lists the rules that look like those of `doctor --fix`, in tables that it doesn't edit.
+///
+/// # Errors
+/// The kernel rejected the request.
+pub fn earlier_fixes(openings: &[Opening]) -> io::Result<Vec<String>> {
+    let describe = |bytes: &Vec<u8>| {
+        let read = body(bytes).filter(|it| it.get(rule::USERDATA).is_none())?;
+        let (scope, table) = (scope(*bytes.first()?)?, read.text(rule::TABLE)?);
+        let is_foreign = ![ENGINE_TABLE, "firewalld"].contains(&table) && !table.starts_with(TABLE);
+        let (chain, _) =
+            decode::rule(read).filter(|it| is_foreign && is_fix_rule(&it.1, openings))?;
+        let handle = u64::from_be_bytes(read.get(rule::HANDLE)?.try_into().ok()?);
+        Some(format!("{scope} {table} {chain} handle {handle}"))
+    };
+    let all = dump(&mut Socket::netfilter()?, UNSPEC, GETRULE, Attributes::default())?;
+    Ok(all.iter().filter_map(describe).collect())
+}
+
 /// Reads the rules of one chain, each with its handle and whether it has our comment.
-fn read_chain(socket: &mut Socket, family: u8, name: &str) -> io::Result<Vec<(u64, bool, Rule)>> {
-    let which = Attributes::default().text(rule::TABLE, ENGINE_TABLE).text(rule::CHAIN, name);
+pub(super) fn read_chain(
+    socket: &mut Socket,
+    family: u8,
+    table: &str,
+    name: &str,
+) -> io::Result<Vec<(u64, bool, Rule)>> {
+    let which = Attributes::default().text(rule::TABLE, table).text(rule::CHAIN, name);
     let decode = |bytes: &Vec<u8>| {
         let read = body(bytes)?;
         let handle = u64::from_be_bytes(read.get(rule::HANDLE)?.try_into().ok()?);

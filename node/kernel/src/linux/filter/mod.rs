@@ -10,7 +10,7 @@
 //! | `denied` | counters and headers of connections that policies denied |
 //! | `tracking` | turns on connection tracking in a sandbox, and reads its connections |
 //! | `sent` | counters of packets sent to each host over WireGuard |
-//! | `foreign` | reads iptables' filter tables |
+//! | `foreign` | reads other programs' tables |
 //! | `trace` | traces test packets through the host's firewalls |
 //! | `moved_resolver` | DNS in containers that have moved Docker's resolver to another address |
 //! | `dns_redirect` | redirects port 53 to a sandbox's DNS server |
@@ -65,6 +65,7 @@ pub(super) use self::trace::{has_foreign_chains, legacy_tables, trace};
 pub use self::{
     denied::{DenialLog, DeniedPacket},
     flows::{FlowCount, FlowCounter, FlowCounters},
+    foreign::earlier_fixes,
     resolved::DomainSets,
     sent::SentCounter,
     trace::TestTable,

@@ -136,6 +136,7 @@ pub(super) mod trace {
     pub(in super::super) const GROUP: u32 = 9;
     pub(in super::super) const TABLE: u16 = 1;
     pub(in super::super) const CHAIN: u16 = 2;
+    pub(in super::super) const RULE_HANDLE: u16 = 3;
     pub(in super::super) const VERDICT: u16 = 5;
     pub(in super::super) const ID: u16 = 6;
     pub(in super::super) const NETWORK_HEADER: u16 = 8;

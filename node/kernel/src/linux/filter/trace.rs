@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, io, net::IpAddr, thread, time::Duration};
 use netlink_packet_core::NLM_F_CREATE;
 use netnode_plan::{
     host::firewall::{
-        TABLE,
+        Rule, TABLE,
         testing::{
             LegacyTables, MAX_PACKETS, Outcome, PacketKind, TEST_TABLE, TestPacket, TraceEvent,
             test_chains,
@@ -42,6 +42,7 @@ pub(in super::super) fn trace(packets: &[TestPacket]) -> io::Result<Vec<Outcome>
     let (mut injector, mut reader) = (Injector::open()?, TraceReader::open()?);
     let mut table = TestTable::create(packets, nonce)?;
     let (legacy, mut outcomes) = (legacy_tables(), vec![Outcome::Unknown; packets.len()]);
+    let mut read = chain_reader(Socket::netfilter()?);
     for _ in 0..MAX_SEND_ATTEMPTS {
         let mut sent = Vec::new();
         for (number, (packet, outcome)) in (0..).zip(packets.iter().zip(&mut outcomes)) {
@@ -55,7 +56,8 @@ pub(in super::super) fn trace(packets: &[TestPacket]) -> io::Result<Vec<Outcome>
             let bytes = packet.encode(number, nonce);
             if packet.kind.is_outgoing() {
                 let to = if packet.kind.is_reply() { client } else { packet.server };
-                inject::send_from_host(to.ip(), &bytes)?;
+                let link = (packet.kind == PacketKind::OutgoingOnLink).then_some(&packet.link);
+                inject::send_from_host(to.ip(), link, &bytes)?;
             }
             if packet.kind.is_outgoing() || injector.inject(&packet.link, &bytes)? {
                 sent.push((number, packet, outcome));
@@ -69,7 +71,7 @@ pub(in super::super) fn trace(packets: &[TestPacket]) -> io::Result<Vec<Outcome>
         }
         for (number, packet, outcome) in sent {
             let events = reader.events.remove(&number).unwrap_or_default();
-            *outcome = Outcome::of(&events, Family::of(packet.client), &legacy);
+            *outcome = Outcome::of(&events, Family::of(packet.client), &legacy, &mut read);
             let is_first = matches!(packet.kind, PacketKind::First | PacketKind::Outgoing);
             if let Some(to) =
                 reader.destinations.remove(&number).filter(|it| *it != packet.server.ip())
@@ -89,6 +91,17 @@ pub(in super::super) fn trace(packets: &[TestPacket]) -> io::Result<Vec<Outcome>
         }
     }
     Ok(outcomes)
+}
+
+/// Reads each chain only once. An unreadable chain counts as empty, so a drop by one of its rules is never overridden.
+fn chain_reader(mut socket: Socket) -> impl FnMut(&TraceEvent) -> Vec<(u64, Rule)> {
+    let mut chains = BTreeMap::new();
+    move |TraceEvent { scope, table, chain, .. }| {
+        let family = foreign::family(*scope);
+        let read = || foreign::read_chain(&mut socket, family, table, chain).unwrap_or_default();
+        let rules = chains.entry((family, table.clone(), chain.clone())).or_insert_with(read);
+        rules.iter().map(|(handle, _, rule)| (*handle, rule.clone())).collect()
+    }
 }
 
 /// Whether another program has installed a base chain.
@@ -196,6 +209,10 @@ fn decode_event(bytes: &[u8]) -> Option<(u32, TraceEvent)> {
         scope: foreign::scope(*bytes.first()?)?,
         table: read.text(trace::TABLE)?.to_owned(),
         chain: read.text(trace::CHAIN)?.to_owned(),
+        handle: read
+            .get(trace::RULE_HANDLE)
+            .and_then(|it| it.try_into().ok())
+            .map(u64::from_be_bytes),
         target: decision.and_then(|it| it.text(data::CHAIN)).map(str::to_owned),
         // Mask the verdict, because its upper bits may hold a drop reason.
         drops: code.is_some_and(|code| code & 0xff == verdict::DROP),

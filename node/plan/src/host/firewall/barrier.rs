@@ -1,7 +1,7 @@
 //! Descriptions of the traffic that a host must accept and of the firewalls that block it. Hosts exchange
 //! these for diagnostics.
 
-use alloc::string::{String, ToString};
+use alloc::string::String;
 
 pub use netnode_fix::Opening;
 use netnode_fix::is_plain_word;
@@ -47,34 +47,11 @@ impl Barrier {
     pub fn name(&self) -> String {
         Dropper::from(self).name()
     }
-
-    /// Returns the shell command that makes this firewall accept the traffic in `opening`; see [`Dropper::open_port`].
-    pub fn command(&self, opening: Opening, is_inside: bool) -> String {
-        Dropper::from(self)
-            .open_port(opening, is_inside)
-            .map(|fix| fix.to_string())
-            .unwrap_or_default()
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn suggested_firewall_commands_for_traffic_inside_wireguard_open_only_that_interface() {
-        let nft = Barrier::Nft { table: "inet fw".into(), chain: "input".into() };
-        let commands = [Barrier::Ufw, Barrier::Iptables { v4: true }, nft]
-            .map(|by| by.command(Opening::Udp(4789), true));
-        assert_eq!(
-            commands,
-            [
-                "ufw prepend allow in on nn-wg proto udp to any port 4789",
-                "iptables -I INPUT -i nn-wg -p udp --dport 4789 -j ACCEPT",
-                "nft insert rule inet fw input iifname nn-wg udp dport 4789 accept",
-            ]
-        );
-    }
 
     #[test]
     fn remote_table_and_chain_names_cannot_inject_shell_commands() {
@@ -92,7 +69,6 @@ mod tests {
             (&"x".repeat(99), "input"),
         ] {
             assert!(!nft(table, chain).is_sound(), "{table} {chain}");
-            assert_eq!(nft(table, chain).command(Opening::Esp, false), "");
         }
     }
 }

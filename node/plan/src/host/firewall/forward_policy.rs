@@ -56,7 +56,7 @@ fn interface_matches() -> [Rule; 2] {
         .map(|link| vec![Expr::Meta(link, FIRST), equals(ROUTED_PREFIX.into())])
 }
 
-fn may_drop(rule: &Rule) -> bool {
+pub(super) fn may_drop(rule: &Rule) -> bool {
     rule.iter().any(|expr| match expr {
         Expr::Verdict(verdict) => !matches!(verdict, Verdict::Accept | Verdict::Continue),
         Expr::Other(name) => ["REJECT", "NFQUEUE"].contains(&name.as_str()),

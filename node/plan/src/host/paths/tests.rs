@@ -251,12 +251,12 @@ fn path_fault_message_gives_the_cause_and_the_fix() {
     assert_eq!(
         describe([silent, None], &plain, &behind(&[nft, Barrier::Ufw]), &open),
         "traffic from host b over UDP port 4789 is blocked by inet fw/input and ufw on this host; run \
-         `nft insert rule inet fw input udp dport 4789 accept && ufw prepend allow 4789/udp`"
+         `netdbctl doctor`"
     );
     assert_eq!(
         describe([None, silent], &sealed, &open, &behind(&[Barrier::Ufw])),
         "traffic to host b over IPsec (IP protocol 50) is blocked by ufw on host b; on that host, run \
-         `ufw prepend allow proto esp from any && ufw prepend allow 4790/udp`"
+         `netdbctl doctor`"
     );
     let unsure = End { is_guess: true, ..behind(&[Barrier::Ufw]) };
     assert!(describe([silent, None], &plain, &unsure, &open).contains("either by ufw"));

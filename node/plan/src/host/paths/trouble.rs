@@ -8,12 +8,11 @@ use alloc::{
 };
 use core::fmt;
 
-use netnode_fix::Fix;
 use serde::{Deserialize, Serialize};
 
 use super::packet::MIN_SIZE;
 use crate::{
-    host::firewall::{Barrier, MAX_BARRIERS, Opening, testing::Dropper},
+    host::firewall::{Barrier, MAX_BARRIERS, Opening},
     records::LinkName,
     wireguard,
 };
@@ -153,7 +152,7 @@ impl Troubles {
                 Some(Trouble::Silent) => {
                     let end = if is_inbound { here } else { there };
                     let what = format!("traffic {direction} {host} over {named} is blocked");
-                    all.push(blocked_advice(&what, by, end, (receiver, host)));
+                    all.push(blocked_advice(&what, end, (receiver, host)));
                 }
                 Some(Trouble::Damaged) => {
                     let (at, sender) =
@@ -163,7 +162,7 @@ impl Troubles {
                     all.push(Advice {
                         cause: Cause::Checksums,
                         what,
-                        remedy: Some(Remedy::manual(at, command)),
+                        remedy: Some(Remedy { at, command }),
                     });
                 }
                 Some(Trouble::Narrow(most)) => {
@@ -193,7 +192,7 @@ impl Troubles {
                         Advice {
                             cause: Cause::Mtu,
                             what: what.clone(),
-                            remedy: Some(Remedy::manual(*at, command)),
+                            remedy: Some(Remedy { at: *at, command }),
                         }
                     }));
                 }
@@ -204,8 +203,8 @@ impl Troubles {
 }
 
 /// Builds the advice for traffic that never reaches the host described by `end`. If that host's firewalls block the
-/// traffic, the advice has one command line that allows it in all of them.
-fn blocked_advice(what: &str, by: &[Opening], end: &End, (at, host): (Side, &str)) -> Advice {
+/// traffic, the advice refers to its `doctor`, because only that host can tell whether the block is deliberate.
+fn blocked_advice(what: &str, end: &End, (at, host): (Side, &str)) -> Advice {
     if end.barriers.is_empty() {
         let what = format!(
             "{what}; allow this traffic in any firewall between the hosts, such as a cloud security group, and check the \
@@ -221,12 +220,8 @@ fn blocked_advice(what: &str, by: &[Opening], end: &End, (at, host): (Side, &str
     } else {
         format!("{what} by {names} on {place}")
     };
-    let is_inside = end.link.as_ref().is_some_and(|link| link.as_str() == wireguard::LINK);
-    let open =
-        |barrier| by.iter().filter_map(move |it| Dropper::from(barrier).open_port(*it, is_inside));
-    let fixes: Vec<Fix> = end.barriers.iter().flat_map(open).collect();
-    let command = fixes.iter().map(Fix::to_string).collect::<Vec<_>>().join(" && ");
-    Advice { cause: Cause::Firewall, what, remedy: Some(Remedy { at, command, fixes }) }
+    let command = "netdbctl doctor".into();
+    Advice { cause: Cause::Firewall, what, remedy: Some(Remedy { at, command }) }
 }
 
 /// Why packets don't get through.
@@ -279,14 +274,6 @@ pub struct Remedy {
     pub at: Side,
     /// The shell command line.
     pub command: String,
-    /// The firewall rules that the command adds.
-    pub fixes: Vec<Fix>,
-}
-
-impl Remedy {
-    fn manual(at: Side, command: String) -> Self {
-        Self { at, command, fixes: Vec::new() }
-    }
 }
 
 /// A user-facing description of a fault and its fix.
@@ -303,7 +290,7 @@ pub struct Advice {
 impl fmt::Display for Advice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.what)?;
-        let Some(Remedy { at, command, .. }) = &self.remedy else { return Ok(()) };
+        let Some(Remedy { at, command }) = &self.remedy else { return Ok(()) };
         let place = match at {
             Side::Here => "",
             Side::There => "on that host, ",

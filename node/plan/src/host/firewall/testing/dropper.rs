@@ -2,11 +2,12 @@
 
 use alloc::{collections::BTreeSet, format, string::String};
 
-use netnode_fix::{Allow, Firewall, Fix, is_plain_word};
+use netnode_fix::{ADMIN_TABLE, Allow, Firewall, Fix, is_plain_word};
 
+use super::Placement;
 use crate::{
     host::{
-        firewall::{Barrier, DOCKER_GATEWAY_BRIDGE, Hook, Opening},
+        firewall::{Barrier, DOCKER_GATEWAY_BRIDGE, Expr, Hook, Meta, Opening, Verdict},
         links::{BRIDGE_PREFIX, ROUTED_PREFIX},
     },
     records::LinkName,
@@ -24,6 +25,10 @@ pub struct Dropper {
     pub tool: Tool,
     /// The netfilter hook at which the packet was dropped.
     pub hook: Hook,
+    /// The place for an accept rule, or `None` if a rule for particular traffic dropped the packet.
+    pub placement: Option<Placement>,
+    /// Whether a firewall also blocks the host's own connections to the internet, at least outside of a VPN.
+    pub is_host_blocked: bool,
 }
 
 /// The owner of a firewall rule.
@@ -74,7 +79,7 @@ impl From<&Barrier> for Dropper {
             }
             Barrier::Nft { table, chain } => Tool::Nft { table, chain },
         };
-        Self { tool, hook: Hook::Input }
+        Self { tool, hook: Hook::Input, placement: None, is_host_blocked: false }
     }
 }
 
@@ -115,6 +120,25 @@ impl Dropper {
         matches!(self.tool, Tool::Firewalld { .. } | Tool::Ufw)
     }
 
+    /// If the block may be deliberate, explains why netnode suggests no command, and what the user can do.
+    pub fn deliberate_block(&self) -> Option<&'static str> {
+        Some(match &self.tool {
+            Tool::Nft { table, .. } if table.split(' ').nth(1) != Some(ADMIN_TABLE) => {
+                "netnode doesn't edit that table, which may belong to a VPN or a ban list. To allow the traffic, \
+                 change the program or file that creates the table"
+            }
+            _ if self.placement.is_none() => {
+                "A rule denies this traffic explicitly, so netnode doesn't override it. To allow the traffic, change \
+                 that rule"
+            }
+            _ if self.is_host_blocked && self.hook == Hook::Forward => {
+                "The host's own direct connections to the internet are blocked too, as by a VPN's kill switch, so \
+                 netnode adds no rule. Allow forwarding yourself, only to the interfaces that containers may use"
+            }
+            _ => return None,
+        })
+    }
+
     /// Suggests the firewall change that opens a port: for outbound traffic if an outbound test packet was dropped, and
     /// otherwise for inbound traffic. If `is_inside` is set, the change applies only to the WireGuard link.
     pub fn open_port(&self, opening: Opening, is_inside: bool) -> Option<Fix> {
@@ -152,29 +176,51 @@ impl Dropper {
         self.fix(relay).or_else(|| self.open_forwarding(&BTreeSet::new()))
     }
 
-    /// Builds a fix that inserts accept rules before the rule that dropped the packet, if this firewall supports that.
+    /// Builds a fix that adds accept rules, unless the block may be deliberate or the firewall has no such rules.
     fn fix(&self, allow: Allow) -> Option<Fix> {
-        let chain = match (&self.hook, &allow) {
+        let Placement { chain, before } =
+            self.placement.clone().filter(|_| self.deliberate_block().is_none())?;
+        let base = match (&self.hook, &allow) {
             (Hook::Forward, _) => "FORWARD",
             (_, Allow::Forwarding { .. } | Allow::Egress { .. }) => return None,
             (Hook::Prerouting, _) => "PREROUTING",
             (Hook::Output, _) => "OUTPUT",
             _ => "INPUT",
         };
+        let (chain, (handle, number)) = (chain.unwrap_or(base.into()), before.unzip());
         let firewall = match self.tool.clone() {
             Tool::Firewalld { zone } => {
                 Firewall::Firewalld { zone: zone.filter(|it| is_plain_word(it)) }
             }
             Tool::Ufw => Firewall::Ufw,
             Tool::Iptables { v4, is_legacy, table } => {
-                Firewall::Iptables { v4, is_legacy, table, chain: chain.into() }
+                Firewall::Iptables { v4, is_legacy, table, chain, before: number }
             }
-            Tool::Nft { table, chain } => {
+            Tool::Nft { table, .. } => {
                 let (family, table) = table.split_once(' ')?;
-                Firewall::Nft { family: family.into(), table: table.into(), chain }
+                Firewall::Nft { family: family.into(), table: table.into(), chain, before: handle }
             }
             Tool::User { .. } | Tool::Netnode { .. } => return None,
         };
         Some(Fix { firewall, allow }).filter(|it| it.steps().is_some())
+    }
+}
+
+/// Whether an nftables rule has the form of a fix for netnode's links, Docker's gateway bridge or one of `openings`.
+pub fn is_fix_rule(rule: &[Expr], openings: &[Opening]) -> bool {
+    let [matches @ .., Expr::Verdict(Verdict::Accept)] = rule else { return false };
+    match matches {
+        [Expr::Meta(Meta::InLink | Meta::OutLink, _), Expr::Compare { value, .. }, rest @ ..] => {
+            [LINK_PREFIX, DOCKER_GATEWAY_BRIDGE].iter().any(|it| value.starts_with(it.as_bytes()))
+                && matches!(
+                    rest,
+                    [] | [Expr::Ct(..), _, _] | [Expr::Meta(Meta::Protocol, _), _, _, _]
+                )
+        }
+        [Expr::Meta(Meta::Protocol, _), _, Expr::Payload { .. }, Expr::Compare { value, .. }] => {
+            let port = value.first_chunk().copied().map_or(0, u16::from_be_bytes);
+            openings.contains(&Opening::Udp(port)) || openings.contains(&Opening::Tcp(port))
+        }
+        _ => false,
     }
 }

@@ -8,16 +8,19 @@
 //! | `packet` | test packets, and the temporary table that traces them and keeps them from leaving the host |
 //! | `trace` | the outcome of a packet, from the kernel's trace |
 //! | `dropper` | the firewall that dropped a packet, and the commands that open it |
+//! | `placement` | the place for an accept rule, unless the drop is deliberate |
 //! | `forwarding` | test packets for forwarded traffic, and their interpretation |
 
 mod dropper;
 mod forwarding;
 mod packet;
+mod placement;
 #[cfg(test)]
 mod tests;
 mod trace;
 
-pub use dropper::{Dropper, LINK_PREFIX, Tool};
+pub use dropper::{Dropper, LINK_PREFIX, Tool, is_fix_rule};
 pub use forwarding::{Blocked, ForwardingTests, Peer, Traffic};
 pub use packet::{MAX_PACKETS, PacketKind, TEST_TABLE, TestPacket, Transport, test_chains};
+pub use placement::{Placement, ReadChain};
 pub use trace::{LegacyTables, Outcome, TraceEvent};

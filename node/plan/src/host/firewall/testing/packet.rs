@@ -103,6 +103,8 @@ pub enum PacketKind {
     MasqueradedReply(IpAddr),
     /// The first packet of a connection that the host itself opens. No link receives it.
     Outgoing,
+    /// Like `Outgoing`, but sent on the packet's link regardless of the routes.
+    OutgoingOnLink,
     /// Like `Reply`, from a server on the host itself.
     OutgoingReply,
 }
@@ -115,7 +117,7 @@ impl PacketKind {
 
     /// Whether the host itself sends the packet.
     pub fn is_outgoing(self) -> bool {
-        matches!(self, Self::Outgoing | Self::OutgoingReply)
+        matches!(self, Self::Outgoing | Self::OutgoingOnLink | Self::OutgoingReply)
     }
 }
 

@@ -22,9 +22,11 @@ fn outcome(lines: &[&str], legacy: &LegacyTables) -> Outcome {
         let scope = if words[0] == "ip" { Scope::Ip } else { Scope::Inet };
         let (table, chain, target) = (words[1].into(), words[2].into(), words.get(3).copied());
         let drops = target == Some("drop");
-        TraceEvent { scope, table, chain, target: target.map(String::from), drops }
+        TraceEvent { scope, table, chain, handle: None, target: target.map(String::from), drops }
     };
-    Outcome::of(&lines.iter().map(event).collect::<Vec<_>>(), Family::V4, legacy)
+    Outcome::of(&lines.iter().map(event).collect::<Vec<_>>(), Family::V4, legacy, &mut |_| {
+        Vec::new()
+    })
 }
 
 fn dropper(lines: &[&str]) -> Dropper {
@@ -44,16 +46,14 @@ fn suggested_command_matches_the_firewall_that_dropped_the_packet() {
         |lines: &[&str]| dropper(lines).open_port(Opening::Udp(4789), false).unwrap().to_string();
     let policy = "ip filter INPUT drop";
     let ufw = [INPUT, "ip filter ufw-before-input ufw-user-input", policy];
-    assert_eq!(command(&ufw), "ufw prepend allow 4789/udp");
+    assert_eq!(command(&ufw), "ufw allow 4789/udp");
     let disabled_ufw = [INPUT, "ip filter INPUT ufw-before-input", policy];
-    assert_eq!(command(&disabled_ufw), "iptables -I INPUT -p udp --dport 4789 -j ACCEPT");
+    assert_eq!(command(&disabled_ufw), "iptables -A INPUT -p udp --dport 4789 -j ACCEPT");
     assert!(
         command(&["inet netnode-test start", "ip raw PREROUTING drop"])
-            .starts_with("iptables -t raw -I PREROUTING")
+            .starts_with("iptables -t raw -A PREROUTING")
     );
-    assert!(
-        command(&[INPUT, "ip filter input drop"]).starts_with("nft insert rule ip filter input")
-    );
+    assert!(command(&[INPUT, "ip filter input drop"]).starts_with("nft add rule ip filter input"));
     let zones = [
         INPUT,
         "inet firewalld filter_INPUT_POLICIES filter_IN_policy_allow-host-ipv6",
@@ -61,7 +61,35 @@ fn suggested_command_matches_the_firewall_that_dropped_the_packet() {
         "inet firewalld filter_INPUT_POLICIES drop",
     ];
     assert!(command(&zones).ends_with("firewall-cmd --permanent --zone=home --add-port=4789/udp"));
-    assert_eq!(dropper(&[INPUT, "inet fw $(id) drop"]).open_port(Opening::Esp, false), None);
+    assert_eq!(dropper(&[INPUT, "inet filter $(id) drop"]).open_port(Opening::Esp, false), None);
+}
+
+#[test]
+fn suggested_firewall_commands_for_traffic_inside_wireguard_open_only_that_interface() {
+    for (drop, command) in [
+        ("ip filter ufw-reject-input drop", "ufw allow in on nn-wg proto udp to any port 4789"),
+        ("ip filter INPUT drop", "iptables -A INPUT -i nn-wg -p udp --dport 4789 -j ACCEPT"),
+        (
+            "inet filter input drop",
+            "nft add rule inet filter input iifname nn-wg udp dport 4789 accept",
+        ),
+    ] {
+        let fix = dropper(&[INPUT, drop]).open_port(Opening::Udp(4789), true);
+        assert_eq!(fix.unwrap().to_string(), command);
+    }
+}
+
+#[test]
+fn no_command_overrides_a_rule_that_was_added_with_a_firewall_manager() {
+    for [jump, drop] in [
+        ["ip filter ufw-before-input ufw-user-input", "ip filter ufw-user-input drop"],
+        [
+            "inet firewalld filter_IN_home filter_IN_home_deny",
+            "inet firewalld filter_IN_home_deny drop",
+        ],
+    ] {
+        assert_eq!(dropper(&[INPUT, jump, drop]).open_port(Opening::Esp, false), None, "{drop}");
+    }
 }
 
 #[test]
@@ -80,7 +108,8 @@ fn a_packet_that_vanishes_from_the_trace_is_blamed_on_iptables_legacy_if_that_is
 #[test]
 fn suggested_forwarding_rules_match_our_link_prefix_and_list_older_links_that_lack_it() {
     let links = BTreeSet::from(["br-0123456789ab", "nn-br0123456789", "nn-ingress"].map(link));
-    let command = Dropper { tool: Tool::Ufw, hook: Hook::Forward }.open_forwarding(&links).unwrap();
+    let command =
+        dropper(&[FORWARD, "ip filter ufw-reject-forward drop"]).open_forwarding(&links).unwrap();
     let rules = command.to_string().replace("ufw route allow ", "").replace(" comment netnode", "");
     let wanted = "in on nn-+ && out on nn-+ && in on br-0123456789ab && out on br-0123456789ab";
     assert_eq!(rules, wanted);

@@ -4,7 +4,7 @@ use alloc::{collections::BTreeSet, format, string::String};
 use core::net::IpAddr;
 
 use super::{
-    Dropper, TEST_TABLE, Tool,
+    Dropper, Placement, ReadChain, TEST_TABLE, Tool,
     packet::{DELIVERED, FORWARD, FORWARDED, INPUT, OUTPUT, POSTROUTING, ROUTING, START},
 };
 use crate::{
@@ -21,6 +21,8 @@ pub struct TraceEvent {
     pub table: String,
     /// The chain's name.
     pub chain: String,
+    /// The rule's handle, or `None` for a policy.
+    pub handle: Option<u64>,
     /// The chain that the rule jumps to.
     pub target: Option<String>,
     /// Whether the packet was dropped or rejected.
@@ -56,7 +58,12 @@ pub enum Outcome {
 
 impl Outcome {
     /// Interprets the events of one packet, in their order.
-    pub fn of(events: &[TraceEvent], family: Family, legacy: &LegacyTables) -> Self {
+    pub fn of(
+        events: &[TraceEvent],
+        family: Family,
+        legacy: &LegacyTables,
+        read: ReadChain<'_>,
+    ) -> Self {
         let is_mark = |event: &TraceEvent| {
             let marks = [START, ROUTING, INPUT, FORWARD, OUTPUT, POSTROUTING, DELIVERED, FORWARDED];
             event.table == TEST_TABLE && marks.contains(&event.chain.as_str())
@@ -73,11 +80,12 @@ impl Outcome {
             POSTROUTING => Hook::Postrouting,
             _ => Hook::Prerouting,
         };
-        let tool = match since.iter().find(|event| event.drops) {
-            Some(drop) => Some(identify_tool(drop, since)),
-            None => legacy.identify_tool(&hook, family, since),
+        let (tool, placement) = match since.iter().find(|event| event.drops) {
+            Some(drop) => (Some(identify_tool(drop, since)), Placement::of(drop, since, read)),
+            None => (legacy.identify_tool(&hook, family, since), Some(Placement::default())),
         };
-        tool.map_or(Self::Unknown, |tool| Self::Dropped(Dropper { tool, hook }))
+        let dropper = |tool| Dropper { tool, hook, placement, is_host_blocked: false };
+        tool.map(dropper).map_or(Self::Unknown, Self::Dropped)
     }
 
     /// Whether the packet passed all firewalls.
