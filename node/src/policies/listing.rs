@@ -71,6 +71,16 @@ struct Entry<'a> {
     workload: Workload,
 }
 
+impl Entry<'_> {
+    /// The networks of the endpoint's container, if its host has reported them.
+    fn networks(&self) -> impl Iterator<Item = NetworkId> {
+        let own = self.member.details.as_ref().map(|it| &it.sandbox);
+        let is_own =
+            move |it: &&Member| it.details.as_ref().is_some_and(|it| Some(&it.sandbox) == own);
+        self.host.members.iter().filter(is_own).map(|it| it.network)
+    }
+}
+
 type Selected<'a> = Vec<&'a Entry<'a>>;
 
 /// A set of gaps (ways in which traffic escapes the policy rules). Each has a kind, a description, and a flag that is
@@ -158,7 +168,7 @@ impl NetworkView<'_> {
             }
             let unsupported = Unenforceable::check_network(record).err();
             gaps.extend(unsupported.map(|why| ("unsupported", format!("{subject}: {why}"), false)));
-            let notes = rules.iter().flat_map(|rule| self.notes(&subject, direction, rule, &selected));
+            let notes = rules.iter().flat_map(|rule| self.notes(&subject, direction, (rule, origin == "label"), &selected));
             let mut notes: BTreeSet<_> = notes.collect();
             let unverified = hosts_in(HostState::Unverified, selected.iter().copied());
             let status = match (gaps.first(), &unverified) {
@@ -295,7 +305,7 @@ impl NetworkView<'_> {
         let changed = self.policies().into_iter().map(|it| it.policy).filter(is_changed);
         let mut warnings: BTreeSet<_> = changed.flat_map(|it| it.gaps).collect();
         for StoredRule { subject, direction, rule, .. } in rules {
-            warnings.extend(self.notes(subject, *direction, rule, &self.select(subject)));
+            warnings.extend(self.notes(subject, *direction, (rule, false), &self.select(subject)));
             if rule == NONE
                 && subject != ANY_SUBJECT
                 && self.permissions(subject, *direction).values().any(|it| *it > Some(0))
@@ -345,7 +355,7 @@ impl NetworkView<'_> {
         &self,
         subject: &str,
         direction: Direction,
-        rule: &str,
+        (rule, is_label): (&str, bool),
         selected: &Selected<'_>,
     ) -> Vec<String> {
         let mut notes = Vec::new();
@@ -357,7 +367,13 @@ impl NetworkView<'_> {
             && let Ok(Rule { peer: source @ Source::Name(name), .. }) = &rule.parse()
         {
             let groups = selected.iter().flat_map(|it| it.workload.groups(source));
-            if !groups.chain([Group::Name(name.clone())]).any(|it| self.groups.contains(&it)) {
+            // A label applies on all of a container's networks, so its client may be on any of them.
+            let labelled = selected.iter().filter(|_| is_label).flat_map(|it| it.networks());
+            let others: BTreeSet<_> = labelled.filter(|id| *id != self.id).collect();
+            let is_on_other =
+                |it: &Group| others.iter().any(|id| self.all.network(*id).groups.contains(it));
+            let mut groups = groups.chain([Group::Name(name.clone())]);
+            if !groups.any(|it| self.groups.contains(&it) || is_on_other(&it)) {
                 notes.push(self.describe_unmatched(name));
             }
         }

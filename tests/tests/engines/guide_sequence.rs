@@ -157,6 +157,8 @@ async fn restrict(engines: &Engines) {
     for command in ["isolate", "ls", "denied"] {
         netdbctl(engines, code(&page, &format!("netdbctl policy {command}"))).await;
     }
+    let listed = engines.cluster.nodes[0].netdbctl(&["policy", "ls"]).await.unwrap();
+    assert!(!listed.describe().contains("matches no running"), "{}", listed.describe());
 }
 
 /// Publishes the running `web` service, which keeps its image.
