@@ -2,7 +2,7 @@
 
 use alloc::{borrow::ToOwned, format, string::String, vec, vec::Vec};
 
-use crate::{ADMIN_TABLE, Allow, Arguments, Firewall, Fix, Opening, Step};
+use crate::{ADMIN_TABLE, Allow, Arguments, Firewall, Fix, Opening, Step, place};
 
 const PERMANENT: &str = "firewall-cmd --permanent";
 
@@ -11,7 +11,8 @@ pub(crate) fn build(Fix { firewall, allow }: &Fix) -> Option<Vec<Step>> {
     let (prefix, rules) = match firewall {
         Firewall::Firewalld { zone } => return firewalld(zone.as_deref(), allow),
         Firewall::Ufw => ("ufw".to_owned(), ufw(allow)?),
-        Firewall::Iptables { v4, is_legacy, table, chain, before } => {
+        Firewall::Iptables { v4, is_legacy, table, chain } => {
+            let (chain, before) = place(chain);
             let (version, legacy) =
                 (if *v4 { "" } else { "6" }, if *is_legacy { "-legacy" } else { "" });
             let table = if table == "filter" { String::new() } else { format!("-t {table}") };
@@ -19,8 +20,9 @@ pub(crate) fn build(Fix { firewall, allow }: &Fix) -> Option<Vec<Step>> {
             (format!("ip{version}tables{legacy} {table} {place}"), iptables(allow)?)
         }
         Firewall::Nft { table, .. } if table != ADMIN_TABLE => return None,
-        Firewall::Nft { family, table, chain, before } => {
-            let (verb, place) = (before.map_or("add", |_| "insert"), selector(*before, "position"));
+        Firewall::Nft { family, table, chain } => {
+            let (chain, before) = place(chain);
+            let (verb, place) = (before.map_or("add", |_| "insert"), selector(before, "position"));
             (format!("nft {verb} rule {family} {table} {chain} {place}"), nft(allow)?)
         }
     };

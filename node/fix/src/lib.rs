@@ -56,11 +56,8 @@ pub enum Firewall {
         is_legacy: bool,
         /// The table that drops the packets.
         table: String,
-        /// The chain that gets the new rules.
+        /// The chain that the rules are appended to. With `CHAIN@N`, they are inserted before the rule with number N.
         chain: String,
-        /// The number of the rule that the new rules precede. By default, they are appended.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        before: Option<u64>,
     },
     /// `nft`.
     Nft {
@@ -68,11 +65,8 @@ pub enum Firewall {
         family: String,
         /// The table that drops the packets.
         table: String,
-        /// The chain that gets the new rules.
+        /// The chain that the rules are appended to. With `CHAIN@N`, they are inserted before the rule with handle N.
         chain: String,
-        /// The handle of the rule that the new rules precede. By default, they are appended.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        before: Option<u64>,
     },
 }
 
@@ -128,10 +122,10 @@ impl Fix {
     /// word.
     pub fn steps(&self) -> Option<Vec<Step>> {
         let of_firewall = match &self.firewall {
-            Firewall::Firewalld { zone } => zone.iter().collect(),
+            Firewall::Firewalld { zone } => zone.as_deref().into_iter().collect(),
             Firewall::Ufw => Vec::new(),
-            Firewall::Iptables { table, chain, .. } => vec![table, chain],
-            Firewall::Nft { family, table, chain, .. } => vec![family, table, chain],
+            Firewall::Iptables { table, chain, .. } => vec![table.as_str(), place(chain).0],
+            Firewall::Nft { family, table, chain } => vec![family.as_str(), table, place(chain).0],
         };
         let of_traffic: Vec<_> = match &self.allow {
             Allow::Port { interface, .. } => interface.iter().collect(),
@@ -141,7 +135,12 @@ impl Fix {
             Allow::Egress { bridge } => vec![bridge],
             Allow::Relay { .. } => Vec::new(),
         };
-        of_firewall.into_iter().chain(of_traffic).all(|it| is_plain_word(it)).then_some(())?;
+        of_traffic
+            .into_iter()
+            .map(String::as_str)
+            .chain(of_firewall)
+            .all(is_plain_word)
+            .then_some(())?;
         commands::build(self)
     }
 
@@ -149,6 +148,14 @@ impl Fix {
     pub fn is_temporary(&self) -> bool {
         matches!(self.firewall, Firewall::Iptables { .. } | Firewall::Nft { .. })
     }
+}
+
+/// Splits the `chain` field of a [`Firewall`] into the chain and the rule to precede. The released variants can't gain a
+/// field, and an older client rejects this form instead of inserting the rules above a ban.
+fn place(chain: &str) -> (&str, Option<u64>) {
+    let parts =
+        chain.split_once('@').and_then(|(name, rule)| Some((name, Some(rule.parse().ok()?))));
+    parts.unwrap_or((chain, None))
 }
 
 /// Formats the commands as one shell line.
@@ -189,23 +196,11 @@ mod tests {
                 |interface| Allow::Port { opening: Opening::Esp, is_outgoing: false, interface };
             let firewalls = [
                 Firewall::Firewalld { zone: Some(bad()) },
-                Firewall::Iptables {
-                    v4: true,
-                    is_legacy: false,
-                    table: bad(),
-                    chain: good(),
-                    before: None,
-                },
-                Firewall::Iptables {
-                    v4: true,
-                    is_legacy: false,
-                    table: good(),
-                    chain: bad(),
-                    before: None,
-                },
-                Firewall::Nft { family: bad(), table: good(), chain: good(), before: None },
-                Firewall::Nft { family: good(), table: bad(), chain: good(), before: None },
-                Firewall::Nft { family: good(), table: good(), chain: bad(), before: None },
+                Firewall::Iptables { v4: true, is_legacy: false, table: bad(), chain: good() },
+                Firewall::Iptables { v4: true, is_legacy: false, table: good(), chain: bad() },
+                Firewall::Nft { family: bad(), table: good(), chain: good() },
+                Firewall::Nft { family: good(), table: bad(), chain: good() },
+                Firewall::Nft { family: good(), table: good(), chain: bad() },
             ];
             for firewall in firewalls {
                 assert_eq!(Fix { firewall, allow: port(None) }.steps(), None, "{name}");

@@ -188,17 +188,18 @@ impl Dropper {
             _ => "INPUT",
         };
         let (chain, (handle, number)) = (chain.unwrap_or(base.into()), before.unzip());
+        let place = |rule: Option<u64>| rule.map_or(chain.clone(), |at| format!("{chain}@{at}"));
         let firewall = match self.tool.clone() {
             Tool::Firewalld { zone } => {
                 Firewall::Firewalld { zone: zone.filter(|it| is_plain_word(it)) }
             }
             Tool::Ufw => Firewall::Ufw,
             Tool::Iptables { v4, is_legacy, table } => {
-                Firewall::Iptables { v4, is_legacy, table, chain, before: number }
+                Firewall::Iptables { v4, is_legacy, table, chain: place(number) }
             }
             Tool::Nft { table, .. } => {
                 let (family, table) = table.split_once(' ')?;
-                Firewall::Nft { family: family.into(), table: table.into(), chain, before: handle }
+                Firewall::Nft { family: family.into(), table: table.into(), chain: place(handle) }
             }
             Tool::User { .. } | Tool::Netnode { .. } => return None,
         };
