@@ -44,6 +44,11 @@ pub(super) fn blocked_step(
     (port, protocol): (u16, Protocol),
 ) -> Step {
     let step = failure("firewall", &dropper.name(), host, subject);
+    if let Some(reason) = dropper.deliberate_block()
+        && !matches!(dropper.tool, Tool::User { .. } | Tool::Netnode { .. })
+    {
+        return step.with_advice(format!("{reason}."));
+    }
     let link = if link.as_str().starts_with(BRIDGE_PREFIX) { "nn-+" } else { link.as_str() };
     step.with_advice(match (&dropper.tool, &dropper.hook) {
         (Tool::User { .. }, _) => {
