@@ -67,9 +67,9 @@ pub(super) enum End {
     /// A link, address, route or NAT rule of the host is wrong.
     Obstacle(Obstacle),
     /// A firewall drops the packet after it has arrived on this bridge.
-    Firewall(Dropper, LinkName),
+    Firewall(Box<Dropper>, LinkName),
     /// A firewall drops the reply.
-    ReplyDropped(Dropper),
+    ReplyDropped(Box<Dropper>),
     /// The packet reaches the host itself.
     Delivered,
     /// The packet leaves the host on this route.
@@ -242,7 +242,7 @@ fn pass_host(bridge: &HopLink, connection: Connection, probe: FailedProbe) -> En
         obstacle("redirect", what, "Start the server that the rule is for, or remove the rule")
     };
     match outcome {
-        Outcome::Dropped(dropper) => End::Firewall(dropper, name.clone()),
+        Outcome::Dropped(dropper) => End::Firewall(Box::new(dropper), name.clone()),
         Outcome::Unrouted => End::Obstacle(unrouted(name)),
         Outcome::Unknown => End::Unknown,
         // If there is no conntrack entry, and no TCP reset could have deleted one, the probe was lost before it reached
@@ -331,7 +331,7 @@ fn check_return(bridge: &LinkName, onward: Hop, connection: Connection, flows: &
         // Blame the firewall only if conntrack has seen a reply, or if the rule is in the prerouting hook and may drop
         // the reply before conntrack sees it.
         Outcome::Dropped(dropper) if is_answered || dropper.hook == Hook::Prerouting => {
-            End::ReplyDropped(dropper)
+            End::ReplyDropped(Box::new(dropper))
         }
         Outcome::Unrouted if is_answered => {
             let link = &onward.link.name;
