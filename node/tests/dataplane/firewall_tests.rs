@@ -136,6 +136,17 @@ fn the_advice_from_doctor_opens_both_iptables_nft_and_iptables_legacy_firewalls(
                 && ask(site.outside(), "192.0.2.1:8080").is_some()
         );
     }
+    // The rules go between a ban and the final catch-all, and are not repeated while the ban blocks the traffic.
+    let dockers = "-A FORWARD -i docker_gwbridge -o docker_gwbridge -j DROP";
+    for change in ["-F", "-A FORWARD -o eth0 -j DROP", "-A FORWARD -j REJECT", dockers] {
+        by_hand(host, &format!("iptables-legacy {change}"));
+    }
+    for _ in 0..2 {
+        assert_eq!(typed(&site.lab, 0, daemon, &["--fix"]).0, 1);
+    }
+    in_shell(host, "test $(iptables-legacy -S FORWARD | grep -c ACCEPT) = 2");
+    by_hand(host, "iptables-legacy -D FORWARD 1");
+    assert_eq!(firewall_findings(daemon), []);
 }
 
 #[test]

@@ -47,6 +47,10 @@ pub(super) fn apply(
             if fix.firewall == Firewall::Ufw && replaces_ufw_denial(&step)? {
                 continue;
             }
+            let step = match fix.firewall {
+                Firewall::Iptables { is_legacy: true, .. } => place_legacy_rule(step)?,
+                _ => step,
+            };
             writeln!(io.err, "running `{step}`")?;
             run_step(&step)?;
         }
@@ -60,6 +64,31 @@ fn replaces_ufw_denial(step: &Step) -> Result<bool, Failure> {
     let bare = |line: &str| line.split(" comment ").next().unwrap_or_default().to_owned();
     let denials = ["deny", "reject"].map(|it| bare(&step.to_string()).replacen("allow", it, 1));
     Ok(run(&Arguments::split("ufw show added"))?.lines().any(|it| denials.contains(&bare(it))))
+}
+
+/// Makes a step add its rule only once, and before a final catch-all. The daemon can't read iptables-legacy's rules.
+fn place_legacy_rule(step: Step) -> Result<Step, Failure> {
+    let line = step.to_string();
+    let parts = line.split_once(" -A ").and_then(|(tool, it)| Some((tool, it.split_once(' ')?)));
+    let Some((tool, (chain, rule))) = parts else { return Ok(step) };
+    let command = |words: String| Arguments::split(&format!("{tool} {words}"));
+    // The first line is the policy, so a rule's index is its number.
+    let listed = run(&command(format!("-S {chain}")))?;
+    let rules: Vec<_> = listed.lines().enumerate().collect();
+    // Docker appends the rule that isolates its gateway bridge even after a catch-all.
+    let unaffected = ["-j ACCEPT", "-i docker_gwbridge -o docker_gwbridge -j DROP"];
+    let tail = rules.iter().rev().filter(|it| !unaffected.iter().any(|end| it.1.ends_with(end)));
+    let at = tail.take_while(|(_, it)| is_catch_all(it)).last().map_or(rules.len(), |it| it.0);
+    let exists = command(format!("-C {chain} {rule}"));
+    Ok(Step::Unless(exists, command(format!("-I {chain} {at} {rule}"))))
+}
+
+/// Whether a line of `iptables -S` drops, rejects or logs all traffic.
+fn is_catch_all(rule: &str) -> bool {
+    let (matches, target) = rule.rsplit_once(" -j ").unwrap_or_default();
+    let mut options = matches.split(' ').filter(|it| it.starts_with('-'));
+    options.all(|it| ["-A", "-m", "--comment", "--limit", "--limit-burst"].contains(&it))
+        && matches!(target.split(' ').next(), Some("DROP" | "REJECT" | "LOG"))
 }
 
 fn run_step(step: &Step) -> Result<(), Failure> {
