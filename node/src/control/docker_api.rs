@@ -154,11 +154,11 @@ impl Api {
         let known = self.discovery.snapshot.wait_for(|it| view_in(it).is_some());
         let view = timeout(IDENTIFY_TIMEOUT, known).await.ok().and_then(|it| view_in(&*it.ok()?));
         view.ok_or_else(|| {
-self.discovery.refused.send_replace(Some((client.clone(), Instant::now())));
+            self.discovery.refused.send_replace(Some((client.clone(), Instant::now())));
             let why = "netnode can't identify this client as a container that mounts its Docker socket. Run \
                        `netdbctl doctor` on the host";
-Refusal(StatusCode::FORBIDDEN, why.to_owned())
-})
+            Refusal(StatusCode::FORBIDDEN, why.to_owned())
+        })
     }
 
     /// Streams Docker events for changes to the containers that the client may see. Events are not queued: a slow
