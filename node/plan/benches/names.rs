@@ -69,7 +69,7 @@ fn look(c: &mut Criterion) {
     }
     let subnets = ["10.0.0.0/8".parse().unwrap()];
     let seats = [Seat { network: "front", subnets: &subnets, zone: &zone, synced: true }];
-    let view = View { seats: &seats, domain: DEFAULT_DOMAIN };
+    let view = View { seats: &seats, project: None, domain: DEFAULT_DOMAIN };
     let all = |form: fn(u32) -> String, count| (0..count).map(form).collect::<Vec<_>>();
     let asked = [
         ("an endpoint", all(|number| format!("name-{number}"), ENDPOINTS)),

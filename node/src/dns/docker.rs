@@ -162,7 +162,7 @@ mod tests {
         let addresses = vec!["10.1.0.9".parse().unwrap()];
         let container = Container(vec![Endpoint { key: String::new(), network, addresses }]);
         let prefers = |address: &str| {
-            let view = View { seats: &seats, domain: "netnode.internal" };
+            let view = View { seats: &seats, project: None, domain: "netnode.internal" };
             container.prefers_engine(&view, "redis", &[address.parse().unwrap()])
         };
         assert!(

@@ -314,7 +314,8 @@ impl SandboxNames {
             Seat { network: name, subnets, zone, synced: synced.contains(id) }
         };
         let seats: Vec<Seat<'_>> = own.iter().map(seat).collect();
-        let view = View { seats: &seats, domain: &self.settings.domain };
+        let project = described.as_ref().and_then(|it| it.resolver.project());
+        let view = View { seats: &seats, project, domain: &self.settings.domain };
         look(Scope {
             view,
             hostname: data.hostnames.get(&self.path),

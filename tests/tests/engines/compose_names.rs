@@ -99,4 +99,16 @@ async fn local_compose_names_take_precedence_even_after_restarts(mut engines: En
     // resolve to the `redis` on the worker's next network.
     a.docker(&["rm", "--force", "app-redis-1"]).await.unwrap();
     wait_output(a, &worker, "wget -qO- http://redis/", "foreign").await;
+    stopped_service_yields_only_to_the_clients_project(b).await;
+}
+
+/// Requires the `redis` of the project `other` to run on the network `shared`.
+async fn stopped_service_yields_only_to_the_clients_project(host: &Machine) {
+    host.docker(&[&CREATE[..], &["null", "store"]].concat()).await.unwrap();
+    start(host, ("shop", "redis"), &["store"], &[], &serving("shop", "80")).await;
+    let shop = start(host, ("shop", "job"), &["shared", "store"], &[], "sleep 3600").await;
+    let other = start(host, ("other", "job"), &["shared", "store"], &[], "sleep 3600").await;
+    host.docker(&["stop", "other-redis-1"]).await.unwrap();
+    wait_output(host, &shop, "wget -qO- http://redis/", "shop").await;
+    wait_output(host, &other, "wget -qO- http://redis/ 2>/dev/null || echo down", "down").await;
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     engine::{Container, ContainerNetwork, DnsSettings},
     keys::endpoint_key,
-    names::{compose_service, service_spec},
+    names::{compose_project, compose_service, service_spec},
     ports,
 };
 
@@ -29,6 +29,7 @@ pub(crate) struct ContainerInfo {
     pub(super) name: String,
     /// The name of the container's service in the cluster.
     pub(super) service: Option<String>,
+    pub(super) project: Option<String>,
     /// The names that resolve to the container itself when it asks for them.
     pub(super) own_names: BTreeSet<String>,
     /// The target container of each alias from `links:`.
@@ -110,6 +111,7 @@ impl ContainerInfo {
             is_unstarted: container.state.status == "created",
             bypasses: Vec::new(),
             dns: None,
+            project: compose_project(labels).cloned(),
             service,
         }
     }

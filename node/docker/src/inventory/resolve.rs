@@ -42,6 +42,11 @@ impl Resolver<'_> {
         self.container.dns.as_ref()
     }
 
+    /// The container's Compose project.
+    pub fn project(&self) -> Option<&str> {
+        self.container.project.as_deref()
+    }
+
     /// The position of an endpoint's network in the lookup order. An unknown endpoint comes last.
     pub fn rank(&self, key: &str) -> usize {
         let is_it = |on: &Attachment| on.endpoint_key.as_deref() == Some(key);

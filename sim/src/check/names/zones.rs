@@ -48,7 +48,7 @@ impl NodeZones {
         let none = Zone::default();
         let zone = self.0.get(network).unwrap_or(&none);
         let seats = [Seat { network: NETWORK_LABEL, subnets: &[], zone, synced }];
-        let view = View { seats: &seats, domain: DEFAULT_DOMAIN };
+        let view = View { seats: &seats, project: None, domain: DEFAULT_DOMAIN };
         let mut verdicts = BTreeSet::new();
         let mut all = BTreeSet::new();
         for asked in [name.to_owned(), format!("{name}.{NETWORK_LABEL}.{DEFAULT_DOMAIN}")] {

@@ -70,7 +70,7 @@ impl Site {
         let subnets = ["10.0.0.0/24".parse().unwrap(), "fd00::/64".parse().unwrap()];
         let (zone, synced) = (&self.zone, self.synced);
         let seats = [Seat { network: "front", subnets: &subnets, zone, synced }];
-        look(View { seats: &seats, domain: DEFAULT_DOMAIN })
+        look(View { seats: &seats, project: None, domain: DEFAULT_DOMAIN })
     }
 
     fn ask(&self, name: &str, family: Family) -> (Verdict, Vec<String>) {
@@ -447,7 +447,8 @@ fn a_name_on_several_of_a_containers_networks_resolves_only_on_the_first_network
             Seat { network: "blog", subnets: &[], zone: blog, synced },
             Seat { network: "shop", subnets: &[], zone: &shop, synced: true },
         ];
-        let (view, mut out) = (View { seats: &seats, domain: DEFAULT_DOMAIN }, Vec::new());
+        let (view, mut out) =
+            (View { seats: &seats, project: None, domain: DEFAULT_DOMAIN }, Vec::new());
         let verdict = view.addresses(asked, family, 7, &mut out);
         assert_eq!(format!("{verdict:?} {out:?}"), expected);
         assert_eq!(view.parts(asked).len(), usize::from(verdict != Verdict::Unsure));
@@ -522,7 +523,12 @@ fn alias_shared_by_two_projects_resolves_to_the_clients_project() {
     let seats = seats.map(|(network, zone)| Seat { network, subnets: &[], zone, synced: true });
     for (asked, is) in [("db", "10.1.0.2"), ("db.ext", "10.0.0.1")] {
         let mut out = Vec::new();
-        View { seats: &seats, domain: DEFAULT_DOMAIN }.addresses(asked, Family::V4, 7, &mut out);
+        View { seats: &seats, project: None, domain: DEFAULT_DOMAIN }.addresses(
+            asked,
+            Family::V4,
+            7,
+            &mut out,
+        );
         assert_eq!(out.iter().map(ToString::to_string).collect::<Vec<_>>(), [is], "{asked}");
     }
 }

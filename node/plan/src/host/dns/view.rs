@@ -1,7 +1,7 @@
 //! Name lookups for one sandbox, across the zones of all its networks.
 
 use alloc::{format, string::String, vec::Vec};
-use core::net::IpAddr;
+use core::{net::IpAddr, slice};
 
 use ipnet::IpNet;
 
@@ -41,6 +41,8 @@ pub struct View<'a> {
     /// The sandbox's networks in lookup order. Only the first network that has a name answers for it, even if
     /// it has no addresses for that name.
     pub seats: &'a [Seat<'a>],
+    /// The sandbox's Compose project. Its services take precedence over stopped services on earlier networks.
+    pub project: Option<&'a str>,
     /// The domain of internal names, in lower case and without leading or trailing dots.
     pub domain: &'a str,
 }
@@ -141,9 +143,27 @@ impl View<'_> {
         let is_plain =
             move |seat: &Seat<'_>| seat.zone.has_name(name) && !seat.zone.is_shared_alias(name);
         let is_only = self.seats.len() == 1;
-        self.seats.iter().filter(move |seat| {
-            is_only || !seat.zone.is_shared_alias(name) || !self.seats.iter().any(is_plain)
+        let seats = self.network_of_own_service(name).map_or(self.seats, slice::from_ref);
+        seats.iter().filter(move |seat| {
+            is_only || !seat.zone.is_shared_alias(name) || !seats.iter().any(is_plain)
         })
+    }
+
+    /// The network on which a name leads to the sandbox's own project, if the first match is stopped or ambiguous.
+    /// Skipping every stopped service would send a client to another project's database while its own is down.
+    fn network_of_own_service(&self, name: &str) -> Option<&Seat<'_>> {
+        let project = self.project.filter(|_| self.seats.len() > 1)?;
+        let first = self.seats.iter().find(|seat| seat.zone.has_name(name))?;
+        if first.zone.has_endpoints(name) {
+            return None;
+        }
+        let alias = name.strip_prefix(TASKS_PREFIX).unwrap_or(name);
+        let service = format!("{project}_{alias}");
+        let own = self.seats.iter().filter(|seat| {
+            let found = seat.zone.resolve_service_alias(alias);
+            found.is_some_and(|it| strip_domain(&it, seat.network).unwrap_or(&it) == service)
+        });
+        own.min_by_key(|seat| !seat.zone.has_endpoints(name))
     }
 
     /// The part of a name before our domain.

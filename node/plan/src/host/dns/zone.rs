@@ -291,7 +291,7 @@ impl Zone {
     }
 
     /// Resolves a service alias to the service's primary name.
-    fn resolve_service_alias(&self, name: &str) -> Option<String> {
+    pub(super) fn resolve_service_alias(&self, name: &str) -> Option<String> {
         let (backends, alias) = match name.strip_prefix(TASKS_PREFIX) {
             Some(service) => (TASKS_PREFIX, service),
             None => ("", name),
