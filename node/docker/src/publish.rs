@@ -16,6 +16,7 @@ use crate::{
     ports,
     services::is_idle,
     tables,
+    usage::listed_as,
 };
 
 /// Selects which idle services (those without backends) lose a port that another service requests.
@@ -77,12 +78,8 @@ impl Publisher {
         missing.retain(|port| wanted.contains(port) && !service.ports.contains(port));
         for port in missing {
             let others = all.iter().filter(|other| other.id != service.id);
-            match free_port(env, &port, others, evict).await? {
-                Some(holder) => {
-                    notes.push(format!(
-                        "port {port} is not published: service {holder} already uses it"
-                    ));
-                }
+            match free_port(env, service, &port, others, evict).await? {
+                Some(why) => notes.push(format!("port {port} is not published: {why}")),
                 None => free.push(port),
             }
         }
@@ -123,15 +120,26 @@ async fn add_ports(
 }
 
 /// Frees a port by unpublishing it from the services that hold it. If `evict` doesn't allow taking the port from one of
-/// them, returns that service's name instead.
+/// them, or its host is unreachable, returns the reason instead.
 async fn free_port(
     env: &Env,
+    service: &Service,
     port: &PublishedPort,
     others: impl Iterator<Item = &Service>,
     evict: PortEviction<'_>,
 ) -> Result<Option<String>> {
     let mut holders = Vec::new();
     for holder in others.filter(|other| ports::conflicting(other, port).next().is_some()) {
+        let name = &holder.name;
+        // A service that moves to another network takes its own ports along.
+        if is_idle(holder)
+            && listed_as(name, &holder.labels) != listed_as(&service.name, &service.labels)
+            && let Some(host) = tables::absent_host(env, holder).await?
+        {
+            return Ok(Some(format!(
+                "it is reserved while {host} is unreachable. To release it, run `netdbctl service rm {name}`"
+            )));
+        }
         let yields = is_idle(holder)
             && ports::are_from_label(holder, ports::conflicting(holder, port))
             && match evict {
@@ -141,7 +149,7 @@ async fn free_port(
                 }
             };
         if !yields {
-            return Ok(Some(holder.name.clone()));
+            return Ok(Some(format!("service {name} already uses it")));
         }
         holders.push(&holder.id);
     }

@@ -68,6 +68,8 @@ struct Review {
     idle: BTreeSet<String>,
     /// The IDs of the services that had neither backends nor stopped containers on any host at the last full check.
     unused: BTreeSet<String>,
+    /// The services with an unreachable host at the last full check. They get one more period to start their containers.
+    absent: BTreeSet<String>,
     /// Whether a service is waiting for a port, which any change to the cluster's services could free.
     has_blocked_ports: bool,
 }
@@ -138,9 +140,14 @@ impl Review {
     /// checks. A service with manually published ports is kept, because those ports would be lost.
     async fn remove_unused_services(&mut self, env: &Env, services: &[Service]) -> Result<()> {
         let before = std::mem::take(&mut self.unused);
+        let were_absent = std::mem::take(&mut self.absent);
         self.idle.clear();
         for service in services.iter().filter(|service| is_idle(service)) {
-            self.idle.insert(service.id.clone());
+            if tables::absent_host(env, service).await?.is_some() {
+                self.absent.insert(service.id.clone());
+            } else if !were_absent.contains(&service.id) {
+                self.idle.insert(service.id.clone());
+            }
             if !ports::are_from_label(service, service.ports.iter())
                 || !tables::nodes_using(env, service).await?.is_empty()
             {

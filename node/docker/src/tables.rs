@@ -82,6 +82,15 @@ pub(crate) async fn nodes_using(env: &Env, service: &Service) -> Result<Vec<Stri
     Ok(usages(env, &format!("{name}/")).await?.nodes(name, &service.network))
 }
 
+/// The name of an unreachable host that has containers of a service.
+pub(crate) async fn absent_host(env: &Env, service: &Service) -> Result<Option<String>> {
+    let nodes = nodes_using(env, service).await?;
+    let mut hosts = env.node.members().await?.into_iter().filter(|it| nodes.contains(&it.id));
+    Ok(hosts
+        .find(|it| !matches!(it.state, MemberState::Alive | MemberState::Left))
+        .map(|it| it.name.unwrap_or(it.id)))
+}
+
 pub(crate) async fn usages(env: &Env, prefix: &str) -> Result<Usages> {
     let mut usages = Usages::default();
     for row in rows(env, USAGE, prefix).await? {

@@ -101,6 +101,23 @@ async fn compose_edits_take_effect_immediately_or_are_reported(engines: Engines)
     wait_note(n1, "service", "note:", false).await;
 }
 
+on_old_and_new_docker!(a_service_keeps_its_port_while_its_host_is_off, 2);
+async fn a_service_keeps_its_port_while_its_host_is_off(mut engines: Engines) {
+    let ([a, b], [n1, n2]) = (&engines.machines[..], &mut engines.cluster.nodes[..]) else {
+        panic!()
+    };
+    up(b, "1", &[]).await;
+    wait_port(a, 8080, "1").await;
+    a.compose(&[FILE], &[("MARK", "1")], &["up", "--detach", "client"]).await.unwrap();
+    // A host that shuts down stops its containers first.
+    b.compose(&[FILE], &[("MARK", "1")], &["stop"]).await.unwrap();
+    n2.terminate().await.unwrap();
+    up(a, "2", &[("SERVICE", "other")]).await;
+    wait_note(n1, "service", "reserved while n2 is unreachable", true).await;
+    n1.client().remove_service("shop_web").await.unwrap();
+    wait_port(a, 8080, "2").await;
+}
+
 on_old_and_new_docker!(a_device_follows_its_network_through_changed_options, 1);
 /// This test adds its WireGuard client device by writing directly to netnode's state file, because adding one through
 /// the API requires a kernel with WireGuard.
