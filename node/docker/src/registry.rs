@@ -394,7 +394,8 @@ fn subnet_of(network: &Network, v6: bool) -> Result<String> {
 fn subnet_mismatch_error(name: &str) -> String {
     format!(
         "network {name} already exists in the cluster, but Docker chose a different subnet for it. In a \
-         Compose file, write `ipam: {{ driver: \"null\" }}`, and run `docker compose down` before the next \
-         `up`. With `docker network create`, use `--ipam-driver null` or `--ipam-opt netnode.network={name}`"
+         Compose file, write `ipam: {{ driver: \"null\" }}`, run `docker compose stop && docker network rm {name}`, \
+         and repeat your `up` command with `--force-recreate`. \
+         With `docker network create`, use `--ipam-driver null` or `--ipam-opt netnode.network={name}`"
     )
 }

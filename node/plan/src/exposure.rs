@@ -401,7 +401,7 @@ fn different_replicas(containers: &[Container]) -> Vec<Gap> {
                 let how = if other.0.is_some() { "a different" } else { "no" };
                 format!(
                     "its replicas on {hosts} have {how} netnode.{direction} label. Use the same labels on every host, \
-                     and recreate the containers, for example with `docker compose up -d`"
+                     and recreate the containers, for example with `docker compose up -d --no-deps SERVICE`"
                 )
             };
             gaps.extend(replicas.iter().map(|(container, _)| Gap {

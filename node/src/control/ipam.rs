@@ -172,7 +172,7 @@ fn takeovers_to_api(
 
 /// The error hint for a node that has not yet verified its address ranges with the cluster.
 const NOT_SYNCED_HINT: &str = "this host synchronises as soon as it reaches a host that stayed up, or a majority \
- of the cluster. If the other hosts are permanently down, run `netdbctl ipam reclaim --failed`";
+ of the cluster. If a host will never return, run `netdbctl ipam reclaim HOST`";
 const OTHER_ADDRESS_HINT: &str =
     "specify a different address, or omit it to allocate one automatically";
 

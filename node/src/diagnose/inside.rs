@@ -61,7 +61,7 @@ pub(super) fn check_endpoint(
     let Connection { client, server, .. } = connection;
     let (own, peer) =
         if role == Role::Client { (client, server.ip()) } else { (server.ip(), client) };
-    let broken = |what: String| Some(Obstacle::new(CAUSE, what, "Restart the container"));
+    let broken = |what: String| Some(Obstacle::new(CAUSE, what, super::advice::RESTART_CONTAINER));
     let Some(link) = link_in(namespace, local.mac, &local.interface)? else {
         return broken(format!("the interface with the address {own} is missing"));
     };

@@ -1,5 +1,6 @@
 //! Finds the causes of connectivity problems. `doctor` examines this host, and `why` examines one connection.
 
+mod advice;
 pub(crate) mod doctor;
 pub(crate) mod duplicates;
 mod endpoint_state;

@@ -7,7 +7,7 @@ use netnode_plan::{
     tables::catalog::{Claim, Scope},
 };
 
-use super::{Context, doctor::docker::usages};
+use super::{Context, advice::RECREATE_SERVICE, doctor::docker::usages};
 use crate::cluster::members::{host_list, host_name_in};
 
 /// Two networks that were created under one name by hosts that could not reach each other.
@@ -76,7 +76,7 @@ async fn explain(
     let advice = format!(
         "If the projects are unrelated, give the network a different `name:` in the Compose file on {hosts}. If they \
          belong together, {}use the same network settings on all hosts. In both cases, run `docker compose stop && \
-         docker network rm {name} && docker compose up -d --force-recreate --no-deps SERVICE...` on {hosts}, with \
+         docker network rm {name} && {RECREATE_SERVICE}...` on {hosts}, with \
          the services that ran there",
         caution.unwrap_or_default()
     );

@@ -22,6 +22,7 @@ use netnode_plan::{
 use tokio::task::spawn_blocking;
 
 use super::{
+    advice::{DOCKER_RESTART_WARNING, RESTART_CONTAINER},
     inside::{self, Connection, Role},
     obstacle::Obstacle,
     probe::Since,
@@ -144,7 +145,7 @@ fn check_links(container: &Namespace, hop: &Hop, connection: Connection) -> Resu
         return fail(
             "link",
             format!("the container's interface {} {how}", port.name),
-            "Restart the container",
+            RESTART_CONTAINER,
         );
     };
     let name = &bridge.name;
@@ -203,7 +204,7 @@ fn check_gateway(
                 }
                 let what = format!("bridge {name} has lost the gateway address {gateway}");
                 let advice = format!(
-                    "{RESTART_DOCKER}, and keep NetworkManager and systemd-networkd away from the bridge"
+                    "{RESTART_DOCKER}, and keep NetworkManager and systemd-networkd away from the bridge. {DOCKER_RESTART_WARNING}"
                 );
                 End::Obstacle(Obstacle::new("gateway", what, advice))
             }
@@ -316,7 +317,7 @@ fn check_return(bridge: &LinkName, onward: Hop, connection: Connection, flows: &
             );
             let advice = format!(
                 "{RESTART_DOCKER} if its rules were flushed. Check that its `iptables` setting and the network's \
-                 `enable_ip_masquerade` are on, and that no rule exempts the bridge from NAT"
+                 `enable_ip_masquerade` are on, and that no rule exempts the bridge from NAT. {DOCKER_RESTART_WARNING}"
             );
             return End::Obstacle(Obstacle::new("no-nat", what, advice));
         }

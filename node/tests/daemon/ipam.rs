@@ -269,12 +269,12 @@ fn status_warns_when_most_hosts_have_failed_and_one_ipam_reclaim_removes_them_al
     let status = || format!("{:?}", hosts[0].ctl("status"));
     until("three are missed", || {
         let seen = ["two", "three", "four", "five"].map(|name| state(&hosts[0], name));
-        seen == ["alive", "failed", "failed", "failed"] && status().contains("reclaim --failed")
+        seen == ["alive", "failed", "failed", "failed"] && status().contains("reclaim HOST")
     });
     until("they are given up", || hosts[0].ctl("ipam reclaim --failed --yes").code == 0);
     until("it is no minority", || {
         let status = status();
-        !status.contains("minority") && !status.contains("reclaim --failed")
+        !status.contains("minority") && !status.contains("reclaim HOST")
     });
     let six = Host::joined("six", &hosts[0]);
     until("a new host has their place", || state(&hosts[0], "six") == "alive");

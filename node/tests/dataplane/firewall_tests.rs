@@ -263,6 +263,7 @@ fn the_advice_from_doctor_fits_whichever_firewall_blocks_dockers_gateway_bridge(
         "iptables-nft -N ufw-user-forward && iptables-nft -A FORWARD -j ufw-user-forward",
     );
     let restart = only_finding(daemon);
+    assert!(restart.what.contains("can stop all containers"), "{restart:?}");
     assert!(restart.command.unwrap().ends_with("restart docker") && !restart.is_safe);
     by_hand(host, "iptables-nft -A FORWARD -i docker_gwbridge -j DROP");
     assert_eq!(only_finding(daemon).command, None, "Docker would put its rules above the block");

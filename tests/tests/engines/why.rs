@@ -278,6 +278,7 @@ async fn why_reports_containers_that_lost_their_network_and_a_missing_no_proxy_e
 
     machine.docker(&["restart", "-t0", "vpn"]).await.unwrap();
     expect(node, "why sidecar web:80", 1, "lost its network when container vpn").await;
+    expect(node, "why sidecar web:80", 1, "--no-deps").await;
     expect(node, "doctor", 1, "run `docker restart sidecar`").await;
     machine.docker(&["restart", "-t0", "sidecar"]).await.unwrap();
     until("the sidecar connects again", is_healthy).await.unwrap();

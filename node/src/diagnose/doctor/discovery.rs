@@ -21,7 +21,7 @@ use crate::{
         network_lists,
         tables::cluster_table,
     },
-    diagnose::Context,
+    diagnose::{Context, advice::RECREATE_SERVICE},
     discovery::{Discovery, MAX_ROW_BYTES, cluster_network, read_networks},
 };
 
@@ -123,7 +123,7 @@ async fn unseen_containers(context: &Context, listing: &Listing) -> Result<Vec<F
              \"Route to an application on the host's network\" in netnode's Traefik guide"
         } else {
             &format!("it is on none of the netnode networks that proxies read ({names}). Add your proxy's network to its \
-                 `networks`, and run `docker compose up -d`")
+                 `networks`, and run `{RECREATE_SERVICE}`")
         };
         let name = &container.description.name;
         let what = format!("container {name} has {proxy} labels, but no proxy sees it, because {why}");
@@ -151,7 +151,7 @@ fn too_large(container: &str) -> Finding {
 fn conflict(Conflict { object, winner, loser }: &Conflict) -> Finding {
     let what = format!(
         "container {} is hidden from this host's proxy, because it defines {} differently from {}. Give both the same \
-         labels, or rename that object in one of them. {SEPARATE}. Then run `docker compose up -d`",
+         labels, or rename that object in one of them. {SEPARATE}. Then run `{RECREATE_SERVICE}`",
         name_and_host(loser),
         shorten(object),
         name_and_host(winner)
@@ -163,7 +163,7 @@ fn mixed_service((service, containers): (String, [&Container; 2])) -> Finding {
     let [one, other] = containers.map(name_and_host);
     let what = format!(
         "containers {one} and {other} have different routers, but share {}, so Traefik sends each router's requests \
-         to both. {SEPARATE}. If they are replicas, give both the same labels. Then run `docker compose up -d`",
+         to both. {SEPARATE}. If they are replicas, give both the same labels. Then run `{RECREATE_SERVICE}`",
         shorten(&service)
     );
     fault(Cause::Container, what)
@@ -192,7 +192,7 @@ fn stale_mounts(listing: &Listing, socket: &Path) -> Vec<Finding> {
         let name = &reader.description.name;
         let what = format!(
             "container {name} no longer discovers containers, because {} was replaced after it started. If it fails \
-             to restart, run `docker compose up -d --force-recreate`",
+             to restart, run `{RECREATE_SERVICE}`",
             socket.display()
         );
         with_command(fault(Cause::Container, what), Place::Here, format!("docker restart {name}"))

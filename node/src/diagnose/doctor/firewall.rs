@@ -24,9 +24,12 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
 use super::{Inputs, ReportedFinding, fault, warning, with_command};
-use crate::dataplane::{
-    firewall::{self, Senders},
-    planning::Forwarding,
+use crate::{
+    dataplane::{
+        firewall::{self, Senders},
+        planning::Forwarding,
+    },
+    diagnose::advice::DOCKER_RESTART_WARNING,
 };
 
 /// Maximum number of members used as sources of test packets. Unresponsive members come first.
@@ -381,7 +384,8 @@ fn docker_gateway_finding(dropper: &Dropper) -> Finding {
     if !is_opened_by_docker || dropper.deliberate_block().is_some() {
         return fault_with_fix(what, dropper, dropper.open_docker_gateway());
     }
-    let what = format!("{what}. Restarting Docker restores its firewall rules");
+    let what =
+        format!("{what}. Restarting Docker restores its firewall rules. {DOCKER_RESTART_WARNING}");
     let is_snap = Path::new(SNAP_DOCKER_DIR).exists();
     let command = if is_snap { "snap restart docker" } else { "systemctl restart docker" };
     with_command(fault(Cause::Firewall, what), Place::Here, command)

@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 
 use super::{Inputs, fault, network_fault, warning, with_command};
 use crate::{
-    diagnose::Context,
+    diagnose::{Context, advice::DOCKER_RESTART_WARNING},
     runtime::{fallbacks, tasks},
 };
 
@@ -144,7 +144,8 @@ fn check_default_bridge(nets: &HostNets) -> Option<Finding> {
     const BRIDGE: &str = "docker0";
     nix::net::if_::if_nametoindex(BRIDGE).ok()?;
     let what = format!(
-        "bridge {BRIDGE} has lost its address, so containers can't reach the host through `host-gateway`"
+        "bridge {BRIDGE} has lost its address, so containers can't reach the host through `host-gateway`. \
+         {DOCKER_RESTART_WARNING}"
     );
     let finding = with_command(fault(Cause::Routes, what), Place::Here, "systemctl restart docker");
     nets.addresses.iter().all(|(link, _)| link.as_str() != BRIDGE).then_some(finding)

@@ -27,7 +27,10 @@ use netnode_plan::{
 use tokio::task::spawn_blocking;
 
 use super::fault;
-use crate::diagnose::{Context, inside::Connection, obstacle::Obstacle, probe::is_port_open};
+use crate::diagnose::{
+    Context, advice::DOCKER_RESTART_WARNING, inside::Connection, obstacle::Obstacle,
+    probe::is_port_open,
+};
 
 const MAX_PORTS: usize = 64;
 /// The TCP connect timeout, which allows for one retransmission of the SYN.
@@ -162,8 +165,9 @@ async fn explain_trace(server: &Server, port: u16, outcomes: &[Outcome]) -> Opti
         (&dropper.tool, &dropper.hook),
         (Tool::User { .. }, _) | (Tool::Ufw, Hook::Forward)
     );
-    let advice =
-        dropper.deliberate_block().unwrap_or("If Docker's rules were flushed, restart Docker");
+    let restart =
+        format!("If Docker's rules were flushed, restart Docker. {DOCKER_RESTART_WARNING}");
+    let advice = dropper.deliberate_block().unwrap_or(&restart);
     let what = format!(
         "{} blocks connections to port {port} of {name}, except from any clients that you have explicitly allowed. \
          {advice}",

@@ -28,7 +28,7 @@ pub(super) async fn check_minority(inputs: &Inputs<'_>) -> Result<Option<Finding
     let help = if failed.iter().all(|it| shut_down.contains_key(&it.member.id)) {
         ""
     } else {
-        ". If the unreachable hosts are permanently down, run `netdbctl ipam reclaim --failed`"
+        ". If a host will never return, run `netdbctl ipam reclaim HOST`"
     };
     let failed = host_list(failed.into_iter().map(host_name));
     let what = if !ipam.is_trusted() {

@@ -6,6 +6,7 @@ use netnode_api::doctor::{Cause, Finding};
 use tokio::{task::spawn_blocking, time::timeout};
 
 use super::fault;
+use crate::diagnose::advice::DOCKER_RESTART_WARNING;
 
 /// The file that `nftables.service` loads on Debian and Ubuntu.
 const CONFIG: &str = "/etc/nftables.conf";
@@ -44,7 +45,10 @@ fn finding(has_failed: bool, config: &str) -> Option<Finding> {
         "Correct the errors that `journalctl -b -u nftables` shows".to_owned()
     };
     let restart = if has_failed {
-        ", and run `systemctl restart nftables`. If you use Docker, restart Docker afterwards to restore its rules"
+        &format!(
+            ", and run `systemctl restart nftables`. That can delete the rules of ufw, Docker, a VPN's kill switch and \
+             ban lists, so restart those programs afterwards. {DOCKER_RESTART_WARNING}"
+        )
     } else {
         ""
     };
@@ -60,5 +64,11 @@ mod tests {
         assert_eq!(finding(false, "table inet netnode {\n\tset vnis-cluster {\n"), None);
         let what = finding(false, "table inet netnode {\n\tset frames-all {\n").unwrap().what;
         assert!(what.contains("at the next boot") && what.contains("Delete the tables"), "{what}");
+    }
+
+    #[test]
+    fn advice_to_restart_nftables_names_the_rules_that_it_can_delete() {
+        let what = finding(true, "").unwrap().what;
+        assert!(what.contains("kill switch") && what.contains(DOCKER_RESTART_WARNING), "{what}");
     }
 }

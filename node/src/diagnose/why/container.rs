@@ -30,6 +30,7 @@ use super::{
 use crate::{
     cluster::members::short_list,
     diagnose::{
+        advice::DOCKER_RESTART_WARNING,
         doctor::reach::unresponsive_members,
         inside::Connection,
         probe::{self, ProbeResult},
@@ -410,7 +411,9 @@ impl Checks<'_> {
             (None, None) if host == DOCKER_HOST_NAME && !is_hosts(address).await => {
                 let detail =
                     format!("{host} is {address}{origin}, but the host doesn't have that address");
-                let advice = "Restart Docker if docker0 has lost its address. If the address has changed, recreate the container.";
+                let advice = format!(
+                    "If the address has changed, recreate the container. If docker0 has lost it, restart Docker. {DOCKER_RESTART_WARNING}."
+                );
                 Some(Step::fail("name", "unknown-address", detail).with_advice(advice))
             }
             (None, None) => self.hidden_by_hosts_file(address).filter(|_| !origin.is_empty()),

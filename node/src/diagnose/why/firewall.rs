@@ -14,7 +14,7 @@ use netnode_plan::{
 };
 use tokio::task::spawn_blocking;
 
-use crate::diagnose::{Context, inside::Connection, way_out};
+use crate::diagnose::{Context, advice::DOCKER_RESTART_WARNING, inside::Connection, way_out};
 
 /// Traces a connection's first packet through this host's firewalls, as if it had arrived on `link`.
 pub(super) async fn trace(
@@ -74,7 +74,7 @@ pub(super) fn blocked_step(
         }
         (Tool::Iptables { is_legacy: false, .. } | Tool::Ufw, Hook::Forward) if link == DOCKER_GATEWAY_BRIDGE => format!(
             "The chain FORWARD drops them. If `iptables -S FORWARD` on {host} lacks Docker's rules, as after a flush, run \
-             `systemctl restart docker`."
+             `systemctl restart docker`. {DOCKER_RESTART_WARNING}."
         ),
         _ => format!(
             "Run `netdbctl doctor` on {host}. If it reports no missing rules, look for a firewall \

@@ -19,6 +19,7 @@ use super::{
 use crate::{
     cluster::{members::short_list, rpc},
     diagnose::{
+        advice::RECREATE_SERVICE,
         doctor::firewall::closed,
         probe::{self, ProbeResult},
         survivors::hosts::{Absence, RESTART_COMMAND},
@@ -145,7 +146,7 @@ pub(super) fn explain_docker_container(
         return fail("not-running", "is not running")
             .with_advice("Run `docker logs` on that host to see why the container stopped.");
     }
-    let restart = "Restart the container on that host.";
+    let restart = "Run `netdbctl doctor` on that host to see which containers to restart.";
     let exists =
         |key: &String| cluster.containers.iter().any(|it| it.endpoint.key.as_ref() == Some(key));
     if let Some((network, _)) = found.endpoints.iter().find(|(_, key)| !exists(key)) {
@@ -158,9 +159,8 @@ pub(super) fn explain_docker_container(
     if let Some(owner) = &found.shares_network_of {
         if found.is_stranded {
             let what = format!("lost its network when container {owner} was stopped or restarted");
-            return fail("endpoint", &what).with_advice(
-                "Recreate the container, as with `docker compose up -d --force-recreate`.",
-            );
+            return fail("endpoint", &what)
+                .with_advice(format!("Recreate the container, as with `{RECREATE_SERVICE}`."));
         }
         return fail("no-common-network", &format!("uses the network of container {owner}"))
             .with_advice(format!("Use the name {owner} instead."));

@@ -300,7 +300,7 @@ async fn check_forwarding(source: &Source, resolver: SocketAddr, name: &str) -> 
     } else {
         let listed = short_list(listed.iter().map(ToString::to_string));
         Step::fail("name", "dead-resolver", format!("Docker still sends the queries of {name} to {listed}, but the host now uses {resolver}"))
-            .with_advice("Restart the container.")
+            .with_advice(format!("{}.", crate::diagnose::advice::RESTART_CONTAINER))
     })
 }
 

@@ -343,7 +343,9 @@ impl Local {
     pub fn how_to_reattach(&self, network: &Name, is_attached: bool) -> String {
         let name = &self.name;
         if self.handed_over {
-            return format!("Run `docker restart {name}` on the container's host");
+            return format!(
+                "Run `docker restart {name}` on the container's host, and then restart any containers that join it with `network_mode`"
+            );
         }
         if self.key.is_some() {
             return "Restart the container".into();
