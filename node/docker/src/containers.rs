@@ -115,6 +115,7 @@ impl Plugin {
             let listed = self.env.engine.container_summary(&container.id).await?;
             gateway::prepare(&self.env, (key, endpoint), &sandbox, listed.as_ref()).await?;
         }
+        gateway::confirm_route(&self.env, key, container).await?;
         set_health(&self.env, key, endpoint, health).await?;
         let (labels, host) = (&container.config.labels, &self.env.local_node().await?.name);
         let mut wanted = dns_names((&container.name, &container.id), labels, aliases, host);

@@ -1,6 +1,6 @@
 //! The settings, clients and state that all components of the plugin share.
 
-use std::{path::PathBuf, time::Duration};
+use std::{collections::BTreeSet, path::PathBuf, sync::Mutex, time::Duration};
 
 use netnode_api::client::{Client, ClientError};
 use tokio::{
@@ -38,6 +38,8 @@ pub(crate) struct Env {
     pub(crate) networks_changed: Notify,
     /// Notified when the containers of a service may have changed.
     pub(crate) containers_changed: Notify,
+    /// The keys of the endpoints that got an IPv6 default route while their containers' other networks were unknown.
+    pub(crate) unconfirmed_routes: Mutex<BTreeSet<String>>,
     /// The local node's identity, fetched on first use.
     identity: OnceCell<NodeIdentity>,
 }
@@ -63,6 +65,7 @@ impl Env {
             api: config.api,
             networks_changed: Notify::new(),
             containers_changed: Notify::new(),
+            unconfirmed_routes: Mutex::default(),
             identity: OnceCell::new(),
         }
     }

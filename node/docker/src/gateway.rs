@@ -4,10 +4,11 @@
 use netnode_api::endpoints::{ChangeEndpoint, Endpoint, PrepareContainer};
 
 use crate::{
-    engine::ContainerSummary,
+    engine::{Container, ContainerSummary},
     env::Env,
     error::{Result, ignore_not_found},
     names::service_spec,
+    panics::lock,
 };
 
 /// The network that Docker creates for the outbound traffic of a plugin's containers.
@@ -22,6 +23,9 @@ pub(crate) async fn prepare(
     container: Option<&ContainerSummary>,
 ) -> Result<()> {
     let has_v6 = endpoint.addresses.iter().any(|address| address.contains(':'));
+    if has_v6 && container.is_none() {
+        lock(&env.unconfirmed_routes).insert(key.to_owned());
+    }
     let prepare = PrepareContainer {
         netns: netns.to_owned(),
         // If the lookup fails, assume that the container publishes no ports, so that it can still start. If it does
@@ -31,6 +35,22 @@ pub(crate) async fn prepare(
     };
     let change = ChangeEndpoint { prepare: Some(prepare), ..ChangeEndpoint::default() };
     ignore_not_found(env.node.change_endpoint(key, &change).await)
+}
+
+/// Withdraws the IPv6 default route that a container got at boot, if Docker turns out to provide one too. A VPN
+/// container removes only one default route, and would leak through the other.
+pub(crate) async fn confirm_route(env: &Env, key: &str, container: &Container) -> Result<()> {
+    if !lock(&env.unconfirmed_routes).contains(key) {
+        return Ok(());
+    }
+    if has_v6_gateway(env, env.engine.container_summary(&container.id).await?.as_ref()).await? {
+        let netns = container.network_settings.sandbox_key.clone();
+        let prepare = Some(PrepareContainer { netns, ..PrepareContainer::default() });
+        let change = ChangeEndpoint { prepare, ..ChangeEndpoint::default() };
+        ignore_not_found(env.node.change_endpoint(key, &change).await)?;
+    }
+    lock(&env.unconfirmed_routes).remove(key);
+    Ok(())
 }
 
 /// Whether the container may become a backend of a service with published ports. `container` is `None` after a reboot,

@@ -61,6 +61,12 @@ impl Endpoints {
             let limit = self.clone().limit_new_gateway(id, path.clone(), mtu);
             tasks::job("the MTU of a new container", limit);
         }
+        if !ipv6_gateway
+            && local.addresses.iter().any(|net| net.addr().is_ipv6())
+            && let Ok(sandbox) = self.open_live_sandbox(&path).await
+        {
+            self.gateway.withdraw_ipv6_route(sandbox.name()).await?;
+        }
         if !(publishes || ipv6_gateway) || !self.gateway.can_serve(&local) {
             return Ok(None);
         }

@@ -201,6 +201,17 @@ impl Gateway {
         }
     }
 
+    /// Removes the IPv6 default route that a container got before its runtime's gateway was known to have IPv6.
+    pub(super) async fn withdraw_ipv6_route(&self, sandbox: &str) -> Result<(), AttachError> {
+        let container = self.locals_in(sandbox);
+        let has_route =
+            |local: &Local| local.egress_link.as_ref().is_some_and(|it| it.exit == Exit::Ipv6);
+        match container.iter().find(|(_, local)| has_route(local)) {
+            Some((owner, _)) => self.change_link(*owner, |link| link.exit = Exit::Replies).await,
+            None => Ok(()),
+        }
+    }
+
     /// Changes the properties of an endpoint's egress link.
     pub(super) async fn change_link(
         &self,

@@ -252,3 +252,37 @@ async fn a_container_in_the_host_pid_namespace_stays_reachable_after_its_sidecar
     machine.container("client", &["--network", "web"], &[]).await.unwrap();
     wait_ping(machine, "client", "agent").await;
 }
+
+#[tokio::test]
+async fn a_container_that_starts_with_docker_keeps_only_one_ipv6_default_route() {
+    let test = "a_container_that_starts_with_docker_keeps_only_one_ipv6_default_route";
+    let Some(mut engines) = Engines::start(test, 1).await.unwrap() else { return };
+    let machine = &mut engines.machines[0];
+    machine
+        .docker(&[&CREATE[..], &["netnode", "--ipv6", "--subnet=fd00:77::/64", "web"]].concat())
+        .await
+        .unwrap();
+    machine.shell("docker network create --ipv6 --subnet=fd00:78::/64 out").await.unwrap();
+    for name in ["plain", "vpn"] {
+        machine.container(name, &["--network=web", "--restart=always"], &[]).await.unwrap();
+    }
+    machine.docker(&["network", "connect", "out", "vpn"]).await.unwrap();
+    machine.end("dockerd", Signal::SIGTERM).await.unwrap();
+    machine.start_docker(&[]).await.unwrap();
+    wait_endpoints(&engines.cluster.nodes[0], &["plain", "vpn"]).await;
+    until("only the container without another gateway uses gw0", async || {
+        for (name, uses_ours) in [("plain", true), ("vpn", false)] {
+            let routes = machine
+                .docker(&["exec", name, "ip", "-6", "route", "show", "table", "main"])
+                .await?;
+            let defaults: Vec<_> = routes.lines().filter(|it| it.starts_with("default")).collect();
+            ensure!(
+                defaults.len() == 1 && defaults[0].contains("gw0") == uses_ours,
+                "{name}: {routes}"
+            );
+        }
+        Ok(())
+    })
+    .await
+    .unwrap();
+}
