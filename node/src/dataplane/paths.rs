@@ -19,9 +19,9 @@ use netnode_plan::{
     records::NetworkId,
 };
 use tokio::{
-    sync::{mpsc, watch},
+    sync::{mpsc, oneshot, watch},
     task::{AbortHandle, JoinSet, spawn_blocking},
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 
 use super::firewall::{self, Senders};
@@ -41,6 +41,46 @@ const PACKET_QUEUE_LEN: usize = 256;
 /// Maximum number of pending requests in each direction.
 const MAX_PENDING_REQUESTS: usize = 64;
 
+/// The time needed to confirm a path fault: a base time plus a time per path, up to a maximum.
+const TEST_BASE_TIME: Duration = Duration::from_secs(4);
+const TEST_TIME_PER_PATH: Duration = Duration::from_millis(50);
+const MAX_TEST_TIME: Duration = Duration::from_secs(10);
+/// How long a test waits for the tunnel entries of a host that has just joined a network.
+const NEW_PATH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Requests tests from the path test task.
+#[derive(Clone, Debug)]
+pub(crate) struct PathTestClient {
+    targets: watch::Receiver<TestTargets>,
+    retests: mpsc::Sender<Retest>,
+}
+
+/// A request to test all paths again.
+struct Retest {
+    focus: BTreeSet<Path>,
+    /// Dropped once the results have been published.
+    done: oneshot::Sender<()>,
+}
+
+impl PathTestClient {
+    /// Retests all paths, waits for the results, and returns the tested paths. Packet loss is measured on only a few
+    /// paths, starting with those in `focus`.
+    pub(crate) async fn test_all(mut self, focus: BTreeSet<Path>) -> Vec<Path> {
+        let has_focus =
+            |it: &TestTargets| focus.iter().all(|path| it.paths_to_test.contains_key(path));
+        let _ = timeout(NEW_PATH_TIMEOUT, self.targets.wait_for(has_focus)).await;
+        let paths: Vec<Path> = self.targets.borrow().paths_to_test.keys().copied().collect();
+        let more =
+            TEST_TIME_PER_PATH.saturating_mul(u32::try_from(paths.len()).unwrap_or(u32::MAX));
+        let (done, ended) = oneshot::channel();
+        if self.retests.send(Retest { focus, done }).await.is_ok() {
+            // The test of a host that doesn't respond takes longer, and has no result.
+            let _ = timeout((TEST_BASE_TIME + more).min(MAX_TEST_TIME), ended).await;
+        }
+        paths
+    }
+}
+
 /// The paths to test, as published by the planning task.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TestTargets {
@@ -52,11 +92,6 @@ pub(crate) struct TestTargets {
     pub(crate) openings: [Vec<Opening>; 2],
     /// The source address of this host's tunnels.
     pub(crate) source: Option<IpAddr>,
-    /// Incremented to request a new test of all paths.
-    pub(crate) tests: u64,
-    /// When a new test is requested, packet loss is measured on only a few paths. The paths to these hosts are
-    /// preferred.
-    pub(crate) focus: BTreeSet<NodeId>,
 }
 
 /// A path that does not work.
@@ -83,10 +118,12 @@ pub(crate) async fn start(
     sockets: Option<PathSockets>,
     targets: watch::Receiver<TestTargets>,
     period: Duration,
-) -> Result<watch::Receiver<Arc<Faults>>, ServeError> {
+) -> Result<(watch::Receiver<Arc<Faults>>, PathTestClient), ServeError> {
     let requests = db.serve(TOPIC).await?;
     let (faults, faults_rx) = watch::channel(Arc::default());
     let (packets, received) = mpsc::channel(PACKET_QUEUE_LEN);
+    let (sender, retests) = mpsc::channel(MAX_PENDING_REQUESTS);
+    let client = PathTestClient { targets: targets.clone(), retests: sender };
     let tests = PathTester {
         db: db.clone(),
         paths: Paths::new(db.id()).with_period(period),
@@ -97,7 +134,8 @@ pub(crate) async fn start(
         open: BTreeMap::new(),
         last_open_attempt: Instant::now(),
         no_offload: false,
-        handled_tests: 0,
+        retests,
+        waiting: Vec::new(),
         packets,
         pending_requests: JoinSet::new(),
         pending_responses: JoinSet::new(),
@@ -108,7 +146,7 @@ pub(crate) async fn start(
         (tests, requests, received),
         |(it, requests, received)| Box::pin(it.run(requests, received)),
     );
-    Ok(faults_rx)
+    Ok((faults_rx, client))
 }
 
 struct PathTester {
@@ -124,8 +162,9 @@ struct PathTester {
     last_open_attempt: Instant,
     /// Whether checksum offload is disabled on tunnels, because the network card computes wrong checksums.
     no_offload: bool,
-    /// The last handled value of [`TestTargets::tests`].
-    handled_tests: u64,
+    retests: mpsc::Receiver<Retest>,
+    /// The callers that wait for the running tests.
+    waiting: Vec<oneshot::Sender<()>>,
     packets: mpsc::Sender<ReceivedPacket>,
     pending_requests: JoinSet<(Path, Result<Vec<u8>, AskError>)>,
     pending_responses: JoinSet<(Request, End)>,
@@ -150,7 +189,6 @@ impl PathTester {
         requests: &mut Requests,
         received: &mut mpsc::Receiver<ReceivedPacket>,
     ) {
-        let mut described_tests = self.handled_tests;
         loop {
             let due = self.paths.poll_timeout().into_iter().chain(self.losses.poll_timeout()).min();
             let due = due.map(|at| self.started + Duration::from_micros(at.0));
@@ -173,6 +211,7 @@ impl PathTester {
                     // The network's links are being recreated, for example after the host's address changed.
                     None => drop(self.open.remove(&network)),
                 },
+                Some(retest) = self.retests.recv() => self.retest(retest).await,
                 request = requests.next() => match request {
                     Some(request) => self.handle_request(request),
                     None => return,
@@ -199,13 +238,12 @@ impl PathTester {
             self.drain_outputs();
             let retried = self.paths.take_retried();
             self.measure_loss(retried);
-            // Publish the faults after a requested test even if they are unchanged, because their descriptions name
-            // this host's firewall, which the user may have just changed.
-            let is_requested =
-                std::mem::replace(&mut described_tests, self.handled_tests) != self.handled_tests;
-            if self.paths.take_changed() | self.losses.take_changed() | is_requested {
+            if self.paths.take_changed() | self.losses.take_changed() {
                 self.disable_faulty_offload().await;
                 self.publish_faults().await;
+            }
+            if !self.paths.is_testing() && !self.losses.is_measuring(self.now()) {
+                self.waiting.clear();
             }
         }
     }
@@ -222,7 +260,7 @@ impl PathTester {
     /// Keeps one socket open for each network, and schedules tests for the networks' paths.
     async fn open_sockets(&mut self) {
         let Some(sockets) = self.sockets.clone() else { return };
-        let TestTargets { mut paths_to_test, networks, tests, focus, .. } =
+        let TestTargets { mut paths_to_test, networks, .. } =
             self.targets.borrow_and_update().clone();
         self.open.retain(|network, _| networks.contains(network));
         let missing: Vec<NetworkId> =
@@ -258,12 +296,18 @@ impl PathTester {
         paths_to_test.retain(|_, params| self.open.contains_key(&params.network));
         self.paths.handle_paths(self.now(), &paths_to_test);
         self.losses.handle_paths(&paths_to_test);
-        if std::mem::replace(&mut self.handled_tests, tests) != tests {
-            self.paths.test_all(self.now());
-            let mut paths: Vec<Path> = paths_to_test.into_keys().collect();
-            paths.sort_by_key(|path| !focus.contains(&path.node));
-            self.measure_loss(paths);
-        }
+    }
+
+    async fn retest(&mut self, Retest { focus, done }: Retest) {
+        self.open_sockets().await;
+        // Describe the known faults again, because the user may have just changed this host's firewall.
+        self.publish_faults().await;
+        self.paths.test_all(self.now());
+        let mut paths: Vec<Path> = self.targets.borrow().paths_to_test.keys().copied().collect();
+        paths.sort_by_key(|path| !focus.contains(path));
+        self.measure_loss(paths);
+        self.waiting.retain(|it| !it.is_closed());
+        self.waiting.push(done);
     }
 
     fn measure_loss(&mut self, paths: impl IntoIterator<Item = Path>) {

@@ -49,7 +49,6 @@ mod survey;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::Duration,
 };
 
 use netdb::{NetDb, NodeId, Stopped};
@@ -65,7 +64,7 @@ use netnode_plan::{
     records::{EndpointId, NetworkId, ServiceId},
     tables::claims::{FindError, find_id},
 };
-use tokio::{sync::watch, time::sleep};
+use tokio::sync::watch;
 
 pub(crate) use access::Unenforceable;
 use addresses::Addresses;
@@ -86,17 +85,8 @@ use sandboxes::SandboxHandles;
 use crate::{
     dataplane::planning::{Command, EndpointsSnapshot, PlanningClient, ports},
     networks::Networks,
-    runtime::{fallbacks, timers::Retry},
+    runtime::fallbacks,
 };
-
-/// The time needed to confirm a path fault: a base time plus a time per path, up to a maximum.
-const PATH_TEST_BASE_TIME: Duration = Duration::from_secs(4);
-const PATH_TEST_TIME_PER_PATH: Duration = Duration::from_millis(50);
-const MAX_PATH_TEST_TIME: Duration = Duration::from_secs(10);
-/// How long a path test waits for the tunnel entries of a host that has just joined a network. The path can't be tested
-/// until they are installed in the kernel.
-const NEW_PATH_TIMEOUT: Duration = Duration::from_secs(3);
-const NEW_PATH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A cloneable handle for attaching, changing, detaching and querying this host's endpoints.
 #[derive(Clone, Debug)]
@@ -307,16 +297,8 @@ impl Endpoints {
     /// Retests the paths to other hosts, waits for the results, and returns the tested paths. Packet loss
     /// is measured on only a few paths, starting with those in `focus`.
     pub(crate) async fn test_paths(&self, focus: BTreeSet<Path>) -> Result<Vec<Path>, Stopped> {
-        let mut retry = Retry::every(NEW_PATH_POLL_INTERVAL).within(NEW_PATH_TIMEOUT);
-        let testable = || self.planning.request(|reply| Command::TestablePaths { reply });
-        while retry.next().await && !focus.is_subset(&testable().await?) {}
-        let focus = focus.iter().map(|path| path.node).collect();
-        let paths = self.planning.request(|reply| Command::TestPaths { focus, reply }).await?;
-        if !paths.is_empty() {
-            let more = PATH_TEST_TIME_PER_PATH
-                .saturating_mul(u32::try_from(paths.len()).unwrap_or(u32::MAX));
-            sleep((PATH_TEST_BASE_TIME + more).min(MAX_PATH_TEST_TIME)).await;
-        }
+        let paths = self.planning.path_tests.clone().test_all(focus).await;
+        self.planning.replan().await?;
         Ok(paths)
     }
 

@@ -16,6 +16,7 @@ use tokio::{
 };
 
 use super::{Command, EndpointsSnapshot, ExternalDrivers, ports::HeldPorts};
+use crate::dataplane::paths::PathTestClient;
 
 /// A handle to the planning task, which stops when the last clone is dropped.
 #[derive(Clone, Debug)]
@@ -25,6 +26,7 @@ pub(crate) struct PlanningClient {
     pub(super) kernel: Result<(), Arc<io::Error>>,
     pub(super) drivers: watch::Sender<ExternalDrivers>,
     pub(super) ports: HeldPorts,
+    pub(crate) path_tests: PathTestClient,
     pub(super) attach_timeout: Duration,
 }
 

@@ -40,13 +40,12 @@ use std::{
     sync::Arc,
 };
 
-use netdb::{NetDb, NodeId, Stopped};
+use netdb::{NetDb, Stopped};
 use netnode_api::doctor::Cause;
 use netnode_kernel::{Linux, Sandboxes};
 use netnode_plan::{
     host::{
         lb::Explained,
-        paths,
         planner::{Busy, ETHERNET_MTU, Forwards, Host, Locals, OwnRow, State},
         tunnels::Tunnels,
     },
@@ -89,7 +88,7 @@ const MAX_COMMANDS: usize = 128;
 pub(crate) enum Command {
     /// Adds or removes an endpoint.
     Edit(Edit),
-    /// Replans, which applies earlier `Edit::Remove` commands to the kernel.
+    /// Replans with the latest tables and path faults, which also applies earlier `Edit::Remove` commands to the kernel.
     Plan(oneshot::Sender<()>),
     /// Sets the error for each sandbox whose egress link could not be created.
     EgressErrors(BTreeMap<String, String>),
@@ -115,10 +114,6 @@ pub(crate) enum Command {
     PeersReached,
     /// Ends the connections to all recovered backends, because no node is left that could announce them.
     ForgetRecoveredBackends,
-    /// Returns the paths that are ready for tests.
-    TestablePaths { reply: oneshot::Sender<BTreeSet<paths::Path>> },
-    /// Retests all paths to other hosts, and returns those paths.
-    TestPaths { focus: BTreeSet<NodeId>, reply: oneshot::Sender<Vec<paths::Path>> },
     /// Stores the latest result of testing third-party firewalls with forwarded packets.
     Forwarding { result: Arc<Forwarding>, reply: oneshot::Sender<()> },
     /// Reports that other nodes have had enough time since startup to publish their rows. From then on, kernel entries
@@ -153,6 +148,7 @@ pub(crate) async fn start(
     let (publisher, snapshot) = watch::channel(EndpointsSnapshot::initial(&planner, has_entrances));
     let (drivers, ports) = (watch::Sender::default(), HeldPorts::default());
     let host_processes = ProcessPorts::load(state_dir);
+    let (paths, path_tests) = PathTests::start(db, settings, sandboxes).await?;
     let planning = Planning {
         planner,
         db: db.clone(),
@@ -163,7 +159,7 @@ pub(crate) async fn start(
         reconciler: Reconciler::new(linux, settings.timings().reconcile_period),
         ipsec: IpsecClient::start(db).await?,
         drivers: drivers.subscribe(),
-        paths: PathTests::start(db, settings, sandboxes).await?,
+        paths,
         ports: Ports {
             held: ports.clone(),
             busy: Busy::new(),
@@ -176,7 +172,7 @@ pub(crate) async fn start(
     };
     tasks::essential("the planner", planning.run(Heartbeat::register("the planner")));
     let attach_timeout = settings.timings().attach_timeout;
-    Ok(PlanningClient { commands, snapshot, kernel, drivers, ports, attach_timeout })
+    Ok(PlanningClient { commands, snapshot, kernel, drivers, ports, path_tests, attach_timeout })
 }
 
 /// Builds the planner's initial description of this host, which is used until the host's network configuration has been

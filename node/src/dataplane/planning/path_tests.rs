@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use super::NAMESPACES_DIR;
 use crate::{
     cluster::members::host_list,
-    dataplane::paths::{self, Fault, Faults, TestTargets},
+    dataplane::paths::{self, Fault, Faults, PathTestClient, TestTargets},
     settings::Settings,
 };
 
@@ -61,13 +61,14 @@ impl PathTests {
         db: &NetDb,
         settings: &Settings,
         sandboxes: &Sandboxes,
-    ) -> Result<Self, ServeError> {
+    ) -> Result<(Self, PathTestClient), ServeError> {
         // The error is ignored, because endpoints already report a lack of kernel access.
         let sockets =
             PathSockets::new(&settings.state_dir.join(NAMESPACES_DIR), sandboxes.clone()).ok();
         let (desired, wanted) = watch::channel(TestTargets::default());
         let period = settings.timings().path_test_period;
-        Ok(Self { desired, faults: paths::start(db, sockets, wanted, period).await? })
+        let (faults, client) = paths::start(db, sockets, wanted, period).await?;
+        Ok((Self { desired, faults }, client))
     }
 
     /// Tells the path test driver which overlay paths to test. New paths are added only if `settled` is true, meaning
@@ -87,8 +88,6 @@ impl PathTests {
             networks: networks.collect(),
             openings: [openings(host, false), openings(host, true)],
             source: Some(host.tunnels.local),
-            tests: self.desired.borrow().tests,
-            focus: self.desired.borrow().focus.clone(),
         };
         let revived: BTreeSet<_> = planner.tables().revived().map(|(_, node)| node).collect();
         desired.paths_to_test.retain(|path, params| {
@@ -104,18 +103,6 @@ impl PathTests {
             *current = desired;
             is_new
         });
-    }
-
-    pub(super) fn testable(&self) -> BTreeSet<Path> {
-        self.desired.borrow().paths_to_test.keys().copied().collect()
-    }
-
-    /// Retests all paths and returns them. Packet loss is measured on only a few paths, starting with
-    /// the hosts in `focus`.
-    pub(super) fn test_all(&self, focus: BTreeSet<NodeId>) -> Vec<Path> {
-        self.desired
-            .send_modify(|desired| (desired.tests, desired.focus) = (desired.tests + 1, focus));
-        self.desired.borrow().paths_to_test.keys().copied().collect()
     }
 
     /// Summarises the current faults for the snapshot.

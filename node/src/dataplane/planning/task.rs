@@ -107,6 +107,12 @@ impl Planning {
             let tables = &mut self.tables;
             let running = tokio::select! {
                 count = self.commands.recv_many(&mut commands, MAX_COMMANDS) => {
+                    // A caller that has waited for path tests must find their results in the next snapshot.
+                    if self.paths.faults.borrow_and_update().has_changed() {
+                        self.follow_path_faults();
+                        // An error means that the node is stopping, which the call below notices too.
+                        let _ = self.log_conflicts().await;
+                    }
                     self.handle_commands(mem::take(&mut commands));
                     (count > 0).then_some(())
                 }
@@ -139,9 +145,7 @@ impl Planning {
                     Some(())
                 }
                 Ok(()) = self.paths.faults.changed() => {
-                    self.planner.handle_cut_off(self.paths.cut_off());
-                    self.replan();
-                    self.publish_path_faults();
+                    self.follow_path_faults();
                     Some(())
                 }
             };
@@ -213,8 +217,6 @@ impl Planning {
                 self.handle_survey(survey);
                 let _ = reply.send(());
             }
-            Command::TestablePaths { reply } => drop(reply.send(self.paths.testable())),
-            Command::TestPaths { focus, reply } => drop(reply.send(self.paths.test_all(focus))),
             Command::Forwarding { result, reply } => {
                 self.publish_forwarding(result);
                 let _ = reply.send(());
@@ -237,6 +239,12 @@ impl Planning {
         let tunnels = Tunnels { further, ..host.tunnels }.moved(underlay.from, routes, sources);
         self.planner.handle_host(Host { tunnels, uplink_mtu: underlay.mtu, links, ..host });
         self.replan();
+    }
+
+    fn follow_path_faults(&mut self) {
+        self.planner.handle_cut_off(self.paths.cut_off());
+        self.replan();
+        self.publish_path_faults();
     }
 
     fn follow_tables(&mut self) {

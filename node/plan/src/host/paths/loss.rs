@@ -18,7 +18,7 @@ use crate::records::NetworkId;
 const BATCHES_PER_SERIES: u16 = 10;
 const BATCH_SIZE: u16 = 10;
 /// The interval between batches, and the time to wait for the echoes of the last batch.
-const BATCH_INTERVAL: Duration = Duration::from_millis(100);
+const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 const ECHO_TIMEOUT: Duration = Duration::from_secs(1);
 /// The lowest loss that is reported.
 const MIN_LOSS_PERCENT: u16 = 5;
@@ -56,8 +56,7 @@ impl LossTests {
     /// Starts a loss measurement on a path, unless it is already being measured or too many measurements are
     /// running. `nonce` must be random.
     pub fn measure(&mut self, now: Time, path: Path, params: &PathParams, nonce: u64) {
-        let running =
-            self.series.values().filter(|series| series.sent > 0 || series.next_step_at <= now);
+        let running = self.series.values().filter(|series| series.is_running(now));
         if running.count() < MAX_SERIES && self.series.get(&path).is_none_or(|it| it.sent == 0) {
             self.series.insert(path, Series::new(params.network, nonce, now));
         }
@@ -82,8 +81,17 @@ impl LossTests {
                 && number < series.sent * BATCH_SIZE
             {
                 series.echoed_packets.insert(number);
+                if series.echoed_packets.len() == usize::from(BATCHES_PER_SERIES * BATCH_SIZE) {
+                    // No echo is left to wait for.
+                    series.next_step_at = Time::default();
+                }
             }
         }
+    }
+
+    /// Whether a measurement is in progress.
+    pub fn is_measuring(&self, now: Time) -> bool {
+        self.series.values().any(|series| series.is_running(now))
     }
 
     /// When to call [`Self::handle_timeout`].
@@ -149,6 +157,10 @@ impl Series {
         Self { network, nonce, next_step_at, sent: 0, echoed_packets: BTreeSet::new() }
     }
 
+    fn is_running(&self, now: Time) -> bool {
+        self.sent > 0 || self.next_step_at <= now
+    }
+
     /// The percentage of test packets that were not echoed. Batches that were lost entirely are ignored, because the
     /// peer's daemon may have been restarting.
     fn loss_percent(&self) -> u16 {
@@ -193,6 +205,19 @@ mod tests {
         assert_eq!(run(&mut tests, |number| number % 5 == 0), Some(25), "a similar figure");
         assert_eq!(run(&mut tests, |_| false), None);
         assert_eq!(tests.poll_timeout(), None);
+    }
+
+    #[test]
+    fn a_measurement_ends_with_its_last_echo() {
+        let (mut tests, mut now) = (started(), Time(0));
+        while tests.is_measuring(now) {
+            now = now.max(tests.poll_timeout().unwrap());
+            for (_, frame) in tests.handle_timeout(now) {
+                let (packet, _) = Packet::decode(&frame.bytes).unwrap();
+                tests.handle_packet(Packet { is_back: true, from: PATH.node, ..packet });
+            }
+        }
+        assert_eq!(now, Time(0) + BATCH_INTERVAL * u32::from(BATCHES_PER_SERIES - 1));
     }
 
     #[test]

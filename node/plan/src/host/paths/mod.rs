@@ -204,6 +204,11 @@ impl Paths {
         due.into_iter().chain(waits.then_some(self.next_routine_test)).min()
     }
 
+    /// Whether a test is running, or is scheduled ahead of the routine tests.
+    pub fn is_testing(&self) -> bool {
+        !self.due.is_empty()
+    }
+
     /// Whether [`Self::faults`] has changed since the last call.
     pub fn take_changed(&mut self) -> bool {
         core::mem::take(&mut self.changed)
