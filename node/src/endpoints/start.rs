@@ -30,7 +30,7 @@ use super::{
 use crate::{
     cluster::StartError,
     dataplane::planning::{
-        self, Command, StoredEndpoints,
+        self, Command, Startup, StoredEndpoints,
         ports::DockerPorts,
         store::{QuarantinedAddress, Store},
     },
@@ -216,17 +216,17 @@ impl Endpoints {
         let _ = self.networks.tables().latest().await;
         let _ = self.planning.send(Command::StartReconciling).await;
         if self.wait_for_peers(timings.alone_after).await.is_ok() {
-            let _ = self.planning.send(Command::PeersReached).await;
+            let _ = self.planning.send(Command::Startup(Startup::PeersReached)).await;
             let mut is_waiting = self.has_absent_hosts(&networks).await;
             sleep(timings.rows_complete_after).await;
-            let _ = self.planning.send(Command::RowsComplete).await;
+            let _ = self.planning.send(Command::Startup(Startup::RowsComplete)).await;
             // No running host may have the rows of an absent host, so its backends keep their connections until it has
             // returned and has had time to send its rows.
             while is_waiting {
                 is_waiting = self.has_absent_hosts(&networks).await;
                 sleep(timings.rows_complete_after).await;
             }
-            let _ = self.planning.send(Command::ForgetRecoveredBackends).await;
+            let _ = self.planning.send(Command::Startup(Startup::ForgetRecoveredBackends)).await;
         }
     }
 
@@ -249,7 +249,7 @@ impl Endpoints {
         while self.db.info().await?.node.isolated {
             waiting = waiting.map(|left| left.saturating_sub(ISOLATION_POLL_INTERVAL));
             if waiting.take_if(|left| left.is_zero()).is_some() {
-                self.planning.send(Command::FailRecoveredBackends).await?;
+                self.planning.send(Command::Startup(Startup::FailRecoveredBackends)).await?;
             }
             sleep(ISOLATION_POLL_INTERVAL).await;
         }

@@ -4,29 +4,33 @@
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
-//! | `client`, `snapshot` | the interface to the rest of the daemon |
+//! | `client`, `commands`, `snapshot` | the interface to the rest of the daemon |
 //! | `task` | the event loop and the distribution of plans |
 //! | `edits`, `store`, `history` | adding, removing and persisting endpoints |
 //! | `states`, `outcome` | deriving endpoint states from the plan and the reconciler's report |
 //! | `ports`, `process_ports` | reserving published ports, and sharing them with host processes |
 //! | `ingress_ports` | persisting the internal ports of the routing mesh |
 //! | `recovery` | reading backends from the kernel after a restart |
-//! | `encryption`, `path_tests` | clients of the IPsec and path test drivers |
+//! | `reconciling`, `encryption`, `path_tests` | clients of the reconciler, and of the IPsec and path test drivers |
+//! | `fault_log` | logging conflicts and path faults |
 //! | `external_drivers` | states reported by external network drivers |
 //! | `docker_gateway` | the ports of containers on Docker's gateway bridge |
 //! | `survey` | the host's own network configuration |
 
 mod client;
+mod commands;
 mod docker_gateway;
 mod edits;
 mod encryption;
 mod external_drivers;
+mod fault_log;
 pub(crate) mod history;
 mod ingress_ports;
 mod outcome;
 mod path_tests;
 pub(crate) mod ports;
 mod process_ports;
+mod reconciling;
 mod recovery;
 mod snapshot;
 mod states;
@@ -36,34 +40,32 @@ mod task;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
     sync::Arc,
 };
 
 use netdb::{NetDb, Stopped};
 use netnode_api::doctor::Cause;
 use netnode_kernel::{Linux, Sandboxes};
-use netnode_plan::{
-    host::{
-        lb::Explained,
-        planner::{Busy, ETHERNET_MTU, Forwards, Host, Locals, OwnRow, State},
-        tunnels::Tunnels,
-    },
-    records::{EndpointId, ServiceId},
+use netnode_plan::host::{
+    planner::{Busy, ETHERNET_MTU, Host, Locals},
+    tunnels::Tunnels,
 };
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 
 pub(crate) use client::{DriverRegistration, PlanningClient};
+pub(crate) use commands::{Command, Startup};
 pub(crate) use edits::{AddError, Edit, Removed, StoredEndpoints};
 use encryption::IpsecClient;
 use external_drivers::ExternalDrivers;
+use fault_log::LoggedFaults;
 use ingress_ports::IngressPortStore;
 use path_tests::PathTests;
-use ports::{DockerPorts, HeldPorts, Ports};
+use ports::{HeldPorts, Ports};
 use process_ports::ProcessPorts;
+use reconciling::Reconciler;
 pub(crate) use snapshot::{EndpointsSnapshot, Forwarding};
 pub(crate) use survey::Survey;
-use task::{LoggedFaults, Planning, Reconciler};
+use task::Planning;
 
 use crate::{
     cluster::StartError,
@@ -83,43 +85,6 @@ const PERSIST: Fallback = Fallback::note(
 pub(crate) const NAMESPACES_DIR: &str = "namespaces";
 /// Capacity of the command queue. Senders wait when it is full.
 const MAX_COMMANDS: usize = 128;
-
-/// A request to the planning task.
-pub(crate) enum Command {
-    /// Adds or removes an endpoint.
-    Edit(Edit),
-    /// Replans with the latest tables and path faults, which also applies earlier `Edit::Remove` commands to the kernel.
-    Plan(oneshot::Sender<()>),
-    /// Sets the error for each sandbox whose egress link could not be created.
-    EgressErrors(BTreeMap<String, String>),
-    /// Sets the addresses of recently stopped containers for which a reverse proxy's connections are redirected to the
-    /// remaining replicas.
-    Forwards(Forwards),
-    /// Compares the rows that this host has published with its local endpoints, and returns the rows that are missing
-    /// or outdated.
-    CompareRows { tunnels: Vec<IpAddr>, reply: oneshot::Sender<BTreeSet<OwnRow>> },
-    /// Releases netnode's reservations of the service ports that Docker publishes on this host.
-    DockerPorts { ports: DockerPorts, released: oneshot::Sender<()> },
-    /// Reports that an endpoint's container is running, but that its sandbox can't be found to complete the attach.
-    HandOverFailed { id: EndpointId, state: State, reply: oneshot::Sender<()> },
-    /// Allows plans to be applied to the kernel.
-    StartReconciling,
-    /// Updates the host's own network configuration.
-    Survey { survey: Survey, reply: oneshot::Sender<()> },
-    /// Describes how this host load-balances the virtual IPs of these services.
-    Explain { services: Vec<ServiceId>, reply: oneshot::Sender<Vec<(ServiceId, Vec<Explained>)>> },
-    /// Stops sending new connections to the backends that were recovered from the kernel and still have no row.
-    FailRecoveredBackends,
-    /// Reports that this node has the rows of another running node, or is the only member of the cluster.
-    PeersReached,
-    /// Ends the connections to all recovered backends, because no node is left that could announce them.
-    ForgetRecoveredBackends,
-    /// Stores the latest result of testing third-party firewalls with forwarded packets.
-    Forwarding { result: Arc<Forwarding>, reply: oneshot::Sender<()> },
-    /// Reports that other nodes have had enough time since startup to publish their rows. From then on, kernel entries
-    /// that no row accounts for are stale, and can be removed.
-    RowsComplete,
-}
 
 /// Spawns the planning task with the endpoints that were loaded from disk.
 pub(crate) async fn start(

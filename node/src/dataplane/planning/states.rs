@@ -60,18 +60,6 @@ impl Planning {
         }
     }
 
-    /// Logs new and resolved path faults.
-    pub(super) fn log_paths(&mut self) {
-        let advice = self.snapshot.borrow().paths.advice.clone();
-        for fault in advice.iter().filter(|advice| !self.logged.paths.contains(advice)) {
-            tracing::warn!(cause = fault.cause.name(), "{fault}");
-        }
-        for resolved in self.logged.paths.iter().filter(|before| !advice.contains(before)) {
-            tracing::info!(cause = resolved.cause.name(), "fault resolved: {}", resolved.what);
-        }
-        self.logged.paths = advice;
-    }
-
     /// Updates the snapshot with the ingress ports that the kernel forwards. Other nodes use a port as soon
     /// as it is advertised, so advertising it earlier would cause refused connections.
     pub(super) fn publish_ingress_ports(&self) {
