@@ -9,23 +9,25 @@ use futures_util::{
     future::{BoxFuture, try_join_all},
 };
 use netdb::{Info, MemberInfo, Stopped};
-use netnode_api::doctor::Finding;
+use netnode_api::doctor::{Finding, Tested};
 use netnode_kernel::Freshness;
 use tokio::sync::OnceCell;
 
 use self::{
     Mode::{Passive, SendsPackets, Slow},
-    Scope::{Containers, Host, Node, Services, StatusOnly},
+    Scope::{Containers, Host, Node, Services, StatusOnly, Symptoms},
 };
 use super::{
     ReportedFinding, access, cut_off, devices, discovery, docker, endpoints,
     firewall::{self, FirewallTest},
-    host, host_access, identity, kernel, keys, listeners, networks, ports,
+    host, host_access, identity, kernel, keys, listeners, networks,
+    outcomes::{self, Outcomes},
+    ports, published,
     reach::{self, Reach},
     refused::refused_by,
     replies, resolvers, roster, routing, saved_ruleset, services, settings, stranded, wireguard,
 };
-use crate::diagnose::Context;
+use crate::{diagnose::Context, policies::listing::Overview};
 
 /// All checks. The selected checks run concurrently, and their findings are returned in the order of the rows.
 const CHECKS: &[Check] = &[
@@ -76,6 +78,9 @@ const CHECKS: &[Check] = &[
     Check(Passive, Host, |it| later(it.context.unsynced.examine(&it.context.db))),
     Check(Passive, Services, |it| later(cut_off::absent_hosts(it))),
     Check(Passive, Services, |it| later(services::examine(&it.context.services).map(Ok))),
+    Check(SendsPackets, Host, |it| now(it.policies.iter().flat_map(access::gaps))),
+    Check(SendsPackets, Containers, |it| later(it.probes().map(|it| Ok(it.explained.clone())))),
+    Check(SendsPackets, Symptoms, |it| later(it.probes().map(|it| Ok(it.symptoms.clone())))),
 ];
 
 /// A row of [`CHECKS`].
@@ -108,6 +113,8 @@ pub(super) enum Scope {
     Containers,
     /// The cluster's services and hosts. The dashboard omits these findings, because every host would report them.
     Services,
+    /// Probes that failed for an unknown reason. `doctor` shows them only if no other fault can explain them.
+    Symptoms,
 }
 
 /// The observations that the checks of one run share.
@@ -118,7 +125,10 @@ pub(super) struct Inputs<'a> {
     /// The results of the connectivity tests to other hosts. A passive run sends no test packets, so it fills in only
     /// the members that reject this host's connections.
     pub(super) reach: Reach,
+    /// The policies of all hosts, which only `doctor` collects.
+    pub(super) policies: Option<Overview>,
     is_passive: bool,
+    probes: OnceCell<Outcomes>,
     firewall: OnceCell<FirewallTest>,
     endpoints: OnceCell<Vec<Finding>>,
 }
@@ -127,8 +137,18 @@ impl<'a> Inputs<'a> {
     /// Prepares a run of the checks of all modes.
     pub(super) async fn full(context: &'a Context, reach: Reach) -> Result<Self, Stopped> {
         let (info, members) = (context.db.info().await?, context.db.members().await?);
-        let (firewall, endpoints) = (OnceCell::new(), OnceCell::new());
-        Ok(Self { context, info, members, reach, is_passive: false, firewall, endpoints })
+        let (policies, probes, firewall, endpoints) = Default::default();
+        Ok(Self {
+            context,
+            info,
+            members,
+            reach,
+            policies,
+            is_passive: false,
+            probes,
+            firewall,
+            endpoints,
+        })
     }
 
     /// Prepares a run of the passive checks.
@@ -143,11 +163,18 @@ impl<'a> Inputs<'a> {
         self.endpoints.get_or_init(|| endpoints::examine(self.context)).await.clone()
     }
 
-    /// Runs `probes` after the wait for pending endpoints. Otherwise, an endpoint that becomes ready during that wait
-    /// would be neither reported nor probed.
-    pub(super) async fn after_pending_endpoints<T>(&self, probes: impl Future<Output = T>) -> T {
-        self.endpoint_findings().await;
-        probes.await
+    /// Probes from a sample of containers and to the published ports, on the first call.
+    pub(super) async fn probes(&self) -> &Outcomes {
+        let probe = async {
+            // Otherwise, an endpoint that becomes ready during this wait would be neither reported nor probed.
+            self.endpoint_findings().await;
+            let (mut all, (closed, ports)) =
+                tokio::join!(outcomes::test(self), published::test(self.context));
+            all.symptoms.extend(closed);
+            Outcomes { tested: Tested { ports, ..all.tested }, ..all }
+        };
+        let probe = probe.boxed();
+        self.probes.get_or_init(|| probe).await
     }
 
     /// Runs the checks of the given scopes.

@@ -43,14 +43,14 @@ mod wireguard;
 use std::{collections::BTreeSet, fmt::Display, time::Duration};
 
 use netdb::{MemberInfo, MemberState, Stopped};
-use netnode_api::doctor::{Cause, Diagnosis, Finding, Place, Tested};
+use netnode_api::doctor::{Cause, Diagnosis, Finding, Place};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use self::{
     checks::{
         Inputs,
-        Scope::{Containers, Host, Node, Services, StatusOnly},
+        Scope::{Containers, Host, Node, Services, StatusOnly, Symptoms},
     },
     firewall::MissingRule,
     reach::Reach,
@@ -75,7 +75,7 @@ impl From<Finding> for ReportedFinding {
     }
 }
 
-/// Runs the full diagnosis, which takes a few seconds. `policies` collects the endpoints of all hosts.
+/// Runs the full diagnosis. `policies` collects the endpoints of all hosts.
 pub(crate) async fn examine(
     context: &Context,
     policies: impl Future<Output = Result<Overview, Stopped>>,
@@ -87,31 +87,20 @@ pub(crate) async fn examine(
     // The checks of the host need the results of the reachability tests, so they run afterwards. The other checks run
     // concurrently with those tests.
     let before = Inputs::full(context, Reach::default()).await?;
-    let (outcomes, (closed_ports, ports), policies, paths, reach, of_containers) = tokio::join!(
-        before.after_pending_endpoints(Box::pin(outcomes::test(&before))),
-        before.after_pending_endpoints(Box::pin(published::test(context))),
+    let (policies, paths, reach, of_containers) = tokio::join!(
         policies,
         context.endpoints.test_paths(BTreeSet::new()),
         reach::test(context, before.members.clone()),
         before.run(&[Containers, Services])
     );
-    let after = Inputs::full(context, reach).await?;
+    let mut after = Inputs::full(context, reach).await?;
+    after.policies = Some(policies?);
     let mut found = [after.run(&[Host, Node]).await?, of_containers?].concat();
-    // If a firewall, tunnel or port fault was found, treat it as the cause of the probes that failed for an unknown
-    // reason.
-    let has_cause = found.iter().any(|it| it.finding.is_fault && it.finding.cause <= Cause::Port);
-    let symptoms = outcomes
-        .symptoms
-        .into_iter()
-        .chain(closed_ports)
-        .filter(|_| !has_cause && after.reach.is_complete());
-    found.extend(
-        access::gaps(&policies?)
-            .into_iter()
-            .chain(outcomes.explained)
-            .chain(symptoms)
-            .map(Into::into),
-    );
+    let has_cause = found.iter().any(|it| it.finding.is_fault && drops_packets(it.finding.cause))
+        || !context.endpoints.path_advice().is_empty();
+    if !has_cause && after.reach.is_complete() {
+        found.extend(before.run(&[Symptoms]).await?);
+    }
     let findings = sort_findings(found);
     // Exclude the members that the tests could not reach, because gossip takes a while to notice that a host is down.
     let down = reach::down(&after).await?;
@@ -125,8 +114,21 @@ pub(crate) async fn examine(
         members,
         down: down.len(),
         paths: paths?.len(),
-        tested: Tested { ports, ..outcomes.tested },
+        tested: before.probes().await.tested,
     })
+}
+
+/// Whether faults of this kind can make probes fail.
+fn drops_packets(cause: Cause) -> bool {
+    use Cause::{
+        Address, Blocked, Conntrack, Copy, CutOff, Endpoint, Firewall, Network, Port, Routes,
+        WireGuard,
+    };
+    [
+        Address, Blocked, Conntrack, Copy, CutOff, Endpoint, Firewall, Network, Port, Routes,
+        WireGuard,
+    ]
+    .contains(&cause)
 }
 
 /// Runs all passive checks, for `netdbctl status`.
