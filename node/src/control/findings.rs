@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use axum::{Json, extract::State};
+use axum::{
+    Json,
+    extract::{Path, State},
+};
 use netnode_api::doctor::{Diagnosis, Finding, PluginWarnings};
 
 use super::{
@@ -22,6 +25,13 @@ pub(super) async fn list(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Vec<Finding>>, ApiError> {
     Ok(Json(doctor::passive_findings(&control.components).await?))
+}
+
+pub(super) async fn outages(
+    State(control): State<Arc<Control>>,
+    Path(network): Path<String>,
+) -> Result<Json<Vec<Finding>>, ApiError> {
+    Ok(Json(doctor::outages(&control.components, &network).await?))
 }
 
 pub(super) async fn set_plugin_warnings(

@@ -47,13 +47,9 @@ impl<'a> Health<'a> {
     /// Fails if a fault on this node keeps its pods from reaching other pods.
     pub(super) async fn check(&self) -> Result<(), Failure> {
         cni::check_precedence(&self.options.root)?;
-        let findings = self.client.findings().await.map_err(daemon_failure)?;
-        let is_fatal = |it: &&Finding| {
-            let is_of_pods = it.network.as_ref() == Some(&self.options.pod_network);
-            it.is_fault
-                && (cuts_off_routed_networks(it) || (it.cause == Cause::Network && is_of_pods))
-        };
-        findings.iter().find(is_fatal).map_or(Ok(()), |it| Err(Failure::new(it.told())))
+        let outages =
+            self.client.outages(&self.options.pod_network).await.map_err(daemon_failure)?;
+        outages.first().map_or(Ok(()), |it| Err(Failure::new(it.told())))
     }
 
     /// Publishes the result of the health check. A fault is published only after it has outlasted the grace period,

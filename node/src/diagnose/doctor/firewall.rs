@@ -23,7 +23,11 @@ use netnode_plan::{
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
-use super::{Inputs, ReportedFinding, fault, warning, with_command};
+use super::{
+    Inputs, ReportedFinding,
+    blocks::{self, Block},
+    fault, warning, with_command,
+};
 use crate::{
     dataplane::{
         firewall::{self, Senders},
@@ -38,18 +42,6 @@ const MAX_SENDERS: usize = 64;
 const MAX_POLLED_SENDERS: usize = 4;
 /// The runtime directory of Docker from a snap.
 const SNAP_DOCKER_DIR: &str = "/run/snap.docker";
-/// The phrases by which [`cuts_off_routed_networks`] recognises the messages of firewall findings.
-const FOR_HOSTS: &str = "is required for communication between hosts";
-const FOR_OVERLAYS: &str = "is required for overlay networks";
-const ROUTED_TRAFFIC: &str = "traffic from containers on routed networks";
-
-/// Whether a finding reports a firewall rule that cuts this host's containers on routed networks off from all other
-/// containers.
-pub(crate) fn cuts_off_routed_networks(finding: &Finding) -> bool {
-    let is_vital =
-        [FOR_HOSTS, FOR_OVERLAYS, ROUTED_TRAFFIC].iter().any(|end| finding.what.contains(end));
-    finding.cause == Cause::Firewall && finding.place != Some(Place::There) && is_vital
-}
 
 /// A port that other hosts need, and the firewall that blocks it.
 #[derive(Clone, Debug)]
@@ -71,7 +63,8 @@ pub(crate) struct MissingRule {
 /// The results of testing this host's firewalls.
 pub(super) struct FirewallTest {
     closed: Vec<BlockedPort>,
-    findings: Vec<ReportedFinding>,
+    blocks: Vec<Block>,
+    notes: Vec<Finding>,
 }
 
 impl FirewallTest {
@@ -85,7 +78,11 @@ impl FirewallTest {
 
     /// Whether a firewall blocks the port, and a finding names that firewall.
     pub(super) fn lacks_rule(&self, opening: Opening) -> bool {
-        self.findings.iter().flat_map(|it| &it.rule).any(|rule| rule.opening == opening)
+        self.blocks.iter().flat_map(|it| &it.reported.rule).any(|rule| rule.opening == opening)
+    }
+
+    pub(super) fn vital_blocks(&self) -> impl Iterator<Item = ReportedFinding> {
+        self.blocks.iter().filter(|it| it.is_vital).map(|it| it.reported.clone())
     }
 }
 
@@ -96,6 +93,8 @@ pub(crate) struct RequiredPort {
     pub(crate) purpose: &'static str,
     /// Whether the cluster currently uses the port.
     pub(crate) is_used: bool,
+    /// Whether all networks between hosts need the port.
+    pub(crate) is_vital: bool,
 }
 
 impl BlockedPort {
@@ -104,9 +103,12 @@ impl BlockedPort {
         self.dropper.hook == Hook::Output
     }
 
+    fn traffic(&self) -> String {
+        format!("{}{}", if self.is_outbound() { "outgoing traffic to " } else { "" }, self.opening)
+    }
+
     pub(super) fn finding(&self, purpose: &str, is_fault: bool) -> Finding {
-        let way = if self.is_outbound() { "outgoing traffic to " } else { "" };
-        let what = format!("{} blocks {way}{}, which {purpose}", self.dropper.name(), self.opening);
+        let what = format!("{} blocks {}, which {purpose}", self.dropper.name(), self.traffic());
         let fix = self.dropper.open_port(self.opening, self.is_inside);
         Finding { is_fault, ..fault_with_fix(what, &self.dropper, fix) }
     }
@@ -125,19 +127,30 @@ pub(crate) fn required_ports(
     is_alone: bool,
     has_overlays: bool,
 ) -> Vec<RequiredPort> {
-    let purpose = if is_alone { "other hosts need in order to join" } else { FOR_HOSTS };
+    let purpose = if is_alone {
+        "other hosts need in order to join"
+    } else {
+        "is required for communication between hosts"
+    };
     let gossip = [Opening::Udp(gossip), Opening::Tcp(gossip)];
-    let gossip = gossip.map(|opening| RequiredPort { opening, purpose, is_used: !is_alone });
-    let (purpose, is_used) = (FOR_OVERLAYS, has_overlays && !is_alone);
+    let gossip =
+        gossip.map(|opening| RequiredPort { opening, purpose, is_used: !is_alone, is_vital: true });
+    let (purpose, is_used) = ("is required for overlay networks", has_overlays && !is_alone);
     gossip
         .into_iter()
-        .chain(vxlan.iter().map(|&opening| RequiredPort { opening, purpose, is_used }))
+        .chain(vxlan.iter().map(|&opening| RequiredPort {
+            opening,
+            purpose,
+            is_used,
+            is_vital: true,
+        }))
         .collect()
 }
 
 /// Reports blocked ports and blocked forwarding.
 pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<ReportedFinding>, Stopped> {
-    Ok(inputs.firewall().await?.findings.clone())
+    let FirewallTest { blocks, notes, .. } = inputs.firewall().await?;
+    Ok(blocks::findings(blocks).into_iter().chain(notes.iter().cloned().map(Into::into)).collect())
 }
 
 /// Tests this host's firewalls. Checks get the result from [`Inputs::firewall`].
@@ -157,11 +170,12 @@ pub(super) async fn test(inputs: &Inputs<'_>) -> Result<FirewallTest, Stopped> {
         opening,
         purpose: "is required for encrypted overlay networks",
         is_used: !is_alone,
+        is_vital: false,
     }));
     let openings: Vec<_> = needs.iter().map(|need| need.opening).collect();
     let tested = closed(db, None, openings.clone(), freshness).await?;
     let forwarding = endpoints.forwarding.test_forwarding(freshness).await?;
-    let mut findings = forwarding_findings(&forwarding);
+    let (mut forwarded, mut findings) = (forwarding_blocks(&forwarding), Vec::new());
     if freshness == Freshness::Now {
         findings.extend(
             spawn_blocking(move || check_earlier_fixes(&openings)).await.map_err(|_| Stopped)?,
@@ -169,8 +183,10 @@ pub(super) async fn test(inputs: &Inputs<'_>) -> Result<FirewallTest, Stopped> {
     }
     if endpoints.list().iter().any(|it| it.local.handed_over) {
         let tested = spawn_blocking(move || check_docker_gateway(freshness)).await;
-        let tested = tested.map_err(|_| Stopped)?;
-        findings.extend(tested.unwrap_or_else(|error| Some(untested_warning(&error.to_string()))));
+        match tested.map_err(|_| Stopped)? {
+            Ok(block) => forwarded.extend(block),
+            Err(error) => findings.push(untested_warning(&error.to_string())),
+        }
     }
     let error =
         tested.as_ref().err().filter(|error| error.kind() != io::ErrorKind::PermissionDenied);
@@ -185,25 +201,26 @@ pub(super) async fn test(inputs: &Inputs<'_>) -> Result<FirewallTest, Stopped> {
     // Unless ESP itself is blocked, ignore the ports that are used only inside IPsec. A firewall rule may accept only
     // packets that arrive through IPsec, which test packets can't do.
     if closed.iter().all(|it| it.opening != Opening::Esp) {
-        closed
-            .retain(|it| needs.iter().take(2 + plain.len()).any(|need| need.opening == it.opening));
+        closed.retain(|it| needs.iter().any(|need| need.is_vital && need.opening == it.opening));
     }
     if !forwarding.has_bridges && forwarding.blocked.is_empty() {
         findings.extend(predict_blocked_forwarding(&closed));
     }
-    let findings = findings.into_iter().map(Into::into);
-    Ok(FirewallTest { findings: port_findings(&closed, &needs).chain(findings).collect(), closed })
+    let blocks = port_blocks(&closed, &needs).chain(forwarded).collect();
+    Ok(FirewallTest { closed, blocks, notes: findings })
 }
 
-pub(super) fn port_findings(
+pub(super) fn port_blocks(
     closed: &[BlockedPort],
     needs: &[RequiredPort],
-) -> impl Iterator<Item = ReportedFinding> {
+) -> impl Iterator<Item = Block> {
     closed.iter().filter_map(|port @ &BlockedPort { opening, is_inside, .. }| {
         let need = needs.iter().find(|need| need.opening == opening)?;
         let rule =
             port.dropper.barrier().map(|barrier| MissingRule { barrier, opening, is_inside });
-        Some(ReportedFinding { finding: port.finding(need.purpose, need.is_used), rule })
+        let reported = ReportedFinding { finding: port.finding(need.purpose, need.is_used), rule };
+        let (dropper, traffic) = (port.dropper.clone(), port.traffic());
+        Some(Block { dropper, traffic, is_vital: need.is_vital, reported })
     })
 }
 
@@ -288,16 +305,17 @@ pub(crate) fn predict_blocked_forwarding(closed: &[BlockedPort]) -> Option<Findi
     })
 }
 
-fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
+fn forwarding_blocks(forwarding: &Forwarding) -> Vec<Block> {
     let mut droppers = BTreeMap::<String, (&Dropper, BTreeSet<Traffic>)>::new();
     for blocked in forwarding.blocked.iter().filter(|it| !it.is_ipv6_only) {
         let entry = droppers.entry(blocked.dropper.name());
         entry.or_insert((&blocked.dropper, BTreeSet::new())).1.insert(blocked.traffic);
     }
     let finding = |(name, (dropper, traffic)): (String, (&Dropper, BTreeSet<Traffic>))| {
-        let fix = dropper.open_forwarding(&forwarding.links);
+        let (fix, published) =
+            (dropper.open_forwarding(&forwarding.links), "connections to published ports");
         let blocked = if traffic.contains(&Traffic::Routed) {
-            ROUTED_TRAFFIC
+            "traffic from containers on routed networks"
         } else if traffic.contains(&Traffic::Egress) && traffic.contains(&Traffic::Published) {
             "outbound traffic from containers and connections to published ports"
         } else if traffic.contains(&Traffic::Egress) {
@@ -305,18 +323,22 @@ fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
         } else if let (Tool::Firewalld { .. }, Hook::Forward) = (&dropper.tool, &dropper.hook) {
             let what = "firewalld blocks connections to published ports. To allow them, set StrictForwardPorts=no in \
                  /etc/firewalld/firewalld.conf and restart firewalld";
-            return warning(Cause::Firewall, what);
+            return Block::new(dropper, published, warning(Cause::Firewall, what));
         } else if forwarding.has_bridges {
             // Report only a note: the administrator has allowed the other container traffic, and may have restricted
             // published ports to certain clients on purpose.
             let what = format!(
                 "{name} blocks connections to published ports, except from any clients that you have explicitly allowed"
             );
-            return note_with_fix(what, dropper, fix);
+            return Block::new(dropper, published, note_with_fix(what, dropper, fix));
         } else {
-            "connections to published ports"
+            published
         };
-        fault_with_fix(format!("{name} blocks {blocked}"), dropper, fix)
+        let finding = fault_with_fix(format!("{name} blocks {blocked}"), dropper, fix);
+        Block {
+            is_vital: traffic.contains(&Traffic::Routed),
+            ..Block::new(dropper, blocked, finding)
+        }
     };
     let of_ipv6 =
         forwarding.blocked.iter().find(|it| it.is_ipv6_only).map(|Blocked { dropper, .. }| {
@@ -324,7 +346,8 @@ fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
                 "{} blocks IPv6 traffic between containers and external networks (IPv4 is not affected)",
                 dropper.name()
             );
-            note_with_fix(what, dropper, dropper.open_forwarding(&forwarding.links))
+            let note = note_with_fix(what, dropper, dropper.open_forwarding(&forwarding.links));
+            Block::new(dropper, "IPv6 traffic from containers", note)
         });
     droppers.into_iter().map(finding).chain(of_ipv6).collect()
 }
@@ -348,7 +371,7 @@ fn check_earlier_fixes(openings: &[Opening]) -> Option<Finding> {
 }
 
 /// Tests outbound traffic through Docker's gateway bridge. Blocks the thread.
-fn check_docker_gateway(freshness: Freshness) -> io::Result<Option<Finding>> {
+fn check_docker_gateway(freshness: Freshness) -> io::Result<Option<Block>> {
     let mut all = host_nets().map_err(io::Error::other)?.addresses.into_iter();
     let bridge =
         all.find(|(link, net)| link.as_str() == DOCKER_GATEWAY_BRIDGE && net.addr().is_ipv4());
@@ -362,7 +385,8 @@ fn check_docker_gateway(freshness: Freshness) -> io::Result<Option<Finding>> {
     }
     let tests = ForwardingTests::of_foreign_bridge(&link, client, &outside_peers());
     let blocked = tests.blocked(&test_firewalls(&tests.packets(), freshness)?).pop_first();
-    Ok(blocked.map(|it| docker_gateway_finding(&it.dropper)))
+    let traffic = "outbound traffic from Docker containers";
+    Ok(blocked.map(|it| Block::new(&it.dropper, traffic, docker_gateway_finding(&it.dropper))))
 }
 
 /// Builds the finding for a firewall that drops outbound traffic from Docker's gateway bridge. It advises restarting

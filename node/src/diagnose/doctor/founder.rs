@@ -7,7 +7,7 @@ use netnode_kernel::Freshness;
 use netnode_plan::host::firewall::Opening;
 
 use super::firewall::{
-    RequiredPort, blocked_ports_for, port_findings, predict_blocked_forwarding, required_ports,
+    RequiredPort, blocked_ports_for, port_blocks, predict_blocked_forwarding, required_ports,
 };
 use crate::settings::Settings;
 
@@ -22,6 +22,7 @@ pub(crate) fn examine(settings: &Settings, wireguard_port: Option<u16>) -> Vec<F
             opening: Opening::Udp(port),
             purpose: "is required for WireGuard",
             is_used: false,
+            is_vital: true,
         });
     }
     let own = settings.advertise.unwrap_or(settings.listen).ip();
@@ -30,5 +31,5 @@ pub(crate) fn examine(settings: &Settings, wireguard_port: Option<u16>) -> Vec<F
     // Ignore the error if the firewall can't be tested on this kernel, because `doctor` reports that later.
     let closed = blocked_ports_for(own, &[], &openings, Freshness::Now).unwrap_or_default();
     let forwarding = predict_blocked_forwarding(&closed);
-    port_findings(&closed, &needs).map(|it| it.finding).chain(forwarding).collect()
+    port_blocks(&closed, &needs).map(|it| it.reported.finding).chain(forwarding).collect()
 }

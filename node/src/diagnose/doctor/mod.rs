@@ -4,6 +4,7 @@
 
 mod access;
 pub(crate) mod back;
+mod blocks;
 mod checks;
 mod cut_off;
 pub(crate) mod devices;
@@ -138,6 +139,21 @@ pub(crate) async fn passive_findings(context: &Context) -> Result<Vec<Finding>, 
     }
     let inputs = Inputs::passive(context).await?;
     Ok(sort_findings(inputs.run(&[Host, Node, Containers, Services]).await?))
+}
+
+/// Returns this host's faults that keep its containers on a routed network from reaching the other containers.
+pub(crate) async fn outages(context: &Context, network: &str) -> Result<Vec<Finding>, Stopped> {
+    if watchdog::stall().is_some() {
+        return Ok(Vec::new());
+    }
+    let inputs = Inputs::passive(context).await?;
+    let mut found = inputs.run(&[Host, Containers]).await?;
+    found.retain(|it| {
+        it.finding.cause == Cause::Network && it.finding.network.as_deref() == Some(network)
+    });
+    found.extend(inputs.firewall().await?.vital_blocks());
+    found.retain(|it| it.finding.is_fault);
+    Ok(sort_findings(found))
 }
 
 /// Runs the passive checks for this host's report to a dashboard.
