@@ -199,23 +199,23 @@ impl Cause {
 impl Finding {
     /// Formats the finding and its remedy as one line.
     pub fn told(&self) -> String {
+        self.remedy().map_or_else(|| self.what.clone(), |remedy| format!("{}; {remedy}", self.what))
+    }
+
+    /// Tells the user to run the command, and where.
+    pub fn remedy(&self) -> Option<String> {
+        let command = self.command.as_deref()?;
         let place = match self.place {
             None | Some(Place::Here) => "",
             Some(Place::There) => "on that host, ",
             Some(Place::Both) => "on both hosts, ",
         };
-        match &self.command {
-            Some(command) if self.cause == Cause::Firewall && place.is_empty() => {
-                let is_long = self.is_safe && command.len() > MAX_COMMAND_LEN;
-                format!(
-                    "{}; to allow the traffic, run: {}",
-                    self.what,
-                    if is_long { FIX } else { command }
-                )
-            }
-            Some(command) => format!("{}; {place}run `{command}`", self.what),
-            None => self.what.clone(),
-        }
+        Some(if self.cause == Cause::Firewall && place.is_empty() {
+            let is_long = self.is_safe && command.len() > MAX_COMMAND_LEN;
+            format!("to allow the traffic, run: {}", if is_long { FIX } else { command })
+        } else {
+            format!("{place}run `{command}`")
+        })
     }
 }
 

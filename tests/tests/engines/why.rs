@@ -167,7 +167,7 @@ async fn a_broken_way_out_to_the_internet_is_distinguished_from_a_firewall(mut e
         node.netdbctl(&["doctor"]).await?.succeeded()
     };
     let said = until("the container has a way out", is_healthy).await.unwrap().stdout;
-    assert!(said.contains("tested DNS, the way out from 1 container"), "{said}");
+    assert!(said.contains("tested DNS, the host's gateway or resolver from 1 container"), "{said}");
 
     a_blocked_docker_port_is_a_fault(machine, node).await;
 

@@ -87,12 +87,21 @@ fn print(io: &mut Io<'_>, diagnosis: &Diagnosis) -> Result<(), Failure> {
         let (label, tone) =
             if finding.is_fault { ("fault", Tone::Bad) } else { ("note", Tone::Dimmed) };
         let label = tone.paint(&format!("{label} {}", finding.cause.name()), io.terminal.color);
-        writeln!(io.out, "{label}: {}", text::escape_controls(&finding.told()))?;
+        // Scripts rely on one line for each finding.
+        let lines = if io.terminal.width.is_some() { lines(finding) } else { vec![finding.told()] };
+        let lines: Vec<_> = lines.iter().map(|line| text::escape_controls(line)).collect();
+        writeln!(io.out, "{label}: {}", lines.join("\n      "))?;
     }
     if !diagnosis.findings.iter().any(|finding| finding.is_fault) {
         writeln!(io.out, "{}; {}", healthy_summary(diagnosis), describe_tests(diagnosis.tested))?;
     }
     Ok(())
+}
+
+/// Lays a finding out for a terminal: its first sentence, the other sentences, and its command.
+fn lines(finding: &Finding) -> Vec<String> {
+    let sentences = finding.what.splitn(2, ". ").map(str::to_owned);
+    sentences.chain(finding.remedy()).collect()
 }
 
 /// Tells the user what to do if firewall rules are still missing. `done` lists the fixes that have already been
@@ -136,7 +145,11 @@ fn describe_tests(Tested { containers, names, exits, peers, ports }: Tested) -> 
     if containers == 0 {
         return "no running container to test".to_owned();
     }
-    let kinds = [(names, "DNS"), (exits, "the way out"), (peers, "other hosts' containers")];
+    let kinds = [
+        (names, "DNS"),
+        (exits, "the host's gateway or resolver"),
+        (peers, "other hosts' containers"),
+    ];
     let kinds: Vec<_> =
         kinds.iter().filter(|(count, _)| *count > 0).map(|(_, what)| *what).collect();
     let kinds = if kinds.is_empty() { "nothing".to_owned() } else { kinds.join(", ") };
@@ -145,7 +158,10 @@ fn describe_tests(Tested { containers, names, exits, peers, ports }: Tested) -> 
     } else {
         String::new()
     };
-    format!("tested {kinds} from {}{ports}", text::counted(containers, "container"))
+    format!(
+        "tested {kinds} from {}{ports}; the internet was not tested",
+        text::counted(containers, "container")
+    )
 }
 
 /// Whether the diagnosis has a connectivity fault, which may clear once the hosts notice that they can reach
@@ -216,6 +232,15 @@ mod tests {
         let findings: [Finding; 1] = [serde_json::from_value(finding).unwrap()];
         assert!(fix_advice(&findings, &[]).unwrap().starts_with("Run"));
         assert!(fix_advice(&findings, &findings[0].fixes).unwrap().contains("denies it"));
+    }
+
+    #[test]
+    fn a_terminal_shows_the_advice_and_the_command_on_their_own_lines() {
+        let finding = json!({ "cause": "routes", "is_fault": true, "what": "10.0.0.1 is down. Check it", "command": "ip r" });
+        assert_eq!(
+            lines(&serde_json::from_value(finding).unwrap()),
+            ["10.0.0.1 is down", "Check it", "run `ip r`"]
+        );
     }
 
     #[test]
