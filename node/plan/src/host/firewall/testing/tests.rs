@@ -9,7 +9,7 @@ use super::*;
 use crate::{
     host::{
         checksum::checksum,
-        firewall::{Bridge, Egress, Hook, HostFirewall, Opening, Scope},
+        firewall::{Bridge, Egress, HostFirewall, Opening, Scope},
     },
     records::{Family, LinkName},
 };
