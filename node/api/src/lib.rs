@@ -41,6 +41,8 @@ pub mod metrics;
 pub mod naming;
 pub mod networks;
 pub mod node;
+#[doc(hidden)]
+pub mod operations;
 pub mod paths;
 pub mod payload;
 pub mod policies;

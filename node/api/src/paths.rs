@@ -205,6 +205,12 @@ pub fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
     if query.is_empty() { path.to_owned() } else { format!("{path}?{}", query.join("&")) }
 }
 
+/// Fills in the first placeholder of `path`.
+pub(crate) fn fill(path: &str, value: &str) -> String {
+    let placeholder = path.split('/').find(|segment| segment.starts_with('{'));
+    placeholder.map_or_else(|| path.to_owned(), |name| path.replace(name, &percent_encode(value)))
+}
+
 /// Escapes everything except unreserved characters (RFC 3986 §2.3).
 fn percent_encode(text: &str) -> String {
     const ESCAPED: &AsciiSet =

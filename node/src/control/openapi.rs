@@ -6,16 +6,61 @@ use axum::{
     http::header,
     response::{IntoResponse, Response},
 };
-use netnode_api::error::ErrorBody;
-use schemars::{SchemaGenerator, generate::SchemaSettings};
+use netnode_api::{error::ErrorBody, operations as op};
+use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Map, Value, json};
 
-use super::routes::{Body, Route, SchemaFn, routes};
+use super::routes::{Route, routes};
+use crate::observe::metrics;
 
 const API_DESCRIPTION: &str = "netnode serves this API on a Unix socket, /run/netnode.sock by default. Long lists are returned \
  as one JSON object per line, and watches as server-sent events. Every error response contains an \
  ErrorBody. Later releases may add fields, so clients must ignore unknown fields. In the \
  descriptions, \"this host\" is the host that handles the request.";
+
+/// Generates the JSON schema of a type.
+pub(super) type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
+
+/// The format of a request or response body.
+#[derive(Clone, Copy)]
+pub(super) struct Body {
+    media_type: &'static str,
+    /// The schema of each JSON document in the body. Text has no schema.
+    schema: Option<SchemaFn>,
+}
+
+impl Body {
+    const fn of<T: JsonSchema>(media_type: &'static str) -> Self {
+        Self { media_type, schema: Some(SchemaGenerator::subschema_for::<T>) }
+    }
+}
+
+/// Describes a body format that an operation declares.
+pub(super) trait Format {
+    const BODY: Option<Body> = None;
+}
+
+impl Format for () {}
+
+impl<T: JsonSchema> Format for op::Json<T> {
+    const BODY: Option<Body> = Some(Body::of::<T>("application/json"));
+}
+
+impl<T: JsonSchema> Format for op::Lines<T> {
+    const BODY: Option<Body> = Some(Body::of::<T>("application/x-ndjson"));
+}
+
+impl<T: JsonSchema> Format for op::Events<T> {
+    const BODY: Option<Body> = Some(Body::of::<T>("text/event-stream"));
+}
+
+impl Format for op::JsonText {
+    const BODY: Option<Body> = Some(Body { media_type: "application/json", schema: None });
+}
+
+impl Format for op::MetricsText {
+    const BODY: Option<Body> = Some(Body { media_type: metrics::CONTENT_TYPE, schema: None });
+}
 
 /// Returns the description as JSON, generating it on first use.
 pub(crate) fn text() -> &'static str {
@@ -62,9 +107,7 @@ fn build_document() -> Value {
 
 fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
     let mut parameters: Vec<Value> = path_parameters(route.path);
-    if let Some(query) = route.query {
-        parameters.extend(query_parameters(query, generator));
-    }
+    parameters.extend(query_parameters(route.query, generator));
     let refused = generator.subschema_for::<ErrorBody>();
     let good = match route.response {
         None => json!({ "204": { "description": "The request succeeded." } }),
@@ -108,7 +151,7 @@ fn path_parameters(path: &str) -> Vec<Value> {
     names.map(parameter).collect()
 }
 
-/// Describes each field of a query type as a query parameter.
+/// Describes each field of a query type as a query parameter. The type `()` has no fields.
 fn query_parameters(query: SchemaFn, generator: &mut SchemaGenerator) -> Vec<Value> {
     let schema = query(generator).to_value();
     let required: Vec<&str> = schema
@@ -158,6 +201,16 @@ mod tests {
             all.iter().map(|route| route.path).collect();
         assert!(known.len() > 10);
         assert_eq!(known, described);
+    }
+
+    #[test]
+    fn every_declared_operation_has_a_handler_and_a_summary() {
+        let declarations = include_str!("../../api/src/operations/mod.rs");
+        let all = routes();
+        assert_eq!(all.len(), declarations.matches("pub const ").count());
+        for route in all {
+            assert!(!route.summary.is_empty(), "{}", route.name);
+        }
     }
 
     #[test]

@@ -1,11 +1,8 @@
 //! Client methods for protocol upgrades and WireGuard.
 
-use http_body_util::Full;
-use hyper::Method;
-
-use super::{Client, ClientError, json};
+use super::{Client, ClientError};
 use crate::{
-    paths,
+    operations as op,
     upgrade::Upgrade,
     wireguard::{SwitchWireGuard, WireGuard},
 };
@@ -13,17 +10,17 @@ use crate::{
 impl Client {
     /// Returns the cluster's protocol version and the hosts that block an upgrade.
     pub async fn upgrade(&self) -> Result<Upgrade, ClientError> {
-        self.get(paths::UPGRADE).await
+        self.call(op::UPGRADE).await
     }
 
     /// Upgrades the cluster's protocol version without waiting for hosts that are down.
     pub async fn finish_upgrade(&self) -> Result<Upgrade, ClientError> {
-        self.call(Method::POST, paths::FINISH_UPGRADE, Full::default()).await
+        self.call(op::FINISH_UPGRADE).await
     }
 
     /// Returns whether the cluster uses WireGuard, and the path to each host.
     pub async fn wireguard(&self) -> Result<WireGuard, ClientError> {
-        self.get(paths::WIREGUARD).await
+        self.call(op::WIREGUARD).await
     }
 
     /// Turns WireGuard on or off for the cluster. Hosts apply the change within seconds.
@@ -31,6 +28,6 @@ impl Client {
         &self,
         switch: SwitchWireGuard,
     ) -> Result<WireGuard, ClientError> {
-        self.call(Method::POST, paths::WIREGUARD, json(&switch)?).await
+        self.send(op::SWITCH_WIREGUARD, &switch).await
     }
 }

@@ -1,23 +1,20 @@
 //! Client methods for devices, which are laptops and phones that reach a network through WireGuard.
 
-use http_body_util::Full;
-use hyper::Method;
-
-use super::{Client, ClientError, json};
+use super::{Client, ClientError};
 use crate::{
     devices::{AddDevice, Device, DeviceConfig, RemoveDevice, RemovedDevice, UpdateDevice},
-    paths,
+    operations as op,
 };
 
 impl Client {
     /// Lists the devices of all hosts.
     pub async fn devices(&self) -> Result<Vec<Device>, ClientError> {
-        self.get(paths::DEVICES).await
+        self.call(op::DEVICES).await
     }
 
     /// Gives a device access to a network through this host.
     pub async fn add_device(&self, device: &AddDevice) -> Result<DeviceConfig, ClientError> {
-        self.call(Method::POST, paths::DEVICES, json(device)?).await
+        self.send(op::ADD_DEVICE, device).await
     }
 
     /// Returns the settings of a device, after adding networks to it or moving it to this host.
@@ -26,7 +23,7 @@ impl Client {
         name: &str,
         update: &UpdateDevice,
     ) -> Result<DeviceConfig, ClientError> {
-        self.call(Method::POST, &paths::of_device(name), json(update)?).await
+        self.send(op::UPDATE_DEVICE.at(name), update).await
     }
 
     /// Removes a device from one network, or from all networks.
@@ -51,11 +48,6 @@ impl Client {
         let query = [("network", &options.network), ("host", &options.host)].into_iter();
         let query: Vec<_> =
             query.filter_map(|(key, value)| Some((key, value.as_deref()?))).collect();
-        self.call(
-            Method::DELETE,
-            &paths::with_query(&paths::of_device(name), &query),
-            Full::default(),
-        )
-        .await
+        self.call(op::REMOVE_DEVICE.at(name).query(&query)).await
     }
 }

@@ -1,33 +1,31 @@
 //! Client methods for `doctor` and `why`.
 
-use hyper::Method;
-
-use super::{Client, ClientError, json};
+use super::{Client, ClientError};
 use crate::{
     doctor::{Diagnosis, Finding, PluginWarnings},
-    paths,
+    operations as op,
     why::{Explanation, WhyRequest},
 };
 
 impl Client {
     /// Diagnoses why the host or its containers can't reach others.
     pub async fn doctor(&self) -> Result<Diagnosis, ClientError> {
-        self.get(paths::DOCTOR).await
+        self.call(op::DOCTOR).await
     }
 
     /// Returns only those findings of [`Self::doctor`] that can be made without probing other hosts.
     pub async fn findings(&self) -> Result<Vec<Finding>, ClientError> {
-        self.get(paths::DOCTOR_FINDINGS).await
+        self.call(op::FINDINGS).await
     }
 
     /// Explains why a container can or can't reach a destination.
     pub async fn why(&self, request: &WhyRequest) -> Result<Explanation, ClientError> {
-        self.call(Method::POST, paths::WHY, json(request)?).await
+        self.send(op::WHY, request).await
     }
 
     /// Replaces the warnings that `doctor` shows for one plugin configuration (`all.source`). Returns the warnings as
     /// stored, which may be truncated.
     pub async fn set_warnings(&self, all: &PluginWarnings) -> Result<PluginWarnings, ClientError> {
-        self.call(Method::POST, paths::DOCTOR_WARNINGS, json(all)?).await
+        self.send(op::SET_WARNINGS, all).await
     }
 }

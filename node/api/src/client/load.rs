@@ -7,12 +7,11 @@ use http_body_util::{
     Either,
     channel::{Channel, Sender},
 };
-use hyper::Method;
 use tokio::task::JoinHandle;
 
 use super::{Client, ClientError, collect, parse, success_body};
 use crate::{
-    paths,
+    operations as op,
     rows::{Load, LoadRow, Loaded},
 };
 
@@ -34,10 +33,10 @@ impl Client {
     /// Starts a bulk load.
     pub fn load(&self, load: &Load) -> Loader {
         let (body, channel) = Channel::new(CHUNKS_IN_FLIGHT);
-        let path = paths::with_query(paths::LOAD, &load.parameters());
+        let op = op::LOAD.query(&load.parameters());
         let client = self.clone();
         let outcome = tokio::spawn(async move {
-            let response = client.request(Method::POST, &path, Either::Right(channel)).await?;
+            let response = client.request(op.method, &op.target, Either::Right(channel)).await?;
             parse(&collect(success_body(response).await?).await?)
         });
         Loader { chunk: Vec::new(), body, outcome }

@@ -17,7 +17,7 @@ use std::{
 
 use bytes::Bytes;
 use http_body_util::{Either, Full, channel::Channel};
-use hyper::{Method, Response, StatusCode, body::Incoming};
+use hyper::{Response, StatusCode, body::Incoming};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{net::UnixStream, time::timeout};
 
@@ -41,7 +41,7 @@ use crate::{
     keys::{Keys, RotateToken, Token},
     lb::VirtualAddress,
     node::{Left, Member, Reloaded, Scope, Scopes, Stats, Status},
-    paths,
+    operations::{self as op, Json, Method, Operation},
     rows::{Receipt, RowQuery, Table, Write},
     services::{CreateService, Service, ServiceDetail, UpdateService},
     settings::Setting,
@@ -145,72 +145,73 @@ impl Client {
 
     /// Returns a summary of the node and its cluster.
     pub async fn status(&self) -> Result<Status, ClientError> {
-        self.get(paths::STATUS).await
+        self.call(op::STATUS).await
     }
 
     /// Lists all known cluster members.
     pub async fn members(&self) -> Result<Vec<Member>, ClientError> {
-        self.get(paths::MEMBERS).await
+        self.call(op::MEMBERS).await
     }
 
     /// The endpoints of this host.
     pub async fn endpoints(&self) -> Result<Vec<Endpoint>, ClientError> {
-        self.get(paths::ENDPOINTS).await
+        self.call(op::ENDPOINTS).await
     }
 
     /// The endpoints of all hosts.
     pub async fn all_endpoints(&self) -> Result<AllEndpoints, ClientError> {
-        self.get(paths::ALL_ENDPOINTS).await
+        self.call(op::ALL_ENDPOINTS).await
     }
 
     /// Hosts, networks, services and endpoints that have this name or address.
     pub async fn find(&self, what: &str) -> Result<AllFound, ClientError> {
-        self.get(&paths::with_query(paths::FIND, &[("what", what)])).await
+        self.call(op::FIND.query(&[("what", what)])).await
     }
 
     /// Returns the round-trip times and packet loss between all hosts.
     pub async fn links(&self) -> Result<AllLinks, ClientError> {
-        self.get(paths::LINKS).await
+        self.call(op::LINKS).await
     }
 
     /// Returns the traffic between services. The first request only starts the counters, so repeat it after a few
     /// seconds.
     pub async fn flows(&self) -> Result<AllFlows, ClientError> {
-        self.get(paths::FLOWS).await
+        self.call(op::FLOWS).await
     }
 
     /// Returns how long replicated writes took to reach each host.
     pub async fn spread(&self) -> Result<AllSpread, ClientError> {
-        self.get(paths::SPREAD).await
+        self.call(op::SPREAD).await
     }
 
     /// Opens a dashboard on a loopback port (0 for any free port) until the result is dropped.
     pub async fn open_dashboard(&self, port: u16) -> Result<OpenedDashboard, ClientError> {
         let request = json(&OpenDashboard { port })?;
-        let exchange = self.open_stream(Method::POST, paths::DASHBOARD, request);
+        let Operation { method, target, .. } = op::OPEN_DASHBOARD;
+        let exchange = self.open_stream(method, &target, request);
         OpenedDashboard::new(exchange.await?).await
     }
 
     /// Streams events from all hosts, starting `since_s` seconds ago.
     pub async fn events(&self, since_s: u64) -> Result<EventStream, ClientError> {
-        let path = paths::with_query(paths::EVENTS, &[("since_s", &since_s.to_string())]);
-        Ok(EventStream::new(self.get_stream(&path).await?))
+        let events = op::EVENTS.query(&[("since_s", &since_s.to_string())]);
+        Ok(EventStream::new(self.get_stream(events).await?))
     }
 
     /// Like [`Self::events`], but ends after the past events.
     pub async fn past_events(&self, since_s: u64) -> Result<EventStream, ClientError> {
         let query = [("since_s", &*since_s.to_string()), ("once", "true")];
-        Ok(EventStream::new(self.get_stream(&paths::with_query(paths::EVENTS, &query)).await?))
+        Ok(EventStream::new(self.get_stream(op::EVENTS.query(&query)).await?))
     }
 
     /// Attaches a local sandbox to a network.
     pub async fn attach_endpoint(&self, request: &AttachEndpoint) -> Result<Endpoint, ClientError> {
-        self.call(Method::POST, paths::ENDPOINTS, json(request)?).await
+        self.send(op::ATTACH_ENDPOINT, request).await
     }
 
     /// Looks up a local endpoint by name, ID, ID prefix or key.
     pub async fn endpoint(&self, endpoint: &str) -> Result<Endpoint, ClientError> {
-        self.get(&paths::of_one_endpoint(endpoint)).await
+        self.call(op::ENDPOINT.at(endpoint)).await
     }
 
     /// Modifies a local endpoint without detaching it.
@@ -219,17 +220,17 @@ impl Client {
         endpoint: &str,
         request: &ChangeEndpoint,
     ) -> Result<Endpoint, ClientError> {
-        self.call(Method::POST, &paths::of_one_endpoint(endpoint), json(request)?).await
+        self.send(op::CHANGE_ENDPOINT.at(endpoint), request).await
     }
 
     /// Detaches an endpoint of this host. `endpoint` is a name, ID, ID prefix or key, as in [`Client::endpoint`].
     pub async fn remove_endpoint(&self, endpoint: &str) -> Result<(), ClientError> {
-        self.call_without_body(Method::DELETE, &paths::of_one_endpoint(endpoint)).await
+        self.call_without_body(op::REMOVE_ENDPOINT.at(endpoint)).await
     }
 
     /// Detaches a local endpoint, identified by its network and name.
     pub async fn detach_endpoint(&self, network: &str, name: &str) -> Result<(), ClientError> {
-        self.call_without_body(Method::DELETE, &paths::of_endpoint(network, name)).await
+        self.call_without_body(op::DETACH_ENDPOINT.at(network).at(name)).await
     }
 
     /// Changes the health or drain state of a local service backend.
@@ -238,7 +239,7 @@ impl Client {
         endpoint: &str,
         request: &ChangeBackend,
     ) -> Result<Endpoint, ClientError> {
-        self.call(Method::POST, &paths::of_backend(endpoint), json(request)?).await
+        self.send(op::CHANGE_BACKEND.at(endpoint), request).await
     }
 
     /// Reports the state of an endpoint that an external driver manages, or the error with which a container runtime
@@ -248,22 +249,22 @@ impl Client {
         endpoint: &str,
         state: &EndpointState,
     ) -> Result<Endpoint, ClientError> {
-        self.call(Method::POST, &paths::of_endpoint_state(endpoint), json(state)?).await
+        self.send(op::REPORT_ENDPOINT.at(endpoint), state).await
     }
 
     /// Lists the cluster's services.
     pub async fn services(&self) -> Result<Vec<Service>, ClientError> {
-        self.get(paths::SERVICES).await
+        self.call(op::SERVICES).await
     }
 
     /// Creates a service.
     pub async fn create_service(&self, request: &CreateService) -> Result<Service, ClientError> {
-        self.call(Method::POST, paths::SERVICES, json(request)?).await
+        self.send(op::CREATE_SERVICE, request).await
     }
 
     /// Looks up a service and its backends by name, ID or ID prefix.
     pub async fn service(&self, service: &str) -> Result<ServiceDetail, ClientError> {
-        self.get(&paths::of_service(service)).await
+        self.call(op::INSPECT_SERVICE.at(service)).await
     }
 
     /// Changes a service.
@@ -272,18 +273,18 @@ impl Client {
         service: &str,
         request: &UpdateService,
     ) -> Result<Service, ClientError> {
-        self.call(Method::POST, &paths::of_service(service), json(request)?).await
+        self.send(op::UPDATE_SERVICE.at(service), request).await
     }
 
     /// Removes a service. Its endpoints stay attached.
     pub async fn remove_service(&self, service: &str) -> Result<(), ClientError> {
-        self.call_without_body(Method::DELETE, &paths::of_service(service)).await
+        self.call_without_body(op::REMOVE_SERVICE.at(service)).await
     }
 
     /// Usage of subnets and pools: of one network, or of all.
     pub async fn ipam_usage(&self, network: Option<&str>) -> Result<Usage, ClientError> {
         let query: Vec<_> = network.map(|network| ("network", network)).into_iter().collect();
-        self.get(&paths::with_query(paths::IPAM_USAGE, &query)).await
+        self.call(op::IPAM_USAGE.query(&query)).await
     }
 
     /// Resolves a name as the sandbox of a local endpoint would.
@@ -294,7 +295,7 @@ impl Client {
         kind: &str,
     ) -> Result<DnsAnswer, ClientError> {
         let query = [("endpoint", endpoint), ("name", name), ("type", kind)];
-        self.get(&paths::with_query(paths::DNS_QUERY, &query)).await
+        self.call(op::DNS_QUERY.query(&query)).await
     }
 
     /// Lists virtual addresses with their backends and traffic shares. The list can be limited to one
@@ -307,97 +308,93 @@ impl Client {
         let endpoint = endpoint.map(|endpoint| ("endpoint", endpoint));
         let service = service.map(|service| ("service", service));
         let query: Vec<_> = endpoint.into_iter().chain(service).collect();
-        self.get(&paths::with_query(paths::LB, &query)).await
+        self.call(op::LB.query(&query)).await
     }
 
     /// Reclaims the address, subnet and VNI ranges of permanently failed nodes, or previews the result.
     pub async fn reclaim(&self, request: &Reclaim) -> Result<Takeovers, ClientError> {
-        self.call(Method::POST, paths::IPAM_RECLAIM, json(request)?).await
+        self.send(op::IPAM_RECLAIM, request).await
     }
 
     /// Lists the address, subnet and VNI ranges of failed nodes that are waiting to be taken over by their new owners.
     pub async fn takeovers(&self) -> Result<Takeovers, ClientError> {
-        self.get(paths::IPAM_TAKEOVERS).await
+        self.call(op::IPAM_TAKEOVERS).await
     }
 
     /// Lists the gossip scopes (groups of replicated tables) that this node is attached to, and the scopes known to
     /// exist on other nodes.
     pub async fn scopes(&self) -> Result<Scopes, ClientError> {
-        self.get(paths::SCOPES).await
+        self.call(op::SCOPES).await
     }
 
     /// Lists the live members attached to a network, including this node.
     pub async fn peers(&self, network: &str) -> Result<Vec<Member>, ClientError> {
-        self.get(&paths::of_network(paths::PEERS, network)).await
+        self.call(op::PEERS.at(network)).await
     }
 
     /// Attaches the node to a network.
     pub async fn attach(&self, network: &str) -> Result<Scope, ClientError> {
-        let path = paths::of_network(paths::SCOPE, network);
-        self.call(Method::PUT, &path, Full::default()).await
+        self.call(op::ATTACH.at(network)).await
     }
 
     /// Detaches the node from a network, which removes the node's rows there.
     pub async fn detach(&self, network: &str) -> Result<(), ClientError> {
-        let path = paths::of_network(paths::SCOPE, network);
-        self.call_without_body(Method::DELETE, &path).await
+        self.call_without_body(op::DETACH.at(network)).await
     }
 
     /// Declares that this node has republished all its rows in a network after a restart.
     pub async fn mark_complete(&self, network: &str) -> Result<(), ClientError> {
-        self.call_without_body(Method::POST, &paths::of_network(paths::COMPLETE, network)).await
+        self.call_without_body(op::MARK_COMPLETE.at(network)).await
     }
 
     /// Returns a summary of each non-empty table.
     pub async fn tables(&self, query: &RowQuery) -> Result<Vec<Table>, ClientError> {
-        self.get(&paths::with_query(paths::TABLES, &query.parameters())).await
+        self.call(op::TABLES.query(&query.parameters())).await
     }
 
     /// Streams the matching rows, sorted by network, table, key and owner.
     pub async fn rows(&self, query: &RowQuery) -> Result<RowStream, ClientError> {
-        let path = paths::with_query(paths::ROWS, &query.parameters());
-        Ok(RowStream::new(self.get_stream(&path).await?))
+        Ok(RowStream::new(self.get_stream(op::ROWS.query(&query.parameters())).await?))
     }
 
     /// Streams the matching rows, and then every change to them.
     pub async fn watch(&self, query: &RowQuery) -> Result<WatchStream, ClientError> {
-        let path = paths::with_query(paths::WATCH, &query.parameters());
-        Ok(WatchStream::new(self.get_stream(&path).await?))
+        Ok(WatchStream::new(self.get_stream(op::WATCH.query(&query.parameters())).await?))
     }
 
     /// Writes one row and waits for the commit. A `Cluster` row is then on disk.
     pub async fn write(&self, write: &Write) -> Result<Receipt, ClientError> {
-        self.call(Method::POST, paths::ROWS, json(write)?).await
+        self.send(op::WRITE, write).await
     }
 
     /// Returns the keyring's status, including any rotation in progress.
     pub async fn keys(&self) -> Result<Keys, ClientError> {
-        self.get(paths::KEYS).await
+        self.call(op::KEYS).await
     }
 
     /// Starts a key rotation.
     pub async fn rotate_keys(&self) -> Result<Keys, ClientError> {
-        self.call(Method::POST, paths::ROTATE_KEYS, Full::default()).await
+        self.call(op::ROTATE_KEYS).await
     }
 
     /// Evicts nodes from the cluster, or previews the result.
     pub async fn evict(&self, request: &Evict) -> Result<Evicted, ClientError> {
-        self.call(Method::POST, paths::EVICTIONS, json(request)?).await
+        self.send(op::EVICT, request).await
     }
 
     /// Lists the evicted nodes, and the members that have not confirmed the evictions.
     pub async fn evictions(&self) -> Result<Evictions, ClientError> {
-        self.get(paths::EVICTIONS).await
+        self.call(op::EVICTIONS).await
     }
 
     /// Returns the status of the authority key, which signs evictions.
     pub async fn authority(&self) -> Result<Authority, ClientError> {
-        self.get(paths::AUTHORITY).await
+        self.call(op::AUTHORITY).await
     }
 
     /// Creates the authority key in a cluster that has none.
     pub async fn create_authority(&self) -> Result<Authority, ClientError> {
-        self.call(Method::POST, paths::AUTHORITY, Full::default()).await
+        self.call(op::CREATE_AUTHORITY).await
     }
 
     /// Exports the authority key, encrypted with a passphrase.
@@ -405,7 +402,7 @@ impl Client {
         &self,
         request: &ExportAuthority,
     ) -> Result<ExportedAuthority, ClientError> {
-        self.call(Method::POST, paths::EXPORT_AUTHORITY, json(request)?).await
+        self.send(op::EXPORT_AUTHORITY, request).await
     }
 
     /// Imports an exported authority key.
@@ -413,7 +410,7 @@ impl Client {
         &self,
         request: &ImportAuthority,
     ) -> Result<Authority, ClientError> {
-        self.call(Method::POST, paths::IMPORT_AUTHORITY, json(request)?).await
+        self.send(op::IMPORT_AUTHORITY, request).await
     }
 
     /// Makes this node trust an authority key that was created on another node.
@@ -421,57 +418,57 @@ impl Client {
         &self,
         request: &TrustAuthority,
     ) -> Result<Authority, ClientError> {
-        self.call(Method::POST, paths::TRUST_AUTHORITY, json(request)?).await
+        self.send(op::TRUST_AUTHORITY, request).await
     }
 
     /// Deletes the authority key from this host.
     pub async fn forget_authority(&self) -> Result<Authority, ClientError> {
-        self.call(Method::DELETE, paths::AUTHORITY, Full::default()).await
+        self.call(op::FORGET_AUTHORITY).await
     }
 
     /// Returns the join token, which is a secret.
     pub async fn token(&self) -> Result<Token, ClientError> {
-        self.get(paths::TOKEN).await
+        self.call(op::TOKEN).await
     }
 
     /// Creates a new join token, and invalidates the old token immediately.
     pub async fn rotate_token(&self, request: &RotateToken) -> Result<Token, ClientError> {
-        self.call(Method::POST, paths::ROTATE_TOKEN, json(request)?).await
+        self.send(op::ROTATE_TOKEN, request).await
     }
 
     /// Returns the counters accumulated since the daemon started.
     pub async fn stats(&self) -> Result<Stats, ClientError> {
-        self.get(paths::STATS).await
+        self.call(op::STATS).await
     }
 
     /// Returns the node's metrics in the Prometheus text format 0.0.4.
     pub async fn metrics(&self) -> Result<String, ClientError> {
-        self.get_text(paths::METRICS).await
+        self.get_text(op::METRICS).await
     }
 
     /// Compares the replicas of two members.
     pub async fn diff(&self, query: &DiffQuery) -> Result<Diff, ClientError> {
-        self.get(&paths::with_query(paths::DIFF, &query.parameters())).await
+        self.call(op::DIFF.query(&query.parameters())).await
     }
 
     /// Returns the node's internal state for debugging.
     pub async fn debug(&self) -> Result<Debug, ClientError> {
-        self.get(paths::DEBUG).await
+        self.call(op::DEBUG).await
     }
 
     /// Lists every setting with its value and source.
     pub async fn settings(&self) -> Result<Vec<Setting>, ClientError> {
-        self.get(paths::SETTINGS).await
+        self.call(op::SETTINGS).await
     }
 
     /// The description of this API (`OpenAPI` 3.1), as the node serves it.
     pub async fn openapi(&self) -> Result<String, ClientError> {
-        self.get_text(paths::OPENAPI).await
+        self.get_text(op::OPENAPI).await
     }
 
     /// Reloads the settings that can change without a restart.
     pub async fn reload(&self) -> Result<Reloaded, ClientError> {
-        self.call(Method::POST, paths::RELOAD, Full::default()).await
+        self.call(op::RELOAD).await
     }
 
     /// Reconnects the node to its own cluster.
@@ -479,31 +476,33 @@ impl Client {
         &self,
         request: &crate::node::Rejoin,
     ) -> Result<crate::node::Rejoined, ClientError> {
-        self.call(Method::POST, paths::REJOIN, json(request)?).await
+        self.send(op::REJOIN, request).await
     }
 
     /// Transfers the node's address ranges to other nodes, and leaves the cluster permanently. The daemon then exits.
     pub async fn leave(&self) -> Result<Left, ClientError> {
-        self.call(Method::POST, paths::LEAVE, Full::default()).await
+        self.call(op::LEAVE).await
     }
 
-    async fn get_text(&self, path: &str) -> Result<String, ClientError> {
-        let body = self.exchange(Method::GET, path, Full::default()).await?;
+    async fn get_text<R>(&self, op: Operation<(), (), R>) -> Result<String, ClientError> {
+        let body = self.exchange(op.method, &op.target, Full::default()).await?;
         String::from_utf8(body.into())
             .map_err(|error| ClientError::NotUnderstood(error.to_string()))
     }
 
-    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
-        self.call(Method::GET, path, Full::default()).await
+    async fn call<Q, T: DeserializeOwned>(
+        &self,
+        op: Operation<Q, (), Json<T>>,
+    ) -> Result<T, ClientError> {
+        parse(&self.exchange(op.method, &op.target, Full::default()).await?)
     }
 
-    async fn call<T: DeserializeOwned>(
+    async fn send<B: Serialize, T: DeserializeOwned>(
         &self,
-        method: Method,
-        path: &str,
-        body: Full<Bytes>,
+        op: Operation<(), Json<B>, Json<T>>,
+        body: &B,
     ) -> Result<T, ClientError> {
-        parse(&self.exchange(method, path, body).await?)
+        parse(&self.exchange(op.method, &op.target, json(body)?).await?)
     }
 
     /// Sends a request and reads the whole body of a successful response.
@@ -520,13 +519,13 @@ impl Client {
         timeout(self.timeout, exchange).await.map_err(|_| ClientError::TimedOut(self.timeout))?
     }
 
-    async fn call_without_body(&self, method: Method, path: &str) -> Result<(), ClientError> {
-        self.open_stream(method, path, Full::default()).await.map(drop)
+    async fn call_without_body<Q>(&self, op: Operation<Q, (), ()>) -> Result<(), ClientError> {
+        self.open_stream(op.method, &op.target, Full::default()).await.map(drop)
     }
 
     /// Sends a `GET` request and returns the streaming response body.
-    async fn get_stream(&self, path: &str) -> Result<Incoming, ClientError> {
-        self.open_stream(Method::GET, path, Full::default()).await
+    async fn get_stream<Q, R>(&self, op: Operation<Q, (), R>) -> Result<Incoming, ClientError> {
+        self.open_stream(op.method, &op.target, Full::default()).await
     }
 
     /// Sends a request and returns the streaming response body, to which the timeout does not apply.
@@ -555,7 +554,7 @@ impl Client {
             ClientError::Unreachable { socket: self.socket.clone(), source }
         };
         let stream = UnixStream::connect(&self.socket).await.map_err(unreachable)?;
-        http::send(stream, "netnode", method, path, body).await.map_err(ClientError::Broken)
+        http::send(stream, "netnode", method.into(), path, body).await.map_err(ClientError::Broken)
     }
 }
 

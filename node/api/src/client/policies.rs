@@ -1,10 +1,8 @@
 //! Client methods for network policies.
 
-use hyper::Method;
-
-use super::{Client, ClientError, json};
+use super::{Client, ClientError};
 use crate::{
-    paths,
+    operations as op,
     policies::{ChangeRules, ChangedRules, Denials, Learn, Learning, Policies, Suggestion},
 };
 
@@ -12,23 +10,23 @@ impl Client {
     /// Lists the policies of one network or of all networks, with the denied connections on all hosts.
     pub async fn policies(&self, network: Option<&str>) -> Result<Policies, ClientError> {
         let query = network.map(|network| ("network", network));
-        self.get(&paths::with_query(paths::POLICIES, query.as_slice())).await
+        self.call(op::POLICIES.query(query.as_slice())).await
     }
 
     /// Lists the connections and DNS queries that policies have recently denied on all hosts.
     pub async fn denials(&self, network: Option<&str>) -> Result<Denials, ClientError> {
         let query = network.map(|network| ("network", network));
-        self.get(&paths::with_query(paths::DENIALS, query.as_slice())).await
+        self.call(op::DENIALS.query(query.as_slice())).await
     }
 
     /// Starts, extends or stops recording the connections of a network.
     pub async fn learn(&self, network: &str, learn: &Learn) -> Result<Learning, ClientError> {
-        self.call(Method::POST, &paths::of_network(paths::LEARNING, network), json(learn)?).await
+        self.send(op::LEARN.at(network), learn).await
     }
 
     /// Returns suggested policy labels that would allow the connections recorded on a network.
     pub async fn suggestion(&self, network: &str) -> Result<Suggestion, ClientError> {
-        self.get(&paths::of_network(paths::SUGGESTION, network)).await
+        self.call(op::SUGGESTION.at(network)).await
     }
 
     /// Adds rules to a network. Adding an existing rule has no effect.
@@ -37,7 +35,7 @@ impl Client {
         network: &str,
         rules: &ChangeRules,
     ) -> Result<ChangedRules, ClientError> {
-        self.call(Method::POST, &paths::of_network(paths::RULES, network), json(rules)?).await
+        self.send(op::ADD_RULES.at(network), rules).await
     }
 
     /// Removes rules that were added with [`Self::add_rules`].
@@ -46,7 +44,6 @@ impl Client {
         network: &str,
         rules: &ChangeRules,
     ) -> Result<ChangedRules, ClientError> {
-        self.call(Method::POST, &paths::of_network(paths::REMOVE_RULES, network), json(rules)?)
-            .await
+        self.send(op::REMOVE_RULES.at(network), rules).await
     }
 }

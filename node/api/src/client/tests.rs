@@ -60,6 +60,22 @@ async fn error_response_carries_its_code_and_hint() {
 }
 
 #[tokio::test]
+async fn request_has_the_declared_method_and_fills_placeholders_in_order() {
+    let (client, _dir, asked) = mock_daemon(http("204 No Content", ""));
+    client.detach_endpoint("{endpoint}", "a/b").await.unwrap();
+    let request = asked.await.unwrap();
+    assert!(
+        request.starts_with("DELETE /v1/networks/%7Bendpoint%7D/endpoints/a%2Fb "),
+        "{request}"
+    );
+
+    let (client, _dir, asked) = mock_daemon(http("204 No Content", ""));
+    client.force_remove_network("web").await.unwrap();
+    let request = asked.await.unwrap();
+    assert!(request.starts_with("DELETE /v1/networks/web?force=true "), "{request}");
+}
+
+#[tokio::test]
 async fn response_from_an_unrelated_server_is_an_error() {
     let (client, _dir, _asked) = mock_daemon(http("502 Bad Gateway", "<html>"));
     let error = client.members().await.unwrap_err();

@@ -1,68 +1,58 @@
-//! Derives the request and response types of a route from its handler, so that the API description can't differ
-//! from the code.
+//! Lets the compiler compare the signature of a handler with the declaration of its operation.
 
 use axum::{
     Json,
+    body::Body,
     extract::{Path, Query, State},
     http::StatusCode,
     response::Response,
 };
-use schemars::JsonSchema;
+use netnode_api::operations as op;
 
-use super::{Body, SchemaFn};
 use crate::control::problem::JsonBody;
 
-/// Extracts the type of a handler function's last argument and its return type. `Leading` is a tuple of the earlier
-/// arguments, which are the shared state and the URL path parameters.
-pub(super) trait Signature<Leading, Last, Returned> {}
-
-impl<F: Fn() -> R, R> Signature<(), (), R> for F {}
-impl<F: Fn(State<S>) -> R, S, R> Signature<(), State<S>, R> for F {}
-impl<F: Fn(A, B) -> R, A, B, R> Signature<(A,), B, R> for F {}
-impl<F: Fn(A, B, C) -> R, A, B, C, R> Signature<(A, B), C, R> for F {}
-
-/// The last argument of a handler, which may be the query or the request body.
-pub(super) trait Input {
-    const QUERY: Option<SchemaFn> = None;
-    const BODY: Option<Body> = None;
+/// Extracts the argument types and the return type of a handler function.
+pub(super) trait Signature<Arguments, Returned> {
+    /// The arguments after the shared state.
+    type Request;
 }
 
-impl Input for () {}
-impl<T> Input for State<T> {}
-impl<T> Input for Path<T> {}
-/// A streamed request body has no schema here, because its route declares the format.
-impl Input for axum::body::Body {}
-
-impl<T: JsonSchema> Input for Query<T> {
-    // Inline the schema instead of referring to it, so that each field becomes a query parameter.
-    const QUERY: Option<SchemaFn> = Some(T::json_schema);
+impl<F: Fn() -> R, R> Signature<(), R> for F {
+    type Request = ();
 }
 
-impl<T: JsonSchema, E> Input for Result<Query<T>, E> {
-    const QUERY: Option<SchemaFn> = Query::<T>::QUERY;
+impl<F: Fn(State<S>) -> R, S, R> Signature<(S,), R> for F {
+    type Request = ();
 }
 
-impl<T: JsonSchema> Input for JsonBody<T> {
-    const BODY: Option<Body> = Some(Body::of::<T>("application/json"));
+impl<F: Fn(State<S>, A) -> R, S, A, R> Signature<(S, A), R> for F {
+    type Request = A;
 }
 
-/// The result of a handler.
-pub(super) trait Output {
-    const BODY: Option<Body> = None;
+impl<F: Fn(State<S>, A, B) -> R, S, A, B, R> Signature<(S, A, B), R> for F {
+    type Request = (A, B);
 }
 
-impl Output for StatusCode {}
-/// A text or streaming response has no schema here, because its route declares the format.
-impl Output for Response {}
+/// Handler arguments that read the query `Q` and a request body of the format `B`.
+pub(super) trait Input<Q, B> {}
 
-impl<T: JsonSchema> Output for Json<T> {
-    const BODY: Option<Body> = Some(Body::of::<T>("application/json"));
-}
+impl Input<(), ()> for () {}
+impl<P> Input<(), ()> for Path<P> {}
+impl<Q, E> Input<Q, ()> for Result<Query<Q>, E> {}
+impl<T> Input<(), op::Json<T>> for JsonBody<T> {}
+impl<Q, E, T> Input<Q, op::Lines<T>> for (Result<Query<Q>, E>, Body) {}
+impl<Q, B, P, Last: Input<Q, B>> Input<Q, B> for (Path<P>, Last) {}
 
-impl<T: Output> Output for (StatusCode, T) {
-    const BODY: Option<Body> = T::BODY;
-}
+/// A handler result that produces a response body of the format `R`.
+pub(super) trait Output<R> {}
 
-impl<T: Output, E> Output for Result<T, E> {
-    const BODY: Option<Body> = T::BODY;
-}
+impl Output<()> for StatusCode {}
+impl<T> Output<op::Json<T>> for Json<T> {}
+impl<R, T: Output<R>> Output<R> for (StatusCode, T) {}
+impl<R, T: Output<R>, E> Output<R> for Result<T, E> {}
+
+// The compiler can't check the content of a text or a stream.
+impl Output<op::JsonText> for Response {}
+impl Output<op::MetricsText> for Response {}
+impl<T> Output<op::Lines<T>> for Response {}
+impl<T> Output<op::Events<T>> for Response {}
