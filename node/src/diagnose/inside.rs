@@ -21,9 +21,8 @@ use netnode_plan::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::obstacle::Obstacle;
+use super::obstacle::{Obstacle, Reason};
 
-const CAUSE: &str = "inside-container";
 /// The time that a server has to accept a connection, and the number of checks in that time.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(1);
 const ACCEPT_POLLS: u32 = 10;
@@ -61,7 +60,9 @@ pub(super) fn check_endpoint(
     let Connection { client, server, .. } = connection;
     let (own, peer) =
         if role == Role::Client { (client, server.ip()) } else { (server.ip(), client) };
-    let broken = |what: String| Some(Obstacle::new(CAUSE, what, super::advice::RESTART_CONTAINER));
+    let broken = |what: String| {
+        Some(Obstacle::new(Reason::InsideContainer, what, super::advice::RESTART_CONTAINER))
+    };
     let Some(link) = link_in(namespace, local.mac, &local.interface)? else {
         return broken(format!("the interface with the address {own} is missing"));
     };
@@ -82,7 +83,7 @@ pub(super) fn check_endpoint(
                 .map_or("have no route".to_owned(), |it| format!("are routed to {}", it.link.name));
             let advice = "Check `ip rule` and `ip route` there. If a VPN runs there, exempt the network's subnet";
             return Some(Obstacle::new(
-                "no-route",
+                Reason::NoRoute,
                 format!("packets for {peer} {how} instead of {name}"),
                 advice,
             ));
@@ -96,7 +97,7 @@ pub(super) fn check_endpoint(
             "a static neighbour entry sends the packets for {peer} to {mac} instead of {right}"
         );
         return Some(Obstacle::new(
-            CAUSE,
+            Reason::InsideContainer,
             what,
             format!("Run `ip neighbour delete {peer} dev {name}` there"),
         ));
@@ -128,7 +129,7 @@ pub(super) fn check_firewall(
         _ => Some(format!("the firewall {} blocks {packets}", outcome.foreign_dropper()?.name())),
     });
     let advice = "Change the container's own firewall rules, such as those of a VPN's kill switch";
-    what.map(|what| Obstacle::new(CAUSE, what, advice))
+    what.map(|what| Obstacle::new(Reason::InsideContainer, what, advice))
 }
 
 /// Reports a server that leaves established connections in its queue. A probe succeeds until that queue is full.
@@ -141,5 +142,5 @@ pub(super) fn check_accepts(namespace: &Namespace, port: u16) -> Option<Obstacle
     }
     let what = format!("the process that listens on port {port} doesn't accept its connections");
     let advice = "It is stopped, hung or overloaded. Check its logs, or restart the container";
-    waiting.first().map(|_| Obstacle::new("not-accepting", what, advice))
+    waiting.first().map(|_| Obstacle::new(Reason::NotAccepting, what, advice))
 }

@@ -6,22 +6,67 @@ use serde::{Deserialize, Serialize};
 /// The reason why a probe failed. Its text omits the host and container names, which the caller adds.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Obstacle {
-    /// The cause in the JSON output of `why`.
-    pub(super) cause: String,
+    pub(super) cause: Reason,
     pub(super) what: String,
     /// One or more sentences, without the last full stop.
     pub(super) advice: String,
 }
 
+/// The kind of an obstacle. Its serialized name is sent to other hosts, and is the cause in the JSON output of `why`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Reason {
+    Firewall,
+    Gateway,
+    InsideContainer,
+    Link,
+    ListenAddress,
+    NoListener,
+    NoNat,
+    /// The address is on a directly connected link, but no machine answers ARP or neighbour discovery.
+    NoNeighbour,
+    NoRoute,
+    NotAccepting,
+    Redirect,
+    ReverseRoute,
+    Setting,
+    SubnetOverlap,
+    /// A cause that a host with a newer release has reported.
+    #[serde(untagged)]
+    Other(String),
+}
+
+impl Reason {
+    pub(super) fn code(&self) -> String {
+        serde_json::json!(self).as_str().unwrap_or_default().to_owned()
+    }
+}
+
 impl Obstacle {
-    pub(super) fn new(cause: &str, what: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { cause: cause.to_owned(), what: what.into(), advice: advice.into() }
+    pub(super) fn new(cause: Reason, what: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self { cause, what: what.into(), advice: advice.into() }
     }
 
     /// Converts the obstacle to a failed step in the output of `netdbctl why`. The message starts with `place`, a
     /// phrase such as "on host a".
     pub(super) fn step(&self, check: &str, place: &str) -> Step {
-        Step::fail(check, &self.cause, format!("{place}, {}", self.what))
+        Step::fail(check, &self.cause.code(), format!("{place}, {}", self.what))
             .with_advice(format!("{}.", self.advice))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn known_and_unknown_causes_from_other_hosts_keep_their_codes() {
+        for (code, reason) in [("no-nat", Reason::NoNat), ("new", Reason::Other("new".into()))] {
+            let sent = serde_json::json!({ "cause": code, "what": "a", "advice": "b" });
+            let obstacle: Obstacle = serde_json::from_value(sent.clone()).unwrap();
+            assert_eq!(obstacle.cause, reason);
+            assert_eq!(obstacle.step("path", "here").cause.as_deref(), Some(code));
+            assert_eq!(serde_json::json!(obstacle), sent);
+        }
     }
 }

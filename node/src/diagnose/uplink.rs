@@ -13,32 +13,32 @@ use netnode_kernel::{
 use netnode_plan::{host::links::HOST, wireguard::is_inside};
 use tokio::task::spawn_blocking;
 
-use super::{obstacle::Obstacle, probe};
+use super::{
+    obstacle::{Obstacle, Reason},
+    probe,
+};
 use crate::cluster::members::{host_list, host_name};
 
-/// The cause code that is reported when an address is on a directly connected link, but no machine there answers ARP or
-/// neighbour discovery.
-pub(super) const NO_NEIGHBOUR: &str = "no-neighbour";
+/// How a message refers to the route that is checked.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Route {
+    ToAddress,
+    /// The address is only a sample for looking up the default route, so messages omit it.
+    Default,
+}
 
 /// Returns the reason why the host's own packets don't get to `to`, if that reason is on the host or its link.
-pub(super) async fn check(to: IpAddr) -> Option<Obstacle> {
+/// A machine that is simply switched off is not reported. The caller must have sent a probe on that route first.
+pub(super) async fn check(to: IpAddr, route: Route) -> Option<Obstacle> {
     match spawn_blocking(move || next_hop(None, to).ok_or_else(|| no_route(to))).await.ok()? {
-        Ok(hop) => check_hop(hop, to).await,
+        Ok(hop) => check_hop(hop, to, route).await.filter(|it| it.cause != Reason::NoNeighbour),
         Err(obstacle) => Some(obstacle),
     }
 }
 
-/// Like [`check`], for another host, which may simply be switched off.
+/// Like [`check`], for the route to one machine.
 pub(super) async fn check_to_host(to: IpAddr) -> Option<Obstacle> {
-    check(to).await.filter(|it| it.cause != NO_NEIGHBOUR)
-}
-
-/// Like [`check`], but for the default route, which is looked up with the sample public address `internet`. The caller
-/// must have sent a probe to the gateway first.
-pub(super) async fn check_default_route(internet: IpAddr) -> Option<Obstacle> {
-    let found = check_to_host(internet).await?;
-    let what = found.what.replace(&format!("the route to {internet}"), "the default route");
-    Some(Obstacle { what, advice: found.advice.replace(&format!(" get {internet}"), ""), ..found })
+    check(to, Route::ToAddress).await
 }
 
 /// Reports the `hosts` whose IP version differs from that of `own`, the address that this host advertises.
@@ -65,7 +65,7 @@ pub(super) fn check_ip_versions<'a>(
         "Set `advertise` to an address of the same IP version on every host, and restart netnode where you changed \
          it. An IPv6 address also needs `listen = \"[::]:{port}\"`"
     );
-    Some(Obstacle::new("setting", what, advice))
+    Some(Obstacle::new(Reason::Setting, what, advice))
 }
 
 /// Explains why the host has no usable route to `to`. Blocks the thread.
@@ -76,18 +76,22 @@ pub(super) fn no_route(to: IpAddr) -> Obstacle {
             "a blackhole or unreachable route, or a routing rule, rejects packets for {to}"
         );
         return Obstacle::new(
-            "no-route",
+            Reason::NoRoute,
             what,
             "Look for it with `ip rule` and `ip route show table all`",
         );
     }
     let advice =
         "Check its interfaces with `ip link`, and its default route with `ip route` and `ip rule`";
-    Obstacle::new("no-route", format!("the host has no route to {to}"), advice)
+    Obstacle::new(Reason::NoRoute, format!("the host has no route to {to}"), advice)
 }
 
 /// Checks a route's interface and its next hop.
-pub(super) async fn check_hop(hop: Hop, to: IpAddr) -> Option<Obstacle> {
+pub(super) async fn check_hop(hop: Hop, to: IpAddr, route: Route) -> Option<Obstacle> {
+    let (subject, command) = match route {
+        Route::ToAddress => (format!("the route to {to}"), format!("`ip route get {to}`")),
+        Route::Default => ("the default route".to_owned(), "`ip route`".to_owned()),
+    };
     let Hop { link, gateway, is_local: false, .. } = hop else { return None };
     let (name, index, next) = (&link.name, link.index, gateway.unwrap_or(to));
     let (entry, nets) =
@@ -97,42 +101,46 @@ pub(super) async fn check_hop(hop: Hop, to: IpAddr) -> Option<Obstacle> {
     if let Some((lan, _)) = lans.first().filter(|_| lans.iter().all(|(it, _)| it != name)) {
         let what =
             format!("{to} is in the subnet of {lan}, but a route sends its packets to {name}");
-        let advice = format!(
-            "Check `ip route get {to}`, and remove that route or exempt the subnet from the VPN"
-        );
-        return Some(Obstacle::new("no-route", what, advice));
+        let advice =
+            format!("Check {command}, and remove that route or exempt the subnet from the VPN");
+        return Some(Obstacle::new(Reason::NoRoute, what, advice));
     }
     if !link.is_running {
-        let what = format!("the route to {to} leads to interface {name}, which has no carrier");
-        return Some(Obstacle::new("link", what, "Check its cable, Wi-Fi or VPN, and `ip route`"));
+        let what = format!("{subject} leads to interface {name}, which has no carrier");
+        return Some(Obstacle::new(
+            Reason::Link,
+            what,
+            "Check its cable, Wi-Fi or VPN, and `ip route`",
+        ));
     }
     let drops = async || spawn_blocking(move || traffic_control_drops(index)).await.unwrap_or(0);
     let before = drops().await;
     if before > 0 && !answers_pings(next).await && drops().await > before {
         let what = format!("traffic control on {name} drops the packets for {next}");
-        return Some(Obstacle::new("link", what, format!("Check `tc -s qdisc show dev {name}`")));
+        return Some(Obstacle::new(
+            Reason::Link,
+            what,
+            format!("Check `tc -s qdisc show dev {name}`"),
+        ));
     }
-    let route = format!("`ip route get {to}`");
     Some(match (entry, gateway) {
         (Some(Neighbour::Static(mac)), _) if !answers_pings(next).await => Obstacle::new(
-            "gateway",
+            Reason::Gateway,
             format!(
                 "a static neighbour entry sends the packets for {next} to {mac}, which doesn't answer"
             ),
             format!("If that MAC address is outdated, run `ip neighbour delete {next} dev {name}`"),
         ),
         (Some(Neighbour::Silent), Some(_)) => Obstacle::new(
-            "gateway",
-            format!(
-                "the route to {to} leads to the gateway {next}, which doesn't answer on {name}"
-            ),
-            format!("Check that the router is on, and that {route} names the right gateway"),
+            Reason::Gateway,
+            format!("{subject} leads to the gateway {next}, which doesn't answer on {name}"),
+            format!("Check that the router is on, and that {command} names the right gateway"),
         ),
         (Some(Neighbour::Silent), None) => Obstacle::new(
-            NO_NEIGHBOUR,
-            format!("the route to {to} leads to {name}, where no machine answers for that address"),
+            Reason::NoNeighbour,
+            format!("{subject} leads to {name}, where no machine answers for that address"),
             format!(
-                "Check the address, that the machine is on, and that {route} names the right interface"
+                "Check the address, that the machine is on, and that {command} names the right interface"
             ),
         ),
         _ => return None,

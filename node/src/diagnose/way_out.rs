@@ -24,9 +24,9 @@ use tokio::task::spawn_blocking;
 use super::{
     advice::{DOCKER_RESTART_WARNING, RESTART_CONTAINER},
     inside::{self, Connection, Role},
-    obstacle::Obstacle,
+    obstacle::{Obstacle, Reason},
     probe::Since,
-    uplink,
+    uplink::{self, Route},
 };
 
 /// The destination port of the test packet that is traced in place of a failed ping.
@@ -112,7 +112,8 @@ pub(super) async fn follow(
     };
     match spawn_blocking(work).await.ok().flatten().unwrap_or(End::Unknown) {
         End::Left(hop) if !probe.is_refused => {
-            uplink::check_hop(hop.clone(), probe.to).await.map_or(End::Left(hop), End::Obstacle)
+            let found = uplink::check_hop(hop.clone(), probe.to, Route::ToAddress).await;
+            found.map_or(End::Left(hop), End::Obstacle)
         }
         end => end,
     }
@@ -134,8 +135,11 @@ fn check_links(container: &Namespace, hop: &Hop, connection: Connection) -> Resu
             "packets for {to} are routed to {}, which doesn't lead to the host",
             hop.link.name
         );
-        let obstacle =
-            Obstacle::new("no-route", what, "Check `ip rule` and `ip route` there, and any VPN");
+        let obstacle = Obstacle::new(
+            Reason::NoRoute,
+            what,
+            "Check `ip rule` and `ip route` there, and any VPN",
+        );
         // Report the container's routes as the cause only if the outgoing interface is a veth. Any other interface may
         // be a macvlan that another program has set up, which bypasses the host on purpose.
         return Err(hop.link.peer.map_or(End::Unknown, |_| End::Container(obstacle)));
@@ -143,7 +147,7 @@ fn check_links(container: &Namespace, hop: &Hop, connection: Connection) -> Resu
     let Some(bridge) = port.bridge.filter(|_| port.is_running).and_then(host_link) else {
         let how = if port.is_running { "is not on any bridge" } else { "is down" };
         return fail(
-            "link",
+            Reason::Link,
             format!("the container's interface {} {how}", port.name),
             RESTART_CONTAINER,
         );
@@ -151,7 +155,7 @@ fn check_links(container: &Namespace, hop: &Hop, connection: Connection) -> Resu
     let name = &bridge.name;
     if !bridge.is_running {
         return fail(
-            "link",
+            Reason::Link,
             format!("bridge {name} is down"),
             &format!("Run `ip link set {name} up`"),
         );
@@ -164,7 +168,7 @@ fn check_links(container: &Namespace, hop: &Hop, connection: Connection) -> Resu
         let way = back.map_or("have no route".to_owned(), |link| format!("are routed to {link}"));
         let advice = "Look for a VPN's rule or a missing route with `ip rule` and `ip route show table all`, and \
                       exempt the bridge's subnet from the VPN";
-        return fail("reverse-route", format!("replies for bridge {name} {way}"), advice);
+        return fail(Reason::ReverseRoute, format!("replies for bridge {name} {way}"), advice);
     }
     Ok(bridge)
 }
@@ -187,7 +191,7 @@ fn check_gateway(
                 );
                 let advice =
                     format!("Run `ip neighbour delete {gateway} dev {}` there", hop.link.name);
-                End::Container(Obstacle::new("inside-container", what, advice))
+                End::Container(Obstacle::new(Reason::InsideContainer, what, advice))
             }
             (Some(IpAddr::V6(gateway)), _) if gateway.is_unicast_link_local() => return None,
             (gateway, _) if is_hosts(gateway.unwrap_or(to)) => return None,
@@ -197,7 +201,7 @@ fn check_gateway(
                         "the route to {to} leads to {gateway} instead of the gateway {right}"
                     );
                     return Some(End::Container(Obstacle::new(
-                        "no-route",
+                        Reason::NoRoute,
                         what,
                         "Check `ip route` there",
                     )));
@@ -206,14 +210,14 @@ fn check_gateway(
                 let advice = format!(
                     "{RESTART_DOCKER}, and keep NetworkManager and systemd-networkd away from the bridge. {DOCKER_RESTART_WARNING}"
                 );
-                End::Obstacle(Obstacle::new("gateway", what, advice))
+                End::Obstacle(Obstacle::new(Reason::Gateway, what, advice))
             }
             (None, Some(Neighbour::Silent)) => {
                 let what = format!(
                     "{to} is in the subnet of bridge {name}, where no container has that address"
                 );
                 let advice = "If the address belongs to another machine, recreate the bridge's network with another subnet";
-                End::Obstacle(Obstacle::new("subnet-overlap", what, advice))
+                End::Obstacle(Obstacle::new(Reason::SubnetOverlap, what, advice))
             }
             (None, _) => End::Bridged(name.clone()),
         },
@@ -240,7 +244,11 @@ fn pass_host(bridge: &HopLink, connection: Connection, probe: FailedProbe) -> En
     flows.retain(|it| it.front.port() == port.unwrap_or(0));
     let redirect = |to: String| {
         let what = format!("a NAT rule redirects packets for {} to {to}", probe.traced());
-        obstacle("redirect", what, "Start the server that the rule is for, or remove the rule")
+        obstacle(
+            Reason::Redirect,
+            what,
+            "Start the server that the rule is for, or remove the rule",
+        )
     };
     match outcome {
         Outcome::Dropped(dropper) => End::Firewall(Box::new(dropper), name.clone()),
@@ -267,7 +275,7 @@ fn pass_host(bridge: &HopLink, connection: Connection, probe: FailedProbe) -> En
                     onward.link.name, own.link.name
                 );
                 return obstacle(
-                    "no-route",
+                    Reason::NoRoute,
                     what,
                     "Check `ip rule`, and the VPN that the rule is for",
                 );
@@ -283,7 +291,7 @@ pub(super) fn unrouted(bridge: &LinkName) -> Obstacle {
         "Check `sysctl net.ipv4.ip_forward net.ipv4.conf.{bridge}.forwarding` and `ip rule`"
     );
     Obstacle::new(
-        "no-route",
+        Reason::NoRoute,
         format!("the host doesn't forward packets from bridge {bridge}"),
         advice,
     )
@@ -304,7 +312,7 @@ fn check_return(bridge: &LinkName, onward: Hop, connection: Connection, flows: &
                 flow.back
             );
             return End::Obstacle(Obstacle::new(
-                "no-nat",
+                Reason::NoNat,
                 what,
                 "Correct or remove that SNAT rule",
             ));
@@ -319,7 +327,7 @@ fn check_return(bridge: &LinkName, onward: Hop, connection: Connection, flows: &
                 "{RESTART_DOCKER} if its rules were flushed. Check that its `iptables` setting and the network's \
                  `enable_ip_masquerade` are on, and that no rule exempts the bridge from NAT. {DOCKER_RESTART_WARNING}"
             );
-            return End::Obstacle(Obstacle::new("no-nat", what, advice));
+            return End::Obstacle(Obstacle::new(Reason::NoNat, what, advice));
         }
         _ => {}
     }
@@ -338,7 +346,7 @@ fn check_return(bridge: &LinkName, onward: Hop, connection: Connection, flows: &
             let link = &onward.link.name;
             let advice = format!("Check `sysctl net.ipv4.conf.{link}.forwarding` and `ip rule`");
             End::Obstacle(Obstacle::new(
-                "no-route",
+                Reason::NoRoute,
                 format!("the host doesn't forward the replies from {link}"),
                 advice,
             ))

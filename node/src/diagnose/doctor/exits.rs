@@ -84,7 +84,7 @@ pub(super) async fn test(
         // No gateway has answered a probe. Some gateways ignore all probes, so check the neighbour table before
         // reporting that the gateway is gone.
         Some((internet, _)) if working.iter().all(|(it, _)| matches!(it, Target::Resolver(_))) => {
-            uplink::check_default_route(internet.address).await.map(|it| {
+            uplink::check(internet.address, uplink::Route::Default).await.map(|it| {
                 fault(Cause::Routes, format!("containers can't reach the internet, because {}. {}", it.what, it.advice))
             })
         }

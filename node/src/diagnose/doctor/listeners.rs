@@ -19,7 +19,11 @@ use tokio::task::spawn_blocking;
 use super::fault;
 use crate::{
     cluster::members::short_list,
-    diagnose::{Context, probe::is_port_open},
+    diagnose::{
+        Context,
+        obstacle::{Obstacle, Reason},
+        probe::is_port_open,
+    },
     endpoints::Endpoint,
     settings::DEFAULT_DNS,
 };
@@ -28,16 +32,6 @@ use crate::{
 const MAX_FINDINGS: usize = 16;
 /// The timeout of a connection to a container of this host.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
-
-/// Why a container doesn't accept connections on a port.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct NoListener {
-    /// Whether a process listens on the port, but only at an address that clients cannot reach.
-    pub(crate) is_misbound: bool,
-    /// A description that is printed after the container's name.
-    pub(crate) what: String,
-    pub(crate) advice: String,
-}
 
 /// Returns a sandbox's listening sockets, except for netnode's and Docker's resolvers. Blocks the thread.
 pub(crate) fn list_in_sandbox(
@@ -50,12 +44,13 @@ pub(crate) fn list_in_sandbox(
     Ok(all)
 }
 
-/// Checks whether one of the `listeners` accepts connections to an address.
-pub(crate) fn check(
+/// Checks whether one of the `listeners` accepts connections to an address. The obstacle's text follows the
+/// container's name.
+pub(in crate::diagnose) fn check(
     listeners: &BTreeSet<SocketAddr>,
     to: SocketAddr,
     protocol: Protocol,
-) -> Result<(), NoListener> {
+) -> Result<(), Obstacle> {
     let port = to.port();
     let on_port: Vec<&SocketAddr> = listeners.iter().filter(|at| at.port() == port).collect();
     // A socket at `::` accepts IPv4 as well, unless its program has switched that off.
@@ -72,7 +67,7 @@ pub(crate) fn check(
             "Configure the application to listen on {}",
             if to.is_ipv4() { "0.0.0.0" } else { "::" }
         );
-        return Err(NoListener { is_misbound: true, what, advice });
+        return Err(Obstacle::new(Reason::ListenAddress, what, advice));
     }
     let others: BTreeSet<u16> = listeners.iter().map(SocketAddr::port).collect();
     let (what, advice) = if others.is_empty() {
@@ -90,7 +85,7 @@ pub(crate) fn check(
             "Use a port that the application listens on, or reconfigure the application",
         )
     };
-    Err(NoListener { is_misbound: false, what, advice: advice.to_owned() })
+    Err(Obstacle::new(Reason::NoListener, what, advice))
 }
 
 /// Returns the endpoint address that published ports forward to.
@@ -165,13 +160,13 @@ fn ports_without_listener(
     // Check whether the container listens on none of its published ports. One closed port among several is often
     // harmless, because Compose files also publish optional ports, such as 443 when no certificate is configured.
     let serves_nothing = missing.len() == ports.len();
-    let finding = |(protocol, published, to, why): (Protocol, &u16, SocketAddr, NoListener)| {
-        let (name, NoListener { is_misbound, what, advice }) = (&endpoint.local.name, why);
+    let finding = |(protocol, published, to, why): (Protocol, &u16, SocketAddr, Obstacle)| {
+        let (name, Obstacle { cause, what, advice }) = (&endpoint.local.name, why);
         let what = format!(
             "published port {published}/{protocol} forwards to container {name}, which {what}. {advice}"
         );
         let finding = Finding {
-            is_fault: is_misbound || serves_nothing,
+            is_fault: cause == Reason::ListenAddress || serves_nothing,
             container: Some(name.to_string()),
             ..fault(Cause::Port, what)
         };

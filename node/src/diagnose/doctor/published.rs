@@ -28,7 +28,10 @@ use tokio::task::spawn_blocking;
 
 use super::fault;
 use crate::diagnose::{
-    Context, advice::DOCKER_RESTART_WARNING, inside::Connection, obstacle::Obstacle,
+    Context,
+    advice::DOCKER_RESTART_WARNING,
+    inside::Connection,
+    obstacle::{Obstacle, Reason},
     probe::is_port_open,
 };
 
@@ -191,5 +194,5 @@ pub(in crate::diagnose) async fn check_translation(
     let what = format!("a NAT rule sends connections for port {port} to {to}");
     let advice =
         "Look for a leftover rule with `iptables -t nat -S` or `nft list ruleset`, and remove it";
-    (!spawn_blocking(is_right).await.ok()?).then(|| Obstacle::new("redirect", what, advice))
+    (!spawn_blocking(is_right).await.ok()?).then(|| Obstacle::new(Reason::Redirect, what, advice))
 }

@@ -27,11 +27,11 @@ use crate::{
         Context,
         doctor::{
             firewall::{BlockedPort, closed},
-            listeners::{self, NoListener},
+            listeners,
             reach::unresponsive_members,
         },
         host_name,
-        obstacle::Obstacle,
+        obstacle::{Obstacle, Reason},
         probe::{ProbeResult, format_millis, from_host},
         uplink,
     },
@@ -230,7 +230,11 @@ pub(super) async fn check_way(
     if let Some(closed) = tested.ok()?.into_iter().flatten().find(BlockedPort::is_outbound) {
         let what =
             format!("{} blocks outgoing traffic to {}", closed.dropper.name(), closed.opening);
-        return Some(Obstacle::new("firewall", what, "Run `netdbctl doctor --fix` on that host"));
+        return Some(Obstacle::new(
+            Reason::Firewall,
+            what,
+            "Run `netdbctl doctor --fix` on that host",
+        ));
     }
     let member = context.db.members().await.ok()?.into_iter().find(|it| it.member.id == node)?;
     uplink::check_to_host(member.member.addr.ip()).await
@@ -314,11 +318,9 @@ pub(super) fn check_listener(
         let detail = format!("{host} did not report which ports {name} listens on");
         return Some(Step::warn("listener", detail));
     };
-    let NoListener { is_misbound, what, advice } =
-        listeners::check(listeners, to, protocol).err()?;
-    let cause = if is_misbound { "listen-address" } else { "no-listener" };
+    let Obstacle { cause, what, advice } = listeners::check(listeners, to, protocol).err()?;
     let detail = format!("{} {what}", cluster.label(container));
-    Some(Step::fail("listener", cause, detail).with_advice(format!("{advice}.")))
+    Some(Step::fail("listener", &cause.code(), detail).with_advice(format!("{advice}.")))
 }
 
 /// Builds the diagnostic step that lists the containers listening on the destination port, if any.

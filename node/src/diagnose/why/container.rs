@@ -24,7 +24,9 @@ use super::{
     cluster::{Cluster, Container},
     destination::Destination,
     ends::Ends,
-    external, firewall, missing, name, policy, proxy,
+    external, firewall, missing,
+    name::{self, Origin},
+    policy, proxy,
     source::Source,
 };
 use crate::{
@@ -33,6 +35,7 @@ use crate::{
         advice::DOCKER_RESTART_WARNING,
         doctor::reach::unresponsive_members,
         inside::Connection,
+        obstacle::Reason,
         probe::{self, ProbeResult},
         way_out,
     },
@@ -57,19 +60,16 @@ pub(super) async fn check(
     to: &Destination,
     is_forwarded: bool,
 ) -> Result<Vec<Step>, Stopped> {
-    let mut checks = Checks { cluster, source, to, steps: source.steps.clone() };
     let ambiguity = ambiguity::check_destination(cluster, source, &to.host);
-    checks.steps.extend(ambiguity.clone());
+    let steps = source.steps.iter().chain(&ambiguity).cloned().collect();
     let (addresses, origin) = match to.address() {
-        Some(address) => (vec![address], ""),
+        Some(address) => (vec![address], Origin::Literal),
         None => match name::resolve(cluster, source, to).await {
-            Ok(it) => (
-                it.addresses,
-                if it.is_from_file { " (from the container's /etc/hosts)" } else { "" },
-            ),
-            Err(step) => return Ok([checks.steps, vec![step]].concat()),
+            Ok(it) => (it.addresses, it.origin),
+            Err(step) => return Ok([steps, vec![step]].concat()),
         },
     };
+    let mut checks = Checks { cluster, source, to, steps };
     let Some((address, other_version)) = checks.choose_address(&addresses).await else {
         return Ok(checks.steps);
     };
@@ -108,7 +108,7 @@ pub(super) async fn check(
     }
     // The usual advice, to use another port, could connect the client to another project's server.
     for step in checks.steps.iter_mut().filter(|_| ambiguity.is_some()) {
-        if step.cause.as_deref() == Some("no-listener") {
+        if step.cause == Some(Reason::NoListener.code()) {
             step.advice = Some("Check that this is the intended server, and then the port.".into());
         }
     }
@@ -153,7 +153,7 @@ impl Checks<'_> {
         &mut self,
         service: &ServiceRecord,
         vip: IpAddr,
-        origin: &str,
+        origin: Origin,
     ) -> Result<(), Stopped> {
         let network = self.cluster.network(service.network).map(|it| it.name.to_string());
         let (host, name, network) = (&self.to.host, &service.name, network.unwrap_or_default());
@@ -169,7 +169,8 @@ impl Checks<'_> {
             .ports
             .iter()
             .find(|it| Some(it.published) == self.to.port && it.published != it.target);
-        let missing = self.steps.iter_mut().filter(|it| it.cause.as_deref() == Some("no-listener"));
+        let missing =
+            self.steps.iter_mut().filter(|it| it.cause == Some(Reason::NoListener.code()));
         for (step, port) in missing.zip(published.into_iter().cycle()) {
             step.advice = Some(format!(
                 "{} is the published port on the hosts. Between containers, use port {}.",
@@ -183,7 +184,7 @@ impl Checks<'_> {
         &mut self,
         all: &[&Container],
         address: IpAddr,
-        origin: &str,
+        origin: Origin,
     ) -> Result<(), Stopped> {
         let Some(first) = all.first() else { return Ok(()) };
         if self.cluster.is_down(first.node) {
@@ -347,15 +348,14 @@ impl Checks<'_> {
     }
 
     /// Checks a connection to a loopback address, which refers to the source container itself.
-    async fn check_loopback(&mut self, address: IpAddr, origin: &str) {
+    async fn check_loopback(&mut self, address: IpAddr, origin: Origin) {
         let (probed, name) = (self.probe(address).await, &self.source.name);
         let detail = format!(
             "{} refers to {name} itself, not to its host or another container",
             self.to.host
         );
         let host = &self.to.host;
-        let is_from_dns =
-            self.to.address().is_none() && origin.is_empty() && !host.ends_with("localhost");
+        let is_from_dns = origin == Origin::Dns && !host.ends_with("localhost");
         let step = if is_from_dns {
             Step::fail(
                 "name",
@@ -372,7 +372,7 @@ impl Checks<'_> {
     }
 
     /// Checks an address that belongs to no container or service on the source's networks.
-    async fn check_external(&mut self, address: IpAddr, origin: &str) {
+    async fn check_external(&mut self, address: IpAddr, origin: Origin) {
         let (probed, source, host) = (self.probe(address).await, self.source, &self.to.host);
         let is_near = |local: &&Local| local.addresses.iter().any(|net| net.contains(&address));
         let other = self.cluster.containers.iter().find(|it| it.has_address(address));
@@ -393,12 +393,12 @@ impl Checks<'_> {
                 let subnet = format!("the subnet of network {}", network.name);
                 let detail =
                     format!("{host}{is} is in {subnet}, but no container has that address");
-                let advice = if origin.is_empty() {
-                    "Connect by name, because container addresses change. If this address belongs \
-                     to an external machine, recreate the network with a different `--subnet`."
-                } else {
+                let advice = if origin == Origin::HostsFile {
                     "Remove the entry from `extra_hosts` or `--add-host`. Container addresses \
                      change, and netnode resolves container names automatically."
+                } else {
+                    "Connect by name, because container addresses change. If this address belongs \
+                     to an external machine, recreate the network with a different `--subnet`."
                 };
                 Some(Step::fail("name", "unknown-address", detail).with_advice(advice))
             }
@@ -416,7 +416,9 @@ impl Checks<'_> {
                 );
                 Some(Step::fail("name", "unknown-address", detail).with_advice(advice))
             }
-            (None, None) => self.hidden_by_hosts_file(address).filter(|_| !origin.is_empty()),
+            (None, None) => {
+                self.hidden_by_hosts_file(address).filter(|_| origin == Origin::HostsFile)
+            }
         };
         if let Some(step) = step {
             return self.steps.push(step);
@@ -425,7 +427,7 @@ impl Checks<'_> {
             "name",
             format!("{host}{is} is outside the networks of {}", source.name),
         ));
-        let name = (self.to.address().is_none() && origin.is_empty()).then_some(&**host);
+        let name = (origin == Origin::Dns).then_some(&**host);
         self.check_egress(address, name, probed).await;
     }
 

@@ -1,7 +1,7 @@
 //! Resolves a name as the container does: by its own `hosts` and `resolv.conf`, from its network namespace.
 
 use std::{
-    fs,
+    fmt, fs,
     net::{IpAddr, SocketAddr},
     path::Path,
     sync::Arc,
@@ -44,8 +44,25 @@ const OWN_ADVICE: &str = "The container engine chose that resolver, from `dns:`,
 pub(super) struct Resolved {
     /// IPv4 addresses come first.
     pub(super) addresses: Vec<IpAddr>,
-    /// Whether the addresses are from the container's `/etc/hosts`.
-    pub(super) is_from_file: bool,
+    pub(super) origin: Origin,
+}
+
+/// The source of a destination's address. It is displayed as a remark after the address.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    Literal,
+    Dns,
+    HostsFile,
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if *self == Self::HostsFile {
+            " (from the container's /etc/hosts)"
+        } else {
+            ""
+        })
+    }
 }
 
 /// The contents of the container's resolver configuration files.
@@ -86,8 +103,8 @@ pub(super) async fn resolve(
         spawn_blocking(read).await.unwrap_or_default()
     };
     let mut addresses = look_up_in_hosts_file(&files.hosts, name);
-    let is_from_file = !addresses.is_empty();
-    if !is_from_file {
+    let origin = if addresses.is_empty() { Origin::Dns } else { Origin::HostsFile };
+    if origin == Origin::Dns {
         let mut servers = resolv_conf::upstreams(&files.resolv_conf, |_| false, |_| None);
         servers.truncate(MAX_SERVERS);
         let domains = resolv_conf::search_domains(&files.resolv_conf);
@@ -99,7 +116,7 @@ pub(super) async fn resolve(
         };
     }
     addresses.sort_by_key(IpAddr::is_ipv6);
-    Ok(Resolved { addresses, is_from_file })
+    Ok(Resolved { addresses, origin })
 }
 
 impl ResolverFiles {
@@ -252,8 +269,7 @@ async fn check_way_to(
             resolver.ip(),
             cluster.host(cluster.own)
         );
-        let found =
-            uplink::check(resolver.ip()).await.filter(|it| it.cause != uplink::NO_NEIGHBOUR);
+        let found = uplink::check_to_host(resolver.ip()).await;
         let detail = format!(
             "the upstream resolver {} answers neither {} nor its host",
             resolver.ip(),
