@@ -1,6 +1,7 @@
 //! Finds the causes of connectivity problems. `doctor` examines this host, and `why` examines one connection.
 
 mod advice;
+mod connection;
 pub(crate) mod doctor;
 pub(crate) mod duplicates;
 mod endpoint_state;

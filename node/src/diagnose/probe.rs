@@ -12,7 +12,7 @@ use std::{
 
 use netdb::{NetDb, NodeId, Stopped, may_name};
 use netnode_dns::Answered;
-use netnode_kernel::{Namespace, socket_in};
+use netnode_kernel::{Hop, Namespace, next_hop, socket_in};
 use netnode_plan::{
     host::{checksum::checksum, links::HOST, planner::Local},
     learned::PROBE_PORTS,
@@ -33,6 +33,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
 /// The retry interval for pings and DNS queries, and the time that a UDP probe waits for an error.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const PING_ATTEMPTS: usize = 3;
+/// The number of attempts for a probe that should be answered immediately.
+pub(super) const ATTEMPTS: usize = 2;
 /// The port to which [`knock`] connects in the expectation of being refused. It is the discard port (RFC 863), which is
 /// almost always closed.
 pub(super) const CLOSED_PORT: u16 = 9;
@@ -141,6 +143,32 @@ pub(super) async fn knock(from: &Arc<Namespace>, to: IpAddr) -> ProbeResult {
         Ok(ProbeResult::Refused) => ProbeResult::Sent,
         result => result.unwrap_or(ProbeResult::TimedOut),
     }
+}
+
+/// Pings an address and knocks at it, because a machine may ignore either probe. Returns the first success, or else the
+/// result of the ping.
+pub(super) async fn ping_or_knock(from: &Arc<Namespace>, to: IpAddr) -> ProbeResult {
+    let mut pinged = ProbeResult::TimedOut;
+    let ping = async {
+        pinged = ping_with(from, to, 0, ATTEMPTS).await;
+        !pinged.is_failure()
+    };
+    tokio::select! {
+        true = ping => pinged,
+        knocked @ (ProbeResult::Sent | ProbeResult::Answered(_)) = knock(from, to) => knocked,
+        else => pinged,
+    }
+}
+
+/// Opens the host's own namespace.
+pub(super) fn host() -> Option<Arc<Namespace>> {
+    Namespace::open(HOST).ok().map(Arc::new)
+}
+
+/// Looks up the route to an address without blocking the thread.
+pub(super) async fn route(from: &Arc<Namespace>, to: IpAddr) -> Option<Hop> {
+    let from = Arc::clone(from);
+    spawn_blocking(move || next_hop(Some(&from), to)).await.ok()?
 }
 
 /// Returns a container's addresses on all networks other than bridge networks. Packets from these addresses don't pass

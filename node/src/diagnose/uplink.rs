@@ -1,16 +1,12 @@
 //! Checks the host's own route, interface and gateway towards an address that has just failed to answer.
 
-use std::{
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-};
+use std::net::{IpAddr, SocketAddr};
 
 use netdb::{MemberInfo, MemberState};
 use netnode_kernel::{
-    Hop, Namespace, Neighbour, default_routes, host_nets, neighbour, next_hop,
-    traffic_control_drops,
+    Hop, Neighbour, default_routes, host_nets, neighbour, next_hop, traffic_control_drops,
 };
-use netnode_plan::{host::links::HOST, wireguard::is_inside};
+use netnode_plan::wireguard::is_inside;
 use tokio::task::spawn_blocking;
 
 use super::{
@@ -148,6 +144,6 @@ pub(super) async fn check_hop(hop: Hop, to: IpAddr, route: Route) -> Option<Obst
 }
 
 async fn answers_pings(at: IpAddr) -> bool {
-    let Ok(host) = Namespace::open(HOST) else { return false };
-    !probe::ping_with(&Arc::new(host), at, 0, 1).await.is_failure()
+    let Some(host) = probe::host() else { return false };
+    !probe::ping_with(&host, at, 0, 1).await.is_failure()
 }

@@ -99,7 +99,7 @@ fn the_why_and_doctor_commands_identify_firewall_rules_that_drop_one_port_or_onl
                 ),
                 FLUSH,
                 "192.0.2.99",
-                "192.0.2.99",
+                "routes: a NAT rule gives the packets the source 192.0.2.99",
             ),
         ],
     );

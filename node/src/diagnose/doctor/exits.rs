@@ -4,96 +4,88 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr},
-    sync::{Arc, atomic::Ordering},
+    net::IpAddr,
+    sync::atomic::Ordering,
+    time::Duration,
 };
 
 use futures_util::future::join_all;
 use netnode_api::doctor::{Cause, Finding};
-use netnode_kernel::{Freshness, Namespace, default_routes, next_hop, peer_at, test_firewalls};
+use netnode_kernel::{
+    Freshness, Neighbour, default_routes, neighbour, next_hop, peer_at, test_firewalls,
+};
 use netnode_plan::{
-    host::{
-        firewall::testing::{Outcome, PacketKind, Peer},
-        links::HOST,
-    },
-    records::{LinkName, Protocol},
+    host::firewall::testing::{Outcome, PacketKind, Peer},
+    records::Protocol,
 };
-use tokio::task::spawn_blocking;
+use tokio::{task::spawn_blocking, time::sleep};
 
-use super::{
-    fault,
-    sample::{ATTEMPTS, Sample},
-};
+use super::{fault, outcomes::Outcomes, sample::Sample, warning};
 use crate::{
     cluster::members::short_list,
     diagnose::{
         Context,
+        connection::{self, Target},
         inside::Connection,
-        probe::{self, CLOSED_PORT, ProbeResult, Since},
-        uplink,
-        way_out::{self, End, FailedProbe},
+        obstacle::Obstacle,
+        probe::{self, ProbeResult},
+        uplink::{self, Route},
+        way_out::{self, End},
     },
 };
 
 /// The TCP ports that nearly every container needs to reach on the internet.
 const WEB_PORTS: [u16; 2] = [443, 80];
-/// The maximum number of failures whose packets are traced, which takes about 0.1 s each.
-const MAX_FOLLOWED: usize = 8;
+/// The number of containers that probe a target at once, and of failures after which no more containers do. Tracing a
+/// failure takes about 0.1 s.
+const BATCH_SIZE: usize = 8;
+/// The time after which a gateway whose MAC address is resolved is assumed to ignore all probes.
+const GATEWAY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A probe of a gateway or resolver of the host.
-#[derive(Clone, Copy)]
-enum Target {
-    Ping(IpAddr),
-    Knock(IpAddr),
-    Resolver(SocketAddr),
+/// The result of one container's connection to a target that answers the host.
+struct Checked<'a> {
+    container: &'a Sample,
+    target: Target,
+    result: Result<(), End>,
 }
 
-/// Probes the host's gateways and DNS resolver from each container. Returns the faults with a known cause, the faults
-/// whose cause another check may find, and the number of successful probes.
-pub(super) async fn test(
-    context: &Context,
-    containers: &[&Sample],
-) -> (Vec<Finding>, Vec<Finding>, usize) {
+/// The cause of a failed connection, if it is outside the container.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Loss {
+    Obstacle(Obstacle),
+    /// The firewall with this name blocks traffic to the LAN, which may be deliberate.
+    Firewall(String),
+    Unknown {
+        last_seen: String,
+    },
+}
+
+/// Probes the host's gateways and DNS resolver from each container.
+pub(super) async fn test(context: &Context, containers: &[&Sample]) -> Outcomes {
     let routes = note_default_route(context).await;
-    let Ok(host) = Namespace::open(HOST).map(Arc::new) else { return Default::default() };
-    let gateways = routes.iter().filter_map(|(_, gateway)| *gateway);
     let resolver = context.dns.upstreams().into_iter().find(|it| !it.ip().is_loopback());
-    let targets = gateways
-        .flat_map(|at| [Target::Ping(at), Target::Knock(at)])
-        .chain(resolver.map(Target::Resolver));
-    let targets: Vec<_> = targets.collect();
-    let open: Vec<_> =
-        containers.iter().copied().filter(|it| it.workload.egress.is_none()).collect();
-    let test = async |target: Target| {
-        let all = join_all(open.iter().map(|it| target.reaches(it)).collect::<Vec<_>>());
-        let (works, all) = tokio::join!(target.answers(&host), all);
-        works.then_some((target, all))
-    };
-    let (working, of_internet) = tokio::join!(
-        join_all(targets.iter().copied().map(test).collect::<Vec<_>>()),
-        trace_internet(context, &open, routes.first().map(|(peer, _)| peer.clone()))
-    );
-    let working: Vec<_> = working.into_iter().flatten().collect();
-    let (mut explained, mut symptoms) = explain(context, &open, &working).await;
-    explained.extend(match routes.first() {
-        None if context.has_had_default_route.load(Ordering::Relaxed) => Some(fault(
-            Cause::Routes,
-            "this host has lost its default route, so containers can't reach the internet. Check `ip link`, `ip route` \
-             and `ip rule`",
-        )),
-        // No gateway has answered a probe. Some gateways ignore all probes, so check the neighbour table before
-        // reporting that the gateway is gone.
-        Some((internet, _)) if working.iter().all(|(it, _)| matches!(it, Target::Resolver(_))) => {
-            uplink::check(internet.address, uplink::Route::Default).await.map(|it| {
-                fault(Cause::Routes, format!("containers can't reach the internet, because {}. {}", it.what, it.advice))
-            })
-        }
-        _ => None,
-    });
-    symptoms.extend(of_internet.filter(|_| explained.is_empty()));
-    let passed =
-        working.iter().filter(|(it, _)| !matches!(it, Target::Knock(_))).flat_map(|(_, all)| all);
-    (explained, symptoms, passed.filter(|it| matches!(it, Some(Ok(())))).count())
+    let gateways = routes.iter().filter_map(|(_, gateway)| gateway.map(Target::Gateway));
+    let targets = gateways.chain(resolver.map(Target::Resolver));
+    let checks: Vec<_> = targets.map(|it| check_target(context, containers, it)).collect();
+    let internet = routes.first().map(|(peer, _)| peer);
+    let (checked, of_internet) =
+        tokio::join!(join_all(checks), trace_internet(context, containers, internet));
+    let checked: Vec<_> = checked.into_iter().flatten().collect();
+    let mut outcomes = merge(context, &checked);
+    let of_route = match routes.first() {
+None if context.has_had_default_route.load(Ordering::Relaxed) => Some(
+"this host has lost its default route, so containers can't reach the internet. Check `ip link`, `ip route` \
+             and `ip rule`".to_owned()),
+Some((internet, gateway)) if checked.iter().all(|it| Some(it.target) != gateway.map(Target::Gateway)) => {
+let effect = "As a result, containers can't reach the internet";
+let found = uplink::check(internet.address, Route::Default).await;
+found.map(|it| format!("{}. {effect}. {}", it.what, it.advice))
+}
+_ => None,
+};
+    outcomes.explained.extend(of_route.map(|what| fault(Cause::Routes, what)));
+    outcomes.symptoms.extend(of_internet.filter(|_| outcomes.explained.is_empty()));
+    outcomes
 }
 
 /// Returns the host's default routes, and records whether it has ever had one. A missing default route is a fault only
@@ -104,125 +96,106 @@ pub(super) async fn note_default_route(context: &Context) -> Vec<(Peer, Option<I
     routes
 }
 
-/// The result of one container's probe, or `None` if the container has no route to the target, or routes it through its
-/// own tunnel.
-type Reached = Option<Result<(), FailedProbe>>;
-
-impl Target {
-    fn address(self) -> IpAddr {
-        match self {
-            Self::Ping(at) | Self::Knock(at) => at,
-            Self::Resolver(at) => at.ip(),
+/// Checks the containers' connections to a target. The result is empty if the target doesn't answer the host.
+async fn check_target<'a>(
+    context: &Context,
+    containers: &[&'a Sample],
+    target: Target,
+) -> Vec<Checked<'a>> {
+    let mut all: Vec<Checked<'a>> = Vec::new();
+    if !answers_host(target).await {
+        return all;
+    }
+    let check = |container: &'a Sample| async move {
+        container.open_route(target.address()).await?;
+        let overlays = probe::overlay_addresses(&context.networks.catalog(), &container.locals);
+        let result = connection::check(&container.namespace, overlays, target).await;
+        Some(Checked { container, target, result })
+    };
+    for batch in containers.chunks(BATCH_SIZE) {
+        let checks: Vec<_> = batch.iter().copied().map(check).collect();
+        all.extend(join_all(checks).await.into_iter().flatten());
+        if all.iter().filter(|it| it.result.is_err()).count() >= BATCH_SIZE {
+            break;
         }
     }
+    all
+}
 
-    async fn answers(self, from: &Arc<Namespace>) -> bool {
-        match self {
-            Self::Ping(at) => !probe::ping_with(from, at, 0, ATTEMPTS).await.is_failure(),
-            Self::Knock(at) => !probe::knock(from, at).await.is_failure(),
-            Self::Resolver(at) => {
-                probe::look_up_with(from, at, (".", "NS"), ATTEMPTS).await.is_ok()
+async fn answers_host(target: Target) -> bool {
+    let Some(host) = probe::host() else { return false };
+    let gateway_entry = async {
+        let Target::Gateway(at) = target else { return None };
+        sleep(GATEWAY_TIMEOUT).await;
+        spawn_blocking(move || neighbour(None, next_hop(None, at)?.link.index, at)).await.ok()?
+    };
+    tokio::select! {
+        answers = target.answers(&host) => answers,
+        Some(Neighbour::Resolved) = gateway_entry => false,
+    }
+}
+
+/// Builds one finding for each cause of the failed connections.
+fn merge(context: &Context, all: &[Checked<'_>]) -> Outcomes {
+    let (passed, failed): (Vec<_>, Vec<_>) = all.iter().partition(|it| it.result.is_ok());
+    let path = |it: &Checked<'_>| (it.container.name(), it.target.address());
+    let mut losses = BTreeMap::<Loss, Vec<_>>::new();
+    for checked in failed {
+        // A router is often the resolver too, and either answer proves that the path works.
+        if passed.iter().all(|it| path(it) != path(checked))
+            && checked.container.is_running(context)
+            && let Some(loss) = checked.result.as_ref().err().and_then(Loss::at)
+        {
+            losses.entry(loss).or_default().push(checked);
+        }
+    }
+    let mut outcomes = Outcomes::default();
+    outcomes.tested.exits = passed.len();
+    for (loss, affected) in losses {
+        let (names, targets): (BTreeSet<_>, BTreeSet<_>) =
+            affected.iter().map(|it| (it.container.name(), it.target.to_string())).unzip();
+        let [names, targets] = [names, targets].map(|it| short_list(it.into_iter()));
+        let effect = format!("{names} can't reach {targets}, although the host can");
+        match loss {
+            Loss::Obstacle(Obstacle { what, advice, .. }) => {
+                let what = format!("{what}. As a result, {effect}. {advice}");
+                outcomes.explained.push(fault(Cause::Routes, what));
+            }
+            Loss::Firewall(name) => {
+                let what = format!("{name} blocks the traffic between {names} and {targets}");
+                outcomes.symptoms.push(warning(Cause::Routes, what));
+            }
+            Loss::Unknown { last_seen } => {
+                let what = format!(
+                    "{effect}. The cause is unknown; the packets were last seen {last_seen}"
+                );
+                outcomes.symptoms.push(fault(Cause::Routes, what));
             }
         }
     }
+    outcomes
+}
 
-    async fn reaches(self, container: &Sample) -> Reached {
-        let (namespace, to, since) =
-            (Arc::clone(&container.namespace), self.address(), Since::now());
-        spawn_blocking(move || next_hop(Some(&namespace), to))
-            .await
-            .ok()?
-            .filter(|it| !it.link.is_tunnel)?;
-        let (port, protocol) = match self {
-            Self::Ping(_) => (None, Protocol::Tcp),
-            Self::Knock(_) => (Some(CLOSED_PORT), Protocol::Tcp),
-            Self::Resolver(at) => (Some(at.port()), Protocol::Udp),
+impl Loss {
+    fn at(end: &End) -> Option<Self> {
+        let last_seen = match end {
+            End::Obstacle(it) => return Some(Self::Obstacle(it.clone())),
+            End::Firewall(it, _) | End::ReplyDropped(it) => return Some(Self::Firewall(it.name())),
+            End::Left(hop) => format!("leaving {}", hop.link.name),
+            End::Bridge(link) => format!("on their way to bridge {link}"),
+            End::Returned => "returning to the host".to_owned(),
+            _ => return None,
         };
-        let failed = FailedProbe { to, port, protocol, is_refused: false, since };
-        Some(self.answers(&container.namespace).await.then_some(()).ok_or(failed))
-    }
-
-    fn describe(self) -> String {
-        let role = if matches!(self, Self::Resolver(_)) { "resolver" } else { "gateway" };
-        format!("its {role} {}", self.address())
+        Some(Self::Unknown { last_seen })
     }
 }
 
-/// Traces the failed probes to each address that the host can reach but a container can't. Returns the faults with a
-/// known cause, and then the other faults.
-async fn explain(
-    context: &Context,
-    containers: &[&Sample],
-    working: &[(Target, Vec<Reached>)],
-) -> (Vec<Finding>, Vec<Finding>) {
-    let (catalog, mut failures) = (context.networks.catalog(), BTreeMap::new());
-    for (target, results) in working {
-        for (index, result) in
-            results.iter().enumerate().filter_map(|(index, it)| Some((index, (*it)?)))
-        {
-            // If several probes of one address fail, trace the last probe. The ping comes first, and its packets are
-            // harder to trace.
-            let failure = failures.entry((index, target.address())).or_insert(Some(None));
-            *failure = failure.and(result.err().map(|failed| Some((*target, failed))));
-        }
-    }
-    let mut reasons = BTreeMap::<_, (BTreeSet<_>, BTreeSet<_>)>::new();
-    failures.retain(|_, failure| failure.is_some());
-    for ((index, _), failure) in failures.into_iter().take(MAX_FOLLOWED) {
-        let Some((container, (target, failed))) = containers.get(index).zip(failure.flatten())
-        else {
-            continue;
-        };
-        let overlays = probe::overlay_addresses(&catalog, &container.locals);
-        let end = way_out::follow(&container.namespace, overlays, failed).await;
-        if let Some(reason) = describe_end(end).filter(|_| container.is_running(context)) {
-            let (names, targets) = reasons.entry(reason).or_default();
-            names.insert(container.name());
-            targets.insert(target.describe());
-        }
-    }
-    let (mut explained, mut symptoms) = (Vec::new(), Vec::new());
-    for ((verdict, why), (names, targets)) in reasons {
-        let [names, targets] = [names, targets].map(|it| short_list(it.into_iter()));
-        let found =
-            fault(Cause::Routes, format!("the host reaches {targets}, but {names} can't{why}"));
-        let found = Finding { is_fault: verdict != Verdict::Intended, ..found };
-        if verdict == Verdict::Explained { &mut explained } else { &mut symptoms }.push(found);
-    }
-    (explained, symptoms)
-}
-
-/// The diagnosis of a failed probe.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Verdict {
-    Explained,
-    Unexplained,
-    /// The failure may be deliberate, as when a firewall blocks traffic from containers to the LAN.
-    Intended,
-}
-
-/// Classifies the point at which a probe's packets were lost, and returns the end of a sentence that describes the
-/// cause. Returns `None` if the cause is not on the host.
-fn describe_end(end: End) -> Option<(Verdict, String)> {
-    let place = match end {
-        End::Obstacle(it) => {
-            return Some((Verdict::Explained, format!(", because {}. {}", it.what, it.advice)));
-        }
-        End::Firewall(dropper, _) | End::ReplyDropped(dropper) => {
-            return Some((
-                Verdict::Intended,
-                format!(", because {} blocks that traffic", dropper.name()),
-            ));
-        }
-        End::Left(hop) => format!("leaving {}", hop.link.name),
-        End::Bridge(link) => format!("on their way to bridge {link}"),
-        End::Returned => "returning to the host".to_owned(),
-        _ => return None,
-    };
-    Some((
-        Verdict::Unexplained,
-        format!(". The cause is unknown; the packets were last seen {place}"),
-    ))
+/// A web request that is traced through the host.
+struct WebRequest<'a> {
+    container: &'a Sample,
+    /// The container as the host sees it.
+    client: Peer,
+    connection: Connection,
 }
 
 /// Traces web requests to the internet, and their replies, through the host. Returns a fault if the host blocks them
@@ -230,82 +203,69 @@ fn describe_end(end: End) -> Option<(Verdict, String)> {
 async fn trace_internet(
     context: &Context,
     containers: &[&Sample],
-    internet: Option<Peer>,
+    internet: Option<&Peer>,
 ) -> Option<Finding> {
-    let (catalog, Peer { address, link: uplink, own }) = (context.networks.catalog(), internet?);
-    let all = containers
-        .iter()
-        .map(|it| (Arc::clone(&it.namespace), probe::overlay_addresses(&catalog, &it.locals)));
-    let all: Vec<_> = all.collect();
-    let trace = move || {
-        let (mut packets, mut senders) = (Vec::new(), Vec::new());
-        for (index, (namespace, overlays)) in all.iter().enumerate() {
-            let hop = next_hop(Some(namespace), address).filter(|it| !it.link.is_tunnel);
-            let client = hop.and_then(|it| it.source).filter(|it| !overlays.contains(it));
-            let Some(Peer { address: client, link, .. }) = client.and_then(peer_at) else {
-                continue;
-            };
-            for port in WEB_PORTS {
-                let connection =
-                    Connection { client, server: (address, port).into(), is_udp: false };
-                packets.extend([
-                    connection.packet(&link, PacketKind::First),
-                    connection.packet(&uplink, PacketKind::MasqueradedReply(own)),
-                ]);
-                senders.push((index, port, link.clone()));
-            }
+    let Peer { address, link: uplink, own } = internet?;
+    let (mut requests, mut packets) = (Vec::new(), Vec::new());
+    for container in containers {
+        let overlays = probe::overlay_addresses(&context.networks.catalog(), &container.locals);
+        let hop = container.open_route(*address).await;
+        let find = move || peer_at(hop?.source.filter(|it| !overlays.contains(it))?);
+        let Ok(Some(client)) = spawn_blocking(find).await else { continue };
+        for port in WEB_PORTS {
+            let server = (*address, port).into();
+            let connection = Connection { client: client.address, server, is_udp: false };
+            packets.push(connection.packet(&client.link, PacketKind::First));
+            packets.push(connection.packet(uplink, PacketKind::MasqueradedReply(*own)));
+            requests.push(WebRequest { container, client: client.clone(), connection });
         }
-        Some((senders, test_firewalls(&packets, Freshness::Now).ok()?))
-    };
-    let (senders, outcomes) = spawn_blocking(trace).await.ok()??;
-    let describe = async |((index, port, link), outcomes): (&(usize, u16, _), &[Outcome])| {
-        let container = containers.get(*index)?;
-        let (why, is_fault) =
-            describe_trace(container, (link, (address, *port).into()), outcomes).await?;
-        Some((container.name(), why, is_fault))
-    };
-    let reasons =
-        join_all(senders.iter().zip(outcomes.chunks(2)).map(describe).collect::<Vec<_>>()).await;
-    let of_port = |port| {
-        let all = senders.iter().zip(&reasons).filter(|((_, it, _), _)| *it == port);
-        let all: Vec<_> = all.map(|(_, reason)| reason.as_ref()).collect::<Option<_>>()?;
-        let (names, (first, why, is_fault)) =
-            (short_list(all.iter().map(|it| it.0.clone())), all.first()?);
-        let what = format!(
-            "connections from {names} to port {port} on the internet {}, because {why}. Unless that is intended, change \
-             the rule, and test it with `netdbctl why {first} ADDRESS:{port}`",
-            if *is_fault { "fail" } else { "may fail" }
-        );
-        Some(Finding { is_fault: *is_fault, ..fault(Cause::Firewall, what) })
-    };
-    WEB_PORTS.into_iter().find_map(of_port)
+    }
+    let trace = move || test_firewalls(&packets, Freshness::Now).ok();
+    let outcomes = spawn_blocking(trace).await.ok()??;
+    let names: BTreeSet<_> = requests.iter().map(|it| it.container.name()).collect();
+    let names = short_list(names.into_iter());
+    for port in WEB_PORTS {
+        let all = requests.iter().zip(outcomes.chunks(2));
+        let all = all.filter(|(it, _)| it.connection.server.port() == port);
+        let all: Vec<_> = all.map(|(it, outcomes)| it.explain(outcomes, &names)).collect();
+        let findings = join_all(all).await;
+        if findings.iter().all(Option::is_some) {
+            return findings.into_iter().next()?;
+        }
+    }
+    None
 }
 
-/// Describes the outcomes of a request from a bridge and of its reply, unless both pass. Also returns whether the
-/// connection is certain to fail.
-async fn describe_trace(
-    container: &Sample,
-    (bridge, to): (&LinkName, SocketAddr),
-    outcomes: &[Outcome],
-) -> Option<(String, bool)> {
-    let why = match outcomes {
-        [Outcome::Unrouted, _] => way_out::unrouted(bridge).what,
-        // The connection stays on the host, where a transparent proxy may accept it.
-        [Outcome::Delivered, _] => {
-            let probed =
-                probe::probe(&container.namespace, to.ip(), Some(to.port()), Protocol::Tcp).await;
-            (probed == ProbeResult::Refused)
-                .then_some("a NAT rule redirects them to a closed port of the host")?
-                .to_owned()
-        }
-        [Outcome::Translated(to), _] => {
-            return Some((format!("a NAT rule redirects them to {to}"), false));
-        }
-        [first @ Outcome::Dropped(_), _] => {
-            format!("{} blocks them", first.foreign_dropper()?.name())
-        }
-        [_, reply] => format!("{} blocks the replies", reply.foreign_dropper()?.name()),
-        _ => return None,
-    };
-    Some((why, true))
+impl WebRequest<'_> {
+    /// Explains the outcomes of the request and its reply, unless both pass. `names` lists the affected containers.
+    async fn explain(&self, outcomes: &[Outcome], names: &str) -> Option<Finding> {
+        let (to, port) = (self.connection.server.ip(), self.connection.server.port());
+        let subject = format!("connections from {names} to port {port} on the internet");
+        let cause = match outcomes {
+            [Outcome::Unrouted, _] => {
+                format!("{}, so {subject} fail", way_out::unrouted(&self.client.link).what)
+            }
+            // The connection stays on the host, where a transparent proxy may accept it.
+            [Outcome::Delivered, _] => {
+                let probed = probe::probe(&self.container.namespace, to, Some(port), Protocol::Tcp);
+                (probed.await == ProbeResult::Refused).then(|| {
+                    format!("a NAT rule redirects {subject} to a closed port of the host")
+                })?
+            }
+            [Outcome::Translated(to), _] => format!("a NAT rule redirects {subject} to {to}"),
+            [first @ Outcome::Dropped(_), _] => {
+                format!("{} blocks {subject}", first.foreign_dropper()?.name())
+            }
+            [_, reply] => {
+                format!("{} blocks the replies to {subject}", reply.foreign_dropper()?.name())
+            }
+            _ => return None,
+        };
+        let what = format!(
+            "{cause}. Unless that is intended, change the rule, and test it with `netdbctl why {} ADDRESS:{port}`",
+            self.container.name()
+        );
+        let is_fault = !matches!(outcomes, [Outcome::Translated(_), _]);
+        Some(Finding { is_fault, ..fault(Cause::Firewall, what) })
+    }
 }

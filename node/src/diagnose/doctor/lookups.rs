@@ -8,17 +8,13 @@ use netnode_kernel::{Namespace, default_routes, next_hop};
 use netnode_plan::host::{lb::Idle, links::HOST, planner::Local};
 use tokio::task::spawn_blocking;
 
-use super::{
-    fault,
-    resolvers::ADVICE,
-    sample::{ATTEMPTS, Sample},
-};
+use super::{fault, resolvers::ADVICE, sample::Sample};
 use crate::{
     cluster::members::short_list,
     diagnose::{
         Context,
         inside::{self, Connection, Role},
-        probe,
+        probe::{self, ATTEMPTS},
     },
 };
 

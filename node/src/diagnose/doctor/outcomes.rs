@@ -2,21 +2,16 @@
 //!
 //! The probes go only to other containers, and to the host's own addresses, gateways and resolvers.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 use netdb::{MemberState, NodeId};
 use netnode_api::doctor::{Cause, Finding, Tested};
-use netnode_kernel::Namespace;
 use netnode_plan::access::Connection;
 
 use super::{
     Inputs, exits, fault, lookups,
-    sample::{self, ATTEMPTS, PER_GROUP, Sample},
+    sample::{self, PER_GROUP, Sample},
 };
 use crate::{
     cluster::members::{host_name_in, short_list},
@@ -45,27 +40,20 @@ pub(super) async fn test(inputs: &Inputs<'_>) -> Outcomes {
     if containers.is_empty() {
         return Outcomes::default();
     }
-    let ((unresolved, names), external, (mut explained, mut symptoms, exits), (unreached, peers)) = tokio::join!(
+    let ((unresolved, names), external, exits, (unreached, peers)) = tokio::join!(
         lookups::test_own_names(context, &sample),
         lookups::test_external_names(context, &containers),
         exits::test(context, &containers),
         test_peers(inputs, &sample)
     );
+    let Outcomes { tested, mut explained, mut symptoms } = exits;
     // Report failed lookups of external names only if no known fault of outbound connectivity already explains them.
     symptoms.extend(unreached.into_iter().chain(external.filter(|_| explained.is_empty())));
     explained.extend(unresolved);
     Outcomes {
-        tested: Tested { containers: containers.len(), names, exits, peers, ports: 0 },
+        tested: Tested { containers: containers.len(), names, peers, ..tested },
         explained,
         symptoms,
-    }
-}
-
-/// Pings a container, and tries a closed port in case it ignores pings.
-async fn knock(from: &Arc<Namespace>, to: IpAddr) -> ProbeResult {
-    match tokio::join!(probe::ping_with(from, to, 0, ATTEMPTS), probe::knock(from, to)) {
-        (ProbeResult::TimedOut, knocked) if !knocked.is_failure() => knocked,
-        (pinged, _) => pinged,
     }
 }
 
@@ -102,7 +90,8 @@ async fn test_peers(inputs: &Inputs<'_>, sample: &[Sample]) -> (Vec<Finding>, us
         }
     }
     let results =
-        join_all(pings.iter().map(|(client, .., to)| knock(&client.namespace, *to))).await;
+        join_all(pings.iter().map(|(client, .., to)| probe::ping_or_knock(&client.namespace, *to)))
+            .await;
     let mut paths = BTreeMap::<_, Vec<_>>::new();
     // Ignore the pings that could not be sent, which happens if the sending container's own firewall blocks them.
     for ((client, node, server, _), result) in

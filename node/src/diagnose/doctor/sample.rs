@@ -1,8 +1,8 @@
 //! Selects the running containers from which `doctor` sends its probes.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-use netnode_kernel::Namespace;
+use netnode_kernel::{Hop, Namespace};
 use netnode_plan::{
     access::Workload,
     host::{
@@ -12,14 +12,12 @@ use netnode_plan::{
     records::INGRESS,
 };
 
-use crate::diagnose::Context;
+use crate::diagnose::{Context, probe};
 
 /// The maximum number of sampled containers for each network and engine, and in total. At least two are needed to tell
 /// a fault inside one container from a general fault.
 pub(super) const PER_GROUP: usize = 2;
 const MAX_CONTAINERS: usize = 32;
-/// The number of times that a probe is sent, once per second.
-pub(super) const ATTEMPTS: usize = 2;
 
 /// A container in the sample.
 pub(super) struct Sample {
@@ -34,6 +32,12 @@ pub(super) struct Sample {
 impl Sample {
     pub(super) fn name(&self) -> String {
         self.local.name.to_string()
+    }
+
+    /// The container's route to an outside address, unless its egress rules or its own tunnel decide what it reaches.
+    pub(super) async fn open_route(&self, to: IpAddr) -> Option<Hop> {
+        let hop = probe::route(&self.namespace, to).await?;
+        (!hop.link.is_tunnel && self.workload.egress.is_none()).then_some(hop)
     }
 
     /// Whether the container is still attached. A probe from a container that is stopping proves nothing.

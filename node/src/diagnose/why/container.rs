@@ -3,13 +3,12 @@
 use std::{
     fs,
     net::{IpAddr, SocketAddr},
-    sync::Arc,
 };
 
 use futures_util::future::join_all;
 use netdb::{Stopped, may_name};
 use netnode_api::why::Step;
-use netnode_kernel::{Hop, next_hop, peer_at};
+use netnode_kernel::{next_hop, peer_at};
 use netnode_plan::{
     host::{
         firewall::testing::{Outcome, PacketKind},
@@ -342,11 +341,6 @@ impl Checks<'_> {
         Some(firewall::blocked_step(&dropper, (&host, &link), &subject, port))
     }
 
-    async fn next_hop(&self, to: IpAddr) -> Option<Hop> {
-        let namespace = Arc::clone(&self.source.namespace);
-        spawn_blocking(move || next_hop(Some(&namespace), to)).await.ok()?
-    }
-
     /// Checks a connection to a loopback address, which refers to the source container itself.
     async fn check_loopback(&mut self, address: IpAddr, origin: Origin) {
         let (probed, name) = (self.probe(address).await, &self.source.name);
@@ -460,18 +454,17 @@ impl Checks<'_> {
             step => self.steps.extend(step),
         }
         // Check that the container itself lacks the route, because a missing route on the host causes the same error.
-        if probed == ProbeResult::NoRoute && self.next_hop(address).await.is_none() {
+        if probed == ProbeResult::NoRoute
+            && probe::route(&self.source.namespace, address).await.is_none()
+        {
             return self.steps.push(self.no_route_step(address));
         }
         let mut step = self.connection_step(address, &probed);
         if matches!(probed, ProbeResult::Answered(_)) {
             self.steps.extend(external::check_mtu(self.source, address).await);
         } else {
-            let (port, protocol) = (self.to.port, self.to.protocol);
-            let on_host = (&probed, probe::on_host(address, port, protocol));
             let (cause, advice) =
-                external::explain((self.cluster, self.source), (address, port, protocol), on_host)
-                    .await;
+                external::explain((self.cluster, self.source), address, self.to, &probed).await;
             self.steps.extend(cause);
             step.advice = advice.filter(|_| probed.is_failure() && self.has_no_failure());
         }

@@ -1,14 +1,12 @@
 //! Explains a connection to an address outside the container's networks: where its packets end, or why large packets
 //! are lost.
 
-use std::{net::IpAddr, sync::Arc};
+use std::net::{IpAddr, SocketAddr};
 
 use netnode_api::why::Step;
-use netnode_kernel::next_hop;
 use netnode_plan::records::{LinkName, Protocol};
-use tokio::task::spawn_blocking;
 
-use super::{cluster::Cluster, firewall, source::Source};
+use super::{cluster::Cluster, destination::Destination, firewall, source::Source};
 use crate::diagnose::{
     probe::{self, ProbeResult},
     way_out::{self, End, FailedProbe},
@@ -19,35 +17,39 @@ use crate::diagnose::{
 const SMALL_PACKET: u32 = 1200;
 const LARGE_PACKET: u32 = 1500;
 
-/// Traces where a failed probe to an external address was lost. Returns a diagnostic step to show before the probe's
-/// result, and advice to attach to that result if the step names no cause. `from_host` repeats the probe from the
-/// host's own namespace.
+/// Traces where a failed probe to an external address was lost. The result is as for [`describe`].
 pub(super) async fn explain(
     (cluster, source): (&Cluster, &Source),
+    to: IpAddr,
+    &Destination { port, protocol, .. }: &Destination,
+    probed: &ProbeResult,
+) -> (Option<Step>, Option<String>) {
+    let is_refused = *probed == ProbeResult::Refused;
+    let failed = FailedProbe { to, port, protocol, is_refused, since: source.since };
+    let overlays = probe::overlay_addresses(&cluster.catalog, &source.locals);
+    let end = way_out::follow(&source.namespace, overlays, failed).await;
+    let results = (probed, probe::on_host(to, port, protocol));
+    describe((cluster, source), (to, port, protocol), end, results).await
+}
+
+/// Returns a diagnostic step to show before a failed probe's result, and advice to attach to that result if the step
+/// names no cause. `from_host` repeats the probe from the host's own namespace.
+pub(super) async fn describe(
+    (cluster, source): (&Cluster, &Source),
     (to, port, protocol): (IpAddr, Option<u16>, Protocol),
+    end: End,
     (probed, from_host): (&ProbeResult, impl Future<Output = ProbeResult>),
 ) -> (Option<Step>, Option<String>) {
     let (host, name) = (cluster.host(cluster.own), &source.name);
-    let failed = FailedProbe {
-        to,
-        port,
-        protocol,
-        is_refused: *probed == ProbeResult::Refused,
-        since: source.since,
-    };
-    let subject = format!(
-        "packets from {name} to {}",
-        port.map_or(to.to_string(), |_| failed.traced().to_string())
-    );
-    let overlays = probe::overlay_addresses(&cluster.catalog, &source.locals);
-    let end = way_out::follow(&source.namespace, overlays, failed).await;
+    let target = port.map_or(to.to_string(), |port| SocketAddr::new(to, port).to_string());
+    let subject = format!("packets from {name} to {target}");
     let has_passed = matches!(end, End::Delivered | End::Left(_));
     let unknown = |text: String| format!("The cause is unknown. {text}");
     let advice = match end {
         End::Obstacle(it) => return (Some(it.step("path", &format!("on {host}"))), None),
         End::Container(it) => return (Some(it.step("path", &format!("inside {name}"))), None),
         End::Firewall(dropper, link) => {
-            let port = (failed.traced().port(), protocol);
+            let port = (port.unwrap_or(way_out::TRACED_PORT), protocol);
             return (Some(firewall::blocked_step(&dropper, (&host, &link), &subject, port)), None);
         }
         End::ReplyDropped(dropper) => {
@@ -104,9 +106,7 @@ fn describe_beyond(link: &LinkName, results: (&ProbeResult, &ProbeResult)) -> St
 
 /// Warns if the destination answers small pings, while large pings vanish without an ICMP error.
 pub(super) async fn check_mtu(source: &Source, to: IpAddr) -> Option<Step> {
-    let namespace = Arc::clone(&source.namespace);
-    let mtu =
-        spawn_blocking(move || next_hop(Some(&namespace), to)).await.ok()??.mtu.min(LARGE_PACKET);
+    let mtu = probe::route(&source.namespace, to).await?.mtu.min(LARGE_PACKET);
     let ping = |size, attempts| probe::ping_with(&source.namespace, to, size, attempts);
     if mtu <= SMALL_PACKET
         || ping(SMALL_PACKET, 1).await.is_failure()

@@ -11,10 +11,7 @@ use futures_util::future::join_all;
 use netnode_api::why::Step;
 use netnode_dns::{Answered, resolv_conf};
 use netnode_kernel::{Namespace, ProcessRoot};
-use netnode_plan::{
-    host::{links::HOST, planner::Local},
-    records::Protocol,
-};
+use netnode_plan::{host::planner::Local, records::Protocol};
 use tokio::task::spawn_blocking;
 
 use super::{
@@ -26,8 +23,9 @@ use super::{
 use crate::{
     cluster::members::short_list,
     diagnose::{
+        connection::{self, Target},
         doctor::resolvers::ADVICE,
-        probe::{self, ProbeResult},
+        probe::{self, ATTEMPTS, ProbeResult},
         uplink,
     },
 };
@@ -35,8 +33,6 @@ use crate::{
 /// Maximum number of search domains and name servers tried, as in musl and glibc.
 const MAX_DOMAINS: usize = 6;
 const MAX_SERVERS: usize = 3;
-/// The number of attempts for a query that the server can answer without asking an upstream resolver.
-const DIRECT_ATTEMPTS: usize = 2;
 const OWN_ADVICE: &str = "The container engine chose that resolver, from `dns:`, `--dns` or its own settings. Check \
     its address, and that it is running";
 
@@ -250,7 +246,7 @@ async fn is_resolver_alive(cluster: &Cluster, source: &Source, server: Option<So
     else {
         return false;
     };
-    probe::look_up_with(&source.namespace, server, (&name, "A"), DIRECT_ATTEMPTS).await.is_ok()
+    probe::look_up_with(&source.namespace, server, (&name, "A"), ATTEMPTS).await.is_ok()
 }
 
 /// Queries an upstream resolver directly from the container, and returns a diagnostic step if there is no response. The
@@ -260,47 +256,31 @@ async fn check_way_to(
     source: &Source,
     (resolver, advice): (SocketAddr, &str),
 ) -> Option<Step> {
-    let host = Arc::new(Namespace::open(HOST).ok().filter(|_| !resolver.ip().is_loopback())?);
-    let ask = |from| probe::look_up_with(from, resolver, (".", "NS"), DIRECT_ATTEMPTS);
-    let (from_host, Err(_)) = tokio::join!(ask(&host), ask(&source.namespace)) else { return None };
-    if from_host.is_err() {
-        let place = format!(
-            "the upstream resolver {} is not responding: on {}",
-            resolver.ip(),
-            cluster.host(cluster.own)
-        );
-        let found = uplink::check_to_host(resolver.ip()).await;
-        let detail = format!(
-            "the upstream resolver {} answers neither {} nor its host",
-            resolver.ip(),
-            source.name
-        );
+    let (at, name, target) = (resolver.ip(), &source.name, Target::Resolver(resolver));
+    let host = probe::host().filter(|_| !at.is_loopback())?;
+    let overlays = probe::overlay_addresses(&cluster.catalog, &source.locals);
+    let (answers_host, checked) =
+        tokio::join!(target.answers(&host), connection::check(&source.namespace, overlays, target));
+    let (end, subject) = (checked.err()?, format!("the upstream resolver {at}"));
+    let dead = |what: String| Step::fail("name", "dead-resolver", format!("{subject} {what}"));
+    if !answers_host {
+        let place = format!("{subject} is not responding: on {}", cluster.host(cluster.own));
         let silent =
-            || Step::fail("name", "dead-resolver", detail).with_advice(format!("{advice}."));
-        return Some(found.map_or_else(silent, |it| it.step("name", &place)));
+            dead(format!("answers neither {name} nor its host")).with_advice(format!("{advice}."));
+        return Some(uplink::check_to_host(at).await.map_or(silent, |it| it.step("name", &place)));
     }
     let results = (&ProbeResult::TimedOut, std::future::ready(ProbeResult::Sent));
-    let (step, advice) = external::explain(
-        (cluster, source),
-        (resolver.ip(), Some(resolver.port()), Protocol::Udp),
-        results,
-    )
-    .await;
-    let detail = format!(
-        "the upstream resolver {} answers the host, but not {}",
-        resolver.ip(),
-        source.name
-    );
-    step.filter(Step::is_failure).or(Some(
-        Step::fail("name", "dead-resolver", detail).with_advice(advice.unwrap_or_default()),
-    ))
+    let to = (at, Some(resolver.port()), Protocol::Udp);
+    let (step, advice) = external::describe((cluster, source), to, end, results).await;
+    let unexplained = dead(format!("answers the host, but not {name}"));
+    step.filter(Step::is_failure).or(Some(unexplained.with_advice(advice.unwrap_or_default())))
 }
 
 /// Returns a failed step if the upstream `resolver` answers the same query from the host, which suggests that the
 /// container's query went to a different resolver.
 async fn check_forwarding(source: &Source, resolver: SocketAddr, name: &str) -> Option<Step> {
-    let host = Arc::new(Namespace::open(HOST).ok()?);
-    let answer = probe::look_up_with(&host, resolver, (name, "A"), DIRECT_ATTEMPTS).await.ok()?;
+    let host = probe::host()?;
+    let answer = probe::look_up_with(&host, resolver, (name, "A"), ATTEMPTS).await.ok()?;
     matches!(answer.status.as_str(), "NOERROR" | "NXDOMAIN").then_some(())?;
     let namespace = Arc::clone(&source.namespace);
     let read = move || ProcessRoot::find(&namespace, true)?.read("/etc/resolv.conf");
@@ -344,20 +324,14 @@ async fn explain_outside(
     let own = source.locals.first().and_then(|it| cluster.context.dns.own_resolvers(&it.netns));
     let own = own.filter(|own| !upstreams.starts_with(own));
     let first = own.as_ref().unwrap_or(&upstreams).first().filter(|_| foreign.is_none());
-    if let (Some(resolver), Lookup::Failed(_) | Lookup::NoAnswer) = (first, failure)
-        && let Some(step) = check_way_to(
-            cluster,
-            source,
-            (*resolver, if own.is_some() { OWN_ADVICE } else { ADVICE }),
-        )
-        .await
-    {
-        return step;
-    }
-    if let (Some(resolver), Lookup::Failed(_) | Lookup::NoAnswer) = (first, failure)
-        && let Some(step) = check_forwarding(source, *resolver, name).await
-    {
-        return step;
+    if let (Some(resolver), Lookup::Failed(_) | Lookup::NoAnswer) = (first, failure) {
+        let advice = if own.is_some() { OWN_ADVICE } else { ADVICE };
+        if let Some(step) = Box::pin(check_way_to(cluster, source, (*resolver, advice))).await {
+            return step;
+        }
+        if let Some(step) = check_forwarding(source, *resolver, name).await {
+            return step;
+        }
     }
     let upstreams =
         short_list(own.as_ref().unwrap_or(&upstreams).iter().map(|at| at.ip().to_string()));
