@@ -142,7 +142,7 @@ fn a_dead_resolver_and_a_route_that_makes_a_peer_unreachable_are_diagnosed() {
         0,
         "doctor",
         1,
-        &["app can't resolve external names, because the upstream resolver 192.0.2.3"],
+        &["the upstream resolver 192.0.2.3", "so app can't resolve external names"],
     );
     let vpn = "ip link add vpn up type veth peer name vpn1 && ip link set vpn1 up && ip route add 192.0.2.2 dev vpn";
     in_shell(site.host(0), &format!("sysctl -qw net.ipv4.conf.all.arp_ignore=1 && {vpn}"));

@@ -64,6 +64,9 @@ fn doctor_says_what_it_tested_and_reports_packets_that_vanish() {
     check(&[&servers[0], &servers[1]], &chain("input", "icmp type echo-request drop"), "no faults");
     check(&[&app], &chain("input", "iifname != lo ip saddr 192.0.2.3 drop"), "no faults");
     check(&[site.host(0)], &chain("forward", "icmp type echo-request drop"), "no faults");
+    // The first three queries for a name that starts with "doctor" are lost. A real client waits longer than that.
+    let slow = "iifname lo udp dport 53 @th,168,48 0x646f63746f72 numgen inc mod 1000 lt 3 drop";
+    check(&[&app], &chain("input", slow), "no faults");
     check(&[site.outside()], &chain("input", "ip ttl 63 drop"), "The cause is unknown");
     check(
         &[site.host(0)],

@@ -2,10 +2,13 @@
 
 use std::{collections::BTreeSet, io::ErrorKind, net::SocketAddr, sync::Arc};
 
-use futures_util::future::join_all;
+use futures_util::{
+    FutureExt,
+    future::{join_all, try_join_all},
+};
 use netnode_api::doctor::{Cause, Finding};
-use netnode_kernel::{Namespace, default_routes, next_hop};
-use netnode_plan::host::{lb::Idle, links::HOST, planner::Local};
+use netnode_kernel::{Hop, Namespace, default_routes};
+use netnode_plan::host::{lb::Idle, planner::Local};
 use tokio::task::spawn_blocking;
 
 use super::{fault, resolvers::ADVICE, sample::Sample};
@@ -21,9 +24,19 @@ use crate::{
 /// The domain for testing external DNS. It is reserved for examples (RFC 2606), and a local resolver has to ask
 /// upstream for it.
 const EXTERNAL_DOMAIN: &str = "example.com";
-/// The number of attempts to resolve an external name, which allows for a resolver with an empty cache on a slow
-/// connection.
-const EXTERNAL_ATTEMPTS: usize = 3;
+
+/// The result of looking up an external name.
+#[derive(PartialEq, Eq)]
+enum Answer {
+    Resolved,
+    /// The sender's own firewall blocks the query.
+    Blocked,
+    /// Holds a phrase that follows the server's name, such as "is not responding".
+    Failed(String),
+}
+
+/// Cancels the remaining lookups as soon as it is certain that there is nothing to report.
+struct NoFault;
 
 /// Returns a fault if containers can't resolve their own names, and the number of lookups.
 pub(super) async fn test_own_names(
@@ -68,57 +81,62 @@ pub(super) async fn test_external_names(
     let internet = spawn_blocking(default_routes).await.ok()?.first()?.0.address;
     // Use a random name, so that no resolver can answer from its cache.
     let name = &format!("doctor-{:x}.{EXTERNAL_DOMAIN}", getrandom::u32().ok()?);
+    let host = probe::host()?;
     let test = async |container: &Sample| {
-        let namespace = Arc::clone(&container.namespace);
-        let hop = spawn_blocking(move || next_hop(Some(&namespace), internet)).await.ok()??;
-        (!hop.link.is_tunnel && container.workload.egress.is_none()).then_some(())?;
-        let failure = ask(&container.namespace, server, name).await?;
-        if failure.is_err() {
-            // Ignore the failure if the container's own firewall blocks outbound DNS, because the query may be
-            // forwarded upstream from inside the container.
-            let (namespace, server) =
-                (Arc::clone(&container.namespace), (internet, server.port()).into());
-            let connection = Connection { client: hop.source?, server, is_udp: true };
-            let check =
-                move || inside::check_firewall(&namespace, (&hop, Role::Client), connection);
-            spawn_blocking(check).await.ok()?.is_none().then_some(())?;
+        let Some(hop) = container.open_route(internet).await else { return Ok(false) };
+        match ask(&container.namespace, server, name).await {
+            Answer::Resolved => Err(NoFault),
+            Answer::Blocked => Ok(false),
+            Answer::Failed(_) => Ok(allows_dns(container, hop, (internet, server.port()).into())
+                .await
+                && container.is_running(context)),
         }
-        container
-            .is_running(context)
-            .then(|| (container.name(), failure.is_err(), container.local.netns.clone()))
     };
-    let host = Arc::new(Namespace::open(HOST).ok()?);
-    let (results, from_host) = tokio::join!(
-        join_all(containers.iter().map(|it| test(it)).collect::<Vec<_>>()),
-        join_all(upstreams.iter().map(|at| ask(&host, *at, name)))
-    );
-    let results: Vec<_> = results.into_iter().flatten().collect();
-    let (first, _, netns) =
-        results.first().filter(|_| results.iter().all(|(_, has_failed, _)| *has_failed))?;
-    let names = short_list(results.iter().map(|(name, ..)| name.clone()));
+    let tests: Vec<_> = containers.iter().map(|it| test(it)).collect();
+    let failures = async {
+        let results = try_join_all(tests).await?;
+        let failed = containers.iter().zip(results).filter(|(_, has_failed)| *has_failed);
+        let failed: Vec<_> = failed.map(|(it, _)| *it).collect();
+        if failed.is_empty() { Err(NoFault) } else { Ok(failed) }
+    };
+    let of_host: Vec<_> = upstreams.iter().map(|at| ask(&host, *at, name)).collect();
+    let (failed, from_host) = tokio::try_join!(failures, join_all(of_host).map(Ok)).ok()?;
+    let Local { name: first, netns, .. } = &failed.first()?.local;
+    let names = short_list(failed.iter().map(|it| it.name()));
     let list = |all: &[SocketAddr]| short_list(all.iter().map(|at| at.ip().to_string()));
     let own = context.dns.own_resolvers(netns).filter(|own| !upstreams.starts_with(own));
-    let host_works = from_host.iter().any(|it| matches!(it, Some(Ok(()))));
-    let why = match (own, from_host.into_iter().flatten().find_map(Result::err)) {
-        (None, Some(how)) if !host_works => {
-            format!(", because the upstream resolver {} {how}. {ADVICE}", list(&upstreams))
-        }
+    let what = match (own, from_host.iter().find(|it| matches!(it, Answer::Failed(_)))) {
+        (None, Some(Answer::Failed(how))) if !from_host.contains(&Answer::Resolved) => format!(
+            "the upstream resolver {} {how}, so {names} can't resolve external names. {ADVICE}",
+            list(&upstreams)
+        ),
         (own, _) => {
             let by =
                 own.map(|own| format!(" through {}, which the container engine chose", list(&own)));
-            format!("{}. Run `netdbctl why {first} {EXTERNAL_DOMAIN}`", by.unwrap_or_default())
+            format!(
+                "{names} can't resolve external names{}. Run `netdbctl why {first} {EXTERNAL_DOMAIN}`",
+                by.unwrap_or_default()
+            )
         }
     };
-    Some(fault(Cause::Container, format!("{names} can't resolve external names{why}")))
+    Some(fault(Cause::Container, what))
 }
 
-/// Looks up `name` at `server`. An error is a phrase that follows the server's name, such as "is not responding".
-/// Returns `None` if the sender's own firewall blocks the query.
-async fn ask(from: &Arc<Namespace>, server: SocketAddr, name: &str) -> Option<Result<(), String>> {
-    Some(match probe::look_up_with(from, server, (name, "A"), EXTERNAL_ATTEMPTS).await {
-        Ok(answer) if matches!(answer.status.as_str(), "NOERROR" | "NXDOMAIN") => Ok(()),
-        Ok(answer) => Err(format!("answers with {}", answer.status)),
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => return None,
-        Err(_) => Err("is not responding".to_owned()),
-    })
+/// Whether a container's own firewall allows outbound DNS. Queries may be forwarded upstream from inside the container.
+async fn allows_dns(container: &Sample, hop: Hop, server: SocketAddr) -> bool {
+    let Some(client) = hop.source else { return false };
+    let namespace = Arc::clone(&container.namespace);
+    let connection = Connection { client, server, is_udp: true };
+    let check = move || inside::check_firewall(&namespace, (&hop, Role::Client), connection);
+    matches!(spawn_blocking(check).await, Ok(None))
+}
+
+/// Looks up `name` at `server`, and waits for five seconds, as glibc and musl do.
+async fn ask(from: &Arc<Namespace>, server: SocketAddr, name: &str) -> Answer {
+    match probe::look_up(from, server, name, "A").await {
+        Ok(answer) if matches!(answer.status.as_str(), "NOERROR" | "NXDOMAIN") => Answer::Resolved,
+        Ok(answer) => Answer::Failed(format!("answers with {}", answer.status)),
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Answer::Blocked,
+        Err(_) => Answer::Failed("is not responding".to_owned()),
+    }
 }
