@@ -101,6 +101,15 @@ pub(super) async fn check_hop(hop: Hop, to: IpAddr, route: Route) -> Option<Obst
             format!("Check {command}, and remove that route or exempt the subnet from the VPN");
         return Some(Obstacle::new(Reason::NoRoute, what, advice));
     }
+    // Any other interface with a controller may belong to a VRF, where a route to the LAN is normal.
+    if link.bridge.is_some()
+        && gateway.is_none()
+        && (link.peer.is_some() || route == Route::Default)
+    {
+        let what = format!("{subject} leads to the bridge port {name} instead of a router");
+        let advice = "Remove that route, and make DHCP clients such as dhcpcd and ConnMan ignore bridge ports";
+        return Some(Obstacle::new(Reason::NoRoute, what, advice));
+    }
     if !link.is_running {
         let what = format!("{subject} leads to interface {name}, which has no carrier");
         return Some(Obstacle::new(

@@ -42,6 +42,8 @@ fn the_why_and_doctor_commands_identify_a_broken_default_route() {
     let (restore, wrong) =
         ("ip route replace default via 192.0.2.3", "ip route replace default via 192.0.2.77");
     let shaper = "tc qdisc add dev eth0 root tbf rate 20mbit burst 32 latency 400ms";
+    let stray = "ip link add br9 up type bridge && ip link add stray up master br9 type veth peer name stray1 && \
+                 ip link set stray1 up && ip route prepend default dev stray";
     let outdated = "ip neighbour replace 192.0.2.3 lladdr 02:00:00:00:00:09 dev eth0";
     check_way_out(
         "the_why_and_doctor_commands_identify_a_broken_default_route",
@@ -58,6 +60,12 @@ fn the_why_and_doctor_commands_identify_a_broken_default_route() {
                 restore,
                 "192.0.2.77, which doesn't answer",
                 "the default route leads to the gateway 192.0.2.77",
+            ),
+            (
+                stray,
+                "ip link delete stray",
+                "bridge port stray",
+                "the default route leads to the bridge port stray",
             ),
             (
                 outdated,
