@@ -108,8 +108,9 @@ pub(super) async fn examine(context: &Context) -> Vec<Finding> {
     let targets = |endpoint: &Endpoint| {
         let service = endpoint.local.backend.as_ref().and_then(|it| services.named(&it.service));
         let of_service = service.into_iter().flat_map(|(_, it)| &it.record.ports);
-        let named = of_docker.iter().filter(|it| it.name == endpoint.local.name.as_str());
-        let dockers = named.flat_map(|it| &it.ports).filter_map(|text| text.parse().ok());
+        let key = endpoint.local.key.as_ref();
+        let own = of_docker.iter().filter(|it| it.endpoints.values().any(|it| Some(it) == key));
+        let dockers = own.flat_map(|it| &it.ports).filter_map(|text| text.parse().ok());
         let all = of_service
             .map(|port| Published::from(*port))
             .chain(dockers)
