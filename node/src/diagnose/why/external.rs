@@ -71,6 +71,10 @@ pub(super) async fn describe(
             "This address belongs to another container on bridge {link}. Check that it listens on that port, and that \
              the bridge allows traffic between containers."
         ),
+        End::Delivered if protocol == Protocol::Udp => format!(
+            "This address belongs to {host}. Check that a process listens on it. Bind or publish the port on {to} \
+             itself, because a server on all addresses may reply from the bridge's address, which clients ignore."
+        ),
         End::Delivered => format!(
             "This address belongs to {host}. Check that a process listens on it, and not only on 127.0.0.1."
         ),
