@@ -77,6 +77,8 @@ pub const DNS_QUERY: &str = "/v1/dns/query";
 pub const DOCTOR: &str = "/v1/doctor";
 /// `GET` returns the [`Finding`](crate::doctor::Finding)s that can be made without probing other hosts.
 pub const DOCTOR_FINDINGS: &str = "/v1/doctor/findings";
+/// `GET` returns the [`Finding`](crate::doctor::Finding)s that cut this host's containers off from a routed network.
+pub const DOCTOR_OUTAGES: &str = "/v1/doctor/outages/{network}";
 /// `POST` takes a [`WhyRequest`](crate::why::WhyRequest) and returns its [`Explanation`](crate::why::Explanation),
 /// which takes a few seconds.
 pub const WHY: &str = "/v1/why";

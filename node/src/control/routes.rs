@@ -148,6 +148,7 @@ fn diagnosis_routes() -> Vec<Route> {
         Route::new(&op::OPEN_DASHBOARD, dashboard::open),
         Route::new(&op::DOCTOR, findings::doctor),
         Route::new(&op::FINDINGS, findings::list),
+        Route::new(&op::OUTAGES, findings::outages),
         Route::new(&op::SET_WARNINGS, findings::set_plugin_warnings),
         Route::new(&op::WHY, why::explain),
     ]

@@ -5,8 +5,9 @@ use std::{path::Path, time::Duration};
 
 use data_encoding::HEXLOWER;
 use netnode_api::{
-    client::Client,
-    doctor::{Cause, Finding, PluginWarnings},
+    client::{Client, ClientError},
+    doctor::PluginWarnings,
+    error::Code,
     evict::ExportAuthority,
     files::{self, Fsync},
     start_failure::network_fault_file,
@@ -18,9 +19,7 @@ use super::{
     api::ApiServer, cni, daemon_failure, directory::Entry, explain, file_failure, node_object,
     options::Options, schedule::Schedule,
 };
-use crate::{
-    Failure, diagnose::doctor::firewall::cuts_off_routed_networks, runtime::state_file::remove_file,
-};
+use crate::{Failure, runtime::state_file::remove_file};
 
 /// How long a fault must last before it affects the node. An unready node loses its Services' traffic, and later its pods.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
@@ -47,8 +46,11 @@ impl<'a> Health<'a> {
     /// Fails if a fault on this node keeps its pods from reaching other pods.
     pub(super) async fn check(&self) -> Result<(), Failure> {
         cni::check_precedence(&self.options.root)?;
-        let outages =
-            self.client.outages(&self.options.pod_network).await.map_err(daemon_failure)?;
+        let outages = match self.client.outages(&self.options.pod_network).await {
+            // During an upgrade, the daemon can be older than this pod.
+            Err(ClientError::Refused(problem)) if problem.code == Code::NotFound => Vec::new(),
+            outages => outages.map_err(daemon_failure)?,
+        };
         outages.first().map_or(Ok(()), |it| Err(Failure::new(it.told())))
     }
 

@@ -18,6 +18,11 @@ impl Client {
         self.call(op::FINDINGS).await
     }
 
+    /// Returns the faults that cut this host's containers off from the routed network with this name.
+    pub async fn outages(&self, network: &str) -> Result<Vec<Finding>, ClientError> {
+        self.call(op::OUTAGES.at(network)).await
+    }
+
     /// Explains why a container can or can't reach a destination.
     pub async fn why(&self, request: &WhyRequest) -> Result<Explanation, ClientError> {
         self.send(op::WHY, request).await

@@ -235,6 +235,9 @@ pub const DOCTOR: Operation<(), (), Json<Diagnosis>> = declare(Get, paths::DOCTO
 pub const FINDINGS: Operation<(), (), Json<Vec<Finding>>> =
     declare(Get, paths::DOCTOR_FINDINGS, "findings")
         .summary("List diagnostic findings without testing other hosts");
+pub const OUTAGES: Operation<(), (), Json<Vec<Finding>>> =
+    declare(Get, paths::DOCTOR_OUTAGES, "outages")
+        .summary("List the faults that cut this host off from the routed network with this name");
 pub const SET_WARNINGS: Operation<(), Json<PluginWarnings>, Json<PluginWarnings>> =
     declare(Post, paths::DOCTOR_WARNINGS, "setWarnings")
         .summary("Report a plugin's warnings about its configuration");
