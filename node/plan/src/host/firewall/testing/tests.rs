@@ -9,7 +9,7 @@ use super::*;
 use crate::{
     host::{
         checksum::checksum,
-        firewall::{Bridge, Egress, HostFirewall, Opening, Scope},
+        firewall::{Bridge, Egress, HostFirewall, Opening, Rule, Scope},
     },
     records::{Family, LinkName},
 };
@@ -103,6 +103,13 @@ fn a_packet_that_vanishes_from_the_trace_is_blamed_on_iptables_legacy_if_that_is
     assert_eq!(outcome(&["inet netnode-test routing"], &legacy), Outcome::Unrouted);
     legacy.has_ufw = true;
     assert_eq!(name(&legacy), "ufw");
+
+    // If ufw's rules are in nftables, the legacy table belongs to another tool.
+    let (table, chain) = (TEST_TABLE.into(), "forward".into());
+    let mark =
+        TraceEvent { scope: Scope::Inet, table, chain, handle: None, target: None, drops: false };
+    let found = Outcome::of(&[mark], Family::V4, &legacy, &mut |_| [(1, Rule::default())].into());
+    assert_eq!(found.foreign_dropper().unwrap().name(), "iptables-legacy");
 }
 
 #[test]

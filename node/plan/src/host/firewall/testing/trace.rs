@@ -34,7 +34,7 @@ pub struct TraceEvent {
 pub struct LegacyTables {
     /// The tables that are in use.
     pub tables: BTreeSet<(Family, String)>,
-    /// Whether ufw is enabled. Its rules are assumed to be in the legacy tables unless the trace shows them.
+    /// Whether ufw is enabled. Its rules are assumed to be in the legacy tables unless nftables has them.
     pub has_ufw: bool,
 }
 
@@ -82,7 +82,7 @@ impl Outcome {
         };
         let (tool, placement) = match since.iter().find(|event| event.drops) {
             Some(drop) => (Some(identify_tool(drop, since)), Placement::of(drop, since, read)),
-            None => (legacy.identify_tool(&hook, family, since), Some(Placement::default())),
+            None => (legacy.identify_tool(&hook, family, read), Some(Placement::default())),
         };
         let dropper = |tool| Dropper { tool, hook, placement, is_host_blocked: false };
         tool.map(dropper).map_or(Self::Unknown, Self::Dropped)
@@ -147,14 +147,23 @@ fn firewalld_zone(chain: &str) -> Option<&str> {
 
 impl LegacyTables {
     /// The tool that probably dropped a packet whose trace stops at a hook without a verdict.
-    fn identify_tool(&self, hook: &Hook, family: Family, events: &[TraceEvent]) -> Option<Tool> {
+    fn identify_tool(&self, hook: &Hook, family: Family, read: ReadChain<'_>) -> Option<Tool> {
         let tables: &[&str] = match hook {
             Hook::Input | Hook::Forward | Hook::Output => &["filter", "mangle"],
             _ => &["raw", "mangle"],
         };
         let table =
             *tables.iter().find(|table| self.tables.contains(&(family, (**table).into())))?;
-        if table == "filter" && self.has_ufw && !is_after_ufw(events) {
+        // The trace can't tell where ufw's rules are, because Docker accepts its packets before they reach them.
+        let ufw = TraceEvent {
+            scope: Scope::Ip,
+            table: table.into(),
+            chain: "ufw-before-input".into(),
+            handle: None,
+            target: None,
+            drops: false,
+        };
+        if table == "filter" && self.has_ufw && read(&ufw).is_empty() {
             return Some(Tool::Ufw);
         }
         Some(Tool::Iptables { v4: family == Family::V4, is_legacy: true, table: table.into() })
