@@ -58,7 +58,12 @@ async fn why_reports_ambiguous_names_and_the_host_and_state_of_a_stopped_backend
     let why = "why web db:80";
     wait_output(n1, why, "1 of 1 ready").await;
     expect(n2, "why outside 9090", 1, "listens on 80 instead of port 81").await;
-    wait_output(n2, "doctor", "published port 9090/tcp forwards to container shop-db-1").await;
+    wait_output(
+        n2,
+        "doctor",
+        "fault port: published port 9090/tcp forwards to container shop-db-1",
+    )
+    .await;
 
     ambiguous_names_are_reported(a, n1).await;
 

@@ -9,9 +9,9 @@ use std::{
 
 use futures_util::future::join_all;
 use netnode_api::doctor::{Cause, Finding};
-use netnode_kernel::{Sandboxes, listeners_in};
+use netnode_kernel::{Sandboxes, host_nets, listeners_in, next_hop};
 use netnode_plan::{
-    host::{links::HOST, planner::State, publish::Published},
+    host::{firewall::DOCKER_GATEWAY_BRIDGE, links::HOST, planner::State, publish::Published},
     records::Protocol,
 };
 use tokio::task::spawn_blocking;
@@ -95,6 +95,15 @@ fn published_address(endpoint: &Endpoint) -> Option<IpAddr> {
     addresses.iter().map(ipnet::IpNet::addr).min()
 }
 
+/// Returns the container's address on Docker's gateway bridge, to which Docker's ports forward. Blocks the thread.
+fn docker_address(sandboxes: &Sandboxes, endpoint: &Endpoint) -> Option<IpAddr> {
+    let mut all = host_nets().ok()?.addresses.into_iter();
+    let (_, subnet) =
+        all.find(|(link, net)| link.as_str() == DOCKER_GATEWAY_BRIDGE && net.addr().is_ipv4())?;
+    let container = sandboxes.find(&endpoint.local.netns).ok()?;
+    next_hop(Some(&container), subnet.addr())?.source.filter(|it| subnet.contains(it))
+}
+
 /// Whether netnode publishes ports for the endpoint, in which case the host has a route to it.
 fn is_routed(endpoint: &Endpoint) -> bool {
     endpoint.local.egress_link.is_some() || !endpoint.local.published.is_empty()
@@ -149,7 +158,9 @@ fn ports_without_listener(
     endpoint: &Endpoint,
     ports: &BTreeMap<(Protocol, u16), u16>,
 ) -> Vec<(Option<SocketAddr>, Finding)> {
-    let Some(address) = published_address(endpoint) else { return Vec::new() };
+    let of_docker = docker_address(sandboxes, endpoint).filter(|_| !is_routed(endpoint));
+    let is_reachable = is_routed(endpoint) || of_docker.is_some();
+    let Some(address) = of_docker.or(published_address(endpoint)) else { return Vec::new() };
     let missing = ports.iter().filter_map(|(&(protocol, target), published)| {
         let (listeners, to) = (
             list_in_sandbox(sandboxes, &endpoint.local.netns, protocol).ok()?,
@@ -171,7 +182,7 @@ fn ports_without_listener(
             container: Some(name.to_string()),
             ..fault(Cause::Port, what)
         };
-        ((protocol == Protocol::Tcp && is_routed(endpoint)).then_some(to), finding)
+        ((protocol == Protocol::Tcp && is_reachable).then_some(to), finding)
     };
     missing.into_iter().map(finding).collect()
 }
