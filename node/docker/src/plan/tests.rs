@@ -143,6 +143,7 @@ impl Cluster {
                 host.stored.networks.remove(&id);
             }
             Step::Drop { network } => self.networks.retain(|there| there.id != network),
+            Step::Merge { id } => panic!("{id} has no older namesake"),
         }
     }
 
