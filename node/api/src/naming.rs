@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::{endpoints::Endpoint, hosts::HostEndpoint};
+use crate::{endpoints::Endpoint, hosts::HostEndpoint, node::Who};
 
 /// The minimum length of an ID prefix. A shorter prefix is too easily confused with a name such as `db`.
 pub const MIN_ID_PREFIX: usize = 4;
@@ -89,10 +89,56 @@ pub fn select_on_hosts<'a>(
     select(all.into_iter().filter(is_there).map(|it| &it.endpoint), name)
 }
 
+/// Translates between `@HOST`, which commands show and accept, and the stored names of a host's own endpoints. Stored
+/// names are made from the host's ID, so a rule for a host doesn't match a container with the host's name.
+#[derive(Clone, Debug, Default)]
+pub struct HostNames(pub Vec<Who>);
+
+impl HostNames {
+    /// Returns the name that rules store for `@HOST`, if exactly one host has that name.
+    pub fn stored(&self, text: &str) -> Option<String> {
+        let name = text.strip_prefix('@')?;
+        let is_named = |it: &&Who| it.name.as_ref().is_some_and(|it| it.eq_ignore_ascii_case(name));
+        let mut named = self.0.iter().filter(is_named);
+        let host = named.next().filter(|_| named.next().is_none())?;
+        Some(format!("host-{}", host.id.get(..8)?))
+    }
+
+    /// Replaces a host's stored name with `@HOST` in `NAME` or `NAME:PORTS`, unless several hosts have that name.
+    pub fn show(&self, text: &str) -> String {
+        let (name, ports) = text.split_at(text.find(':').unwrap_or(text.len()));
+        let host =
+            host_id_prefix(name).and_then(|id| self.0.iter().find(|it| it.id.starts_with(id)));
+        let shown = host.and_then(|it| Some(format!("@{}", it.name.as_ref()?)));
+        shown.filter(|it| self.stored(it).is_some()).map_or_else(|| text.into(), |it| it + ports)
+    }
+}
+
+/// Returns the start of the host's ID, if `name` has the form that netnode gives to a host's own endpoints.
+pub fn host_id_prefix(name: &str) -> Option<&str> {
+    let (kind, id) = name.split_once('-')?;
+    let is_hex = id.bytes().all(|it| it.is_ascii_hexdigit());
+    (is_hex && matches!((kind, id.len()), ("host", 8) | ("node", 12))).then_some(id)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{node::Who, policies::EndpointPolicy};
+    use crate::policies::EndpointPolicy;
+
+    #[test]
+    fn only_a_unique_host_name_is_shown_and_accepted() {
+        let hosts = [("1", "NAS"), ("2", "twin"), ("3", "twin")];
+        let hosts =
+            hosts.map(|(digit, name)| Who { id: digit.repeat(32), name: Some(name.into()) });
+        let hosts = HostNames(hosts.into());
+        assert_eq!(hosts.show("host-11111111:80/udp"), "@NAS:80/udp");
+        assert_eq!(hosts.show("node-111111111111"), "@NAS");
+        assert_eq!(hosts.stored("@nas").unwrap(), "host-11111111");
+        for text in ["nas", "@twin", "@1111", "@", "host-1", "host-22222222", "[::1]:80"] {
+            assert_eq!((hosts.stored(text), hosts.show(text)), (None, text.to_owned()));
+        }
+    }
 
     #[test]
     fn a_name_that_matches_in_several_ways_selects_only_the_most_specific_matches() {

@@ -12,8 +12,12 @@ use netdb_tests::wait::WAIT_TIMEOUT;
 use socket2::{Domain, Socket, Type};
 
 use crate::{
+    access_commands::{attach, knock, run},
+    access_records::addresses_of,
     daemon::{cluster, until},
     lab::{Lab, by_hand, inside},
+    outbound::Site,
+    talk::ask,
 };
 
 /// A query for the IPv4 address of `db.web.netnode.internal`.
@@ -84,4 +88,34 @@ fn host_access_returns_after_the_endpoints_file_is_lost() {
         daemon.stop();
         fs::remove_file(daemon.state_dir().join("endpoints.json")).unwrap();
     }
+}
+
+#[test]
+fn a_rule_for_a_host_does_not_admit_a_container_with_its_name() {
+    let test = "a_rule_for_a_host_does_not_admit_a_container_with_its_name";
+    let Some(mut site) = Site::new(test, 2) else { return };
+    run(&site, 0, "why n0 db:80", 3, &["host_access"]);
+    site.daemons[0].stop();
+    site.daemons[0].add_flags(&["--host-access", "*"]);
+    site.daemons[0].start();
+    attach(&site, 1, "db", "-n web --allow none");
+    let db = format!("{}:80", addresses_of(&site, 1, "db")[0]);
+    until("the host is attached", || run(&site, 1, "ps --all", 0, &[]).contains("web\t@n0"));
+    until("the host is denied", || {
+        knock(site.host(0), &db);
+        run(&site, 0, "policy denied", 0, &[]).contains("@n0\tdb")
+    });
+    let namesake = attach(&site, 0, "n0", "-n web");
+    run(&site, 1, "policy learn web", 0, &[]);
+    run(&site, 1, "policy allow web @missing db:80", 3, &["missing"]);
+    run(&site, 1, "policy allow web @n0 db:80", 0, &["@n0:80"]);
+    until("the host connects", || ask(site.host(0), &db).is_some());
+    assert_eq!(ask(&namesake, &db), None);
+    run(&site, 1, "policy ls", 0, &["@n0:80"]);
+    run(&site, 1, "policy ls --json", 0, &["\"host-"]);
+    run(&site, 1, "policy suggest web", 0, &["is host n0"]);
+    run(&site, 0, "endpoint inspect @n0 -n web", 0, &["host-"]);
+    run(&site, 1, &format!("why @n0 {db}"), 0, &["from host n0"]);
+    run(&site, 1, "why @n0 db:80", 1, &["db.web.netnode.internal"]);
+    run(&site, 1, "policy rm web db --allow @n0:80", 0, &[]);
 }

@@ -7,6 +7,7 @@ use std::path::Path;
 use netnode_api::{
     client::Client,
     endpoints::{AttachEndpoint, Backend, ChangeBackend, Endpoint as ApiEndpoint, EndpointState},
+    naming::HostNames,
     policies::EndpointPolicy,
 };
 use serde_json::json;
@@ -73,8 +74,8 @@ pub(super) async fn list(args: List, client: &Client, io: &mut Io<'_>) -> Result
     if all {
         return hosts::endpoints(client, io, format).await;
     }
-    let endpoints = client.endpoints().await?;
-    print_list(io, format, &COLUMNS, &endpoints, |endpoint| cells(endpoint).into())?;
+    let (endpoints, hosts) = (client.endpoints().await?, hosts::names(client).await?);
+    print_list(io, format, &COLUMNS, &endpoints, |endpoint| cells(endpoint, &hosts).into())?;
     print_notes(io, format, endpoints.iter().map(|one| (&one.name, &one.notes)))
 }
 
@@ -252,13 +253,15 @@ fn check_connectivity(network: &str, name: &str, state: &EndpointState) -> Resul
 }
 
 /// The cells for the cluster-wide endpoint list, which omits the interface and namespace.
-pub(super) fn cluster_cells(endpoint: &ApiEndpoint) -> [Cell; 7] {
+pub(super) fn cluster_cells(endpoint: &ApiEndpoint, hosts: &HostNames) -> [Cell; 7] {
     let [network, name, addresses, _interface, ports, service, state, _netns, aliases] =
-        cells(endpoint);
+        cells(endpoint, hosts);
     [network, name, addresses, ports, service, state, aliases]
 }
 
-fn cells(endpoint: &ApiEndpoint) -> [Cell; 9] {
+fn cells(endpoint: &ApiEndpoint, hosts: &HostNames) -> [Cell; 9] {
+    // The namespace is unknown if the endpoint's host is down.
+    let may_be_host = matches!(&*endpoint.netns, "host" | "");
     let network = endpoint.network_name.as_deref().unwrap_or(text::short_id(&endpoint.network));
     let (state, tone) = match &*endpoint.degraded {
         [_, ..] if endpoint.state == EndpointState::Ready => {
@@ -268,7 +271,7 @@ fn cells(endpoint: &ApiEndpoint) -> [Cell; 9] {
     };
     [
         Cell::new(network),
-        Cell::new(&*endpoint.name),
+        Cell::new(if may_be_host { hosts.show(&endpoint.name) } else { endpoint.name.clone() }),
         Cell::new(endpoint.addresses.join(" ")),
         Cell::new(&*endpoint.interface),
         Cell::new(endpoint.published.join(" ")),

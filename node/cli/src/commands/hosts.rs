@@ -1,9 +1,10 @@
 //! The commands that query all hosts: `ps --all`, `find`, `events` and `dashboard`.
 
 use netnode_api::{
-    client::Client,
+    client::{Client, ClientError},
     dashboard::Dashboard,
     hosts::{Found, HostEndpoint, HostEvent},
+    naming::HostNames,
     node::Who,
 };
 
@@ -42,7 +43,7 @@ pub(super) async fn endpoints(
     io: &mut Io<'_>,
     format: Format,
 ) -> Result<(), Failure> {
-    let all = client.all_endpoints().await?;
+    let (all, hosts) = (client.all_endpoints().await?, names(client).await?);
     print_list(
         io,
         format,
@@ -50,13 +51,18 @@ pub(super) async fn endpoints(
         &all.endpoints,
         |HostEndpoint { host, endpoint }| {
             let mut cells = vec![Cell::new(host_name(host))];
-            cells.extend(endpoint::cluster_cells(endpoint));
+            cells.extend(endpoint::cluster_cells(endpoint, &hosts));
             cells
         },
     )?;
     let endpoints = all.endpoints.iter().map(|one| &one.endpoint);
     print_notes(io, format, endpoints.map(|one| (&one.name, &one.notes)))?;
     warn_unresponsive(io, &all.silent)
+}
+
+pub(super) async fn names(client: &Client) -> Result<HostNames, ClientError> {
+    let members = client.members().await?.into_iter();
+    Ok(HostNames(members.map(|it| Who { id: it.id, name: it.name }).collect()))
 }
 
 /// Keeps the dashboard open until the daemon stops or the command is interrupted.

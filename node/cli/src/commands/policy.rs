@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 
 use netnode_api::{
     client::Client,
+    naming::HostNames,
     policies::{ChangeRules, Policy as ApiPolicy},
 };
 
 use super::{
-    hosts::warn_unresponsive, policy_records as records, print_fields, print_json, print_list,
-    print_notes,
+    hosts::{self, warn_unresponsive},
+    policy_records as records, print_fields, print_json, print_list, print_notes,
 };
 use crate::{
     Io,
@@ -75,7 +76,9 @@ pub(super) async fn run(command: Policy, client: &Client, io: &mut Io<'_>) -> Re
     if json.json {
         return print_json(io, &changed);
     }
-    let mut fields = vec![("allow", changed.allow.join(" ")), ("egress", changed.egress.join(" "))];
+    // The rules have already changed, so a failure to get the names must not fail the command.
+    let allow = show_rules(&changed.allow, &hosts::names(client).await.unwrap_or_default());
+    let mut fields = vec![("allow", allow), ("egress", changed.egress.join(" "))];
     fields.retain(|(_, rules)| !rules.is_empty());
     print_fields(io, 7, &fields)?;
     io.out.flush()?;
@@ -109,8 +112,8 @@ async fn list(
     network: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
-    let all = client.policies(network).await?;
-    print_list(io, format, &COLUMNS, &all.policies, cells)?;
+    let (all, hosts) = (client.policies(network).await?, hosts::names(client).await?);
+    print_list(io, format, &COLUMNS, &all.policies, |it| cells(it, &hosts))?;
     print_notes(io, format, all.policies.iter().map(|it| (&it.subject, &it.notes)))?;
     if !format.json && !format.jsonl {
         for gap in all.policies.iter().flat_map(|it| &it.gaps).collect::<BTreeSet<_>>() {
@@ -123,13 +126,17 @@ async fn list(
     warn_unresponsive(io, &all.silent)
 }
 
-fn cells(policy: &ApiPolicy) -> Vec<Cell> {
+fn show_rules(rules: &[String], hosts: &HostNames) -> String {
+    rules.iter().map(|it| hosts.show(it)).collect::<Vec<_>>().join(" ")
+}
+
+fn cells(policy: &ApiPolicy, hosts: &HostNames) -> Vec<Cell> {
     let tone = if policy.denied == 0 { Tone::Dimmed } else { Tone::Warning };
     vec![
         Cell::new(&*policy.network),
-        Cell::new(&*policy.subject),
+        Cell::new(hosts.show(&policy.subject)),
         Cell::new(&*policy.direction),
-        Cell::new(policy.rules.join(" ")),
+        Cell::new(show_rules(&policy.rules, hosts)),
         Cell::new(&*policy.origin),
         Cell::new(policy.endpoints.to_string()),
         Cell::new(&*policy.status).tone(if policy.gaps.is_empty() {

@@ -1,6 +1,6 @@
 //! The commands `policy denied`, `policy learn` and `policy suggest`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use netnode_api::{
     client::Client,
@@ -32,14 +32,14 @@ pub(super) async fn denied(
     network: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
-    let all = client.denials(network).await?;
+    let (all, hosts) = (client.denials(network).await?, super::hosts::names(client).await?);
     let cells = |it: &Denial| {
         let age = format!("{} ago", text::age(all.now_us.saturating_sub(it.last_seen_us) / 1000));
         let texts = [
             &it.network,
             &it.direction,
-            &it.client,
-            &it.server,
+            &hosts.show(&it.client),
+            &hosts.show(&it.server),
             &it.port,
             &it.count.to_string(),
             &age,
@@ -96,6 +96,14 @@ pub(super) async fn suggest(
     )?;
     comment(io, "", "Add rules for rare jobs that didn't run, such as backups and updates.")?;
     learning.notes.iter().try_for_each(|note| comment(io, "", &format!("Note: {note}.")))?;
+    let hosts = super::hosts::names(client).await?;
+    let words: BTreeSet<_> =
+        services.iter().flat_map(|it| it.allow.split([' ', ',', ':'])).collect();
+    for word in words {
+        if let Some(host) = hosts.show(word).strip_prefix('@') {
+            comment(io, "", &format!("{word} is host {host}. Its rules let that host connect."))?;
+        }
+    }
     let mut projects = BTreeMap::<_, Vec<_>>::new();
     for service in &services {
         projects.entry(service.project.as_deref()).or_default().push(service);

@@ -23,6 +23,7 @@ use netdb::{MemberState, Stopped};
 use netnode_api::{
     error::{Code, Problem},
     hosts::{Action, Kind},
+    naming::HostNames,
     node::Who,
     policies::{ChangeRules, ChangedRules, Policies, Policy, PolicyQuery},
 };
@@ -35,6 +36,7 @@ use self::names::Resolver;
 use super::{
     Control,
     hosts::{HostRequest, HostResponses},
+    names::Names,
     problem::{ApiError, JsonBody, write_problem},
 };
 use crate::{
@@ -155,7 +157,7 @@ async fn remove_kept(
         .filter(|it| **it == short || it.ends_with(&format!("_{short}")));
     let subject = named.min_by_key(|it| it.len()).unwrap_or(&short).clone();
     let wanted = ChangeRules { subject: subject.clone(), ..wanted.clone() };
-    let rules = select_stored((id, network), &stored, &wanted, &Resolver(Vec::new()))?;
+    let rules = select_stored((id, network), &stored, &wanted, &control.resolver(id).await?)?;
     let removed =
         control.networks.remove_kept_rules(network, |it| rules.contains(&unbound(it))).await;
     removed.map_err(|error| write_problem(&error))?;
@@ -332,7 +334,8 @@ impl Control {
     async fn resolver(&self, network: NetworkId) -> Result<Resolver, Stopped> {
         let (mut all, network) = (self.all_endpoints().await?.endpoints, network.to_string());
         all.retain(|it| it.endpoint.network == network);
-        Ok(Resolver(all))
+        let nodes = self.db.members().await?.iter().map(|it| it.member.id).collect();
+        Ok(Resolver(all, HostNames(Names::load_all(&self.db).await?.all(nodes))))
     }
 
     /// Stores policy rules and applies them. If this host's kernel rejects them for a local endpoint, deletes the newly

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use netnode_api::{
     error::{Code, Problem},
     hosts::HostEndpoint,
-    naming::{Match, select_on_hosts},
+    naming::{HostNames, Match, select_on_hosts},
 };
 use netnode_plan::{
     access::{Group, NONE, Source},
@@ -18,8 +18,8 @@ use crate::{cluster::members::short_list, endpoints::policy_labels::Member};
 /// The length of the IDs that `netdbctl ps` prints.
 const SHORT_ID_LEN: usize = 12;
 
-/// The endpoints of one network on all hosts.
-pub(super) struct Resolver(pub(super) Vec<HostEndpoint>);
+/// The endpoints of one network on all hosts, and the names of the hosts.
+pub(super) struct Resolver(pub(super) Vec<HostEndpoint>, pub(super) HostNames);
 
 impl Resolver {
     /// Resolves both names in a rule: the container or service that it applies to and, for an ingress rule, the client.
@@ -49,6 +49,11 @@ impl Resolver {
         text: &str,
         project: Option<&str>,
     ) -> Result<BTreeSet<String>, Problem> {
+        if let Some(host) = text.strip_prefix('@') {
+            let problem = Problem::new(Code::NotFound, format!("no single host is named {host}"))
+                .with_hint("run `netdbctl ps --all`, and use the name that it shows for the host");
+            return Ok([self.1.stored(text).ok_or(problem)?].into());
+        }
         let lower = text.to_ascii_lowercase();
         let is_name =
             text.contains('@') || (lower != NONE && matches!(lower.parse(), Ok(Source::Name(_))));

@@ -9,7 +9,10 @@ use netnode_api::{
     why::{Step, WhyRequest},
 };
 use netnode_kernel::Namespace;
-use netnode_plan::{host::planner::Local, records::NetworkId};
+use netnode_plan::{
+    host::planner::Local,
+    records::{NetworkId, host_endpoint_name},
+};
 
 use super::{
     Progress, WhyError,
@@ -55,7 +58,7 @@ impl Source {
 }
 
 /// Finds the source container by `NAME` or `NAME@HOST`. A name match is preferred to an ID, address or service match,
-/// and a local container to a remote container.
+/// and a local container to a remote container. `@HOST` is the host itself, and so is `HOST` if no container matches.
 ///
 /// Returns `Ok(Err(_))` if the checks can't run on this host. That value holds either the final explanation, or the
 /// host to which the request must be forwarded.
@@ -75,6 +78,7 @@ pub(super) async fn find(
         found = find_device_gateway(cluster, name).await?;
     }
     if found.is_none()
+        && !name.is_empty()
         && let Some(in_docker) = missing::find_in_docker(cluster, name).await
     {
         // If the container shares another container's network namespace, as a sidecar does, use that other container's
@@ -91,6 +95,12 @@ pub(super) async fn find(
             );
         }
     }
+    if let (None, Some(node)) = (found, cluster.find_host(text.trim_start_matches('@'))) {
+        let message = format!("{} has no address on any overlay", cluster.host(node));
+        let problem = Problem::new(Code::NotFound, message)
+            .with_hint("check that the host is up and has the `host_access` setting");
+        found = Some(select(cluster, &host_endpoint_name(node), Some(node)).ok_or(problem)?);
+    }
     let Some(found) = found else {
         let similar =
             missing::most_similar(name, cluster.containers.iter().flat_map(Container::names));
@@ -105,7 +115,7 @@ pub(super) async fn find(
     Ok(if cluster.is_down(found.node) || cluster.absences.contains_key(&found.node) {
         Err(missing::explain_host_down(cluster, "source", found).await.into())
     } else if found.node == cluster.own {
-        local_source(cluster, found)
+        local_source(cluster, found).and_then(|it| reject_short_name(cluster, it, to))
     } else {
         Err(Progress::Forward(found.node, WhyRequest::new(&found.endpoint.id, to)))
     })
@@ -145,6 +155,18 @@ fn select<'a>(cluster: &'a Cluster, name: &str, host: Option<NodeId>) -> Option<
     best.map(|(_, it)| it)
 }
 
+/// Explains the failure if a host with `host_access` connects to a container by its short name.
+fn reject_short_name(cluster: &Cluster, source: Source, to: &str) -> Result<Source, Progress> {
+    let name = to.split(':').next().unwrap_or(to);
+    let is_host = source.locals.iter().any(Local::is_host_access);
+    let server =
+        cluster.containers.iter().find(|it| source.shares_network(it) && it.has_name(name));
+    let Some(server) = server.filter(|_| is_host) else { return Ok(source) };
+    let advice = format!("Use {name}.{}.{}.", server.network(), cluster.context.dns.domain());
+    let detail = format!("short names such as {name} don't resolve on {}", source.name);
+    Err(Step::fail("name", "unknown-name", detail).with_advice(advice).into())
+}
+
 fn local_source(cluster: &Cluster, found: &Container) -> Result<Source, Progress> {
     let (name, netns) = (found.endpoint.name.clone(), &found.endpoint.netns);
     let namespace = cluster.context.endpoints.sandboxes().find(netns);
@@ -162,10 +184,10 @@ fn local_source(cluster: &Cluster, found: &Container) -> Result<Source, Progress
     let all: Vec<&Container> = all.collect();
     let networks = short_list(all.iter().map(|it| it.network().to_owned()));
     let plural = if all.len() > 1 { "s" } else { "" };
-    let mut steps = vec![Step::ok(
-        "source",
-        format!("{}, network{plural} {networks}", cluster.describe(found)),
-    )];
+    let is_host = namespace.is_hosts() && name == host_endpoint_name(found.node);
+    let name = if is_host { cluster.host(found.node) } else { name };
+    let title = if is_host { name.clone() } else { cluster.describe(found) };
+    let mut steps = vec![Step::ok("source", format!("{title}, network{plural} {networks}"))];
     for container in all.iter().filter(|it| !it.endpoint.works) {
         if let EndpointState::Error(why) | EndpointState::Conflict(why) = &container.endpoint.state
         {

@@ -7,6 +7,7 @@ use std::{
 };
 
 use ipnet::IpNet;
+use netnode_api::naming::host_id_prefix;
 use netnode_kernel::{ConnectionTracker, Namespace, host_nets, listeners_in};
 use netnode_plan::{
     access::{Connection, Rule, Source, Workload},
@@ -81,7 +82,9 @@ impl Reading {
                     .extend(port.map(|_| Fact::Stranger(Rule::on(address, port).to_string())));
                 continue;
             };
-            if server.project.is_some() && client.is_some_and(|it| it.project.is_none()) {
+            let is_host = host_id_prefix(&name).is_some();
+            if !is_host && server.project.is_some() && client.is_some_and(|it| it.project.is_none())
+            {
                 let note = format!(
                     "{name} is not from Compose. Delete its rule if it was a one-off container"
                 );
@@ -261,5 +264,24 @@ fn outbound(
         Fact::outbound((to, zone), &names, port)
     } else {
         Vec::new()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_is_not_called_a_one_off_container() {
+        let server = Subject { project: Some("shop".into()), name: "db".into() };
+        for (name, has_note) in [("host-05d025b9", false), ("host-exporter", true)] {
+            let (client, port) =
+                (Subject { project: None, name: name.into() }, Some((Protocol::Tcp, 80)));
+            let clients = vec![(NetworkId([1; 16]), IpAddr::from([10, 0, 0, 2]), port)];
+            let reading = Reading { clients, ..Reading::default() };
+            let facts = reading.into_facts(&server, |_, _| Some(&client));
+            assert!(facts.contains(&Fact::inbound(name, port)));
+            assert_eq!(facts.iter().any(|it| matches!(it, Fact::Note(_))), has_note, "{name}");
+        }
     }
 }

@@ -31,7 +31,12 @@ pub(crate) async fn find(
         Err(error) => return Err(error),
     };
     let local = filter_by_network(client, client.endpoints().await?, network).await?;
-    if let Some(endpoint) = find_unique(&local, name)? {
+    let mut of_host = None;
+    if name.starts_with('@') {
+        let hosts = super::hosts::names(client).await?;
+        of_host = local.iter().find(|it| it.netns == "host" && hosts.show(&it.name) == name);
+    }
+    if let Some(endpoint) = find_unique(&local, of_host.map_or(name, |it| &it.name))? {
         return Ok(endpoint.clone());
     }
     let error = match by_id {
