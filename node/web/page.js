@@ -107,6 +107,10 @@ const dot = (network) => make('i', { class: `dot ${colour(network)}`, title: net
 // netnode's own networks, and the endpoints of hosts on them, are not the user's.
 const isInternal = (network) => network === 'ingress' || network === 'netnode_gwbridge';
 
+// A host's own endpoint on a user's network is not a container. It is shown as `@HOST`.
+const storedName = (host) => `host-${host.id.slice(0, 8)}`;
+const shownName = (text) => text.replace(/^[^:]+/, (name) => cluster.hostNames.get(name) ?? name);
+
 function learn(overview, allNetworks, services) {
   const networks = allNetworks.filter(({ name }) => !isInternal(name));
   const isAnew = overview.version < cluster.version;
@@ -117,13 +121,15 @@ function learn(overview, allNetworks, services) {
   for (const host of cluster.hosts) if (namesakes.get(host.name).length > 1) host.name += ` (${host.id.slice(0, 8)})`;
   cluster.hosts.sort(byName);
   cluster.byId = new Map(cluster.hosts.map((host) => [host.id, host]));
+  cluster.hostNames = new Map(cluster.hosts.map((host) => [storedName(host), `@${host.name}`]));
   cluster.endpoints = new Map(cluster.hosts.map((host) => [host.id, host.endpoints?.filter(({ network }) => !isInternal(network)) ?? cluster.endpoints.get(host.id) ?? []]));
   // What has been moved off a dead host is not there any more.
   const living = new Set(cluster.hosts.filter(({ state }) => state !== 'failed').flatMap(({ id }) => cluster.endpoints.get(id).map((it) => it.id)));
   for (const host of cluster.hosts) {
-    const own = cluster.endpoints.get(host.id).filter(({ id }) => host.state !== 'failed' || !living.has(id));
+    const own = cluster.endpoints.get(host.id).filter(({ id }) => host.state !== 'failed' || !living.has(id))
+      .filter(({ name, netns }) => name !== storedName(host) || !['host', ''].includes(netns));
     host.containers = [...Map.groupBy(own, ({ name, netns }) => `${name} ${netns}`).values()].map((endpoints) => ({
-      name: endpoints[0].name, endpoints, host, fault: endpoints.find(({ fault }) => fault)?.fault,
+      name: endpoints[0].name, endpoints, host, fault: !host.is_shut_down && endpoints.find(({ fault }) => fault)?.fault,
       text: [host.name, host.address, ...endpoints.flatMap((it) => [it.name, it.network, it.service, ...it.addresses])].join(' ').toLowerCase(),
     })).sort(byName);
   }
@@ -131,7 +137,8 @@ function learn(overview, allNetworks, services) {
   const local = new Set(endpoints.map(({ network }) => network)).difference(new Set(networks.map(({ name }) => name)));
   cluster.networks = [...networks.toSorted((one, other) => one.created_us - other.created_us), ...[...local].map((name) => ({ name, driver: 'local to its host' }))];
   cluster.colours = new Map(cluster.networks.map(({ name }, place) => [name, place]));
-  const ofService = Map.groupBy(endpoints, (it) => `${it.network} ${it.service}`);
+  // The last report of a host that was shut down is out of date. As in `doctor`, only the tables count its backends.
+  const ofService = Map.groupBy(endpoints.filter(({ host }) => !host.is_shut_down), (it) => `${it.network} ${it.service}`);
   cluster.blocked = new Set(cluster.problems.filter((it) => it.blocks).flatMap((it) => it.hosts));
   const isClosed = ({ name, host }) => cluster.closed.some((it) => it.host === host.id && it.what === name);
   cluster.services = services.map((service) => {
@@ -150,9 +157,9 @@ function learn(overview, allNetworks, services) {
     return { ...service, reported: backends, all, ready, blocked: backends.filter((it) => it.serves && it.trouble && it.host.state !== 'failed').length };
   }).sort(byName);
   const boxes = new Map(cluster.hosts.flatMap((host) => host.containers.flatMap(boxesOf)));
-  const boxOf = (network, name) => boxes.get(`${network} ${name}`) ?? `${network} ${name}`;
+  const boxOf = (network, name) => boxes.get(`${network} ${name}`) ?? `${network} ${shownName(name)}`;
   // Addresses and domain names share one box.
-  const endOf = (network, name) => (boxes.has(`${network} ${name}`) ? name : 'elsewhere');
+  const endOf = (network, name) => (boxes.has(`${network} ${name}`) || cluster.hostNames.has(name) ? name : 'elsewhere');
   const denied = cluster.denials.map(({ network, client, server }) =>
     ({ network, from: endOf(network, client), to: endOf(network, server), bytes_per_s: 0, opened_per_1000_s: 0, isDenied: true }));
   cluster.flows = [...cluster.flows, ...denied].map((flow) => ({ ...flow, ends: [flow.from, flow.to], from: boxOf(flow.network, flow.from), to: boxOf(flow.network, flow.to) }));
@@ -291,12 +298,12 @@ function conversations(flows) {
   const isChatter = (flow) => !flow.isDenied && flow.ends.includes('elsewhere') && !flow.opened_per_1000_s && flow.bytes_per_s < 500;
   const pairs = Map.groupBy(flows.filter((flow) => flow.from !== flow.to && !isChatter(flow)), (flow) => [flow.network, ...[flow.from, flow.to].sort()].join(' '));
   return [...pairs.values()].map((both) => {
-    // Without new connections, the one that sends less is taken for the caller.
+    // Without new connections, the client is unknown. The line then has no direction, and this order only places its boxes.
     const [caller] = both.toSorted((one, other) => other.opened_per_1000_s - one.opened_per_1000_s || one.bytes_per_s - other.bytes_per_s);
     const denied = both.find((flow) => flow.isDenied);
     // The denied attempts are traffic too, but only an allowed connection has traffic in both directions.
     const isAnswered = new Set(both.filter((flow) => flow.bytes_per_s).map((flow) => flow.from)).size > 1;
-    return { ...(denied ?? caller), bytes: sum(both, (flow) => flow.bytes_per_s), denial: denied && (isAnswered ? 'partly denied' : 'denied') };
+    return { ...(denied ?? caller), isDirected: Boolean(denied || caller.opened_per_1000_s), bytes: sum(both, (flow) => flow.bytes_per_s), denial: denied && (isAnswered ? 'partly denied' : 'denied') };
   }).sort((one, other) => Boolean(other.denial) - Boolean(one.denial) || other.bytes - one.bytes);
 }
 
@@ -406,19 +413,20 @@ function drawArrows() {
       const [way, isBeside] = [to.start > from.end ? 1 : -1, to.start < from.end && from.start < to.end];
       const a = [way > 0 || isBeside ? from.end : from.start, port(edge.route[at], edge, 1)];
       const tip = [way > 0 ? to.start : to.end, port(name, edge, -1)];
-      const b = [tip[0] - way * (6 + width), tip[1]];
+      const b = [tip[0] - way * (edge.isDirected ? 6 + width : 0), tip[1]];
       return { a, b, tip, bend: isBeside ? Math.max(a[0], b[0]) + 50 : (a[0] + b[0]) / 2 };
     });
     const d = hops.map(({ a, b, bend }, at) => `${at ? 'L' : 'M'}${point(a)} C${point([bend, a[1]])} ${point([bend, b[1]])} ${point(b)}`).join(' ');
     const { a, b, tip, bend } = hops.at(-1);
-    lines.push(draw('g', { class: isLost(edge) ? 'lost' : colour(edge.network) }, draw('path', { d, 'stroke-width': width }), draw('path', { d, class: 'moving', 'stroke-width': width }),
-      draw('polygon', { points: [tip, [b[0], b[1] - 3 - width / 2], [b[0], b[1] + 3 + width / 2]].map(point).join(' ') })));
+    lines.push(draw('g', { class: isLost(edge) ? 'lost' : colour(edge.network) }, draw('path', { d, 'stroke-width': width }),
+      edge.isDirected && draw('path', { d, class: 'moving', 'stroke-width': width }),
+      edge.isDirected && draw('polygon', { points: [tip, [b[0], b[1] - 3 - width / 2], [b[0], b[1] + 3 + width / 2]].map(point).join(' ') })));
     // A label takes the first place on its curve that is free.
     const on = (t) => point([(1 - t) ** 3 * a[0] + 3 * t * (1 - t) * bend + t ** 3 * b[0], a[1] + (b[1] - a[1]) * t * t * (3 - 2 * t)]);
     const [x, y] = [0.5, 0.35, 0.65].map(on).find(isFree) ?? [];
     if (x) labels.push({ x, y, text: label(edge) });
   }
-  const spoken = arrows.map((edge) => `${partsOf(edge.from)[1]} to ${partsOf(edge.to)[1]}: ${label(edge)}`).join('. ');
+  const spoken = arrows.map((edge) => `${partsOf(edge.from)[1]} ${edge.isDirected ? 'to' : 'and'} ${partsOf(edge.to)[1]}: ${label(edge)}`).join('. ');
   graph.querySelector('svg')?.remove();
   graph.append(draw('svg', { role: 'img', 'aria-label': spoken }, lines, labels.map(({ x, y, text }) => draw('text', { x, y }, text))));
 }
@@ -427,15 +435,15 @@ function drawArrows() {
 
 function policyRow({ network, subject, direction, origin, rules, denied, notes, gaps }) {
   const isInbound = direction === 'allow';
-  const allowed = origin === 'isolate' ? 'only what other rules allow' : rules.join(', ');
+  const allowed = origin === 'isolate' ? 'only what other rules allow' : rules.map(shownName).join(', ');
   return make('tr', {},
-    make('td', {}, dot(network), ' ', subject === 'any' ? `all on ${network}` : subject),
+    make('td', {}, dot(network), ' ', subject === 'any' ? `all on ${network}` : shownName(subject)),
     make('td', {}, said(`${denied.toLocaleString('en')} ${isInbound ? 'inbound' : 'outbound'}`, denied ? 'doubtful' : '')),
     make('td', {}, allowed, ' ', make('small', {}, `(${origin})`), each([...gaps.map((gap) => said(gap, 'bad')), ...notes.map((note) => said(note, 'doubtful'))])));
 }
 
 function denialRow({ network, client, server, port, count: attempts }) {
-  return make('tr', {}, make('td', {}, dot(network), ' ', client), make('td', {}, server), make('td', {}, port), make('td', {}, attempts.toLocaleString('en')));
+  return make('tr', {}, make('td', {}, dot(network), ' ', shownName(client)), make('td', {}, shownName(server)), make('td', {}, port), make('td', {}, attempts.toLocaleString('en')));
 }
 
 function showPolicies({ has, hosts }) {
@@ -458,10 +466,11 @@ function backendPill({ name, host, network, trouble }) {
 }
 
 function serviceRow(service) {
-  const { name, network_name: network, ports, reported } = service;
+  const { name, network_name: network, reported } = service;
+  const ports = portsOf(service);
   return make('tr', {},
     make('td', {}, dot(network), ' ', link({ service: name, network }, { title: `network ${network}` }, name)),
-    make('td', {}, ports.length ? each(ports.slice(0, MOST.backends).map(portText)) : '–', ports.length > MOST.backends && faint(`and ${ports.length - MOST.backends} more`)),
+    make('td', {}, ports.length ? each(ports.slice(0, MOST.backends)) : '–', ports.length > MOST.backends && faint(`and ${ports.length - MOST.backends} more`)),
     make('td', {}, said(readiness(service), toneOf(service) || 'good')),
     make('td', {}, make('div', { class: 'row' }, reported.slice(0, MOST.backends).map(backendPill),
       reported.length > MOST.backends && link({ service: name, network }, { class: 'faint' }, `and ${reported.length - MOST.backends} more`))));
@@ -560,7 +569,8 @@ const ENDPOINT_ACTIONS = {
   failed: phrase(' lost its network', ' lost their network'),
 };
 
-function phraseOf({ kind, action, what }) {
+function phraseOf({ kind, name, action, what }) {
+  if (kind === 'endpoint' && cluster.hostNames.has(name)) return null;
   const quoted = phrase(`: ${what}`);
   if (kind === 'host') return HOST_STATES[what] ?? (what === 'suspect' ? null : quoted);
   if (['degraded', 'refused', 'opened', 'recovered'].includes(action)) return null;
@@ -633,6 +643,10 @@ function portText({ published, target, protocol, count: ports }) {
   return `${numbers(published)} → ${numbers(target)}/${protocol}`;
 }
 
+// A container's own ports, which include Docker's `ports:`, arrive as text such as `443-443:443-443/tcp`.
+const mappingText = (text) => text.replace(/\b(\d+)-\1\b/g, '$1').replace(/:(?=[^:]*$)/, ' → ');
+const portsOf = ({ ports, reported }) => [...new Set([...ports.map(portText), ...reported.flatMap((it) => it.published.map(mappingText))])];
+
 function hostDetails(host) {
   const [tone = 'good', why = 'up'] = trouble(host);
   const ways = (more.for === host.id ? more.ways ?? [] : []).filter(({ to }) => cluster.byId.has(to))
@@ -653,7 +667,7 @@ function containerDetails({ host, endpoints }) {
     make('h3', {}, dot(it.network), ` Network ${it.network}`),
     facts({
       State: host.state === 'failed' ? said('its host is down', 'bad') : said(it.fault ?? it.note ?? 'ready', it.fault ? 'bad' : it.note ? 'doubtful' : 'good'),
-      Addresses: each(it.addresses), Ports: each(it.published),
+      Addresses: each(it.addresses), Ports: each(it.published.map(mappingText)),
       Service: it.service && [link({ service: it.service, network: it.network }, {}, it.service), !it.serves && said(' gets no requests', 'doubtful')],
     })])];
 }
@@ -661,7 +675,7 @@ function containerDetails({ host, endpoints }) {
 function serviceDetails(it) {
   return facts({
     State: it.state.why ? said(it.state.why, 'bad') : said(readiness(it), toneOf(it) || 'good'),
-    Network: link({ network: it.network_name }, {}, it.network_name), Address: each(it.vips), Ports: each(it.ports.map(portText)),
+    Network: link({ network: it.network_name }, {}, it.network_name), Address: each(it.vips), Ports: each(portsOf(it)),
     Notes: each([...it.degraded ?? [], ...it.notes ?? []]),
   });
 }

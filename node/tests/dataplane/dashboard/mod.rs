@@ -188,6 +188,19 @@ fn the_dashboard_lists_services_and_hides_netnodes_internal_networks() {
     assert!(["ingress", "gwbridge", "node-"].iter().all(|it| !text.contains(it)), "{text}");
     browser.screen((1280, 700), LIGHT);
     browser.picture("closed");
+    home_cluster(&browser, &opened.url);
+}
+
+/// Checks host access, a keep-alive connection, Docker's ports and a host that was shut down.
+fn home_cluster(browser: &Browser, link: &str) {
+    browser.prepare(include_str!("home.js"));
+    browser.open("about:blank");
+    browser.open(link);
+    shows(browser, &["All is well", "2 hosts · 3 containers", "@nas", "443 → 8443/tcp"]);
+    let spoken = browser.run("return document.querySelector('.graph svg').ariaLabel").to_string();
+    assert!(spoken.contains("@nas to web") && spoken.contains("web and proxy"), "{spoken}");
+    assert_eq!(browser.run("return document.querySelectorAll('.graph polygon').length"), 1);
+    assert_eq!(browser.run("return document.querySelectorAll('.bad').length"), 0);
 }
 
 /// Two containers with the same name on one host are shown separately.
