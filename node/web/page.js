@@ -748,7 +748,7 @@ async function refresh() {
     showAll();
     await askForMore().then(showDetails, () => {});
   } catch (error) {
-    showLost(`${capital(error.message)}. Run `, make('code', {}, 'netdbctl dashboard'), ' again, and open its new link.');
+    showLost(`${capital(error.message)}. Open the newest link from `, make('code', {}, 'netdbctl dashboard'), ', and run that command again if it has ended.');
   }
   clearTimeout(timer);
   isAsking = false;

@@ -1,8 +1,11 @@
 //! The commands that query all hosts: `ps --all`, `find`, `events` and `dashboard`.
 
+use std::time::Duration;
+
 use netnode_api::{
     client::{Client, ClientError},
     dashboard::Dashboard,
+    error::Code,
     hosts::{Found, HostEndpoint, HostEvent},
     naming::HostNames,
     node::Who,
@@ -65,26 +68,41 @@ pub(super) async fn names(client: &Client) -> Result<HostNames, ClientError> {
     Ok(HostNames(members.map(|it| Who { id: it.id, name: it.name }).collect()))
 }
 
-/// Keeps the dashboard open until the daemon stops or the command is interrupted.
+/// Keeps the dashboard open until the command is interrupted. Each restart of netnode gives a new link, because
+/// another user could have listened on the port in the meantime, and received the old secret from the page.
 pub(super) async fn dashboard(
     client: &Client,
     io: &mut Io<'_>,
     port: u16,
     json: bool,
 ) -> Result<(), Failure> {
-    let opened = client.open_dashboard(port).await?;
-    if json {
-        print_json_line(io.out, &Dashboard { url: opened.url.clone() })?;
-    } else {
-        writeln!(io.out, "{}", opened.url)?;
-        writeln!(
-            io.err,
-            "Open this link in a browser on this host. Press Ctrl-C to stop the dashboard."
-        )?;
+    let mut opened = client.open_dashboard(port).await?;
+    // Keep the port, which may be forwarded by SSH.
+    let port = opened.url.split([':', '/']).find_map(|it| it.parse().ok()).unwrap_or(port);
+    loop {
+        if json {
+            print_json_line(io.out, &Dashboard { url: opened.url.clone() })?;
+        } else {
+            writeln!(io.out, "{}", opened.url)?;
+            writeln!(
+                io.err,
+                "Open this link in a browser on this host. Press Ctrl-C to stop the dashboard."
+            )?;
+        }
+        io.out.flush()?;
+        opened.closed().await;
+        writeln!(io.err, "netnode has stopped. A new link will follow when it is running again.")?;
+        opened = loop {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            match client.open_dashboard(port).await {
+                Err(ClientError::Refused(problem)) if problem.code == Code::Conflict => {
+                    return Err(ClientError::Refused(problem).into());
+                }
+                Err(_) => {}
+                Ok(opened) => break opened,
+            }
+        };
     }
-    io.out.flush()?;
-    opened.closed().await;
-    Err(Failure::Stopped)
 }
 
 /// Warns that the results may be incomplete because some hosts did not respond.

@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    io::{Read, Write},
+    io::{self, BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
     path::PathBuf,
     process::Command,
@@ -13,6 +13,7 @@ use std::{
 
 use netdb_tests::{blocking::use_fast_detection, skips::left_out};
 use netnode_api::{endpoints::AttachEndpoint, services::CreateService};
+use netnode_cli::{Io, terminal::Terminal};
 use serde_json::json;
 
 use crate::{
@@ -439,4 +440,31 @@ fn the_dashboard_traffic_graph_flags_a_blocked_tunnel_but_not_a_cleanly_stopped_
     shows(&browser, &["netnode is not running on n1", "systemctl restart netnode"]);
     lab.set_connected(1, false);
     shows(&browser, &["All is well", "shut down"]);
+}
+
+#[test]
+fn the_dashboard_command_reopens_its_port_after_a_restart() {
+    let test = "the_dashboard_command_reopens_its_port_after_a_restart";
+    let Some(lab) = Lab::new(test, 1) else { return };
+    by_hand(&lab.hosts[0].namespace, "ip link set lo up");
+    let mut daemon = members(&lab, 1).remove(0);
+    let words: [std::ffi::OsString; 4] =
+        ["netdbctl".into(), "--socket".into(), daemon.socket().into(), "dashboard".into()];
+    let (reader, mut out) = std::os::unix::net::UnixStream::pair().unwrap();
+    reader.set_read_timeout(Some(netdb_tests::wait::WAIT_TIMEOUT)).unwrap();
+    // The command ends when it writes to the closed stream.
+    thread::spawn(move || {
+        let (mut err, terminal) = (out.try_clone().unwrap(), Terminal::default());
+        let mut io = Io { out: &mut out, err: &mut err, input: &mut io::empty(), terminal };
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.unwrap().block_on(netnode_cli::run(words, &mut io))
+    });
+    let output = BufReader::new(reader).lines().map(Result::unwrap);
+    let mut links = output.filter(|it| it.starts_with("http"));
+    let before = links.next().unwrap();
+    daemon.stop();
+    daemon.start();
+    let after = links.next().unwrap();
+    assert_ne!(before, after);
+    assert_eq!(before.split('#').next(), after.split('#').next());
 }
