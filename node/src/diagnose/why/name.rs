@@ -242,7 +242,7 @@ async fn explain(
 /// Whether netnode's resolver answers for a name that needs no upstream resolver.
 async fn is_resolver_alive(cluster: &Cluster, source: &Source, server: Option<SocketAddr>) -> bool {
     let (name, Some(server)) =
-        (format!("{}.{}", source.name, cluster.context.dns.domain()), server)
+        (format!("{}.{}", source.name.replace(' ', "-"), cluster.context.dns.domain()), server)
     else {
         return false;
     };
