@@ -21,18 +21,16 @@ use netnode_plan::{
 use super::{
     Control,
     dns::{case_conflict, parse_aliases, parse_dns_name},
-    ipam,
     networks::parse,
     problem::{ApiError, JsonBody, write_problem},
 };
 use crate::{
     cluster::former,
-    dataplane::planning::{AddError, ports::PortError},
     diagnose::doctor::docker,
     dns::NoResolvConf,
     endpoints::{
-        self, AttachError, AttachRequest, BackendRequest, BackendUpdate, DetachError,
-        EndpointChanges, GoneError, UpdateError,
+        self, AttachRequest, BackendRequest, BackendUpdate, DetachError, EndpointChanges,
+        UpdateError,
         policy_labels::{fit_policy, parse_policy, policy_to_api},
     },
     observe::journal::is_provisional,
@@ -357,70 +355,6 @@ pub(super) fn backend_to_api(backend: &records::Backend) -> Backend {
 impl From<PublishError> for ApiError {
     fn from(error: PublishError) -> Self {
         Problem::new(Code::Invalid, error).into()
-    }
-}
-
-impl From<AttachError> for ApiError {
-    fn from(error: AttachError) -> Self {
-        let with = |code| Problem::new(code, &error);
-        match &error {
-            AttachError::Kernel(_) => with(Code::Internal)
-                .with_hint("netnode must run as root to attach containers")
-                .into(),
-            AttachError::Exists { .. }
-            | AttachError::Port(PortError::InUse { .. })
-            | AttachError::Add(AddError::Taken(_))
-            | AttachError::InUseOnLan { .. }
-            | AttachError::MacInUse { .. } => with(Code::Exists).into(),
-            AttachError::NoAddress { of, why }
-            | AttachError::AddressUnavailable { of, why, .. }
-            | AttachError::InUse { of, why, .. } => {
-                ipam::allocation_problem(why, of, &error).into()
-            }
-            AttachError::Gone(GoneError::TakenOver { .. }) => with(Code::Conflict)
-                .with_hint("use --move to move the endpoint back to this host")
-                .into(),
-            AttachError::NotFound(_) => {
-                with(Code::NotFound).with_hint("omit --move to create a new endpoint").into()
-            }
-            AttachError::NoV6(_) => with(Code::Conflict)
-                .with_hint("boot the host without ipv6.disable=1, or use an IPv4-only network")
-                .into(),
-            AttachError::NoIpsec => with(Code::Conflict)
-                .with_hint(
-                    "use a kernel with ESP and AES-GCM support (CONFIG_INET_ESP, CONFIG_INET6_ESP \
-                     and CONFIG_CRYPTO_GCM)",
-                )
-                .into(),
-            AttachError::Host
-            | AttachError::None
-            | AttachError::Ingress
-            | AttachError::Routed(_)
-            | AttachError::Sandbox(_)
-            | AttachError::OutsideSubnets(_)
-            | AttachError::TwoInSubnet { .. }
-            | AttachError::LocalService
-            | AttachError::Port(_)
-            | AttachError::Mac(_)
-            | AttachError::ResolvConf(_)
-            | AttachError::Interface(_)
-            | AttachError::Name(_)
-            | AttachError::Record(_) => with(Code::Invalid).into(),
-            AttachError::Entropy(_) | AttachError::LanProbe { .. } => with(Code::Internal).into(),
-            AttachError::File(_) | AttachError::Add(AddError::File(_)) => {
-                with(Code::Storage).into()
-            }
-            AttachError::Write(error) => write_problem(error).into(),
-            AttachError::Stopped(stopped) => (*stopped).into(),
-            AttachError::Find(error) => error.clone().into(),
-            AttachError::Gone(GoneError::Detached(_))
-            | AttachError::OwnLan(_)
-            | AttachError::Policy(_)
-            | AttachError::Displaced(_)
-            | AttachError::SameSubnet(_)
-            | AttachError::Scope(_)
-            | AttachError::Gateway(_) => with(Code::Conflict).into(),
-        }
     }
 }
 

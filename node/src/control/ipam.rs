@@ -282,7 +282,7 @@ mod tests {
         };
         let figures = Figures { size: 5, used: 5, here: 8, elsewhere: 0 };
         let why = AllocateError::Refused(Refusal::Full(figures));
-        let error = crate::endpoints::AttachError::NoAddress { of: of.clone(), why: why.clone() };
+        let error = crate::endpoints::AddressError::NoAddress { of: of.clone(), why: why.clone() };
         let problem = allocation_problem(&why, &of, &error);
         assert_eq!(problem.code, Code::Full);
         assert_eq!(problem.message, error.to_string());

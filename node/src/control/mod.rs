@@ -5,6 +5,7 @@
 
 mod absent;
 mod admin;
+mod attach_errors;
 mod convert;
 mod dashboard;
 mod debug;

@@ -5,14 +5,13 @@
 //! it allocated. The call returns when the kernel is ready, or with the reason why it is not.
 
 use std::{
-    io, mem,
+    mem,
     net::{IpAddr, Ipv4Addr},
-    sync::Arc,
 };
 
 use futures_util::future::OptionFuture;
 use ipnet::IpNet;
-use netdb::{AttachError as ScopeError, Name, NameError, NetDb, Stopped, WriteError};
+use netdb::{Name, NetDb, Stopped};
 use netnode_kernel::{has_ipsec, has_v6};
 use netnode_plan::{
     host::{
@@ -22,35 +21,23 @@ use netnode_plan::{
         publish::Published,
     },
     records::{
-        Aliases, Backend, Driver, EndpointId, Family, GATEWAY, INGRESS, LinkName, LinkNameError,
-        Mac, NetworkId, PolicyLabels, RecordError,
+        Aliases, Backend, Driver, EndpointId, Family, LinkName, Mac, NetworkId, PolicyLabels,
     },
     tables::{
         Rows,
-        catalog::{Displaced, FindError, Listed, Overlap, Scope},
-        host_nets::OwnLan,
+        catalog::{Listed, Scope},
     },
 };
 use tokio::task;
 
 use super::{
-    Endpoint, Endpoints, Unenforceable,
+    AddressError, AttachError, Endpoint, Endpoints, UnusableNetwork,
     backends::{BackendRequest, drain_deadline, new_backend},
-    moves::GoneError,
-    resolv_conf::{self, ResolvConfError, prepare_file},
-    routers::RoutedError,
-    sandboxes::{SandboxError, check_hand_over, check_host, is_docker_container},
+    resolv_conf::{self, prepare_file},
+    sandboxes::{check_hand_over, check_host, is_docker_container},
     survey,
 };
-use crate::{
-    dataplane::planning::{
-        AddError, Command, Removed,
-        ports::{self, PortError},
-    },
-    ipam::AllocateError,
-    networks::{NetworkError, SpaceName, scopes::JoinScopeError},
-    runtime::state_file::StateFileError,
-};
+use crate::dataplane::planning::{AddError, Command, Removed, ports};
 
 /// Maximum number of retries when a concurrent attach takes the chosen interface name.
 const MAX_NAME_RETRIES: usize = 64;
@@ -145,108 +132,12 @@ pub(super) struct Identity {
     pub(super) policy: PolicyLabels,
 }
 
-/// Why a sandbox was not attached. Nothing changed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum AttachError {
-    #[error(transparent)]
-    Find(#[from] FindError),
-    /// The daemon lacks privileges, or is not running on Linux.
-    #[error("cannot change this host's network configuration: {0}")]
-    Kernel(Arc<io::Error>),
-    #[error(
-        "networks that use the host driver do not support endpoints; run the process in the host's network namespace \
-         instead"
-    )]
-    Host,
-    #[error(
-        "networks that use the none driver do not support endpoints; they provide only the loopback interface, which \
-         every namespace already has"
-    )]
-    None,
-    #[error(
-        "network {INGRESS} is reserved for the routing mesh; attach the endpoint to a different network"
-    )]
-    Ingress,
-    #[error("the network has IPv6 subnet {0}, but IPv6 is not available on this host")]
-    NoV6(IpNet),
-    #[error("the network is encrypted, but this host's kernel does not support IPsec")]
-    NoIpsec,
-    #[error(transparent)]
-    Routed(#[from] RoutedError),
-    #[error(transparent)]
-    Policy(#[from] Unenforceable),
-    #[error(transparent)]
-    OwnLan(#[from] OwnLan),
-    #[error(transparent)]
-    Displaced(#[from] Box<Displaced>),
-    #[error("{0}, to which the container is already attached")]
-    SameSubnet(#[from] Overlap),
-    #[error(transparent)]
-    Sandbox(#[from] SandboxError),
-    #[error("endpoint {name} already exists on this host in that network (ID {id})")]
-    Exists { name: Name, id: EndpointId },
-    #[error(
-        "cannot move endpoint {0}: no other host has an endpoint with that name on the network"
-    )]
-    NotFound(Name),
-    #[error("services require a cluster-wide network, but this network is local to this host")]
-    LocalService,
-    #[error("address {0} is not in any of the network's subnets")]
-    OutsideSubnets(IpAddr),
-    #[error(
-        "{first} and {second} are both in {subnet}, but an endpoint can have only one address per subnet"
-    )]
-    TwoInSubnet { first: IpAddr, second: IpAddr, subnet: IpNet },
-    #[error("cannot allocate an address from {of}: {why}")]
-    NoAddress { of: SpaceName, why: AllocateError },
-    #[error("cannot allocate address {address} from {of}: {why}")]
-    AddressUnavailable { address: IpAddr, of: SpaceName, why: AllocateError },
-    /// A requested address that is in use.
-    #[error("{message}")]
-    InUse { message: String, of: SpaceName, why: AllocateError },
-    /// The endpoint was detached or moved to another host during the attach.
-    #[error(transparent)]
-    Gone(#[from] GoneError),
-    #[error("address {address} is already in use by device {mac} on the LAN connected to {parent}")]
-    InUseOnLan { address: IpAddr, parent: LinkName, mac: Mac },
-    #[error("failed to check for address conflicts on interface {parent}: {error}")]
-    LanProbe { parent: LinkName, error: io::Error },
-    #[error("{0} is not a valid unicast MAC address")]
-    Mac(Mac),
-    #[error("MAC address {mac} is already in use by endpoint {holder} on that network")]
-    MacInUse { mac: Mac, holder: Name },
-    #[error(transparent)]
-    ResolvConf(#[from] ResolvConfError),
-    #[error(transparent)]
-    Interface(#[from] LinkNameError),
-    #[error("failed to generate random numbers: {0}")]
-    Entropy(#[from] getrandom::Error),
-    #[error(transparent)]
-    Port(#[from] PortError),
-    #[error(transparent)]
-    Add(#[from] AddError),
-    #[error(transparent)]
-    File(#[from] StateFileError),
-    #[error("failed to create network {GATEWAY}, which provides external connectivity: {0}")]
-    Gateway(NetworkError),
-    #[error(transparent)]
-    Scope(#[from] ScopeError),
-    #[error(transparent)]
-    Name(#[from] NameError),
-    #[error(transparent)]
-    Record(#[from] RecordError),
-    #[error(transparent)]
-    Write(#[from] WriteError),
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
-}
-
 impl Endpoints {
     /// Attaches a sandbox to any network except the ingress network.
     pub(crate) async fn attach(&self, request: AttachRequest) -> Result<Endpoint, AttachError> {
         let found = self.networks.find(&request.network)?;
         if self.networks.is_ingress(found.0) {
-            return Err(AttachError::Ingress);
+            return Err(UnusableNetwork::Ingress.into());
         }
         if found.1.record.is_routed() {
             self.ensure_router(found.0, &found.1).await?;
@@ -273,14 +164,14 @@ impl Endpoints {
         self.planning.check_kernel().map_err(AttachError::Kernel)?;
         self.gate.wait_open().await?;
         match listed.record.driver {
-            Driver::Host => return Err(AttachError::Host),
-            Driver::None => return Err(AttachError::None),
+            Driver::Host => return Err(UnusableNetwork::Host.into()),
+            Driver::None => return Err(UnusableNetwork::None.into()),
             _ if listed.record.options.encrypted => self.check_ipsec().await?,
             _ => {}
         }
         let v6_subnet = listed.record.subnets.iter().find(|subnet| subnet.prefix.addr().is_ipv6());
         if let Some(subnet) = v6_subnet.filter(|_| !has_v6()) {
-            return Err(AttachError::NoV6(subnet.prefix));
+            return Err(UnusableNetwork::NoV6(subnet.prefix).into());
         }
         // First remove conflicting endpoints whose network namespace is gone, so that a restarted container can
         // reuse its name, ports and addresses.
@@ -313,13 +204,13 @@ impl Endpoints {
         self.planning.release_ports(&request.published, request.ports_held);
         ports::check(&listed.record, &request.published, request.ports_held)?;
         if listed.scope == Scope::Local && request.service.is_some() {
-            return Err(AttachError::LocalService);
+            return Err(UnusableNetwork::LocalService.into());
         }
         let lease = self.rows.join(network, listed.scope).await?;
         let mut allocated = Vec::new();
         let mut attached =
             self.create_endpoint(network, &listed, request.clone(), &mut allocated).await;
-        if matches!(attached, Err(AttachError::NoAddress { .. }))
+        if matches!(attached, Err(AttachError::Address(AddressError::NoAddress { .. })))
             && self.withdraw_ended(|_| true).await != withdrawals
         {
             self.addresses.release_unused(mem::take(&mut allocated)).await?;
@@ -354,7 +245,7 @@ impl Endpoints {
             task::spawn_blocking(move || has_ipsec(underlay)).await.map_err(|_| Stopped)?;
         // If the check failed, for example for lack of privileges, assume that IPsec is supported. A later step of the
         // attach reports missing privileges.
-        if is_supported.unwrap_or(true) { Ok(()) } else { Err(AttachError::NoIpsec) }
+        if is_supported.unwrap_or(true) { Ok(()) } else { Err(UnusableNetwork::NoIpsec.into()) }
     }
 
     async fn create_endpoint(
@@ -461,7 +352,7 @@ impl Endpoints {
             // Fall back to a random MAC address if the automatically derived address is taken, which happens if another
             // endpoint has requested it explicitly.
             (None, Some(mac)) => match self.check_mac(network, mac).await {
-                Err(AttachError::MacInUse { .. }) => random_mac()?,
+                Err(AddressError::MacInUse { .. }) => random_mac()?,
                 checked => checked.map(|()| mac)?,
             },
             (None, None) => random_mac()?,
@@ -481,9 +372,9 @@ impl Endpoints {
 
     /// Rejects a MAC address that is already used on the network, because only one of the two endpoints would
     /// receive packets. The network's rows must be synchronised.
-    async fn check_mac(&self, network: NetworkId, mac: Mac) -> Result<(), AttachError> {
+    async fn check_mac(&self, network: NetworkId, mac: Mac) -> Result<(), AddressError> {
         if !mac.is_an_interfaces() {
-            return Err(AttachError::Mac(mac));
+            return Err(AddressError::Mac(mac));
         }
         let snapshot = self.planning.snapshot();
         let mut local_users =
@@ -493,7 +384,7 @@ impl Endpoints {
         let mut there = records.filter(|(_, record)| record.mac == mac);
         let holder = local_users.next().map(|local| local.name.clone());
         match holder.or_else(|| there.next().map(|(_, record)| record.name.clone())) {
-            Some(holder) => Err(AttachError::MacInUse { mac, holder }),
+            Some(holder) => Err(AddressError::MacInUse { mac, holder }),
             None => Ok(()),
         }
     }
@@ -539,7 +430,7 @@ impl Endpoints {
             if let Some(Removed { freed, .. }) = self.remove(id).await? {
                 self.addresses.release_later(freed);
             }
-            return Err(error);
+            return Err(error.into());
         }
         Ok(())
     }
@@ -555,14 +446,4 @@ pub(super) fn random_mac() -> Result<Mac, getrandom::Error> {
     let mut random = [0; 6];
     getrandom::fill(&mut random)?;
     Ok(Mac::random(random))
-}
-
-impl From<JoinScopeError> for AttachError {
-    fn from(error: JoinScopeError) -> Self {
-        match error {
-            JoinScopeError::Name(error) => error.into(),
-            JoinScopeError::Scope(error) => error.into(),
-            JoinScopeError::Stopped(stopped) => stopped.into(),
-        }
-    }
 }

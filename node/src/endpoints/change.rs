@@ -107,7 +107,7 @@ impl Endpoints {
             self.planning.wait_reconciled().await;
         }
         if !self.networks.is_host_local(local.network) {
-            self.rows.publish(id, &local).await?;
+            self.rows.publish(id, &local).await.map_err(AttachError::from)?;
         }
         drop(changing);
         if require_enforcement {
@@ -137,7 +137,7 @@ impl Endpoints {
         local.drained_s = if state.is_some() { until } else { local.drained_s };
         self.addresses.store_endpoint(id, &local).await?;
         if !self.networks.is_host_local(local.network) {
-            self.rows.publish(id, &local).await?;
+            self.rows.publish(id, &local).await.map_err(AttachError::from)?;
         }
         Ok(self.get(id).ok_or_else(unknown)?)
     }

@@ -23,7 +23,7 @@ use netnode_plan::{
 use nix::net::if_::if_nametoindex;
 use tokio::{sync::watch, time::sleep};
 
-use super::{AttachError, AttachRequest, Endpoints};
+use super::{AddressError, AttachError, AttachRequest, Endpoints};
 use crate::{
     cluster::{network_lists, tables::cluster_table},
     runtime::fallbacks::Fallback,
@@ -169,8 +169,8 @@ impl Endpoints {
                 listed.record.subnets.iter().filter_map(|it| near_end(it.prefix, offset));
             let request = AttachRequest { addresses: addresses.collect(), ..request.clone() };
             match Box::pin(self.attach_to((id, listed.clone()), request)).await {
-                Err(AttachError::InUse { .. }) => {}
-                Err(AttachError::AddressUnavailable { .. }) => break,
+                Err(AttachError::Address(AddressError::InUse { .. })) => {}
+                Err(AttachError::Address(AddressError::AddressUnavailable { .. })) => break,
                 attached => return attached.map(drop),
             }
         }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use netdb::{Lifetime, Name, NameError};
+use netdb::{Lifetime, Name, NameError, Stopped};
 use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::{links::HOST, mesh, planner::State},
@@ -11,7 +11,7 @@ use netnode_plan::{
 };
 use tokio::time::sleep;
 
-use super::{AttachError, DetachError, Endpoints, attach::AttachRequest};
+use super::{AttachError, DetachError, Endpoints, RowError, attach::AttachRequest};
 use crate::{networks::scopes, runtime::fallbacks::Fallback, services::Services};
 
 const JOIN: Fallback =
@@ -30,6 +30,12 @@ enum MembershipError {
     Attach(#[from] AttachError),
     #[error(transparent)]
     Detach(#[from] DetachError),
+    #[error(transparent)]
+    Rows(#[from] RowError),
+    #[error(transparent)]
+    Name(#[from] NameError),
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
 }
 
 /// The task that attaches and detaches this host's endpoint on the ingress network.
@@ -81,27 +87,15 @@ impl MeshMembership {
         let services = self.services.all();
         // Check the address that this node advertises, because other hosts can't forward mesh traffic to a loopback
         // address.
-        let own = self.endpoints.db.info().await.map_err(AttachError::from)?.node.member.addr.ip();
+        let own = self.endpoints.db.info().await?.node.member.addr.ip();
         let is_needed = !own.is_loopback() && mesh::open(&services).next().is_some();
         let here = self.endpoints.select(|_, local| local.network == network).into_iter().next();
-        let name = scopes::name_of(network).map_err(AttachError::from)?;
+        let name = scopes::name_of(network)?;
         match here {
             None if !is_needed => return Ok(()),
             None => {
-                // Publish this host's routing mesh row before attaching it to the ingress network. If peers saw the
-                // endpoint without that row, they would assume that this host runs an earlier release.
-                let attached = self.endpoints.db.ensure_attached(name.as_str()).await;
-                let table =
-                    attached.map_err(AttachError::from)?.table(INGRESS_PORTS, Lifetime::Owner);
-                let announces = records::encode(&IngressRecord::default());
-                let table = table.map_err(AttachError::from)?;
-                table.upsert(ANNOUNCES.0, announces).await.map_err(AttachError::from)?;
-                self.endpoints
-                    .attach_to(
-                        (network, listed.clone()),
-                        self.attach_request().map_err(AttachError::from)?,
-                    )
-                    .await?;
+                self.announce(&name).await?;
+                self.endpoints.attach_to((network, listed.clone()), self.attach_request()?).await?;
             }
             Some(endpoint) if !is_needed => {
                 self.published = mesh::Rows::default();
@@ -111,25 +105,28 @@ impl MeshMembership {
             Some(_) => {}
         }
         let scope =
-            self.endpoints.db.ensure_attached(name.as_str()).await.map_err(AttachError::from)?;
+            self.endpoints.db.ensure_attached(name.as_str()).await.map_err(RowError::from)?;
         Ok(self.endpoints.rows.publish_mesh_rows(&scope, &mut self.published).await?)
+    }
+
+    /// Publishes this host's routing mesh row. If peers saw its endpoint on the ingress network without that row, they
+    /// would assume that this host runs an earlier release.
+    async fn announce(&self, scope: &Name) -> Result<(), RowError> {
+        let scope = self.endpoints.db.ensure_attached(scope.as_str()).await?;
+        let table = scope.table(INGRESS_PORTS, Lifetime::Owner)?;
+        table.upsert(ANNOUNCES.0, records::encode(&IngressRecord::default())).await?;
+        Ok(())
     }
 
     /// Detaches this host's endpoint if a partition has made it useless: another host created the ingress network first, or
     /// has the endpoint's address. Returns whether there was such an endpoint.
     async fn detach_stale(&self, ingress: NetworkId) -> Result<bool, MembershipError> {
-        let name = self.attach_request().map_err(AttachError::from)?.name;
+        let name = self.attach_request()?.name;
         let mut is_detached = false;
         for own in self.endpoints.select(|_, local| local.name == name && local.netns == HOST) {
             let network = own.local.network;
             let has_lost_address = matches!(own.state, State::Conflict(_))
-                && !self
-                    .endpoints
-                    .addresses
-                    .borrowed_on(network)
-                    .await
-                    .map_err(AttachError::from)?
-                    .is_empty();
+                && !self.endpoints.addresses.borrowed_on(network).await?.is_empty();
             if network != ingress || has_lost_address {
                 self.endpoints.detach_by_id(network, own.id).await?;
                 is_detached = true;

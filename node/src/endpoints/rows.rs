@@ -27,7 +27,7 @@ use netnode_plan::{
 };
 use tokio::{sync::watch, time::sleep};
 
-use super::{AttachError, env::Env, gate::ChangeGate, sandboxes::SandboxHandles};
+use super::{RowError, env::Env, gate::ChangeGate, sandboxes::SandboxHandles};
 use crate::{
     cluster::tables::delete_if_present,
     dataplane::planning::Command,
@@ -65,11 +65,7 @@ impl RowPublisher {
     }
 
     /// Joins the gossip scope of a cluster-wide network. This node stays in the scope while the lease exists.
-    pub(super) async fn join(
-        &self,
-        network: NetworkId,
-        scope: Scope,
-    ) -> Result<Lease, AttachError> {
+    pub(super) async fn join(&self, network: NetworkId, scope: Scope) -> Result<Lease, RowError> {
         let lease = self.scopes.lease(network);
         if scope == Scope::Cluster {
             self.scopes.enter(network).await?;
@@ -135,7 +131,7 @@ impl RowPublisher {
     }
 
     /// Publishes the rows of an endpoint.
-    pub(super) async fn publish(&self, id: EndpointId, local: &Local) -> Result<(), AttachError> {
+    pub(super) async fn publish(&self, id: EndpointId, local: &Local) -> Result<(), RowError> {
         let scope = self.env.db.ensure_attached(scopes::name_of(local.network)?.as_str()).await?;
         let own = self.env.db.info().await?.node.member.addr.ip();
         let snapshot = self.env.planning.snapshot();
@@ -153,11 +149,7 @@ impl RowPublisher {
     }
 
     /// Deletes all rows of an endpoint; they may be gone already.
-    pub(super) async fn unpublish(
-        &self,
-        scope: &Network,
-        id: EndpointId,
-    ) -> Result<(), AttachError> {
+    pub(super) async fn unpublish(&self, scope: &Network, id: EndpointId) -> Result<(), RowError> {
         delete_if_present(&scope.table(ENDPOINTS, Lifetime::Owner)?, &id.0).await?;
         publish_labels(scope, id, &PolicyLabels::default()).await?;
         self.publish_aliases(scope, id, &Aliases::default()).await
@@ -173,7 +165,7 @@ impl RowPublisher {
         scope: &Network,
         id: EndpointId,
         aliases: &Aliases,
-    ) -> Result<(), AttachError> {
+    ) -> Result<(), RowError> {
         let table = scope.table(ENDPOINT_ALIASES, Lifetime::Owner)?;
         let own = Filter { owner: Some(self.env.db.id()), ..table.filter(&id.0) };
         let rows = self.env.db.rows(own).await?.into_iter();
@@ -227,11 +219,7 @@ impl RowPublisher {
     }
 
     /// Publishes all rows of this host on a network, after a start or when its address changed.
-    async fn republish_network(
-        &self,
-        network: NetworkId,
-        locals: &Locals,
-    ) -> Result<(), AttachError> {
+    async fn republish_network(&self, network: NetworkId, locals: &Locals) -> Result<(), RowError> {
         let scope = self.env.db.ensure_attached(scopes::name_of(network)?.as_str()).await?;
         for (id, local) in locals.iter().filter(|(_, local)| local.network == network) {
             self.publish(*id, local).await?;
@@ -255,7 +243,7 @@ impl RowPublisher {
         &self,
         scope: &Network,
         published: &mut mesh::Rows,
-    ) -> Result<(), AttachError> {
+    ) -> Result<(), RowError> {
         let snapshot = self.env.planning.snapshot();
         let (catalog, services) = (self.env.networks.catalog(), self.env.services.all());
         let rows = planner::mesh_rows(&services, &catalog, &snapshot.locals, &snapshot.entrances);
@@ -330,7 +318,7 @@ impl RowPublisher {
         let existing = sandboxes.existing(None).await?;
         for row in differing.intersection(&persistent) {
             let Err(error) = self.repair_row(*row, &existing).await else { continue };
-            if let AttachError::Stopped(stopped) = error {
+            if let RowError::Stopped(stopped) = error {
                 return Err(stopped);
             }
             if let OwnRow::Endpoint(_, id) = row {
@@ -342,11 +330,7 @@ impl RowPublisher {
         Ok(failed)
     }
 
-    async fn repair_row(
-        &self,
-        row: OwnRow,
-        existing: &BTreeSet<String>,
-    ) -> Result<(), AttachError> {
+    async fn repair_row(&self, row: OwnRow, existing: &BTreeSet<String>) -> Result<(), RowError> {
         let (OwnRow::Endpoint(network, _) | OwnRow::Peer(network) | OwnRow::Shares(network)) = row;
         let stays = |local: &Local| local.network == network && existing.contains(&local.netns);
         let locals = self.env.planning.locals();
@@ -379,7 +363,7 @@ impl RowPublisher {
     }
 
     /// Reads this host's mesh rows back from the tables.
-    async fn read_mesh_rows(&self, scope: &Network) -> Result<mesh::Rows, AttachError> {
+    async fn read_mesh_rows(&self, scope: &Network) -> Result<mesh::Rows, RowError> {
         Ok(mesh::Rows {
             // Don't read the row with this host's addresses. Leaving it at its default makes it look outdated, so the
             // caller always rewrites it.
@@ -393,7 +377,7 @@ impl RowPublisher {
         &self,
         scope: &Network,
         table: &str,
-    ) -> Result<BTreeMap<ServiceId, T>, AttachError> {
+    ) -> Result<BTreeMap<ServiceId, T>, RowError> {
         let table = scope.table(table, Lifetime::Owner)?;
         let own = Filter { owner: Some(self.env.db.id()), ..table.filter(&[]) };
         let published = self.env.db.rows(own).await?.into_iter().filter_map(|(_, row)| {
@@ -402,7 +386,7 @@ impl RowPublisher {
         Ok(published.collect())
     }
 
-    async fn delete(&self, network: NetworkId, table: &str, key: &[u8]) -> Result<(), AttachError> {
+    async fn delete(&self, network: NetworkId, table: &str, key: &[u8]) -> Result<(), RowError> {
         let Some(scope) = self.scope(network).await? else { return Ok(()) };
         Ok(delete_if_present(&scope.table(table, Lifetime::Owner)?, key).await?)
     }
@@ -413,7 +397,7 @@ async fn publish_labels(
     scope: &Network,
     id: EndpointId,
     labels: &PolicyLabels,
-) -> Result<(), AttachError> {
+) -> Result<(), RowError> {
     let table = scope.table(ENDPOINT_POLICIES, Lifetime::Owner)?;
     if labels.is_empty() {
         delete_if_present(&table, &id.0).await?;
@@ -428,7 +412,7 @@ async fn sync_table<T>(
     table: &Table,
     rows: &BTreeMap<ServiceId, T>,
     published: &mut BTreeMap<ServiceId, T>,
-) -> Result<(), AttachError>
+) -> Result<(), RowError>
 where
     T: Record<Error: Into<RecordError>> + Clone + PartialEq,
 {

@@ -29,7 +29,7 @@ use tokio::{sync::watch, task};
 
 use conflicts::Reports;
 
-use super::{AttachError, AttachRequest, env::Env};
+use super::{AddressError, AttachError, AttachRequest, env::Env};
 use crate::{
     cluster::members,
     dataplane::planning::{Command, Edit, history::History, store::QuarantinedAddress},
@@ -79,7 +79,7 @@ impl Addresses {
         listed: &Listed,
         request: &AttachRequest,
         allocated: &mut Vec<(NetworkId, IpNet)>,
-    ) -> Result<Vec<IpNet>, AttachError> {
+    ) -> Result<Vec<IpNet>, AddressError> {
         let mut in_use = Vec::new();
         let found = self.probe_candidates(network, listed, request, allocated, &mut in_use).await;
         match found {
@@ -97,7 +97,7 @@ impl Addresses {
         request: &AttachRequest,
         allocated: &mut Vec<(NetworkId, IpNet)>,
         in_use: &mut Vec<(NetworkId, IpNet)>,
-    ) -> Result<Vec<IpNet>, AttachError> {
+    ) -> Result<Vec<IpNet>, AddressError> {
         let previous = self.history.borrow().addresses_of(network, &request.name);
         let mut tries = 0;
         loop {
@@ -114,7 +114,7 @@ impl Addresses {
             let Some((address, mac)) = held.first_key_value() else { return Ok(addresses) };
             if request.addresses.contains(address) || tries >= MAX_PROBE_ATTEMPTS {
                 let parent = parent.name.clone();
-                return Err(AttachError::InUseOnLan { address: *address, parent, mac: *mac });
+                return Err(AddressError::InUseOnLan { address: *address, parent, mac: *mac });
             }
             tracing::warn!(%address, %mac, parent = %parent.name, "the address is already in use by another device \
                  on the LAN");
@@ -130,19 +130,19 @@ impl Addresses {
         listed: &Listed,
         (named, previous): (&[IpAddr], &[IpAddr]),
         allocated: &mut Vec<(NetworkId, IpNet)>,
-    ) -> Result<Vec<IpNet>, AttachError> {
+    ) -> Result<Vec<IpNet>, AddressError> {
         let ipam = self.env.networks.ipam();
         let mut addresses = Vec::new();
         let subnets = &listed.record.subnets;
         let outside = |address: &&IpAddr| !subnets.iter().any(|s| s.prefix.contains(*address));
         if let Some(address) = named.iter().find(outside) {
-            return Err(AttachError::OutsideSubnets(*address));
+            return Err(AddressError::OutsideSubnets(*address));
         }
         for subnet in subnets.iter().map(|subnet| subnet.prefix) {
             let mut here = named.iter().filter(|address| subnet.contains(*address));
             if let (Some(first), Some(second)) = (here.next(), here.next()) {
                 let (first, second) = (*first, *second);
-                return Err(AttachError::TwoInSubnet { first, second, subnet });
+                return Err(AddressError::TwoInSubnet { first, second, subnet });
             }
         }
         for (index, subnet) in (0..).zip(subnets) {
@@ -154,8 +154,8 @@ impl Addresses {
             let to_error = |why| {
                 let of = SpaceName::Subnet { network, name: name.clone(), subnet: prefix };
                 match requested {
-                    Some(address) => AttachError::AddressUnavailable { address, of, why },
-                    None => AttachError::NoAddress { of, why },
+                    Some(address) => AddressError::AddressUnavailable { address, of, why },
+                    None => AddressError::NoAddress { of, why },
                 }
             };
             let space = SpaceId::Subnet(network, index);
@@ -168,7 +168,7 @@ impl Addresses {
                 && let Some(message) = self.describe_user(network, address, why).await?
             {
                 let (of, why) = (SpaceName::Subnet { network, name, subnet: prefix }, why.clone());
-                return Err(AttachError::InUse { message, of, why });
+                return Err(AddressError::InUse { message, of, why });
             }
             let number = result.map_err(to_error)?;
             let address = address_in(&prefix, number)
@@ -310,12 +310,12 @@ impl Addresses {
 async fn probe_lan(
     parent: &LinkName,
     addresses: Vec<IpAddr>,
-) -> Result<BTreeMap<IpAddr, Mac>, AttachError> {
+) -> Result<BTreeMap<IpAddr, Mac>, AddressError> {
     let on = parent.clone();
     let probed = task::spawn_blocking(move || holders(&on, &addresses)).await;
     match probed.unwrap_or_else(|lost| Err(io::Error::other(lost))) {
         Ok(held) => Ok(held),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
-        Err(error) => Err(AttachError::LanProbe { parent: parent.clone(), error }),
+        Err(error) => Err(AddressError::LanProbe { parent: parent.clone(), error }),
     }
 }
