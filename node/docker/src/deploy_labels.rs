@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use netnode_runtime::lock;
 use nix::fcntl::OFlag;
 use saphyr_parser::{Event, Parser};
 use tokio::{task::spawn_blocking, time::timeout};
@@ -18,7 +19,6 @@ use tokio::{task::spawn_blocking, time::timeout};
 use crate::{
     names::{KNOWN_LABELS, Labels, compose_service},
     notes::Note,
-    panics::lock,
     policy_labels::intended_label,
 };
 

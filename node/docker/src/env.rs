@@ -3,10 +3,8 @@
 use std::{collections::BTreeSet, path::PathBuf, sync::Mutex, time::Duration};
 
 use netnode_api::client::{Client, ClientError};
-use tokio::{
-    sync::{Notify, OnceCell},
-    time::{Instant, sleep},
-};
+use netnode_runtime::timers::Retry;
+use tokio::sync::{Notify, OnceCell};
 
 use crate::{
     CheckRules, Config, Inventory, Notes,
@@ -81,18 +79,12 @@ impl Env {
     /// daemon, and failing a request would make Docker abandon the container's start.
     pub(crate) async fn local_node(&self) -> Result<&NodeIdentity> {
         let ask = async || {
-            let deadline = Instant::now() + STARTUP_TIMEOUT;
-            loop {
-                match self.node.status().await {
-                    Err(ClientError::Unreachable { .. } | ClientError::Broken(_))
-                        if Instant::now() < deadline =>
-                    {
-                        sleep(STARTUP_RETRY_DELAY).await;
-                    }
-                    Err(error) => return Err(error),
-                    Ok(status) => return Ok(NodeIdentity { id: status.node, name: status.name }),
-                }
-            }
+            let retry = Retry::every(STARTUP_RETRY_DELAY).within(STARTUP_TIMEOUT);
+            let is_starting = |error: &ClientError| {
+                matches!(error, ClientError::Unreachable { .. } | ClientError::Broken(_))
+            };
+            let status = retry.run(|| self.node.status(), is_starting).await;
+            status.map(|status| NodeIdentity { id: status.node, name: status.name })
         };
         Ok(self.identity.get_or_try_init(ask).await?)
     }

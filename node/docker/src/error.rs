@@ -1,11 +1,14 @@
 //! The error type of the plugin's operations.
 
-use std::io;
+use std::{io, time::Duration};
 
 use hyper::StatusCode;
 use netnode_api::{client::ClientError, error::Code};
+use netnode_runtime::timers::Retry;
 
 use crate::engine::EngineError;
+
+const CREATE_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 pub(crate) type Result<T, E = CallError> = std::result::Result<T, E>;
 
@@ -24,6 +27,14 @@ pub(crate) enum CallError {
     OlderHosts,
     #[error("{0}")]
     Other(String),
+}
+
+impl CallError {
+    /// The error code, if netnode refused the request.
+    pub(crate) fn code(&self) -> Option<Code> {
+        let Self::Node(ClientError::Refused(problem)) = self else { return None };
+        Some(problem.code)
+    }
 }
 
 impl From<String> for CallError {
@@ -57,4 +68,15 @@ pub(crate) fn ignore_not_found<T>(done: Result<T, ClientError>) -> Result<()> {
 
 pub(crate) fn is_not_found(error: &ClientError) -> bool {
     matches!(error, ClientError::Refused(problem) if problem.code == Code::NotFound)
+}
+
+/// Repeats `create` while another host is creating the same object, whose row has not arrived yet.
+pub(crate) async fn retry_while_exists<T, F: Future<Output = Result<T>>>(
+    max_retries: usize,
+    create: impl Fn() -> F,
+) -> Result<T> {
+    let mut retries = 0..max_retries;
+    let is_transient =
+        |error: &CallError| error.code() == Some(Code::Exists) && retries.next().is_some();
+    Retry::every(CREATE_RETRY_DELAY).run(create, is_transient).await
 }

@@ -8,9 +8,10 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use netnode_runtime::timers::{ticks, until_ok};
 use tokio::{
     task::JoinSet,
-    time::{Instant, MissedTickBehavior, interval, sleep, sleep_until},
+    time::{Instant, sleep, sleep_until},
 };
 
 use crate::{
@@ -24,7 +25,6 @@ use crate::{
     keys::{KEY, RESERVATION_PREFIX, endpoint_key},
     names, panics,
     queue::{PendingEvents, SyncQueue},
-    retry,
     review::follow_services,
 };
 
@@ -81,9 +81,7 @@ impl Plugin {
         let (mut queue, mut work) = (SyncQueue::default(), JoinSet::new());
         work.spawn(missed_signals(self.env.clone()));
         let mut outdated = pin!(self.starting.outdated_weights(&self.env));
-        let [mut to_list, mut to_clean] = [RESYNC_INTERVAL, self.env.cleanup_period].map(interval);
-        to_list.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        to_clean.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let [mut to_list, mut to_clean] = [RESYNC_INTERVAL, self.env.cleanup_period].map(ticks);
         loop {
             while let Some((id, pending)) = queue.start_next(Instant::now().into_std()) {
                 work.spawn(self.clone().sync_task(id, pending));
@@ -200,7 +198,7 @@ async fn missed_signals(env: Arc<Env>) -> TaskResult {
         env.notes.record_attempt("read past stop signals from Docker", kills.as_ref().err());
         kills
     };
-    let kills = retry::until_ok(RECONNECT_DELAY, read).await;
+    let kills = until_ok(RECONNECT_DELAY, read).await;
     TaskResult::NeedsSync(
         kills.iter().map(|kill| (kill.actor.id.clone(), pending_signal(kill))).collect(),
     )
@@ -214,7 +212,7 @@ async fn resync_all(plugin: Arc<Plugin>) -> TaskResult {
     env.notes.record_attempt("restore its records of Docker's networks", restored.err());
     let log = |error| tracing::debug!(%error, "failed to list Docker's containers");
     let list = || async { env.engine.containers().await.map_err(log) };
-    let all = retry::until_ok(RECONNECT_DELAY, list).await;
+    let all = until_ok(RECONNECT_DELAY, list).await;
     let running = all.iter().filter(|it| it.is_running()).map(|it| it.id.clone());
     let mut wanted = env.inventory.begin_resync(&running.collect());
     wanted.extend(env.listing.begin_resync(all.into_iter().map(|it| it.id).collect()));

@@ -7,6 +7,7 @@ use std::{
 };
 
 use netnode_api::endpoints::{AttachEndpoint, ChangeEndpoint, EndpointState};
+use netnode_runtime::lock;
 use tokio::{
     task::AbortHandle,
     time::{Instant, sleep},
@@ -17,7 +18,7 @@ use crate::{
     error::is_not_found,
     keys::{KEY, placeholder_name},
     notes::Note,
-    panics::{self, lock},
+    panics,
 };
 
 /// The network namespace of the host itself.

@@ -18,7 +18,7 @@
 //!
 //! | Modules | Purpose |
 //! | --- | --- |
-//! | `socket`, `protocol` | the plugin's HTTP server and its request types |
+//! | `socket`, `protocol` | the plugin's socket and its request types |
 //! | `ipam`, `keys` | reserving addresses, and the keys of endpoints |
 //! | `gateway` | what a container needs in addition to Docker's gateway |
 //! | `engine` | a client for the Docker Engine API |
@@ -30,7 +30,7 @@
 //! | `inventory` | container data for netnode's DNS server and port publishing |
 //! | `discovery` | the contents of the read-only Docker API that shows the containers of all hosts |
 //! | `notes`, `deploy_labels`, `differences`, `failed_restarts`, `lookup` | diagnostics |
-//! | `error`, `retry`, `panics` | handling failures |
+//! | `error`, `panics` | handling failures |
 //!
 //! The plugin is a client of the control API and does not depend on the daemon's internals. netnode runs it
 //! as a task for the whole life of the process, because Docker starts no containers while it waits for a
@@ -76,7 +76,6 @@ mod queue;
 mod reattach;
 mod registry;
 mod replace;
-mod retry;
 mod review;
 mod services;
 mod socket;
@@ -98,6 +97,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use netnode_runtime::timers::until_ok;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -200,7 +200,7 @@ pub async fn run(config: Config) -> Infallible {
         // Leave Docker waiting until the daemon has started. If a failed start ended the plugin in the middle of
         // Docker's handshake, Docker would be unable to use the driver until its own next restart.
         let _ = plugin.env.local_node().await;
-        socket.serve(answer, config.notes.clone()).await
+        socket.serve(answer).await
     };
     tokio::join!(
         serve,
@@ -213,17 +213,16 @@ pub async fn run(config: Config) -> Infallible {
 
 /// Rejects Docker's requests with the error `why`. Used when netnode cannot start.
 pub async fn refuse(plugin: &Path, why: &str) -> Infallible {
-    let notes = Notes::default();
-    let socket = bind_with_retry(plugin, &notes).await;
+    let socket = bind_with_retry(plugin, &Notes::default()).await;
     let why = why.to_owned();
     let answer = move |method: String, _| ready(static_response(&method).ok_or(why.clone()));
-    socket.serve(answer, notes).await
+    socket.serve(answer).await
 }
 
 async fn bind_with_retry(path: &Path, notes: &Notes) -> PluginSocket {
     let warn = |error| tracing::warn!(path = %path.display(), %error, "failed to open the Docker plugin socket; choose another path with the `docker_plugin` setting");
     let bind = || async { PluginSocket::bind(path, notes).await.map_err(warn) };
-    retry::until_ok(BIND_RETRY_DELAY, bind).await
+    until_ok(BIND_RETRY_DELAY, bind).await
 }
 
 /// Responses that need no state. These must not fail, because Docker caches them, including errors.

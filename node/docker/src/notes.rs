@@ -7,9 +7,8 @@ use std::{
     time::Duration,
 };
 
+use netnode_runtime::lock;
 use tokio::time::Instant;
-
-use crate::panics::lock;
 
 /// How long a background task must keep failing before `doctor` reports it. Most failures end with the next retry.
 const FAILURE_GRACE: Duration = Duration::from_secs(3);

@@ -1,9 +1,6 @@
 //! Limits the effect of a panic in one request or one container's work. Any other panic ends [`crate::run`].
 
-use std::{
-    panic::{AssertUnwindSafe, resume_unwind},
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::panic::{AssertUnwindSafe, resume_unwind};
 
 use futures_util::FutureExt;
 use tokio::task::JoinError;
@@ -19,9 +16,4 @@ pub(crate) async fn catch<T>(subject: &str, work: impl Future<Output = T>) -> Re
 /// Returns a task's result, or continues its panic in the caller. Returns `None` if the task was cancelled.
 pub(crate) fn propagate<T>(joined: Result<T, JoinError>) -> Option<T> {
     joined.map_err(|error| error.try_into_panic().map(resume_unwind)).ok()
-}
-
-/// Locks a mutex even if it is poisoned, so that one panic doesn't fail all later requests.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -14,22 +14,22 @@ use netnode_api::{
     client::ClientError,
     networks::{CreateNetwork, Network},
 };
+use netnode_runtime::lock;
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, RwLock, RwLockReadGuard};
 
 use crate::{
     engine::Spec,
     env::Env,
-    error::{Result, if_found, ignore_not_found},
+    error::{Result, if_found, ignore_not_found, retry_while_exists},
     keys::endpoint_key,
     merge,
     networks::{
         MANAGED_LABEL, PROVISIONAL_PREFIX, cluster_name, create_request, definition,
         find_by_subnet, is_unspecified_pool, network_option,
     },
-    panics::lock,
     protocol::{self, RequestPool},
-    replace, retry,
+    replace,
     state::StoredNetwork,
 };
 
@@ -196,7 +196,7 @@ impl Registry {
         // match.
         let definition = CreateNetwork { compare: true, ..definition.clone() };
         let create = || async { Ok(env.node.create_network(&definition).await?) };
-        retry::while_exists(MAX_CREATE_RETRIES, create).await
+        retry_while_exists(MAX_CREATE_RETRIES, create).await
     }
 
     /// Creates a Docker network for an existing cluster network, and returns its Docker ID.

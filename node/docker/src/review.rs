@@ -181,8 +181,7 @@ async fn list_containers(env: &Env) -> Result<Vec<ContainerSummary>> {
         env.notes.forget(&key);
     }
     let ours = env.state.snapshot().networks;
-    let mut notes = usage::unused_label_notes(&containers, |id| ours.contains_key(id));
-    notes.extend(env.state.loss.clone());
+    let notes = usage::unused_label_notes(&containers, |id| ours.contains_key(id));
     env.notes.set_unattached(notes);
     Ok(containers)
 }

@@ -10,11 +10,11 @@ use tokio::sync::Mutex;
 use crate::{
     container_endpoint::ContainerEndpoint,
     env::Env,
-    error::{CallError, Result, if_found, ignore_not_found},
+    error::{CallError, Result, if_found, ignore_not_found, retry_while_exists},
     health::Health,
     names::{SERVICE_LABEL, ServiceSpec},
     networks::MANAGED_LABEL,
-    ports, retry, tables, vips,
+    ports, tables, vips,
 };
 
 /// The maximum number of retries when another node is creating the same service.
@@ -71,7 +71,7 @@ impl Services {
             create.network.clone_from(network);
             self.create_service(env, create).await
         };
-        retry::while_exists(MAX_CREATE_RETRIES, attempt).await.map(Some)
+        retry_while_exists(MAX_CREATE_RETRIES, attempt).await.map(Some)
     }
 
     /// Creates a service. Where possible, picks virtual IPs that are unlikely to collide with static addresses that

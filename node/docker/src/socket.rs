@@ -1,4 +1,4 @@
-//! The HTTP server on the plugin's Unix socket.
+//! The plugin's Unix socket, and the HTTP form of its responses.
 //!
 //! Every request must get a response. Otherwise Docker retries for 15 s and starts nothing else in the
 //! meantime.
@@ -12,32 +12,33 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
-use http_body_util::Full;
-use hyper::{
-    Request, Response, StatusCode, body::Incoming, header, server::conn::http1, service::service_fn,
+use axum::{
+    Router,
+    body::{Bytes, to_bytes},
+    extract::Request,
+    http::header,
+    response::{IntoResponse, Response},
 };
-use hyper_util::rt::{TokioIo, TokioTimer};
-use netnode_api::{files::SocketFile, http};
+use netnode_api::files::SocketFile;
+use netnode_runtime::{
+    server::{self, Listen},
+    timers::ticks,
+};
 use serde_json::Value;
 use tokio::{
     net::{UnixListener, UnixStream},
-    task::JoinSet,
-    time::{interval, sleep, timeout},
+    sync::watch,
+    time::{Interval, timeout},
 };
 
 use crate::{Notes, protocol::error_response};
 
-/// Connections beyond this limit wait in the listen backlog.
-const MAX_CONNECTIONS: usize = 256;
 /// The maximum size of a request body, in bytes. Docker sends a few hundred.
 const MAX_BODY: usize = 1 << 20;
-/// The timeout for reading a request's head, and again for its body, so that stalled clients cannot lock Docker out.
+/// The timeout for reading a request's body, so that stalled clients cannot lock Docker out.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between checks that the socket file still exists.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// The delay after `accept` fails, which means that the process is out of file descriptors or memory.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 
 /// A listening socket that removes its file when dropped.
@@ -46,19 +47,21 @@ pub(crate) struct PluginSocket {
     /// Declared first, so that the file is removed before the listener closes.
     file: SocketFile,
     listener: UnixListener,
+    file_checks: Interval,
+    notes: Notes,
 }
 
 impl PluginSocket {
     /// Listens at `path`, atomically replacing any stale socket file. `notes` receives any error.
     pub(crate) async fn bind(path: &Path, notes: &Notes) -> io::Result<Self> {
-        let bound = Self::listen(path).await;
+        let bound = Self::listen(path, notes.clone()).await;
         let task =
             format!("open the Docker plugin socket {} (setting `docker_plugin`)", path.display());
         notes.record_attempt(&task, bound.as_ref().err());
         bound
     }
 
-    async fn listen(path: &Path) -> io::Result<Self> {
+    async fn listen(path: &Path, notes: Notes) -> io::Result<Self> {
         if UnixStream::connect(path).await.is_ok() {
             return Err(io::Error::new(
                 io::ErrorKind::AddrInUse,
@@ -78,45 +81,29 @@ impl PluginSocket {
             let _ = fs::remove_file(&temporary);
         }
         renamed?;
-        Ok(Self { file: SocketFile { path: path.to_owned(), metadata }, listener })
+        let file = SocketFile { path: path.to_owned(), metadata };
+        Ok(Self { file, listener, file_checks: ticks(FILE_CHECK_INTERVAL), notes })
     }
 
     /// Serves requests indefinitely. `handler` receives the plugin method and the request body, and
     /// returns the response or an error message.
     pub(crate) async fn serve<A>(
-        mut self,
-        handler: impl Fn(String, Bytes) -> A + Clone + Send + 'static,
-        notes: Notes,
+        self,
+        handler: impl Fn(String, Bytes) -> A + Clone + Send + Sync + 'static,
     ) -> Infallible
     where
         A: Future<Output = Result<Value, String>> + Send + 'static,
     {
-        let (mut connections, mut period) = (JoinSet::new(), interval(FILE_CHECK_INTERVAL));
-        loop {
-            let accepted = tokio::select! {
-                accepted = self.listener.accept(), if connections.len() < MAX_CONNECTIONS => accepted,
-                Some(_) = connections.join_next() => continue,
-                _ = period.tick() => {
-                    self.rebind_if_removed(&notes).await;
-                    continue;
-                }
-            };
-            match accepted {
-                Ok((stream, _)) => {
-                    drop(connections.spawn(serve_connection(stream, handler.clone())));
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "failed to accept a connection on the Docker plugin socket");
-                    sleep(ACCEPT_RETRY_DELAY).await;
-                }
-            }
-        }
+        let router = Router::new().fallback(move |request: Request| respond(request, handler));
+        let (_running, stopping) = watch::channel(false);
+        server::serve(self, router, stopping).await;
+        std::future::pending().await
     }
 
     /// Binds the socket again if its file is gone. Installing or removing Docker clears the plugin directory.
-    async fn rebind_if_removed(&mut self, notes: &Notes) {
+    async fn rebind_if_removed(&mut self) {
         if !self.file.exists()
-            && let Ok(new) = Self::bind(&self.file.path, notes).await
+            && let Ok(new) = Self::bind(&self.file.path, &self.notes).await
         {
             tracing::warn!(path = %self.file.path.display(), "recreated the Docker plugin socket, which had been removed");
             *self = new;
@@ -124,34 +111,28 @@ impl PluginSocket {
     }
 }
 
-async fn serve_connection<A>(stream: UnixStream, handler: impl Fn(String, Bytes) -> A + Clone)
-where
-    A: Future<Output = Result<Value, String>> + Send + 'static,
-{
-    let service = service_fn(move |request| respond(request, handler.clone()));
-    // Keep-alive is off: if closing an idle connection raced with a request, Docker would retry without the
-    // body.
-    let served = http1::Builder::new()
-        .keep_alive(false)
-        .timer(TokioTimer::new())
-        .header_read_timeout(READ_TIMEOUT)
-        .serve_connection(TokioIo::new(stream), service)
-        .await;
-    if let Err(error) = served {
-        tracing::debug!(%error, "a connection from Docker failed");
+impl Listen for PluginSocket {
+    const NAME: &str = "the Docker plugin socket";
+    // Docker would abandon a container's start after an error.
+    const REFUSES_EXCESS: bool = false;
+    type Stream = UnixStream;
+    async fn accept(&mut self) -> io::Result<UnixStream> {
+        loop {
+            tokio::select! {
+                accepted = self.listener.accept() => return Ok(accepted?.0),
+                _ = self.file_checks.tick() => self.rebind_if_removed().await,
+            }
+        }
     }
 }
 
-async fn respond<A>(
-    request: Request<Incoming>,
-    handler: impl Fn(String, Bytes) -> A,
-) -> Result<Response<Full<Bytes>>, hyper::http::Error>
+async fn respond<A>(request: Request, handler: impl Fn(String, Bytes) -> A) -> Response
 where
     A: Future<Output = Result<Value, String>> + Send + 'static,
 {
     let method = request.uri().path().trim_matches('/').to_owned();
-    let body = timeout(READ_TIMEOUT, http::read_body(request.into_body(), MAX_BODY)).await;
-    let answer = match body.unwrap_or_else(|late| Err(late.into())) {
+    let body = timeout(READ_TIMEOUT, to_bytes(request.into_body(), MAX_BODY)).await;
+    let answer = match body.unwrap_or_else(|late| Err(axum::Error::new(late))) {
         // A separate task lets the handler finish even if Docker disconnects.
         Ok(body) => tokio::spawn(handler(method.clone(), body)).await.unwrap_or_else(|error| {
             tracing::error!(method, %error, "failed to handle a request from Docker");
@@ -160,15 +141,17 @@ where
         Err(error) => Err(format!("netnode failed to read the request: {error}")),
     };
     let value = answer.unwrap_or_else(|why| error_response(&method, &why));
-    Response::builder()
-        .status(StatusCode::OK)
-        .header(header::CONTENT_TYPE, CONTENT_TYPE)
-        .body(Full::new(value.to_string().into()))
+    // Keep-alive is off: if closing an idle connection raced with a request, Docker would retry without the body.
+    let headers = [(header::CONTENT_TYPE, CONTENT_TYPE), (header::CONNECTION, "close")];
+    (headers, value.to_string()).into_response()
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        time::sleep,
+    };
 
     use super::*;
 
@@ -181,18 +164,19 @@ mod tests {
         assert!(PluginSocket::bind(&path, &notes).await.is_err(), "it is in use");
         sleep(READ_TIMEOUT).await;
         assert!(notes.all()[0].what.contains("another process is listening"));
-        tokio::spawn(socket.serve(|method, _| async move { Ok(method.into()) }, notes.clone()));
+        tokio::spawn(socket.serve(|method, _| async move { Ok(method.into()) }));
         fs::remove_dir_all(folder.path().join("plugins")).unwrap();
         let mut stream = loop {
             match UnixStream::connect(&path).await {
                 Ok(stream) => break stream,
-                Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
+                Err(_) => sleep(FILE_CHECK_INTERVAL).await,
             }
         };
         stream.write_all(b"POST /Plugin.Activate HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
         let mut message = String::new();
         stream.read_to_string(&mut message).await.unwrap();
         assert!(message.ends_with("\"Plugin.Activate\""), "{message}");
+        assert!(message.contains("connection: close"), "{message}");
         assert_eq!(notes.all(), []);
     }
 }

@@ -13,6 +13,7 @@ use netnode_api::{
     rows::RowState,
     services::Backend,
 };
+use netnode_runtime::lock;
 use tokio::{sync::Notify, time::sleep};
 
 use crate::{
@@ -20,7 +21,6 @@ use crate::{
     env::Env,
     error::{Result, ignore_not_found},
     health::Health,
-    panics::lock,
 };
 
 /// The prefix of the task names of starting containers.

@@ -9,12 +9,20 @@ use std::{
 };
 
 use netnode_api::{
+    doctor::Cause,
     files::{self, Fsync},
     networks::CreateNetwork,
 };
+use netnode_runtime::{fallbacks::Fallback, lock};
 use serde::{Deserialize, Serialize};
 
-use crate::{health::StopPeriod, networks::OVERLAY, notes::Note, panics::lock};
+use crate::{health::StopPeriod, networks::OVERLAY};
+
+const LOAD: Fallback = Fallback::note(
+    Cause::Container,
+    "load the Docker plugin's state",
+    "netnode restores it from Docker. Check the disk with `dmesg`, then delete the damaged file",
+);
 
 /// The content of the state file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -110,8 +118,6 @@ impl StoredNetwork {
 pub(crate) struct State {
     path: PathBuf,
     stored: Mutex<StoredState>,
-    /// A warning if the saved state was lost.
-    pub(crate) loss: Option<Note>,
 }
 
 impl State {
@@ -122,17 +128,13 @@ impl State {
     /// Loads the saved state. An unreadable file counts as empty, because the Engine API can restore most of
     /// it.
     pub(crate) fn load(path: &Path) -> Self {
-        let read = StoredState::read(path);
-        let loss = read.as_ref().err().map(|error| {
+        let stored = StoredState::read(path).unwrap_or_else(|error| {
             // Move the unreadable file aside, because the next change would overwrite it.
             let path = files::set_aside(path).unwrap_or(path.to_owned());
-            Note::warning(format!(
-                "netnode failed to load {}: {error}, and restores its contents from Docker. Check the disk with \
-                 `dmesg`, then delete the damaged file",
-                path.display()
-            ))
+            LOAD.fail(format!("{}: {error}", path.display()));
+            StoredState::default()
         });
-        Self { path: path.to_owned(), stored: Mutex::new(read.unwrap_or_default()), loss }
+        Self { path: path.to_owned(), stored: Mutex::new(stored) }
     }
 
     pub(crate) fn snapshot(&self) -> StoredState {
@@ -192,7 +194,8 @@ mod tests {
         fs::write(&path, "{").unwrap();
         let damaged = State::load(&path);
         assert_eq!(damaged.snapshot(), StoredState::default());
-        assert!(damaged.loss.unwrap().what.contains("docker.json.damaged"));
+        let reported = netnode_runtime::fallbacks::of_host();
+        assert!(reported.iter().any(|(_, what)| what.contains("docker.json.damaged")));
         assert_eq!(fs::read(folder.path().join("docker.json.damaged")).unwrap(), b"{");
     }
 

@@ -74,7 +74,8 @@ use crate::{
 };
 pub(crate) use openapi::text as openapi;
 use problem::ApiError;
-pub(crate) use serve::Server;
+use serve::stopped;
+pub(crate) use serve::{DockerApiSocket, Server};
 pub(crate) use socket::ControlSocket;
 
 /// Maximum size of a JSON body in bytes: the largest key and value with worst-case escaping.
@@ -168,12 +169,6 @@ impl Control {
     pub(crate) async fn save_events(&self) {
         self.journal.save().await;
     }
-}
-
-/// Waits until the daemon stops.
-async fn stopped(stopping: &mut signal::Receiver<bool>) {
-    // An error means that the daemon has already stopped.
-    let _ = stopping.wait_for(|stopping| *stopping).await;
 }
 
 /// Builds the router for the control socket.

@@ -375,7 +375,7 @@ fn serve_docker_api(parts: &Context, stopping: &watch::Receiver<bool>) -> Option
     let discovery = parts.discovery.as_ref()?;
     let listener = SERVE_DOCKER_API.check(discovery.socket.as_ref().ok()?.listen())?;
     let router = control::docker_api::router(discovery, parts.db.name().as_str(), stopping);
-    Some(Server::start(listener, router, stopping.clone()))
+    Some(Server::start(control::DockerApiSocket(listener), router, stopping.clone()))
 }
 
 /// At shutdown, keeps the socket of the read-only Docker API open for the next netnode process. Does nothing if it is

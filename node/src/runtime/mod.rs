@@ -3,10 +3,8 @@
 
 pub(crate) mod config_file;
 pub(crate) mod dns_sockets;
-pub(crate) mod fallbacks;
 pub(crate) mod handover;
-pub(crate) mod state_file;
 pub(crate) mod systemd;
-pub(crate) mod tasks;
-pub(crate) mod timers;
 pub(crate) mod watchdog;
+
+pub(crate) use netnode_runtime::{fallbacks, state_file, tasks, timers};

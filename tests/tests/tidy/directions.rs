@@ -26,7 +26,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("netnode-version", &[]),
     ("netnode-cli", &["netnode-api", "netnode-version"]),
     ("netnode-cni", &["netnode-api"]),
-    ("netnode-docker", &["netnode-api"]),
+    ("netnode-runtime", &["netnode-api"]),
+    ("netnode-docker", &["netnode-api", "netnode-runtime"]),
     (
         "netnode",
         &[
@@ -36,6 +37,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "netnode-docker",
             "netnode-kernel",
             "netnode-plan",
+            "netnode-runtime",
             "netnode-version",
         ],
     ),

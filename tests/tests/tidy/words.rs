@@ -130,8 +130,8 @@ fn beside_the_codec(file: &File) -> bool {
 }
 
 fn needs_supervision(file: &File) -> bool {
-    file.path.starts_with("node/src/")
-        && file.path != "node/src/runtime/tasks.rs"
+    (file.path.starts_with("node/src/") || file.path.starts_with("node/runtime/"))
+        && file.path != "node/runtime/src/tasks.rs"
         && !file.is_test()
 }
 

@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::panics::lock;
+use netnode_runtime::lock;
 
 /// The name of the engine's process.
 const DOCKERD_PROCESS_NAME: &str = "dockerd";

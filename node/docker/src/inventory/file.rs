@@ -3,13 +3,13 @@
 //!
 //! The file is only a cache of Docker's responses. It is written without `fsync`, and ignored if damaged.
 
-use std::{collections::BTreeMap, fs, io, path::Path, time::Duration};
+use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
 use netnode_api::files::{self, Fsync};
-use tokio::{task::spawn_blocking, time::sleep};
+use netnode_runtime::tasks;
+use tokio::time::sleep;
 
 use super::{ContainerInfo, Inventory};
-use crate::panics;
 
 /// The shortest time between two writes.
 const SAVE_INTERVAL: Duration = Duration::from_millis(500);
@@ -36,9 +36,9 @@ impl Inventory {
             let now = self.read().containers.clone();
             if now != saved {
                 let (path, content) = (path.to_owned(), now.clone());
-                let written =
-                    panics::propagate(spawn_blocking(move || save(&path, &content)).await);
-                if let Some(Err(error)) = written {
+                let save =
+                    move || files::replace(&path, &serde_json::to_vec(&content)?, Fsync::Never);
+                if let Err(error) = tasks::blocking(save).await {
                     tracing::debug!(%error, "failed to save the container inventory");
                 } else {
                     saved = now;
@@ -47,8 +47,4 @@ impl Inventory {
             sleep(SAVE_INTERVAL).await;
         }
     }
-}
-
-fn save(path: &Path, containers: &BTreeMap<String, ContainerInfo>) -> io::Result<()> {
-    files::replace(path, &serde_json::to_vec(containers)?, Fsync::Never)
 }

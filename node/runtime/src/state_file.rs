@@ -5,7 +5,7 @@ use std::{
     fmt::Display,
     fs, io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, SystemTime},
 };
 
@@ -15,7 +15,7 @@ use netnode_api::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::fallbacks::Fallback;
+use crate::{fallbacks::Fallback, lock};
 
 const VERSION: u32 = 1;
 
@@ -31,14 +31,14 @@ static DAMAGED: Mutex<Vec<String>> = Mutex::new(Vec::new());
 /// A failure to read, parse or write a state file.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{path}: {error}", path = path.display())]
-pub(crate) struct StateFileError {
+pub struct StateFileError {
     path: PathBuf,
     error: Arc<io::Error>,
 }
 
 /// The way to recover from a damaged file. The file is never deleted or overwritten.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Recovery {
+pub enum Recovery {
     /// Nothing important is lost, so the file is renamed and counts as missing.
     Rebuild,
     /// Loading the file fails. The text tells a user without a backup how to recover, and what will be lost.
@@ -47,7 +47,7 @@ pub(crate) enum Recovery {
 
 /// A file in the state directory.
 #[derive(Debug)]
-pub(crate) struct StateFile {
+pub struct StateFile {
     path: PathBuf,
     recovery: Recovery,
 }
@@ -65,12 +65,13 @@ struct Version {
 }
 
 impl StateFile {
-    pub(crate) fn new(state_dir: &Path, name: &str, recovery: Recovery) -> Self {
+    /// Refers to the file `name`, which need not exist yet.
+    pub fn new(state_dir: &Path, name: &str, recovery: Recovery) -> Self {
         Self { path: state_dir.join(name), recovery }
     }
 
     /// Loads the saved content, or returns the default if the file does not exist.
-    pub(crate) fn load<T: DeserializeOwned + Default>(&self) -> Result<T, StateFileError> {
+    pub fn load<T: DeserializeOwned + Default>(&self) -> Result<T, StateFileError> {
         let bytes = match fs::read(&self.path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(T::default()),
@@ -90,7 +91,7 @@ impl StateFile {
     }
 
     /// Fails if the file needs manual recovery. Changes nothing, so the state directory need not be locked.
-    pub(crate) fn check<T: DeserializeOwned + Default>(&self) -> Result<(), StateFileError> {
+    pub fn check<T: DeserializeOwned + Default>(&self) -> Result<(), StateFileError> {
         match self.recovery {
             Recovery::Manual(_) if self.path.exists() => self.load::<T>().map(drop),
             _ => Ok(()),
@@ -98,7 +99,7 @@ impl StateFile {
     }
 
     /// Handles a damaged file. On success, the file no longer exists under its name.
-    pub(crate) fn recover(&self, damage: &dyn Display) -> Result<(), StateFileError> {
+    pub fn recover(&self, damage: &dyn Display) -> Result<(), StateFileError> {
         if let Recovery::Manual(steps) = self.recovery {
             let message = format!(
                 "the file is damaged ({damage}). Restore it from a backup. Otherwise, {steps}"
@@ -106,7 +107,7 @@ impl StateFile {
             return Err(self.wrap_error(io::Error::new(io::ErrorKind::InvalidData, message)));
         }
         let aside = files::set_aside(&self.path).map_err(|error| self.wrap_error(error))?;
-        let mut all = DAMAGED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&DAMAGED);
         all.push(format!("{} is damaged ({damage})", aside.display()));
         SET_ASIDE.fail(all.join(", and "));
         Ok(())
@@ -114,19 +115,19 @@ impl StateFile {
 
     /// How far the file's modification time is in the future. The clock has been set back by at least this
     /// much.
-    pub(crate) fn clock_rollback(&self) -> Duration {
+    pub fn clock_rollback(&self) -> Duration {
         let saved = fs::metadata(&self.path).and_then(|file| file.modified()).ok();
         saved.and_then(|at| at.duration_since(SystemTime::now()).ok()).unwrap_or_default()
     }
 
     /// Replaces the file; the new content is durable when this returns.
-    pub(crate) fn save<T: Serialize>(&self, content: &T) -> Result<(), StateFileError> {
+    pub fn save<T: Serialize>(&self, content: &T) -> Result<(), StateFileError> {
         let text = serde_json::to_vec(&Versioned { version: VERSION, content });
         self.write(&text.map_err(|error| self.wrap_error(error.into()))?)
     }
 
     /// Like [`Self::save`], but `add` appends serialised JSON fields, such as `"names":["web"]`.
-    pub(crate) fn save_fields(
+    pub fn save_fields(
         &self,
         add: impl FnOnce(&mut String) -> Result<(), serde_json::Error>,
     ) -> Result<(), StateFileError> {
@@ -148,7 +149,7 @@ impl StateFile {
 }
 
 /// Removes a file if it exists.
-pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
+pub fn remove_file(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),

@@ -6,14 +6,16 @@
 use std::{
     collections::BTreeMap,
     fmt::Display,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::Mutex,
     time::{Duration, Instant},
 };
 
 use netnode_api::doctor::Cause;
 
+use crate::lock;
+
 /// The failure that is recorded when a row of any replicated table can't be decoded.
-pub(crate) const INVALID_ROW: Fallback = Fallback::note(
+pub const INVALID_ROW: Fallback = Fallback::note(
     Cause::Network,
     "decode a table row",
     "this host ignores the row. Check that all hosts run the same release",
@@ -34,7 +36,7 @@ static RECORD: Mutex<Record> = Mutex::new(BTreeMap::new());
 
 /// An operation that the daemon can run without. Its failure reads "failed to ACTION: ERROR; EFFECT".
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Fallback {
+pub struct Fallback {
     cause: Cause,
     /// Identifies the operation.
     action: &'static str,
@@ -52,50 +54,50 @@ struct Failure {
 
 impl Fallback {
     /// Defines a host-wide operation whose failure is a note in `doctor`. Record its results with [`Self::check`].
-    pub(crate) const fn note(cause: Cause, action: &'static str, effect: &'static str) -> Self {
+    pub const fn note(cause: Cause, action: &'static str, effect: &'static str) -> Self {
         Self { cause, action, effect, grace: Duration::ZERO }
     }
 
     /// Defines a host-wide operation that is retried, and is reported only if it keeps failing. Record its results with
     /// [`Self::check`].
-    pub(crate) const fn retried(cause: Cause, action: &'static str) -> Self {
+    pub const fn retried(cause: Cause, action: &'static str) -> Self {
         Self { cause, action, effect: "netnode keeps trying", grace: RETRY_GRACE }
     }
 
     /// Defines an operation whose failure marks an endpoint or sandbox as degraded. Record its results with
     /// [`Self::check_for`].
-    pub(crate) const fn degraded(action: &'static str, effect: &'static str) -> Self {
+    pub const fn degraded(action: &'static str, effect: &'static str) -> Self {
         Self::note(Cause::Endpoint, action, effect)
     }
 
     /// Records the result of an operation that concerns no endpoint.
-    pub(crate) fn check<T>(self, result: Result<T, impl Display>) -> Option<T> {
+    pub fn check<T>(self, result: Result<T, impl Display>) -> Option<T> {
         self.check_for(HOST, result)
     }
 
     /// Records a failure that concerns no endpoint.
-    pub(crate) fn fail(self, error: impl Display) {
-        self.add(&mut record(), HOST, &error, Instant::now());
+    pub fn fail(self, error: impl Display) {
+        self.add(&mut lock(&RECORD), HOST, &error, Instant::now());
     }
 
     /// Removes the recorded failure of an operation that concerns no endpoint.
-    pub(crate) fn succeed(self) {
+    pub fn succeed(self) {
         self.clear(HOST);
     }
 
     /// Records the result for the endpoint with this ID, or for all endpoints of the sandbox with this path.
-    pub(crate) fn check_for<T>(self, subject: &str, result: Result<T, impl Display>) -> Option<T> {
+    pub fn check_for<T>(self, subject: &str, result: Result<T, impl Display>) -> Option<T> {
         match &result {
             Ok(_) => self.clear(subject),
-            Err(error) => self.add(&mut record(), subject, error, Instant::now()),
+            Err(error) => self.add(&mut lock(&RECORD), subject, error, Instant::now()),
         }
         result.ok()
     }
 
     /// Removes the recorded failure of this operation for an endpoint or sandbox, once the failure has stopped having
     /// an effect.
-    pub(crate) fn clear(self, subject: &str) {
-        let mut record = record();
+    pub fn clear(self, subject: &str) {
+        let mut record = lock(&RECORD);
         let Some(failures) = record.get_mut(subject) else { return };
         failures.remove(self.action);
         if failures.is_empty() {
@@ -122,32 +124,28 @@ impl Fallback {
 }
 
 /// The failures that concern no endpoint.
-pub(crate) fn of_host() -> Vec<(Cause, String)> {
-    reported(&record(), HOST)
+pub fn of_host() -> Vec<(Cause, String)> {
+    reported(&lock(&RECORD), HOST)
 }
 
 /// The failures for an endpoint's ID or a sandbox's path.
-pub(crate) fn reasons(subject: &str) -> impl Iterator<Item = String> + use<> {
-    reported(&record(), subject).into_iter().map(|(_, message)| message)
+pub fn reasons(subject: &str) -> impl Iterator<Item = String> + use<> {
+    reported(&lock(&RECORD), subject).into_iter().map(|(_, message)| message)
 }
 
 /// Returns every subject that has a failure on record, which includes endpoint IDs and sandbox paths.
-pub(crate) fn subjects() -> Vec<String> {
-    record().keys().cloned().collect()
+pub fn subjects() -> Vec<String> {
+    lock(&RECORD).keys().cloned().collect()
 }
 
 /// Withdraws all failures of an endpoint or sandbox that is gone.
-pub(crate) fn forget(subject: &str) {
-    record().remove(subject);
+pub fn forget(subject: &str) {
+    lock(&RECORD).remove(subject);
 }
 
 fn reported(record: &Record, subject: &str) -> Vec<(Cause, String)> {
     let failures = record.get(subject).into_iter().flat_map(BTreeMap::values);
     failures.filter_map(|it| Some((it.cause, it.message.clone()?))).collect()
-}
-
-fn record() -> MutexGuard<'static, Record> {
-    RECORD.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -160,7 +158,7 @@ mod tests {
         assert_eq!(fallback.check_for("subject", Err::<u8, _>("no room")), None);
         assert_eq!(reasons("subject").collect::<Vec<_>>(), ["failed to test: no room; try again"]);
         assert_eq!(fallback.check_for("subject", Ok::<_, &str>(1)), Some(1));
-        assert!(!record().contains_key("subject"));
+        assert!(!lock(&RECORD).contains_key("subject"));
     }
 
     #[test]

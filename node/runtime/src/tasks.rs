@@ -18,7 +18,7 @@ use std::{
     collections::BTreeMap,
     future::pending,
     panic::{AssertUnwindSafe, resume_unwind},
-    sync::{LazyLock, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{LazyLock, Mutex, OnceLock},
     time::Duration,
 };
 
@@ -29,7 +29,10 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-use super::timers::{Retry, next_poll};
+use crate::{
+    lock,
+    timers::{Retry, next_poll},
+};
 
 /// The initial delay before a panicked task is restarted. It gives the task's cancelled subtasks time to end.
 const MIN_RESTART_DELAY: Duration = Duration::from_millis(200);
@@ -48,7 +51,7 @@ static RETURNED: OnceLock<String> = OnceLock::new();
 static PANICS: Mutex<BTreeMap<&'static str, (Instant, String)>> = Mutex::new(BTreeMap::new());
 
 /// Spawns a task that must run for as long as the daemon does.
-pub(crate) fn essential(name: &'static str, task: impl Future + Send + 'static) {
+pub fn essential(name: &'static str, task: impl Future + Send + 'static) {
     exit_on_panic(name, async move {
         task.await;
         let reason = RETURNED.get_or_init(|| format!("{name} stopped unexpectedly"));
@@ -58,17 +61,14 @@ pub(crate) fn essential(name: &'static str, task: impl Future + Send + 'static) 
 }
 
 /// Spawns a task whose panic stops the daemon.
-pub(crate) fn exit_on_panic(
-    name: &'static str,
-    task: impl Future + Send + 'static,
-) -> JoinHandle<()> {
+pub fn exit_on_panic(name: &'static str, task: impl Future + Send + 'static) -> JoinHandle<()> {
     tokio::spawn(
         catch_panic(name, task.map(drop).boxed()).map(|result| result.unwrap_or_else(exit)),
     )
 }
 
 /// Spawns `run`, and calls it again with backoff whenever it panics. `state` survives the restarts.
-pub(crate) fn restartable<S: Send + 'static, T: 'static>(
+pub fn restartable<S: Send + 'static, T: 'static>(
     name: &'static str,
     mut state: S,
     run: impl Fn(&mut S) -> BoxFuture<'_, T> + Send + 'static,
@@ -87,7 +87,7 @@ pub(crate) fn restartable<S: Send + 'static, T: 'static>(
 }
 
 /// Spawns a [`restartable`] task that gets a new clone of `handles` each time it starts.
-pub(crate) fn stateless<H: Clone + Send + 'static, F: Future + Send + 'static>(
+pub fn stateless<H: Clone + Send + 'static, F: Future + Send + 'static>(
     name: &'static str,
     handles: &H,
     run: impl Fn(H) -> F + Send + 'static,
@@ -96,7 +96,7 @@ pub(crate) fn stateless<H: Clone + Send + 'static, F: Future + Send + 'static>(
 }
 
 /// Spawns a [`restartable`] task that waits for `period` before each `step`, until `step` returns `None`.
-pub(crate) fn periodic<S: Send + 'static>(
+pub fn periodic<S: Send + 'static>(
     name: &'static str,
     period: Duration,
     state: S,
@@ -113,13 +113,13 @@ pub(crate) fn periodic<S: Send + 'static>(
 }
 
 /// Spawns short work in the background.
-pub(crate) fn job(name: &'static str, task: impl Future + Send + 'static) -> JoinHandle<()> {
+pub fn job(name: &'static str, task: impl Future + Send + 'static) -> JoinHandle<()> {
     let task = catch_panic(name, task.map(drop).boxed());
     tokio::spawn(task.map(move |result| result.unwrap_or_else(|failure| report(name, failure))))
 }
 
 /// Runs blocking work for a task, and passes its panic on to that task.
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match spawn_blocking(work).await.map_err(JoinError::try_into_panic) {
         Ok(result) => result,
         Err(Ok(panic)) => resume_unwind(panic),
@@ -129,7 +129,7 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
 }
 
 /// Waits until the daemon has to exit, and returns the reason.
-pub(crate) async fn fatal_failure() -> String {
+pub async fn fatal_failure() -> String {
     let mut fatal = FATAL.subscribe();
     // The sender is static, so the wait can't fail.
     let reason = fatal.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
@@ -137,13 +137,13 @@ pub(crate) async fn fatal_failure() -> String {
 }
 
 /// Like [`fatal_failure`], but doesn't wait for a failure or for its most likely cause.
-pub(crate) fn failure_so_far() -> Option<String> {
+pub fn failure_so_far() -> Option<String> {
     FATAL.borrow().as_ref().or(RETURNED.get()).cloned()
 }
 
 /// Describes the recent panics that the daemon has survived.
-pub(crate) fn recent_panics() -> Vec<String> {
-    let mut panics = panics();
+pub fn recent_panics() -> Vec<String> {
+    let mut panics = lock(&PANICS);
     panics.retain(|_, (time, _)| time.elapsed() < RECOVERY_TIME);
     panics.values().map(|(_, message)| message.clone()).collect()
 }
@@ -166,9 +166,5 @@ fn exit(reason: String) {
 fn report(name: &'static str, mut message: String) {
     message.push_str(". This is a bug in netnode; please report it with the daemon's log");
     tracing::error!("{message}");
-    panics().insert(name, (Instant::now(), message));
-}
-
-fn panics() -> MutexGuard<'static, BTreeMap<&'static str, (Instant, String)>> {
-    PANICS.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&PANICS).insert(name, (Instant::now(), message));
 }

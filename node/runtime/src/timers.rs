@@ -5,7 +5,7 @@ use std::{sync::LazyLock, time::Duration};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, interval_at, sleep};
 
 /// Ticks at once and then every `period`. Slow work delays the next tick instead of causing a burst.
-pub(crate) fn ticks(period: Duration) -> Interval {
+pub fn ticks(period: Duration) -> Interval {
     let mut ticks = interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks
@@ -13,7 +13,7 @@ pub(crate) fn ticks(period: Duration) -> Interval {
 
 /// Like [`ticks`], but aligned to the same whole seconds as [`next_poll`], so that polling tasks wake up together.
 /// Because of the alignment, the second tick can be up to a second early.
-pub(crate) fn polls(period: Duration) -> Interval {
+pub fn polls(period: Duration) -> Interval {
     let mut ticks = interval_at(whole_second(Instant::now()), period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     ticks
@@ -22,7 +22,7 @@ pub(crate) fn polls(period: Duration) -> Interval {
 /// The time at which a task that polls every `period` runs again, give or take half a second.
 ///
 /// Waking up costs an idle daemon more CPU time than its work, so all such tasks wake up on the same whole seconds.
-pub(crate) fn next_poll(period: Duration) -> Instant {
+pub fn next_poll(period: Duration) -> Instant {
     let due = Instant::now() + period;
     if period < Duration::from_secs(1) {
         due
@@ -38,7 +38,7 @@ fn whole_second(time: Instant) -> Instant {
 }
 
 /// Paces the attempts of `while retry.next().await { .. }`.
-pub(crate) struct Retry {
+pub struct Retry {
     /// The delay before the next attempt, or `None` before the first attempt.
     delay: Option<Duration>,
     min_delay: Duration,
@@ -48,26 +48,28 @@ pub(crate) struct Retry {
 
 impl Retry {
     /// Retries indefinitely with a constant delay.
-    pub(crate) fn every(delay: Duration) -> Self {
+    pub fn every(delay: Duration) -> Self {
         Self::with_backoff(delay, delay)
     }
 
     /// Retries indefinitely, and doubles the delay each time.
-    pub(crate) fn with_backoff(min_delay: Duration, max_delay: Duration) -> Self {
+    pub fn with_backoff(min_delay: Duration, max_delay: Duration) -> Self {
         Self { delay: None, min_delay, max_delay, deadline: None }
     }
 
     /// Gives up when an attempt ends after `timeout`.
-    pub(crate) fn within(self, timeout: Duration) -> Self {
+    #[must_use]
+    pub fn within(self, timeout: Duration) -> Self {
         Self { deadline: Some(Instant::now() + timeout), ..self }
     }
 
-    pub(crate) fn reset_backoff(&mut self) {
+    /// Returns to the shortest delay.
+    pub fn reset_backoff(&mut self) {
         self.delay = Some(self.min_delay);
     }
 
     /// Waits for the next attempt, or returns false after the timeout. The first attempt is immediate.
-    pub(crate) async fn next(&mut self) -> bool {
+    pub async fn next(&mut self) -> bool {
         if let Some(delay) = self.delay {
             if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                 return false;
@@ -77,11 +79,49 @@ impl Retry {
         self.delay = Some(self.delay.map_or(self.min_delay, |last| self.max_delay.min(last * 2)));
         true
     }
+
+    /// Repeats `attempt` for as long as `is_transient` accepts its error, or until the timeout.
+    pub async fn run<T, E, F: Future<Output = Result<T, E>>>(
+        mut self,
+        attempt: impl Fn() -> F,
+        mut is_transient: impl FnMut(&E) -> bool,
+    ) -> Result<T, E> {
+        self.reset_backoff();
+        loop {
+            let result = attempt().await;
+            if !result.as_ref().is_err_and(&mut is_transient) || !self.next().await {
+                return result;
+            }
+        }
+    }
+}
+
+/// Repeats `attempt` until it succeeds. `attempt` reports its own errors.
+pub async fn until_ok<T, E, F: Future<Output = Result<T, E>>>(
+    delay: Duration,
+    attempt: impl Fn() -> F,
+) -> T {
+    loop {
+        if let Ok(value) = attempt().await {
+            return value;
+        }
+        sleep(delay).await;
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_transient_errors_are_retried_until_the_timeout() {
+        let second = Duration::from_secs(1);
+        for (is_transient, last_attempt_s) in [(false, 0), (true, 3)] {
+            let (start, retry) = (Instant::now(), Retry::every(second).within(second * 3));
+            let attempt = || async { Err::<(), _>(start.elapsed().as_secs()) };
+            assert_eq!(retry.run(attempt, |_| is_transient).await, Err(last_attempt_s));
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn poll_timers_started_at_different_times_fire_on_the_same_whole_seconds() {
