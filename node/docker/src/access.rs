@@ -61,14 +61,15 @@ pub(crate) struct Policies {
 }
 
 impl Policies {
-    /// Sets the policy of a joining endpoint. Fails if its rules can't be enforced.
+    /// Returns the policy of a joining endpoint, unless the endpoint already has it. Fails if the container could
+    /// bypass its rules.
     pub(crate) async fn admit(
         &self,
         env: &Env,
         join: &Join,
         endpoint: &Endpoint,
         Joining { container, is_serving }: &Joining,
-    ) -> Result<()> {
+    ) -> Result<Option<EndpointPolicy>> {
         let key = endpoint_key(&join.endpoint_id);
         let policy = if let Some(container) = container {
             let ContainerSummary { id, labels, .. } = container;
@@ -95,15 +96,7 @@ impl Policies {
         } else {
             EndpointPolicy::default()
         };
-        if policy != endpoint.policy {
-            let change = ChangeEndpoint {
-                policy: Some(policy),
-                require_enforcement: true,
-                ..ChangeEndpoint::default()
-            };
-            env.node.change_endpoint(&key, &change).await?;
-        }
-        Ok(())
+        Ok(Some(policy).filter(|policy| *policy != endpoint.policy))
     }
 
     /// Sets the network policy of a running container's endpoint. This also unblocks an endpoint whose traffic was

@@ -11,7 +11,7 @@ use crate::{
     container_endpoint::ContainerEndpoint,
     engine::{Container, ContainerNetwork, ContainerSummary},
     env::Env,
-    error::{Result, if_found, ignore_not_found, is_not_found},
+    error::{CallError, Result, if_found, ignore_not_found},
     gateway,
     hand_over::HOST_NETNS,
     health::{Health, StopPeriod, health},
@@ -125,7 +125,7 @@ impl Plugin {
             return Ok(());
         }
         let name = wanted.name.clone();
-        set_names(&self.env, key, wanted).await?;
+        if_found(set_names(&self.env, key, wanted, ChangeEndpoint::default()).await)?;
         endpoint.name = name;
         Ok(())
     }
@@ -148,15 +148,30 @@ pub(crate) async fn container_info(env: &Env, container: &Container) -> Result<C
     Ok(info)
 }
 
-/// Registers a starting container's name before its process runs. Docker reports the aliases only after
-/// the start.
-pub(crate) async fn register_name_early(
+/// Sets a starting container's names and `rules` in one request, so that netnode stores and publishes the endpoint once.
+///
+/// Only the rules can keep the container from starting. Its first sync sets any missing names, including the aliases
+/// that Docker reports only after the start.
+pub(crate) async fn register_early(
     env: &Env,
     key: &str,
-    listed: &ContainerSummary,
+    unnamed: Option<&ContainerSummary>,
+    rules: &ChangeEndpoint,
 ) -> Result<()> {
-    let host = &env.local_node().await?.name;
-    set_names(env, key, dns_names((listed.name(), &listed.id), &listed.labels, &[], host)).await
+    if let Some(listed) = unnamed {
+        let host = &env.local_node().await?.name;
+        let names = dns_names((listed.name(), &listed.id), &listed.labels, &[], host);
+        match set_names(env, key, names, rules.clone()).await {
+            Err(error) if rules.policy.is_none() || !error.is_conflict() => {
+                tracing::debug!(container = listed.id, %error, "failed to register a container's name before it started");
+            }
+            done => return done,
+        }
+    }
+    if rules.policy.is_some() {
+        env.node.change_endpoint(key, rules).await?;
+    }
+    Ok(())
 }
 
 /// The endpoints of a running container, with internal networks last.
@@ -190,16 +205,16 @@ async fn set_health(env: &Env, key: &str, endpoint: &Endpoint, health: Health) -
     ignore_not_found(env.node.change_backend(key, &change).await)
 }
 
-/// Sets an endpoint's name and aliases. The aliases are set even if the name is already taken.
-async fn set_names(env: &Env, key: &str, dns_names: DnsNames) -> Result<()> {
-    let (name, aliases) = (Some(dns_names.name), Some(dns_names.aliases.into_iter().collect()));
-    let mut change = ChangeEndpoint { name, aliases, ..ChangeEndpoint::default() };
-    let changed = env.node.change_endpoint(key, &change).await;
-    if changed.as_ref().is_err_and(|error| !is_not_found(error)) {
+/// Sets an endpoint's name and aliases together with `other` changes. The rest is set even if the name is already taken.
+async fn set_names(env: &Env, key: &str, names: DnsNames, other: ChangeEndpoint) -> Result<()> {
+    let (name, aliases) = (Some(names.name), Some(names.aliases.into_iter().collect()));
+    let mut change = ChangeEndpoint { name, aliases, ..other };
+    let changed = env.node.change_endpoint(key, &change).await.map_err(CallError::from);
+    if changed.as_ref().is_err_and(|error| !error.is_conflict()) {
         change.name = None;
-        ignore_not_found(env.node.change_endpoint(key, &change).await)?;
+        env.node.change_endpoint(key, &change).await?;
     }
-    ignore_not_found(changed)
+    changed.map(drop)
 }
 
 /// Records in the state file that a container has been sent its stop signal. Docker has no "stopping" state, so netnode

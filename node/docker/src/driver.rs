@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::{
     Plugin,
     access::Joining,
-    containers::register_name_early,
+    containers::register_early,
     env::Env,
     error::{Result, ignore_not_found, is_not_found},
     gateway,
@@ -55,14 +55,15 @@ impl Plugin {
         let endpoint = self.env.node.endpoint(&key).await?;
         let joining = Joining::look_up(&self.env, &request).await;
         let container = joining.container.as_ref();
-        // Register the container's DNS name before its process starts. Skip this if the endpoint already has aliases
-        // from an earlier `Join`. If it fails, the name is set when the container is next synced from Docker's API.
-        if let Some(container) = container.filter(|_| endpoint.aliases.is_empty())
-            && let Err(error) = register_name_early(&self.env, &key, container).await
-        {
-            tracing::debug!(container = container.id, %error, "failed to register a container's name before it started");
-        }
-        self.policies.admit(&self.env, &request, &endpoint, &joining).await?;
+        let policy = self.policies.admit(&self.env, &request, &endpoint, &joining).await?;
+        let rules = ChangeEndpoint {
+            require_enforcement: policy.is_some(),
+            policy,
+            ..ChangeEndpoint::default()
+        };
+        // An endpoint with aliases already has its names from an earlier `Join`.
+        let unnamed = container.filter(|_| endpoint.aliases.is_empty());
+        register_early(&self.env, &key, unnamed, &rules).await?;
         let Join { network_id, sandbox_key, .. } = request;
         gateway::prepare(&self.env, (&key, &endpoint), &sandbox_key, container).await?;
         if self.env.state.set_followed(&network_id, false)? {

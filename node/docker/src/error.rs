@@ -30,8 +30,14 @@ pub(crate) enum CallError {
 }
 
 impl CallError {
+    /// Whether netnode can't do what was requested in its present state, such as enforce an endpoint's rules. A name
+    /// that is taken has a different code.
+    pub(crate) fn is_conflict(&self) -> bool {
+        self.code() == Some(Code::Conflict)
+    }
+
     /// The error code, if netnode refused the request.
-    pub(crate) fn code(&self) -> Option<Code> {
+    fn code(&self) -> Option<Code> {
         let Self::Node(ClientError::Refused(problem)) = self else { return None };
         Some(problem.code)
     }

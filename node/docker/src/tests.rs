@@ -83,6 +83,44 @@ async fn dockers_handshake_gets_no_response_from_a_daemon_that_fails_to_start() 
     assert_eq!(request.read(&mut [0]).await.unwrap_or(0), 0);
 }
 
+#[tokio::test]
+async fn join_sets_the_names_and_the_rules_in_one_request() {
+    let (_folder, config) = host();
+    serve(&config.engine, |path| engine_response(path, &json!({ "netnode.allow": "none" })));
+    let node = UnixListener::bind(&config.node).unwrap();
+    let plugin = Plugin::new(&Config { check_rules: |_| None, ..config });
+    let first_change = async {
+        loop {
+            let (path, mut stream) = accept(&node).await;
+            let (mut line, mut body) = (String::new(), Vec::new());
+            while stream.read_line(&mut line).await.unwrap() > "\r\n".len() {
+                if let Some(length) = line.strip_prefix("content-length:") {
+                    body.resize(length.trim().parse().unwrap(), 0);
+                }
+                line.clear();
+            }
+            stream.read_exact(&mut body).await.unwrap();
+            if path.ends_with("e1") && !body.is_empty() {
+                break serde_json::from_slice::<Value>(&body).unwrap();
+            }
+            match node_response(&path) {
+                None => {
+                    stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await.unwrap()
+                }
+                body => send_response(&mut stream, body).await,
+            }
+        }
+    };
+    let join = json!({ "NetworkID": "d1", "EndpointID": "e1", "SandboxKey": "/sandbox" });
+    let change = tokio::select! {
+        change = first_change => change,
+        joined = plugin.join(serde_json::from_value(join).unwrap()) => panic!("{joined:?}"),
+    };
+    assert_eq!(change["name"], "c1");
+    assert_eq!(change["policy"]["allow"], "none");
+    assert_eq!(change["require_enforcement"], true);
+}
+
 /// Builds a plugin configuration whose state has the network `d1`, and whose `check_rules` callback always panics.
 fn host() -> (TempDir, Config) {
     let folder = tempfile::tempdir().unwrap();

@@ -28,7 +28,7 @@ pub(super) const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(10);
 const HAND_OVER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Changes to an endpoint. A field that is `None` is left unchanged.
-#[derive(Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Changes {
     pub(crate) name: Option<Name>,
     pub(crate) aliases: Option<Aliases>,
@@ -73,9 +73,10 @@ impl Endpoints {
             }
         }
         let require_enforcement = wanted.require_enforcement;
-        if let Some(policy) = wanted.policy.clone().filter(|_| require_enforcement) {
+        if require_enforcement && wanted.policy.is_some() {
             let mut local = self.get(id).ok_or_else(unknown)?.local;
-            local.policy = policy;
+            // Rules also select an endpoint by its name and service, which the same request may change.
+            apply(&mut local, wanted.clone())?;
             self.admit_policy(&local).await?;
         }
         let moved = match &wanted.netns {
