@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
     time::Duration,
 };
 
@@ -111,12 +110,7 @@ fn describe(container: &ContainerSummary, all: &[ContainerSummary]) -> FoundCont
     let name_of =
         |id| all.iter().find(|it| it.id == id).map_or(id, ContainerSummary::name).to_owned();
     let ports = container.ports.iter().filter(|it| it.public_port != 0).map(|it| {
-        let address = match it.address.parse().ok().filter(|at: &IpAddr| !at.is_unspecified()) {
-            Some(IpAddr::V4(at)) => format!("{at}:"),
-            Some(IpAddr::V6(at)) => format!("[{at}]:"),
-            None => String::new(),
-        };
-        format!("{address}{}:{}/{}", it.public_port, it.private_port, it.protocol)
+        format!("{}{}:{}/{}", it.address_prefix(), it.public_port, it.private_port, it.protocol)
     });
     FoundContainer {
         name: container.name().to_owned(),

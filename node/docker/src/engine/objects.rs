@@ -97,8 +97,11 @@ pub(crate) struct ContainerSummary {
     pub(crate) ports: Vec<ListedPort>,
 }
 
+/// Host addresses and ports, by `PORT/PROTOCOL` of the container.
+type Bindings = BTreeMap<String, Option<Vec<PortBinding>>>;
+
 /// A port that a container exposes. It is published if it has a public port.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ListedPort {
     #[serde(rename = "IP")]
@@ -107,6 +110,32 @@ pub(crate) struct ListedPort {
     pub(crate) private_port: u16,
     #[serde(rename = "Type")]
     pub(crate) protocol: String,
+}
+
+impl ListedPort {
+    /// Converts the bindings of an inspected container. Skips those whose host port Docker has yet to choose.
+    pub(crate) fn all(bindings: &Bindings) -> impl Iterator<Item = Self> {
+        bindings.iter().flat_map(|(port, all)| {
+            let (target, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
+            all.iter().flatten().filter_map(move |binding| {
+                Some(Self {
+                    address: binding.host_ip.clone(),
+                    public_port: binding.host_port.parse().ok()?,
+                    private_port: target.parse().ok()?,
+                    protocol: protocol.to_owned(),
+                })
+            })
+        })
+    }
+
+    /// The `ADDRESS:` part of the port's text form, which is empty if the port is published on all addresses.
+    pub(crate) fn address_prefix(&self) -> String {
+        match self.address.parse().ok().filter(|at: &IpAddr| !at.is_unspecified()) {
+            Some(IpAddr::V4(at)) => format!("{at}:"),
+            Some(IpAddr::V6(at)) => format!("[{at}]:"),
+            None => String::new(),
+        }
+    }
 }
 
 /// A volume or bind mount.
@@ -156,7 +185,7 @@ pub(crate) struct HostConfig {
     pub(crate) dns: Vec<String>,
     /// The ports that Docker publishes, by `PORT/PROTOCOL` of the container.
     #[serde(deserialize_with = "or_default")]
-    pub(crate) port_bindings: BTreeMap<String, Option<Vec<PortBinding>>>,
+    pub(crate) port_bindings: Bindings,
     #[serde(deserialize_with = "or_default")]
     pub(crate) restart_policy: RestartPolicy,
 }
@@ -243,7 +272,7 @@ pub(crate) struct NetworkSettings {
     pub(crate) networks: BTreeMap<String, ContainerNetwork>,
     /// The published ports, including host ports that Docker chose. Docker returns this field only on inspection.
     #[serde(deserialize_with = "or_default")]
-    pub(crate) ports: BTreeMap<String, Option<Vec<PortBinding>>>,
+    pub(crate) ports: Bindings,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]

@@ -10,7 +10,7 @@ use netnode_api::services::PublishedPort;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    engine::{Container, ContainerNetwork, DnsSettings},
+    engine::{Container, ContainerNetwork, DnsSettings, ListedPort},
     keys::endpoint_key,
     names::{compose_project, compose_service, service_spec},
     ports,
@@ -136,34 +136,15 @@ fn own_names(container: &Container, has_service: bool) -> BTreeSet<String> {
 
 /// The ports that Docker publishes for a container, except for bindings whose host port Docker chooses.
 pub(crate) fn docker_ports(container: &Container) -> Vec<PublishedPort> {
-    let mut all = Vec::new();
-    for (port, bindings) in &container.host_config.port_bindings {
-        let (target, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
-        let published = bindings.iter().flatten().filter_map(|to| to.host_port.parse().ok());
-        let both = published.filter_map(|published| Some((published, target.parse().ok()?)));
-        all.extend(
-            both.filter_map(|(published, target)| ports::single_port(protocol, published, target)),
-        );
-    }
-    all
+    let all = ListedPort::all(&container.host_config.port_bindings);
+    all.filter_map(|it| ports::single_port(&it.protocol, it.public_port, it.private_port)).collect()
 }
 
 /// Combines the ports that Docker has published into ranges.
 fn bound_ports(container: &Container) -> Vec<String> {
-    let mut ports = BTreeSet::new();
-    for (port, bindings) in &container.network_settings.ports {
-        let (target, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
-        for binding in bindings.iter().flatten() {
-            let address =
-                match binding.host_ip.parse().ok().filter(|it: &IpAddr| !it.is_unspecified()) {
-                    Some(IpAddr::V4(at)) => format!("{at}:"),
-                    Some(IpAddr::V6(at)) => format!("[{at}]:"),
-                    None => String::new(),
-                };
-            let numbers = binding.host_port.parse::<u16>().ok().zip(target.parse::<u16>().ok());
-            ports.extend(numbers.map(|numbers| ((address, protocol), numbers)));
-        }
-    }
+    let ports: BTreeSet<_> = ListedPort::all(&container.network_settings.ports)
+        .map(|it| ((it.address_prefix(), it.protocol), (it.public_port, it.private_port)))
+        .collect();
     let mut ranges: Vec<(_, (u16, u16), u16)> = Vec::new();
     for (kind, (host, target)) in ports {
         match ranges.last_mut() {
