@@ -204,7 +204,8 @@ const COPY: &str = "netdb-sim-broken";
 /// path, so this keeps their builds apart from the originals.
 const PLACE: &str = "broken";
 /// The packages that the simulator is built from.
-const ROOMS: [&str; 5] = ["gossip/core", "netdb/core", "node/fix", "node/plan", "sim"];
+const ROOMS: [&str; 6] =
+    ["gossip/core", "netdb/core", "node/fix", "node/values", "node/plan", "sim"];
 
 /// Copies the simulator's source packages, so that they can be mutated. Unchanged files are not written again, so that
 /// Cargo rebuilds little.

@@ -17,12 +17,13 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("netdb-core", &["netdb-gossip-core"]),
     ("netdb-embedded", &["netdb-core", "netdb-gossip", "netdb-gossip-core"]),
     ("netnode-fix", &[]),
-    ("netnode-plan", &["netdb-core", "netdb-gossip-core", "netnode-fix"]),
+    ("netnode-values", &[]),
+    ("netnode-plan", &["netdb-core", "netdb-gossip-core", "netnode-fix", "netnode-values"]),
     ("netdb-sim", &["netdb-core", "netdb-gossip-core", "netnode-plan"]),
     ("netnode-kernel", &["netnode-plan"]),
     // The DNS server needs no workspace crate, because its caller supplies all names.
     ("netnode-dns", &[]),
-    ("netnode-api", &["netnode-fix"]),
+    ("netnode-api", &["netnode-fix", "netnode-values"]),
     ("netnode-version", &[]),
     ("netnode-cli", &["netnode-api", "netnode-version"]),
     ("netnode-cni", &["netnode-api"]),
@@ -60,7 +61,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
 ];
 
 /// The sans-IO crates, which use no sockets, threads, clocks or sources of randomness.
-const CORES: &[&str] = &["netdb-gossip-core", "netdb-core", "netnode-fix", "netnode-plan"];
+const CORES: &[&str] =
+    &["netdb-gossip-core", "netdb-core", "netnode-fix", "netnode-values", "netnode-plan"];
 /// Crates that a core must not depend on, even transitively.
 const NOT_IN_A_CORE: &[&str] = &["tokio", "mio", "socket2", "getrandom", "nix", "rustix"];
 /// Daemon dependencies, which an API client must not have to build.

@@ -4,6 +4,7 @@ use alloc::string::{String, ToString};
 use core::{fmt, net::IpAddr, str::FromStr};
 
 use ipnet::IpNet;
+use netnode_values::ports::{PortRange, bind_prefix, split_protocol};
 
 use crate::records::{Direction, Protocol};
 
@@ -213,25 +214,16 @@ fn parse_block(text: &str) -> Option<IpNet> {
 }
 
 fn parse_ports(text: &str) -> Option<Ports> {
-    let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let (first, last) = range.split_once('-').unwrap_or((range, range));
-    let ports = Ports {
-        protocol: protocol.parse().ok()?,
-        first: first.parse().ok()?,
-        last: last.parse().ok()?,
-    };
-    (1..=ports.last).contains(&ports.first).then_some(ports)
+    let (range, protocol) = split_protocol(text);
+    let range: PortRange = range.parse().ok()?;
+    Some(Ports { protocol: protocol.parse().ok()?, first: range.first, last: range.last() })
 }
 
 impl<P: fmt::Display> fmt::Display for Rule<P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let peer = self.peer.to_string();
         let Some(Ports { protocol, first, last }) = self.ports else { return f.write_str(&peer) };
-        if peer.contains(':') {
-            write!(f, "[{peer}]:{first}")?;
-        } else {
-            write!(f, "{peer}:{first}")?;
-        }
+        write!(f, "{}{first}", bind_prefix(peer))?;
         if last != first {
             write!(f, "-{last}")?;
         }

@@ -10,15 +10,14 @@ use core::{
 };
 
 use ipnet::IpNet;
+pub use netnode_values::ports::MAX_PUBLISHED;
+use netnode_values::ports::{self, ParseRangeError};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     host::firewall::{Backs, Bind, Front, Protocol},
     records::{LinkName, PortRange, PublishedPort, RangeError},
 };
-
-/// Maximum number of published ports per endpoint. A range counts as one.
-pub const MAX_PUBLISHED: usize = 256;
 
 /// A mapping from a host port or port range to an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -38,12 +37,9 @@ pub enum PublishError {
         "invalid port mapping {0:?}: expected [ADDRESS:|INTERFACE:]HOSTPORT:PORT[/tcp|udp|sctp]"
     )]
     Form(String),
-    /// The port number is invalid.
-    #[error("{0:?} is not a port number between 1 and 65535")]
-    Port(String),
-    /// The first port of a range is greater than the last.
-    #[error("invalid port range {0}: the first port is greater than the last")]
-    Backwards(String),
+    /// A port or a range is invalid.
+    #[error(transparent)]
+    Ports(#[from] ParseRangeError),
     /// The host range and the endpoint range differ in length.
     #[error("port ranges {0} and {1} must be the same size")]
     Lengths(PortRange, PortRange),
@@ -65,15 +61,12 @@ impl FromStr for Published {
 
     fn from_str(text: &str) -> Result<Self, PublishError> {
         let form = || PublishError::Form(text.into());
-        let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+        let (ports, protocol) = ports::split_protocol(text);
         let protocol: Protocol =
             protocol.parse().map_err(|_| PublishError::Protocol(protocol.into()))?;
-        let (front, to) = ports.rsplit_once(':').ok_or_else(form)?;
-        let (bind, host_port) = match front.rsplit_once(':') {
-            Some((bind, host_port)) => (parse_bind(bind)?, host_port),
-            None => (Bind::Any, front),
-        };
-        let (numbers, to) = (parse_range(host_port)?, parse_range(to)?);
+        let (bind, host_port, to) = ports::split_mapping(ports).ok_or_else(form)?;
+        let bind = bind.map_or(Ok(Bind::Any), parse_bind)?;
+        let (numbers, to): (PortRange, PortRange) = (host_port.parse()?, to.parse()?);
         if numbers.count != to.count {
             return Err(PublishError::Lengths(numbers, to));
         }
@@ -81,18 +74,6 @@ impl FromStr for Published {
         let front = Front { bind, protocol, port: numbers.first, count: numbers.count };
         Ok(Self { front, to: to.first })
     }
-}
-
-fn parse_range(text: &str) -> Result<PortRange, PublishError> {
-    let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last) = (parse_port(first)?, parse_port(last)?);
-    let more = last.checked_sub(first).ok_or_else(|| PublishError::Backwards(text.into()))?;
-    Ok(PortRange { first, count: more.saturating_add(1) })
-}
-
-fn parse_port(text: &str) -> Result<u16, PublishError> {
-    let number = text.parse().ok().filter(|number| *number > 0);
-    number.ok_or_else(|| PublishError::Port(text.into()))
 }
 
 fn parse_bind(text: &str) -> Result<Bind, PublishError> {
@@ -111,8 +92,7 @@ impl fmt::Display for Published {
         let Front { bind, protocol, count, .. } = &self.front;
         match bind {
             Bind::Any => {}
-            Bind::Address(IpAddr::V6(address)) => write!(f, "[{address}]:")?,
-            Bind::Address(address) => write!(f, "{address}:")?,
+            Bind::Address(address) => f.write_str(&ports::bind_prefix(address))?,
             Bind::Link(name) => write!(f, "{name}:")?,
         }
         let to = PortRange { first: self.to, count: *count };
@@ -224,10 +204,7 @@ fn binds_overlap(one: &Bind, other: &Bind) -> bool {
         | (Bind::Address(_), Bind::Any | Bind::Link(_))
         | (Bind::Link(_), Bind::Address(_)) => true,
         (Bind::Link(one), Bind::Link(other)) => one == other,
-        (Bind::Address(one), Bind::Address(other)) => {
-            let all = one.is_unspecified() || other.is_unspecified();
-            one == other || (all && one.is_ipv4() == other.is_ipv4())
-        }
+        (Bind::Address(one), Bind::Address(other)) => ports::binds_overlap(*one, *other),
     }
 }
 

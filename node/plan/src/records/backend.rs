@@ -1,9 +1,8 @@
 //! The part of an endpoint's record that makes it a backend of a service: weight, health and administrative
 //! state.
 
-use core::{fmt, str::FromStr};
-
 use netdb_gossip_core::identity::Name;
+use netnode_values::{BackendState, Health};
 use serde::{Deserialize, Serialize};
 
 /// The largest weight of a backend.
@@ -42,84 +41,8 @@ impl Backend {
     }
 }
 
-/// The health of a backend.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Health {
-    /// The backend responds.
-    Healthy,
-    /// The backend does not respond, or has not responded yet.
-    Unhealthy,
-}
-
-/// The state of a backend, as an operator sets it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum BackendState {
-    /// The backend is in service.
-    Ready,
-    /// The backend keeps its existing connections, but receives no new connections.
-    Draining,
-    /// The backend receives no new connections, and existing connections may be cut off.
-    Disabled,
-}
-
-/// The text could not be parsed as a [`Health`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("expected healthy or unhealthy")]
-pub struct ParseHealthError;
-
-/// The text could not be parsed as a [`BackendState`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("expected ready, draining or disabled")]
-pub struct ParseBackendStateError;
-
-impl fmt::Display for Health {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Healthy => "healthy",
-            Self::Unhealthy => "unhealthy",
-        })
-    }
-}
-
-impl FromStr for Health {
-    type Err = ParseHealthError;
-
-    fn from_str(text: &str) -> Result<Self, ParseHealthError> {
-        match text {
-            "healthy" => Ok(Self::Healthy),
-            "unhealthy" => Ok(Self::Unhealthy),
-            _ => Err(ParseHealthError),
-        }
-    }
-}
-
-impl fmt::Display for BackendState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Ready => "ready",
-            Self::Draining => "draining",
-            Self::Disabled => "disabled",
-        })
-    }
-}
-
-impl FromStr for BackendState {
-    type Err = ParseBackendStateError;
-
-    fn from_str(text: &str) -> Result<Self, ParseBackendStateError> {
-        match text {
-            "ready" => Ok(Self::Ready),
-            "draining" => Ok(Self::Draining),
-            "disabled" => Ok(Self::Disabled),
-            _ => Err(ParseBackendStateError),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use alloc::string::ToString;
-
     use super::*;
 
     #[test]
@@ -132,17 +55,5 @@ mod tests {
         for state in [BackendState::Draining, BackendState::Disabled] {
             assert!(!Backend { state, ..ready.clone() }.takes_new());
         }
-    }
-
-    #[test]
-    fn enum_values_round_trip_through_text() {
-        for health in [Health::Healthy, Health::Unhealthy] {
-            assert_eq!(health.to_string().parse(), Ok(health));
-        }
-        for state in [BackendState::Ready, BackendState::Draining, BackendState::Disabled] {
-            assert_eq!(state.to_string().parse(), Ok(state));
-        }
-        assert_eq!("sick".parse::<Health>(), Err(ParseHealthError));
-        assert_eq!("down".parse::<BackendState>(), Err(ParseBackendStateError));
     }
 }

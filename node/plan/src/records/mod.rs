@@ -25,9 +25,7 @@
 
 mod aliases;
 mod backend;
-mod driver;
 mod endpoint;
-mod external;
 mod family;
 mod features;
 mod id;
@@ -55,15 +53,11 @@ pub use aliases::{
     Alias, AliasError, Aliases, AliasesRecord, MAX_ALIAS_LEN, MAX_ALIAS_PARTS, MAX_ALL_ALIASES,
     aliases_key,
 };
-pub use backend::{
-    Backend, BackendState, Health, MAX_WEIGHT, ParseBackendStateError, ParseHealthError,
-};
-pub use driver::Driver;
+pub use backend::{Backend, MAX_WEIGHT};
 pub(crate) use endpoint::latest;
 pub use endpoint::{
     EndpointError, EndpointRecord, MAX_ADDRESSES, MAX_ALIASES, MAX_SANDBOX, host_endpoint_name,
 };
-pub use external::{ExternalTraffic, ParseExternalTrafficError};
 pub use family::Family;
 pub use features::{FEATURES, Feature};
 pub use id::{EndpointId, NetworkId, ParseIdError, ServiceId};
@@ -74,6 +68,10 @@ pub use mesh::{
     MeshRecord,
 };
 pub use netdb_core::records::{ABSENT, ATTACHMENTS};
+pub use netnode_values::{
+    BackendState, Driver, ExternalTraffic, Health, Protocol, PublishMode, ServiceMode,
+    ports::{MAX_RANGE, MAX_SHIFTED, PortRange, RangeError},
+};
 pub use network::{
     GATEWAY, INGRESS, ISOLATE_LABEL, MAX_LABEL, MAX_LABELS, MAX_MTU, MAX_SUBNETS, MAX_VNI, MIN_MTU,
     MIN_MTU_V6, MacvlanMode, NetworkError, NetworkOptions, NetworkRecord, PROGRAM_LABEL, Parent,
@@ -85,12 +83,9 @@ pub use policy::{
     PolicyLabels, StoredRule,
 };
 pub use pool::{ParsePoolError, Pool, PoolError, Pools, address_in, number_in};
-pub use port_range::{MAX_RANGE, MAX_SHIFTED, PortRange, RANGE_LABEL, RangeError};
+pub use port_range::RANGE_LABEL;
 pub use routes::{MAX_ROUTES, RoutesError, RoutesRecord};
-pub use service::{
-    ALIASES, MAX_PORTS, ParseProtocolError, ParsePublishModeError, ParseServiceModeError, Protocol,
-    PublishMode, PublishedPort, ServiceError, ServiceMode, ServiceRecord,
-};
+pub use service::{ALIASES, MAX_PORTS, PublishedPort, ServiceError, ServiceRecord};
 pub use subnet::{MAX_AUX, Subnet, SubnetError};
 
 /// Table of [`NetworkRecord`]s.

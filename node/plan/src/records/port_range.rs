@@ -1,4 +1,4 @@
-//! The limits of published port ranges, and their encoding in a service's row.
+//! The encoding of published port ranges in a service's row.
 //!
 //! The row keeps a format that earlier releases can read and write back. It lists the first port of a range,
 //! and stores the length in a reserved label: `netnode.range.30000:30000/udp=10000`. Decoding removes these
@@ -9,94 +9,13 @@ use alloc::{
     format,
     string::{String, ToString},
 };
-use core::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{PublishMode, PublishedPort, ServiceError, ServiceRecord};
-
-/// Maximum number of ports in a range: as many as there are dynamic ports (RFC 6335), which TURN servers use by default.
-pub const MAX_RANGE: u16 = 16_384;
-
-/// Maximum total number of ports, per service or endpoint, in ranges that map to different port numbers, such as
-/// `8000-8009:9000-9009`. nftables can't add an offset to a port number, so each such port needs its own map element.
-pub const MAX_SHIFTED: usize = 1024;
+use super::{PortRange, PublishMode, PublishedPort, ServiceError, ServiceRecord};
 
 /// The prefix of the labels that store range lengths.
 pub const RANGE_LABEL: &str = "netnode.range.";
-
-/// Consecutive port numbers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PortRange {
-    /// The lowest port number.
-    pub first: u16,
-    /// The number of ports, which is 1 for a single port.
-    pub count: u16,
-}
-
-/// The reason why ranges can't be published.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RangeError {
-    /// The range is empty or longer than [`MAX_RANGE`].
-    #[error("a port range must contain 1 to {MAX_RANGE} ports, but this range contains {0}")]
-    Count(u16),
-    /// The range extends beyond port 65535.
-    #[error("a range of {} ports starting at {} extends beyond port 65535", .0.count, .0.first)]
-    End(PortRange),
-    /// Shifted ranges contain more than [`MAX_SHIFTED`] ports.
-    #[error(
-        "too many ports in ranges that map to different port numbers: {0} (maximum {MAX_SHIFTED}); use the same \
-         range on the host and in the container"
-    )]
-    Shifted(usize),
-}
-
-impl PortRange {
-    /// The highest port in the range.
-    pub fn last(self) -> u16 {
-        self.first.saturating_add(self.count.saturating_sub(1))
-    }
-
-    /// Whether the range includes a port.
-    pub fn contains(self, port: u16) -> bool {
-        (self.first..=self.last()).contains(&port)
-    }
-
-    /// Whether the two ranges have a port in common.
-    pub fn overlaps(self, other: Self) -> bool {
-        self.first <= other.last() && other.first <= self.last()
-    }
-
-    /// Validates the ranges of one service or endpoint, each paired with its first target port.
-    ///
-    /// # Errors
-    /// Returns the first limit that is exceeded.
-    pub fn check_all(all: impl IntoIterator<Item = (Self, u16)>) -> Result<(), RangeError> {
-        let mut shifted = 0;
-        for (range, target) in all {
-            let Self { first, count } = range;
-            if !(1..=MAX_RANGE).contains(&count) {
-                return Err(RangeError::Count(count));
-            }
-            let highest = first.max(target);
-            if highest.checked_add(count - 1).is_none() {
-                return Err(RangeError::End(Self { first: highest, count }));
-            }
-            if count > 1 && first != target {
-                shifted += usize::from(count);
-            }
-        }
-        if shifted > MAX_SHIFTED { Err(RangeError::Shifted(shifted)) } else { Ok(()) }
-    }
-}
-
-/// `PORT` or `FIRST-LAST`.
-impl fmt::Display for PortRange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.first)?;
-        if self.count > 1 { write!(f, "-{}", self.last()) } else { Ok(()) }
-    }
-}
 
 impl PublishedPort {
     /// Whether more than one port is published.
@@ -199,7 +118,10 @@ mod tests {
     use netdb_gossip_core::identity::Name;
 
     use super::*;
-    use crate::records::{MAX_LABELS, NetworkId, Protocol, Record, ServiceMode, decode, encode};
+    use crate::records::{
+        MAX_LABELS, MAX_RANGE, MAX_SHIFTED, NetworkId, Protocol, RangeError, Record, ServiceMode,
+        decode, encode,
+    };
 
     fn range(published: u16, target: u16, count: u16) -> PublishedPort {
         let (protocol, mode) = (Protocol::Tcp, PublishMode::Ingress);

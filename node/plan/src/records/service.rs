@@ -1,9 +1,10 @@
 //! The definition of a service: a name for a set of endpoints, and how it is reached from inside and outside.
 
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
-use core::{fmt, net::IpAddr, str::FromStr};
+use core::{fmt, net::IpAddr};
 
 use netdb_gossip_core::identity::Name;
+use netnode_values::{Protocol, PublishMode, ServiceMode, ports};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -48,15 +49,6 @@ pub struct ServiceRecord {
     pub created_us: u64,
 }
 
-/// Determines the addresses that a service's name resolves to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum ServiceMode {
-    /// One virtual IP per address family, which is load-balanced across the backends.
-    Vip,
-    /// The addresses of all backends, in random order.
-    DnsRr,
-}
-
 /// A port or port range that hosts open for a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PublishedPort {
@@ -79,29 +71,6 @@ pub struct PublishedPort {
 
 fn one() -> u16 {
     1
-}
-
-/// Selects the hosts that open a published port.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub enum PublishMode {
-    /// All hosts open the port, and forward to any backend.
-    #[default]
-    Ingress,
-    /// Only hosts with a backend open the port, and forward to that backend.
-    Host,
-}
-
-/// A protocol that has ports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Protocol {
-    /// TCP (RFC 9293).
-    Tcp,
-    /// UDP (RFC 768).
-    Udp,
-    /// SCTP (RFC 9260), which endpoints can publish but services can't.
-    Sctp,
 }
 
 /// The reason why a service is invalid.
@@ -275,121 +244,18 @@ impl PublishedPort {
     /// Whether a packet to a host could match both ports.
     pub fn clashes(&self, other: &Self) -> bool {
         let same = self.protocol == other.protocol && self.numbers().overlaps(other.numbers());
-        same && match (self.bind, other.bind) {
-            (None, _) | (_, None) => true,
-            (Some(one), Some(other)) => {
-                let all = one.is_unspecified() || other.is_unspecified();
-                one == other || (all && one.is_ipv4() == other.is_ipv4())
-            }
-        }
-    }
-}
-
-impl Protocol {
-    /// The IANA protocol number.
-    pub fn number(self) -> u8 {
-        match self {
-            Self::Tcp => 6,
-            Self::Udp => 17,
-            Self::Sctp => 132,
-        }
-    }
-
-    /// The protocol with this IANA number, if it has ports.
-    pub fn from_number(number: u8) -> Option<Self> {
-        [Self::Tcp, Self::Udp, Self::Sctp].into_iter().find(|it| it.number() == number)
-    }
-}
-
-/// The text could not be parsed as a [`ServiceMode`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("expected vip or dnsrr")]
-pub struct ParseServiceModeError;
-
-/// The text could not be parsed as a [`PublishMode`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("expected ingress or host")]
-pub struct ParsePublishModeError;
-
-/// The text could not be parsed as a [`Protocol`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("expected tcp, udp or sctp")]
-pub struct ParseProtocolError;
-
-impl fmt::Display for ServiceMode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Vip => "vip",
-            Self::DnsRr => "dnsrr",
-        })
-    }
-}
-
-impl FromStr for ServiceMode {
-    type Err = ParseServiceModeError;
-
-    fn from_str(text: &str) -> Result<Self, ParseServiceModeError> {
-        match text {
-            "vip" => Ok(Self::Vip),
-            "dnsrr" => Ok(Self::DnsRr),
-            _ => Err(ParseServiceModeError),
-        }
-    }
-}
-
-impl fmt::Display for PublishMode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Ingress => "ingress",
-            Self::Host => "host",
-        })
-    }
-}
-
-impl FromStr for PublishMode {
-    type Err = ParsePublishModeError;
-
-    fn from_str(text: &str) -> Result<Self, ParsePublishModeError> {
-        match text {
-            "ingress" => Ok(Self::Ingress),
-            "host" => Ok(Self::Host),
-            _ => Err(ParsePublishModeError),
-        }
-    }
-}
-
-impl fmt::Display for Protocol {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Tcp => "tcp",
-            Self::Udp => "udp",
-            Self::Sctp => "sctp",
-        })
-    }
-}
-
-impl FromStr for Protocol {
-    type Err = ParseProtocolError;
-
-    fn from_str(text: &str) -> Result<Self, ParseProtocolError> {
-        match text {
-            "tcp" => Ok(Self::Tcp),
-            "udp" => Ok(Self::Udp),
-            "sctp" => Ok(Self::Sctp),
-            _ => Err(ParseProtocolError),
-        }
+        same && self
+            .bind
+            .zip(other.bind)
+            .is_none_or(|(one, other)| ports::binds_overlap(one, other))
     }
 }
 
 /// Formats the port as `[BIND:]PUBLISHED:TARGET/PROTOCOL`.
 impl fmt::Display for PublishedPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.bind {
-            None => {}
-            Some(IpAddr::V4(address)) => write!(f, "{address}:")?,
-            Some(IpAddr::V6(address)) => write!(f, "[{address}]:")?,
-        }
-        write!(f, "{}:{}/{}", self.numbers(), self.targets(), self.protocol)
+        let bind = self.bind.map(ports::bind_prefix).unwrap_or_default();
+        write!(f, "{bind}{}:{}/{}", self.numbers(), self.targets(), self.protocol)
     }
 }
 
@@ -496,21 +362,5 @@ mod tests {
         assert!(!clash(at("192.0.2.1"), at("192.0.2.2")) && !clash(at("0.0.0.0"), at("::1")));
         let udp = PublishedPort { protocol: Protocol::Udp, ..port(80) };
         assert!(!clash(port(80), udp) && !clash(port(80), port(81)));
-    }
-
-    #[test]
-    fn enum_values_round_trip_through_text() {
-        for mode in [ServiceMode::Vip, ServiceMode::DnsRr] {
-            assert_eq!(mode.to_string().parse(), Ok(mode));
-        }
-        for mode in [PublishMode::Ingress, PublishMode::Host] {
-            assert_eq!(mode.to_string().parse(), Ok(mode));
-        }
-        for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
-            assert_eq!(protocol.to_string().parse(), Ok(protocol));
-        }
-        assert_eq!("rr".parse::<ServiceMode>(), Err(ParseServiceModeError));
-        assert_eq!("any".parse::<PublishMode>(), Err(ParsePublishModeError));
-        assert_eq!("icmp".parse::<Protocol>(), Err(ParseProtocolError));
     }
 }

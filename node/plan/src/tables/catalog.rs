@@ -7,10 +7,11 @@
 //! on every host.
 
 use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
-use core::{fmt, net::IpAddr, str::FromStr};
+use core::{fmt, net::IpAddr};
 
 use ipnet::IpNet;
 use netdb_gossip_core::identity::Name;
+pub use netnode_values::Scope;
 
 pub use crate::tables::claims::FindError;
 use crate::{
@@ -20,41 +21,6 @@ use crate::{
     records::{Direction, GATEWAY, INGRESS, NetworkId, NetworkRecord, StoredRule, number_in},
     tables::claims::{self, Claims, find_id, lower_case},
 };
-
-/// The extent of a network. Docker calls these scopes `swarm` and `local`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Scope {
-    /// On every node of the cluster.
-    Cluster,
-    /// On a single host, which allocates the addresses independently.
-    Local,
-}
-
-/// The text could not be parsed as a [`Scope`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("expected cluster (or swarm) or local")]
-pub struct ParseScopeError;
-
-impl fmt::Display for Scope {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Cluster => "cluster",
-            Self::Local => "local",
-        })
-    }
-}
-
-impl FromStr for Scope {
-    type Err = ParseScopeError;
-
-    fn from_str(text: &str) -> Result<Self, ParseScopeError> {
-        match text {
-            "cluster" | "swarm" => Ok(Self::Cluster),
-            "local" => Ok(Self::Local),
-            _ => Err(ParseScopeError),
-        }
-    }
-}
 
 /// A resource that only one network can hold.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -420,7 +386,7 @@ mod tests {
         assert_eq!((listed.scope, listed.conflicts.len()), (Scope::Local, 1));
         assert_eq!(catalog.get(id(3)).unwrap().scope, Scope::Cluster);
         assert_eq!("swarm".parse(), Ok(Scope::Cluster));
-        assert_eq!("host".parse::<Scope>(), Err(ParseScopeError));
+        assert!("host".parse::<Scope>().is_err());
     }
 
     #[test]

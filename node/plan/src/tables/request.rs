@@ -8,7 +8,7 @@ use alloc::{
     string::{String, ToString},
     vec::Vec,
 };
-use core::{fmt, net::IpAddr, str::FromStr};
+use core::{fmt, net::IpAddr};
 
 use ipnet::IpNet;
 use netdb_gossip_core::identity::Name;
@@ -113,21 +113,6 @@ pub enum RequestError {
     /// The resulting record fails validation.
     #[error(transparent)]
     Network(#[from] NetworkError),
-}
-
-/// The text does not name a built-in driver.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "expected overlay, bridge, macvlan, host, none, or the name of an external driver running on this host"
-)]
-pub struct ParseDriverError;
-
-impl FromStr for Driver {
-    type Err = ParseDriverError;
-
-    fn from_str(text: &str) -> Result<Self, ParseDriverError> {
-        Self::BUILT_IN.into_iter().find(|driver| driver.to_string() == text).ok_or(ParseDriverError)
-    }
 }
 
 impl NetworkRequest {
@@ -452,6 +437,6 @@ mod tests {
         {
             assert_eq!(driver.to_string().parse(), Ok(driver));
         }
-        assert_eq!("ipvlan".parse::<Driver>(), Err(ParseDriverError));
+        assert!("ipvlan".parse::<Driver>().is_err());
     }
 }

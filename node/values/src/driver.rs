@@ -1,12 +1,17 @@
 //! Network drivers and their capabilities. Other modules query a capability instead of matching on the
 //! driver.
 
-use core::fmt;
+use alloc::string::ToString;
+use core::str::FromStr;
 
 use serde::{Deserialize, Serialize, Serializer};
+use strum::{Display, EnumString};
+
+use crate::UnknownValue;
 
 /// The driver that implements a network.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum Driver {
     /// VXLAN between hosts.
     Overlay,
@@ -18,9 +23,9 @@ pub enum Driver {
     Host,
     /// Only the loopback interface.
     None,
-    /// An external driver, named by [`NetworkRecord::program`](super::NetworkRecord::program). It is stored
-    /// as a macvlan with a label.
+    /// An external driver, which the network's record names. It is stored as a macvlan with a label.
     #[serde(skip)]
+    #[strum(to_string = "external")]
     Program,
 }
 
@@ -61,25 +66,39 @@ impl Driver {
     }
 
     /// The driver as encoded in a network's row, where an external driver is stored as macvlan.
-    pub(super) fn stored_form(self) -> Self {
+    #[must_use]
+    pub fn stored_form(self) -> Self {
         if self == Self::Program { Self::Macvlan } else { self }
     }
 
-    #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde's signature")]
-    pub(super) fn serialize_stored<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    /// Serialises the [stored form](Self::stored_form).
+    pub fn serialize_stored<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         self.stored_form().serialize(to)
     }
 }
 
-impl fmt::Display for Driver {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Overlay => "overlay",
-            Self::Bridge => "bridge",
-            Self::Macvlan => "macvlan",
-            Self::Host => "host",
-            Self::None => "none",
-            Self::Program => "external",
-        })
+/// Parses the name of a built-in driver.
+impl FromStr for Driver {
+    type Err = UnknownValue;
+
+    fn from_str(text: &str) -> Result<Self, UnknownValue> {
+        let expected = "overlay, bridge, macvlan, host, none, or the name of an external driver running on this host";
+        let found = Self::BUILT_IN.into_iter().find(|driver| driver.to_string() == text);
+        found.ok_or_else(|| UnknownValue(expected.into()))
     }
+}
+
+/// The extent of a network. Docker calls these scopes `swarm` and `local`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, EnumString)]
+#[strum(serialize_all = "lowercase", parse_err_ty = UnknownValue, parse_err_fn = unknown_scope)]
+pub enum Scope {
+    /// On every node of the cluster.
+    #[strum(to_string = "cluster", serialize = "swarm")]
+    Cluster,
+    /// On a single host, which allocates the addresses independently.
+    Local,
+}
+
+fn unknown_scope(_text: &str) -> UnknownValue {
+    UnknownValue("cluster (or swarm) or local".into())
 }

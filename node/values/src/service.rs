@@ -1,0 +1,102 @@
+//! The settings of services and the states of their backends.
+
+use serde::{Deserialize, Serialize};
+use strum::{Display, EnumString, VariantNames};
+
+use crate::{UnknownValue, unknown};
+
+/// The health of a backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+// The text form.
+#[derive(Display, EnumString, VariantNames)]
+#[strum(serialize_all = "lowercase", parse_err_ty = UnknownValue, parse_err_fn = unknown::<Self>)]
+pub enum Health {
+    /// The backend responds.
+    Healthy,
+    /// The backend does not respond, or has not responded yet.
+    Unhealthy,
+}
+
+/// The state of a backend, as an operator sets it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+// The text form.
+#[derive(Display, EnumString, VariantNames)]
+#[strum(serialize_all = "lowercase", parse_err_ty = UnknownValue, parse_err_fn = unknown::<Self>)]
+pub enum BackendState {
+    /// The backend is in service.
+    Ready,
+    /// The backend keeps its existing connections, but receives no new connections.
+    Draining,
+    /// The backend receives no new connections, and existing connections may be cut off.
+    Disabled,
+}
+
+/// Determines the addresses that a service's name resolves to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+// The text form.
+#[derive(Display, EnumString, VariantNames)]
+#[strum(serialize_all = "lowercase", parse_err_ty = UnknownValue, parse_err_fn = unknown::<Self>)]
+pub enum ServiceMode {
+    /// One virtual IP per address family, which is load-balanced across the backends.
+    Vip,
+    /// The addresses of all backends, in random order.
+    DnsRr,
+}
+
+/// Selects the hosts that open a published port.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+// The text form.
+#[derive(Display, EnumString, VariantNames)]
+#[strum(serialize_all = "lowercase", parse_err_ty = UnknownValue, parse_err_fn = unknown::<Self>)]
+pub enum PublishMode {
+    /// All hosts open the port, and forward to any backend.
+    #[default]
+    Ingress,
+    /// Only hosts with a backend open the port, and forward to that backend.
+    Host,
+}
+
+/// A protocol that has ports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+// The text form.
+#[derive(Display, EnumString, VariantNames)]
+#[strum(serialize_all = "lowercase", parse_err_ty = UnknownValue, parse_err_fn = unknown::<Self>)]
+pub enum Protocol {
+    /// TCP (RFC 9293).
+    Tcp,
+    /// UDP (RFC 768).
+    Udp,
+    /// SCTP (RFC 9260), which endpoints can publish but services can't.
+    Sctp,
+}
+
+impl Protocol {
+    /// The IANA protocol number.
+    pub fn number(self) -> u8 {
+        match self {
+            Self::Tcp => 6,
+            Self::Udp => 17,
+            Self::Sctp => 132,
+        }
+    }
+
+    /// The protocol with this IANA number, if it has ports.
+    pub fn from_number(number: u8) -> Option<Self> {
+        [Self::Tcp, Self::Udp, Self::Sctp].into_iter().find(|it| it.number() == number)
+    }
+}
+
+/// Selects the backends that receive connections to a port in ingress mode.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+// The text form.
+#[derive(Display, EnumString, VariantNames)]
+#[strum(serialize_all = "lowercase", parse_err_ty = UnknownValue, parse_err_fn = unknown::<Self>)]
+pub enum ExternalTraffic {
+    /// All backends of the cluster.
+    #[default]
+    Cluster,
+    /// Only backends on the node that receives the connection. If there are none, the connection is refused.
+    Local,
+}
