@@ -2,6 +2,8 @@
 
 use std::ops::RangeInclusive;
 
+use ipnet::IpNet;
+use netnode_values::{BackendState, Health};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -256,6 +258,13 @@ pub struct Endpoint {
     pub notes: Vec<String>,
 }
 
+impl Endpoint {
+    /// The IP addresses of the endpoint, with the prefix lengths of their subnets.
+    pub fn addresses(&self) -> impl Iterator<Item = IpNet> {
+        self.addresses.iter().filter_map(|address| address.parse().ok())
+    }
+}
+
 /// The settings and state of an endpoint that is a backend of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "EndpointBackend")]
@@ -270,6 +279,23 @@ pub struct Backend {
     pub health: String,
     /// The state of the backend: `ready`, `draining` or `disabled`.
     pub state: String,
+}
+
+impl Backend {
+    /// The health of the backend, unless it is unknown to this release.
+    pub fn health(&self) -> Option<Health> {
+        self.health.parse().ok()
+    }
+
+    /// The state of the backend, unless it is unknown to this release.
+    pub fn state(&self) -> Option<BackendState> {
+        self.state.parse().ok()
+    }
+
+    /// Whether the backend is healthy and ready, whatever its weight.
+    pub fn is_ready(&self) -> bool {
+        self.health() == Some(Health::Healthy) && self.state() == Some(BackendState::Ready)
+    }
 }
 
 /// A request to change the health or state of a backend.

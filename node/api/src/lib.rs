@@ -4,6 +4,9 @@
 //! as server-sent events. Every error is an [`error::ErrorBody`]. Keys and values are bytes, carried
 //! as a [`Payload`] with an explicit encoding.
 //!
+//! Addresses, drivers, modes and states are text fields, so that a response from a newer host always decodes. Methods
+//! such as [`networks::Network::driver`] return them as typed [`values`], or `None` if the value is unknown.
+//!
 //! ```no_run
 //! # async fn shown() -> Result<(), netnode_api::client::ClientError> {
 //! let client = netnode_api::client::Client::new(netnode_api::DEFAULT_SOCKET);
@@ -58,6 +61,7 @@ pub mod upgrade;
 pub mod why;
 pub mod wireguard;
 
+pub use netnode_values as values;
 pub use payload::Payload;
 
 /// The default socket of the control API.

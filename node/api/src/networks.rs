@@ -4,6 +4,8 @@ mod differences;
 
 use std::collections::BTreeMap;
 
+use ipnet::IpNet;
+use netnode_values::{Driver, Scope};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -66,6 +68,13 @@ pub struct CreateNetwork {
     pub compare: bool,
 }
 
+impl CreateNetwork {
+    /// The driver, if the request names a built-in driver.
+    pub fn driver(&self) -> Option<Driver> {
+        self.driver.parse().ok()
+    }
+}
+
 /// Query parameters for removing a network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -110,6 +119,28 @@ pub struct Network {
     /// The conflicts with older networks that already use this network's name or VNI. This network can still be used by
     /// its ID.
     pub conflicts: Vec<NetworkConflict>,
+}
+
+impl Network {
+    /// The driver, unless it is external or unknown to this release.
+    pub fn driver(&self) -> Option<Driver> {
+        self.driver.parse().ok()
+    }
+
+    /// The scope, unless it is unknown to this release.
+    pub fn scope(&self) -> Option<Scope> {
+        self.scope.parse().ok()
+    }
+
+    /// The prefixes of the network's subnets.
+    pub fn prefixes(&self) -> impl Iterator<Item = IpNet> {
+        self.subnets.iter().filter_map(|it| it.subnet.parse().ok())
+    }
+
+    /// Whether the network has an IPv6 subnet.
+    pub fn has_ipv6(&self) -> bool {
+        self.prefixes().any(|prefix| prefix.addr().is_ipv6())
+    }
 }
 
 /// A subnet of a network.

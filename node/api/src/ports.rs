@@ -1,6 +1,11 @@
 //! Parses and formats published ports in Docker's syntax.
 
-use std::{fmt, net::IpAddr, ops::RangeInclusive, str::FromStr};
+use std::{fmt, net::IpAddr, str::FromStr};
+
+use netnode_values::{
+    Protocol, PublishMode,
+    ports::{self, ParseRangeError, PortRange},
+};
 
 use crate::services::{PublishedPort, TargetPort};
 
@@ -10,55 +15,52 @@ impl PublishedPort {
 
     /// The maximum size of a port range. Fits the whole dynamic port range, which TURN servers use by
     /// default.
-    pub const MAX_COUNT: u16 = 16_384;
+    pub const MAX_COUNT: u16 = ports::MAX_RANGE;
+
+    /// The transport protocol, unless it is unknown to this release.
+    pub fn protocol(&self) -> Option<Protocol> {
+        self.protocol.parse().ok()
+    }
+
+    /// The publish mode, unless it is unknown to this release.
+    pub fn mode(&self) -> Option<PublishMode> {
+        self.mode.parse().ok()
+    }
+
+    /// The host address that the port is published on, if a valid address is set.
+    pub fn bind(&self) -> Option<IpAddr> {
+        self.bind.as_ref()?.parse().ok()
+    }
 
     /// Whether two mappings conflict by sharing a protocol, port number and address. A range in the routing
     /// mesh occupies its ports on all addresses.
     pub fn overlaps(&self, other: &Self) -> bool {
-        let (own, theirs) = (self.numbers(self.published), other.numbers(other.published));
-        let shared = own.start() <= theirs.end() && theirs.start() <= own.end();
-        let in_mesh = self.mode == INGRESS && other.mode == INGRESS;
+        let shared = self.numbers(self.published).overlaps(other.numbers(other.published));
+        let in_mesh = [self.mode(), other.mode()] == [Some(PublishMode::Ingress); 2];
         let everywhere = in_mesh && (self.count.max(other.count) > Some(1));
-        self.protocol == other.protocol && shared && (everywhere || self.shares_address(other))
-    }
-
-    fn shares_address(&self, other: &Self) -> bool {
-        let address = |port: &Self| port.bind.as_deref()?.parse::<IpAddr>().ok();
-        address(self).zip(address(other)).is_none_or(|(one, other)| {
-            let all = one.is_unspecified() || other.is_unspecified();
-            one == other || (all && one.is_ipv4() == other.is_ipv4())
-        })
+        let binds = self.bind().zip(other.bind());
+        let same_address = binds.is_none_or(|(one, other)| ports::binds_overlap(one, other));
+        self.protocol == other.protocol && shared && (everywhere || same_address)
     }
 
     /// The range of `count` ports that starts at `first`.
-    fn numbers(&self, first: u16) -> RangeInclusive<u16> {
-        first..=first.saturating_add(self.count.unwrap_or(1).saturating_sub(1))
+    fn numbers(&self, first: u16) -> PortRange {
+        PortRange { first, count: self.count.unwrap_or(1) }
     }
 }
-
-/// The default publish mode, in which every host forwards the port. The short syntax (`8080:80`) can express no other
-/// mode.
-const INGRESS: &str = "ingress";
 
 /// Formats a port in Docker's short syntax (`8080:80/tcp`), or in its long syntax for `host` mode. `FromStr` accepts
 /// both.
 impl fmt::Display for PublishedPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { protocol, mode, bind, .. } = self;
-        let [published, target] = [self.published, self.target].map(|first| {
-            let last = *self.numbers(first).end();
-            if last == first { first.to_string() } else { format!("{first}-{last}") }
-        });
-        if mode != INGRESS {
+        let (published, target) = (self.numbers(self.published), self.numbers(self.target));
+        if self.mode() != Some(PublishMode::Ingress) {
             write!(f, "mode={mode},published={published},target={target},protocol={protocol}")?;
             return bind.iter().try_for_each(|bind| write!(f, ",bind={bind}"));
         }
-        match bind {
-            Some(v6) if v6.contains(':') => write!(f, "[{v6}]:")?,
-            Some(v4) => write!(f, "{v4}:")?,
-            None => {}
-        }
-        write!(f, "{published}:{target}/{protocol}")
+        let bind = bind.as_ref().map(ports::bind_prefix).unwrap_or_default();
+        write!(f, "{bind}{published}:{target}/{protocol}")
     }
 }
 
@@ -76,7 +78,7 @@ impl FromStr for TargetPort {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (target, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+        let (target, protocol) = ports::split_protocol(text);
         let (target, 1) = range(target)? else {
             return Err("to unpublish a port range, specify only its first port".to_owned());
         };
@@ -85,15 +87,12 @@ impl FromStr for TargetPort {
 }
 
 fn short(text: &str) -> Result<PublishedPort, String> {
-    let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let (front, target) =
-        ports.rsplit_once(':').ok_or_else(|| format!("expected {}", PublishedPort::FORM))?;
-    let (bind, published) = match front.rsplit_once(':') {
-        Some((bind, published)) => (Some(unbracketed(bind)?), published),
-        None => (None, front),
-    };
+    let (ports, protocol) = ports::split_protocol(text);
+    let (bind, published, target) =
+        ports::split_mapping(ports).ok_or_else(|| format!("expected {}", PublishedPort::FORM))?;
+    let bind = bind.map(unbracketed).transpose()?;
     let (published, target, count) = ranges(published, target)?;
-    let (protocol, mode) = (protocol.to_owned(), INGRESS.to_owned());
+    let (protocol, mode) = (protocol.to_owned(), PublishMode::Ingress.to_string());
     Ok(PublishedPort { protocol, published, target, mode, bind, count })
 }
 
@@ -109,7 +108,7 @@ fn unbracketed(text: &str) -> Result<String, String> {
 
 fn long(text: &str) -> Result<PublishedPort, String> {
     let (mut published, mut target, mut bind) = (None, None, None);
-    let (mut protocol, mut mode) = ("tcp".to_owned(), INGRESS.to_owned());
+    let (mut protocol, mut mode) = ("tcp".to_owned(), PublishMode::Ingress.to_string());
     for part in text.split(',') {
         let (name, value) =
             part.split_once('=').ok_or_else(|| format!("expected NAME=VALUE, found {part:?}"))?;
@@ -148,17 +147,11 @@ fn ranges(published: &str, target: &str) -> Result<(u16, u16, Option<u16>), Stri
 
 /// Parses `PORT` or `FIRST-LAST` into the first port and the number of ports.
 fn range(text: &str) -> Result<(u16, u16), String> {
-    let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last) = (port(first)?, port(last)?);
-    let more = last
-        .checked_sub(first)
-        .ok_or_else(|| format!("port range {text} ends before it begins"))?;
-    Ok((first, more.saturating_add(1)))
-}
-
-fn port(text: &str) -> Result<u16, String> {
-    let number = text.parse().ok().filter(|number| *number > 0);
-    number.ok_or_else(|| format!("{text:?} is not a port number from 1 to 65535"))
+    let PortRange { first, count } = text.parse().map_err(|error| match error {
+        ParseRangeError::Port(port) => format!("{port:?} is not a port number from 1 to 65535"),
+        ParseRangeError::Backwards(_) => format!("port range {text} ends before it begins"),
+    })?;
+    Ok((first, count))
 }
 
 #[cfg(test)]
@@ -178,6 +171,14 @@ mod tests {
         assert_eq!(said("[::1]:8080:80"), "::1 8080 80 tcp ingress");
         assert_eq!(said("mode=host,published=8080,target=80"), " 8080 80 tcp host");
         assert_eq!(said("target=53,published=53,protocol=udp,bind=::1"), "::1 53 53 udp ingress");
+    }
+
+    #[test]
+    fn a_port_with_values_from_a_newer_host_is_decoded_and_displayed() {
+        let json = r#"{"protocol":"dccp","published":1,"target":2,"mode":"anycast"}"#;
+        let port: PublishedPort = serde_json::from_str(json).unwrap();
+        assert_eq!((port.protocol(), port.mode()), (None, None));
+        assert_eq!(port.to_string(), "mode=anycast,published=1,target=2,protocol=dccp");
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Services: sets of endpoints that are reached by one name.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::IpAddr};
 
+use netnode_values::{BackendState, Health};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -178,6 +179,13 @@ pub struct Service {
     pub state: ServiceState,
 }
 
+impl Service {
+    /// The virtual IPs of the service.
+    pub fn vips(&self) -> impl Iterator<Item = IpAddr> {
+        self.vips.iter().filter_map(|vip| vip.parse().ok())
+    }
+}
+
 /// A backend whose endpoint is not ready.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Hindered {
@@ -258,4 +266,21 @@ pub struct Backend {
     pub health: String,
     /// The state of the backend: `ready`, `draining` or `disabled`.
     pub state: String,
+}
+
+impl Backend {
+    /// The health of the backend, unless it is unknown to this release.
+    pub fn health(&self) -> Option<Health> {
+        self.health.parse().ok()
+    }
+
+    /// The state of the backend, unless it is unknown to this release.
+    pub fn state(&self) -> Option<BackendState> {
+        self.state.parse().ok()
+    }
+
+    /// Whether the backend is healthy and ready, whatever its weight.
+    pub fn is_ready(&self) -> bool {
+        self.health() == Some(Health::Healthy) && self.state() == Some(BackendState::Ready)
+    }
 }

@@ -2,10 +2,14 @@
 //!
 //! The runtime passes all mappings for each of a container's networks, but only one network can publish them.
 
-use netnode_api::{endpoints::Endpoint, networks::Network};
-
-/// The daemon's limit on ports and port ranges per endpoint.
-const MAX_PUBLISHED_PORTS: usize = 256;
+use netnode_api::{
+    endpoints::Endpoint,
+    networks::Network,
+    values::{
+        Driver,
+        ports::{MAX_PUBLISHED, bind_prefix},
+    },
+};
 
 /// Maps a range of host ports to container ports.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,7 +25,7 @@ pub(crate) struct Mapping<'a> {
 /// only if the list exceeds the daemon's limit, because netnode reserves single ports, but not ranges, by binding
 /// sockets.
 pub(crate) fn published(mut all: Vec<Mapping<'_>>) -> Vec<String> {
-    if all.len() > MAX_PUBLISHED_PORTS {
+    if all.len() > MAX_PUBLISHED {
         all.sort();
         all.dedup_by(|next, run| {
             let ends = [run.host_port, run.port].map(|first| first.checked_add(run.count));
@@ -40,11 +44,7 @@ impl Mapping<'_> {
     /// Formats the mapping, and leaves validation to the daemon.
     fn text(&self) -> String {
         let protocol = if self.protocol.is_empty() { "tcp" } else { self.protocol };
-        let at = match self.address {
-            "" => String::new(),
-            v6 if v6.contains(':') => format!("[{v6}]:"),
-            v4 => format!("{v4}:"),
-        };
+        let at = if self.address.is_empty() { String::new() } else { bind_prefix(self.address) };
         let [host_port, port] = [self.host_port, self.port].map(|first| match self.count {
             0 | 1 => first.to_string(),
             count => format!("{first}-{}", first.saturating_add(count - 1)),
@@ -60,7 +60,7 @@ pub(crate) fn reason_not_published(network: &Network, siblings: &[&Endpoint]) ->
     if network.internal {
         return Some(format!("network {name} is internal"));
     }
-    if !matches!(network.driver.as_str(), "overlay" | "bridge") {
+    if !network.driver().is_some_and(Driver::publishes_ports) {
         return Some(format!(
             "containers on network {name} are reached directly at their own addresses"
         ));
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn consecutive_ports_are_merged_into_ranges_if_the_mappings_exceed_the_limit() {
         let both = |n| [one("", n, n, "udp"), one("", n, n, "tcp")];
-        assert_eq!(published((1..=128).flat_map(both).collect()).len(), MAX_PUBLISHED_PORTS);
+        assert_eq!(published((1..=128).flat_map(both).collect()).len(), MAX_PUBLISHED);
         let mut all: Vec<_> = (30_000..40_000).rev().flat_map(both).collect();
         all.extend([one("", 40_000, 80, "tcp"), one("::1", 40_000, 40_000, "udp")]);
         let joined = [

@@ -1,8 +1,6 @@
 //! Allocates addresses for the IPAM driver. An address is reserved by creating an endpoint that a container later takes
 //! over.
 
-use std::net::IpAddr;
-
 use ipnet::IpNet;
 use netnode_api::{
     endpoints::{AttachEndpoint, Endpoint},
@@ -100,9 +98,8 @@ async fn reserve_address(
     }
     // The placeholder endpoint from the request for the first subnet got a different address in this subnet than Docker
     // asks for. Recreate the endpoint with the requested address, keeping its other addresses.
-    let others = endpoint.addresses.iter().map(|own| strip_prefix_len(own).to_owned());
-    let others = others.filter(|own| own.parse().is_ok_and(|own: IpAddr| !pool.contains(&own)));
-    let all = others.chain(wanted).collect();
+    let others = endpoint.addresses().map(|own| own.addr()).filter(|own| !pool.contains(own));
+    let all = others.map(|own| own.to_string()).chain(wanted).collect();
     ignore_not_found(env.node.remove_endpoint(&key).await)?;
     let endpoint = env.node.attach_endpoint(&named(all)).await?;
     let own = address_in_pool(&endpoint, pool, address);
@@ -127,9 +124,7 @@ pub(crate) async fn release_address(env: &Env, request: &AddressRequest) -> Resu
 
 /// The endpoint's address in `pool`, provided that it equals `address` or `address` is empty.
 fn address_in_pool(endpoint: &Endpoint, pool: IpNet, address: &str) -> Option<String> {
-    let is_it = |own: &&String| {
-        let inside = strip_prefix_len(own).parse().is_ok_and(|own: IpAddr| pool.contains(&own));
-        inside && (address.is_empty() || strip_prefix_len(own) == address)
-    };
-    endpoint.addresses.iter().find(is_it).cloned()
+    let mut inside = endpoint.addresses().filter(|own| pool.contains(&own.addr()));
+    let found = inside.find(|own| address.is_empty() || address.parse() == Ok(own.addr()))?;
+    Some(found.to_string())
 }

@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use netnode_api::networks::{CreateNetwork, Network};
+use netnode_api::{
+    networks::{CreateNetwork, Network},
+    values::{Driver, Scope},
+};
 
 use crate::{
     engine::{Ipam, IpamConfig, Spec},
@@ -97,7 +100,8 @@ pub(crate) fn find_by_subnet<'a>(all: &'a [Network], subnets: &[String]) -> Opti
 
 /// Whether a network can be mirrored to Docker on every host.
 pub(crate) fn is_cluster_wide(network: &Network) -> bool {
-    network.scope == "cluster" && [OVERLAY, MACVLAN].contains(&&*network.driver)
+    network.scope() == Some(Scope::Cluster)
+        && matches!(network.driver(), Some(Driver::Overlay | Driver::Macvlan))
 }
 
 /// Lists the settings in which a cluster network differs from a Docker network.
@@ -123,12 +127,8 @@ pub(crate) fn to_docker_spec(network: &Network, driver: &str) -> Spec {
     Spec {
         name: network.name.clone(),
         internal: network.internal,
-        enable_v4: network
-            .subnets
-            .iter()
-            .all(|subnet| subnet.subnet.contains(':'))
-            .then_some(false),
-        enable_v6: network.subnets.iter().any(|subnet| subnet.subnet.contains(':')),
+        enable_v4: network.prefixes().all(|prefix| prefix.addr().is_ipv6()).then_some(false),
+        enable_v6: network.has_ipv6(),
         attachable: true,
         options: BTreeMap::new(),
         ipam: Ipam { driver: driver.to_owned(), config: config.collect(), ..Ipam::default() },

@@ -2,15 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use netnode_api::services::{PublishedPort, Service, TargetPort, UpdateService};
+use netnode_api::{
+    services::{PublishedPort, Service, TargetPort, UpdateService},
+    values::{Protocol, PublishMode},
+};
 
 use crate::{
     names::{Labels, PUBLISH_LABEL},
     notes::Note,
 };
 
-const INGRESS: &str = "ingress";
-const PROTOCOLS: [&str; 2] = ["tcp", "udp"];
 const SYNTAX_HINT: &str = "expected PORT:PORT[/udp][@host], such as 8080:80";
 /// The maximum size of a service label, in bytes. A longer container label is split into parts.
 const MAX_PART_BYTES: usize = 256;
@@ -35,27 +36,27 @@ pub(crate) fn parse(label: &str) -> (Vec<PublishedPort>, Vec<String>) {
 
 fn port(text: &str) -> Result<PublishedPort, String> {
     let text = text.to_ascii_lowercase();
-    let (text, mode) = text.split_once('@').unwrap_or((&text, INGRESS));
+    let (text, mode) = text.split_once('@').unwrap_or((&text, "ingress"));
     let alone = text.split('/').next().filter(|ports| !ports.contains(':'));
     let both = alone.map_or_else(|| text.to_owned(), |port| format!("{port}:{text}"));
     if both.contains('=') {
         return Err(SYNTAX_HINT.to_owned());
     }
-    let port: PublishedPort = both.parse()?;
-    if port.bind.is_some()
-        || !PROTOCOLS.contains(&&*port.protocol)
-        || ![INGRESS, "host"].contains(&mode)
-    {
-        return Err(SYNTAX_HINT.to_owned());
-    }
-    Ok(PublishedPort { mode: mode.to_owned(), ..port })
+    let port = PublishedPort { mode: mode.to_owned(), ..both.parse()? };
+    Some(port).filter(is_supported).ok_or_else(|| SYNTAX_HINT.to_owned())
+}
+
+/// Whether the plugin can publish the port for a service.
+fn is_supported(port: &PublishedPort) -> bool {
+    let has_protocol = matches!(port.protocol(), Some(Protocol::Tcp | Protocol::Udp));
+    has_protocol && port.mode().is_some() && port.bind.is_none() && port.published != 0
 }
 
 /// Builds a single-port mapping, unless a service could not publish that port or protocol.
 pub(crate) fn single_port(protocol: &str, published: u16, target: u16) -> Option<PublishedPort> {
-    let (protocol, mode) = (protocol.to_owned(), INGRESS.to_owned());
+    let (protocol, mode) = (protocol.to_owned(), PublishMode::Ingress.to_string());
     let port = PublishedPort { protocol, published, target, mode, bind: None, count: None };
-    Some(port).filter(|port| published != 0 && PROTOCOLS.contains(&&*port.protocol))
+    Some(port).filter(is_supported)
 }
 
 /// A warning if Docker publishes a port that a container's label names too.

@@ -24,8 +24,7 @@ pub(crate) const PARTS: [Range<u32>; 4] = [8..14, 4..7, 2..4, 1..2];
 /// Chooses one virtual IP per address family from `part` of the subnets, avoiding the virtual IPs of existing services.
 /// A family without a free address is left out.
 pub(crate) fn choose(subnets: &[String], part: &Range<u32>, services: &[Service]) -> Vec<String> {
-    let used: Vec<IpAddr> =
-        services.iter().flat_map(|it| &it.vips).filter_map(|vip| vip.parse().ok()).collect();
+    let used: Vec<IpAddr> = services.iter().flat_map(Service::vips).collect();
     let subnets = || subnets.iter().filter_map(|subnet| subnet.parse::<IpNet>().ok());
     let first = |is_v4| subnets().find(|subnet| subnet.addr().is_ipv4() == is_v4);
     let chosen = [true, false].into_iter().filter_map(first);

@@ -18,7 +18,7 @@ use netnode_api::{
 use netnode_dns::LookupError;
 use netnode_plan::{
     host::dns::{OwnerStatus, Part, check},
-    records::{Alias, Aliases},
+    records::{Alias, Aliases, BackendState, Health},
 };
 
 use super::{Control, problem::ApiError};
@@ -174,10 +174,10 @@ fn part_to_api(
 }
 
 fn unready_reason(backend: Option<&Backend>) -> &'static str {
-    match backend.map(|it| (it.state.as_str(), it.health.as_str(), it.weight)) {
-        Some(("draining", ..)) => "the backend is draining",
-        Some(("disabled", ..)) => "the backend is disabled",
-        Some((_, "unhealthy", _)) => "the backend is unhealthy",
+    match backend.map(|it| (it.state(), it.health(), it.weight)) {
+        Some((Some(BackendState::Draining), ..)) => "the backend is draining",
+        Some((Some(BackendState::Disabled), ..)) => "the backend is disabled",
+        Some((_, Some(Health::Unhealthy), _)) => "the backend is unhealthy",
         Some((.., 0)) => "the backend has weight 0",
         // No reason applies if the backend's state has changed since the DNS answer was computed, so use a generic
         // message.

@@ -35,9 +35,8 @@ impl CreateNetwork {
         if let Some(scope) = &self.scope {
             compare("scope", &network.scope, if scope == "swarm" { "cluster" } else { scope });
         }
-        let has_v6 = network.subnets.iter().any(|subnet| subnet.subnet.contains(':'));
         for (what, wanted, actual) in
-            [("internal", self.internal, network.internal), ("ipv6", self.ipv6, has_v6)]
+            [("internal", self.internal, network.internal), ("ipv6", self.ipv6, network.has_ipv6())]
         {
             if wanted {
                 compare(what, &actual.to_string(), "true");
@@ -83,9 +82,8 @@ impl CreateNetwork {
         let names = |options: &BTreeMap<String, String>| -> BTreeSet<String> {
             options.iter().map(|(name, value)| normalize_option(name, value).0.to_owned()).collect()
         };
-        let has_v6 = network.subnets.iter().any(|subnet| subnet.subnet.contains(':'));
         (network.internal && !self.internal)
-            || (has_v6 && !self.ipv6)
+            || (network.has_ipv6() && !self.ipv6)
             || names(&network.options).difference(&names(&self.options)).any(|name| name != "vni")
     }
 

@@ -12,6 +12,7 @@ use netnode_api::{
         Backend, ClosedPort, CreateService, Hindered, PublishedPort, Service as ApiService,
         ServiceDetail, ServiceState, UpdateService,
     },
+    values::{BackendState, Health, PublishMode},
 };
 
 use super::{
@@ -202,8 +203,8 @@ fn state(state: &ServiceState) -> (String, Tone) {
 
 /// Formats a port in the short `--publish` syntax, followed by any non-default mode.
 fn port(port: &PublishedPort) -> String {
-    let mode = if port.mode == "ingress" { String::new() } else { format!("({})", port.mode) };
-    format!("{}{mode}", PublishedPort { mode: "ingress".to_owned(), ..port.clone() })
+    let short = PublishedPort { mode: PublishMode::Ingress.to_string(), ..port.clone() };
+    if short == *port { short.to_string() } else { format!("{short}({})", port.mode) }
 }
 
 fn inspect(io: &mut Io<'_>, detail: &ServiceDetail, wide: bool) -> Result<(), Failure> {
@@ -269,8 +270,8 @@ fn backend_summary(backend: &Backend) -> Vec<Cell> {
     let problems = [
         (backend.node_state != RowState::Alive)
             .then(|| format!("host {}", backend.node_state.as_str())),
-        (backend.health != "healthy").then(|| backend.health.clone()),
-        (backend.state != "ready").then(|| backend.state.clone()),
+        (backend.health() != Some(Health::Healthy)).then(|| backend.health.clone()),
+        (backend.state() != Some(BackendState::Ready)).then(|| backend.state.clone()),
         (backend.weight == 0).then(|| "weight 0".to_owned()),
     ];
     let problems: Vec<_> = problems.into_iter().flatten().collect();
@@ -297,8 +298,8 @@ fn backend(backend: &Backend) -> Vec<Cell> {
         Cell::new(host_name(&backend.node)),
         host_state_cell(backend.node_state),
         Cell::new(backend.weight.to_string()),
-        Cell::new(&*backend.health).tone(good(backend.health == "healthy")),
-        Cell::new(&*backend.state).tone(good(backend.state == "ready")),
+        Cell::new(&*backend.health).tone(good(backend.health() == Some(Health::Healthy))),
+        Cell::new(&*backend.state).tone(good(backend.state() == Some(BackendState::Ready))),
     ]
 }
 

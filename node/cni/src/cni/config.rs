@@ -11,6 +11,7 @@ use netnode_api::{
     DEFAULT_SOCKET, SOCKET_VARIABLE,
     endpoints::Bandwidth,
     networks::{CreateNetwork, Network},
+    values::Driver,
 };
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -263,7 +264,7 @@ impl Config {
     /// itself, and the host can already reach other kinds of network.
     pub(super) fn host_key(&self, network: &Network) -> Option<String> {
         let is_routed = network.options.get("routed").is_some_and(|value| value != "false");
-        (self.host && network.driver == "overlay" && !is_routed)
+        (self.host && network.driver() == Some(Driver::Overlay) && !is_routed)
             .then(|| names::key_prefix(HOST_KEY_PREFIX, &self.name))
     }
 

@@ -1,9 +1,6 @@
 //! Results and errors, in the version of the specification that the runtime asked for.
 
-use std::net::IpAddr;
-
-use ipnet::IpNet;
-use netnode_api::networks::Network;
+use netnode_api::values::Driver;
 use serde_json::{Map, Value, json};
 
 use super::{LATEST_VERSION, VERSIONS, call::Call, config::Dns};
@@ -40,12 +37,13 @@ pub(super) fn add_result(call: Call, attached: &Attached) -> Value {
     // Report no gateway for an overlay that is not routed, because its external traffic leaves through a separate
     // interface.
     let has_gateway = endpoint.host_interface.is_some()
-        || (endpoint.default_route && network.driver != "overlay");
-    for address in &endpoint.addresses {
+        || (endpoint.default_route && network.driver() != Some(Driver::Overlay));
+    for address in endpoint.addresses() {
         let ip = json!({ "address": address, "interface": index });
-        let family = if address.contains(':') { "6" } else { "4" };
+        let family = if address.addr().is_ipv6() { "6" } else { "4" };
         let ip = with_field(ip, "version", (version < "1.0.0").then_some(family));
-        let gateway = gateway(network, address).filter(|_| has_gateway);
+        let subnet = network.subnets.iter().find(|it| it.subnet.parse() == Ok(address.trunc()));
+        let gateway = subnet.and_then(|it| it.gateway.as_deref()).filter(|_| has_gateway);
         push(&mut result, "ips", with_field(ip, "gateway", gateway));
     }
     let chosen = [config.runtime.dns, config.dns];
@@ -71,15 +69,6 @@ fn push(result: &mut Map<String, Value>, list: &str, value: Value) -> usize {
     let Value::Array(values) = list else { return 0 };
     values.push(value);
     values.len() - 1
-}
-
-/// The gateway of an address's subnet.
-fn gateway(network: &Network, address: &str) -> Option<String> {
-    let address: IpNet = address.parse().ok()?;
-    let mut subnets = network.subnets.iter();
-    let subnet = subnets.find(|subnet| subnet.subnet.parse() == Ok(address.trunc()))?;
-    let gateway: IpAddr = subnet.gateway.as_ref()?.parse().ok()?;
-    Some(gateway.to_string())
 }
 
 fn configured_dns(dns: Dns) -> Value {

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use ipnet::Ipv6Net;
 use netnode_api::{
     client::ClientError,
     networks::{CreateNetwork, Network},
@@ -115,7 +116,8 @@ impl PodmanNetwork {
             subnets: subnets.iter().map(|subnet| subnet.subnet.clone()).collect(),
             gateways: subnets.iter().filter_map(|subnet| subnet.gateway.clone()).collect(),
             options: of_driver.map(|(name, value)| (name.clone(), value.clone())).collect(),
-            ipv6: self.ipv6_enabled && !subnets.iter().any(|subnet| subnet.subnet.contains(':')),
+            ipv6: self.ipv6_enabled
+                && !subnets.iter().any(|it| it.subnet.parse::<Ipv6Net>().is_ok()),
             internal: self.internal,
             or_existing: true,
             compare: true,
