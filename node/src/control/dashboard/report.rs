@@ -93,9 +93,8 @@ impl From<Endpoint> for EndpointSummary {
             !it.works && !matches!(it.state, EndpointState::Ready | EndpointState::Pending(_));
         let state = (!is_ready || !it.degraded.is_empty()).then(|| find::describe_state(&it));
         let (fault, note) = if is_faulty { (state, None) } else { (None, state) };
-        let serves = it.backend.as_ref().is_some_and(|backend| {
-            (is_ready || it.works) && backend.health == "healthy" && backend.state == "ready"
-        });
+        let serves =
+            it.backend.as_ref().is_some_and(|backend| (is_ready || it.works) && backend.is_ready());
         let has_rules = it.policy.has_rules();
         let Endpoint {
             id,
