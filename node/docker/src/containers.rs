@@ -3,7 +3,10 @@
 
 use std::{collections::BTreeSet, fs, time::SystemTime};
 
-use netnode_api::endpoints::{ChangeBackend, ChangeEndpoint, Endpoint};
+use netnode_api::{
+    endpoints::{ChangeBackend, ChangeEndpoint, Endpoint},
+    values,
+};
 
 use crate::{
     Plugin,
@@ -193,15 +196,15 @@ async fn endpoints(env: &Env, container: &Container) -> Result<Vec<ContainerEndp
 
 async fn set_health(env: &Env, key: &str, endpoint: &Endpoint, health: Health) -> Result<()> {
     let status = match health {
-        Health::Healthy => "healthy",
-        Health::Unhealthy => "unhealthy",
+        Health::Healthy => values::Health::Healthy,
+        Health::Unhealthy => values::Health::Unhealthy,
         // While the first health check is pending, leave the endpoint's health as it was set on registration.
         Health::Starting => return Ok(()),
     };
-    if endpoint.backend.as_ref().is_none_or(|backend| backend.health == status) {
+    if endpoint.backend.as_ref().is_none_or(|backend| backend.health() == Some(status)) {
         return Ok(());
     }
-    let change = ChangeBackend { health: Some(status.to_owned()), ..ChangeBackend::default() };
+    let change = ChangeBackend { health: Some(status.to_string()), ..ChangeBackend::default() };
     ignore_not_found(env.node.change_backend(key, &change).await)
 }
 

@@ -8,6 +8,7 @@
 use netnode_api::{
     client::ClientError,
     endpoints::{AttachEndpoint, ChangeEndpoint, Endpoint},
+    values::Driver,
 };
 use serde_json::{Value, json};
 
@@ -20,7 +21,7 @@ use crate::{
     gateway,
     hand_over::{HOST_NETNS, attach_request},
     keys::{endpoint_key, placeholder_name, reservation_key},
-    networks::{MACVLAN, strip_prefix_len},
+    networks::strip_prefix_len,
     protocol::{CreateEndpoint, EndpointRequest, Interface, Join},
 };
 
@@ -39,8 +40,8 @@ impl Plugin {
         };
         let Interface { address, address_v6, mac_address } = &request.interface;
         let of_family = |v6: bool, given: &str| {
-            let mut own = endpoint.addresses.iter().filter(|own| own.contains(':') == v6);
-            if given.is_empty() { own.next().cloned().unwrap_or_default() } else { String::new() }
+            let own = endpoint.addresses().find(|own| own.addr().is_ipv6() == v6);
+            own.filter(|_| given.is_empty()).map(|own| own.to_string()).unwrap_or_default()
         };
         let interface = Interface {
             address: of_family(false, address),
@@ -73,7 +74,7 @@ impl Plugin {
         // Docker binds the container's published ports after `Join`, so netnode must release those ports first.
         self.env.inventory.wait_for_port_release().await;
         self.hand_overs.start(&self.env, key, sandbox_key);
-        if known.is_some_and(|known| known.definition.driver == MACVLAN) {
+        if known.is_some_and(|known| known.definition.driver() == Some(Driver::Macvlan)) {
             // netnode creates the interface in the sandbox itself, and egress uses the physical network.
             return Ok(json!({ "DisableGatewayService": true }));
         }

@@ -2,13 +2,13 @@
 //! `netnode.publish` label, and a route for outbound IPv6.
 
 use netnode_api::endpoints::{ChangeEndpoint, Endpoint, PrepareContainer};
+use netnode_runtime::lock;
 
 use crate::{
     engine::{Container, ContainerSummary},
     env::Env,
     error::{Result, ignore_not_found},
     names::service_spec,
-    panics::lock,
 };
 
 /// The network that Docker creates for the outbound traffic of a plugin's containers.
@@ -22,7 +22,7 @@ pub(crate) async fn prepare(
     netns: &str,
     container: Option<&ContainerSummary>,
 ) -> Result<()> {
-    let has_v6 = endpoint.addresses.iter().any(|address| address.contains(':'));
+    let has_v6 = endpoint.addresses().any(|address| address.addr().is_ipv6());
     if has_v6 && container.is_none() {
         lock(&env.unconfirmed_routes).insert(key.to_owned());
     }

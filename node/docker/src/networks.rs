@@ -18,9 +18,6 @@ use crate::{
 pub(crate) const NETWORK_OPTION: &str = "netnode.network";
 /// The option that overrides netnode's default driver for the cluster network.
 const DRIVER_OPTION: &str = "netnode.driver";
-/// The drivers whose networks are mirrored to every Docker host.
-pub(crate) const OVERLAY: &str = "overlay";
-pub(crate) const MACVLAN: &str = "macvlan";
 /// Marks networks and services that the plugin created, and removes when no Docker host uses them.
 pub(crate) const MANAGED_LABEL: &str = netnode_api::networks::DOCKER_LABEL;
 /// The name prefix of networks that reserve a subnet until Docker reveals the real name.

@@ -383,8 +383,7 @@ async fn provisional_name(env: &Env, taken: &[Network]) -> Result<String> {
 
 /// The network's first IPv4 or IPv6 subnet.
 fn subnet_of(network: &Network, v6: bool) -> Result<String> {
-    let mut own = network.subnets.iter().map(|subnet| &subnet.subnet);
-    let found = own.find(|subnet| subnet.contains(':') == v6).cloned();
+    let found = network.prefixes().find(|it| it.addr().is_ipv6() == v6).map(|it| it.to_string());
     let family = if v6 { "IPv6" } else { "IPv4" };
     Ok(found.ok_or_else(|| format!("network {} has no {family} subnet", network.name))?)
 }

@@ -42,8 +42,8 @@ pub(crate) async fn if_only_devices_remain(
         old.labels.get(REPLACES_LABEL).unwrap_or(&old.id).clone(),
     );
     if new.subnets.is_empty() {
-        let subnets = old.subnets.into_iter().map(|it| it.subnet);
-        new.subnets = subnets.filter(|subnet| new.ipv6 || !subnet.contains(':')).collect();
+        let subnets = old.prefixes().filter(|it| new.ipv6 || it.addr().is_ipv4());
+        new.subnets = subnets.map(|it| it.to_string()).collect();
     }
     env.node.remove_replaced_network(&old.id).await?;
     env.node.create_network(&new).await?;

@@ -126,7 +126,7 @@ async fn starting_weight(env: &Env, service: &str) -> Result<u16> {
 
 /// Whether a backend accepts connections and is not a starting container.
 fn has_started(backend: &Backend) -> bool {
-    let Backend { task, node_state, weight, health, state, .. } = backend;
-    let is_ready = *weight > 0 && health == "healthy" && state == "ready";
+    let Backend { task, node_state, weight, .. } = backend;
+    let is_ready = *weight > 0 && backend.is_ready();
     is_ready && *node_state != RowState::Failed && !task.starts_with(STARTING_TASK_PREFIX)
 }

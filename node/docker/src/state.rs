@@ -12,11 +12,12 @@ use netnode_api::{
     doctor::Cause,
     files::{self, Fsync},
     networks::CreateNetwork,
+    values::Driver,
 };
 use netnode_runtime::{fallbacks::Fallback, lock};
 use serde::{Deserialize, Serialize};
 
-use crate::{health::StopPeriod, networks::OVERLAY};
+use crate::health::StopPeriod;
 
 const LOAD: Fallback = Fallback::note(
     Cause::Container,
@@ -109,7 +110,7 @@ impl StoredState {
 impl StoredNetwork {
     /// Whether the network exists only on this host.
     pub(crate) fn is_local(&self) -> bool {
-        self.definition.driver == "bridge"
+        self.definition.driver() == Some(Driver::Bridge)
     }
 }
 
@@ -147,7 +148,7 @@ impl State {
 
     /// Whether the Docker network with this ID is a netnode overlay.
     pub(crate) fn is_overlay(&self, id: &str) -> bool {
-        self.network(id).is_some_and(|known| known.definition.driver == OVERLAY)
+        self.network(id).is_some_and(|known| known.definition.driver() == Some(Driver::Overlay))
     }
 
     pub(crate) fn stop(&self, container: &str) -> Option<StopPeriod> {
