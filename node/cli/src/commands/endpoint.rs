@@ -9,6 +9,7 @@ use netnode_api::{
     endpoints::{AttachEndpoint, Backend, ChangeBackend, Endpoint as ApiEndpoint, EndpointState},
     naming::HostNames,
     policies::EndpointPolicy,
+    values::{BackendState, Health},
 };
 use serde_json::json;
 
@@ -44,12 +45,12 @@ pub(super) async fn run(
         Endpoint::Detach(args) => detach(args, client, io).await,
         Endpoint::Drain { endpoint, now, undo, grace, json } => {
             let state = match (now, undo) {
-                (true, _) => "disabled",
-                (_, true) => "ready",
-                _ => "draining",
+                (true, _) => BackendState::Disabled,
+                (_, true) => BackendState::Ready,
+                _ => BackendState::Draining,
             };
-            let grace_s = (state == "draining").then_some(grace);
-            let state = Some(state.to_owned());
+            let grace_s = (state == BackendState::Draining).then_some(grace);
+            let state = Some(state.to_string());
             let wanted = ChangeBackend { state, health: None, grace_s };
             change_backend(client, io, &endpoint, &wanted, json.json).await
         }
@@ -167,25 +168,27 @@ async fn change_backend(
 
 /// Describes a backend after a change of its health or state.
 fn describe_backend_change(name: &str, backend: &Backend) -> String {
-    let condition = match (backend.state.as_str(), backend.health.as_str()) {
-        ("ready", "healthy") if backend.weight > 0 => {
-            return format!("{name} is healthy and ready");
-        }
-        ("ready", "healthy") => "has weight 0".to_owned(),
-        ("ready", condition) | (condition, "healthy") => format!("is {condition}"),
-        (state, health) => format!("is {state} and {health}"),
+    let condition = match unready_states(backend).as_slice() {
+        [] if backend.weight > 0 => return format!("{name} is healthy and ready"),
+        [] => "has weight 0".to_owned(),
+        states => format!("is {}", states.join(" and ")),
     };
     format!("{name} {condition}, so it receives no new connections for service {}", backend.service)
 }
 
 /// The service name, followed by any reasons why the backend receives no new connections.
 fn backend_summary(backend: &Backend) -> String {
-    let words = [("ready", &backend.state), ("healthy", &backend.health)];
-    let odd = words.into_iter().filter(|(usual, word)| usual != word);
-    let odd: Vec<&str> = odd.map(|(_, word)| word.as_str()).collect();
-    let weight = if backend.weight == 0 { " weight 0" } else { "" };
-    let blank = if odd.is_empty() { "" } else { " " };
-    format!("{}{blank}{}{weight}", backend.service, odd.join(" "))
+    let mut words = vec![backend.service.as_str()];
+    words.extend(unready_states(backend));
+    words.extend((backend.weight == 0).then_some("weight 0"));
+    words.join(" ")
+}
+
+/// The backend's state unless it is ready, and its health unless it is healthy.
+fn unready_states(backend: &Backend) -> Vec<&str> {
+    let state = (backend.state() != Some(BackendState::Ready)).then_some(&*backend.state);
+    let health = (backend.health() != Some(Health::Healthy)).then_some(&*backend.health);
+    state.into_iter().chain(health).collect()
 }
 
 /// The path of a namespace, which may be given by its name in `ip netns`.
