@@ -105,7 +105,10 @@ async fn join_sets_the_names_and_the_rules_in_one_request() {
             }
             match node_response(&path) {
                 None => {
-                    stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await.unwrap()
+                    stream
+                        .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+                        .await
+                        .unwrap();
                 }
                 body => send_response(&mut stream, body).await,
             }
