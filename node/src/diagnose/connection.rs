@@ -56,7 +56,7 @@ impl Target {
         match self {
             Self::Gateway(at) => !probe::ping_or_knock(from, at).await.is_failure(),
             Self::Resolver(at) => {
-                probe::look_up_with(from, at, (".", "NS"), ATTEMPTS).await.is_ok()
+                probe::look_up(from, at, (".", "NS"), ATTEMPTS).await.is_answered()
             }
         }
     }

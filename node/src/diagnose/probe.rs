@@ -39,8 +39,8 @@ pub(super) const ATTEMPTS: usize = 2;
 /// almost always closed.
 pub(super) const CLOSED_PORT: u16 = 9;
 /// The number of attempts per DNS query. They must outlast netnode's resolver, which reports a failure after
-/// 4.5 seconds.
-const DNS_ATTEMPTS: usize = 5;
+/// 4.5 seconds. glibc and musl also wait for five seconds.
+pub(super) const DNS_ATTEMPTS: usize = 5;
 /// The buffer size in bytes, which fits an EDNS response or any ping reply.
 const RECEIVE_BUFFER_SIZE: usize = 4096;
 
@@ -95,6 +95,41 @@ impl ProbeResult {
             Self::NoRoute => "failed: no route to the destination".to_owned(),
             Self::Failed(error) => format!("failed: {error}"),
         }
+    }
+}
+
+/// The result of a DNS query.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Lookup {
+    Found(Vec<IpAddr>),
+    /// The resolver works, but the name has no address.
+    Unknown,
+    /// The resolver reported this response code.
+    Failed(String),
+    /// The sender's own firewall blocks the query.
+    Blocked,
+    NoAnswer,
+}
+
+impl Lookup {
+    fn of(response: io::Result<Answered>) -> Self {
+        match response {
+            Ok(it) if !it.addresses().is_empty() => Self::Found(it.addresses()),
+            Ok(it) if matches!(it.status.as_str(), "NOERROR" | "NXDOMAIN") => Self::Unknown,
+            Ok(it) => Self::Failed(it.status),
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => Self::Blocked,
+            Err(_) => Self::NoAnswer,
+        }
+    }
+
+    /// Whether the resolver responded, even if only with an error.
+    pub(super) fn is_answered(&self) -> bool {
+        !matches!(self, Self::Blocked | Self::NoAnswer)
+    }
+
+    /// Whether the resolver could tell if the name has an address.
+    pub(super) fn is_resolved(&self) -> bool {
+        matches!(self, Self::Found(_) | Self::Unknown)
     }
 }
 
@@ -221,32 +256,25 @@ pub(super) async fn connect_back_address(
     Ok(source.filter(|source| may_name(own, *source)))
 }
 
-/// Asks a resolver for the records of one type.
+/// Asks a resolver for the records of one type, with one attempt per second.
 pub(super) async fn look_up(
-    from: &Arc<Namespace>,
-    resolver: SocketAddr,
-    name: &str,
-    kind: &str,
-) -> io::Result<Answered> {
-    look_up_with(from, resolver, (name, kind), DNS_ATTEMPTS).await
-}
-
-/// Like [`look_up`], with one attempt per second.
-pub(super) async fn look_up_with(
     from: &Arc<Namespace>,
     resolver: SocketAddr,
     (name, kind): (&str, &str),
     attempts: usize,
-) -> io::Result<Answered> {
-    let query = Answered::question(name, kind).map_err(|_| ErrorKind::InvalidInput)?;
-    let socket = connected_socket(from, resolver, Type::DGRAM, socket2::Protocol::UDP).await?;
-    for _ in 0..attempts {
-        socket.send(&query).await?;
-        if let Some(answer) = receive(&socket).await? {
-            return Ok(Answered::parse(&answer));
+) -> Lookup {
+    let exchange = async {
+        let query = Answered::question(name, kind).map_err(|_| ErrorKind::InvalidInput)?;
+        let socket = connected_socket(from, resolver, Type::DGRAM, socket2::Protocol::UDP).await?;
+        for _ in 0..attempts {
+            socket.send(&query).await?;
+            if let Some(answer) = receive(&socket).await? {
+                return Ok(Answered::parse(&answer));
+            }
         }
-    }
-    Err(ErrorKind::TimedOut.into())
+        Err(io::Error::from(ErrorKind::TimedOut))
+    };
+    Lookup::of(exchange.await)
 }
 
 async fn connect(from: &Arc<Namespace>, to: SocketAddr) -> io::Result<ProbeResult> {
@@ -392,4 +420,21 @@ async fn open_socket(
 
 fn success_result(since: Instant) -> ProbeResult {
     ProbeResult::Answered(u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lookup_tells_an_unknown_name_from_a_failing_silent_or_blocked_resolver() {
+        let answer = |status: &str| {
+            Ok(Answered { status: status.into(), authoritative: false, records: Vec::new() })
+        };
+        assert_eq!(Lookup::of(answer("NOERROR")), Lookup::Unknown);
+        assert_eq!(Lookup::of(answer("NXDOMAIN")), Lookup::Unknown);
+        assert_eq!(Lookup::of(answer("SERVFAIL")), Lookup::Failed("SERVFAIL".into()));
+        assert_eq!(Lookup::of(Err(ErrorKind::TimedOut.into())), Lookup::NoAnswer);
+        assert_eq!(Lookup::of(Err(ErrorKind::PermissionDenied.into())), Lookup::Blocked);
+    }
 }

@@ -1,13 +1,13 @@
 //! Resolves names from a sample of containers, through the resolver that they use themselves.
 
-use std::{collections::BTreeSet, io::ErrorKind, net::SocketAddr, sync::Arc};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
 use futures_util::{
     FutureExt,
     future::{join_all, try_join_all},
 };
 use netnode_api::doctor::{Cause, Finding};
-use netnode_kernel::{Hop, Namespace, default_routes};
+use netnode_kernel::{Hop, default_routes};
 use netnode_plan::host::{lb::Idle, planner::Local};
 use tokio::task::spawn_blocking;
 
@@ -17,23 +17,13 @@ use crate::{
     diagnose::{
         Context,
         inside::{self, Connection, Role},
-        probe::{self, ATTEMPTS},
+        probe::{self, ATTEMPTS, DNS_ATTEMPTS, Lookup},
     },
 };
 
 /// The domain for testing external DNS. It is reserved for examples (RFC 2606), and a local resolver has to ask
 /// upstream for it.
 const EXTERNAL_DOMAIN: &str = "example.com";
-
-/// The result of looking up an external name.
-#[derive(PartialEq, Eq)]
-enum Answer {
-    Resolved,
-    /// The sender's own firewall blocks the query.
-    Blocked,
-    /// Holds a phrase that follows the server's name, such as "is not responding".
-    Failed(String),
-}
 
 /// Cancels the remaining lookups as soon as it is certain that there is nothing to report.
 struct NoFault;
@@ -64,10 +54,11 @@ async fn resolves_own_name(context: &Context, container: &Sample) -> Option<bool
     let server = context.dns.listen().filter(|_| !addresses.is_empty())?;
     let kind = if addresses.iter().any(|it| it.addr().is_ipv4()) { "A" } else { "AAAA" };
     let name = format!("{name}.{}", context.dns.domain());
-    match probe::look_up_with(&container.namespace, server, (&name, kind), ATTEMPTS).await {
-        Ok(answer) if !answer.addresses().is_empty() => Some(true),
-        Ok(_) if backend.as_ref().is_some_and(|it| Idle::of(it, false).is_some()) => None,
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => None,
+    let is_idle = backend.as_ref().is_some_and(|it| Idle::of(it, false).is_some());
+    match probe::look_up(&container.namespace, server, (&name, kind), ATTEMPTS).await {
+        Lookup::Found(_) => Some(true),
+        Lookup::Unknown | Lookup::Failed(_) if is_idle => None,
+        Lookup::Blocked => None,
         _ => container.is_running(context).then_some(false),
     }
 }
@@ -84,11 +75,10 @@ pub(super) async fn test_external_names(
     let host = probe::host()?;
     let test = async |container: &Sample| {
         let Some(hop) = container.open_route(internet).await else { return Ok(false) };
-        match ask(&container.namespace, server, name).await {
-            Answer::Resolved => Err(NoFault),
-            Answer::Blocked => Ok(false),
-            Answer::Failed(_) => Ok(allows_dns(container, hop, (internet, server.port()).into())
-                .await
+        match probe::look_up(&container.namespace, server, (name, "A"), DNS_ATTEMPTS).await {
+            Lookup::Found(_) | Lookup::Unknown => Err(NoFault),
+            Lookup::Blocked => Ok(false),
+            _ => Ok(allows_dns(container, hop, (internet, server.port()).into()).await
                 && container.is_running(context)),
         }
     };
@@ -99,14 +89,20 @@ pub(super) async fn test_external_names(
         let failed: Vec<_> = failed.map(|(it, _)| *it).collect();
         if failed.is_empty() { Err(NoFault) } else { Ok(failed) }
     };
-    let of_host: Vec<_> = upstreams.iter().map(|at| ask(&host, *at, name)).collect();
+    let of_host: Vec<_> =
+        upstreams.iter().map(|at| probe::look_up(&host, *at, (name, "A"), DNS_ATTEMPTS)).collect();
     let (failed, from_host) = tokio::try_join!(failures, join_all(of_host).map(Ok)).ok()?;
     let Local { name: first, netns, .. } = &failed.first()?.local;
     let names = short_list(failed.iter().map(|it| it.name()));
     let list = |all: &[SocketAddr]| short_list(all.iter().map(|at| at.ip().to_string()));
     let own = context.dns.own_resolvers(netns).filter(|own| !upstreams.starts_with(own));
-    let what = match (own, from_host.iter().find(|it| matches!(it, Answer::Failed(_)))) {
-        (None, Some(Answer::Failed(how))) if !from_host.contains(&Answer::Resolved) => format!(
+    let failure = from_host.iter().find_map(|it| match it {
+        Lookup::Failed(status) => Some(format!("answers with {status}")),
+        Lookup::NoAnswer => Some("is not responding".to_owned()),
+        _ => None,
+    });
+    let what = match (own, failure) {
+        (None, Some(how)) if !from_host.iter().any(Lookup::is_resolved) => format!(
             "the upstream resolver {} {how}, so {names} can't resolve external names. {ADVICE}",
             list(&upstreams)
         ),
@@ -129,14 +125,4 @@ async fn allows_dns(container: &Sample, hop: Hop, server: SocketAddr) -> bool {
     let connection = Connection { client, server, is_udp: true };
     let check = move || inside::check_firewall(&namespace, (&hop, Role::Client), connection);
     matches!(spawn_blocking(check).await, Ok(None))
-}
-
-/// Looks up `name` at `server`, and waits for five seconds, as glibc and musl do.
-async fn ask(from: &Arc<Namespace>, server: SocketAddr, name: &str) -> Answer {
-    match probe::look_up(from, server, name, "A").await {
-        Ok(answer) if matches!(answer.status.as_str(), "NOERROR" | "NXDOMAIN") => Answer::Resolved,
-        Ok(answer) => Answer::Failed(format!("answers with {}", answer.status)),
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => Answer::Blocked,
-        Err(_) => Answer::Failed("is not responding".to_owned()),
-    }
 }

@@ -64,7 +64,7 @@ pub(super) async fn check(
     let (addresses, origin) = match to.address() {
         Some(address) => (vec![address], Origin::Literal),
         None => match name::resolve(cluster, source, to).await {
-            Ok(it) => (it.addresses, it.origin),
+            Ok(resolved) => resolved,
             Err(step) => return Ok([steps, vec![step]].concat()),
         },
     };

@@ -9,7 +9,7 @@ use std::{
 
 use futures_util::future::join_all;
 use netnode_api::why::Step;
-use netnode_dns::{Answered, resolv_conf};
+use netnode_dns::resolv_conf;
 use netnode_kernel::{Namespace, ProcessRoot};
 use netnode_plan::{host::planner::Local, records::Protocol};
 use tokio::task::spawn_blocking;
@@ -25,7 +25,7 @@ use crate::{
     diagnose::{
         connection::{self, Target},
         doctor::resolvers::ADVICE,
-        probe::{self, ATTEMPTS, ProbeResult},
+        probe::{self, ATTEMPTS, DNS_ATTEMPTS, Lookup, ProbeResult},
         uplink,
     },
 };
@@ -35,13 +35,6 @@ const MAX_DOMAINS: usize = 6;
 const MAX_SERVERS: usize = 3;
 const OWN_ADVICE: &str = "The container engine chose that resolver, from `dns:`, `--dns` or its own settings. Check \
     its address, and that it is running";
-
-/// The result of a successful name lookup.
-pub(super) struct Resolved {
-    /// IPv4 addresses come first.
-    pub(super) addresses: Vec<IpAddr>,
-    pub(super) origin: Origin,
-}
 
 /// The source of a destination's address. It is displayed as a remark after the address.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -68,21 +61,12 @@ struct ResolverFiles {
     resolv_conf: String,
 }
 
-/// The result of asking the container's name servers.
-enum Lookup {
-    Found(Vec<IpAddr>),
-    Unknown,
-    /// The server reported this error.
-    Failed(String),
-    NoAnswer,
-}
-
-/// Resolves a name as the source container would. The error is a diagnostic step that explains the failure.
+/// Resolves a name as the source container would, with IPv4 addresses first. The error explains the failure.
 pub(super) async fn resolve(
     cluster: &Cluster,
     source: &Source,
     to: &Destination,
-) -> Result<Resolved, Step> {
+) -> Result<(Vec<IpAddr>, Origin), Step> {
     cluster.context.dns.reload_upstreams().await;
     let name = &*to.host;
     let written =
@@ -112,7 +96,7 @@ pub(super) async fn resolve(
         };
     }
     addresses.sort_by_key(IpAddr::is_ipv6);
-    Ok(Resolved { addresses, origin })
+    Ok((addresses, origin))
 }
 
 impl ResolverFiles {
@@ -156,20 +140,15 @@ async fn look_up(
     name: &str,
 ) -> Lookup {
     let domains = domains.iter().take(if name.ends_with('.') { 0 } else { MAX_DOMAINS });
-    let names =
-        [name.to_owned()].into_iter().chain(domains.map(|domain| format!("{name}.{domain}")));
-    let names: Vec<String> = names.collect();
+    let names: Vec<String> = domains.map(|domain| format!("{name}.{domain}")).collect();
     let of_name = async |name: &str| {
-        let of_kind = |server, kind| probe::look_up(&source.namespace, server, name, kind);
+        let of_kind =
+            |server, kind| probe::look_up(&source.namespace, server, (name, kind), DNS_ATTEMPTS);
         for server in servers {
-            let (v4, v6) = tokio::join!(of_kind(*server, "A"), of_kind(*server, "AAAA"));
-            let Ok(first) = v4 else { continue };
-            let mut addresses = first.addresses();
-            addresses.extend(v6.iter().flat_map(Answered::addresses));
-            return match first.status.as_str() {
-                _ if !addresses.is_empty() => Lookup::Found(addresses),
-                "NOERROR" | "NXDOMAIN" => Lookup::Unknown,
-                _ => Lookup::Failed(first.status),
+            return match tokio::join!(of_kind(*server, "A"), of_kind(*server, "AAAA")) {
+                (Lookup::Blocked | Lookup::NoAnswer, _) => continue,
+                (Lookup::Found(v4), Lookup::Found(v6)) => Lookup::Found([v4, v6].concat()),
+                (_, result @ Lookup::Found(_)) | (result, _) => result,
             };
         }
         Lookup::NoAnswer
@@ -178,8 +157,7 @@ async fn look_up(
     if !matches!(first, Lookup::Unknown | Lookup::Failed(_)) {
         return first;
     }
-    let searched =
-        join_all(names.iter().skip(1).map(|name| of_name(name)).collect::<Vec<_>>()).await;
+    let searched = join_all(names.iter().map(|name| of_name(name)).collect::<Vec<_>>()).await;
     searched.into_iter().find(|it| matches!(it, Lookup::Found(_))).unwrap_or(first)
 }
 
@@ -241,12 +219,9 @@ async fn explain(
 
 /// Whether netnode's resolver answers for a name that needs no upstream resolver.
 async fn is_resolver_alive(cluster: &Cluster, source: &Source, server: Option<SocketAddr>) -> bool {
-    let (name, Some(server)) =
-        (format!("{}.{}", source.name.replace(' ', "-"), cluster.context.dns.domain()), server)
-    else {
-        return false;
-    };
-    probe::look_up_with(&source.namespace, server, (&name, "A"), ATTEMPTS).await.is_ok()
+    let Some(server) = server else { return false };
+    let name = format!("{}.{}", source.name.replace(' ', "-"), cluster.context.dns.domain());
+    probe::look_up(&source.namespace, server, (&name, "A"), ATTEMPTS).await.is_answered()
 }
 
 /// Queries an upstream resolver directly from the container, and returns a diagnostic step if there is no response. The
@@ -280,8 +255,7 @@ async fn check_way_to(
 /// container's query went to a different resolver.
 async fn check_forwarding(source: &Source, resolver: SocketAddr, name: &str) -> Option<Step> {
     let host = probe::host()?;
-    let answer = probe::look_up_with(&host, resolver, (name, "A"), ATTEMPTS).await.ok()?;
-    matches!(answer.status.as_str(), "NOERROR" | "NXDOMAIN").then_some(())?;
+    probe::look_up(&host, resolver, (name, "A"), ATTEMPTS).await.is_resolved().then_some(())?;
     let namespace = Arc::clone(&source.namespace);
     let read = move || ProcessRoot::find(&namespace, true)?.read("/etc/resolv.conf");
     let text = spawn_blocking(read).await.ok().flatten().unwrap_or_default();
@@ -324,8 +298,8 @@ async fn explain_outside(
     let own = source.locals.first().and_then(|it| cluster.context.dns.own_resolvers(&it.netns));
     let own = own.filter(|own| !upstreams.starts_with(own));
     let first = own.as_ref().unwrap_or(&upstreams).first().filter(|_| foreign.is_none());
+    let advice = if own.is_some() { OWN_ADVICE } else { ADVICE };
     if let (Some(resolver), Lookup::Failed(_) | Lookup::NoAnswer) = (first, failure) {
-        let advice = if own.is_some() { OWN_ADVICE } else { ADVICE };
         if let Some(step) = Box::pin(check_way_to(cluster, source, (*resolver, advice))).await {
             return step;
         }
@@ -339,26 +313,24 @@ async fn explain_outside(
         None => format!("the upstream resolver {upstreams}"),
         Some(servers) => format!("the resolver {servers}"),
     };
+    let dead_step = |what: &str, advice: &str| {
+        Step::fail("name", "dead-resolver", format!("{asked} {what}"))
+            .with_advice(format!("{advice}."))
+    };
     match failure {
-        Lookup::NoAnswer => Step::fail("name", "dead-resolver", format!("{asked} is not responding")).with_advice(format!("{ADVICE}.")),
-        Lookup::Failed(status) if own.is_some() => {
-            Step::fail("name", "dead-resolver", format!("{asked} can't resolve {name}: {status}")).with_advice(format!("{OWN_ADVICE}."))
+        Lookup::Failed(status) if own.is_some() || dead.is_empty() => {
+            dead_step(&format!("can't resolve {name}: {status}"), advice)
         }
-        Lookup::Failed(status) => {
-            let does = if dead.is_empty() {
-                format!("can't resolve {name}: {status}")
-            } else {
-                "is not responding".to_owned()
-            };
-            Step::fail("name", "dead-resolver", format!("{asked} {does}"))
-                .with_advice(format!("{ADVICE}."))
-        }
-        _ => Step::fail("name", "unknown-name", format!("{asked} has no address for {name}"))
-            .with_advice(if name == "host.docker.internal" {
+        Lookup::Failed(_) | Lookup::NoAnswer => dead_step("is not responding", ADVICE),
+        _ => {
+            let advice = if name == "host.docker.internal" {
                 "On Linux, that name needs `extra_hosts: [host.docker.internal:host-gateway]` in Compose, or `--add-host`."
             } else {
                 "Check the spelling."
-            }),
+            };
+            Step::fail("name", "unknown-name", format!("{asked} has no address for {name}"))
+                .with_advice(advice)
+        }
     }
 }
 
