@@ -8,6 +8,7 @@ mod endpoint_state;
 mod inside;
 mod namesakes;
 mod obstacle;
+mod ports;
 mod probe;
 pub(crate) mod survivors;
 mod uplink;

@@ -33,7 +33,7 @@ use crate::{
         firewall::{self, Senders},
         planning::Forwarding,
     },
-    diagnose::advice::DOCKER_RESTART_WARNING,
+    diagnose::{advice::DOCKER_RESTART_WARNING, ports},
 };
 
 /// Maximum number of members used as sources of test packets. Unresponsive members come first.
@@ -372,9 +372,7 @@ fn check_earlier_fixes(openings: &[Opening]) -> Option<Finding> {
 
 /// Tests outbound traffic through Docker's gateway bridge. Blocks the thread.
 fn check_docker_gateway(freshness: Freshness) -> io::Result<Option<Block>> {
-    let mut all = host_nets().map_err(io::Error::other)?.addresses.into_iter();
-    let bridge =
-        all.find(|(link, net)| link.as_str() == DOCKER_GATEWAY_BRIDGE && net.addr().is_ipv4());
+    let bridge = ports::docker_gateway(host_nets().map_err(io::Error::other)?);
     let Some((link, net)) = bridge else { return Ok(None) };
     // Send the test packets from the highest address. Docker assigns the lowest addresses first, and egress rules of
     // containers at these addresses would distort the result.

@@ -16,7 +16,7 @@ use netnode_plan::{
     host::{
         firewall::{
             Bind, Hook,
-            testing::{LINK_PREFIX, Outcome, PacketKind, Peer, TestPacket, Tool},
+            testing::{Outcome, Peer, TestPacket, Tool},
         },
         lb::Idle,
         planner::{Local, State},
@@ -28,11 +28,7 @@ use tokio::task::spawn_blocking;
 
 use super::fault;
 use crate::diagnose::{
-    Context,
-    advice::DOCKER_RESTART_WARNING,
-    inside::Connection,
-    obstacle::{Obstacle, Reason},
-    probe::is_port_open,
+    Context, advice::DOCKER_RESTART_WARNING, obstacle::Obstacle, ports, probe::is_port_open,
 };
 
 const MAX_PORTS: usize = 64;
@@ -84,8 +80,7 @@ pub(super) async fn test(context: &Context) -> (Vec<Finding>, usize) {
 
 /// Lists the ports that all clients may use, by their addresses on the host. Blocks the thread.
 fn list(context: &Context, peers: &[Peer]) -> BTreeMap<SocketAddr, Server> {
-    let (catalog, services, all) =
-        (context.networks.catalog(), context.services.all(), context.endpoints.list());
+    let (catalog, all) = (context.networks.catalog(), context.endpoints.list());
     let open = context.endpoints.planning.snapshot().mesh.open.clone();
     let own: BTreeMap<bool, IpAddr> = peers.iter().map(|it| (it.own.is_ipv4(), it.own)).collect();
     let limits_clients = |local: &Local| {
@@ -97,14 +92,11 @@ fn list(context: &Context, peers: &[Peer]) -> BTreeMap<SocketAddr, Server> {
         all.iter().filter(|it| limits_clients(&it.local)).map(|it| &it.local.netns).collect();
     let mut ports = BTreeMap::new();
     for local in all.iter().filter(|it| it.state == State::Ready).map(|it| &it.local) {
-        let backend = local.backend.as_ref().filter(|it| Idle::of(it, false).is_none());
-        let service = backend.and_then(|it| services.named(&it.service));
+        let is_ready = local.backend.as_ref().is_some_and(|it| Idle::of(it, false).is_none());
         let of_service =
-            service.iter().flat_map(|(_, it)| &it.record.ports).filter(|it| open.contains(it));
-        let ours = of_service
-            .map(|it| Published::from(*it))
-            .chain(local.published.clone())
-            .map(|it| (it, false));
+            ports::of_service(context, local).filter(|it| is_ready && open.contains(it));
+        let ours =
+            of_service.map(Published::from).chain(local.published.clone()).map(|it| (it, false));
         let dockers = context.docker_ports(local.key.as_deref());
         let dockers = dockers.iter().filter_map(|it| Some((it.parse().ok()?, true)));
         for (Published { front, to }, is_dockers) in dockers.chain(ours) {
@@ -118,8 +110,7 @@ fn list(context: &Context, peers: &[Peer]) -> BTreeMap<SocketAddr, Server> {
                     .into_iter()
                     .collect()
             } else {
-                let nets = local.egress_link.as_ref().map_or(&local.addresses, |it| &it.addresses);
-                nets.iter().map(ipnet::IpNet::addr).collect()
+                ports::targets(local).collect()
             };
             for address in addresses.into_iter().filter(|_| is_tested) {
                 let host = match front.bind {
@@ -146,17 +137,15 @@ fn list(context: &Context, peers: &[Peer]) -> BTreeMap<SocketAddr, Server> {
 
 /// Builds test packets that imitate new connections to `front` from clients on the internet and on the LAN.
 fn clients_packets(front: SocketAddr, peers: &[Peer]) -> Vec<TestPacket> {
-    let connection =
-        |peer: &Peer| Connection { client: peer.address, server: front, is_udp: false };
     let peers = peers.iter().filter(|it| it.own == front.ip());
-    peers.map(|it| connection(it).packet(&it.link, PacketKind::First)).collect()
+    peers.map(|it| ports::client_packet(it, front.port(), Protocol::Tcp)).collect()
 }
 
 /// Reports a port that works for the host itself, but for no other client.
 async fn explain_trace(server: &Server, port: u16, outcomes: &[Outcome]) -> Option<Finding> {
     let name = &server.name;
-    if let Some(Outcome::Translated(to)) = outcomes.first() {
-        let Obstacle { what, advice, .. } = check_translation(&server.namespace, port, *to).await?;
+    if let Some(obstacle) = ports::check_translation(&server.namespace, port, outcomes).await {
+        let Obstacle { what, advice, .. } = obstacle;
         return Some(fault(Cause::Port, format!("{what} instead of {name}. {advice}")));
     }
     // Report only ports that Docker publishes, because the firewall check covers the ports that netnode publishes.
@@ -177,22 +166,4 @@ async fn explain_trace(server: &Server, port: u16, outcomes: &[Outcome]) -> Opti
         dropper.name()
     );
     Some(Finding { is_fault: !is_intended, ..fault(Cause::Port, what) })
-}
-
-/// Reports a NAT rule that redirects a published port to the wrong place. The translated address `to` must be one of
-/// the container's own addresses, or be routed through a netnode interface.
-pub(in crate::diagnose) async fn check_translation(
-    container: &Arc<Namespace>,
-    port: u16,
-    to: IpAddr,
-) -> Option<Obstacle> {
-    let container = Arc::clone(container);
-    let is_right = move || {
-        next_hop(Some(&container), to).is_some_and(|it| it.is_local)
-            || next_hop(None, to).is_some_and(|it| it.link.name.as_str().starts_with(LINK_PREFIX))
-    };
-    let what = format!("a NAT rule sends connections for port {port} to {to}");
-    let advice =
-        "Look for a leftover rule with `iptables -t nat -S` or `nft list ruleset`, and remove it";
-    (!spawn_blocking(is_right).await.ok()?).then(|| Obstacle::new(Reason::Redirect, what, advice))
 }

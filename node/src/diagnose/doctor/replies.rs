@@ -16,7 +16,7 @@ use netnode_plan::host::{
 use tokio::task::spawn_blocking;
 
 use super::warning;
-use crate::diagnose::Context;
+use crate::diagnose::{Context, ports};
 
 /// The priority of the suggested routing rule. `wg-quick` takes 75 and 76, just before netnode's own rule. If
 /// the suggested rule is still there when `wg-quick` starts again, `wg-quick` takes 68 and 69 instead.
@@ -29,15 +29,13 @@ pub(super) async fn examine(context: &Context) -> Vec<Finding> {
 }
 
 fn find_diverted(context: &Context) -> Vec<Finding> {
-    let (all, services) = (context.endpoints.list(), context.services.all());
+    let all = context.endpoints.list();
     let ready = || all.iter().filter(|it| it.state == State::Ready).map(|it| &it.local);
     // The endpoints of a container share one gateway link, so collect the ports by container.
     let mut ports = BTreeMap::<&str, Vec<Published>>::new();
     for local in ready() {
-        let service = local.backend.as_ref().and_then(|it| services.named(&it.service));
-        let of_service = service.into_iter().flat_map(|(_, it)| &it.record.ports);
-        let own = of_service.map(|it| Published::from(*it)).chain(local.published.clone());
-        ports.entry(&local.netns).or_default().extend(own);
+        let of_service = ports::of_service(context, local).map(Published::from);
+        ports.entry(&local.netns).or_default().extend(of_service.chain(local.published.clone()));
     }
     let (clients, sandboxes) = (outside_peers(), context.endpoints.sandboxes());
     let check = |local: &Local, link: &EgressLink, address: IpAddr| {

@@ -27,11 +27,11 @@ use crate::{
         Context,
         doctor::{
             firewall::{BlockedPort, closed},
-            listeners,
             reach::unresponsive_members,
         },
         host_name,
         obstacle::{Obstacle, Reason},
+        ports,
         probe::{ProbeResult, format_millis, from_host},
         uplink,
     },
@@ -283,10 +283,8 @@ pub(super) async fn own_listeners(
 ) -> Listeners {
     let netns = context.endpoints.get(endpoint.parse().ok()?)?.local.netns;
     let sandboxes = context.endpoints.sandboxes();
-    let all = spawn_blocking(move || listeners::list_in_sandbox(&sandboxes, &netns, protocol))
-        .await
-        .ok()?
-        .ok()?;
+    let all =
+        spawn_blocking(move || ports::listeners(&sandboxes, &netns, protocol)).await.ok()?.ok()?;
     // Return no list at all if there are too many listeners, because a truncated list would make an open port look
     // closed.
     (all.len() <= MAX_LISTENERS).then_some(all)
@@ -318,7 +316,7 @@ pub(super) fn check_listener(
         let detail = format!("{host} did not report which ports {name} listens on");
         return Some(Step::warn("listener", detail));
     };
-    let Obstacle { cause, what, advice } = listeners::check(listeners, to, protocol).err()?;
+    let Obstacle { cause, what, advice } = ports::check_listener(listeners, to, protocol).err()?;
     let detail = format!("{} {what}", cluster.label(container));
     Some(Step::fail("listener", &cause.code(), detail).with_advice(format!("{advice}.")))
 }

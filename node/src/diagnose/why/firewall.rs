@@ -1,33 +1,19 @@
 //! Traces test packets through this host's firewalls, and explains drops.
 
-use std::net::{IpAddr, SocketAddr};
-
 use netnode_api::why::Step;
 use netnode_kernel::Freshness;
 use netnode_plan::{
-    host::firewall::{
-        DOCKER_GATEWAY_BRIDGE, Hook,
-        testing::{Dropper, Outcome, PacketKind, Tool, Traffic},
+    host::{
+        firewall::{
+            DOCKER_GATEWAY_BRIDGE, Hook,
+            testing::{Dropper, Tool, Traffic},
+        },
+        links::BRIDGE_PREFIX,
     },
-    host::links::BRIDGE_PREFIX,
     records::{LinkName, Protocol},
 };
-use tokio::task::spawn_blocking;
 
-use crate::diagnose::{Context, advice::DOCKER_RESTART_WARNING, inside::Connection, way_out};
-
-/// Traces a connection's first packet through this host's firewalls, as if it had arrived on `link`.
-pub(super) async fn trace(
-    link: LinkName,
-    client: IpAddr,
-    server: SocketAddr,
-    protocol: Protocol,
-) -> Outcome {
-    let connection = Connection { client, server, is_udp: protocol == Protocol::Udp };
-    spawn_blocking(move || way_out::trace(&link, connection, PacketKind::First))
-        .await
-        .unwrap_or(Outcome::Unknown)
-}
+use crate::diagnose::{Context, advice::DOCKER_RESTART_WARNING};
 
 /// Builds a failed diagnostic step saying that `firewall` on `host` blocks some traffic. `subject` describes that
 /// traffic, and `check` is the step's name.

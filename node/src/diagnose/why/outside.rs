@@ -8,7 +8,7 @@ use std::{
 use futures_util::future::join_all;
 use netdb::{NodeId, Stopped};
 use netnode_api::why::{OUTSIDE, Step, WhyRequest};
-use netnode_kernel::outside_peers;
+use netnode_kernel::{outside_peers, trace_packet};
 use netnode_plan::{
     host::{
         firewall::{
@@ -32,7 +32,7 @@ use super::{
 use crate::{
     cluster::rpc,
     diagnose::{
-        doctor::published,
+        ports,
         probe::{self, ProbeResult, from_host},
     },
 };
@@ -141,7 +141,7 @@ async fn examine(
     }
     let ready = match found.mesh {
         Some((service, _)) => backends::check_readiness(cluster, service, &mut steps).await,
-        None => found.backends.clone(),
+        None => Vec::from_iter(found.container),
     };
     if ready.is_empty() && found.mesh.is_some() {
         return Ok(steps);
@@ -277,9 +277,10 @@ async fn check_firewalls(
             .is_some_and(|first| first.link == it.link && first.own.is_ipv4() == it.own.is_ipv4())
     };
     let clients: Vec<_> = peers.iter().filter(is_alike).collect();
-    for Peer { address, link, own } in &clients {
-        outcomes
-            .push(firewall::trace(link.clone(), *address, (*own, number).into(), protocol).await);
+    for client in &clients {
+        let packet = ports::client_packet(client, number, protocol);
+        let traced = spawn_blocking(move || trace_packet(packet).unwrap_or(Outcome::Unknown));
+        outcomes.push(traced.await.unwrap_or(Outcome::Unknown));
     }
     let dropper = outcomes.iter().find_map(Outcome::foreign_dropper).zip(peers.first());
     let is_forwarded =
@@ -335,12 +336,10 @@ async fn stale_nat_step(
     port: u16,
     outcomes: &[Outcome],
 ) -> Option<Step> {
-    let ([container], Some(&Outcome::Translated(to))) = (ready, outcomes.first()) else {
-        return None;
-    };
+    let [container] = ready else { return None };
     let netns = (container.node == cluster.own).then_some(&container.endpoint.netns)?;
     let namespace = cluster.context.endpoints.sandboxes().find(netns).ok()?;
-    let obstacle = published::check_translation(&namespace, port, to).await?;
+    let obstacle = ports::check_translation(&namespace, port, outcomes).await?;
     Some(obstacle.step("port", &format!("on {}", cluster.host(cluster.own))))
 }
 

@@ -26,15 +26,14 @@ pub(super) struct Publication<'a> {
     pub(super) mesh: Option<(&'a ServiceRecord, PublishedPort)>,
     /// The publishing host, if the port is open on only one host.
     pub(super) node: Option<NodeId>,
-    /// The containers that receive the traffic. Empty for a Docker container that is not on a netnode
-    /// network.
-    pub(super) backends: Vec<&'a Container>,
+    /// The container behind a port that is open on only one host, unless it is not on a netnode network.
+    pub(super) container: Option<&'a Container>,
 }
 
 impl<'a> Publication<'a> {
     /// A port that is open only on `node`, and forwards to one container.
     fn on_host(node: NodeId, owner: String, port: Published, to: Option<&'a Container>) -> Self {
-        Self { owner, port, mesh: None, node: Some(node), backends: Vec::from_iter(to) }
+        Self { owner, port, mesh: None, node: Some(node), container: to }
     }
 
     pub(super) fn matches_port(&self, to: &Destination) -> bool {
@@ -54,14 +53,13 @@ pub(super) fn from_netnode<'a>(
         let is_meant = name.is_none_or(|name| service_has_name(service, name))
             || named().any(|it| it.service() == Some(service.name.as_str()));
         for port in service.ports.iter().filter(|it| is_meant && it.mode == PublishMode::Ingress) {
-            let (owner, backends) =
-                (format!("service {}", service.name), cluster.backends(service));
+            let (owner, mesh) = (format!("service {}", service.name), Some((service, *port)));
             all.push(Publication {
                 owner,
                 port: (*port).into(),
-                mesh: Some((service, *port)),
+                mesh,
                 node: None,
-                backends,
+                container: None,
             });
         }
     }
