@@ -17,7 +17,7 @@ pub(crate) mod why;
 
 use std::sync::{Arc, atomic::AtomicBool};
 
-use netdb::{MemberInfo, NetDb, NodeId};
+use netdb::{NetDb, NodeId};
 use netnode_docker::FoundContainer;
 
 pub(crate) use self::doctor::{plugin_warnings::WarningStore, sync::Unsynced};
@@ -77,10 +77,4 @@ impl Context {
         let Some(docker) = &self.docker else { return Vec::new() };
         netnode_docker::running_containers(docker).await
     }
-}
-
-/// Returns the name of a host, or its ID if the name is unknown.
-fn host_name(members: &[MemberInfo], node: NodeId) -> String {
-    let name = members.iter().find(|it| it.member.id == node).and_then(|it| it.name.as_ref());
-    name.map_or_else(|| node.to_string(), ToString::to_string)
 }

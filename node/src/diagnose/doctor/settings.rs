@@ -7,9 +7,7 @@ use netnode_plan::host::firewall::SOURCE_PORTS;
 
 use super::{Inputs, fault, warning};
 use crate::{
-    diagnose::{Context, host_name},
-    endpoints::Endpoint,
-    runtime::tasks,
+    cluster::members::host_name_in, diagnose::Context, endpoints::Endpoint, runtime::tasks,
 };
 
 pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
@@ -60,7 +58,7 @@ fn version_warnings(versions: &VersionsInfo, members: &[MemberInfo]) -> Vec<Stri
     }
     let left_out = versions.behind.iter().filter(|(_, speaks)| *speaks < protocol);
     let warnings = left_out.map(|(node, speaks)| {
-        let name = host_name(members, *node);
+        let name = host_name_in(members, *node);
         format!(
             "host {name} is cut off from the cluster: it supports protocol versions up to {speaks}, \
              but the cluster uses version {protocol}. Upgrade netnode on {name}"

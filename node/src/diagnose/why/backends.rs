@@ -22,14 +22,13 @@ use super::{
     remote::RemoteCheck,
 };
 use crate::{
-    cluster::members::short_list,
+    cluster::members::{host_name_in, short_list},
     diagnose::{
         Context,
         doctor::{
             firewall::{BlockedPort, closed},
             reach::unresponsive_members,
         },
-        host_name,
         obstacle::{Obstacle, Reason},
         ports,
         probe::{ProbeResult, format_millis, from_host},
@@ -184,7 +183,7 @@ pub(super) async fn check_paths(
         }
         let kind = match cluster.context.wireguard.status().paths.get(&node) {
             Some(PeerPath::By(relay, _)) => {
-                format!("relayed by {}", host_name(&cluster.members, *relay))
+                format!("relayed by {}", host_name_in(&cluster.members, *relay))
             }
             _ => "direct".to_owned(),
         };
