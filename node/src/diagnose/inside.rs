@@ -17,11 +17,17 @@ use netnode_plan::{
         firewall::testing::{Outcome, PacketKind, TestPacket, Transport},
         planner::Local,
     },
-    records::{LinkName, Mac},
+    records::{LinkName, Mac, Protocol},
 };
 use serde::{Deserialize, Serialize};
 
-use super::obstacle::{Obstacle, Reason};
+use super::{
+    obstacle::{Obstacle, Reason},
+    probe::has_address,
+};
+
+/// The destination port of the test packet that is traced in place of a failed ping.
+pub(super) const TRACED_PORT: u16 = 443;
 
 /// The time that a server has to accept a connection, and the number of checks in that time.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -43,6 +49,12 @@ pub(super) enum Role {
 }
 
 impl Connection {
+    /// `port` is `None` for a ping.
+    pub(super) fn new(client: IpAddr, to: IpAddr, port: Option<u16>, protocol: Protocol) -> Self {
+        let server = SocketAddr::new(to, port.unwrap_or(TRACED_PORT));
+        Self { client, server, is_udp: protocol == Protocol::Udp }
+    }
+
     pub(super) fn packet(self, link: &LinkName, kind: PacketKind) -> TestPacket {
         let transport = if self.is_udp { Transport::Udp } else { Transport::Tcp };
         TestPacket { link: link.clone(), client: self.client, server: self.server, transport, kind }
@@ -70,7 +82,7 @@ pub(super) fn check_endpoint(
     if !link.is_running {
         return broken(format!("interface {name} is down"));
     }
-    if !next_hop(Some(namespace), own).is_some_and(|it| it.is_local) {
+    if !has_address(Some(namespace), own) {
         return broken(format!("interface {name} has lost its address {own}"));
     }
     if link.mac != Some(local.mac) {

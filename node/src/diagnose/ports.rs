@@ -26,6 +26,7 @@ use super::{
     Context,
     inside::Connection,
     obstacle::{Obstacle, Reason},
+    probe::has_address,
 };
 use crate::{cluster::members::short_list, settings::DEFAULT_DNS};
 
@@ -49,8 +50,8 @@ pub(super) fn docker_gateway(nets: HostNets) -> Option<(LinkName, IpNet)> {
 
 /// Builds a test packet that imitates a new connection from an external client to a port of this host.
 pub(super) fn client_packet(client: &Peer, port: u16, protocol: Protocol) -> TestPacket {
-    let (server, is_udp) = ((client.own, port).into(), protocol == Protocol::Udp);
-    Connection { client: client.address, server, is_udp }.packet(&client.link, PacketKind::First)
+    let connection = Connection::new(client.address, client.own, Some(port), protocol);
+    connection.packet(&client.link, PacketKind::First)
 }
 
 /// Reports a NAT rule that redirects a published port to the wrong place, given the `outcomes` of its clients' packets.
@@ -63,7 +64,7 @@ pub(super) async fn check_translation(
     let &Outcome::Translated(to) = outcomes.first()? else { return None };
     let container = Arc::clone(container);
     let is_right = move || {
-        next_hop(Some(&container), to).is_some_and(|it| it.is_local)
+        has_address(Some(&container), to)
             || next_hop(None, to).is_some_and(|it| it.link.name.as_str().starts_with(LINK_PREFIX))
     };
     let what = format!("a NAT rule sends connections for port {port} to {to}");

@@ -206,6 +206,11 @@ pub(super) async fn route(from: &Arc<Namespace>, to: IpAddr) -> Option<Hop> {
     spawn_blocking(move || next_hop(Some(&from), to)).await.ok()?
 }
 
+/// Whether an address belongs to a container, or to the host if `namespace` is `None`. Blocks the thread.
+pub(super) fn has_address(namespace: Option<&Namespace>, address: IpAddr) -> bool {
+    next_hop(namespace, address).is_some_and(|it| it.is_local)
+}
+
 /// Returns a container's addresses on all networks other than bridge networks. Packets from these addresses don't pass
 /// through a bridge of the host.
 pub(super) fn overlay_addresses(catalog: &Catalog, locals: &[Local]) -> Vec<IpAddr> {

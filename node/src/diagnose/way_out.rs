@@ -3,10 +3,7 @@
 //! The checks run in the order of the packet's path. A firewall is therefore blamed only if the packet is routed
 //! correctly and its reply could return.
 
-use std::{
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-};
+use std::{net::IpAddr, sync::Arc};
 
 use netnode_kernel::{
     Hop, HopLink, Namespace, Neighbour, flows_in, forwarded_hop, host_link, host_nets, neighbour,
@@ -25,12 +22,10 @@ use super::{
     advice::{DOCKER_RESTART_WARNING, RESTART_CONTAINER},
     inside::{self, Connection, Role},
     obstacle::{Obstacle, Reason},
-    probe::Since,
+    probe::{Since, has_address},
     uplink::{self, Route},
 };
 
-/// The destination port of the test packet that is traced in place of a failed ping.
-pub(super) const TRACED_PORT: u16 = 443;
 const RESTART_DOCKER: &str = "Run `systemctl restart docker`";
 
 /// A probe that has just failed.
@@ -44,14 +39,6 @@ pub(super) struct FailedProbe {
     /// The position in the sequence of probe source ports before this probe was sent. It is used to find the probe's
     /// conntrack entries.
     pub(super) since: Since,
-}
-
-impl FailedProbe {
-    /// Returns the destination of the simulated packet that is traced through the firewalls to find out where this
-    /// probe was lost.
-    pub(super) fn traced(self) -> SocketAddr {
-        SocketAddr::new(self.to, self.port.unwrap_or(TRACED_PORT))
-    }
 }
 
 /// The last point that a probe's packets are known to reach.
@@ -95,8 +82,7 @@ pub(super) async fn follow(
             return Some(End::Tunnel(hop.link.name));
         }
         let client = hop.source.filter(|it| !overlays.contains(it))?;
-        let connection =
-            Connection { client, server: probe.traced(), is_udp: probe.protocol == Protocol::Udp };
+        let connection = Connection::new(client, probe.to, probe.port, probe.protocol);
         let bridge = match check_links(&container, &hop, connection) {
             Ok(bridge) => bridge,
             Err(end) => return Some(end),
@@ -180,7 +166,7 @@ fn check_gateway(
     connection: Connection,
 ) -> Option<End> {
     let (to, name) = (connection.server.ip(), &bridge.name);
-    let is_hosts = |address| next_hop(None, address).is_some_and(|it| it.is_local);
+    let is_hosts = |address| has_address(None, address);
     Some(
         match (hop.gateway, neighbour(Some(container), hop.link.index, hop.gateway.unwrap_or(to))) {
             (Some(gateway), Some(Neighbour::Static(mac)))
@@ -243,7 +229,7 @@ fn pass_host(bridge: &HopLink, connection: Connection, probe: FailedProbe) -> En
     };
     flows.retain(|it| it.front.port() == port.unwrap_or(0));
     let redirect = |to: String| {
-        let what = format!("a NAT rule redirects packets for {} to {to}", probe.traced());
+        let what = format!("a NAT rule redirects packets for {} to {to}", connection.server);
         obstacle(
             Reason::Redirect,
             what,
@@ -303,8 +289,7 @@ fn check_return(bridge: &LinkName, onward: Hop, connection: Connection, flows: &
     // address to which replies are sent is unknown.
     let Some(first) = flows.first() else { return End::Left(onward) };
     let is_answered = flows.iter().any(|it| it.is_answered);
-    let foreign =
-        |it: &&Flow| !is_answered && !next_hop(None, it.back).is_some_and(|it| it.is_local);
+    let foreign = |it: &&Flow| !is_answered && !has_address(None, it.back);
     match flows.iter().find(foreign) {
         Some(flow) if flow.back != flow.from => {
             let what = format!(

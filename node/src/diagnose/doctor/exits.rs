@@ -41,6 +41,8 @@ const WEB_PORTS: [u16; 2] = [443, 80];
 const BATCH_SIZE: usize = 8;
 /// The time after which a gateway whose MAC address is resolved is assumed to ignore all probes.
 const GATEWAY_TIMEOUT: Duration = Duration::from_millis(500);
+const LOST_ROUTE: &str = "this host has lost its default route, so containers can't reach the internet. Check \
+    `ip link`, `ip route` and `ip rule`";
 
 /// The result of one container's connection to a target that answers the host.
 struct Checked<'a> {
@@ -66,23 +68,22 @@ pub(super) async fn test(context: &Context, containers: &[&Sample]) -> Outcomes 
     let resolver = context.dns.upstreams().into_iter().find(|it| !it.ip().is_loopback());
     let gateways = routes.iter().filter_map(|(_, gateway)| gateway.map(Target::Gateway));
     let targets = gateways.chain(resolver.map(Target::Resolver));
-    let checks: Vec<_> = targets.map(|it| check_target(context, containers, it)).collect();
+    let checks: Vec<_> = targets.map(|it| check_target(containers, it)).collect();
     let internet = routes.first().map(|(peer, _)| peer);
     let (checked, of_internet) =
-        tokio::join!(join_all(checks), trace_internet(context, containers, internet));
+        tokio::join!(join_all(checks), trace_internet(containers, internet));
     let checked: Vec<_> = checked.into_iter().flatten().collect();
     let mut outcomes = merge(context, &checked);
+    let is_checked = |at| checked.iter().any(|it| it.target == Target::Gateway(at));
     let of_route = match routes.first() {
-None if context.has_had_default_route.load(Ordering::Relaxed) => Some(
-"this host has lost its default route, so containers can't reach the internet. Check `ip link`, `ip route` \
-             and `ip rule`".to_owned()),
-Some((internet, gateway)) if checked.iter().all(|it| Some(it.target) != gateway.map(Target::Gateway)) => {
-let effect = "As a result, containers can't reach the internet";
-let found = uplink::check(internet.address, Route::Default).await;
-found.map(|it| format!("{}. {effect}. {}", it.what, it.advice))
-}
-_ => None,
-};
+        None if context.has_had_default_route.load(Ordering::Relaxed) => Some(LOST_ROUTE.into()),
+        Some((internet, gateway)) if !gateway.is_some_and(is_checked) => {
+            let effect = "As a result, containers can't reach the internet";
+            let found = uplink::check(internet.address, Route::Default).await;
+            found.map(|it| format!("{}. {effect}. {}", it.what, it.advice))
+        }
+        _ => None,
+    };
     outcomes.explained.extend(of_route.map(|what| fault(Cause::Routes, what)));
     outcomes.symptoms.extend(of_internet.filter(|_| outcomes.explained.is_empty()));
     outcomes
@@ -97,18 +98,14 @@ pub(super) async fn note_default_route(context: &Context) -> Vec<(Peer, Option<I
 }
 
 /// Checks the containers' connections to a target. The result is empty if the target doesn't answer the host.
-async fn check_target<'a>(
-    context: &Context,
-    containers: &[&'a Sample],
-    target: Target,
-) -> Vec<Checked<'a>> {
+async fn check_target<'a>(containers: &[&'a Sample], target: Target) -> Vec<Checked<'a>> {
     let mut all: Vec<Checked<'a>> = Vec::new();
     if !answers_host(target).await {
         return all;
     }
     let check = |container: &'a Sample| async move {
         container.open_route(target.address()).await?;
-        let overlays = probe::overlay_addresses(&context.networks.catalog(), &container.locals);
+        let overlays = container.overlays.clone();
         let result = connection::check(&container.namespace, overlays, target).await;
         Some(Checked { container, target, result })
     };
@@ -200,15 +197,11 @@ struct WebRequest<'a> {
 
 /// Traces web requests to the internet, and their replies, through the host. Returns a fault if the host blocks them
 /// for every container.
-async fn trace_internet(
-    context: &Context,
-    containers: &[&Sample],
-    internet: Option<&Peer>,
-) -> Option<Finding> {
+async fn trace_internet(containers: &[&Sample], internet: Option<&Peer>) -> Option<Finding> {
     let Peer { address, link: uplink, own } = internet?;
     let (mut requests, mut packets) = (Vec::new(), Vec::new());
     for container in containers {
-        let overlays = probe::overlay_addresses(&context.networks.catalog(), &container.locals);
+        let overlays = container.overlays.clone();
         let hop = container.open_route(*address).await;
         let find = move || peer_at(hop?.source.filter(|it| !overlays.contains(it))?);
         let Ok(Some(client)) = spawn_blocking(find).await else { continue };

@@ -107,8 +107,12 @@ impl BlockedPort {
         format!("{}{}", if self.is_outbound() { "outgoing traffic to " } else { "" }, self.opening)
     }
 
+    pub(crate) fn describe(&self) -> String {
+        format!("{} blocks {}", self.dropper.name(), self.traffic())
+    }
+
     pub(super) fn finding(&self, purpose: &str, is_fault: bool) -> Finding {
-        let what = format!("{} blocks {}, which {purpose}", self.dropper.name(), self.traffic());
+        let what = format!("{}, which {purpose}", self.describe());
         let fix = self.dropper.open_port(self.opening, self.is_inside);
         Finding { is_fault, ..fault_with_fix(what, &self.dropper, fix) }
     }

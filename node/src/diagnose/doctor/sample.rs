@@ -24,8 +24,8 @@ pub(super) struct Sample {
     pub(super) namespace: Arc<Namespace>,
     /// The endpoint that is sampled.
     pub(super) local: Local,
-    /// All endpoints of the container.
-    pub(super) locals: Vec<Local>,
+    /// The container's addresses on networks other than bridge networks.
+    pub(super) overlays: Vec<IpAddr>,
     pub(super) workload: Workload,
 }
 
@@ -80,7 +80,7 @@ pub(super) fn select(context: &Context) -> Vec<Sample> {
             group.extend((!workload.is_pending).then(|| Sample {
                 namespace,
                 local: local.clone(),
-                locals,
+                overlays: probe::overlay_addresses(&catalog, &locals),
                 workload,
             }));
         }

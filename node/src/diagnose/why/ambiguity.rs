@@ -27,11 +27,9 @@ pub(super) fn check_source(cluster: &Cluster, name: &str) -> Option<Step> {
 /// Checks the name of the destination on all of the client's networks. A stopped service counts too, because its name
 /// may then lead to another project.
 pub(super) fn check_destination(cluster: &Cluster, source: &Source, name: &str) -> Option<Step> {
-    let named =
-        cluster.containers.iter().filter(|it| source.shares_network(it) && it.has_name(name));
+    let named = source.peers(cluster).filter(|it| it.has_name(name));
     let mut all: Matches = named.map(|it| describe(cluster, it)).collect();
-    let services = cluster.services.iter().filter(|it| source.is_on(it.network));
-    for it in services.filter(|it| service_has_name(it, name)) {
+    for it in source.services(cluster).filter(|it| service_has_name(it, name)) {
         let service = listed_as(it.name.as_str(), &it.labels).to_ascii_lowercase();
         all.insert(format!("service {service}"), cluster.network(it.network)?.name.to_string());
     }

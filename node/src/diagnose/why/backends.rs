@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use netdb::{MemberState, NodeId, Stopped};
-use netnode_api::{endpoints::EndpointState, why::Step};
+use netnode_api::why::Step;
 use netnode_kernel::Freshness;
 use netnode_plan::{
     host::{
@@ -115,11 +115,12 @@ pub(super) async fn check_readiness<'a>(
 
 /// Returns a failed diagnostic step for each container whose endpoint is not working.
 pub(super) fn fault_steps(cluster: &Cluster, all: &[&Container]) -> Vec<Step> {
-    let step = |it: &&Container| match &it.endpoint.state {
-        EndpointState::Error(why) | EndpointState::Conflict(why) if !it.endpoint.works => {
-            Some(Step::fail("backends", "endpoint", format!("{}: {why}", cluster.describe(it))))
-        }
-        _ => None,
+    let step = |it: &&Container| {
+        Some(Step::fail(
+            "backends",
+            "endpoint",
+            format!("{}: {}", cluster.describe(it), it.fault()?),
+        ))
     };
     // Report only containers on hosts where netnode is running. Containers on other hosts keep working while netnode is
     // stopped there, whatever state is listed for them.
@@ -227,13 +228,8 @@ pub(super) async fn check_way(
         closed(&context.db, Some(node), if encrypted { sealed } else { plain }, Freshness::Now)
             .await;
     if let Some(closed) = tested.ok()?.into_iter().flatten().find(BlockedPort::is_outbound) {
-        let what =
-            format!("{} blocks outgoing traffic to {}", closed.dropper.name(), closed.opening);
-        return Some(Obstacle::new(
-            Reason::Firewall,
-            what,
-            "Run `netdbctl doctor --fix` on that host",
-        ));
+        let advice = "Run `netdbctl doctor --fix` on that host";
+        return Some(Obstacle::new(Reason::Firewall, closed.describe(), advice));
     }
     let member = context.db.members().await.ok()?.into_iter().find(|it| it.member.id == node)?;
     uplink::check_to_host(member.member.addr.ip()).await

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 use ipnet::IpNet;
 use netdb::{MemberInfo, MemberState, Name, NodeId, Stopped};
 use netnode_api::{
-    endpoints::Endpoint,
+    endpoints::{Endpoint, EndpointState},
     hosts::{AllEndpoints, HostEndpoint},
 };
 use netnode_docker::{FoundContainer, Usages};
@@ -163,6 +163,15 @@ impl Container {
     /// Whether this is an endpoint of the Docker container. Their names can differ, so only the key links them.
     pub(super) fn belongs_to(&self, found: &FoundContainer) -> bool {
         found.endpoints.values().any(|key| self.endpoint.key.as_ref() == Some(key))
+    }
+
+    /// The reason why the endpoint doesn't work.
+    pub(super) fn fault(&self) -> Option<&str> {
+        let (EndpointState::Error(why) | EndpointState::Conflict(why)) = &self.endpoint.state
+        else {
+            return None;
+        };
+        (!self.endpoint.works).then_some(why)
     }
 
     pub(super) fn service(&self) -> Option<&str> {

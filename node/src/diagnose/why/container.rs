@@ -8,7 +8,7 @@ use std::{
 use futures_util::future::join_all;
 use netdb::{Stopped, may_name};
 use netnode_api::why::Step;
-use netnode_kernel::{next_hop, peer_at};
+use netnode_kernel::peer_at;
 use netnode_plan::{
     host::{
         firewall::testing::{Outcome, PacketKind},
@@ -72,16 +72,15 @@ pub(super) async fn check(
     let Some((address, other_version)) = checks.choose_address(&addresses).await else {
         return Ok(checks.steps);
     };
-    let mut services = cluster.services.iter().filter(|it| source.is_on(it.network));
-    let shared = cluster.containers.iter().filter(|it| source.shares_network(it));
+
     let mut containers: Vec<&Container> =
-        shared.filter(|it| addresses.iter().any(|at| it.has_address(*at))).collect();
+        source.peers(cluster).filter(|it| addresses.iter().any(|at| it.has_address(*at))).collect();
     // Use these containers only if one is on a host that is up. A host that is down may still have a stale row with
     // this address.
     if containers.iter().any(|it| !cluster.is_down(it.node)) {
         containers.retain(|it| !cluster.is_down(it.node));
     }
-    if let Some(service) = services.find(|it| it.vips.contains(&address)) {
+    if let Some(service) = source.services(cluster).find(|it| it.vips.contains(&address)) {
         checks.check_service(service, address, origin).await?;
     } else if !containers.is_empty() {
         containers.truncate(backends::MAX_BACKENDS);
@@ -106,21 +105,15 @@ pub(super) async fn check(
         checks.check_external(address, origin).await;
     }
     // The usual advice, to use another port, could connect the client to another project's server.
-    for step in checks.steps.iter_mut().filter(|_| ambiguity.is_some()) {
-        if step.cause == Some(Reason::NoListener.code()) {
-            step.advice = Some("Check that this is the intended server, and then the port.".into());
-        }
+    if ambiguity.is_some() {
+        checks.advise_on_port("Check that this is the intended server, and then the port.");
     }
     checks.steps.extend(other_version);
     Ok(checks.steps)
 }
 
 async fn is_hosts(address: IpAddr) -> bool {
-    spawn_blocking(move || next_hop(None, address))
-        .await
-        .ok()
-        .flatten()
-        .is_some_and(|it| it.is_local)
+    spawn_blocking(move || probe::has_address(None, address)).await.unwrap_or(false)
 }
 
 impl Checks<'_> {
@@ -164,19 +157,21 @@ impl Checks<'_> {
         if !ready.is_empty() {
             self.check_containers(&ready, vip, service.network).await?;
         }
-        let published = service
-            .ports
-            .iter()
-            .find(|it| Some(it.published) == self.to.port && it.published != it.target);
-        let missing =
-            self.steps.iter_mut().filter(|it| it.cause == Some(Reason::NoListener.code()));
-        for (step, port) in missing.zip(published.into_iter().cycle()) {
-            step.advice = Some(format!(
+        let mut mapped = service.ports.iter().filter(|it| it.published != it.target);
+        if let Some(port) = mapped.find(|it| Some(it.published) == self.to.port) {
+            self.advise_on_port(&format!(
                 "{} is the published port on the hosts. Between containers, use port {}.",
                 port.published, port.target
             ));
         }
         Ok(())
+    }
+
+    /// Replaces the advice for the containers that don't listen on the destination port.
+    fn advise_on_port(&mut self, advice: &str) {
+        for step in self.steps.iter_mut().filter(|it| it.cause == Some(Reason::NoListener.code())) {
+            step.advice = Some(advice.to_owned());
+        }
     }
 
     async fn named_containers(
@@ -214,10 +209,9 @@ impl Checks<'_> {
         let (cluster, protocol) = (self.cluster, self.to.protocol);
         self.steps.extend(proxy::check(self.source, &self.to.host).await);
         self.steps.extend(backends::fault_steps(cluster, all));
-        let check = |server: &&Container| {
-            policy::ingress(cluster, (self.source, server), (address, self.to))
-        };
-        self.steps.extend(all.iter().filter_map(check));
+        let ends =
+            all.iter().filter_map(|it| Ends::new((cluster, self.source), it, (address, self.to)));
+        self.steps.extend(ends.filter_map(|it| policy::ingress(&it, self.to)));
         let record = cluster.network(network);
         let encrypted = record.is_some_and(|it| it.options.encrypted);
         let tunnelled = if record.is_some_and(|it| it.driver.is_tunnelled()) { all } else { &[] };
@@ -427,11 +421,7 @@ impl Checks<'_> {
 
     fn hidden_by_hosts_file(&self, address: IpAddr) -> Option<Step> {
         let name = &self.to.host;
-        let hidden = self
-            .cluster
-            .containers
-            .iter()
-            .find(|it| it.has_name(name) && self.source.shares_network(it))?;
+        let hidden = self.source.peers(self.cluster).find(|it| it.has_name(name))?;
         let detail = format!(
             "the container's /etc/hosts maps {name} to {address}, which hides {}",
             self.cluster.describe(hidden)

@@ -16,15 +16,14 @@ use crate::diagnose::{
     Context,
     inside::{self, Connection, Role},
     obstacle::Obstacle,
-    way_out::TRACED_PORT,
 };
 
 /// A connection from the source to one address of a container on a shared network.
 pub(super) struct Ends<'a> {
-    cluster: &'a Cluster,
-    source: &'a Source,
-    local: &'a Local,
-    server: &'a Container,
+    pub(super) cluster: &'a Cluster,
+    pub(super) source: &'a Source,
+    pub(super) local: &'a Local,
+    pub(super) server: &'a Container,
     pub(super) connection: Connection,
 }
 
@@ -34,21 +33,10 @@ impl<'a> Ends<'a> {
         server: &'a Container,
         (at, to): (IpAddr, &Destination),
     ) -> Option<Self> {
-        let local =
-            source.locals.iter().find(|it| it.network.to_string() == server.endpoint.network)?;
-        let client = local
-            .addresses
-            .iter()
-            .map(ipnet::IpNet::addr)
-            .find(|it| it.is_ipv4() == at.is_ipv4())?;
-        let (port, is_udp) = (to.port.unwrap_or(TRACED_PORT), to.protocol == Protocol::Udp);
-        Some(Self {
-            cluster,
-            source,
-            local,
-            server,
-            connection: Connection { client, server: (at, port).into(), is_udp },
-        })
+        let local = source.local_for(server)?;
+        let client = local.addresses.iter().find(|it| it.addr().is_ipv4() == at.is_ipv4())?.addr();
+        let connection = Connection::new(client, at, to.port, to.protocol);
+        Some(Self { cluster, source, local, server, connection })
     }
 
     /// Returns the reason for a failure, if it is inside one of the containers.

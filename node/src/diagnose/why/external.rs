@@ -8,6 +8,7 @@ use netnode_plan::records::{LinkName, Protocol};
 
 use super::{cluster::Cluster, destination::Destination, firewall, source::Source};
 use crate::diagnose::{
+    inside::TRACED_PORT,
     probe::{self, ProbeResult},
     way_out::{self, End, FailedProbe},
 };
@@ -49,7 +50,7 @@ pub(super) async fn describe(
         End::Obstacle(it) => return (Some(it.step("path", &format!("on {host}"))), None),
         End::Container(it) => return (Some(it.step("path", &format!("inside {name}"))), None),
         End::Firewall(dropper, link) => {
-            let port = (port.unwrap_or(way_out::TRACED_PORT), protocol);
+            let port = (port.unwrap_or(TRACED_PORT), protocol);
             return (Some(firewall::blocked_step(&dropper, (&host, &link), &subject, port)), None);
         }
         End::ReplyDropped(dropper) => {

@@ -173,12 +173,8 @@ async fn explain(
     let servers = short_list(servers.iter().map(|at| at.ip().to_string()));
     let short =
         name.trim_end_matches('.').trim_end_matches(&format!(".{}", cluster.context.dns.domain()));
-    let is_shared =
-        cluster.containers.iter().any(|it| it.has_name(short) && source.shares_network(it))
-            || cluster
-                .services
-                .iter()
-                .any(|it| service_has_name(it, short) && source.is_on(it.network));
+    let is_shared = source.peers(cluster).any(|it| it.has_name(short))
+        || source.services(cluster).any(|it| service_has_name(it, short));
     if !uses_ours && (is_shared || matches!(failure, Lookup::NoAnswer)) {
         let servers = if servers.is_empty() { "no name server" } else { &servers };
         let effect = if is_shared {
@@ -347,8 +343,7 @@ fn is_netnode_resolver(cluster: &Cluster, source: &Source, server: SocketAddr) -
 async fn explain_known_name(cluster: &Cluster, source: &Source, name: &str) -> Option<Step> {
     let named: Vec<&Container> = cluster.containers.iter().filter(|it| it.has_name(name)).collect();
     let services = || cluster.services.iter().filter(|it| service_has_name(it, name));
-    let shared: Vec<&Container> =
-        named.iter().copied().filter(|it| source.shares_network(it)).collect();
+    let shared: Vec<&Container> = source.peers(cluster).filter(|it| it.has_name(name)).collect();
     if let Some(first) = shared.first().filter(|_| shared.iter().all(|it| cluster.is_down(it.node)))
     {
         return Some(missing::explain_host_down(cluster, "name", first).await);
@@ -369,7 +364,7 @@ async fn explain_known_name(cluster: &Cluster, source: &Source, name: &str) -> O
             format!("{name} has no address, because no backend is ready: {reasons}"),
         ));
     }
-    if let Some(service) = services().find(|it| source.is_on(it.network)) {
+    if let Some(service) = source.services(cluster).find(|it| service_has_name(it, name)) {
         let mut steps = Vec::new();
         super::backends::check_readiness(cluster, service, &mut steps).await;
         return steps.into_iter().find(Step::is_failure);
@@ -405,8 +400,7 @@ async fn explain_unknown_name(cluster: &Cluster, source: &Source, name: &str) ->
     if let Some(found) = missing::find_in_docker(cluster, name).await {
         return missing::explain_docker_container(cluster, "name", &found);
     }
-    let containers = cluster.containers.iter().filter(|it| source.shares_network(it));
-    let services = cluster.services.iter().filter(|it| source.is_on(it.network));
+    let (containers, services) = (source.peers(cluster), source.services(cluster));
     let known = containers.flat_map(Container::names).chain(services.flat_map(service_names));
     let step = Step::fail(
         "name",

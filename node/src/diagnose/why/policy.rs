@@ -6,7 +6,6 @@ use std::{
     sync::Arc,
 };
 
-use ipnet::IpNet;
 use netnode_api::{endpoints::Endpoint, why::Step};
 use netnode_plan::{
     access::{
@@ -20,6 +19,7 @@ use netnode_plan::{
 use super::{
     cluster::{Cluster, Container},
     destination::Destination,
+    ends::Ends,
     source::Source,
 };
 use crate::endpoints::policy_labels::Member;
@@ -36,17 +36,12 @@ struct Subject {
 }
 
 /// Checks a connection to a container on a shared network. Returns `None` if no rule applies.
-pub(super) fn ingress(
-    cluster: &Cluster,
-    (source, server): (&Source, &Container),
-    (address, to): (IpAddr, &Destination),
-) -> Option<Step> {
+pub(super) fn ingress(ends: &Ends<'_>, to: &Destination) -> Option<Step> {
+    let Ends { cluster, source, local, server, connection } = *ends;
     let subject = Subject::server(cluster, server, |it| it.id == server.endpoint.id)?;
     let member = subject.members.first()?;
     let client = source.members.iter().find(|it| it.network == member.network)?;
-    let local = source.locals.iter().find(|it| it.network == member.network)?;
-    let from =
-        local.addresses.iter().map(IpNet::addr).find(|it| it.is_ipv4() == address.is_ipv4())?;
+    let from = connection.client;
     let identity = client.workload(&subject.catalog).identity;
     let is_local = client.id == member.id || (local.netns == HOST && server.node == cluster.own);
     let connection = if is_local { Connection::Local } else { Connection::Peer(&identity, from) };

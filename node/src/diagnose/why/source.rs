@@ -11,7 +11,7 @@ use netnode_api::{
 use netnode_kernel::Namespace;
 use netnode_plan::{
     host::planner::Local,
-    records::{NetworkId, host_endpoint_name},
+    records::{NetworkId, ServiceRecord, host_endpoint_name},
 };
 
 use super::{
@@ -41,10 +41,6 @@ pub(super) struct Source {
 }
 
 impl Source {
-    pub(super) fn is_on(&self, network: NetworkId) -> bool {
-        self.locals.iter().any(|local| local.network == network)
-    }
-
     /// Whether all of the container's networks are internal.
     pub(super) fn is_internal(&self, cluster: &Cluster) -> bool {
         self.locals
@@ -52,8 +48,23 @@ impl Source {
             .all(|it| cluster.network(it.network).is_some_and(|on| on.options.internal))
     }
 
-    pub(super) fn shares_network(&self, other: &Container) -> bool {
-        other.endpoint.network.parse().is_ok_and(|network| self.is_on(network))
+    /// The containers on this container's networks.
+    pub(super) fn peers<'a>(&self, cluster: &'a Cluster) -> impl Iterator<Item = &'a Container> {
+        cluster.containers.iter().filter(|it| self.local_for(it).is_some())
+    }
+
+    /// The services on this container's networks.
+    pub(super) fn services<'a>(
+        &self,
+        cluster: &'a Cluster,
+    ) -> impl Iterator<Item = &'a ServiceRecord> {
+        cluster.services.iter().filter(|it| self.locals.iter().any(|own| own.network == it.network))
+    }
+
+    /// This container's endpoint on the network of `other`.
+    pub(super) fn local_for(&self, other: &Container) -> Option<&Local> {
+        let network: NetworkId = other.endpoint.network.parse().ok()?;
+        self.locals.iter().find(|it| it.network == network)
     }
 }
 
@@ -159,8 +170,7 @@ fn select<'a>(cluster: &'a Cluster, name: &str, host: Option<NodeId>) -> Option<
 fn reject_short_name(cluster: &Cluster, source: Source, to: &str) -> Result<Source, Progress> {
     let name = to.split(':').next().unwrap_or(to);
     let is_host = source.locals.iter().any(Local::is_host_access);
-    let server =
-        cluster.containers.iter().find(|it| source.shares_network(it) && it.has_name(name));
+    let server = source.peers(cluster).find(|it| it.has_name(name));
     let Some(server) = server.filter(|_| is_host) else { return Ok(source) };
     let advice = format!("Use {name}.{}.{}.", server.network(), cluster.context.dns.domain());
     let detail = format!("short names such as {name} don't resolve on {}", source.name);
@@ -188,15 +198,10 @@ fn local_source(cluster: &Cluster, found: &Container) -> Result<Source, Progress
     let name = if is_host { cluster.host(found.node) } else { name };
     let title = if is_host { name.clone() } else { cluster.describe(found) };
     let mut steps = vec![Step::ok("source", format!("{title}, network{plural} {networks}"))];
-    for container in all.iter().filter(|it| !it.endpoint.works) {
-        if let EndpointState::Error(why) | EndpointState::Conflict(why) = &container.endpoint.state
-        {
-            steps.push(Step::fail(
-                "source",
-                "endpoint",
-                format!("{name} on network {}: {why}", container.network()),
-            ));
-        }
+    for container in &all {
+        let Some(why) = container.fault() else { continue };
+        let detail = format!("{name} on network {}: {why}", container.network());
+        steps.push(Step::fail("source", "endpoint", detail));
     }
     steps.extend(all.iter().any(|it| it.endpoint.policy.pending).then(|| policy::pending(&name)));
     let members = all.iter().filter_map(|it| Member::new(&it.endpoint)).collect();
