@@ -68,6 +68,16 @@ pub(super) enum End {
     Unknown,
 }
 
+impl End {
+    fn on_host(cause: Reason, what: String, advice: impl Into<String>) -> Self {
+        Self::Obstacle(Obstacle::new(cause, what, advice))
+    }
+
+    fn inside(cause: Reason, what: String, advice: impl Into<String>) -> Self {
+        Self::Container(Obstacle::new(cause, what, advice))
+    }
+}
+
 /// Traces the packets of a probe that has just failed. `overlays` are the container's addresses on networks other than
 /// bridge networks.
 pub(super) async fn follow(
@@ -113,38 +123,30 @@ pub(super) fn trace(link: &LinkName, connection: Connection, kind: PacketKind) -
 /// Checks the veth pair, the bridge, its address and the route back. Returns the bridge.
 fn check_links(container: &Namespace, hop: &Hop, connection: Connection) -> Result<HopLink, End> {
     let (client, to) = (connection.client, connection.server.ip());
-    let fail =
-        |cause, what: String, advice: &str| Err(End::Obstacle(Obstacle::new(cause, what, advice)));
+
     let Some(port) = hop.link.peer.and_then(host_link).filter(|it| it.peer == Some(hop.link.index))
     else {
         let what = format!(
             "packets for {to} are routed to {}, which doesn't lead to the host",
             hop.link.name
         );
-        let obstacle = Obstacle::new(
-            Reason::NoRoute,
-            what,
-            "Check `ip rule` and `ip route` there, and any VPN",
-        );
+        let advice = "Check `ip rule` and `ip route` there, and any VPN";
         // Report the container's routes as the cause only if the outgoing interface is a veth. Any other interface may
         // be a macvlan that another program has set up, which bypasses the host on purpose.
-        return Err(hop.link.peer.map_or(End::Unknown, |_| End::Container(obstacle)));
+        return Err(hop
+            .link
+            .peer
+            .map_or(End::Unknown, |_| End::inside(Reason::NoRoute, what, advice)));
     };
     let Some(bridge) = port.bridge.filter(|_| port.is_running).and_then(host_link) else {
         let how = if port.is_running { "is not on any bridge" } else { "is down" };
-        return fail(
-            Reason::Link,
-            format!("the container's interface {} {how}", port.name),
-            RESTART_CONTAINER,
-        );
+        let what = format!("the container's interface {} {how}", port.name);
+        return Err(End::on_host(Reason::Link, what, RESTART_CONTAINER));
     };
     let name = &bridge.name;
     if !bridge.is_running {
-        return fail(
-            Reason::Link,
-            format!("bridge {name} is down"),
-            &format!("Run `ip link set {name} up`"),
-        );
+        let advice = format!("Run `ip link set {name} up`");
+        return Err(End::on_host(Reason::Link, format!("bridge {name} is down"), advice));
     }
     if let Some(end) = check_gateway(container, (hop, &bridge), connection) {
         return Err(end);
@@ -154,7 +156,11 @@ fn check_links(container: &Namespace, hop: &Hop, connection: Connection) -> Resu
         let way = back.map_or("have no route".to_owned(), |link| format!("are routed to {link}"));
         let advice = "Look for a VPN's rule or a missing route with `ip rule` and `ip route show table all`, and \
                       exempt the bridge's subnet from the VPN";
-        return fail(Reason::ReverseRoute, format!("replies for bridge {name} {way}"), advice);
+        return Err(End::on_host(
+            Reason::ReverseRoute,
+            format!("replies for bridge {name} {way}"),
+            advice,
+        ));
     }
     Ok(bridge)
 }
@@ -177,7 +183,7 @@ fn check_gateway(
                 );
                 let advice =
                     format!("Run `ip neighbour delete {gateway} dev {}` there", hop.link.name);
-                End::Container(Obstacle::new(Reason::InsideContainer, what, advice))
+                End::inside(Reason::InsideContainer, what, advice)
             }
             (Some(IpAddr::V6(gateway)), _) if gateway.is_unicast_link_local() => return None,
             (gateway, _) if is_hosts(gateway.unwrap_or(to)) => return None,
@@ -186,24 +192,20 @@ fn check_gateway(
                     let what = format!(
                         "the route to {to} leads to {gateway} instead of the gateway {right}"
                     );
-                    return Some(End::Container(Obstacle::new(
-                        Reason::NoRoute,
-                        what,
-                        "Check `ip route` there",
-                    )));
+                    return Some(End::inside(Reason::NoRoute, what, "Check `ip route` there"));
                 }
                 let what = format!("bridge {name} has lost the gateway address {gateway}");
                 let advice = format!(
                     "{RESTART_DOCKER}, and keep NetworkManager and systemd-networkd away from the bridge. {DOCKER_RESTART_WARNING}"
                 );
-                End::Obstacle(Obstacle::new(Reason::Gateway, what, advice))
+                End::on_host(Reason::Gateway, what, advice)
             }
             (None, Some(Neighbour::Silent)) => {
                 let what = format!(
                     "{to} is in the subnet of bridge {name}, where no container has that address"
                 );
                 let advice = "If the address belongs to another machine, recreate the bridge's network with another subnet";
-                End::Obstacle(Obstacle::new(Reason::SubnetOverlap, what, advice))
+                End::on_host(Reason::SubnetOverlap, what, advice)
             }
             (None, _) => End::Bridged(name.clone()),
         },
@@ -220,8 +222,7 @@ fn gateway_on(bridge: &LinkName, client: IpAddr) -> Option<IpAddr> {
 /// Checks the host's route, firewalls and NAT.
 fn pass_host(bridge: &HopLink, connection: Connection, probe: FailedProbe) -> End {
     let (FailedProbe { to, port, is_refused, since, .. }, name) = (probe, &bridge.name);
-    let obstacle =
-        |cause, what: String, advice: &str| End::Obstacle(Obstacle::new(cause, what, advice));
+
     let Some(own) = next_hop(None, to) else { return End::Obstacle(uplink::no_route(to)) };
     let outcome = trace(name, connection, PacketKind::First);
     let Ok(mut flows) = flows_in(None, (connection.client, to), |port| since.has_port(port)) else {
@@ -230,7 +231,7 @@ fn pass_host(bridge: &HopLink, connection: Connection, probe: FailedProbe) -> En
     flows.retain(|it| it.front.port() == port.unwrap_or(0));
     let redirect = |to: String| {
         let what = format!("a NAT rule redirects packets for {} to {to}", connection.server);
-        obstacle(
+        End::on_host(
             Reason::Redirect,
             what,
             "Start the server that the rule is for, or remove the rule",
@@ -260,7 +261,7 @@ fn pass_host(bridge: &HopLink, connection: Connection, probe: FailedProbe) -> En
                      host's own packets take {}",
                     onward.link.name, own.link.name
                 );
-                return obstacle(
+                return End::on_host(
                     Reason::NoRoute,
                     what,
                     "Check `ip rule`, and the VPN that the rule is for",
@@ -296,11 +297,7 @@ fn check_return(bridge: &LinkName, onward: Hop, connection: Connection, flows: &
                 "a NAT rule gives the packets the source {}, which the host doesn't have",
                 flow.back
             );
-            return End::Obstacle(Obstacle::new(
-                Reason::NoNat,
-                what,
-                "Correct or remove that SNAT rule",
-            ));
+            return End::on_host(Reason::NoNat, what, "Correct or remove that SNAT rule");
         }
         // A routed network may work without NAT, because the upstream router may have a route back to it.
         Some(_) if bridge.as_str().starts_with(LINK_PREFIX) => return End::Left(onward),
@@ -312,7 +309,7 @@ fn check_return(bridge: &LinkName, onward: Hop, connection: Connection, flows: &
                 "{RESTART_DOCKER} if its rules were flushed. Check that its `iptables` setting and the network's \
                  `enable_ip_masquerade` are on, and that no rule exempts the bridge from NAT. {DOCKER_RESTART_WARNING}"
             );
-            return End::Obstacle(Obstacle::new(Reason::NoNat, what, advice));
+            return End::on_host(Reason::NoNat, what, advice);
         }
         _ => {}
     }
@@ -330,11 +327,11 @@ fn check_return(bridge: &LinkName, onward: Hop, connection: Connection, flows: &
         Outcome::Unrouted if is_answered => {
             let link = &onward.link.name;
             let advice = format!("Check `sysctl net.ipv4.conf.{link}.forwarding` and `ip rule`");
-            End::Obstacle(Obstacle::new(
+            End::on_host(
                 Reason::NoRoute,
                 format!("the host doesn't forward the replies from {link}"),
                 advice,
-            ))
+            )
         }
         _ if is_answered => End::Returned,
         _ => End::Left(onward),

@@ -97,6 +97,12 @@ pub(crate) struct RequiredPort {
     pub(crate) is_vital: bool,
 }
 
+impl RequiredPort {
+    pub(super) fn vital(opening: Opening, purpose: &'static str, is_used: bool) -> Self {
+        Self { opening, purpose, is_used, is_vital: true }
+    }
+}
+
 impl BlockedPort {
     /// Whether the firewall drops this host's own packets to that port of other hosts.
     pub(crate) fn is_outbound(&self) -> bool {
@@ -137,18 +143,10 @@ pub(crate) fn required_ports(
         "is required for communication between hosts"
     };
     let gossip = [Opening::Udp(gossip), Opening::Tcp(gossip)];
-    let gossip =
-        gossip.map(|opening| RequiredPort { opening, purpose, is_used: !is_alone, is_vital: true });
+    let gossip = gossip.map(|opening| RequiredPort::vital(opening, purpose, !is_alone));
     let (purpose, is_used) = ("is required for overlay networks", has_overlays && !is_alone);
-    gossip
-        .into_iter()
-        .chain(vxlan.iter().map(|&opening| RequiredPort {
-            opening,
-            purpose,
-            is_used,
-            is_vital: true,
-        }))
-        .collect()
+    let vxlan = vxlan.iter().map(|&opening| RequiredPort::vital(opening, purpose, is_used));
+    gossip.into_iter().chain(vxlan).collect()
 }
 
 /// Reports blocked ports and blocked forwarding.

@@ -18,12 +18,7 @@ pub(crate) fn examine(settings: &Settings, wireguard_port: Option<u16>) -> Vec<F
     let mut needs = required_ports(gossip, &vxlan, true, false);
     if let Some(port) = wireguard_port {
         needs.retain(|need| need.opening == Opening::Tcp(gossip));
-        needs.push(RequiredPort {
-            opening: Opening::Udp(port),
-            purpose: "is required for WireGuard",
-            is_used: false,
-            is_vital: true,
-        });
+        needs.push(RequiredPort::vital(Opening::Udp(port), "is required for WireGuard", false));
     }
     let own = settings.advertise.unwrap_or(settings.listen).ip();
     let own = if own.is_unspecified() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { own };

@@ -172,16 +172,13 @@ fn why_no_direct_path(shown: &LinkStatus, other: &Announcement) -> String {
         "For a direct connection, configure one router to forward UDP port {DEFAULT_PORT}, and set `wireguard_port = \
          {DEFAULT_PORT}` and `wireguard_endpoint` on the host behind that router"
     );
+    let blocked = |port, host| {
+        format!("UDP port {port} is blocked by a firewall on {host} or between the hosts")
+    };
     if other.is_public {
-        format!(
-            "UDP port {} is blocked by a firewall on the remote host or between the hosts",
-            other.port
-        )
+        blocked(other.port, "the remote host")
     } else if shown.own.is_public {
-        format!(
-            "UDP port {} is blocked by a firewall on this host or between the hosts",
-            shown.own.port
-        )
+        blocked(shown.own.port, "this host")
     } else if shown.own.shares_router(other) {
         "the hosts are behind the same router but cannot reach each other's local addresses"
             .to_owned()
