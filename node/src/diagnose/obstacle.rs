@@ -12,25 +12,45 @@ pub(super) struct Obstacle {
     pub(super) advice: String,
 }
 
-/// The kind of an obstacle. Its serialized name is sent to other hosts, and is the cause in the JSON output of `why`.
+/// The kind of a failure. Its serialized name is sent to other hosts, and is the cause in the JSON output of `why`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Reason {
+    Connection,
+    DeadResolver,
+    DefaultBridge,
+    Endpoint,
     Firewall,
     Gateway,
+    HostDown,
     InsideContainer,
+    InternalNetwork,
     Link,
     ListenAddress,
+    Loopback,
+    NoCommonNetwork,
     NoListener,
     NoNat,
     /// The address is on a directly connected link, but no machine answers ARP or neighbour discovery.
     NoNeighbour,
+    NoReadyBackend,
     NoRoute,
     NotAccepting,
+    NotChecked,
+    NotPublished,
+    NotRunning,
+    PacketLoss,
+    Policy,
+    PolicyPending,
+    PortClosed,
     Redirect,
+    ResolvConf,
+    ResolverBlocked,
     ReverseRoute,
     Setting,
     SubnetOverlap,
+    UnknownAddress,
+    UnknownName,
     /// A cause that a host with a newer release has reported.
     #[serde(untagged)]
     Other(String),
@@ -39,6 +59,11 @@ pub(super) enum Reason {
 impl Reason {
     pub(super) fn code(&self) -> String {
         serde_json::json!(self).as_str().unwrap_or_default().to_owned()
+    }
+
+    /// Builds a failed step with this cause.
+    pub(super) fn fail(&self, check: &str, detail: impl Into<String>) -> Step {
+        Step::fail(check, &self.code(), detail)
     }
 }
 
@@ -50,8 +75,8 @@ impl Obstacle {
     /// Converts the obstacle to a failed step in the output of `netdbctl why`. The message starts with `place`, a
     /// phrase such as "on host a".
     pub(super) fn step(&self, check: &str, place: &str) -> Step {
-        Step::fail(check, &self.cause.code(), format!("{place}, {}", self.what))
-            .with_advice(format!("{}.", self.advice))
+        let step = self.cause.fail(check, format!("{place}, {}", self.what));
+        step.with_advice(format!("{}.", self.advice))
     }
 }
 

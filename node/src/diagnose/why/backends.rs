@@ -84,12 +84,9 @@ pub(super) async fn check_readiness<'a>(
             let advice = "Run `netdbctl service ps NAME` to list the backends, and `docker inspect` to see \
                  their health checks.";
             steps.push(
-                Step::fail(
-                    "backends",
-                    "no-ready-backend",
-                    format!("{count}: {}", unready_reasons(cluster, all)),
-                )
-                .with_advice(advice),
+                Reason::NoReadyBackend
+                    .fail("backends", format!("{count}: {}", unready_reasons(cluster, all)))
+                    .with_advice(advice),
             );
         }
         _ => {
@@ -116,11 +113,9 @@ pub(super) async fn check_readiness<'a>(
 /// Returns a failed diagnostic step for each container whose endpoint is not working.
 pub(super) fn fault_steps(cluster: &Cluster, all: &[&Container]) -> Vec<Step> {
     let step = |it: &&Container| {
-        Some(Step::fail(
-            "backends",
-            "endpoint",
-            format!("{}: {}", cluster.describe(it), it.fault()?),
-        ))
+        Some(
+            Reason::Endpoint.fail("backends", format!("{}: {}", cluster.describe(it), it.fault()?)),
+        )
     };
     // Report only containers on hosts where netnode is running. Containers on other hosts keep working while netnode is
     // stopped there, whatever state is listed for them.
@@ -247,7 +242,7 @@ fn path_fault_step(
     is_lossy: bool,
     Advice { cause, what, remedy }: &Advice,
 ) -> Step {
-    let name = if is_lossy { "packet-loss" } else { cause.name() };
+    let name = if is_lossy { &Reason::PacketLoss.code() } else { cause.name() };
     let step = Step::fail("path", name, format!("{route}: {what}"));
     let Some(remedy) = remedy else { return step };
     let place = match remedy.at {
@@ -313,7 +308,7 @@ pub(super) fn check_listener(
     };
     let Obstacle { cause, what, advice } = ports::check_listener(listeners, to, protocol).err()?;
     let detail = format!("{} {what}", cluster.label(container));
-    Some(Step::fail("listener", &cause.code(), detail).with_advice(format!("{advice}.")))
+    Some(cause.fail("listener", detail).with_advice(format!("{advice}.")))
 }
 
 /// Builds the diagnostic step that lists the containers listening on the destination port, if any.

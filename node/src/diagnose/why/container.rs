@@ -90,9 +90,8 @@ pub(super) async fn check(
     } else if is_forwarded
         && !may_name(cluster.context.db.info().await?.node.member.addr.ip(), address)
     {
-        let step = Step::fail(
+        let step = Reason::NotChecked.fail(
             "connect",
-            "not-checked",
             format!(
                 "{address} is a link-local or metadata address, which can only be tested from the \
              container's host"
@@ -287,7 +286,7 @@ impl Checks<'_> {
         if self.to.port.is_none() && !probe::knock(&self.source.namespace, at).await.is_failure() {
             let advice =
                 format!("{name} answers over TCP, so it only ignores pings. Test a port instead.");
-            return Step::fail("connect", "inside-container", detail).with_advice(advice);
+            return Reason::InsideContainer.fail("connect", detail).with_advice(advice);
         }
         if let Some(ends) = Ends::new((self.cluster, self.source), container, (at, self.to)) {
             if let Some(step) = ends.explain_failure().await {
@@ -303,13 +302,13 @@ impl Checks<'_> {
             .is_some_and(|all| all.iter().filter(is_on_port).all(SocketAddr::is_ipv6));
         if *probed == ProbeResult::Refused && is_v6_only && at.is_ipv4() {
             let advice = format!("{name} listens on IPv6 only. Make it listen on 0.0.0.0 too.");
-            return Step::fail("connect", "inside-container", detail).with_advice(advice);
+            return Reason::InsideContainer.fail("connect", detail).with_advice(advice);
         }
         let advice = format!(
             "The cause is unknown. The packets were last seen leaving {source}. Check any `tc` filters, and the sysctls \
              inside {name} and {source}."
         );
-        Step::fail("connect", "connection", detail).with_advice(advice)
+        Reason::Connection.fail("connect", detail).with_advice(advice)
     }
 
     /// With `br_netfilter`, the host's firewall sees the packets within a bridge.
@@ -344,17 +343,17 @@ impl Checks<'_> {
         );
         let host = &self.to.host;
         let is_from_dns = origin == Origin::Dns && !host.ends_with("localhost");
-        let step = if is_from_dns {
-            Step::fail(
-                "name",
-                "loopback",
+        let step =
+            if is_from_dns {
+                Reason::Loopback.fail("name",
                 format!("the upstream resolver answers {address} for {host}, as DNS blocklists do"),
             )
             .with_advice("Allow the name in that resolver, such as Pi-hole or AdGuard Home.")
-        } else {
-            Step::fail("name", "loopback", detail.clone())
-                .with_advice("Use the name of the other container or service.")
-        };
+            } else {
+                Reason::Loopback
+                    .fail("name", detail.clone())
+                    .with_advice("Use the name of the other container or service.")
+            };
         self.steps.push(if probed.is_failure() { step } else { Step::ok("name", detail) });
         self.steps.push(self.connection_step(address, &probed));
     }
@@ -388,7 +387,7 @@ impl Checks<'_> {
                     "Connect by name, because container addresses change. If this address belongs \
                      to an external machine, recreate the network with a different `--subnet`."
                 };
-                Some(Step::fail("name", "unknown-address", detail).with_advice(advice))
+                Some(Reason::UnknownAddress.fail("name", detail).with_advice(advice))
             }
             (Some(other), None) => Some(name::no_common_network(
                 self.cluster,
@@ -402,7 +401,7 @@ impl Checks<'_> {
                 let advice = format!(
                     "If the address has changed, recreate the container. If docker0 has lost it, restart Docker. {DOCKER_RESTART_WARNING}."
                 );
-                Some(Step::fail("name", "unknown-address", detail).with_advice(advice))
+                Some(Reason::UnknownAddress.fail("name", detail).with_advice(advice))
             }
             (None, None) => {
                 self.hidden_by_hosts_file(address).filter(|_| origin == Origin::HostsFile)
@@ -427,7 +426,8 @@ impl Checks<'_> {
             self.cluster.describe(hidden)
         );
         Some(
-            Step::fail("name", "unknown-address", detail)
+            Reason::UnknownAddress
+                .fail("name", detail)
                 .with_advice("Remove the entry from `extra_hosts` or `--add-host`."),
         )
     }
@@ -465,24 +465,24 @@ impl Checks<'_> {
     fn no_route_step(&self, address: IpAddr) -> Step {
         let (cause, advice) = if self.source.is_internal(self.cluster) {
             (
-                "internal-network",
+                Reason::InternalNetwork,
                 "The container is only on internal networks. Attach it to a non-internal network.",
             )
         } else {
             (
-                "no-route",
+                Reason::NoRoute,
                 "Check the container's default route, and that its network and host support this \
                  IP version.",
             )
         };
         let detail = format!("{} has no route to {address}", self.source.name);
-        Step::fail("path", cause, detail).with_advice(advice)
+        cause.fail("path", detail).with_advice(advice)
     }
 
     fn connection_step(&self, address: IpAddr, probed: &ProbeResult) -> Step {
         let detail = self.describe_probe(&self.to.describe(address), probed);
         if probed.is_failure() {
-            Step::fail("connect", "connection", detail)
+            Reason::Connection.fail("connect", detail)
         } else {
             Step::ok("connect", detail)
         }

@@ -13,12 +13,12 @@ use netnode_plan::{
     records::{LinkName, Protocol},
 };
 
-use crate::diagnose::{Context, advice::DOCKER_RESTART_WARNING};
+use crate::diagnose::{Context, advice::DOCKER_RESTART_WARNING, obstacle::Reason};
 
 /// Builds a failed diagnostic step saying that `firewall` on `host` blocks some traffic. `subject` describes that
 /// traffic, and `check` is the step's name.
 pub(super) fn failure(check: &str, firewall: &str, host: &str, subject: &str) -> Step {
-    Step::fail(check, "firewall", format!("{firewall} on {host} blocks {subject}"))
+    Reason::Firewall.fail(check, format!("{firewall} on {host} blocks {subject}"))
 }
 
 /// Builds the diagnostic step for a firewall on `host` that blocks a port. `subject` describes the packets,

@@ -21,6 +21,7 @@ use crate::{
     diagnose::{
         advice::RECREATE_SERVICE,
         doctor::firewall::closed,
+        obstacle::Reason,
         probe::{self, ProbeResult},
         survivors::hosts::{Absence, RESTART_COMMAND},
         uplink,
@@ -43,7 +44,7 @@ pub(super) async fn explain_host_down(
 /// Explains why a service has no backends, with one step for each host that has a container of the service.
 pub(super) async fn explain_empty_service(cluster: &Cluster, service: &ServiceRecord) -> Vec<Step> {
     let name = listed_as(service.name.as_str(), &service.labels);
-    let fail = |detail| Step::fail("backends", "no-ready-backend", detail);
+    let fail = |detail| Reason::NoReadyBackend.fail("backends", detail);
     let hosts = cluster.usages.nodes(name, &service.network.to_string());
     let hosts: Vec<NodeId> =
         hosts.iter().filter_map(|it| it.parse().ok()).take(MAX_QUERIED_HOSTS).collect();
@@ -81,7 +82,7 @@ async fn explain_absence(cluster: &Cluster, check: &str, node: NodeId, name: &st
             .with_advice(format!("Run `netdbctl doctor --fix` on {own}."));
     }
     let step =
-        |what: &str| Step::fail(check, "host-down", format!("{name} is on {host}, which {what}"));
+        |what: &str| Reason::HostDown.fail(check, format!("{name} is on {host}, which {what}"));
     match cluster.absences.get(&node) {
         Some((_, Absence::ShutDown(it))) => {
             return step(&it.describe()).with_advice("Start that host.");
@@ -141,40 +142,43 @@ pub(super) fn explain_docker_container(
     (node, found): &(NodeId, FoundContainer),
 ) -> Step {
     let subject = format!("the Docker container {} on {}", found.name, cluster.host(*node));
-    let fail = |cause, what: &str| Step::fail(check, cause, format!("{subject} {what}"));
+    let fail = |cause: Reason, what: &str| cause.fail(check, format!("{subject} {what}"));
     if !found.is_running {
-        return fail("not-running", "is not running")
+        return fail(Reason::NotRunning, "is not running")
             .with_advice("Run `docker logs` on that host to see why the container stopped.");
     }
     let restart = "Run `netdbctl doctor` on that host to see which containers to restart.";
     let exists =
         |key: &String| cluster.containers.iter().any(|it| it.endpoint.key.as_ref() == Some(key));
     if let Some((network, _)) = found.endpoints.iter().find(|(_, key)| !exists(key)) {
-        return fail("endpoint", &format!("is running, but has no endpoint on network {network}"))
-            .with_advice(restart);
+        return fail(
+            Reason::Endpoint,
+            &format!("is running, but has no endpoint on network {network}"),
+        )
+        .with_advice(restart);
     }
     if !found.endpoints.is_empty() {
-        return fail("not-checked", "has just started").with_advice("Run this command again.");
+        return fail(Reason::NotChecked, "has just started").with_advice("Run this command again.");
     }
     if let Some(owner) = &found.shares_network_of {
         if found.is_stranded {
             let what = format!("lost its network when container {owner} was stopped or restarted");
-            return fail("endpoint", &what)
+            return fail(Reason::Endpoint, &what)
                 .with_advice(format!("Recreate the container, as with `{RECREATE_SERVICE}`."));
         }
-        return fail("no-common-network", &format!("uses the network of container {owner}"))
+        return fail(Reason::NoCommonNetwork, &format!("uses the network of container {owner}"))
             .with_advice(format!("Use the name {owner} instead."));
     }
     let step = match found.networks.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
-        [] => fail("no-common-network", "is not attached to any network"),
-        ["bridge"] => fail("default-bridge", "is only on Docker's default bridge"),
+        [] => fail(Reason::NoCommonNetwork, "is not attached to any network"),
+        ["bridge"] => fail(Reason::DefaultBridge, "is only on Docker's default bridge"),
         [mode @ ("host" | "none")] => {
-            fail("no-common-network", &format!("uses network mode {mode}"))
+            fail(Reason::NoCommonNetwork, &format!("uses network mode {mode}"))
         }
         _ => {
             let networks = short_list(found.networks.iter().cloned());
             fail(
-                "no-common-network",
+                Reason::NoCommonNetwork,
                 &format!("is only on networks that netnode does not manage: {networks}"),
             )
         }
@@ -199,7 +203,7 @@ async fn check_paused(cluster: &Cluster, container: &Container) -> Option<Step> 
     };
     let name = found.filter(|it| it.is_paused && container.belongs_to(it))?.name;
     let detail = format!("{name} on {} is paused", cluster.host(container.node));
-    let step = Step::fail("backends", "not-running", detail);
+    let step = Reason::NotRunning.fail("backends", detail);
     Some(step.with_advice("Run `docker unpause` on that host."))
 }
 

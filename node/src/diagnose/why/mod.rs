@@ -51,7 +51,7 @@ use serde_json::{Value, json};
 
 pub(crate) use self::remote::serve;
 use self::{cluster::Cluster, destination::Destination, remote::RemoteCheck};
-use super::{Context, probe};
+use super::{Context, obstacle::Reason, probe};
 
 /// Maximum argument length in bytes: a DNS name (RFC 1035, section 2.3.4) plus a host or port.
 const MAX_TEXT: usize = 320;
@@ -113,11 +113,8 @@ pub(crate) async fn run_remote_check(
     let RemoteCheck::Explain(request) = query else { return run_probe(context, from, query).await };
     match check(context, &request, endpoints, true).await {
         Ok((_, Progress::Done(steps))) => json!(steps),
-        _ => json!([Step::fail(
-            "source",
-            "unknown-name",
-            "the container or port was moved or removed during the check"
-        )]),
+        _ => json!([Reason::UnknownName
+            .fail("source", "the container or port was moved or removed during the check")]),
     }
 }
 

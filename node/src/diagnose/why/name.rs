@@ -25,6 +25,7 @@ use crate::{
     diagnose::{
         connection::{self, Target},
         doctor::resolvers::ADVICE,
+        obstacle::Reason,
         probe::{self, ATTEMPTS, DNS_ATTEMPTS, Lookup, ProbeResult},
         uplink,
     },
@@ -187,18 +188,18 @@ async fn explain(
             .dns
             .listen()
             .map_or("netnode's resolver".to_owned(), |at| at.ip().to_string());
-        return Step::fail(
-            "resolver",
-            "resolv-conf",
-            format!("the resolv.conf of {} lists {servers}, {effect}", source.name),
-        )
-        .with_advice(format!(
-            "Make {ours} the container's first name server. Attach the container with \
+        return Reason::ResolvConf
+            .fail(
+                "resolver",
+                format!("the resolv.conf of {} lists {servers}, {effect}", source.name),
+            )
+            .with_advice(format!(
+                "Make {ours} the container's first name server. Attach the container with \
              `--resolv-conf`, and do not mount another file over /etc/resolv.conf."
-        ));
+            ));
     }
     if matches!(failure, Lookup::NoAnswer) && !is_resolver_alive(cluster, source, first).await {
-        return Step::fail("resolver", "resolver-blocked", format!("{} gets no response from netnode's resolver at {servers}", source.name))
+        return Reason::ResolverBlocked.fail("resolver", format!("{} gets no response from netnode's resolver at {servers}", source.name))
             .with_advice("Check that no firewall rule inside the container blocks port 53, and run `netdbctl doctor` on its host.");
     }
     if let Some(step) = explain_known_name(cluster, source, short).await {
@@ -233,7 +234,7 @@ async fn check_way_to(
     let (answers_host, checked) =
         tokio::join!(target.answers(&host), connection::check(&source.namespace, overlays, target));
     let (end, subject) = (checked.err()?, format!("the upstream resolver {at}"));
-    let dead = |what: String| Step::fail("name", "dead-resolver", format!("{subject} {what}"));
+    let dead = |what: String| Reason::DeadResolver.fail("name", format!("{subject} {what}"));
     if !answers_host {
         let place = format!("{subject} is not responding: on {}", cluster.host(cluster.own));
         let silent =
@@ -261,11 +262,11 @@ async fn check_forwarding(source: &Source, resolver: SocketAddr, name: &str) -> 
         listed.split(['[', ']', '(', ')', ' ']).filter_map(|it| it.parse().ok()).collect();
     let (resolver, name) = (resolver.ip(), &source.name);
     Some(if listed.is_empty() || listed.contains(&resolver) {
-        Step::fail("name", "dead-resolver", format!("the lookup fails in {name}, although the resolver {resolver} answers the host"))
+        Reason::DeadResolver.fail("name", format!("the lookup fails in {name}, although the resolver {resolver} answers the host"))
             .with_advice("The cause is unknown. Docker keeps the resolvers that the host had when a container started, so restart the container if they have changed.")
     } else {
         let listed = short_list(listed.iter().map(ToString::to_string));
-        Step::fail("name", "dead-resolver", format!("Docker still sends the queries of {name} to {listed}, but the host now uses {resolver}"))
+        Reason::DeadResolver.fail("name", format!("Docker still sends the queries of {name} to {listed}, but the host now uses {resolver}"))
             .with_advice(format!("{}.", crate::diagnose::advice::RESTART_CONTAINER))
     })
 }
@@ -281,15 +282,15 @@ async fn explain_outside(
 ) -> Step {
     let (upstreams, dead) = cluster.context.dns.dead_upstreams().await;
     if foreign.is_none() && source.is_internal(cluster) {
-        return Step::fail(
-            "name",
-            "internal-network",
-            format!(
-                "{} is only on internal networks ({}), so it cannot resolve external names",
-                source.name, source.networks
-            ),
-        )
-        .with_advice("Attach the container to a non-internal network as well.");
+        return Reason::InternalNetwork
+            .fail(
+                "name",
+                format!(
+                    "{} is only on internal networks ({}), so it cannot resolve external names",
+                    source.name, source.networks
+                ),
+            )
+            .with_advice("Attach the container to a non-internal network as well.");
     }
     let own = source.locals.first().and_then(|it| cluster.context.dns.own_resolvers(&it.netns));
     let own = own.filter(|own| !upstreams.starts_with(own));
@@ -310,7 +311,8 @@ async fn explain_outside(
         Some(servers) => format!("the resolver {servers}"),
     };
     let dead_step = |what: &str, advice: &str| {
-        Step::fail("name", "dead-resolver", format!("{asked} {what}"))
+        Reason::DeadResolver
+            .fail("name", format!("{asked} {what}"))
             .with_advice(format!("{advice}."))
     };
     match failure {
@@ -324,7 +326,8 @@ async fn explain_outside(
             } else {
                 "Check the spelling."
             };
-            Step::fail("name", "unknown-name", format!("{asked} has no address for {name}"))
+            Reason::UnknownName
+                .fail("name", format!("{asked} has no address for {name}"))
                 .with_advice(advice)
         }
     }
@@ -351,16 +354,15 @@ async fn explain_known_name(cluster: &Cluster, source: &Source, name: &str) -> O
     if shared.iter().any(|it| super::backends::why_unready(cluster, it).is_none()) {
         let detail =
             format!("{name} is ready, but the resolver of {} has no address for it", source.name);
-        return Some(Step::fail("resolver", "resolver-blocked", detail).with_advice(
+        return Some(Reason::ResolverBlocked.fail("resolver", detail).with_advice(
             "Check that no firewall rule inside the container sends its queries to another resolver, and run \
              `netdbctl doctor` on its host.",
         ));
     }
     if !shared.is_empty() {
         let reasons = super::backends::unready_reasons(cluster, &shared);
-        return Some(Step::fail(
+        return Some(Reason::NoReadyBackend.fail(
             "backends",
-            "no-ready-backend",
             format!("{name} has no address, because no backend is ready: {reasons}"),
         ));
     }
@@ -386,12 +388,14 @@ pub(super) fn no_common_network(
     if let Some(split) = cluster.namesakes.iter().find(|it| it.name.as_str() == network)
         && own.any(|it| it.name == split.name)
     {
-        return Step::fail("name", "no-common-network", split.what.clone())
+        return Reason::NoCommonNetwork
+            .fail("name", split.what.clone())
             .with_advice(format!("{}.", split.advice));
     }
     let detail =
         format!("{name} is on network {network}, but {} is on {}", source.name, source.networks);
-    Step::fail("name", "no-common-network", detail)
+    Reason::NoCommonNetwork
+        .fail("name", detail)
         .with_advice("Attach both containers to the same network, or use a published port.")
 }
 
@@ -402,9 +406,8 @@ async fn explain_unknown_name(cluster: &Cluster, source: &Source, name: &str) ->
     }
     let (containers, services) = (source.peers(cluster), source.services(cluster));
     let known = containers.flat_map(Container::names).chain(services.flat_map(service_names));
-    let step = Step::fail(
+    let step = Reason::UnknownName.fail(
         "name",
-        "unknown-name",
         format!("no container or service named {name} was found on {}", source.networks),
     );
     if cluster.find_host(name).is_some() {

@@ -32,6 +32,7 @@ use super::{
 use crate::{
     cluster::rpc,
     diagnose::{
+        obstacle::Reason,
         ports,
         probe::{self, ProbeResult, from_host},
     },
@@ -96,7 +97,7 @@ pub(super) async fn check(
     let only = bound.filter(|at| to.address() != Some(*at)).map(|at| {
         let detail = format!("port {number} is published only on the address {at}");
         let step = if host.is_some() && to.address().is_some() {
-            Step::fail("port", "port-closed", detail)
+            Reason::PortClosed.fail("port", detail)
         } else {
             Step::warn("port", detail)
         };
@@ -180,7 +181,7 @@ async fn examine(
     }
     let kind = probe::kind(Some(port.front.port), protocol);
     let detail = format!("{kind} from {client} to port {} {}", port.front.port, probed.describe());
-    let failure = Step::fail("connect", "connection", &detail);
+    let failure = Reason::Connection.fail("connect", &detail);
     steps.push(match (probed.is_failure(), steps.iter().any(Step::is_failure)) {
         (false, _) => Step::ok("connect", detail),
         (true, true) => failure,
@@ -220,7 +221,7 @@ async fn unreachable_backends(
         let detail =
             format!("a connection to port {port} of {name} from that host {}", probed.describe());
         let advice = format!("Check the firewall rules inside {}.", container.endpoint.name);
-        Some(Step::fail("connect", "inside-container", detail).with_advice(advice))
+        Some(Reason::InsideContainer.fail("connect", detail).with_advice(advice))
     };
     let steps: Vec<Step> = all.iter().zip(results).filter_map(step).collect();
     // If every backend is unreachable from its own host although the connection from outside works, report nothing. The
@@ -234,11 +235,8 @@ fn port_step(cluster: &Cluster, found: &Publication<'_>, port: &Published) -> St
         (cluster.context.endpoints.watch().borrow().clone(), cluster.host(cluster.own));
     let subject = format!("port {}/{} on {host}", port.front.port, port.front.protocol);
     let closed = |why: &str| {
-        Step::fail(
-            "port",
-            "port-closed",
-            format!("{subject} is not forwarded to {}: {why}", found.owner),
-        )
+        Reason::PortClosed
+            .fail("port", format!("{subject} is not forwarded to {}: {why}", found.owner))
     };
     let why_closed = found.mesh.as_ref().and_then(|(_, mesh)| shown.mesh.closed.get(mesh));
     match (&port.front.bind, &found.mesh, why_closed) {

@@ -22,7 +22,7 @@ use super::{
     ends::Ends,
     source::Source,
 };
-use crate::endpoints::policy_labels::Member;
+use crate::{diagnose::obstacle::Reason, endpoints::policy_labels::Member};
 
 const CHECK: &str = "policy";
 
@@ -111,12 +111,9 @@ pub(super) fn published(
 
 /// Builds the failed diagnostic step for a container whose policy labels netnode has not received yet.
 pub(super) fn pending(name: &str) -> Step {
-    Step::fail(
-        CHECK,
-        "policy-pending",
-        format!("all traffic of {name} is dropped until netnode has read its labels"),
-    )
-    .with_advice("If this persists, run `netdbctl doctor` on the container's host.")
+    Reason::PolicyPending
+        .fail(CHECK, format!("all traffic of {name} is dropped until netnode has read its labels"))
+        .with_advice("If this persists, run `netdbctl doctor` on the container's host.")
 }
 
 impl Subject {
@@ -176,12 +173,9 @@ impl Subject {
         } else if is_allowed {
             Step::ok(CHECK, format!("the rules of {name} allow {what}"))
         } else {
-            Step::fail(
-                CHECK,
-                "policy",
-                format!("no rule of {name} allows {what}: {}", self.origins()),
-            )
-            .with_advice(self.advice("this", rule))
+            Reason::Policy
+                .fail(CHECK, format!("no rule of {name} allows {what}: {}", self.origins()))
+                .with_advice(self.advice("this", rule))
         }
     }
 

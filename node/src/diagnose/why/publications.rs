@@ -15,7 +15,7 @@ use super::{
     destination::Destination,
     missing,
 };
-use crate::cluster::members::short_list;
+use crate::{cluster::members::short_list, diagnose::obstacle::Reason};
 
 /// A published port and the containers that it forwards to.
 pub(super) struct Publication<'a> {
@@ -97,7 +97,8 @@ pub(super) fn unknown_name_step(cluster: &Cluster, name: &str) -> Step {
         .map_or("Run `netdbctl service ls` to list the services.".to_owned(), |it| {
             format!("Did you mean {it}?")
         });
-    Step::fail("name", "unknown-name", format!("no service, container or host is named {name}"))
+    Reason::UnknownName
+        .fail("name", format!("no service, container or host is named {name}"))
         .with_advice(advice)
 }
 
@@ -118,6 +119,7 @@ pub(super) fn unpublished_step(
             short_list(others.into_iter())
         )
     };
-    Step::fail("port", "not-published", format!("{subject} doesn't publish {port}"))
+    Reason::NotPublished
+        .fail("port", format!("{subject} doesn't publish {port}"))
         .with_advice(advice)
 }

@@ -15,7 +15,7 @@ use tokio::{
 
 use crate::{
     cluster::rpc::{self, Reply},
-    diagnose::inside::Connection,
+    diagnose::{inside::Connection, obstacle::Reason},
     runtime::tasks,
 };
 
@@ -78,14 +78,11 @@ impl RemoteError {
     /// Converts the error to a failed diagnostic step for `check`.
     pub(super) fn step(self, check: &str, host: &str) -> Step {
         match self {
-            Self::Refused => Step::fail(
-                check,
-                "not-checked",
-                format!("{host} runs an older release of netnode, or is busy"),
-            )
-            .with_advice("Try again, or upgrade netnode on that host."),
+            Self::Refused => Reason::NotChecked
+                .fail(check, format!("{host} runs an older release of netnode, or is busy"))
+                .with_advice("Try again, or upgrade netnode on that host."),
             Self::Unreachable => {
-                Step::fail(check, "host-down", format!("{host} is not responding")).with_advice(
+                Reason::HostDown.fail(check, format!("{host} is not responding")).with_advice(
                     "Check that the host is switched on and that netnode is running on it.",
                 )
             }

@@ -20,7 +20,9 @@ use super::{
     missing, policy,
 };
 use crate::{
-    cluster::members::short_list, diagnose::probe::Since, endpoints::policy_labels::Member,
+    cluster::members::short_list,
+    diagnose::{obstacle::Reason, probe::Since},
+    endpoints::policy_labels::Member,
 };
 
 /// The local container from which the connection is tested.
@@ -174,7 +176,7 @@ fn reject_short_name(cluster: &Cluster, source: Source, to: &str) -> Result<Sour
     let Some(server) = server.filter(|_| is_host) else { return Ok(source) };
     let advice = format!("Use {name}.{}.{}.", server.network(), cluster.context.dns.domain());
     let detail = format!("short names such as {name} don't resolve on {}", source.name);
-    Err(Step::fail("name", "unknown-name", detail).with_advice(advice).into())
+    Err(Reason::UnknownName.fail("name", detail).with_advice(advice).into())
 }
 
 fn local_source(cluster: &Cluster, found: &Container) -> Result<Source, Progress> {
@@ -184,10 +186,10 @@ fn local_source(cluster: &Cluster, found: &Container) -> Result<Source, Progress
         namespace.ok().filter(|it| !(found.endpoint.handed_over && it.is_hosts()))
     else {
         if let EndpointState::Error(why) = &found.endpoint.state {
-            return Err(Step::fail("source", "endpoint", format!("{name}: {why}")).into());
+            return Err(Reason::Endpoint.fail("source", format!("{name}: {why}")).into());
         }
         let detail = format!("{} is not running", cluster.describe(found));
-        return Err(Step::fail("source", "not-running", detail).into());
+        return Err(Reason::NotRunning.fail("source", detail).into());
     };
     let all =
         cluster.containers.iter().filter(|it| it.node == found.node && it.endpoint.netns == *netns);
@@ -201,7 +203,7 @@ fn local_source(cluster: &Cluster, found: &Container) -> Result<Source, Progress
     for container in &all {
         let Some(why) = container.fault() else { continue };
         let detail = format!("{name} on network {}: {why}", container.network());
-        steps.push(Step::fail("source", "endpoint", detail));
+        steps.push(Reason::Endpoint.fail("source", detail));
     }
     steps.extend(all.iter().any(|it| it.endpoint.policy.pending).then(|| policy::pending(&name)));
     let members = all.iter().filter_map(|it| Member::new(&it.endpoint)).collect();
