@@ -65,6 +65,9 @@ async fn why_reports_ambiguous_names_and_the_host_and_state_of_a_stopped_backend
     )
     .await;
 
+    b.container("idle", &["--network=shop", "-p", "9091:80"], &[]).await.unwrap();
+    wait_output(n2, "doctor", "note port: published port 9091/tcp").await;
+
     ambiguous_names_are_reported(a, n1).await;
 
     b.docker(&["pause", "shop-db-1"]).await.unwrap();

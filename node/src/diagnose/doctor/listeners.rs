@@ -1,7 +1,7 @@
 //! Detects published ports on which the target container is not listening.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     net::{IpAddr, SocketAddr},
     time::Duration,
 };
@@ -31,6 +31,15 @@ const MAX_FINDINGS: usize = 16;
 /// The timeout of a connection to a container of this host.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 
+/// The published ports of a container, by the protocol and port that they forward to.
+type Targets = BTreeMap<(Protocol, u16), Front>;
+
+/// The host's side of a published port.
+struct Front {
+    port: u16,
+    is_dockers: bool,
+}
+
 /// Returns the container's address on Docker's gateway bridge, to which Docker's ports forward. Blocks the thread.
 fn docker_address(sandboxes: &Sandboxes, endpoint: &Endpoint) -> Option<IpAddr> {
     let (_, subnet) = ports::docker_gateway(host_nets().ok()?)?;
@@ -53,18 +62,28 @@ pub(super) async fn examine(context: &Context) -> Vec<Finding> {
         let own = of_docker.iter().filter(|it| it.endpoints.values().any(|it| Some(it) == key));
         let dockers = own.flat_map(|it| &it.ports).filter_map(|text| text.parse().ok());
         let all = ports::of_service(context, &endpoint.local).map(Published::from);
-        let all = all.chain(dockers).chain(endpoint.local.published.clone());
-        let all = all.filter(|it| !it.front.is_range() && it.front.protocol != Protocol::Sctp);
-        all.map(|it| ((it.front.protocol, it.to), it.front.port)).collect::<BTreeMap<_, _>>()
+        let all = all.chain(endpoint.local.published.clone()).map(|it| (it, false));
+        let all = dockers.map(|it: Published| (it, true)).chain(all);
+        let all = all.filter(|(it, _)| !it.front.is_range() && it.front.protocol != Protocol::Sctp);
+        all.map(|(it, is_dockers)| {
+            ((it.front.protocol, it.to), Front { port: it.front.port, is_dockers })
+        })
+        .collect::<Targets>()
     };
-    let all = endpoints.list().into_iter();
-    let all = all.filter(|it| it.state == State::Ready && it.local.netns != HOST);
-    let mut all: Vec<_> =
-        all.map(|it| (targets(&it), it)).filter(|(ports, _)| !ports.is_empty()).collect();
-    // Avoid reporting the same container twice, because it has one endpoint for each of its networks.
-    let mut seen = BTreeSet::new();
-    all.sort_by_key(|(_, it)| !is_routed(it));
-    all.retain(|(ports, it)| seen.insert((it.local.netns.clone(), ports.clone())));
+    let mut ready = endpoints.list();
+    ready.retain(|it| it.state == State::Ready && it.local.netns != HOST);
+    // A container has one endpoint for each of its networks. Check all of its ports at the routed endpoint, except for
+    // the ports that another endpoint publishes at its own address.
+    ready.sort_by_key(|it| !is_routed(it));
+    let mut all = Vec::<(Targets, Endpoint)>::new();
+    for endpoint in ready {
+        let ports = targets(&endpoint);
+        match all.iter_mut().find(|(_, it)| it.local.netns == endpoint.local.netns) {
+            Some((known, _)) if !is_routed(&endpoint) => known.extend(ports),
+            _ if ports.is_empty() => {}
+            _ => all.push((ports, endpoint)),
+        }
+    }
     let look = move || {
         let suspects = all
             .iter()
@@ -86,23 +105,31 @@ pub(super) async fn examine(context: &Context) -> Vec<Finding> {
 fn ports_without_listener(
     sandboxes: &Sandboxes,
     endpoint: &Endpoint,
-    ports: &BTreeMap<(Protocol, u16), u16>,
+    ports: &Targets,
 ) -> Vec<(Option<SocketAddr>, Finding)> {
-    let of_docker = docker_address(sandboxes, endpoint).filter(|_| !is_routed(endpoint));
-    let is_reachable = is_routed(endpoint) || of_docker.is_some();
-    let Some(address) = of_docker.or(ports::targets(&endpoint.local).min()) else {
-        return Vec::new();
-    };
-    let missing = ports.iter().filter_map(|(&(protocol, target), published)| {
+    let of_docker = docker_address(sandboxes, endpoint);
+    let missing = ports.iter().filter_map(|(&(protocol, target), front)| {
         let listeners = ports::listeners(sandboxes, &endpoint.local.netns, protocol).ok()?;
-        let to = (address, target).into();
-        Some((protocol, published, to, ports::check_listener(&listeners, to, protocol).err()?))
+        let address = of_docker.filter(|_| front.is_dockers);
+        let to = (address.or(ports::targets(&endpoint.local).min())?, target).into();
+        let why = ports::check_listener(&listeners, to, protocol).err()?;
+        // A container without any server may be starting, or idle on purpose, as a development container is.
+        let has_server =
+            why.cause == Reason::ListenAddress || listeners.iter().any(|it| !it.ip().is_loopback());
+        let can_confirm =
+            if front.is_dockers { address.is_some() && has_server } else { is_routed(endpoint) };
+        Some((protocol, front.port, (protocol == Protocol::Tcp && can_confirm).then_some(to), why))
     });
     let missing: Vec<_> = missing.collect();
     // Check whether the container listens on none of its published ports. One closed port among several is often
     // harmless, because Compose files also publish optional ports, such as 443 when no certificate is configured.
     let serves_nothing = missing.len() == ports.len();
-    let finding = |(protocol, published, to, why): (Protocol, &u16, SocketAddr, Obstacle)| {
+    let finding = |(protocol, published, to, why): (
+        Protocol,
+        u16,
+        Option<SocketAddr>,
+        Obstacle,
+    )| {
         let (name, Obstacle { cause, what, advice }) = (&endpoint.local.name, why);
         let what = format!(
             "published port {published}/{protocol} forwards to container {name}, which {what}. {advice}"
@@ -112,7 +139,7 @@ fn ports_without_listener(
             container: Some(name.to_string()),
             ..fault(Cause::Port, what)
         };
-        ((protocol == Protocol::Tcp && is_reachable).then_some(to), finding)
+        (to, finding)
     };
     missing.into_iter().map(finding).collect()
 }

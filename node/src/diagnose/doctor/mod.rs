@@ -97,8 +97,11 @@ pub(crate) async fn examine(
     let mut after = Inputs::full(context, reach).await?;
     after.policies = Some(policies?);
     let mut found = [after.run(&[Host, Node]).await?, of_containers?].concat();
-    let has_cause = found.iter().any(|it| it.finding.is_fault && drops_packets(it.finding.cause))
-        || !context.endpoints.path_advice().is_empty();
+    // A fault of one container's listener can't explain the other probes.
+    let mut faults =
+        found.iter().map(|it| &it.finding).filter(|it| it.is_fault && it.container.is_none());
+    let has_cause =
+        faults.any(|it| drops_packets(it.cause)) || !context.endpoints.path_advice().is_empty();
     if !has_cause && after.reach.is_complete() {
         found.extend(before.run(&[Symptoms]).await?);
     }
