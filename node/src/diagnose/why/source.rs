@@ -173,7 +173,7 @@ fn reject_short_name(cluster: &Cluster, source: Source, to: &str) -> Result<Sour
     let name = to.split(':').next().unwrap_or(to);
     let is_host = source.locals.iter().any(Local::is_host_access);
     let server = source.peers(cluster).find(|it| it.has_name(name));
-    let Some(server) = server.filter(|_| is_host) else { return Ok(source) };
+    let Some(server) = server.filter(|_| is_host && !name.contains('.')) else { return Ok(source) };
     let advice = format!("Use {name}.{}.{}.", server.network(), cluster.context.dns.domain());
     let detail = format!("short names such as {name} don't resolve on {}", source.name);
     Err(Reason::UnknownName.fail("name", detail).with_advice(advice).into())
