@@ -45,6 +45,10 @@ impl Plugin {
             synced = attached
                 .record_err("failed to update the container's name or health", described)
                 .and(synced);
+            let confirmed = gateway::confirm_route(env, &attached.key, &container).await;
+            synced = attached
+                .record_err("failed to check the IPv6 default route", confirmed)
+                .and(synced);
             let applied = policies.update_policy(env, &container, attached, policy.clone()).await;
             synced = attached.record_err("failed to apply the policy labels", applied).and(synced);
         }
@@ -118,7 +122,6 @@ impl Plugin {
             let listed = self.env.engine.container_summary(&container.id).await?;
             gateway::prepare(&self.env, (key, endpoint), &sandbox, listed.as_ref()).await?;
         }
-        gateway::confirm_route(&self.env, key, container).await?;
         set_health(&self.env, key, endpoint, health).await?;
         let (labels, host) = (&container.config.labels, &self.env.local_node().await?.name);
         let mut wanted = dns_names((&container.name, &container.id), labels, aliases, host);
