@@ -47,7 +47,7 @@ const EXPEDITED_PATHS: usize = 4;
 /// Maximum number of path tests run by other hosts for which this host remembers the packets that it received.
 const MAX_PEER_TESTS: usize = 1024;
 /// Rate limit for echoing test packets.
-const MAX_ECHOES_PER_SECOND: u32 = 500;
+const MAX_ECHOES_PER_SECOND: u32 = 1000;
 /// Maximum number of packet sizes that a peer may list when it asks which of its test packets arrived.
 const MAX_SIZES: usize = 32;
 /// Common underlay MTUs, which are probed to find the largest size that passes.
