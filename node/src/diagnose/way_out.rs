@@ -123,7 +123,6 @@ pub(super) fn trace(link: &LinkName, connection: Connection, kind: PacketKind) -
 /// Checks the veth pair, the bridge, its address and the route back. Returns the bridge.
 fn check_links(container: &Namespace, hop: &Hop, connection: Connection) -> Result<HopLink, End> {
     let (client, to) = (connection.client, connection.server.ip());
-
     let Some(port) = hop.link.peer.and_then(host_link).filter(|it| it.peer == Some(hop.link.index))
     else {
         let what = format!(
@@ -131,12 +130,10 @@ fn check_links(container: &Namespace, hop: &Hop, connection: Connection) -> Resu
             hop.link.name
         );
         let advice = "Check `ip rule` and `ip route` there, and any VPN";
+        let end = End::inside(Reason::NoRoute, what, advice);
         // Report the container's routes as the cause only if the outgoing interface is a veth. Any other interface may
         // be a macvlan that another program has set up, which bypasses the host on purpose.
-        return Err(hop
-            .link
-            .peer
-            .map_or(End::Unknown, |_| End::inside(Reason::NoRoute, what, advice)));
+        return Err(hop.link.peer.map_or(End::Unknown, |_| end));
     };
     let Some(bridge) = port.bridge.filter(|_| port.is_running).and_then(host_link) else {
         let how = if port.is_running { "is not on any bridge" } else { "is down" };
@@ -156,11 +153,8 @@ fn check_links(container: &Namespace, hop: &Hop, connection: Connection) -> Resu
         let way = back.map_or("have no route".to_owned(), |link| format!("are routed to {link}"));
         let advice = "Look for a VPN's rule or a missing route with `ip rule` and `ip route show table all`, and \
                       exempt the bridge's subnet from the VPN";
-        return Err(End::on_host(
-            Reason::ReverseRoute,
-            format!("replies for bridge {name} {way}"),
-            advice,
-        ));
+        let what = format!("replies for bridge {name} {way}");
+        return Err(End::on_host(Reason::ReverseRoute, what, advice));
     }
     Ok(bridge)
 }
@@ -222,7 +216,6 @@ fn gateway_on(bridge: &LinkName, client: IpAddr) -> Option<IpAddr> {
 /// Checks the host's route, firewalls and NAT.
 fn pass_host(bridge: &HopLink, connection: Connection, probe: FailedProbe) -> End {
     let (FailedProbe { to, port, is_refused, since, .. }, name) = (probe, &bridge.name);
-
     let Some(own) = next_hop(None, to) else { return End::Obstacle(uplink::no_route(to)) };
     let outcome = trace(name, connection, PacketKind::First);
     let Ok(mut flows) = flows_in(None, (connection.client, to), |port| since.has_port(port)) else {

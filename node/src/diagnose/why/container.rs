@@ -72,7 +72,6 @@ pub(super) async fn check(
     let Some((address, other_version)) = checks.choose_address(&addresses).await else {
         return Ok(checks.steps);
     };
-
     let mut containers: Vec<&Container> =
         source.peers(cluster).filter(|it| addresses.iter().any(|at| it.has_address(*at))).collect();
     // Use these containers only if one is on a host that is up. A host that is down may still have a stale row with
@@ -343,17 +342,15 @@ impl Checks<'_> {
         );
         let host = &self.to.host;
         let is_from_dns = origin == Origin::Dns && !host.ends_with("localhost");
-        let step =
-            if is_from_dns {
-                Reason::Loopback.fail("name",
+        let (what, advice) = if is_from_dns {
+            (
                 format!("the upstream resolver answers {address} for {host}, as DNS blocklists do"),
+                "Allow the name in that resolver, such as Pi-hole or AdGuard Home.",
             )
-            .with_advice("Allow the name in that resolver, such as Pi-hole or AdGuard Home.")
-            } else {
-                Reason::Loopback
-                    .fail("name", detail.clone())
-                    .with_advice("Use the name of the other container or service.")
-            };
+        } else {
+            (detail.clone(), "Use the name of the other container or service.")
+        };
+        let step = Reason::Loopback.fail("name", what).with_advice(advice);
         self.steps.push(if probed.is_failure() { step } else { Step::ok("name", detail) });
         self.steps.push(self.connection_step(address, &probed));
     }
@@ -425,11 +422,8 @@ impl Checks<'_> {
             "the container's /etc/hosts maps {name} to {address}, which hides {}",
             self.cluster.describe(hidden)
         );
-        Some(
-            Reason::UnknownAddress
-                .fail("name", detail)
-                .with_advice("Remove the entry from `extra_hosts` or `--add-host`."),
-        )
+        let advice = "Remove the entry from `extra_hosts` or `--add-host`.";
+        Some(Reason::UnknownAddress.fail("name", detail).with_advice(advice))
     }
 
     /// Checks the policy, route and firewall for an external address. `name` is the name that DNS resolved to it.

@@ -151,11 +151,8 @@ pub(super) fn explain_docker_container(
     let exists =
         |key: &String| cluster.containers.iter().any(|it| it.endpoint.key.as_ref() == Some(key));
     if let Some((network, _)) = found.endpoints.iter().find(|(_, key)| !exists(key)) {
-        return fail(
-            Reason::Endpoint,
-            &format!("is running, but has no endpoint on network {network}"),
-        )
-        .with_advice(restart);
+        let what = format!("is running, but has no endpoint on network {network}");
+        return fail(Reason::Endpoint, &what).with_advice(restart);
     }
     if !found.endpoints.is_empty() {
         return fail(Reason::NotChecked, "has just started").with_advice("Run this command again.");

@@ -188,15 +188,11 @@ async fn explain(
             .dns
             .listen()
             .map_or("netnode's resolver".to_owned(), |at| at.ip().to_string());
-        return Reason::ResolvConf
-            .fail(
-                "resolver",
-                format!("the resolv.conf of {} lists {servers}, {effect}", source.name),
-            )
-            .with_advice(format!(
-                "Make {ours} the container's first name server. Attach the container with \
+        let detail = format!("the resolv.conf of {} lists {servers}, {effect}", source.name);
+        return Reason::ResolvConf.fail("resolver", detail).with_advice(format!(
+            "Make {ours} the container's first name server. Attach the container with \
              `--resolv-conf`, and do not mount another file over /etc/resolv.conf."
-            ));
+        ));
     }
     if matches!(failure, Lookup::NoAnswer) && !is_resolver_alive(cluster, source, first).await {
         return Reason::ResolverBlocked.fail("resolver", format!("{} gets no response from netnode's resolver at {servers}", source.name))
@@ -282,14 +278,12 @@ async fn explain_outside(
 ) -> Step {
     let (upstreams, dead) = cluster.context.dns.dead_upstreams().await;
     if foreign.is_none() && source.is_internal(cluster) {
+        let detail = format!(
+            "{} is only on internal networks ({}), so it cannot resolve external names",
+            source.name, source.networks
+        );
         return Reason::InternalNetwork
-            .fail(
-                "name",
-                format!(
-                    "{} is only on internal networks ({}), so it cannot resolve external names",
-                    source.name, source.networks
-                ),
-            )
+            .fail("name", detail)
             .with_advice("Attach the container to a non-internal network as well.");
     }
     let own = source.locals.first().and_then(|it| cluster.context.dns.own_resolvers(&it.netns));
@@ -311,9 +305,8 @@ async fn explain_outside(
         Some(servers) => format!("the resolver {servers}"),
     };
     let dead_step = |what: &str, advice: &str| {
-        Reason::DeadResolver
-            .fail("name", format!("{asked} {what}"))
-            .with_advice(format!("{advice}."))
+        let detail = format!("{asked} {what}");
+        Reason::DeadResolver.fail("name", detail).with_advice(format!("{advice}."))
     };
     match failure {
         Lookup::Failed(status) if own.is_some() || dead.is_empty() => {
@@ -326,9 +319,8 @@ async fn explain_outside(
             } else {
                 "Check the spelling."
             };
-            Reason::UnknownName
-                .fail("name", format!("{asked} has no address for {name}"))
-                .with_advice(advice)
+            let detail = format!("{asked} has no address for {name}");
+            Reason::UnknownName.fail("name", detail).with_advice(advice)
         }
     }
 }

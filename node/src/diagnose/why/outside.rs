@@ -235,8 +235,8 @@ fn port_step(cluster: &Cluster, found: &Publication<'_>, port: &Published) -> St
         (cluster.context.endpoints.watch().borrow().clone(), cluster.host(cluster.own));
     let subject = format!("port {}/{} on {host}", port.front.port, port.front.protocol);
     let closed = |why: &str| {
-        Reason::PortClosed
-            .fail("port", format!("{subject} is not forwarded to {}: {why}", found.owner))
+        let detail = format!("{subject} is not forwarded to {}: {why}", found.owner);
+        Reason::PortClosed.fail("port", detail)
     };
     let why_closed = found.mesh.as_ref().and_then(|(_, mesh)| shown.mesh.closed.get(mesh));
     match (&port.front.bind, &found.mesh, why_closed) {

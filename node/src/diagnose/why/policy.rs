@@ -111,8 +111,9 @@ pub(super) fn published(
 
 /// Builds the failed diagnostic step for a container whose policy labels netnode has not received yet.
 pub(super) fn pending(name: &str) -> Step {
+    let detail = format!("all traffic of {name} is dropped until netnode has read its labels");
     Reason::PolicyPending
-        .fail(CHECK, format!("all traffic of {name} is dropped until netnode has read its labels"))
+        .fail(CHECK, detail)
         .with_advice("If this persists, run `netdbctl doctor` on the container's host.")
 }
 
@@ -173,9 +174,8 @@ impl Subject {
         } else if is_allowed {
             Step::ok(CHECK, format!("the rules of {name} allow {what}"))
         } else {
-            Reason::Policy
-                .fail(CHECK, format!("no rule of {name} allows {what}: {}", self.origins()))
-                .with_advice(self.advice("this", rule))
+            let detail = format!("no rule of {name} allows {what}: {}", self.origins());
+            Reason::Policy.fail(CHECK, detail).with_advice(self.advice("this", rule))
         }
     }
 

@@ -97,9 +97,8 @@ pub(super) fn unknown_name_step(cluster: &Cluster, name: &str) -> Step {
         .map_or("Run `netdbctl service ls` to list the services.".to_owned(), |it| {
             format!("Did you mean {it}?")
         });
-    Reason::UnknownName
-        .fail("name", format!("no service, container or host is named {name}"))
-        .with_advice(advice)
+    let detail = format!("no service, container or host is named {name}");
+    Reason::UnknownName.fail("name", detail).with_advice(advice)
 }
 
 pub(super) fn unpublished_step(
@@ -119,7 +118,6 @@ pub(super) fn unpublished_step(
             short_list(others.into_iter())
         )
     };
-    Reason::NotPublished
-        .fail("port", format!("{subject} doesn't publish {port}"))
-        .with_advice(advice)
+    let detail = format!("{subject} doesn't publish {port}");
+    Reason::NotPublished.fail("port", detail).with_advice(advice)
 }
