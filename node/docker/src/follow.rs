@@ -19,7 +19,7 @@ use crate::{
     tables,
 };
 
-/// The cluster table in which each host records the cluster networks that its Docker uses (see [`Claim`]). The key is
+/// The cluster table in which each host records the cluster networks that its Docker uses (its claims). The key is
 /// `NETWORK/NODE`, and the value is the network's Docker configuration on that node.
 pub const CLAIMS_TABLE: &str = "docker-networks";
 /// The tables whose changes trigger a reconciliation.
