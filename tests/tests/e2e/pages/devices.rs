@@ -30,7 +30,7 @@ const DATABASE_PORT: u16 = 5432;
 /// are slow on an emulated host.
 const INSTALL: &str = "apt install ./netnode_${VERSION}_amd64.deb && rmdir /run/systemd/system";
 const START: &str = "systemctl start netnode";
-const FIREWALL: &str = "table inet firewall {
+const FIREWALL: &str = "table inet filter {
     chain input {
         type filter hook input priority 0; policy drop
         ct state established,related accept
@@ -169,7 +169,7 @@ impl Site {
     fn reboot_alone(&mut self) -> Result<()> {
         self.run("b", &["ip link del eth0"]);
         self.shells.remove("b");
-        self.run("a", &["nft list table inet firewall >$LAB/firewall"]);
+        self.run("a", &["nft list table inet filter >$LAB/firewall"]);
         self.run("a", &["kill -KILL $(</run/netnode.pid)", "systemctl stop netnode"]);
         self.run("a", &["ip link set eth0 netns $LAB/rebooted"]);
         self.shells.remove("a");
