@@ -14,6 +14,9 @@ use std::{
 use netnode_dns::Observer;
 use tokio::{sync::Notify, time::Instant};
 
+/// The text before and after the random part of the names that `doctor` looks up from containers. The domain is reserved
+/// for examples (RFC 2606), and a local resolver has to ask upstream for it.
+pub(crate) const PROBE_NAME: (&str, &str) = ("doctor-", ".example.com");
 /// Maximum number of denied queries that wait to be recorded. Further queries are only counted in the metrics.
 const MAX_DENIED: usize = 1024;
 /// Limits on the recorded lookups: names per sandbox, and addresses per name. At the limit, the least recently resolved
@@ -82,6 +85,9 @@ impl Observer for SandboxObserver {
     }
 
     fn resolved(&self, name: String, addresses: &[IpAddr]) {
+        if name.starts_with(PROBE_NAME.0) && name.ends_with(PROBE_NAME.1) {
+            return;
+        }
         let (mut all, now) = (lock(&self.lookups.resolved), Instant::now());
         let names = all.entry(self.sandbox.clone()).or_default();
         let (at, known) = names.entry(name).or_insert((now, VecDeque::new()));
@@ -103,6 +109,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_names_that_doctor_looks_up_are_not_learned() {
+        let observer = SandboxObserver { lookups: Arc::default(), sandbox: "box".into() };
+        for name in ["doctor-e54ce2bb.example.com", "pay.example.com"] {
+            observer.resolved(name.into(), &[[192, 0, 2, 1].into()]);
+        }
+        assert!(observer.lookups.resolved("box").keys().eq(["pay.example.com"]));
+    }
 
     #[tokio::test]
     async fn stored_denied_queries_and_resolved_names_and_addresses_are_bounded() {

@@ -21,7 +21,7 @@ mod access;
 mod docker;
 mod follow;
 mod hostnames;
-mod lookups;
+pub(crate) mod lookups;
 mod podman;
 mod query;
 mod resolved;

@@ -19,10 +19,10 @@ use crate::{
         inside::{self, Connection, Role},
         probe::{self, ATTEMPTS, DNS_ATTEMPTS, Lookup},
     },
+    dns::lookups::PROBE_NAME,
 };
 
-/// The domain for testing external DNS. It is reserved for examples (RFC 2606), and a local resolver has to ask
-/// upstream for it.
+/// The external name in the suggested `why` command.
 const EXTERNAL_DOMAIN: &str = "example.com";
 
 /// Cancels the remaining lookups as soon as it is certain that there is nothing to report.
@@ -71,7 +71,7 @@ pub(super) async fn test_external_names(
     let (server, upstreams) = (context.dns.listen()?, context.dns.upstreams());
     let internet = spawn_blocking(default_routes).await.ok()?.first()?.0.address;
     // Use a random name, so that no resolver can answer from its cache.
-    let name = &format!("doctor-{:x}.{EXTERNAL_DOMAIN}", getrandom::u32().ok()?);
+    let name = &format!("{}{:x}{}", PROBE_NAME.0, getrandom::u32().ok()?, PROBE_NAME.1);
     let host = probe::host()?;
     let test = async |container: &Sample| {
         let Some(hop) = container.open_route(internet).await else { return Ok(false) };
