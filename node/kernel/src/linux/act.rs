@@ -7,7 +7,6 @@ use std::{
     net::IpAddr,
 };
 
-use netlink_packet_core::NLM_F_REQUEST;
 use netnode_plan::{
     host::{
         links::{Kind, Link, Netns, Setting},
@@ -281,8 +280,7 @@ impl<'a> Session<'a> {
 
 impl OpenNamespace {
     fn execute(&mut self, (message, flags): Request) -> io::Result<()> {
-        let flags = flags | NLM_F_REQUEST | netlink_packet_core::NLM_F_ACK;
-        self.socket.request(message, flags).map(drop)
+        self.socket.change(&message, flags)
     }
 
     /// Applies link changes in one namespace. Sysctls come first, because they depend only on the link and

@@ -5,14 +5,11 @@ use std::{
     collections::BTreeSet,
     fs::File,
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, SocketAddr},
 };
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST};
-use netlink_packet_route::{
-    RouteNetlinkMessage,
-    address::{AddressAttribute, AddressMessage},
-};
+use netlink_packet_route::address::AddressAttribute;
 use netnode_plan::{
     host::{
         firewall::{
@@ -30,6 +27,7 @@ use super::{
     Linux,
     attributes::{AttributeReader, Attributes},
     namespace::inside,
+    query, read,
     socket::{MAX_BATCH, RawMessage, Socket},
 };
 
@@ -121,7 +119,7 @@ pub(super) fn delete_matching(
         let is_last_dump = all.len() < MAX_DELETES_PER_DUMP;
         while !all.is_empty() {
             let later = all.split_off(MAX_BATCH.min(all.len()));
-            for error in socket.batch_raw(all)? {
+            for (_, error) in socket.batch_raw(all.into_iter())? {
                 // The entry may already have expired.
                 if error.raw_os_error() != Some(Errno::ENOENT as i32) {
                     return Err(error);
@@ -237,13 +235,9 @@ fn count_entries(socket: &mut Socket) -> Option<u32> {
 /// The addresses of a namespace's links.
 pub(super) fn own_addresses(namespace: &File) -> io::Result<BTreeSet<IpAddr>> {
     let mut socket = inside(namespace, Socket::route)??;
-    let all = socket.dump(&RouteNetlinkMessage::GetAddress(AddressMessage::default()))?;
-    let attributes = all.into_iter().filter_map(|message| match message {
-        RouteNetlinkMessage::NewAddress(found) => Some(found.attributes),
-        _ => None,
-    });
+    let attributes = query::addresses(&mut socket)?.into_iter().flat_map(|found| found.attributes);
     // An IPv6 address is in `Address`. If it has a peer, it is in `Local`, and `Address` is the peer.
-    let own = attributes.flatten().filter_map(|attribute| match attribute {
+    let own = attributes.filter_map(|attribute| match attribute {
         AddressAttribute::Local(address) | AddressAttribute::Address(address) => Some(address),
         _ => None,
     });
@@ -291,10 +285,7 @@ fn decode_source_port(read: AttributeReader<'_>) -> Option<u16> {
 
 fn decode_address(tuple: AttributeReader<'_>, v4: u16, v6: u16) -> Option<IpAddr> {
     let ip = tuple.nested(TUPLE_IP)?;
-    let of = |kind| ip.get(kind);
-    let v4 = of(v4).and_then(|bytes| <[u8; 4]>::try_from(bytes).ok()).map(Ipv4Addr::from);
-    let v6 = || of(v6).and_then(|bytes| <[u8; 16]>::try_from(bytes).ok()).map(Ipv6Addr::from);
-    v4.map(IpAddr::V4).or_else(|| v6().map(IpAddr::V6))
+    read::address(ip.get(v4).or_else(|| ip.get(v6))?)
 }
 
 /// Reads a port from a conntrack tuple. Returns 0 for protocols without ports, such as ICMP.

@@ -6,18 +6,18 @@ use std::{
     net::{IpAddr, SocketAddr, UdpSocket},
 };
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST};
+use netlink_packet_core::NLM_F_REPLACE;
 use netlink_packet_route::{
     AddressFamily, IpProtocol, RouteNetlinkMessage,
-    route::{RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteProtocol},
+    route::{RouteAttribute, RouteFlags, RouteMetric, RouteProtocol},
     rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange},
 };
 use netnode_plan::host::links::{Kind, REPLY_TABLE, Route};
 use socket2::{Domain, Socket as Datagrams, Type};
 
 use super::{
-    PROTOCOL, filter::udp_replies, identity::Namespace, links, namespace::inside, read,
-    route_address, socket::Socket, write::family_of,
+    PROTOCOL, filter::udp_replies, identity::Namespace, links, namespace::inside, query, read,
+    socket::Socket, write::family_of,
 };
 
 /// The priority of the routing rules that send replies back through the link that received the request. These rules run
@@ -67,12 +67,7 @@ fn route_marked_replies(sandbox: &Namespace, address: IpAddr) -> io::Result<()> 
     let mut rule = reply_rule(Some(address));
     rule.attributes.retain(|it| !matches!(it, RuleAttribute::SourcePortRange(_)));
     rule.attributes.push(RuleAttribute::FwMark(udp_replies::MARK));
-    let flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
-    match inside(&sandbox.file, Socket::route)??.request(RouteNetlinkMessage::NewRule(rule), flags)
-    {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        added => added.map(drop),
-    }
+    inside(&sandbox.file, Socket::route)??.create(&RouteNetlinkMessage::NewRule(rule))
 }
 
 /// Whether IPv6 is disabled on an interface of a sandbox. The name `default` stands for new interfaces.
@@ -91,11 +86,10 @@ pub fn is_v6_disabled(sandbox: &Namespace, interface: &str) -> bool {
 /// The namespace can't be entered, or the kernel rejected a change.
 pub fn limit_default_routes(sandbox: &Namespace, mtu: u32) -> io::Result<bool> {
     let mut socket = inside(&sandbox.file, Socket::route)??;
-    let all = socket.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
+    let all = query::routes(&mut socket, AddressFamily::Unspec)?;
     let veths = veth_mtus(&mut socket)?;
     let (mut has_foreign, mut seen) = (false, Vec::new());
-    for message in all {
-        let RouteNetlinkMessage::NewRoute(mut found) = message else { continue };
+    for mut found in all {
         let Some((index, route)) = read::route(&found) else { continue };
         let (is_ours, table) =
             (found.header.protocol == RouteProtocol::Other(PROTOCOL), read::table_of(&found));
@@ -125,11 +119,10 @@ pub fn limit_default_routes(sandbox: &Namespace, mtu: u32) -> io::Result<bool> {
         metrics.push(RouteMetric::Mtu(mtu));
         found.attributes.push(RouteAttribute::Metrics(metrics));
         found.header.flags &= RouteFlags::Onlink;
-        let flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_REPLACE;
-        match socket.request(RouteNetlinkMessage::NewRoute(found), flags) {
+        match socket.change(&RouteNetlinkMessage::NewRoute(found), NLM_F_REPLACE) {
             // The container has just removed the route.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            replaced => drop(replaced?),
+            replaced => replaced?,
         }
     }
     Ok(has_foreign)
@@ -153,11 +146,7 @@ pub fn is_routed_to_host(sandbox: &Namespace, to: SocketAddr) -> io::Result<bool
         ))
     };
     let (mut socket, test) = inside(&sandbox.file, open)??;
-    let mut message = RouteMessage::default();
-    (message.header.address_family, message.header.destination_prefix_length) = family_of(to.ip());
-    message.attributes.push(RouteAttribute::Destination(route_address(to.ip())));
-    let found = socket.request(RouteNetlinkMessage::GetRoute(message), NLM_F_REQUEST)?;
-    let Some(RouteNetlinkMessage::NewRoute(found)) = found else { return Ok(false) };
+    let Some(found) = query::route_to(&mut socket, to.ip(), None)? else { return Ok(false) };
     let Some((index, Route { via: Some(_), .. })) = read::route(&found) else { return Ok(false) };
     // With a TTL of 1, the empty test datagram expires at the host before it reaches the host's policy rules.
     if to.is_ipv4() {

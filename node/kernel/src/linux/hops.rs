@@ -5,12 +5,11 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use netlink_packet_core::NLM_F_REQUEST;
 use netlink_packet_route::{
     RouteNetlinkMessage,
     link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage},
     neighbour::{NeighbourMessage, NeighbourState},
-    route::{RouteAttribute, RouteMessage, RouteMetric, RouteType},
+    route::{RouteAttribute, RouteType},
     tc::{TcAttribute, TcMessage},
 };
 use netnode_plan::{
@@ -19,7 +18,7 @@ use netnode_plan::{
 };
 
 use super::{
-    conntrack, identity::Namespace, namespace::inside, read, route_address, socket::Socket, write,
+    conntrack, identity::Namespace, namespace::inside, query, read, socket::Socket, write,
 };
 
 /// The result of a route lookup.
@@ -117,7 +116,7 @@ pub fn neighbour(
 /// and `Some(None)` if there is no such interface.
 pub fn link_in(namespace: &Namespace, mac: Mac, name: &LinkName) -> Option<Option<HopLink>> {
     let all = route_socket(Some(namespace))?
-        .dump(&RouteNetlinkMessage::GetLink(LinkMessage::default()))
+        .dump_as(&RouteNetlinkMessage::GetLink(LinkMessage::default()), query::into_link)
         .ok()?;
     let all =
         all.iter().filter_map(decode_link).filter(|it| it.mac == Some(mac) || it.name == *name);
@@ -174,33 +173,10 @@ pub(super) fn look_up(
     to: IpAddr,
     origin: Option<(IpAddr, Vec<RouteAttribute>)>,
 ) -> Option<Hop> {
-    let mut message = RouteMessage::default();
-    let header = &mut message.header;
-    (header.address_family, header.destination_prefix_length) = write::family_of(to);
-    message.attributes.push(RouteAttribute::Destination(route_address(to)));
-    if let Some((from, selectors)) = origin {
-        message.header.source_prefix_length = write::family_of(from).1;
-        message.attributes.push(RouteAttribute::Source(route_address(from)));
-        message.attributes.extend(selectors);
-    }
-    let answer = socket.request(RouteNetlinkMessage::GetRoute(message), NLM_F_REQUEST).ok()?;
-    let Some(RouteNetlinkMessage::NewRoute(route)) = answer else { return None };
-    let (mut source, mut gateway, mut index, mut limit) = (None, None, 0, None);
-    for attribute in &route.attributes {
-        match attribute {
-            RouteAttribute::PrefSource(address) => source = read::ip(address),
-            RouteAttribute::Gateway(address) => gateway = read::ip(address),
-            RouteAttribute::Oif(found) => index = *found,
-            RouteAttribute::Metrics(all) => {
-                limit = all
-                    .iter()
-                    .find_map(|it| if let RouteMetric::Mtu(mtu) = it { Some(*mtu) } else { None });
-            }
-            _ => {}
-        }
-    }
-    let (link, is_local) = (link(socket, index)?, route.header.kind == RouteType::Local);
-    let mtu = limit.unwrap_or(link.mtu);
+    let route = query::route_to(socket, to, origin).ok()??;
+    let read::RouteFields { source, gateway, link: index, mtu, .. } = read::RouteFields::of(&route);
+    let (link, is_local) = (link(socket, index?)?, route.header.kind == RouteType::Local);
+    let mtu = mtu.unwrap_or(link.mtu);
     (is_local || route.header.kind == RouteType::Unicast).then_some(Hop {
         link,
         source,
@@ -211,14 +187,10 @@ pub(super) fn look_up(
 }
 
 fn link(socket: &mut Socket, index: u32) -> Option<HopLink> {
-    let mut request = LinkMessage::default();
-    request.header.index = index;
-    let answer = socket.request(RouteNetlinkMessage::GetLink(request), NLM_F_REQUEST).ok()?;
-    decode_link(&answer?)
+    decode_link(&query::link(socket, write::link_at(index, [])).ok()??)
 }
 
-fn decode_link(message: &RouteNetlinkMessage) -> Option<HopLink> {
-    let RouteNetlinkMessage::NewLink(found) = message else { return None };
+fn decode_link(found: &LinkMessage) -> Option<HopLink> {
     let mut mac = None;
     let (mut peer, mut bridge, mut mtu, mut is_veth) = (None, None, 0, false);
     for attribute in &found.attributes {

@@ -2,14 +2,9 @@
 
 use std::{collections::BTreeMap, io};
 
-use netlink_packet_core::NLM_F_REQUEST;
-use netlink_packet_route::{
-    RouteNetlinkMessage,
-    link::{LinkAttribute, LinkMessage},
-};
 use netnode_plan::records::LinkName;
 
-use super::socket::Socket;
+use super::{query, socket::Socket, write::link_named};
 
 /// A cache of interface indexes by name.
 #[derive(Debug, Default)]
@@ -20,15 +15,10 @@ impl IndexCache {
         if let Some(index) = self.0.get(name) {
             return Ok(*index);
         }
-        let mut message = LinkMessage::default();
-        message.attributes.push(LinkAttribute::IfName(name.as_str().into()));
-        match socket.request(RouteNetlinkMessage::GetLink(message), NLM_F_REQUEST)? {
-            Some(RouteNetlinkMessage::NewLink(link)) => {
-                self.0.insert(name.clone(), link.header.index);
-                Ok(link.header.index)
-            }
-            _ => Err(io::ErrorKind::NotFound.into()),
-        }
+        let link = query::link(socket, link_named(name.as_str(), []))?;
+        let index = link.ok_or(io::ErrorKind::NotFound)?.header.index;
+        self.0.insert(name.clone(), index);
+        Ok(index)
     }
 
     /// Clears the cache. Must be called after a link is added or removed.

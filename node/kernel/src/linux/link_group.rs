@@ -7,7 +7,6 @@
 
 use std::{collections::BTreeSet, io};
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_REQUEST};
 use netnode_plan::records::LinkName;
 
 use super::{
@@ -51,7 +50,7 @@ pub(super) fn remove(
     }
     if !moved.is_empty() {
         let (message, flags) = write::remove_group(group);
-        socket.request(message, flags | NLM_F_REQUEST | NLM_F_ACK)?;
+        socket.change(&message, flags)?;
     }
     Ok(moved)
 }

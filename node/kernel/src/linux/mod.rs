@@ -37,6 +37,7 @@ mod path_socket;
 mod policy;
 mod probe;
 mod processes;
+mod query;
 mod read;
 mod removals;
 mod sandboxes;
@@ -57,11 +58,6 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use netlink_packet_core::NLM_F_REQUEST;
-use netlink_packet_route::{
-    RouteNetlinkMessage,
-    route::{RouteAddress, RouteAttribute, RouteMessage, RouteMetric},
-};
 use netnode_plan::{
     host::{
         firewall::{Edit, SeenFirewall},
@@ -239,40 +235,15 @@ fn unmanaged_link_mtus(links: &[RawLink]) -> BTreeMap<LinkName, u32> {
 }
 
 fn underlay(socket: &mut Socket, links: &[RawLink], to: IpAddr) -> io::Result<Underlay> {
-    let mut message = RouteMessage::default();
-    let header = &mut message.header;
-    (header.address_family, header.destination_prefix_length) = write::family_of(to);
-    message.attributes.push(RouteAttribute::Destination(route_address(to)));
-    let answer = socket.request(RouteNetlinkMessage::GetRoute(message), NLM_F_REQUEST)?;
-    let Some(RouteNetlinkMessage::NewRoute(route)) = answer else {
-        return Err(io::ErrorKind::InvalidData.into());
-    };
-    let (mut from, mut mtu, mut index) = (None, None, None);
-    for attribute in route.attributes {
-        match attribute {
-            RouteAttribute::PrefSource(RouteAddress::Inet(address)) => from = Some(address.into()),
-            RouteAttribute::PrefSource(RouteAddress::Inet6(address)) => {
-                from = Some(address.into());
-            }
-            RouteAttribute::Oif(link) => index = Some(link),
-            RouteAttribute::Metrics(metrics) => {
-                mtu = metrics.iter().find_map(|metric| match metric {
-                    RouteMetric::Mtu(mtu) if *mtu > 0 => Some(*mtu),
-                    _ => None,
-                });
-            }
-            _ => {}
-        }
-    }
+    let route = query::route_to(socket, to, None)?.ok_or(io::ErrorKind::InvalidData)?;
+    let read::RouteFields { source, mtu, link: index, .. } = read::RouteFields::of(&route);
     let link = links.iter().find(|link| Some(link.index()) == index);
     // For WireGuard, use the link's MTU instead of the route's. Otherwise one path with a low MTU would lower the MTU
     // of whole networks.
     let is_wireguard =
         link.and_then(RawLink::name).is_some_and(|it| it.as_str() == netnode_plan::wireguard::LINK);
-    let (Some(from), Some(mtu)) = (from, mtu.filter(|_| !is_wireguard).or(link.map(RawLink::mtu)))
-    else {
-        return Err(io::ErrorKind::NetworkUnreachable.into());
-    };
+    let mtu = mtu.filter(|mtu| *mtu > 0 && !is_wireguard).or(link.map(RawLink::mtu));
+    let (from, mtu) = source.zip(mtu).ok_or(io::ErrorKind::NetworkUnreachable)?;
     Ok(Underlay { from, mtu })
 }
 
@@ -417,13 +388,6 @@ fn watched_edits(action: &Action) -> Option<(&Netns, usize)> {
             Some((at, edits.values().flatten().map(Edit::elements).sum()))
         }
         _ => None,
-    }
-}
-
-fn route_address(address: IpAddr) -> RouteAddress {
-    match address {
-        IpAddr::V4(address) => RouteAddress::Inet(address),
-        IpAddr::V6(address) => RouteAddress::Inet6(address),
     }
 }
 

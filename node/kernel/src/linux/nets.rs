@@ -7,10 +7,9 @@ use std::{
 };
 
 use ipnet::IpNet;
-use netlink_packet_core::NLM_F_REQUEST;
 use netlink_packet_route::{
-    AddressFamily, RouteNetlinkMessage,
-    address::{AddressAttribute, AddressMessage, AddressScope},
+    AddressFamily,
+    address::AddressScope,
     link::{LinkAttribute, LinkFlags, LinkMessage},
     route::{RouteAttribute, RouteMessage, RouteProtocol, RouteType, RouteVia},
 };
@@ -22,7 +21,8 @@ use netnode_plan::{
 };
 
 use super::{
-    GROUP, KernelError, PROTOCOL, identity::Namespace, namespace::inside, read, socket::Socket,
+    GROUP, KernelError, PROTOCOL, identity::Namespace, namespace::inside, query, read,
+    socket::Socket, write,
 };
 
 /// Where Docker's engine mounts network namespaces.
@@ -58,26 +58,13 @@ pub fn swarm_nets() -> Vec<IpNet> {
 }
 
 pub(super) fn addresses(socket: &mut Socket) -> io::Result<Vec<(LinkName, IpNet)>> {
-    let message = RouteNetlinkMessage::GetAddress(AddressMessage::default());
-    let nets = socket.dump(&message)?.into_iter().filter_map(|message| {
-        let RouteNetlinkMessage::NewAddress(found) = message else { return None };
-        // Skip loopback and link-local addresses, which none of our networks contains.
-        if !matches!(found.header.scope, AddressScope::Universe | AddressScope::Site) {
-            return None;
-        }
-        let (mut address, mut local) = (None, None);
-        for attribute in &found.attributes {
-            match attribute {
-                AddressAttribute::Address(there) => address = Some(*there),
-                AddressAttribute::Local(there) => local = Some(*there),
-                _ => {}
-            }
-        }
-        let net = IpNet::new(local.or(address)?, found.header.prefix_len).ok()?;
-        Some((found.header.index, net))
-    });
     let mut links: BTreeMap<u32, Vec<IpNet>> = BTreeMap::new();
-    nets.for_each(|(index, net)| links.entry(index).or_default().push(net));
+    for found in query::addresses(socket)? {
+        // Skip loopback and link-local addresses, which none of our networks contains.
+        if matches!(found.header.scope, AddressScope::Universe | AddressScope::Site) {
+            links.entry(found.header.index).or_default().extend(read::own_net(&found));
+        }
+    }
     // Look up only links with an address, because a host may have hundreds of bridge ports.
     let foreign = links
         .into_iter()
@@ -88,12 +75,7 @@ pub(super) fn addresses(socket: &mut Socket) -> io::Result<Vec<(LinkName, IpNet)
 
 /// Reads a link by index. Returns `None` if netnode manages the link or it no longer exists.
 pub(super) fn unmanaged_link(socket: &mut Socket, index: u32) -> Option<LinkMessage> {
-    let mut message = LinkMessage::default();
-    message.header.index = index;
-    match socket.request(RouteNetlinkMessage::GetLink(message), NLM_F_REQUEST).ok()? {
-        Some(RouteNetlinkMessage::NewLink(link)) if !is_ours(&link) => Some(link),
-        _ => None,
-    }
+    query::link(socket, write::link_at(index, [])).ok()?.filter(|link| !is_ours(link))
 }
 
 fn is_ours(link: &LinkMessage) -> bool {
@@ -109,10 +91,7 @@ fn is_ours(link: &LinkMessage) -> bool {
 pub(super) fn public_lans(socket: &mut Socket) -> io::Result<Vec<IpNet>> {
     let mut links = BTreeMap::<u32, Vec<IpNet>>::new();
     for found in foreign_routes(socket)?.filter(|it| next_hops(&it.attributes).is_empty()) {
-        let link = found.attributes.iter().find_map(|attribute| match attribute {
-            RouteAttribute::Oif(index) => Some(*index),
-            _ => None,
-        });
+        let link = read::RouteFields::of(&found).link;
         let is_public = |to: &IpNet| !PRIVATE.iter().chain(&RESERVED).any(|it| it.contains(to));
         let to = destination(&found).filter(|to| to.prefix_len() >= MIN_LAN_PREFIX_LEN);
         if let Some((link, to)) = link.zip(to.filter(is_public)) {
@@ -138,22 +117,15 @@ fn routes(socket: &mut Socket) -> io::Result<(Vec<IpNet>, BTreeSet<IpAddr>)> {
 
 /// The unicast routes that netnode does not manage.
 fn foreign_routes(socket: &mut Socket) -> io::Result<impl Iterator<Item = RouteMessage> + use<>> {
-    let mut message = RouteMessage::default();
-    message.header.address_family = AddressFamily::Unspec;
-    let all = socket.dump(&RouteNetlinkMessage::GetRoute(message))?;
-    Ok(all.into_iter().filter_map(|message| {
-        let RouteNetlinkMessage::NewRoute(found) = message else { return None };
+    Ok(query::routes(socket, AddressFamily::Unspec)?.into_iter().filter(|found| {
         let is_ours = found.header.protocol == RouteProtocol::Other(PROTOCOL);
-        (found.header.kind == RouteType::Unicast && !is_ours).then_some(found)
+        found.header.kind == RouteType::Unicast && !is_ours
     }))
 }
 
 fn destination(route: &RouteMessage) -> Option<IpNet> {
-    let address = route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(address) => read::ip(address),
-        _ => None,
-    });
-    IpNet::new(address?, route.header.destination_prefix_length).ok()
+    let address = read::ip(read::RouteFields::of(route).destination?)?;
+    IpNet::new(address, route.header.destination_prefix_length).ok()
 }
 
 /// Returns a route's gateways, including all next hops of a multipath route.

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs::File, io};
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::{
-    AddressFamily, RouteNetlinkMessage,
+    RouteNetlinkMessage,
     route::{RouteFlags, RouteMessage, RouteProtocol},
     rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage},
 };
@@ -21,6 +21,7 @@ use super::{
     PROTOCOL,
     attributes::AttributeReader,
     namespace::inside,
+    query::{self, address_family},
     read::{is_in_main_table, route, table_of},
     socket::{HEADER_LEN, Request, Socket},
     write,
@@ -42,26 +43,15 @@ pub(super) fn read_policy(
     let name_of = |index| links.iter().find(|(_, link)| link.index == index).map(|(name, _)| name);
     let mut seen = Seen::default();
     for family in Family::BOTH {
-        let mut rules = RuleMessage::default();
-        rules.header.family = family_of(family);
-        let mut routes = RouteMessage::default();
-        routes.header.address_family = family_of(family);
-        let asked = [RouteNetlinkMessage::GetRule(rules), RouteNetlinkMessage::GetRoute(routes)];
-        for message in asked {
-            // Treat a failed dump as empty, because the kernel may lack IPv6 or policy routing.
-            for found in socket.dump(&message).unwrap_or_default() {
-                match found {
-                    RouteNetlinkMessage::NewRule(found) => record_rule(&mut seen, family, &found),
-                    RouteNetlinkMessage::NewRoute(found) if is_ours(&found) => {
-                        let table = table_of(&found);
-                        seen.routes.extend(route(&found).and_then(|(index, route)| {
-                            Some(TableRoute { table, link: name_of(index)?.clone(), route })
-                        }));
-                    }
-                    _ => {}
-                }
-            }
+        // Treat a failed dump as empty, because the kernel may lack IPv6 or policy routing.
+        for found in query::rules(&mut socket, address_family(family)).unwrap_or_default() {
+            record_rule(&mut seen, family, &found);
         }
+        let routes = query::routes(&mut socket, address_family(family)).unwrap_or_default();
+        seen.routes.extend(routes.iter().filter(|it| is_ours(it)).filter_map(|found| {
+            let (index, route) = route(found)?;
+            Some(TableRoute { table: table_of(found), link: name_of(index)?.clone(), route })
+        }));
     }
     Ok(seen)
 }
@@ -129,7 +119,7 @@ pub(super) fn request(change: &PolicyChange, index: u32) -> Request {
 
 fn message(rule: &Rule) -> RuleMessage {
     let mut message = RuleMessage::default();
-    message.header.family = family_of(rule.family);
+    message.header.family = address_family(rule.family);
     message.header.action = RuleAction::ToTable;
     message.attributes = vec![
         RuleAttribute::Priority(rule.priority),
@@ -157,13 +147,6 @@ fn route_message(index: u32, entry: &TableRoute) -> RouteMessage {
     let mut message = write::table_route(index, entry.table, &entry.route);
     message.header.flags = RouteFlags::Onlink;
     message
-}
-
-pub(super) fn family_of(family: Family) -> AddressFamily {
-    match family {
-        Family::V4 => AddressFamily::Inet,
-        Family::V6 => AddressFamily::Inet6,
-    }
 }
 
 /// Whether a notification is about a rule of ours.

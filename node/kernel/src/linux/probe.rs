@@ -33,10 +33,11 @@ use nix::{
 use super::{
     LOOPBACK,
     index::IndexCache,
+    query,
     read::neighbour_addresses,
     settings,
     socket::{Request, Socket},
-    write::{self, Placement, family_of, neighbour_address},
+    write::{self, Placement, family_of},
 };
 
 /// Name of the probing link.
@@ -137,17 +138,14 @@ fn probe_request(index: u32, address: IpAddr) -> Request {
     message.header.family = family_of(address).0;
     message.header.ifindex = index;
     message.header.flags = NeighbourFlags::Use;
-    message.attributes.push(NeighbourAttribute::Destination(neighbour_address(address)));
+    message.attributes.push(NeighbourAttribute::Destination(address.into()));
     (RouteNetlinkMessage::NewNeighbour(message), NLM_F_CREATE)
 }
 
 /// Returns the probed addresses that were resolved, ignoring unsolicited entries such as routers.
 fn resolved_neighbours(socket: &mut Socket, asked: &[IpAddr]) -> io::Result<BTreeMap<IpAddr, Mac>> {
-    let mut message = NeighbourMessage::default();
-    message.header.family = AddressFamily::Unspec;
-    let all = socket.dump(&RouteNetlinkMessage::GetNeighbour(message))?;
-    let answered = all.into_iter().filter_map(|message| {
-        let RouteNetlinkMessage::NewNeighbour(found) = message else { return None };
+    let all = query::neighbours(socket, AddressFamily::Unspec)?;
+    let answered = all.into_iter().filter_map(|found| {
         let (address, mac) = neighbour_addresses(&found);
         let address = address.filter(|address| asked.contains(address))?;
         Some((address, mac.filter(|mac| mac.is_an_interfaces())?))

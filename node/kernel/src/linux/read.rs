@@ -10,7 +10,7 @@ use std::{
 
 use ipnet::IpNet;
 use netlink_packet_route::{
-    AddressFamily, RouteNetlinkMessage,
+    AddressFamily,
     address::{AddressAttribute, AddressFlags, AddressMessage, AddressProtocol, AddressScope},
     link::{
         InfoBridgePort, InfoData, InfoKind, InfoMacVlan, InfoPortData, InfoVlan, InfoVxlan,
@@ -19,7 +19,10 @@ use netlink_packet_route::{
     neighbour::{
         NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
     },
-    route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType},
+    route::{
+        RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteProtocol,
+        RouteType,
+    },
 };
 use netnode_plan::{
     host::{
@@ -33,6 +36,7 @@ use super::{
     PROTOCOL, Parents,
     links::{self, RawLink},
     namespace::inside,
+    query::{self, address_family},
     settings,
     socket::Socket,
 };
@@ -244,26 +248,17 @@ fn own_link_mut<'a>(links: &'a mut Links, names: &Parents, index: u32) -> Option
 }
 
 fn read_addresses(socket: &mut Socket, names: &Parents, links: &mut Links) -> io::Result<()> {
-    let message = RouteNetlinkMessage::GetAddress(AddressMessage::default());
-    for message in socket.dump(&message)? {
-        let RouteNetlinkMessage::NewAddress(found) = message else { continue };
-        let mut flags = AddressFlags::empty();
-        let (mut address, mut local, mut ours) = (None, None, false);
+    for found in query::addresses(socket)? {
+        let Some(net) = own_net(&found) else { continue };
+        let Some(link) = own_link_mut(links, names, found.header.index) else { continue };
+        let (mut flags, mut ours) = (AddressFlags::empty(), false);
         for attribute in &found.attributes {
             match attribute {
-                AddressAttribute::Address(ip_address) => address = Some(*ip_address),
-                AddressAttribute::Local(ip_address) => local = Some(*ip_address),
                 AddressAttribute::Flags(all) => flags = *all,
-                AddressAttribute::Protocol(protocol) => {
-                    ours = *protocol == AddressProtocol::Other(PROTOCOL);
-                }
+                AddressAttribute::Protocol(AddressProtocol::Other(PROTOCOL)) => ours = true,
                 _ => {}
             }
         }
-        let net = local.or(address).and_then(|it| IpNet::new(it, found.header.prefix_len).ok());
-        let (Some(net), Some(link)) = (net, own_link_mut(links, names, found.header.index)) else {
-            continue;
-        };
         if link.up && !flags.intersects(AddressFlags::Tentative | AddressFlags::Noprefixroute) {
             // Mark the routes that the kernel adds automatically for this address as missing. The route dump later
             // clears the mark for each route that it finds.
@@ -279,11 +274,22 @@ fn read_addresses(socket: &mut Socket, names: &Parents, links: &mut Links) -> io
     Ok(())
 }
 
+/// Decodes a link's own address with its prefix length. If `Local` is present, `Address` may be that of a peer.
+pub(super) fn own_net(found: &AddressMessage) -> Option<IpNet> {
+    let (mut address, mut local) = (None, None);
+    for attribute in &found.attributes {
+        match attribute {
+            AddressAttribute::Address(it) => address = Some(*it),
+            AddressAttribute::Local(it) => local = Some(*it),
+            _ => {}
+        }
+    }
+    IpNet::new(local.or(address)?, found.header.prefix_len).ok()
+}
+
 fn read_routes(socket: &mut Socket, names: &Parents, links: &mut Links) {
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-        let mut message = RouteMessage::default();
-        message.header.address_family = family;
-        let Ok(found) = socket.dump(&RouteNetlinkMessage::GetRoute(message)) else {
+        let Ok(all) = query::routes(socket, family) else {
             // The dump fails if the kernel lacks IPv6. Don't report any route of this IP version as missing, because
             // none could be read.
             let is_other =
@@ -293,8 +299,7 @@ fn read_routes(socket: &mut Socket, names: &Parents, links: &mut Links) {
             }
             continue;
         };
-        for message in found {
-            let RouteNetlinkMessage::NewRoute(found) = message else { continue };
+        for found in all {
             let Some((index, route)) = route(&found) else { continue };
             let Some(link) = own_link_mut(links, names, index) else { continue };
             // Accept the route in any table, because CNI plugins such as `sbr` and `vrf` move routes.
@@ -311,18 +316,8 @@ fn read_routes(socket: &mut Socket, names: &Parents, links: &mut Links) {
 
 /// Indexes of the links that have routes, in the namespace that the thread is in.
 pub(super) fn uplinks(socket: &mut Socket, family: Family) -> io::Result<BTreeSet<u32>> {
-    let mut message = RouteMessage::default();
-    message.header.address_family = match family {
-        Family::V4 => AddressFamily::Inet,
-        Family::V6 => AddressFamily::Inet6,
-    };
-    let found = socket.dump(&RouteNetlinkMessage::GetRoute(message))?;
-    let routes = found.iter().filter_map(|message| match message {
-        RouteNetlinkMessage::NewRoute(found) if found.header.kind == RouteType::Unicast => {
-            Some(found)
-        }
-        _ => None,
-    });
+    let all = query::routes(socket, address_family(family))?;
+    let routes = all.iter().filter(|route| route.header.kind == RouteType::Unicast);
     Ok(routes.filter(|route| is_routable(route)).flat_map(output_links).collect())
 }
 
@@ -347,11 +342,7 @@ fn output_links(found: &RouteMessage) -> Vec<u32> {
 
 /// Returns a route's table ID. IDs above 255 are in an attribute instead of the header.
 pub(super) fn table_of(found: &RouteMessage) -> u32 {
-    let from_attribute = found.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Table(table) => Some(*table),
-        _ => None,
-    });
-    from_attribute.unwrap_or(found.header.table.into())
+    RouteFields::of(found).table.unwrap_or(found.header.table.into())
 }
 
 pub(super) fn is_in_main_table(found: &RouteMessage) -> bool {
@@ -361,18 +352,44 @@ pub(super) fn is_in_main_table(found: &RouteMessage) -> bool {
 pub(super) fn route(found: &RouteMessage) -> Option<(u32, Route)> {
     let v4 = found.header.address_family == AddressFamily::Inet;
     let everywhere = if v4 { IpAddr::from([0; 4]) } else { IpAddr::from([0; 16]) };
-    let (mut to, mut via, mut index, mut metric) = (everywhere, None, None, 0);
-    for attribute in &found.attributes {
-        match attribute {
-            RouteAttribute::Destination(address) => to = ip(address)?,
-            RouteAttribute::Gateway(address) => via = ip(address),
-            RouteAttribute::Oif(link) => index = Some(*link),
-            RouteAttribute::Priority(priority) => metric = *priority,
-            _ => {}
-        }
-    }
+    let RouteFields { destination, gateway, link, metric, .. } = RouteFields::of(found);
+    let to = destination.map_or(Some(everywhere), ip)?;
     let to = IpNet::new(to, found.header.destination_prefix_length).ok()?;
-    Some((index?, Route { to, via, metric }))
+    Some((link?, Route { to, via: gateway, metric }))
+}
+
+/// The attributes of a route that netnode uses.
+#[derive(Default)]
+pub(super) struct RouteFields<'a> {
+    pub(super) destination: Option<&'a RouteAddress>,
+    /// The preferred source address.
+    pub(super) source: Option<IpAddr>,
+    pub(super) gateway: Option<IpAddr>,
+    /// The index of the outgoing link.
+    pub(super) link: Option<u32>,
+    pub(super) mtu: Option<u32>,
+    metric: u32,
+    table: Option<u32>,
+}
+
+impl<'a> RouteFields<'a> {
+    pub(super) fn of(route: &'a RouteMessage) -> Self {
+        let mtu = |it: &RouteMetric| if let RouteMetric::Mtu(mtu) = it { Some(*mtu) } else { None };
+        let mut fields = Self::default();
+        for attribute in &route.attributes {
+            match attribute {
+                RouteAttribute::Destination(address) => fields.destination = Some(address),
+                RouteAttribute::PrefSource(address) => fields.source = ip(address),
+                RouteAttribute::Gateway(address) => fields.gateway = ip(address),
+                RouteAttribute::Oif(index) => fields.link = Some(*index),
+                RouteAttribute::Metrics(all) => fields.mtu = all.iter().find_map(mtu),
+                RouteAttribute::Priority(metric) => fields.metric = *metric,
+                RouteAttribute::Table(table) => fields.table = Some(*table),
+                _ => {}
+            }
+        }
+        fields
+    }
 }
 
 pub(super) fn ip(address: &RouteAddress) -> Option<IpAddr> {
@@ -390,12 +407,8 @@ fn read_neighbour_entries(
     links: &mut Links,
 ) -> io::Result<()> {
     for family in [AddressFamily::Unspec, AddressFamily::Bridge] {
-        let mut message = NeighbourMessage::default();
-        message.header.family = family;
-        for message in socket.dump(&RouteNetlinkMessage::GetNeighbour(message))? {
-            if let RouteNetlinkMessage::NewNeighbour(found) = message
-                && let Some(link) = own_link_mut(links, names, found.header.ifindex)
-            {
+        for found in query::neighbours(socket, family)? {
+            if let Some(link) = own_link_mut(links, names, found.header.ifindex) {
                 record_neighbour_entry(&found, link);
             }
         }
@@ -444,7 +457,8 @@ fn record_neighbour_entry(found: &NeighbourMessage, link: &mut SeenLink) {
     }
 }
 
-fn address(bytes: &[u8]) -> Option<IpAddr> {
+/// Decodes an IP address, whose version follows from its length.
+pub(super) fn address(bytes: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from);
     v4.or_else(|| <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from))
 }

@@ -5,7 +5,6 @@ use std::io;
 
 use ipnet::IpNet;
 use netlink_packet_route::{
-    RouteNetlinkMessage,
     route::RouteProtocol,
     rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage},
 };
@@ -22,7 +21,7 @@ use super::{
     capabilities::{bridge_tracking, supports},
     forwarding::read_number,
     nets,
-    policy::family_of,
+    query::{self, address_family},
     socket::Socket,
 };
 
@@ -68,15 +67,9 @@ fn filters_bridges() -> bool {
 }
 
 fn read_foreign_rules(socket: &mut Socket, family: Family) -> Vec<ForeignRule> {
-    let mut asked = RuleMessage::default();
-    asked.header.family = family_of(family);
     // Treat a failed dump as empty, because the kernel may lack IPv6 or policy routing.
-    let all = socket.dump(&RouteNetlinkMessage::GetRule(asked)).unwrap_or_default();
-    let rules = all.iter().filter_map(|message| match message {
-        RouteNetlinkMessage::NewRule(found) => decode_foreign_rule(family, found),
-        _ => None,
-    });
-    rules.collect()
+    let all = query::rules(socket, address_family(family)).unwrap_or_default();
+    all.iter().filter_map(|found| decode_foreign_rule(family, found)).collect()
 }
 
 /// Decodes another program's rule, if it looks up a table or rejects packets.
@@ -106,6 +99,7 @@ fn decode_foreign_rule(family: Family, found: &RuleMessage) -> Option<ForeignRul
         header.action,
         RuleAction::Prohibit | RuleAction::Unreachable | RuleAction::Blackhole
     );
-    ((rule.refuses || header.action == RuleAction::ToTable) && header.family == family_of(family))
-        .then_some(rule)
+    ((rule.refuses || header.action == RuleAction::ToTable)
+        && header.family == address_family(family))
+    .then_some(rule)
 }

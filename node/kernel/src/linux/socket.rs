@@ -10,8 +10,8 @@ use std::{
 };
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer,
-    NetlinkHeader, NetlinkMessage, NetlinkPayload,
+    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_EXCL, NLM_F_REQUEST, NLMSG_DONE,
+    NLMSG_ERROR, NetlinkBuffer, NetlinkHeader, NetlinkMessage, NetlinkPayload, NetlinkSerializable,
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use nix::{
@@ -60,6 +60,7 @@ pub(super) struct Socket {
 pub(super) type Request = (RouteNetlinkMessage, u16);
 
 /// A netlink message whose body is already encoded.
+#[derive(Clone)]
 pub(super) struct RawMessage {
     /// `nlmsg_type`.
     pub(super) kind: u16,
@@ -67,6 +68,14 @@ pub(super) struct RawMessage {
     pub(super) flags: u16,
     /// Everything after the netlink header.
     pub(super) body: Vec<u8>,
+}
+
+impl RawMessage {
+    fn encode(message: &RouteNetlinkMessage, flags: u16) -> Self {
+        let mut body = vec![0; message.buffer_len()];
+        message.serialize(&mut body);
+        Self { kind: message.message_type(), flags: flags | NLM_F_REQUEST, body }
+    }
 }
 
 impl From<Socket> for OwnedFd {
@@ -126,19 +135,22 @@ impl Socket {
     /// Sends a request and returns the answer.
     pub(super) fn request(
         &mut self,
-        message: RouteNetlinkMessage,
-        flags: u16,
+        message: &RouteNetlinkMessage,
     ) -> io::Result<Option<RouteNetlinkMessage>> {
-        let bytes = self.encode(message, flags);
-        self.send(&bytes)?;
-        let mut answer = None;
-        self.receive(self.sequence, |part| {
-            if let ResponsePart::Message(bytes) = part {
-                answer = decode(bytes);
-            }
-            true
-        })?;
-        Ok(answer)
+        self.exchange(RawMessage::encode(message, 0), decode)
+    }
+
+    /// Makes one change and waits for its acknowledgement.
+    pub(super) fn change(&mut self, message: &RouteNetlinkMessage, flags: u16) -> io::Result<()> {
+        self.request_raw(RawMessage::encode(message, flags | NLM_F_ACK)).map(drop)
+    }
+
+    /// Creates an object unless it exists.
+    pub(super) fn create(&mut self, message: &RouteNetlinkMessage) -> io::Result<()> {
+        match self.change(message, NLM_F_CREATE | NLM_F_EXCL) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            result => result,
+        }
     }
 
     /// Dumps all objects that the message asks for.
@@ -146,30 +158,33 @@ impl Socket {
         &mut self,
         message: &RouteNetlinkMessage,
     ) -> io::Result<Vec<RouteNetlinkMessage>> {
-        let request =
-            |socket: &mut Self| socket.encode(message.clone(), NLM_F_REQUEST | NLM_F_DUMP);
-        self.consistent_dump(request, usize::MAX, decode)
+        self.dump_as(message, Some)
+    }
+
+    /// Like [`Self::dump`], but keeps only what `select` extracts from each object.
+    pub(super) fn dump_as<T>(
+        &mut self,
+        message: &RouteNetlinkMessage,
+        select: fn(RouteNetlinkMessage) -> Option<T>,
+    ) -> io::Result<Vec<T>> {
+        self.consistent_dump(&RawMessage::encode(message, 0), usize::MAX, |it| select(decode(it)?))
     }
 
     /// Sends up to [`MAX_BATCH`] changes, and returns the index and error of each failure. The kernel continues
     /// after a failure.
     pub(super) fn batch(&mut self, requests: Vec<Request>) -> io::Result<Vec<(usize, io::Error)>> {
-        let first = self.sequence.wrapping_add(1);
-        let last = requests.len().saturating_sub(1);
-        let mut bytes = Vec::new();
-        for (index, (message, flags)) in requests.into_iter().enumerate() {
-            // Request an acknowledgement only for the last message, to mark the end of the batch. The kernel reports
-            // errors for all messages regardless.
-            let ack = if index == last { NLM_F_ACK } else { 0 };
-            bytes.extend(self.encode(message, flags | NLM_F_REQUEST | ack));
-        }
-        self.send(&bytes)?;
-        self.read_batch_errors(first, last)
+        self.batch_raw(requests.into_iter().map(|(it, flags)| RawMessage::encode(&it, flags)))
     }
 
-    /// Collects the errors of a batch that starts at sequence number `first`. The message at index `last` is
-    /// always acknowledged.
-    fn read_batch_errors(&self, first: u32, last: usize) -> io::Result<Vec<(usize, io::Error)>> {
+    /// Like [`Self::batch`], for messages that are already encoded.
+    pub(super) fn batch_raw(
+        &mut self,
+        messages: impl ExactSizeIterator<Item = RawMessage>,
+    ) -> io::Result<Vec<(usize, io::Error)>> {
+        // Request an acknowledgement only for the last message, to mark the end of the batch. The kernel reports
+        // errors for all messages regardless.
+        let last = messages.len().saturating_sub(1);
+        let first = self.send(messages, Some(last))?;
         let mut failed = Vec::new();
         self.for_each_message(|header, message| {
             let index = usize::try_from(header.sequence_number.wrapping_sub(first));
@@ -185,12 +200,20 @@ impl Socket {
 
     /// Sends a request and returns the answer without its header.
     pub(super) fn request_raw(&mut self, message: RawMessage) -> io::Result<Vec<u8>> {
-        let bytes = self.encode_raw(message);
-        self.send(&bytes)?;
-        let mut answer = Vec::new();
+        self.exchange(message, |bytes| body(bytes).to_vec())
+    }
+
+    /// Sends a request and decodes the answer. A mere acknowledgement yields the default value.
+    fn exchange<T: Default>(
+        &mut self,
+        message: RawMessage,
+        decode: fn(&[u8]) -> T,
+    ) -> io::Result<T> {
+        self.send([message], None)?;
+        let mut answer = T::default();
         self.receive(self.sequence, |part| {
             if let ResponsePart::Message(bytes) = part {
-                answer = bytes.get(HEADER_LEN..).unwrap_or_default().to_vec();
+                answer = decode(bytes);
             }
             true
         })?;
@@ -199,25 +222,18 @@ impl Socket {
 
     /// Dumps all objects that the message asks for, each without its header.
     pub(super) fn dump_raw(&mut self, message: &RawMessage) -> io::Result<Vec<Vec<u8>>> {
-        let (kind, flags) = (message.kind, message.flags | NLM_F_DUMP);
-        let request = |socket: &mut Self| {
-            socket.encode_raw(RawMessage { kind, flags, body: message.body.clone() })
-        };
-        self.consistent_dump(request, MAX_DUMP_BYTES, |bytes| {
-            Some(bytes.get(HEADER_LEN..).unwrap_or_default().to_vec())
-        })
+        self.consistent_dump(message, MAX_DUMP_BYTES, |bytes| Some(body(bytes).to_vec()))
     }
 
     /// Repeats a dump until no concurrent change interrupts it.
     fn consistent_dump<T>(
         &mut self,
-        encode_request: impl Fn(&mut Self) -> Vec<u8>,
+        request: &RawMessage,
         max_bytes: usize,
         decode: impl Fn(&[u8]) -> Option<T>,
     ) -> io::Result<Vec<T>> {
         for _ in 0..MAX_DUMP_ATTEMPTS {
-            let bytes = encode_request(self);
-            self.send(&bytes)?;
+            self.send([RawMessage { flags: request.flags | NLM_F_DUMP, ..request.clone() }], None)?;
             let (mut found, mut kept, mut inconsistent) = (Vec::new(), 0_usize, false);
             self.receive(self.sequence, |part| {
                 match part {
@@ -252,12 +268,10 @@ impl Socket {
         message: RawMessage,
         mut take: impl FnMut(&[u8]),
     ) -> io::Result<()> {
-        let flags = message.flags | NLM_F_DUMP;
-        let bytes = self.encode_raw(RawMessage { flags, ..message });
-        self.send(&bytes)?;
+        self.send([RawMessage { flags: message.flags | NLM_F_DUMP, ..message }], None)?;
         self.receive(self.sequence, |part| match part {
             ResponsePart::Message(bytes) => {
-                take(bytes.get(HEADER_LEN..).unwrap_or_default());
+                take(body(bytes));
                 false
             }
             ResponsePart::Inconsistent => false,
@@ -268,9 +282,7 @@ impl Socket {
     /// Returns the queued notifications without their headers. Never blocks.
     pub(super) fn drain_notifications(&self) -> io::Result<Vec<Vec<u8>>> {
         let mut all = Vec::new();
-        self.drain(SOCKET_BUFFER_BYTES, |_, message| {
-            all.push(message.get(HEADER_LEN..).unwrap_or_default().to_vec());
-        })?;
+        self.drain(SOCKET_BUFFER_BYTES, |_, message| all.push(body(message).to_vec()))?;
         Ok(all)
     }
 
@@ -303,19 +315,11 @@ impl Socket {
     }
 
     /// Sends an nfnetlink transaction. The first and last messages must be the batch delimiters.
-    pub(super) fn transact(&mut self, mut messages: Vec<RawMessage>) -> io::Result<()> {
-        let first = self.sequence.wrapping_add(1);
+    pub(super) fn transact(&mut self, messages: Vec<RawMessage>) -> io::Result<()> {
         // Request the acknowledgement for the last change, because older kernels don't acknowledge the message that
         // ends the transaction.
         let last = messages.len().saturating_sub(2);
-        if let Some(message) = messages.get_mut(last) {
-            message.flags |= NLM_F_ACK;
-        }
-        let mut bytes = Vec::new();
-        for message in messages {
-            bytes.extend(self.encode_raw(message));
-        }
-        self.send(&bytes)?;
+        let first = self.send(messages, Some(last))?;
         self.read_transaction_result(first)
     }
 
@@ -341,54 +345,31 @@ impl Socket {
         result.ok_or_else(|| io::Error::other("the kernel did not acknowledge the transaction"))?
     }
 
-    /// Sends many independent changes, [`MAX_BATCH`] at most; returns the errors.
-    pub(super) fn batch_raw(&mut self, messages: Vec<RawMessage>) -> io::Result<Vec<io::Error>> {
-        let first = self.sequence.wrapping_add(1);
-        let last = messages.len().saturating_sub(1);
-        let mut bytes = Vec::new();
-        for (index, mut message) in messages.into_iter().enumerate() {
-            if index == last {
-                message.flags |= NLM_F_ACK;
-            }
-            bytes.extend(self.encode_raw(message));
+    /// Sends the messages in one datagram, and returns the first sequence number. The message at the index
+    /// `acknowledged` gets the flag `NLM_F_ACK`.
+    fn send(
+        &mut self,
+        messages: impl IntoIterator<Item = RawMessage>,
+        acknowledged: Option<usize>,
+    ) -> io::Result<u32> {
+        let (first, mut bytes) = (self.sequence.wrapping_add(1), Vec::new());
+        for (index, RawMessage { kind, flags, body }) in messages.into_iter().enumerate() {
+            self.sequence = self.sequence.wrapping_add(1);
+            let length = u32::try_from(HEADER_LEN.saturating_add(body.len())).unwrap_or(u32::MAX);
+            let flags = if Some(index) == acknowledged { flags | NLM_F_ACK } else { flags };
+            bytes.reserve(HEADER_LEN + body.len());
+            bytes.extend(length.to_ne_bytes());
+            bytes.extend(kind.to_ne_bytes());
+            bytes.extend(flags.to_ne_bytes());
+            bytes.extend(self.sequence.to_ne_bytes());
+            // Leave the sender's port ID (`nlmsg_pid`) at 0, because the kernel doesn't need it.
+            bytes.extend([0; 4]);
+            bytes.extend(body);
+            // Pad the buffer, because each netlink message must start at a multiple of 4 bytes.
+            bytes.resize(bytes.len().next_multiple_of(4), 0);
         }
-        self.send(&bytes)?;
-        self.read_batch_errors(first, last)
-            .map(|failed| failed.into_iter().map(|(_, e)| e).collect())
-    }
-
-    fn encode_raw(&mut self, message: RawMessage) -> Vec<u8> {
-        self.sequence = self.sequence.wrapping_add(1);
-        let RawMessage { kind, flags, body } = message;
-        let length = u32::try_from(HEADER_LEN.saturating_add(body.len())).unwrap_or(u32::MAX);
-        let mut bytes = length.to_ne_bytes().to_vec();
-        bytes.extend(kind.to_ne_bytes());
-        bytes.extend(flags.to_ne_bytes());
-        bytes.extend(self.sequence.to_ne_bytes());
-        // Leave the sender's port ID (`nlmsg_pid`) at 0, because the kernel doesn't need it.
-        bytes.extend([0; 4]);
-        bytes.extend(body);
-        bytes.resize(bytes.len().next_multiple_of(4), 0);
-        bytes
-    }
-
-    fn encode(&mut self, message: RouteNetlinkMessage, flags: u16) -> Vec<u8> {
-        self.sequence = self.sequence.wrapping_add(1);
-        let mut header = NetlinkHeader::default();
-        header.flags = flags;
-        header.sequence_number = self.sequence;
-        let mut message = NetlinkMessage::new(header, NetlinkPayload::InnerMessage(message));
-        message.finalize();
-        let mut bytes = vec![0; message.buffer_len()];
-        message.serialize(&mut bytes);
-        // Pad the buffer, because each netlink message must start at a multiple of 4 bytes.
-        bytes.resize(bytes.len().next_multiple_of(4), 0);
-        bytes
-    }
-
-    fn send(&self, bytes: &[u8]) -> io::Result<()> {
-        send(self.fd.as_raw_fd(), bytes, MsgFlags::empty())?;
-        Ok(())
+        send(self.fd.as_raw_fd(), &bytes, MsgFlags::empty())?;
+        Ok(first)
     }
 
     /// Reads the answers to one request until `handle_part` returns true.
@@ -461,6 +442,10 @@ pub(super) fn split(bytes: &[u8]) -> Option<(NetlinkHeader, &[u8], &[u8])> {
     header.sequence_number = buffer.sequence_number();
     let message = bytes.get(..length)?;
     Some((header, message, bytes.get(length.next_multiple_of(4)..).unwrap_or_default()))
+}
+
+fn body(message: &[u8]) -> &[u8] {
+    message.get(HEADER_LEN..).unwrap_or_default()
 }
 
 /// The kernel's error; `None` in an acknowledgement (netlink(7), `struct nlmsgerr`).

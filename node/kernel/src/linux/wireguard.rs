@@ -15,12 +15,10 @@ use std::{
 };
 
 use ipnet::IpNet;
-use netlink_packet_core::{
-    Emitable, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REQUEST, NlasIterator, Parseable,
-};
+use netlink_packet_core::{Emitable, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NlasIterator, Parseable};
 use netlink_packet_route::{
     RouteNetlinkMessage,
-    link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage},
+    link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo},
 };
 use netlink_packet_wireguard::{
     WireguardAddressFamily, WireguardAllowedIp, WireguardAllowedIpAttr as IpAttribute,
@@ -36,9 +34,9 @@ pub use self::{
 };
 use super::{
     forwarding::enable_sysctl,
-    generic, nets,
+    generic, nets, query,
     socket::{RawMessage, Socket},
-    write,
+    write::{self, link_named},
 };
 
 /// Maximum number of allowed IPs per message, because an attribute is limited to 64 KiB.
@@ -151,24 +149,18 @@ impl WireGuardLink {
     }
 
     fn create(&mut self, option: Option<LinkAttribute>) -> io::Result<()> {
-        let mut link = self.link_message(option);
+        let mut link = link_named(self.name, option);
         link.attributes.push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Wireguard)]));
-        self.route_request(RouteNetlinkMessage::NewLink(link), NLM_F_CREATE | NLM_F_EXCL)
+        self.route.change(&RouteNetlinkMessage::NewLink(link), NLM_F_CREATE | NLM_F_EXCL)
     }
 
     /// Sets the MTU and opens the UDP port, and returns the link's index.
     fn bring_up(&mut self, mtu: u32) -> io::Result<u32> {
-        let request = RouteNetlinkMessage::GetLink(self.link_message(None));
-        let Some(RouteNetlinkMessage::NewLink(link)) =
-            self.route.request(request, NLM_F_REQUEST)?
-        else {
-            return Err(io::ErrorKind::InvalidData.into());
-        };
+        let link = query::link(&mut self.route, link_named(self.name, []))?;
+        let link = link.ok_or(io::ErrorKind::InvalidData)?;
         let mtu = LinkAttribute::Mtu(mtu);
         if !link.header.flags.contains(LinkFlags::Up) || !link.attributes.contains(&mtu) {
-            let mut up = self.link_message(Some(mtu));
-            (up.header.flags, up.header.change_mask) = (LinkFlags::Up, LinkFlags::Up);
-            self.route_request(RouteNetlinkMessage::SetLink(up), 0)?;
+            self.route.change(&write::set_flags(link_named(self.name, [mtu]), LinkFlags::Up), 0)?;
         }
         Ok(link.header.index)
     }
@@ -184,10 +176,10 @@ impl WireGuardLink {
         // Remove before adding, because removing a subnet's primary address also removes its secondary
         // addresses.
         for stale in current.iter().filter(|net| !wanted.contains(net)) {
-            self.route_request(RouteNetlinkMessage::DelAddress(message(stale)), 0)?;
+            self.route.change(&RouteNetlinkMessage::DelAddress(message(stale)), 0)?;
         }
         for missing in wanted.iter().filter(|net| !current.contains(net)) {
-            self.route_request(RouteNetlinkMessage::NewAddress(message(missing)), NLM_F_CREATE)?;
+            self.route.change(&RouteNetlinkMessage::NewAddress(message(missing)), NLM_F_CREATE)?;
         }
         Ok(())
     }
@@ -224,15 +216,11 @@ impl WireGuardLink {
     pub fn remove(&mut self) -> io::Result<()> {
         match self.look() {
             Ok(Some(_)) => {
-                self.route_request(RouteNetlinkMessage::DelLink(self.link_message(None)), 0)
+                self.route.change(&RouteNetlinkMessage::DelLink(link_named(self.name, [])), 0)
             }
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
             Ok(None) | Err(_) => Ok(()),
         }
-    }
-
-    fn route_request(&mut self, message: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
-        self.route.request(message, NLM_F_REQUEST | NLM_F_ACK | flags).map(drop)
     }
 
     fn set_peer(&mut self, Key(key): Key, mut attributes: Vec<PeerAttribute>) -> io::Result<()> {
@@ -245,13 +233,6 @@ impl WireGuardLink {
         self.generic
             .request_raw(RawMessage { flags: message.flags | NLM_F_ACK, ..message })
             .map(drop)
-    }
-
-    fn link_message(&self, more: Option<LinkAttribute>) -> LinkMessage {
-        let mut message = LinkMessage::default();
-        message.attributes.push(LinkAttribute::IfName(self.name.to_owned()));
-        message.attributes.extend(more);
-        message
     }
 
     fn message(&self, command: WireguardCmd, mut attributes: Vec<Attribute>) -> RawMessage {

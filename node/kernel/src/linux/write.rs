@@ -29,7 +29,7 @@ use netnode_plan::{
     records::{LinkName, Mac, MacvlanMode},
 };
 
-use super::{GROUP, PROTOCOL, route_address, socket::Request};
+use super::{GROUP, PROTOCOL, socket::Request};
 
 /// The state of a static, non-local forwarding entry (`NUD_NOARP | NUD_REACHABLE`), as set by `bridge fdb add
 /// … static`.
@@ -49,8 +49,9 @@ pub(super) struct Placement<'a> {
 /// Builds the request that creates a link. Returns `None` for a veth peer, which is created with the other
 /// end.
 pub(super) fn add(name: &LinkName, link: &Link, placement: &Placement<'_>) -> Option<Request> {
-    let mut message = LinkMessage::default();
-    message.attributes = common_attributes(name, link);
+    let common = || [LinkAttribute::Mtu(link.mtu), LinkAttribute::Group(GROUP)];
+    let mut message = link_named(name.as_str(), common());
+    message.attributes.extend(link.mac.map(|mac| LinkAttribute::Address(mac.0.to_vec())));
     let (kind, data) = match &link.kind {
         Kind::Bridge => (InfoKind::Bridge, InfoData::Bridge(bridge())),
         Kind::Vxlan { vni, port, local, .. } => {
@@ -58,12 +59,7 @@ pub(super) fn add(name: &LinkName, link: &Link, placement: &Placement<'_>) -> Op
             (InfoKind::Vxlan, InfoData::Vxlan(vxlan(*vni, *port, *local)))
         }
         Kind::Veth { peer, .. } => {
-            let mut end = LinkMessage::default();
-            end.attributes = vec![
-                LinkAttribute::IfName(peer.as_str().into()),
-                LinkAttribute::Mtu(link.mtu),
-                LinkAttribute::Group(GROUP),
-            ];
+            let mut end = link_named(peer.as_str(), common());
             end.attributes.extend(netns_attribute(placement));
             (InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(end)))
         }
@@ -86,16 +82,6 @@ pub(super) fn add(name: &LinkName, link: &Link, placement: &Placement<'_>) -> Op
     let info = vec![LinkInfo::Kind(kind), LinkInfo::Data(data)];
     message.attributes.push(LinkAttribute::LinkInfo(info));
     Some((RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL))
-}
-
-fn common_attributes(name: &LinkName, link: &Link) -> Vec<LinkAttribute> {
-    let mut attributes = vec![
-        LinkAttribute::IfName(name.as_str().into()),
-        LinkAttribute::Mtu(link.mtu),
-        LinkAttribute::Group(GROUP),
-    ];
-    attributes.extend(link.mac.map(|mac| LinkAttribute::Address(mac.0.to_vec())));
-    attributes
 }
 
 fn netns_attribute(placement: &Placement<'_>) -> Option<LinkAttribute> {
@@ -126,9 +112,7 @@ fn vxlan(vni: u32, port: u16, local: IpAddr) -> Vec<InfoVxlan> {
 
 /// Removes a link.
 pub(super) fn remove(index: u32) -> Request {
-    let mut message = LinkMessage::default();
-    message.header.index = index;
-    (RouteNetlinkMessage::DelLink(message), 0)
+    (RouteNetlinkMessage::DelLink(link_at(index, [])), 0)
 }
 
 /// Moves a link to a group.
@@ -157,14 +141,7 @@ pub(super) fn change(index: u32, change: &LinkChange, bridge: Option<u32>) -> Op
         LinkChange::Mac(mac) => set_link(index, [LinkAttribute::Address(mac.0.to_vec())]),
         LinkChange::PortOf(_) => set_link(index, [LinkAttribute::Controller(bridge.unwrap_or(0))]),
         LinkChange::Port(port) => set_port_flags(index, *port),
-        LinkChange::Up => {
-            let (RouteNetlinkMessage::SetLink(mut message), flags) = set_link(index, []) else {
-                return None;
-            };
-            message.header.flags = LinkFlags::Up;
-            message.header.change_mask = LinkFlags::Up;
-            (RouteNetlinkMessage::SetLink(message), flags)
-        }
+        LinkChange::Up => (set_flags(link_at(index, []), LinkFlags::Up), 0),
         LinkChange::AddAddress(net) => {
             (RouteNetlinkMessage::NewAddress(address(index, net.addr(), net.prefix_len())), replace)
         }
@@ -207,10 +184,26 @@ pub(super) fn rename(index: u32, name: &LinkName) -> Request {
 }
 
 fn set_link(index: u32, attributes: impl IntoIterator<Item = LinkAttribute>) -> Request {
+    (RouteNetlinkMessage::SetLink(link_at(index, attributes)), 0)
+}
+
+/// Turns on these flags of a link, and leaves its other flags unchanged.
+pub(super) fn set_flags(mut link: LinkMessage, flags: LinkFlags) -> RouteNetlinkMessage {
+    (link.header.flags, link.header.change_mask) = (flags, flags);
+    RouteNetlinkMessage::SetLink(link)
+}
+
+/// Builds a message about the link with this index.
+pub(super) fn link_at(index: u32, more: impl IntoIterator<Item = LinkAttribute>) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.header.index = index;
-    message.attributes = attributes.into_iter().collect();
-    (RouteNetlinkMessage::SetLink(message), 0)
+    message.attributes.extend(more);
+    message
+}
+
+/// Builds a message about the link with this name.
+pub(super) fn link_named(name: &str, more: impl IntoIterator<Item = LinkAttribute>) -> LinkMessage {
+    link_at(0, [LinkAttribute::IfName(name.into())].into_iter().chain(more))
 }
 
 fn set_port_flags(index: u32, port: Port) -> Request {
@@ -224,13 +217,8 @@ fn set_port_flags(index: u32, port: Port) -> Request {
         LinkInfo::PortKind(InfoPortKind::Bridge),
         LinkInfo::PortData(InfoPortData::BridgePort(data)),
     ];
-    let (RouteNetlinkMessage::SetLink(message), _) =
-        set_link(index, [LinkAttribute::LinkInfo(info)])
-    else {
-        return set_link(index, []);
-    };
     // Use `RTM_NEWLINK` although the link exists, because only that message type accepts `IFLA_LINKINFO`.
-    (RouteNetlinkMessage::NewLink(message), 0)
+    (RouteNetlinkMessage::NewLink(link_at(index, [LinkAttribute::LinkInfo(info)])), 0)
 }
 
 pub(super) fn family_of(address: IpAddr) -> (AddressFamily, u8) {
@@ -266,9 +254,9 @@ pub(super) fn route(index: u32, spec: &Route) -> RouteMessage {
     header.scope = if spec.via.is_some() { RouteScope::Universe } else { RouteScope::Link };
     header.kind = RouteType::Unicast;
     if spec.to.prefix_len() > 0 {
-        message.attributes.push(RouteAttribute::Destination(route_address(spec.to.addr())));
+        message.attributes.push(RouteAttribute::Destination(spec.to.addr().into()));
     }
-    message.attributes.extend(spec.via.map(|via| RouteAttribute::Gateway(route_address(via))));
+    message.attributes.extend(spec.via.map(|via| RouteAttribute::Gateway(via.into())));
     message.attributes.push(RouteAttribute::Oif(index));
     message.attributes.push(RouteAttribute::Priority(spec.metric));
     message
@@ -304,7 +292,7 @@ fn restore_implied(index: u32, lost: Implied) -> Request {
     (header.table, header.kind, header.scope) = (table, kind, scope);
     header.protocol = RouteProtocol::Kernel;
     let source = lost.address().map(|net| net.addr()).filter(IpAddr::is_ipv4);
-    message.attributes.extend(source.map(route_address).map(RouteAttribute::PrefSource));
+    message.attributes.extend(source.map(|it| RouteAttribute::PrefSource(it.into())));
     (RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE | NLM_F_APPEND)
 }
 
@@ -323,7 +311,7 @@ fn remote_fdb_entry(index: u32, mac: Mac, to: Option<IpAddr>) -> NeighbourMessag
     let mut message = entry(index, AddressFamily::Bridge, NeighbourState::Other(STATIC_FDB_STATE));
     message.header.flags |= NeighbourFlags::Own;
     message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()));
-    message.attributes.extend(to.map(neighbour_address).map(NeighbourAttribute::Destination));
+    message.attributes.extend(to.map(NeighbourAddress::from).map(NeighbourAttribute::Destination));
     message
 }
 
@@ -336,7 +324,7 @@ fn local_fdb_entry(index: u32, mac: Mac) -> NeighbourMessage {
 
 fn neighbour(index: u32, address: IpAddr, mac: Option<Mac>) -> NeighbourMessage {
     let mut message = entry(index, family_of(address).0, NeighbourState::Permanent);
-    message.attributes.push(NeighbourAttribute::Destination(neighbour_address(address)));
+    message.attributes.push(NeighbourAttribute::Destination(address.into()));
     message.attributes.extend(mac.map(|mac| NeighbourAttribute::LinkLayerAddress(mac.0.to_vec())));
     message
 }
@@ -347,13 +335,6 @@ fn update_dynamic_entry(index: u32, address: IpAddr, mac: Mac) -> Request {
     message.header.state = NeighbourState::Stale;
     message.header.flags = NeighbourFlags::empty();
     (RouteNetlinkMessage::NewNeighbour(message), NLM_F_REPLACE)
-}
-
-pub(super) fn neighbour_address(address: IpAddr) -> NeighbourAddress {
-    match address {
-        IpAddr::V4(address) => NeighbourAddress::Inet(address),
-        IpAddr::V6(address) => NeighbourAddress::Inet6(address),
-    }
 }
 
 fn put_entry(message: NeighbourMessage) -> Request {

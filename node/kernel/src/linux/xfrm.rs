@@ -89,9 +89,10 @@ impl Xfrm {
         let mut socket = inside(&self.host, Socket::xfrm)??;
         let mut result = Ok(());
         for part in changes.chunks(MAX_BATCH) {
-            let failed = socket.batch_raw(part.iter().map(request).collect())?;
+            let failed = socket.batch_raw(part.iter().map(request))?;
             let gone = [Errno::ESRCH, Errno::ENOENT].map(|code| Some(code as i32));
-            let real = failed.into_iter().find(|error| !gone.contains(&error.raw_os_error()));
+            let mut errors = failed.into_iter().map(|(_, error)| error);
+            let real = errors.find(|error| !gone.contains(&error.raw_os_error()));
             result = result.and(real.map_or(Ok(()), Err));
         }
         result

@@ -19,8 +19,7 @@ fn transact(replies: &[(u32, i32)]) -> Result<(), Option<i32>> {
     for (sequence, error) in replies {
         kernel.sequence = sequence.wrapping_sub(1);
         let body = (-error).to_ne_bytes().to_vec();
-        let reply = kernel.encode_raw(RawMessage { kind: NLMSG_ERROR, flags: 0, body });
-        kernel.send(&reply).unwrap();
+        kernel.send([RawMessage { kind: NLMSG_ERROR, flags: 0, body }], None).unwrap();
     }
     let messages = (0..4).map(|_| RawMessage { kind: 0, flags: 0, body: Vec::new() }).collect();
     let mut socket = Socket { fd: ours.into(), sequence: BEGIN - 1 };
@@ -64,4 +63,21 @@ fn the_socket_stays_usable_after_errors_overflow_its_queue() {
         let error = socket.transact((0..count).map(unknown).collect()).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::EOPNOTSUPP), "{error}");
     }
+}
+
+#[test]
+fn a_typed_request_has_the_same_bytes_as_the_netlink_crate_produces() {
+    let (ours, kernel) = UnixDatagram::pair().unwrap();
+    let request = RouteNetlinkMessage::NewLink(crate::linux::write::link_named("eth0", []));
+    let mut socket = Socket::from(OwnedFd::from(ours));
+    let sequence = socket.send([RawMessage::encode(&request, NLM_F_CREATE)], Some(0)).unwrap();
+
+    let mut message = NetlinkMessage::from(request);
+    message.header.flags = NLM_F_REQUEST | NLM_F_CREATE | NLM_F_ACK;
+    message.header.sequence_number = sequence;
+    message.finalize();
+    let (mut expected, mut sent) = (vec![0; message.buffer_len()], [0; 256]);
+    message.serialize(&mut expected);
+    let length = kernel.recv(&mut sent).unwrap();
+    assert_eq!(sent[..length], expected);
 }

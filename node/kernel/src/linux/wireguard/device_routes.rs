@@ -12,10 +12,9 @@ use std::{
 };
 
 use ipnet::IpNet;
-use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REQUEST};
 use netlink_packet_route::{
-    RouteNetlinkMessage as Message,
-    link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage},
+    AddressFamily, RouteNetlinkMessage as Message,
+    link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo},
     rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage},
 };
 use netnode_plan::{
@@ -25,7 +24,9 @@ use netnode_plan::{
 };
 use nix::libc::ENODEV;
 
-use crate::linux::{forwarding::enable_sysctl, has_v6, namespace::inside, socket::Socket, write};
+use crate::linux::{
+    forwarding::enable_sysctl, has_v6, namespace::inside, query, socket::Socket, write,
+};
 
 const DEVICE_PRIORITY: u32 = 100;
 const RETURN_PRIORITY: u32 = 200;
@@ -53,14 +54,14 @@ impl Router {
     ) -> io::Result<()> {
         let wanted = device_rules(devices);
         for (source, table) in self.rules()?.difference(&wanted) {
-            self.request(Message::DelRule(device_rule(*source, *table)), 0)?;
+            self.0.change(&Message::DelRule(device_rule(*source, *table)), 0)?;
         }
         Ok(())
     }
 
     pub(super) fn add_rules(&mut self, devices: &BTreeMap<Ipv4Addr, NetworkId>) -> io::Result<()> {
         for (source, table) in device_rules(devices).difference(&self.rules()?) {
-            self.create(Message::NewRule(device_rule(*source, *table)))?;
+            self.0.create(&Message::NewRule(device_rule(*source, *table)))?;
         }
         Ok(())
     }
@@ -70,22 +71,19 @@ impl Router {
         for address in in_both_families(resolver) {
             // Remove the address and the default route that release 0.2.0 gave to a tunnel. Newer tunnels have neither.
             let _ =
-                self.request(Message::DelRoute(write::route(index, &default_route(address))), 0);
-            let _ = self.request(Message::DelAddress(own_address(index, address)), 0);
+                self.0.change(&Message::DelRoute(write::route(index, &default_route(address))), 0);
+            let _ = self.0.change(&Message::DelAddress(own_address(index, address)), 0);
             let range = if address.is_ipv4() {
                 RANGE.into()
             } else {
                 IpNet::new_assert(V6_PREFIX.into(), 96)
             };
-            self.create(Message::NewRoute(write::table_route(
-                index,
-                RETURN_TABLE,
-                &Route::new(range, None),
-            )))?;
+            let route = write::table_route(index, RETURN_TABLE, &Route::new(range, None));
+            self.0.create(&Message::NewRoute(route))?;
             let mut rule = rule(address, RETURN_PRIORITY, RETURN_TABLE);
             rule.header.flags = RuleFlags::Invert;
             rule.attributes.push(RuleAttribute::Iifname(TUNNEL_LINK.into()));
-            self.create(Message::NewRule(rule))?;
+            self.0.create(&Message::NewRule(rule))?;
         }
         Ok(())
     }
@@ -100,81 +98,60 @@ impl Router {
         let (name, mut far) = (format!("nn-g{}", gateway.short()), inside(namespace, Self::open)??);
         if far.index_of(TUNNEL_LINK).is_err() || self.index_of(&name).is_err() {
             far.remove_link(TUNNEL_LINK).and(self.remove_link(&name))?;
-            let end = |name| {
-                link(name, [LinkAttribute::Mtu(MTU), LinkAttribute::Address(VETH_MAC.into())])
-            };
+            let common = || [LinkAttribute::Mtu(MTU), LinkAttribute::Address(VETH_MAC.into())];
+            let end = |name| write::link_named(name, common());
             let (mut near, mut peer) = (end(&name), end(TUNNEL_LINK));
             peer.attributes.push(LinkAttribute::NetNsFd(namespace.as_raw_fd()));
             let data = LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(peer)));
             near.attributes
                 .push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Veth), data]));
-            self.create(Message::NewLink(near))?;
+            self.0.create(&Message::NewLink(near))?;
         }
         let (near_index, far_index) = (self.bring_up(&name)?, far.bring_up(TUNNEL_LINK)?);
         for address in in_both_families(resolver) {
             let default = default_route(address);
-            far.create(Message::NewAddress(own_address(far_index, address)))?;
-            far.create(Message::NewRoute(write::route(far_index, &default)))?;
-            self.create(Message::NewRoute(write::table_route(
-                near_index,
-                table_of(gateway),
-                &default,
-            )))?;
+            far.0.create(&Message::NewAddress(own_address(far_index, address)))?;
+            far.0.create(&Message::NewRoute(write::route(far_index, &default)))?;
+            let route = write::table_route(near_index, table_of(gateway), &default);
+            self.0.create(&Message::NewRoute(route))?;
         }
         Ok(())
     }
 
     /// Removes a link if it exists.
     pub(super) fn remove_link(&mut self, name: &str) -> io::Result<()> {
-        match self.request(Message::DelLink(link(name, [])), 0) {
+        match self.0.change(&Message::DelLink(write::link_named(name, [])), 0) {
             Err(error) if error.raw_os_error() == Some(ENODEV) => Ok(()),
             result => result,
         }
     }
 
     fn bring_up(&mut self, name: &str) -> io::Result<u32> {
-        let (mut up, flags) = (link(name, []), LinkFlags::Up | LinkFlags::Noarp);
-        (up.header.flags, up.header.change_mask) = (flags, flags);
-        self.request(Message::SetLink(up), 0)?;
+        let flags = LinkFlags::Up | LinkFlags::Noarp;
+        self.0.change(&write::set_flags(write::link_named(name, []), flags), 0)?;
         self.index_of(name)
     }
 
     fn index_of(&mut self, name: &str) -> io::Result<u32> {
-        match self.0.request(Message::GetLink(link(name, [])), NLM_F_REQUEST)? {
-            Some(Message::NewLink(link)) => Ok(link.header.index),
-            _ => Err(io::ErrorKind::InvalidData.into()),
-        }
+        let link = query::link(&mut self.0, write::link_named(name, []))?;
+        Ok(link.ok_or(io::ErrorKind::InvalidData)?.header.index)
     }
 
     /// The source address and table of each device's rules.
     fn rules(&mut self) -> io::Result<BTreeSet<(IpAddr, u32)>> {
-        let rules = self.0.dump(&Message::GetRule(RuleMessage::default()))?.into_iter().filter_map(
-            |found| {
-                let Message::NewRule(found) = found else { return None };
-                let (mut source, mut table) = (None, None);
-                for attribute in found.attributes {
-                    match attribute {
-                        RuleAttribute::Source(address) => source = Some(address),
-                        RuleAttribute::Table(number) => table = Some(number),
-                        _ => {}
-                    }
+        let all = query::rules(&mut self.0, AddressFamily::Unspec)?;
+        let rules = all.into_iter().filter_map(|found| {
+            let (mut source, mut table) = (None, None);
+            for attribute in found.attributes {
+                match attribute {
+                    RuleAttribute::Source(address) => source = Some(address),
+                    RuleAttribute::Table(number) => table = Some(number),
+                    _ => {}
                 }
-                source.zip(table)
-            },
-        );
+            }
+            source.zip(table)
+        });
         Ok(rules.collect())
-    }
-
-    /// Creates an object unless it exists.
-    fn create(&mut self, message: Message) -> io::Result<()> {
-        match self.request(message, NLM_F_CREATE | NLM_F_EXCL) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-            result => result,
-        }
-    }
-
-    fn request(&mut self, message: Message, flags: u16) -> io::Result<()> {
-        self.0.request(message, NLM_F_REQUEST | NLM_F_ACK | flags).map(drop)
     }
 }
 
@@ -201,13 +178,6 @@ fn default_route(family_of: IpAddr) -> Route {
 
 fn own_address(index: u32, address: IpAddr) -> netlink_packet_route::address::AddressMessage {
     write::address(index, address, IpNet::from(address).prefix_len())
-}
-
-fn link<const N: usize>(name: &str, more: [LinkAttribute; N]) -> LinkMessage {
-    let mut message = LinkMessage::default();
-    message.attributes.push(LinkAttribute::IfName(name.into()));
-    message.attributes.extend(more);
-    message
 }
 
 fn rule(family_of: IpAddr, priority: u32, table: u32) -> RuleMessage {

@@ -9,10 +9,10 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
 };
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
-    route::{RouteAttribute, RouteMessage, RouteMetric, RouteProtocol},
+    route::{RouteAttribute, RouteMetric, RouteProtocol},
 };
 use netnode_plan::{
     host::{checksum::checksum, links::Route},
@@ -22,7 +22,7 @@ use nix::net::if_::if_nametoindex;
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
 use socket2::{Domain, Protocol, Type};
 
-use crate::linux::{PROTOCOL, read, socket::Socket, write};
+use crate::linux::{PROTOCOL, query, read, socket::Socket, write};
 
 const IP_HEADER_LEN: usize = 20;
 const ECHO_REQUEST: u8 = 8;
@@ -85,25 +85,14 @@ impl MtuProber {
 /// # Errors
 /// The link doesn't exist, or the routes can't be read.
 pub fn path_mtus() -> io::Result<BTreeMap<Ipv4Addr, u32>> {
-    let (link, mut request) = (if_nametoindex(LINK)?, RouteMessage::default());
-    request.header.address_family = AddressFamily::Inet;
-    let routes = Socket::route()?
-        .dump(&RouteNetlinkMessage::GetRoute(request))?
-        .into_iter()
-        .filter_map(|found| {
-            let RouteNetlinkMessage::NewRoute(found) = found else { return None };
-            let (index, route) = read::route(&found)?;
-            let is_ours = index == link && found.header.protocol == RouteProtocol::Other(PROTOCOL);
-            let IpAddr::V4(to) = route.to.addr() else { return None };
-            let mtu =
-                found.attributes.iter().filter(|_| is_ours).find_map(|attribute| match attribute {
-                    RouteAttribute::Metrics(all) => all.iter().find_map(|it| {
-                        if let RouteMetric::Mtu(mtu) = it { Some(*mtu) } else { None }
-                    }),
-                    _ => None,
-                });
-            Some((to, mtu?))
-        });
+    let link = if_nametoindex(LINK)?;
+    let all = query::routes(&mut Socket::route()?, AddressFamily::Inet)?;
+    let routes = all.into_iter().filter_map(|found| {
+        let (index, route) = read::route(&found)?;
+        let is_ours = index == link && found.header.protocol == RouteProtocol::Other(PROTOCOL);
+        let IpAddr::V4(to) = route.to.addr() else { return None };
+        is_ours.then_some((to, read::RouteFields::of(&found).mtu?))
+    });
     Ok(routes.collect())
 }
 
@@ -116,13 +105,12 @@ pub fn set_path_mtus(wanted: &BTreeMap<Ipv4Addr, u32>) -> io::Result<()> {
     let (link, seen, mut socket) = (if_nametoindex(LINK)?, path_mtus()?, Socket::route()?);
     let route = |to: Ipv4Addr| write::route(link, &Route::new(IpAddr::V4(to).into(), None));
     for to in seen.keys().filter(|to| !wanted.contains_key(to)) {
-        socket.request(RouteNetlinkMessage::DelRoute(route(*to)), NLM_F_REQUEST | NLM_F_ACK)?;
+        socket.change(&RouteNetlinkMessage::DelRoute(route(*to)), 0)?;
     }
     for (to, mtu) in wanted.iter().filter(|(to, mtu)| seen.get(to) != Some(mtu)) {
         let mut message = route(*to);
         message.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(*mtu)]));
-        let flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
-        socket.request(RouteNetlinkMessage::NewRoute(message), flags)?;
+        socket.change(&RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE | NLM_F_REPLACE)?;
     }
     Ok(())
 }
