@@ -6,13 +6,15 @@
 use std::io;
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
-use netnode_plan::host::firewall::{Expr, Header, Meta, Protocol, Register};
+use netnode_plan::host::firewall::{
+    Base, Expr, Field, Header, Hook, Kind, Meta, Protocol, Register,
+};
 
 use super::{
     batch_delimiter, encode, message,
     numbers::{
-        BATCH_BEGIN, BATCH_END, DELTABLE, GETCHAIN, GETTABLE, LIST_ELEM, NEWCHAIN, NEWRULE,
-        NEWTABLE, chain, expr, rule, table,
+        BATCH_BEGIN, BATCH_END, DELTABLE, GETCHAIN, GETTABLE, LIST_ELEM, NEWCHAIN, NEWRULE, NEWSET,
+        NEWTABLE, chain, expr, rule, set, table,
     },
 };
 use crate::linux::{
@@ -108,8 +110,15 @@ impl RuleBuilder {
 
 /// Whether a table exists and can be read.
 pub(super) fn has_table(socket: &mut Socket, family: u8, name: &str) -> bool {
-    let named = Attributes::default().text(table::NAME, name).end();
-    socket.request_raw(message(GETTABLE, 0, family, &named)).is_ok()
+    read_table(socket, family, name).is_ok()
+}
+
+pub(super) fn read_table(socket: &mut Socket, family: u8, name: &str) -> io::Result<Vec<u8>> {
+    socket.request_raw(message(GETTABLE, 0, family, &table_named(name).end()))
+}
+
+pub(super) fn table_named(name: &str) -> Attributes {
+    Attributes::default().text(table::NAME, name)
 }
 
 pub(super) fn has_chain(socket: &mut Socket, family: u8, table: &str, name: &str) -> bool {
@@ -119,14 +128,13 @@ pub(super) fn has_chain(socket: &mut Socket, family: u8, table: &str, name: &str
 
 /// Removes a table if it exists.
 pub(super) fn remove_table(socket: &mut Socket, family: u8, name: &'static str) -> io::Result<()> {
-    let named = || Attributes::default().text(table::NAME, name);
     // Check that the table exists first, because a failed transaction takes much longer than this request.
-    match socket.request_raw(message(GETTABLE, 0, family, &named().end())) {
+    match read_table(socket, family, name) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         found => found?,
     };
     let mut transaction = Transaction::new(family, name);
-    transaction.push(DELTABLE, 0, named());
+    transaction.push(DELTABLE, 0, table_named(name));
     transaction.commit(socket)
 }
 
@@ -145,8 +153,7 @@ impl Transaction {
     /// Starts by creating a table that the kernel deletes when the committing socket is closed (Linux 5.12).
     pub(super) fn with_owned_table(family: u8, name: &'static str) -> Self {
         let mut transaction = Self::new(family, name);
-        let owned =
-            Attributes::default().text(table::NAME, name).number(table::FLAGS, table::OWNER);
+        let owned = table_named(name).number(table::FLAGS, table::OWNER);
         transaction.push(NEWTABLE, NLM_F_CREATE | NLM_F_EXCL, owned);
         transaction
     }
@@ -155,7 +162,7 @@ impl Transaction {
     pub(super) fn replacing_table(family: u8, name: &'static str) -> Self {
         let mut transaction = Self::new(family, name);
         for (kind, flags) in [(NEWTABLE, NLM_F_CREATE), (DELTABLE, 0), (NEWTABLE, NLM_F_CREATE)] {
-            transaction.push(kind, flags, Attributes::default().text(table::NAME, name));
+            transaction.push(kind, flags, table_named(name));
         }
         transaction
     }
@@ -164,27 +171,22 @@ impl Transaction {
         self.messages.push(message(kind, flags, self.family, &attributes.end()));
     }
 
-    /// Adds a base chain of type `filter` with the default policy.
-    pub(super) fn add_base_chain(&mut self, name: &str, hook: u32, priority: i32, flags: u16) {
-        self.add_chain("filter", name, hook, priority, flags);
+    /// Adds a base chain with the policy "accept".
+    pub(super) fn add_base_chain(&mut self, name: &str, kind: Kind, hook: Hook, priority: i32) {
+        let base = Base { kind, hook, priority, drops: false };
+        self.push(NEWCHAIN, NLM_F_CREATE, encode::add_chain(self.table, name, Some(&base)));
     }
 
-    pub(super) fn add_nat_chain(&mut self, name: &str, hook: u32, priority: i32) {
-        self.add_chain("nat", name, hook, priority, NLM_F_CREATE);
-    }
-
-    pub(super) fn add_chain(
+    /// Adds a set or map that rules fill, and whose elements expire when no rule renews them.
+    pub(super) fn add_timed_set(
         &mut self,
-        kind: &str,
         name: &str,
-        hook: u32,
-        priority: i32,
-        flags: u16,
+        key: &[Field],
+        value: &[Field],
+        idle_ms: u64,
     ) {
-        let hook =
-            Attributes::default().number(chain::HOOKNUM, hook).signed(chain::PRIORITY, priority);
-        let chain = encode::add_chain(self.table, name, None).nest(chain::HOOK, hook);
-        self.push(NEWCHAIN, flags, chain.text(chain::TYPE, kind));
+        let set = encode::define_set(self.table, name, set::TIMED | set::DYNAMIC, key, value);
+        self.push(NEWSET, NLM_F_CREATE, set.bytes(set::TIMEOUT, &idle_ms.to_be_bytes()));
     }
 
     pub(super) fn append_rule(&mut self, chain: &str, rule: RuleBuilder) {

@@ -22,19 +22,19 @@ use std::{
     net::{Ipv4Addr, SocketAddr, SocketAddrV4},
 };
 
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_core::NLM_F_CREATE;
 use netnode_plan::{
-    host::firewall::{Expr, Header, Meta, Protocol, Register, Target, Verdict},
+    host::firewall::{Expr, Field, Header, Hook, Kind, Meta, Protocol, Register, Target, Verdict},
     records::Family,
 };
 
 use super::{
     body,
-    builder::{RuleBuilder, SCRATCH, Transaction, has_table, remove_table},
+    builder::{RuleBuilder, SCRATCH, Transaction, has_chain, has_table, read_table, remove_table},
     decode, elements,
-    encode::register,
-    message,
-    numbers::{GETCHAIN, GETTABLE, IP, IP6, NEWSET, chain, dynset, expr, set, table},
+    encode::{change_set, define_set},
+    headers::{DESTINATION_PORT, IpHeader, SOURCE_PORT, V4, octets},
+    numbers::{IP, NEWSET, dynset, expr, set, table},
 };
 use crate::linux::{attributes::Attributes, conntrack, socket::Socket};
 
@@ -55,17 +55,6 @@ pub(super) const NAT_CHAIN: &str = "translate";
 /// The set that disables the redirect after our DNS server has closed its sockets, by holding the server's address.
 /// Only a table that is not owned by a socket needs it, because such a table outlives the server.
 pub(super) const CLOSED_SET: &str = "closed";
-/// The hooks `NF_INET_LOCAL_IN` and `NF_INET_LOCAL_OUT`.
-pub(super) const LOCAL_IN: u32 = 1;
-pub(super) const LOCAL_OUT: u32 = 3;
-/// Offsets of the ports in a UDP or TCP header.
-pub(super) const SOURCE_PORT: u32 = 0;
-pub(super) const DESTINATION_PORT: u32 = 2;
-/// Offsets of the addresses in an IPv4 header.
-pub(super) const SOURCE_OFFSET: u32 = 12;
-pub(super) const DESTINATION_OFFSET: u32 = 16;
-/// The `nft` data type number for IPv4 addresses, which tells `nft` how to print set elements.
-pub(super) const ADDRESS_TYPE: u32 = 7;
 /// The first byte of IPv4 loopback addresses.
 pub(super) const LOOPBACK_PREFIX: u8 = 127;
 
@@ -120,7 +109,7 @@ pub(in super::super) fn is_redirected(socket: &mut Socket, at: SocketAddr) -> bo
     let name = if at == ENGINE { AFTER_NAT } else { INPUT_CHAIN };
     let table = table_name(socket, at);
     is_closed(socket, at, table) != Some(true)
-        && (has_chain(socket, at, table, name) || has_chain(socket, at, table, NAT_CHAIN))
+        && [name, NAT_CHAIN].iter().any(|chain| has_chain(socket, family(at), table, chain))
 }
 
 /// The name of the table that [`redirect`] has created in the socket's namespace.
@@ -131,11 +120,6 @@ pub(super) fn table_name(socket: &mut Socket, at: SocketAddr) -> &'static str {
 /// Whether the host's namespace has the socket-owned redirect table that earlier netnode releases created.
 pub(in super::super) fn has_owned_host_table(socket: &mut Socket, at: SocketAddr) -> bool {
     at.is_ipv4() && has_table(socket, IP, TABLE)
-}
-
-pub(super) fn has_chain(socket: &mut Socket, at: SocketAddr, table: &str, name: &str) -> bool {
-    let named = Attributes::default().text(chain::TABLE, table).text(chain::NAME, name);
-    socket.request_raw(message(GETCHAIN, 0, family(at), &named.end())).is_ok()
 }
 
 /// Whether a redirect table without an owning socket has disabled itself because our DNS server's sockets were closed.
@@ -159,22 +143,21 @@ fn install(socket: &mut Socket, at: SocketAddr, port: u16, method: Method) -> io
     let start =
         if method.is_owned { Transaction::with_owned_table } else { Transaction::replacing_table };
     let mut transaction = start(family, method.table);
-    let flags = NLM_F_CREATE | NLM_F_EXCL;
-    transaction.add_base_chain(INPUT_CHAIN, LOCAL_IN, INPUT_PRIORITY, flags);
-    transaction.add_base_chain(OUTPUT_CHAIN, LOCAL_OUT, -305, flags);
+    transaction.add_base_chain(INPUT_CHAIN, Kind::Filter, Hook::Input, INPUT_PRIORITY);
+    transaction.add_base_chain(OUTPUT_CHAIN, Kind::Filter, Hook::Output, -305);
     let mut chains = vec![INPUT_CHAIN];
     if method.uses_nat {
-        transaction.add_nat_chain(NAT_CHAIN, LOCAL_OUT, -105);
+        transaction.add_base_chain(NAT_CHAIN, Kind::Nat, Hook::Output, -105);
         chains.push(NAT_CHAIN);
     } else if at == ENGINE {
-        transaction.add_base_chain(AFTER_NAT, LOCAL_OUT, -90, flags);
+        transaction.add_base_chain(AFTER_NAT, Kind::Filter, Hook::Output, -90);
         chains.push(AFTER_NAT);
     }
     if let (false, SocketAddr::V4(at)) = (method.is_owned, at) {
         add_closing(&mut transaction, at, port, method);
         for chain in chains.into_iter().chain([OUTPUT_CHAIN]) {
             let closed = Expr::Lookup { set: CLOSED_SET.into(), key: SCRATCH, into: None };
-            let rule = RuleBuilder::default().load(Header::Network, DESTINATION_OFFSET, 4, SCRATCH);
+            let rule = RuleBuilder::default().load(Header::Network, V4.destination, 4, SCRATCH);
             transaction
                 .append_rule(chain, rule.expr(&closed).expr(&Expr::Verdict(Verdict::Accept)));
         }
@@ -187,9 +170,8 @@ fn install(socket: &mut Socket, at: SocketAddr, port: u16, method: Method) -> io
         _ => add_rewrites(&mut transaction, at, port),
     }
     transaction.commit(socket).map_err(|error| {
-        let named = Attributes::default().text(table::NAME, method.table).end();
         let has_other_owner = error.kind() == ErrorKind::PermissionDenied
-            && socket.request_raw(message(GETTABLE, 0, family, &named)).is_ok_and(|found| {
+            && read_table(socket, family, method.table).is_ok_and(|found| {
                 body(&found).and_then(|it| it.number(table::FLAGS)).unwrap_or(0) & table::OWNER != 0
             });
         if has_other_owner { ErrorKind::ResourceBusy.into() } else { error }
@@ -211,30 +193,19 @@ fn add_closing(transaction: &mut Transaction, at: SocketAddrV4, port: u16, metho
     /// The offset of the original packet in an ICMP error, and of its ports if it has no IP options.
     const QUOTED: u32 = 8;
     const QUOTED_PORTS: u32 = QUOTED + 20;
-    let set = Attributes::default()
-        .text(set::TABLE, method.table)
-        .text(set::NAME, CLOSED_SET)
-        .number(set::ID, 1)
-        .number(set::FLAGS, set::DYNAMIC)
-        .number(set::KEY_TYPE, ADDRESS_TYPE)
-        .number(set::KEY_LEN, 4);
+    let set = define_set(method.table, CLOSED_SET, set::DYNAMIC, &[Field::V4], &[]);
     transaction.push(NEWSET, NLM_F_CREATE, set);
     let from_server = |protocol: u8| {
-        let rule = RuleBuilder::default().match_address(SOURCE_OFFSET, true, &at.ip().octets());
+        let rule = RuleBuilder::default().match_address(V4.source, true, &at.ip().octets());
         rule.match_meta(Meta::Protocol, true, &[protocol])
     };
     let close = |rule: RuleBuilder| {
-        let add = Attributes::default().text(dynset::SET, CLOSED_SET);
-        let add = add.number(dynset::OPERATION, dynset::ADD).number(dynset::KEY, register(SCRATCH));
-        rule.load(Header::Network, SOURCE_OFFSET, 4, SCRATCH).raw(("dynset", add))
+        let add = change_set(CLOSED_SET, dynset::ADD, SCRATCH);
+        rule.load(Header::Network, V4.source, 4, SCRATCH).raw(("dynset", add))
     };
     // Match the ICMP "port unreachable" error that the kernel sends when our UDP port is closed.
-    let mut udp =
-        close(from_server(1).match_transport(0, &[3]).match_transport(1, &[3]).match_port(
-            QUOTED_PORTS + DESTINATION_PORT,
-            true,
-            port,
-        ));
+    let refusal = from_server(1).match_transport(0, &[3]).match_transport(1, &[3]);
+    let mut udp = close(refusal.match_port(QUOTED_PORTS + DESTINATION_PORT, true, port));
     if !method.uses_nat {
         // Restore port 53 in the packet that the ICMP error quotes. Otherwise the client would not recognise the error,
         // and would wait for its timeout.
@@ -250,39 +221,42 @@ fn add_closing(transaction: &mut Transaction, at: SocketAddrV4, port: u16, metho
 
 /// Adds the rules that translate the port of queries to `at`, except for our own queries to Docker's resolver.
 fn add_translation(transaction: &mut Transaction, at: SocketAddrV4, port: u16) {
-    let (address, port_register) = (at.ip().octets(), Register(4));
     let zone = match_own_query(true)
         .expr(&Expr::Immediate(ENGINE_ZONE.to_ne_bytes().into(), SCRATCH))
         .expr(&Expr::Put(Target::OriginalZone, SCRATCH));
     transaction.append_rule(OUTPUT_CHAIN, zone);
     for protocol in [Protocol::Udp, Protocol::Tcp] {
         let rule = match_own_query(false)
-            .match_address(DESTINATION_OFFSET, true, &address)
+            .match_address(V4.destination, true, &at.ip().octets())
             .match_meta(Meta::Protocol, true, &[protocol.number()])
             .match_port(DESTINATION_PORT, true, at.port())
-            .expr(&Expr::Immediate(address.into(), SCRATCH))
-            .expr(&Expr::Immediate(port.to_be_bytes().into(), port_register))
-            .expr(&Expr::Dnat { family: Family::V4, address: SCRATCH, port: Some(port_register) });
+            .then(&translate_to(*at.ip(), port));
         transaction.append_rule(NAT_CHAIN, rule);
     }
 }
 
+/// Builds the action that translates a connection's destination.
+pub(super) fn translate_to(address: Ipv4Addr, port: u16) -> RuleBuilder {
+    RuleBuilder::from_exprs(&[
+        Expr::Immediate(address.octets().into(), SCRATCH),
+        Expr::Immediate(port.to_be_bytes().into(), Register(4)),
+        Expr::Dnat { family: Family::V4, address: SCRATCH, port: Some(Register(4)) },
+    ])
+}
+
 fn family(at: SocketAddr) -> u8 {
-    if at.is_ipv4() { IP } else { IP6 }
+    IpHeader::of(at.ip()).family
 }
 
 /// Adds the rules that rewrite port 53 to our server's `port` in queries to `at`, and back to 53 in responses. If `at`
 /// is the address of Docker's resolver, queries carry our port while they pass Docker's NAT rules, so that those rules
 /// don't match them.
 fn add_rewrites(transaction: &mut Transaction, at: SocketAddr, port: u16) {
-    let (address, source, destination) = match at {
-        SocketAddr::V4(at) => (at.ip().octets().to_vec(), SOURCE_OFFSET, DESTINATION_OFFSET),
-        SocketAddr::V6(at) => (at.ip().octets().to_vec(), 8, 24),
-    };
+    let IpHeader { source, destination, .. } = IpHeader::of(at.ip());
     let mut rewrite = |chain, (address_offset, port_offset), from, to, condition: &RuleBuilder| {
         for protocol in [Protocol::Udp, Protocol::Tcp] {
             let rule = RuleBuilder::default()
-                .match_address(address_offset, true, &address)
+                .match_address(address_offset, true, &octets(at.ip()))
                 .match_meta(Meta::Protocol, true, &[protocol.number()])
                 .match_port(port_offset, true, from)
                 .then(condition)

@@ -15,7 +15,7 @@ use super::{
     denied, family, foreign, message,
     numbers::{
         DELCHAIN, DELRULE, DELSET, DELSETELEM, DELTABLE, LIST_ELEM, NEWCHAIN, NEWOBJ, NEWRULE,
-        NEWSET, NEWSETELEM, NEWTABLE, chain, data, expr, object, rule, set, table, verdict,
+        NEWSET, NEWSETELEM, NEWTABLE, chain, data, dynset, expr, object, rule, set, table, verdict,
     },
 };
 use crate::linux::{attributes::Attributes, socket::RawMessage};
@@ -133,29 +133,41 @@ fn add_timeout_policy() -> Attributes {
 }
 
 fn add_set(name: &str, set: &Set) -> Attributes {
-    let map = !set.value.is_empty();
-    let timed = if set.is_timed { set::TIMED } else { 0 };
+    let flags = if set.is_timed { set::TIMED } else { 0 };
+    let hints = [byte_order_hint(0, &set.key), byte_order_hint(1, &set.value)].concat();
+    define_set(TABLE, name, flags, &set.key, &set.value).bytes(set::USERDATA, &hints)
+}
+
+/// Defines a set, or a map if `value` has fields.
+pub(super) fn define_set(
+    table: &str,
+    name: &str,
+    flags: u32,
+    key: &[Field],
+    value: &[Field],
+) -> Attributes {
     // The kernel requires a set ID, although it uses the ID only for rules in the same transaction that refer to an
     // anonymous set.
-    let attributes = in_table(set::TABLE)
+    let attributes = Attributes::default()
+        .text(set::TABLE, table)
         .text(set::NAME, name)
-        .number(set::FLAGS, timed | if map { set::MAP } else { 0 })
-        .number(set::KEY_TYPE, concat_type_id(&set.key))
-        .number(set::KEY_LEN, concat_len(&set.key))
-        .number(set::ID, 1)
-        .bytes(
-            set::USERDATA,
-            &[byte_order_hint(0, &set.key), byte_order_hint(1, &set.value)].concat(),
-        );
-    if !map {
-        return attributes;
+        .number(set::FLAGS, flags | if value.is_empty() { 0 } else { set::MAP })
+        .number(set::KEY_TYPE, concat_type_id(key))
+        .number(set::KEY_LEN, concat_len(key))
+        .number(set::ID, 1);
+    match value {
+        [] => attributes,
+        [Field::Chain] => attributes.number(set::DATA_TYPE, data::VERDICT_TYPE),
+        _ => attributes
+            .number(set::DATA_TYPE, concat_type_id(value))
+            .number(set::DATA_LEN, concat_len(value)),
     }
-    if set.value == [Field::Chain] {
-        return attributes.number(set::DATA_TYPE, data::VERDICT_TYPE);
-    }
-    attributes
-        .number(set::DATA_TYPE, concat_type_id(&set.value))
-        .number(set::DATA_LEN, concat_len(&set.value))
+}
+
+/// Starts a `dynset` expression, with which a rule adds, renews or deletes the element that has the key in `key`.
+pub(super) fn change_set(set: &str, operation: u32, key: Register) -> Attributes {
+    let change = Attributes::default().text(dynset::SET, set).number(dynset::OPERATION, operation);
+    change.number(dynset::KEY, register(key))
 }
 
 /// Encodes the user data that tells `nft` in which byte order to print a set's keys (`which` = 0) or values (`which` =

@@ -8,16 +8,15 @@
 use std::io;
 
 use netlink_packet_core::NLM_F_CREATE;
-use netnode_plan::host::firewall::{Expr, Meta, Protocol, Verdict};
+use netnode_plan::host::firewall::{Expr, Hook, Kind, Meta, Protocol, Verdict};
 
 use super::{
-    builder::{RuleBuilder, Transaction, has_table},
-    dns_redirect::{
-        DESTINATION_OFFSET, DESTINATION_PORT, ENGINE_ADDRESS, INPUT_CHAIN, INPUT_PRIORITY, LOCAL_IN,
-    },
-    numbers::{DELTABLE, IP, NEWTABLE, table},
+    builder::{RuleBuilder, Transaction, has_table, table_named},
+    dns_redirect::{ENGINE_ADDRESS, INPUT_CHAIN, INPUT_PRIORITY},
+    headers::{DESTINATION_PORT, V4},
+    numbers::{DELTABLE, IP, NEWTABLE},
 };
-use crate::linux::{attributes::Attributes, socket::Socket};
+use crate::linux::socket::Socket;
 
 const TABLE: &str = "netnode-names-guard";
 
@@ -26,19 +25,18 @@ pub(in super::super) fn guard_engine(
     socket: &mut Socket,
     only_port: Option<u16>,
 ) -> io::Result<()> {
-    let named = || Attributes::default().text(table::NAME, TABLE);
     let mut transaction = Transaction::new(IP, TABLE);
     if has_table(socket, IP, TABLE) {
-        transaction.push(DELTABLE, 0, named());
+        transaction.push(DELTABLE, 0, table_named(TABLE));
     } else if only_port.is_none() {
         return Ok(());
     }
     if let Some(port) = only_port {
-        transaction.push(NEWTABLE, NLM_F_CREATE, named());
-        transaction.add_base_chain(INPUT_CHAIN, LOCAL_IN, INPUT_PRIORITY + 1, NLM_F_CREATE);
+        transaction.push(NEWTABLE, NLM_F_CREATE, table_named(TABLE));
+        transaction.add_base_chain(INPUT_CHAIN, Kind::Filter, Hook::Input, INPUT_PRIORITY + 1);
         for protocol in [Protocol::Udp, Protocol::Tcp] {
             let rule = RuleBuilder::default()
-                .match_address(DESTINATION_OFFSET, true, &ENGINE_ADDRESS.octets())
+                .match_address(V4.destination, true, &ENGINE_ADDRESS.octets())
                 .match_meta(Meta::Protocol, true, &[protocol.number()])
                 .match_port(DESTINATION_PORT, false, port)
                 .expr(&Expr::Verdict(Verdict::Drop));

@@ -3,18 +3,12 @@
 //! The table is owned by a socket, so the kernel removes it even if this process is killed. Packets therefore
 //! incur no overhead while no client is watching.
 
-use std::{
-    collections::BTreeMap,
-    fs::File,
-    io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
-    path::Path,
-};
+use std::{collections::BTreeMap, fs::File, io, net::IpAddr, path::Path};
 
 use netlink_packet_core::NLM_F_CREATE;
 use netnode_plan::{
     host::{
-        firewall::{Expr, Field, Meta, encode_link_name},
+        firewall::{Expr, Header, Hook, Kind, Meta, Register, encode_link_name},
         links::Netns,
         overlay::VXLAN,
     },
@@ -23,22 +17,22 @@ use netnode_plan::{
 
 use super::{
     builder::{RuleBuilder, SCRATCH, Transaction},
-    counting::{self, load},
+    counting,
     denied::DenialLog,
     encode::register,
+    headers::{IpHeader, V4, V6},
     numbers::{BRIDGE, NEWSET, expr},
 };
 use crate::linux::{
     attributes::Attributes,
     identity::NamespaceId,
     namespace::{Namespaces, inside},
+    read,
     sandboxes::Sandboxes,
     socket::Socket,
 };
 
 const TABLE: &str = "netnode-flows";
-/// `NF_BR_PRE_ROUTING`.
-const PREROUTING: u32 = 0;
 const TCP: u8 = 6;
 /// Offset of the TCP flags. A packet with SYN but without ACK opens a connection.
 const TCP_FLAGS_OFFSET: u32 = 13;
@@ -50,33 +44,12 @@ struct IpVersion {
     ethertype: [u8; 2],
     bytes: &'static str,
     opened: &'static str,
-    /// Offset of the source address, which the destination follows.
-    source: u32,
-    length: u32,
-    address: Field,
-    /// The kernel's register numbers for the source and destination addresses.
-    registers: [u32; 2],
+    header: IpHeader,
 }
 
 const IP_VERSIONS: [IpVersion; 2] = [
-    IpVersion {
-        ethertype: [0x08, 0x00],
-        bytes: "bytes4",
-        opened: "opened4",
-        source: 12,
-        length: 4,
-        address: Field::V4,
-        registers: [8, 9],
-    },
-    IpVersion {
-        ethertype: [0x86, 0xdd],
-        bytes: "bytes6",
-        opened: "opened6",
-        source: 8,
-        length: 16,
-        address: Field::V6,
-        registers: [1, 2],
-    },
+    IpVersion { ethertype: [0x08, 0x00], bytes: "bytes4", opened: "opened4", header: V4 },
+    IpVersion { ethertype: [0x86, 0xdd], bytes: "bytes6", opened: "opened6", header: V6 },
 ];
 
 /// Creates a [`FlowCounter`] for any network on this host.
@@ -138,10 +111,10 @@ impl FlowCounters {
         let netns = self.0.open(&Netns::Network(network))?;
         let mut socket = inside(&netns, Socket::netfilter)??;
         let mut transaction = Transaction::with_owned_table(BRIDGE, TABLE);
-        transaction.add_base_chain(counting::CHAIN, PREROUTING, 0, NLM_F_CREATE);
+        transaction.add_base_chain(counting::CHAIN, Kind::Filter, Hook::Prerouting, 0);
         for version in &IP_VERSIONS {
-            for (id, name) in (1..).zip([version.bytes, version.opened]) {
-                let set = counting::set(TABLE, name, id, &[version.address; 2]);
+            for name in [version.bytes, version.opened] {
+                let set = counting::set(TABLE, name, &[version.header.field; 2]);
                 transaction.push(NEWSET, NLM_F_CREATE, set);
                 transaction.append_rule(counting::CHAIN, rule(version, name));
             }
@@ -183,37 +156,29 @@ impl FlowCounter {
 
 /// Builds the rule for the set `name`, which counts either all packets from local endpoints or only their SYNs.
 fn rule(version: &IpVersion, name: &str) -> RuleBuilder {
-    let scratch = register(SCRATCH);
     let ethertype = Attributes::default().number(expr::META_KEY, expr::PROTOCOL);
     // Skip frames that arrive through the VXLAN tunnel, because the sending host has already counted them.
     let mut rule = RuleBuilder::default()
         .match_meta(Meta::InLink, false, &encode_link_name(VXLAN))
-        .raw(("meta", ethertype.number(expr::META_DREG, scratch)))
+        .raw(("meta", ethertype.number(expr::META_DREG, register(SCRATCH))))
         .compare(true, &version.ethertype);
     if name == version.opened {
         rule = rule
             .match_meta(Meta::Protocol, true, &[TCP])
-            .raw(load(expr::TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1, scratch))
+            .load(Header::Transport, TCP_FLAGS_OFFSET, 1, SCRATCH)
             .expr(&Expr::Mask(SCRATCH, vec![SYN_ACK]))
             .compare(true, &[SYN]);
     }
-    let IpVersion { source: offset, length, registers: [source, destination], .. } = *version;
-    rule.raw(load(expr::NETWORK_HEADER, offset, length, source))
-        .raw(load(expr::NETWORK_HEADER, offset + length, length, destination))
-        .raw(counting::count(name, source))
+    let IpHeader { source, destination, length, .. } = version.header;
+    // The key is both addresses, in consecutive registers of four bytes each.
+    let after_source = Register(SCRATCH.0 + u8::try_from(length / 4).unwrap_or_default());
+    rule.load(Header::Network, source, length, SCRATCH)
+        .load(Header::Network, destination, length, after_source)
+        .raw(counting::count(name, SCRATCH))
 }
 
 /// Decodes a set key into its source and destination addresses.
 fn decode_address_pair(key: &[u8]) -> Option<(IpAddr, IpAddr)> {
-    match key.len() {
-        8 => {
-            let (from, to) = (key.first_chunk::<4>()?, key.last_chunk::<4>()?);
-            Some((Ipv4Addr::from(*from).into(), Ipv4Addr::from(*to).into()))
-        }
-        32 => {
-            let (from, to) = (key.first_chunk::<16>()?, key.last_chunk::<16>()?);
-            Some((Ipv6Addr::from(*from).into(), Ipv6Addr::from(*to).into()))
-        }
-        _ => None,
-    }
+    let (from, to) = key.split_at(key.len() / 2);
+    read::address(from).zip(read::address(to))
 }

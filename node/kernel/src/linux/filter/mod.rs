@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `encode`, `decode` | convert between the planner's types and netlink messages |
 //! | `builder` | builds rules and transactions |
+//! | `headers` | offsets of addresses and ports in a packet |
 //! | `stages` | divides edits that exceed the send buffer |
 //! | `counting` | building blocks for tables that count packets |
 //! | `flows` | on-demand traffic counters by source and destination |
@@ -29,6 +30,7 @@ mod encode;
 mod engine_guard;
 mod flows;
 mod foreign;
+mod headers;
 mod moved_resolver;
 mod numbers;
 mod podman_redirect;

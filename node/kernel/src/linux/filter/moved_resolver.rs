@@ -11,18 +11,18 @@ use std::io;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netnode_plan::host::firewall::{
-    Expr, Header, Meta, Protocol, ROUTED_QUERIES, Register, Verdict,
+    Expr, Field, Header, Meta, Protocol, ROUTED_QUERIES, Register, Verdict,
 };
 
 use super::{
-    builder::{RuleBuilder, SCRATCH, Transaction},
+    builder::{RuleBuilder, SCRATCH, Transaction, has_chain},
     dns_redirect::{
-        ADDRESS_TYPE, CLOSED_SET, DESTINATION_OFFSET, DESTINATION_PORT, ENGINE, ENGINE_ADDRESS,
-        INPUT_CHAIN, LOOPBACK_PREFIX, NAT_CHAIN, OUTPUT_CHAIN, SOURCE_OFFSET, SOURCE_PORT,
-        has_chain, is_closed, match_own_query, table_name,
+        CLOSED_SET, ENGINE, ENGINE_ADDRESS, INPUT_CHAIN, LOOPBACK_PREFIX, NAT_CHAIN, OUTPUT_CHAIN,
+        is_closed, match_own_query, table_name,
     },
-    encode::register,
-    numbers::{IP, NEWCHAIN, NEWRULE, NEWSET, chain, dynset, set},
+    encode::{add_chain, change_set, register},
+    headers::{DESTINATION_PORT, SOURCE_PORT, V4},
+    numbers::{IP, NEWCHAIN, NEWRULE, dynset},
 };
 use crate::linux::{attributes::Attributes, socket::Socket};
 
@@ -36,9 +36,6 @@ const ENGINE_PORTS: &str = "engine-ports";
 const ORIGINAL_PORTS: &str = "asked-ports";
 /// Idle timeout of a map entry. It exceeds the query timeout and the idle timeout of TCP connections.
 const ENTRY_TIMEOUT_MS: u64 = 15_000;
-/// The data type numbers that tell `nft` how to print set elements. A concatenated key's type has six bits per field.
-const PROTOCOL_TYPE: u32 = 12;
-pub(super) const PORT_TYPE: u32 = 13;
 /// `KEY` is the first of the three registers that hold a map key, and `VALUE` is the register that holds the map value.
 const KEY: Register = Register(4);
 const VALUE: Register = Register(8);
@@ -50,9 +47,7 @@ const VALUE: Register = Register(8);
 /// The kernel rejected the transaction, and nothing changed.
 pub(in super::super) fn follow_moved_resolver(socket: &mut Socket, port: u16) -> io::Result<()> {
     let table = table_name(socket, ENGINE);
-    let named = |name| Attributes::default().text(chain::TABLE, table).text(chain::NAME, name);
-    if has_chain(socket, ENGINE, table, QUERY_CHAIN) || has_chain(socket, ENGINE, table, NAT_CHAIN)
-    {
+    if has_chain(socket, IP, table, QUERY_CHAIN) || has_chain(socket, IP, table, NAT_CHAIN) {
         return Ok(());
     }
     let can_close = is_closed(socket, ENGINE, table).is_some();
@@ -62,25 +57,15 @@ pub(in super::super) fn follow_moved_resolver(socket: &mut Socket, port: u16) ->
         if can_close { rule.load(Header::Network, offset, 4, SCRATCH).expr(&open) } else { rule }
     };
     let mut transaction = Transaction::new(IP, table);
-    let client_type = PROTOCOL_TYPE << 12 | ADDRESS_TYPE << 6 | PORT_TYPE;
-    transaction.push(NEWSET, NLM_F_CREATE, map(table, ENGINE_PORTS, 1, PROTOCOL_TYPE, 1));
-    transaction.push(NEWSET, NLM_F_CREATE, map(table, ORIGINAL_PORTS, 2, client_type, 12));
+    let client = [Field::Protocol, Field::V4, Field::Port];
+    transaction.add_timed_set(ENGINE_PORTS, &[Field::Protocol], &[Field::Port], ENTRY_TIMEOUT_MS);
+    transaction.add_timed_set(ORIGINAL_PORTS, &client, &[Field::Port], ENTRY_TIMEOUT_MS);
     let protocols = [Protocol::Udp, Protocol::Tcp];
     for (name, base, offset, rules) in [
-        (
-            QUERY_CHAIN,
-            INPUT_CHAIN,
-            DESTINATION_OFFSET,
-            protocols.map(|protocol| query_rules(protocol, port)),
-        ),
-        (
-            RESPONSE_CHAIN,
-            OUTPUT_CHAIN,
-            SOURCE_OFFSET,
-            protocols.map(|protocol| response_rules(protocol, port)),
-        ),
+        (QUERY_CHAIN, INPUT_CHAIN, V4.destination, protocols.map(|it| query_rules(it, port))),
+        (RESPONSE_CHAIN, OUTPUT_CHAIN, V4.source, protocols.map(|it| response_rules(it, port))),
     ] {
-        transaction.push(NEWCHAIN, NLM_F_CREATE | NLM_F_EXCL, named(name));
+        transaction.push(NEWCHAIN, NLM_F_CREATE | NLM_F_EXCL, add_chain(table, name, None));
         for rule in rules.into_iter().flatten() {
             transaction.append_rule(name, rule);
         }
@@ -97,10 +82,10 @@ pub(in super::super) fn follow_moved_resolver(socket: &mut Socket, port: u16) ->
 /// Builds the rules that redirect queries for the real port of Docker's resolver to our server, and record that real
 /// port. Our own queries to Docker's resolver are sent to the recorded port.
 fn query_rules(protocol: Protocol, own_port: u16) -> [RuleBuilder; 3] {
-    let client = load_client_key(protocol, SOURCE_OFFSET, SOURCE_PORT);
+    let client = load_client_key(protocol, V4.source, SOURCE_PORT);
     let client = client.load(Header::Transport, DESTINATION_PORT, 2, VALUE);
     let non_loopback =
-        || RuleBuilder::default().match_address(SOURCE_OFFSET, false, &[LOOPBACK_PREFIX]);
+        || RuleBuilder::default().match_address(V4.source, false, &[LOOPBACK_PREFIX]);
     let moved = non_loopback()
         .match_port(DESTINATION_PORT, false, ENGINE.port())
         .match_port(DESTINATION_PORT, false, own_port)
@@ -125,11 +110,11 @@ fn query_rules(protocol: Protocol, own_port: u16) -> [RuleBuilder; 3] {
 
 /// Restores the source port in our responses to redirected queries, and in Docker's responses to us.
 fn response_rules(protocol: Protocol, own_port: u16) -> [RuleBuilder; 3] {
-    let client = load_client_key(protocol, DESTINATION_OFFSET, DESTINATION_PORT);
+    let client = load_client_key(protocol, V4.destination, DESTINATION_PORT);
     let restore = |is_ours: bool| {
         RuleBuilder::default()
             .match_port(SOURCE_PORT, is_ours, own_port)
-            .match_address(DESTINATION_OFFSET, !is_ours, &[LOOPBACK_PREFIX])
+            .match_address(V4.destination, !is_ours, &[LOOPBACK_PREFIX])
             .then(&client)
             .expr(&look_up(ORIGINAL_PORTS))
             .write_port(protocol, SOURCE_PORT)
@@ -137,7 +122,7 @@ fn response_rules(protocol: Protocol, own_port: u16) -> [RuleBuilder; 3] {
     // Give responses to nested containers the source port 53. Their queries reach us from a loopback address, but
     // conntrack has recorded them with port 53.
     let routed = RuleBuilder::default()
-        .match_address(DESTINATION_OFFSET, true, &ROUTED_QUERIES.octets())
+        .match_address(V4.destination, true, &ROUTED_QUERIES.octets())
         .then(&client)
         .set_port(protocol, SOURCE_PORT, ENGINE.port());
     [restore(true), restore(false), routed]
@@ -158,24 +143,5 @@ fn look_up(map: &str) -> Expr {
 
 /// Updates or deletes the map element given by [`KEY`] and [`VALUE`].
 fn modify_map(map: &str, operation: u32) -> (&'static str, Attributes) {
-    let data = Attributes::default()
-        .text(dynset::SET, map)
-        .number(dynset::OPERATION, operation)
-        .number(dynset::KEY, register(KEY))
-        .number(dynset::DATA, register(VALUE));
-    ("dynset", data)
-}
-
-/// Defines a dynamic map whose values are ports.
-fn map(table: &str, name: &str, id: u32, key_type: u32, key_bytes: u32) -> Attributes {
-    Attributes::default()
-        .text(set::TABLE, table)
-        .text(set::NAME, name)
-        .number(set::ID, id)
-        .number(set::FLAGS, set::MAP | set::TIMED | set::DYNAMIC)
-        .number(set::KEY_TYPE, key_type)
-        .number(set::KEY_LEN, key_bytes)
-        .number(set::DATA_TYPE, PORT_TYPE)
-        .number(set::DATA_LEN, 2)
-        .bytes(set::TIMEOUT, &ENTRY_TIMEOUT_MS.to_be_bytes())
+    ("dynset", change_set(map, operation, KEY).number(dynset::DATA, register(VALUE)))
 }

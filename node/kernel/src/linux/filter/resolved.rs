@@ -22,6 +22,7 @@ use super::{
     body,
     builder::Transaction,
     elements,
+    headers::octets,
     numbers::{DELSETELEM, INET, LIST_ELEM, NEWSETELEM, data, set},
 };
 use crate::linux::{
@@ -47,11 +48,7 @@ impl DomainSets {
             Some(socket) => socket,
             none => none.insert(Socket::netfilter()?),
         };
-        let key = |address: &IpAddr| match address {
-            IpAddr::V4(address) => address.octets().to_vec(),
-            IpAddr::V6(address) => address.octets().to_vec(),
-        };
-        let keys: BTreeSet<_> = addresses.iter().map(key).collect();
+        let keys: BTreeSet<_> = addresses.iter().copied().map(octets).collect();
         let Admission { remove, add, timeout } =
             Admission::plan(&lifetimes(socket, name)?, &keys, ttl);
         if add.is_empty() {

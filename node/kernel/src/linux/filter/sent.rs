@@ -8,24 +8,20 @@ use std::{collections::BTreeMap, io, net::Ipv4Addr};
 
 use netlink_packet_core::NLM_F_CREATE;
 use netnode_plan::{
-    host::firewall::{Field, Meta, encode_link_name},
+    host::firewall::{Field, Header, Hook, Kind, Meta, encode_link_name},
     wireguard::LINK,
 };
 
 use super::{
-    builder::{RuleBuilder, Transaction, remove_table},
+    builder::{RuleBuilder, SCRATCH, Transaction, remove_table},
     counting,
-    numbers::{IP, NEWSET, expr},
+    headers::V4,
+    numbers::{IP, NEWSET},
 };
 use crate::linux::socket::Socket;
 
 pub(super) const TABLE: &str = "netnode-sent";
 const SET: &str = "hosts";
-/// The output hook (`NF_INET_LOCAL_OUT`). It sees only this host's own packets, and not those that it relays for other
-/// hosts.
-const OUTPUT_HOOK: u32 = 3;
-/// Offset of the destination address in an IPv4 header.
-const DESTINATION_OFFSET: u32 = 16;
 
 /// Counts outgoing WireGuard packets by destination, until it is dropped.
 #[derive(Debug)]
@@ -40,11 +36,12 @@ impl SentCounter {
         let mut socket = Socket::netfilter()?;
         let rule = RuleBuilder::default()
             .match_meta(Meta::OutLink, true, &encode_link_name(LINK))
-            .raw(counting::load(expr::NETWORK_HEADER, DESTINATION_OFFSET, 4, 1))
-            .raw(counting::count(SET, 1));
+            .load(Header::Network, V4.destination, V4.length, SCRATCH)
+            .raw(counting::count(SET, SCRATCH));
         let mut transaction = Transaction::replacing_table(IP, TABLE);
-        transaction.add_base_chain(counting::CHAIN, OUTPUT_HOOK, 0, NLM_F_CREATE);
-        transaction.push(NEWSET, NLM_F_CREATE, counting::set(TABLE, SET, 1, &[Field::V4]));
+        // The output hook sees only this host's own packets, and not those that it relays for other hosts.
+        transaction.add_base_chain(counting::CHAIN, Kind::Filter, Hook::Output, 0);
+        transaction.push(NEWSET, NLM_F_CREATE, counting::set(TABLE, SET, &[Field::V4]));
         transaction.append_rule(counting::CHAIN, rule);
         transaction.commit(&mut socket)?;
         Ok(Self(socket))

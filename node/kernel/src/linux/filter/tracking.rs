@@ -4,15 +4,13 @@
 
 use std::{collections::BTreeSet, io, mem};
 
-use netlink_packet_core::NLM_F_CREATE;
 use netnode_plan::{
-    host::firewall::{Ct, Expr},
+    host::firewall::{Ct, Expr, Hook, Kind},
     learned::Tracked,
 };
 
 use super::{
     builder::{RuleBuilder, SCRATCH, Transaction, remove_table},
-    dns_redirect::LOCAL_IN,
     numbers::INET,
 };
 use crate::linux::{conntrack, identity::Namespace, namespace::inside, socket::Socket};
@@ -38,7 +36,7 @@ impl ConnectionTracker {
     pub fn start(namespace: &Namespace) -> io::Result<Self> {
         let mut socket = inside(&namespace.file, Socket::netfilter)??;
         let mut install = |mut transaction: Transaction| {
-            transaction.add_base_chain(CHAIN, LOCAL_IN, 0, NLM_F_CREATE);
+            transaction.add_base_chain(CHAIN, Kind::Filter, Hook::Input, 0);
             let rule = RuleBuilder::default().expr(&Expr::Ct(Ct::State, SCRATCH));
             transaction.append_rule(CHAIN, rule.compare(true, &[0; 4]));
             transaction.commit(&mut socket)

@@ -8,20 +8,17 @@
 
 use std::{io, net::IpAddr};
 
-use netlink_packet_core::NLM_F_CREATE;
-use netnode_plan::host::firewall::{Expr, Header, Meta, Protocol, Register, Target, mark};
+use netnode_plan::host::firewall::{
+    Expr, Field, Header, Hook, Kind, Meta, Protocol, Register, Target, mark,
+};
 
 use super::{
-    builder::{RuleBuilder, SCRATCH, Transaction},
-    dns_redirect::{
-        ADDRESS_TYPE, DESTINATION_OFFSET, DESTINATION_PORT, LOCAL_IN, LOCAL_OUT, SOURCE_OFFSET,
-        SOURCE_PORT, has_chain,
-    },
-    encode::{payload, register},
-    moved_resolver::PORT_TYPE,
-    numbers::{IP, IP6, NEWSET, dynset, expr, set},
+    builder::{RuleBuilder, SCRATCH, Transaction, has_chain},
+    encode::change_set,
+    headers::{DESTINATION_PORT, IpHeader, SOURCE_PORT, octets},
+    numbers::dynset,
 };
-use crate::linux::{attributes::Attributes, socket::Socket};
+use crate::linux::socket::Socket;
 
 const TABLE: &str = "netnode-replies";
 /// The set of recent UDP clients, keyed by client port, server port and client address. The kernel limits it to 65,535
@@ -34,8 +31,6 @@ const CLIENT_TIMEOUT_MS: u64 = 180_000;
 const PRIORITY: i32 = -310;
 /// The first register of a key.
 const KEY: Register = Register(4);
-/// The `nft` data type number for IPv6 addresses, which tells `nft` how to print set elements.
-const ADDRESS_TYPE_V6: u32 = 8;
 
 /// The packet mark of IPv6 replies, for a routing rule to match. Before Linux 5.13, the kernel ignores the ports of a
 /// packet that it routes again, so the usual rule for IPv6 replies doesn't match.
@@ -47,37 +42,24 @@ fn input_chain(address: IpAddr) -> String {
 
 /// Whether the socket's namespace has the rules for requests to `address`.
 pub(in super::super) fn is_installed(socket: &mut Socket, address: IpAddr) -> bool {
-    has_chain(socket, (address, 0).into(), TABLE, &input_chain(address))
+    has_chain(socket, IpHeader::of(address).family, TABLE, &input_chain(address))
 }
 
 /// Installs the rules for requests to `address`.
 pub(in super::super) fn install(socket: &mut Socket, address: IpAddr) -> io::Result<()> {
     let input_chain = input_chain(address);
-    let (family, address_type, bytes, length, (source, destination)) = match address {
-        IpAddr::V4(at) => {
-            (IP, ADDRESS_TYPE, at.octets().to_vec(), 4, (SOURCE_OFFSET, DESTINATION_OFFSET))
-        }
-        IpAddr::V6(at) => (IP6, ADDRESS_TYPE_V6, at.octets().to_vec(), 16, (8, 24)),
-    };
+    let IpHeader { family, field, source, destination, length } = IpHeader::of(address);
+    let bytes = octets(address);
     let mut transaction = Transaction::replacing_table(family, TABLE);
-    let clients = Attributes::default()
-        .text(set::TABLE, TABLE)
-        .text(set::NAME, CLIENTS)
-        .number(set::ID, 1)
-        .number(set::FLAGS, set::TIMED | set::DYNAMIC)
-        .number(set::KEY_TYPE, PORT_TYPE << 12 | PORT_TYPE << 6 | address_type)
-        .number(set::KEY_LEN, 8 + length)
-        .bytes(set::TIMEOUT, &CLIENT_TIMEOUT_MS.to_be_bytes());
-    transaction.push(NEWSET, NLM_F_CREATE, clients);
-    transaction.add_base_chain(&input_chain, LOCAL_IN, PRIORITY, NLM_F_CREATE);
+    transaction.add_timed_set(CLIENTS, &[Field::Port, Field::Port, field], &[], CLIENT_TIMEOUT_MS);
+    transaction.add_base_chain(&input_chain, Kind::Filter, Hook::Input, PRIORITY);
     // Use a chain of type `route`, so that the kernel routes a reply again after the chain has changed its source
     // address.
-    transaction.add_chain("route", OUTPUT_CHAIN, LOCAL_OUT, PRIORITY, NLM_F_CREATE);
+    transaction.add_base_chain(OUTPUT_CHAIN, Kind::Route, Hook::Output, PRIORITY);
     // Remember the clients that send to `address`. Forget a client when it sends to another of the container's
     // addresses, for example through a port that Docker publishes.
     for (is_ours, operation) in [(true, dynset::UPDATE), (false, dynset::DELETE)] {
-        let change = Attributes::default().text(dynset::SET, CLIENTS);
-        let change = change.number(dynset::OPERATION, operation).number(dynset::KEY, register(KEY));
+        let change = change_set(CLIENTS, operation, KEY);
         let request = load_key(SOURCE_PORT, DESTINATION_PORT, (source, length));
         let request = request.match_address(destination, is_ours, &bytes).raw(("dynset", change));
         transaction.append_rule(&input_chain, request);
@@ -88,10 +70,9 @@ pub(in super::super) fn install(socket: &mut Socket, address: IpAddr) -> io::Res
     let reply = if address.is_ipv4() {
         reply.expr(&Expr::WriteV4 { offset: source, from: SCRATCH })
     } else {
-        let write =
-            payload(Header::Network, source, length).number(expr::PAYLOAD_SREG, register(SCRATCH));
+        let (base, offset) = (Header::Network, source);
         reply
-            .raw(("payload", write.number(expr::PAYLOAD_CSUM_FLAGS, expr::PSEUDO_HEADER)))
+            .expr(&Expr::Write { base, offset, length, from: SCRATCH, summed: true })
             // Keep an existing mark, because the container's own firewall may depend on it.
             .match_meta(Meta::Mark, true, &[0; 4])
             .expr(&Expr::Immediate(MARK.to_ne_bytes().into(), SCRATCH))
