@@ -3,16 +3,11 @@
 use std::net::{IpAddr, SocketAddr};
 
 use netdb::{MemberInfo, MemberState};
-use netnode_kernel::{
-    Hop, Neighbour, default_routes, host_nets, neighbour, next_hop, traffic_control_drops,
-};
+use netnode_kernel::{Hop, Neighbour, default_routes, host_nets, neighbour, next_hop};
 use netnode_plan::wireguard::is_inside;
 use tokio::task::spawn_blocking;
 
-use super::{
-    obstacle::{Obstacle, Reason},
-    probe,
-};
+use super::obstacle::{Obstacle, Reason};
 use crate::cluster::members::{host_list, host_name};
 
 /// How a message refers to the route that is checked.
@@ -118,24 +113,7 @@ pub(super) async fn check_hop(hop: Hop, to: IpAddr, route: Route) -> Option<Obst
             "Check its cable, Wi-Fi or VPN, and `ip route`",
         ));
     }
-    let drops = async || spawn_blocking(move || traffic_control_drops(index)).await.unwrap_or(0);
-    let before = drops().await;
-    if before > 0 && !answers_pings(next).await && drops().await > before {
-        let what = format!("traffic control on {name} drops the packets for {next}");
-        return Some(Obstacle::new(
-            Reason::Link,
-            what,
-            format!("Check `tc -s qdisc show dev {name}`"),
-        ));
-    }
     Some(match (entry, gateway) {
-        (Some(Neighbour::Static(mac)), _) if !answers_pings(next).await => Obstacle::new(
-            Reason::Gateway,
-            format!(
-                "a static neighbour entry sends the packets for {next} to {mac}, which doesn't answer"
-            ),
-            format!("If that MAC address is outdated, run `ip neighbour delete {next} dev {name}`"),
-        ),
         (Some(Neighbour::Silent), Some(_)) => Obstacle::new(
             Reason::Gateway,
             format!("{subject} leads to the gateway {next}, which doesn't answer on {name}"),
@@ -150,9 +128,4 @@ pub(super) async fn check_hop(hop: Hop, to: IpAddr, route: Route) -> Option<Obst
         ),
         _ => return None,
     })
-}
-
-async fn answers_pings(at: IpAddr) -> bool {
-    let Some(host) = probe::host() else { return false };
-    !probe::ping_with(&host, at, 0, 1).await.is_failure()
 }

@@ -169,16 +169,6 @@ fn check_gateway(
     let is_hosts = |address| has_address(None, address);
     Some(
         match (hop.gateway, neighbour(Some(container), hop.link.index, hop.gateway.unwrap_or(to))) {
-            (Some(gateway), Some(Neighbour::Static(mac)))
-                if Some(mac) != bridge.mac && is_hosts(gateway) =>
-            {
-                let what = format!(
-                    "a static neighbour entry sends the packets for the gateway {gateway} to {mac}"
-                );
-                let advice =
-                    format!("Run `ip neighbour delete {gateway} dev {}` there", hop.link.name);
-                End::inside(Reason::InsideContainer, what, advice)
-            }
             (Some(IpAddr::V6(gateway)), _) if gateway.is_unicast_link_local() => return None,
             (gateway, _) if is_hosts(gateway.unwrap_or(to)) => return None,
             (Some(gateway), _) => {
@@ -283,28 +273,19 @@ fn check_return(bridge: &LinkName, onward: Hop, connection: Connection, flows: &
     // address to which replies are sent is unknown.
     let Some(first) = flows.first() else { return End::Left(onward) };
     let is_answered = flows.iter().any(|it| it.is_answered);
-    let foreign = |it: &&Flow| !is_answered && !has_address(None, it.back);
-    match flows.iter().find(foreign) {
-        Some(flow) if flow.back != flow.from => {
-            let what = format!(
-                "a NAT rule gives the packets the source {}, which the host doesn't have",
-                flow.back
-            );
-            return End::on_host(Reason::NoNat, what, "Correct or remove that SNAT rule");
+    if let Some(flow) = flows.iter().find(|it| !is_answered && !has_address(None, it.back)) {
+        // The upstream router may have a route back to a routed network, or to an address that a NAT rule has chosen.
+        if flow.back != flow.from || bridge.as_str().starts_with(LINK_PREFIX) {
+            return End::Left(onward);
         }
-        // A routed network may work without NAT, because the upstream router may have a route back to it.
-        Some(_) if bridge.as_str().starts_with(LINK_PREFIX) => return End::Left(onward),
-        Some(_) => {
-            let what = format!(
-                "packets from bridge {bridge} leave without NAT, so their replies can't return"
-            );
-            let advice = format!(
-                "{RESTART_DOCKER} if its rules were flushed. Check that its `iptables` setting and the network's \
-                 `enable_ip_masquerade` are on, and that no rule exempts the bridge from NAT. {DOCKER_RESTART_WARNING}"
-            );
-            return End::on_host(Reason::NoNat, what, advice);
-        }
-        _ => {}
+        let what = format!(
+            "packets from bridge {bridge} leave without NAT, so their replies can't return"
+        );
+        let advice = format!(
+            "{RESTART_DOCKER} if its rules were flushed. Check that its `iptables` setting and the network's \
+             `enable_ip_masquerade` are on, and that no rule exempts the bridge from NAT. {DOCKER_RESTART_WARNING}"
+        );
+        return End::on_host(Reason::NoNat, what, advice);
     }
     let back = Some(first.back).filter(|it| *it != connection.client);
     match trace(
