@@ -1,6 +1,6 @@
 //! Warns on every node when a node runs twice because its state directory was copied to a second host.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{fmt::Display, net::SocketAddr, time::Duration};
 
 use netdb::{Events, EventsError, MemberInfo, NetDb, NodeEvent, NodeId, Stopped};
 use tokio::time::timeout_at;
@@ -21,15 +21,10 @@ pub(crate) async fn watch(db: NetDb, period: Duration) {
         if found != logged
             && let Ok(info) = db.info().await
         {
-            let (name, at) = (&info.node.name, info.node.member.addr);
+            let (name, id, at) = (info.node.name.as_str(), db.id(), info.node.member.addr);
             match found {
-                Some((other, true)) => tracing::warn!("{}", copy_warning(name.as_str(), at, other)),
-                Some((other, false)) => {
-                    tracing::warn!(
-                        "{}",
-                        original_warning(name.as_str(), db.id(), at, &other.to_string())
-                    );
-                }
+                Some((other, true)) => tracing::warn!("{}", copy_warning(name, at, other)),
+                Some((other, false)) => tracing::warn!("{}", original_warning(name, id, at, other)),
                 None => tracing::info!("the duplicate of this host is no longer running"),
             }
             logged = found;
@@ -84,7 +79,7 @@ pub(crate) async fn warnings(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<S
     let all = text_by_node(&cluster_table(db, TABLE).await?).await?.into_iter();
     let warnings = all.filter_map(|(node, at)| {
         let info = known(node)?;
-        Some(original_warning(&name(info), node, info.member.addr, &at))
+        Some(original_warning(&name(info), node, info.member.addr, at))
     });
     Ok(warnings.collect())
 }
@@ -98,7 +93,7 @@ fn copy_warning(name: &str, at: SocketAddr, other: SocketAddr) -> String {
     )
 }
 
-fn original_warning(name: &str, node: NodeId, at: SocketAddr, other: &str) -> String {
+fn original_warning(name: &str, node: NodeId, at: SocketAddr, other: impl Display) -> String {
     format!(
         "{name} ({node}) is running twice: at {at}, and at {other} from a copy of its state directory. The copy is \
          excluded from the cluster. On the machine with the copy, stop netnode, move the state directory elsewhere, \

@@ -11,6 +11,17 @@ use super::Context;
 use crate::endpoints::Endpoint;
 
 impl Context {
+    /// The endpoints of the container with this network namespace.
+    pub(super) fn endpoints_in(&self, netns: &str) -> Vec<planner::Local> {
+        self.endpoints.select(|_, it| it.netns == netns).into_iter().map(|it| it.local).collect()
+    }
+
+    /// This host's endpoints that are completely set up.
+    pub(super) fn ready_endpoints(&self) -> Vec<planner::Local> {
+        let all = self.endpoints.list().into_iter();
+        all.filter(|it| it.state == planner::State::Ready).map(|it| it.local).collect()
+    }
+
     /// Returns an endpoint's state including name conflicts, and whether the endpoint works.
     pub(crate) fn endpoint_condition(&self, endpoint: &Endpoint) -> (EndpointState, bool) {
         let (local, state) = (&endpoint.local, self.endpoint_state(endpoint));

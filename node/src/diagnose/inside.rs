@@ -17,14 +17,11 @@ use netnode_plan::{
         firewall::testing::{Outcome, PacketKind, TestPacket, Transport},
         planner::Local,
     },
-    records::{LinkName, Mac, Protocol},
+    records::{LinkName, Mac},
 };
 use serde::{Deserialize, Serialize};
 
-use super::{
-    obstacle::{Obstacle, Reason},
-    probe::has_address,
-};
+use super::{Fault, Reason, advice::RESTART_CONTAINER, probe::has_address};
 
 /// The destination port of the test packet that is traced in place of a failed ping.
 pub(super) const TRACED_PORT: u16 = 443;
@@ -49,12 +46,6 @@ pub(super) enum Role {
 }
 
 impl Connection {
-    /// `port` is `None` for a ping.
-    pub(super) fn new(client: IpAddr, to: IpAddr, port: Option<u16>, protocol: Protocol) -> Self {
-        let server = SocketAddr::new(to, port.unwrap_or(TRACED_PORT));
-        Self { client, server, is_udp: protocol == Protocol::Udp }
-    }
-
     pub(super) fn packet(self, link: &LinkName, kind: PacketKind) -> TestPacket {
         let transport = if self.is_udp { Transport::Udp } else { Transport::Tcp };
         TestPacket { link: link.clone(), client: self.client, server: self.server, transport, kind }
@@ -68,13 +59,11 @@ pub(super) fn check_endpoint(
     (local, role): (&Local, Role),
     connection: Connection,
     peer_mac: Option<Mac>,
-) -> Option<Obstacle> {
+) -> Option<Fault> {
     let Connection { client, server, .. } = connection;
     let (own, peer) =
         if role == Role::Client { (client, server.ip()) } else { (server.ip(), client) };
-    let broken = |what: String| {
-        Some(Obstacle::new(Reason::InsideContainer, what, super::advice::RESTART_CONTAINER))
-    };
+    let broken = |what: String| Some(Reason::InsideContainer.fault(what, RESTART_CONTAINER));
     let Some(link) = link_in(namespace, local.mac, &local.interface)? else {
         return broken(format!("the interface with the address {own} is missing"));
     };
@@ -94,11 +83,8 @@ pub(super) fn check_endpoint(
             let how = other
                 .map_or("have no route".to_owned(), |it| format!("are routed to {}", it.link.name));
             let advice = "Check `ip rule` and `ip route` there. If a VPN runs there, exempt the network's subnet";
-            return Some(Obstacle::new(
-                Reason::NoRoute,
-                format!("packets for {peer} {how} instead of {name}"),
-                advice,
-            ));
+            let what = format!("packets for {peer} {how} instead of {name}");
+            return Some(Reason::NoRoute.fault(what, advice));
         }
     };
     if let Some((Neighbour::Static(mac), right)) =
@@ -108,11 +94,8 @@ pub(super) fn check_endpoint(
         let what = format!(
             "a static neighbour entry sends the packets for {peer} to {mac} instead of {right}"
         );
-        return Some(Obstacle::new(
-            Reason::InsideContainer,
-            what,
-            format!("Run `ip neighbour delete {peer} dev {name}` there"),
-        ));
+        let advice = format!("Run `ip neighbour delete {peer} dev {name}` there");
+        return Some(Reason::InsideContainer.fault(what, advice));
     }
     check_firewall(namespace, (&hop, role), connection)
 }
@@ -122,7 +105,7 @@ pub(super) fn check_firewall(
     namespace: &Namespace,
     (hop, role): (&Hop, Role),
     connection: Connection,
-) -> Option<Obstacle> {
+) -> Option<Fault> {
     let Connection { client, server, .. } = connection;
     let tests = match role {
         Role::Client => [
@@ -141,11 +124,11 @@ pub(super) fn check_firewall(
         _ => Some(format!("the firewall {} blocks {packets}", outcome.foreign_dropper()?.name())),
     });
     let advice = "Change the container's own firewall rules, such as those of a VPN's kill switch";
-    what.map(|what| Obstacle::new(Reason::InsideContainer, what, advice))
+    what.map(|what| Reason::InsideContainer.fault(what, advice))
 }
 
 /// Reports a server that leaves established connections in its queue. A probe succeeds until that queue is full.
-pub(super) fn check_accepts(namespace: &Namespace, port: u16) -> Option<Obstacle> {
+pub(super) fn check_accepts(namespace: &Namespace, port: u16) -> Option<Fault> {
     let mut waiting = unaccepted_connections(namespace, port);
     for _ in 0..ACCEPT_POLLS {
         waiting.first()?;
@@ -154,5 +137,5 @@ pub(super) fn check_accepts(namespace: &Namespace, port: u16) -> Option<Obstacle
     }
     let what = format!("the process that listens on port {port} doesn't accept its connections");
     let advice = "It is stopped, hung or overloaded. Check its logs, or restart the container";
-    waiting.first().map(|_| Obstacle::new(Reason::NotAccepting, what, advice))
+    waiting.first().map(|_| Reason::NotAccepting.fault(what, advice))
 }

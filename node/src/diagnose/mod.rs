@@ -5,9 +5,9 @@ mod connection;
 pub(crate) mod doctor;
 pub(crate) mod duplicates;
 mod endpoint_state;
+mod fault;
 mod inside;
 mod namesakes;
-mod obstacle;
 mod ports;
 mod probe;
 pub(crate) mod survivors;
@@ -21,6 +21,7 @@ use netdb::{NetDb, NodeId};
 use netnode_docker::FoundContainer;
 
 pub(crate) use self::doctor::{plugin_warnings::WarningStore, sync::Unsynced};
+use self::fault::{Fault, Reason};
 use crate::{
     cluster::contacts::Contacts, devices::Devices, discovery::Discovery, dns::Dns,
     endpoints::Endpoints, networks::Networks, policies::Policies, runtime::config_file::ConfigFile,
@@ -53,28 +54,25 @@ pub(crate) struct Context {
 impl Context {
     /// The number of a host's endpoints that still answer probes although the host's daemon doesn't respond.
     pub(crate) fn count_survivors(&self, node: NodeId) -> usize {
-        self.networks
-            .tables()
-            .answering
-            .borrow()
-            .iter()
-            .filter(|(_, (owner, _))| *owner == node)
-            .count()
+        let answering = self.networks.tables().answering.borrow();
+        answering.iter().filter(|(_, (owner, _))| *owner == node).count()
     }
 
     /// The ports that Docker publishes for the container of the endpoint with this key.
     pub(crate) fn docker_ports(&self, key: Option<&str>) -> Vec<String> {
-        let ports = self
-            .docker
-            .as_ref()
-            .zip(key)
-            .map(|(docker, key)| docker.inventory.read().other_paths(key).0.to_vec());
-        ports.unwrap_or_default()
+        let (Some(docker), Some(key)) = (&self.docker, key) else { return Vec::new() };
+        docker.inventory.read().other_paths(key).0.to_vec()
     }
 
     /// This host's running Docker containers, with the ports that Docker publishes for them.
-    async fn docker_publishers(&self) -> Vec<FoundContainer> {
+    async fn running_containers(&self) -> Vec<FoundContainer> {
         let Some(docker) = &self.docker else { return Vec::new() };
         netnode_docker::running_containers(docker).await
     }
+}
+
+/// Joins the first few items into an English list.
+fn list(items: impl IntoIterator<Item: ToString>) -> String {
+    let names: Vec<_> = items.into_iter().map(|it| it.to_string()).collect();
+    crate::cluster::members::short_list(names.into_iter())
 }

@@ -1,13 +1,13 @@
 //! Explains two cluster networks with one name, in the same words for `why` and for `doctor` on every host.
 
-use netdb::{CLUSTER_NETWORK, Filter, Lifetime, Name, NodeId, Stopped};
+use netdb::{Name, NodeId, Stopped};
 use netnode_docker::CLAIMS_TABLE;
 use netnode_plan::{
     records::{INGRESS, NetworkId},
     tables::catalog::{Claim, Scope},
 };
 
-use super::{Context, advice::RECREATE_SERVICE, doctor::docker::usages};
+use super::{Context, Fault, Reason, advice::RECREATE_SERVICE, doctor::docker};
 use crate::cluster::members::{host_list, host_name_in};
 
 /// Two networks that were created under one name by hosts that could not reach each other.
@@ -15,8 +15,7 @@ pub(super) struct Namesakes {
     pub(super) name: Name,
     /// Whether the split is known to affect this host.
     pub(super) is_fault: bool,
-    pub(super) what: String,
-    pub(super) advice: String,
+    pub(super) fault: Fault,
 }
 
 /// Returns an entry for each network that has an older namesake.
@@ -43,6 +42,7 @@ async fn explain(
     newer: NetworkId,
     older: NetworkId,
 ) -> Result<Namesakes, Stopped> {
+    let split = |what, advice| Reason::NoCommonNetwork.fault(what, advice);
     let remove = format!("`netdbctl network rm {}`", newer.short());
     if name.as_str() == INGRESS {
         let what = format!(
@@ -52,7 +52,7 @@ async fn explain(
             "Hosts switch to the older network within 30 seconds unless they run an older release. If the fault \
              persists, run {remove} and upgrade the hosts that it lists"
         );
-        return Ok(Namesakes { name, is_fault: true, what, advice });
+        return Ok(Namesakes { name, is_fault: true, fault: split(what, advice) });
     }
     let what = format!(
         "two networks are named {name} because they were created on hosts that could not reach each other. \
@@ -64,11 +64,11 @@ async fn explain(
             "To keep only the older network, run {remove}, which lists any hosts that still use the newer one. Detach \
              their containers first, and attach them again afterwards"
         );
-        return Ok(Namesakes { name, is_fault: is_used, what, advice });
+        return Ok(Namesakes { name, is_fault: is_used, fault: split(what, advice) });
     }
     let members = context.db.members().await?;
     let hosts = host_list(users.iter().map(|node| host_name_in(&members, *node)));
-    let usages = usages(&context.db, None).await?;
+    let usages = docker::usages(&context.db, None).await?;
     let caution = usages.with_data_on_both(&newer.to_string(), &older.to_string()).map(|service| {
         format!("first remove one copy of service {service}, which keeps separate data on each network. Then ")
     });
@@ -81,18 +81,12 @@ async fn explain(
         caution.unwrap_or_default()
     );
     let is_fault = is_used || users.contains(&context.db.id()) || context.endpoints.is_used(older);
-    Ok(Namesakes { name, is_fault, what, advice })
+    Ok(Namesakes { name, is_fault, fault: split(what, advice) })
 }
 
 /// The hosts whose Docker has created or used a network, including hosts that are off.
 async fn docker_hosts(context: &Context, network: NetworkId) -> Result<Vec<NodeId>, Stopped> {
-    let filter = Filter {
-        network: Name::new(CLUSTER_NETWORK).ok(),
-        table: Name::new(CLAIMS_TABLE).ok(),
-        lifetime: Some(Lifetime::Cluster),
-        prefix: format!("{network}/").into(),
-        ..Filter::default()
-    };
+    let filter = docker::cluster_rows(CLAIMS_TABLE, format!("{network}/"));
     let host = |key: &[u8]| str::from_utf8(key).ok()?.split_once('/')?.1.parse().ok();
     Ok(context.db.rows(filter).await?.iter().filter_map(|(_, row)| host(row.key())).collect())
 }

@@ -2,39 +2,39 @@
 
 use std::{
     collections::BTreeSet,
-    io,
     net::{IpAddr, SocketAddr},
     sync::Arc,
 };
 
 use ipnet::IpNet;
-use netnode_kernel::{Namespace, Sandboxes, listeners_in, next_hop};
+use netnode_kernel::{Hop, Namespace, listeners_in, next_hop};
 use netnode_plan::{
     host::{
         firewall::{
             DOCKER_GATEWAY_BRIDGE,
-            testing::{LINK_PREFIX, Outcome, PacketKind, Peer, TestPacket},
+            testing::{Dropper, LINK_PREFIX, Outcome, PacketKind, Peer, TestPacket},
         },
         planner::Local,
+        publish::Published,
     },
     records::{LinkName, Protocol, PublishedPort},
     tables::host_nets::HostNets,
 };
 use tokio::task::spawn_blocking;
 
-use super::{
-    Context,
-    inside::Connection,
-    obstacle::{Obstacle, Reason},
-    probe::has_address,
-};
-use crate::{cluster::members::short_list, settings::DEFAULT_DNS};
+use super::{Context, Fault, Reason, inside::Connection, list, probe::has_address};
+use crate::settings::DEFAULT_DNS;
 
-/// The ports that an endpoint's service publishes.
-pub(super) fn of_service(context: &Context, local: &Local) -> impl Iterator<Item = PublishedPort> {
+/// The ports that netnode publishes for an endpoint: those of its service that pass `keep`, and then its own.
+pub(super) fn of_endpoint(
+    context: &Context,
+    local: &Local,
+    keep: impl Fn(&PublishedPort) -> bool,
+) -> Vec<Published> {
     let services = context.services.all();
     let service = local.backend.as_ref().and_then(|it| services.named(&it.service));
-    service.map(|(_, it)| it.record.ports.clone()).into_iter().flatten()
+    let ports = service.iter().flat_map(|(_, it)| &it.record.ports).copied().filter(keep);
+    ports.map(Published::from).chain(local.published.clone()).collect()
 }
 
 /// The addresses of an endpoint to which netnode's published ports forward.
@@ -50,47 +50,62 @@ pub(super) fn docker_gateway(nets: HostNets) -> Option<(LinkName, IpNet)> {
 
 /// Builds a test packet that imitates a new connection from an external client to a port of this host.
 pub(super) fn client_packet(client: &Peer, port: u16, protocol: Protocol) -> TestPacket {
-    let connection = Connection::new(client.address, client.own, Some(port), protocol);
-    connection.packet(&client.link, PacketKind::First)
+    let (server, is_udp) = ((client.own, port).into(), protocol == Protocol::Udp);
+    Connection { client: client.address, server, is_udp }.packet(&client.link, PacketKind::First)
 }
 
-/// Reports a NAT rule that redirects a published port to the wrong place, given the `outcomes` of its clients' packets.
-/// A translated address must be one of the container's own addresses, or be routed through a netnode interface.
-pub(super) async fn check_translation(
-    container: &Arc<Namespace>,
+/// What this host does with the connections of external clients to a published port.
+pub(super) enum Inbound<'a> {
+    Forwarded,
+    Redirected(Fault),
+    Blocked(&'a Dropper),
+    /// The firewall blocks the client with this index, but allows others.
+    Limited(&'a Dropper, usize),
+    Unknown,
+}
+
+/// Interprets the `outcomes` of the clients' packets. `server` is the container behind the port, if it is on this host.
+/// A translated address must be one of its addresses, or be routed through a netnode interface.
+pub(super) async fn check_inbound(
+    server: Option<Arc<Namespace>>,
     port: u16,
     outcomes: &[Outcome],
-) -> Option<Obstacle> {
-    let &Outcome::Translated(to) = outcomes.first()? else { return None };
-    let container = Arc::clone(container);
-    let is_right = move || {
-        has_address(Some(&container), to)
-            || next_hop(None, to).is_some_and(|it| it.link.name.as_str().starts_with(LINK_PREFIX))
-    };
-    let what = format!("a NAT rule sends connections for port {port} to {to}");
-    let advice =
-        "Look for a leftover rule with `iptables -t nat -S` or `nft list ruleset`, and remove it";
-    (!spawn_blocking(is_right).await.ok()?).then(|| Obstacle::new(Reason::Redirect, what, advice))
+) -> Inbound<'_> {
+    if let (Some(server), Some(&Outcome::Translated(to))) = (server, outcomes.first()) {
+        let is_ours = |hop: Hop| hop.link.name.as_str().starts_with(LINK_PREFIX);
+        let is_right =
+            move || has_address(Some(&server), to) || next_hop(None, to).is_some_and(is_ours);
+        if !spawn_blocking(is_right).await.unwrap_or(true) {
+            let what = format!("a NAT rule sends connections for port {port} to {to}");
+            let advice = "Look for a leftover rule with `iptables -t nat -S` or `nft list ruleset`, and remove it";
+            return Inbound::Redirected(Reason::Redirect.fault(what, advice));
+        }
+    }
+    let is_forwarded = |it: &Outcome| matches!(it, Outcome::Forwarded | Outcome::Translated(_));
+    match outcomes.iter().enumerate().find_map(|(index, it)| Some((it.foreign_dropper()?, index))) {
+        Some((by, index)) if outcomes.iter().any(Outcome::has_passed) => {
+            Inbound::Limited(by, index)
+        }
+        Some((by, _)) => Inbound::Blocked(by),
+        None if outcomes.iter().any(is_forwarded) => Inbound::Forwarded,
+        None => Inbound::Unknown,
+    }
 }
 
 /// Returns a sandbox's listening sockets, except for netnode's and Docker's resolvers. Blocks the thread.
-pub(super) fn listeners(
-    sandboxes: &Sandboxes,
-    sandbox: &str,
-    protocol: Protocol,
-) -> io::Result<BTreeSet<SocketAddr>> {
-    let mut all = listeners_in(&*sandboxes.find(sandbox)?, protocol)?;
+pub(super) fn listeners(of: &Namespace, protocol: Protocol) -> Option<BTreeSet<SocketAddr>> {
+    let mut all = listeners_in(of, protocol).ok()?;
     all.retain(|at| at.ip() != DEFAULT_DNS.ip());
-    Ok(all)
+    Some(all)
 }
 
-/// Checks whether one of the `listeners` accepts connections to an address. The obstacle's text follows the
+/// Checks whether one of the `listeners` accepts connections to an address. The fault's text follows the
 /// container's name.
 pub(super) fn check_listener(
     listeners: &BTreeSet<SocketAddr>,
     to: SocketAddr,
     protocol: Protocol,
-) -> Result<(), Obstacle> {
+) -> Result<(), Fault> {
     let port = to.port();
     let on_port: Vec<&SocketAddr> = listeners.iter().filter(|at| at.port() == port).collect();
     // A socket at `::` accepts IPv4 as well, unless its program has switched that off.
@@ -101,31 +116,22 @@ pub(super) fn check_listener(
         return Ok(());
     }
     if !on_port.is_empty() {
-        let what =
-            format!("listens only on {}", short_list(on_port.iter().map(ToString::to_string)));
-        let advice = format!(
-            "Configure the application to listen on {}",
-            if to.is_ipv4() { "0.0.0.0" } else { "::" }
+        let any = if to.is_ipv4() { "0.0.0.0" } else { "::" };
+        let advice = format!("Configure the application to listen on {any}");
+        return Err(
+            Reason::ListenAddress.fault(format!("listens only on {}", list(on_port)), advice)
         );
-        return Err(Obstacle::new(Reason::ListenAddress, what, advice));
     }
     let others: BTreeSet<u16> = listeners.iter().map(SocketAddr::port).collect();
     let (what, advice) = if others.is_empty() {
-        (
-            format!(
-                "is not listening on port {port} or any other {} port",
-                protocol.to_string().to_uppercase()
-            ),
-            "Check that the application has started, and check the container's logs",
-        )
+        let protocol = protocol.to_string().to_uppercase();
+        let what = format!("is not listening on port {port} or any other {protocol} port");
+        (what, "Check that the application has started, and check the container's logs")
     } else {
-        let others = short_list(others.iter().map(ToString::to_string));
-        (
-            format!("listens on {others} instead of port {port}"),
-            "Use a port that the application listens on, or reconfigure the application",
-        )
+        let what = format!("listens on {} instead of port {port}", list(others));
+        (what, "Use a port that the application listens on, or reconfigure the application")
     };
-    Err(Obstacle::new(Reason::NoListener, what, advice))
+    Err(Reason::NoListener.fault(what, advice))
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use netnode_plan::{
     tables::catalog::Catalog,
 };
 use serde::{Deserialize, Serialize};
-use socket2::Type;
+use socket2::{Socket, Type};
 use tokio::{
     io::Interest,
     net::{TcpSocket, TcpStream, UdpSocket},
@@ -28,11 +28,13 @@ use tokio::{
     time::{Instant, timeout},
 };
 
+use super::connection::{self, Target};
+
 /// The TCP connect timeout, which allows for the SYN retransmissions after one and three seconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
 /// The retry interval for pings and DNS queries, and the time that a UDP probe waits for an error.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-const PING_ATTEMPTS: usize = 3;
+pub(super) const PING_ATTEMPTS: usize = 3;
 /// The number of attempts for a probe that should be answered immediately.
 pub(super) const ATTEMPTS: usize = 2;
 /// The port to which [`knock`] connects in the expectation of being refused. It is the discard port (RFC 863), which is
@@ -43,6 +45,9 @@ pub(super) const CLOSED_PORT: u16 = 9;
 pub(super) const DNS_ATTEMPTS: usize = 5;
 /// The buffer size in bytes, which fits an EDNS response or any ping reply.
 const RECEIVE_BUFFER_SIZE: usize = 4096;
+
+type Kind = (Type, socket2::Protocol);
+const UDP: Kind = (Type::DGRAM, socket2::Protocol::UDP);
 
 static NEXT_PROBE_PORT: AtomicUsize = AtomicUsize::new(0);
 
@@ -79,6 +84,10 @@ pub(super) enum ProbeResult {
 }
 
 impl ProbeResult {
+    pub(super) fn is_answered(&self) -> bool {
+        matches!(self, Self::Answered(_))
+    }
+
     pub(super) fn is_failure(&self) -> bool {
         !matches!(self, Self::Answered(_) | Self::Sent)
     }
@@ -137,7 +146,7 @@ pub(super) fn format_millis(time: Duration) -> String {
     format!("{:.1} ms", time.as_secs_f64() * 1000.0)
 }
 
-/// Returns the word by which messages refer to what [`probe`] sends for this port and protocol.
+/// Returns the word by which messages refer to what is sent for this port and protocol.
 pub(super) fn kind(port: Option<u16>, protocol: Protocol) -> &'static str {
     match (port, protocol) {
         (None, _) => "a ping",
@@ -146,35 +155,10 @@ pub(super) fn kind(port: Option<u16>, protocol: Protocol) -> &'static str {
     }
 }
 
-/// Connects to a port, or pings the address if there is no port.
-pub(super) async fn probe(
-    from: &Arc<Namespace>,
-    address: IpAddr,
-    port: Option<u16>,
-    protocol: Protocol,
-) -> ProbeResult {
-    let result = match (port, protocol) {
-        (None, _) => ping(from, address, 0, PING_ATTEMPTS).await,
-        (Some(port), Protocol::Udp) => probe_udp(from, (address, port).into()).await,
-        (Some(port), _) => connect(from, (address, port).into()).await,
-    };
-    settle(result)
-}
-
-/// Sends pings with IP packets of at least `size` bytes.
-pub(super) async fn ping_with(
-    from: &Arc<Namespace>,
-    to: IpAddr,
-    size: u32,
-    attempts: usize,
-) -> ProbeResult {
-    settle(ping(from, to, size, attempts).await)
-}
-
 /// Tests whether an address is reachable by connecting to a port that is probably closed. A refused connection counts
 /// as success.
 pub(super) async fn knock(from: &Arc<Namespace>, to: IpAddr) -> ProbeResult {
-    match timeout(2 * REPLY_TIMEOUT, probe(from, to, Some(CLOSED_PORT), Protocol::Tcp)).await {
+    match timeout(2 * REPLY_TIMEOUT, connect(from, (to, CLOSED_PORT).into())).await.map(settle) {
         Ok(ProbeResult::Refused) => ProbeResult::Sent,
         result => result.unwrap_or(ProbeResult::TimedOut),
     }
@@ -184,12 +168,12 @@ pub(super) async fn knock(from: &Arc<Namespace>, to: IpAddr) -> ProbeResult {
 /// result of the ping.
 pub(super) async fn ping_or_knock(from: &Arc<Namespace>, to: IpAddr) -> ProbeResult {
     let mut pinged = ProbeResult::TimedOut;
-    let ping = async {
-        pinged = ping_with(from, to, 0, ATTEMPTS).await;
+    let by_ping = async {
+        pinged = ping(from, to, 0, ATTEMPTS).await;
         !pinged.is_failure()
     };
     tokio::select! {
-        true = ping => pinged,
+        true = by_ping => pinged,
         knocked @ (ProbeResult::Sent | ProbeResult::Answered(_)) = knock(from, to) => knocked,
         else => pinged,
     }
@@ -220,6 +204,12 @@ pub(super) fn overlay_addresses(catalog: &Catalog, locals: &[Local]) -> Vec<IpAd
     others.flat_map(|it| &it.addresses).map(ipnet::IpNet::addr).collect()
 }
 
+/// Connects to a port.
+pub(super) async fn port(from: &Arc<Namespace>, to: SocketAddr, protocol: Protocol) -> ProbeResult {
+    let is_udp = protocol == Protocol::Udp;
+    settle(if is_udp { probe_udp(from, to).await } else { connect(from, to).await })
+}
+
 fn settle(result: io::Result<ProbeResult>) -> ProbeResult {
     result.unwrap_or_else(|error| match error.kind() {
         ErrorKind::ConnectionRefused => ProbeResult::Refused,
@@ -234,15 +224,7 @@ fn settle(result: io::Result<ProbeResult>) -> ProbeResult {
 
 /// Connects from the host's own namespace.
 pub(super) async fn from_host(to: SocketAddr, protocol: Protocol) -> ProbeResult {
-    on_host(to.ip(), Some(to.port()), protocol).await
-}
-
-/// Like [`probe`], from the host's own namespace.
-pub(super) async fn on_host(address: IpAddr, port: Option<u16>, protocol: Protocol) -> ProbeResult {
-    match Namespace::open(HOST) {
-        Ok(host) => probe(&Arc::new(host), address, port, protocol).await,
-        Err(error) => ProbeResult::Failed(error.to_string()),
-    }
+    connection::from_host(Target::Exact(to.ip(), Some(to.port()), protocol)).await
 }
 
 /// Whether a TCP connection from the daemon succeeds within `limit`.
@@ -270,7 +252,7 @@ pub(super) async fn look_up(
 ) -> Lookup {
     let exchange = async {
         let query = Answered::question(name, kind).map_err(|_| ErrorKind::InvalidInput)?;
-        let socket = connected_socket(from, resolver, Type::DGRAM, socket2::Protocol::UDP).await?;
+        let socket = connected(from, resolver, UDP).await?;
         for _ in 0..attempts {
             socket.send(&query).await?;
             if let Some(answer) = receive(&socket).await? {
@@ -283,15 +265,14 @@ pub(super) async fn look_up(
 }
 
 async fn connect(from: &Arc<Namespace>, to: SocketAddr) -> io::Result<ProbeResult> {
-    let socket = open_socket(from, to.ip(), Type::STREAM, socket2::Protocol::TCP).await?;
-    bind_probe_port(&socket, to);
+    let socket = open(from, to, (Type::STREAM, socket2::Protocol::TCP)).await?;
     let started = Instant::now();
     timeout(CONNECT_TIMEOUT, TcpSocket::from_std_stream(socket.into()).connect(to)).await??;
     Ok(success_result(started))
 }
 
 async fn probe_udp(from: &Arc<Namespace>, to: SocketAddr) -> io::Result<ProbeResult> {
-    let socket = connected_socket(from, to, Type::DGRAM, socket2::Protocol::UDP).await?;
+    let socket = connected(from, to, UDP).await?;
     let started = Instant::now();
     socket.send(&[]).await?;
     Ok(receive(&socket).await?.map_or(ProbeResult::Sent, |_| success_result(started)))
@@ -304,7 +285,7 @@ pub(super) async fn answers_syn(
     server: SocketAddr,
 ) -> io::Result<bool> {
     let socket =
-        connected_socket(from, (server.ip(), 0).into(), Type::RAW, socket2::Protocol::TCP).await?;
+        connected(from, (server.ip(), 0).into(), (Type::RAW, socket2::Protocol::TCP)).await?;
     let (own, started) = (next_probe_port().to_be_bytes(), Instant::now());
     let octets = |address| match address {
         IpAddr::V4(it) => it.octets().to_vec(),
@@ -330,20 +311,19 @@ pub(super) async fn answers_syn(
     Ok(false)
 }
 
-/// Sends echo requests (RFC 792, RFC 4443). The kernel calculates the checksum of `ICMPv6`.
-async fn ping(
+/// Sends echo requests (RFC 792, RFC 4443) of at least `size` bytes. The kernel calculates the checksum of `ICMPv6`.
+pub(super) async fn ping(
     from: &Arc<Namespace>,
     to: IpAddr,
     size: u32,
     attempts: usize,
-) -> io::Result<ProbeResult> {
+) -> ProbeResult {
     const PAYLOAD: &[u8] = b"netdbctl why";
     let (protocol, request, reply) = if to.is_ipv4() {
         (socket2::Protocol::ICMPV4, 8, 0)
     } else {
         (socket2::Protocol::ICMPV6, 128, 129)
     };
-    let socket = connected_socket(from, (to, 0).into(), Type::RAW, protocol).await?;
     let id = next_probe_port().to_be_bytes();
     let headers = if to.is_ipv4() { 28 } else { 48 };
     let padding = vec![0; (size as usize).saturating_sub(headers + PAYLOAD.len())];
@@ -356,18 +336,22 @@ async fn ping(
         let own = bytes.len().checked_sub(message.len()).and_then(|start| bytes.get(start..));
         own.is_some_and(|it| it.first() == Some(&reply) && it.get(4..) == message.get(4..))
     };
-    for _ in 0..attempts {
-        let started = Instant::now();
-        socket.send(&message).await?;
-        while let Some(bytes) =
-            receive(&socket).await?.filter(|_| started.elapsed() < REPLY_TIMEOUT)
-        {
-            if is_reply(&bytes) {
-                return Ok(success_result(started));
+    let exchange = async {
+        let socket = connected(from, (to, 0).into(), (Type::RAW, protocol)).await?;
+        for _ in 0..attempts {
+            let started = Instant::now();
+            socket.send(&message).await?;
+            while let Some(bytes) =
+                receive(&socket).await?.filter(|_| started.elapsed() < REPLY_TIMEOUT)
+            {
+                if is_reply(&bytes) {
+                    return Ok(success_result(started));
+                }
             }
         }
-    }
-    Ok(ProbeResult::TimedOut)
+        Ok(ProbeResult::TimedOut)
+    };
+    settle(exchange.await)
 }
 
 /// Receives a datagram, or returns `None` after [`REPLY_TIMEOUT`].
@@ -384,23 +368,25 @@ async fn receive(socket: &UdpSocket) -> io::Result<Option<Vec<u8>>> {
     Ok(Some(bytes))
 }
 
-async fn connected_socket(
-    from: &Arc<Namespace>,
-    to: SocketAddr,
-    kind: Type,
-    protocol: socket2::Protocol,
-) -> io::Result<UdpSocket> {
-    let socket = open_socket(from, to.ip(), kind, protocol).await?;
-    if kind == Type::DGRAM {
+/// Opens a socket in a namespace. Unless the socket is raw, it gets one of the probes' source ports.
+async fn open(from: &Arc<Namespace>, to: SocketAddr, (kind, protocol): Kind) -> io::Result<Socket> {
+    let from = Arc::clone(from);
+    let socket = spawn_blocking(move || socket_in(&from, to.ip(), kind, protocol)).await??;
+    if kind != Type::RAW {
         bind_probe_port(&socket, to);
     }
+    Ok(socket)
+}
+
+async fn connected(from: &Arc<Namespace>, to: SocketAddr, kind: Kind) -> io::Result<UdpSocket> {
+    let socket = open(from, to, kind).await?;
     socket.connect(&to.into())?;
     UdpSocket::from_std(socket.into())
 }
 
 /// Binds a socket to a source port from the range reserved for probes, so that `policy learn` doesn't record the probe
 /// as real traffic. If all those ports are taken, the kernel chooses another port.
-fn bind_probe_port(socket: &socket2::Socket, to: SocketAddr) {
+fn bind_probe_port(socket: &Socket, to: SocketAddr) {
     let any: IpAddr = if to.is_ipv4() { [0_u8; 4].into() } else { [0_u8; 16].into() };
     PROBE_PORTS
         .clone()
@@ -411,16 +397,6 @@ fn bind_probe_port(socket: &socket2::Socket, to: SocketAddr) {
 fn next_probe_port() -> u16 {
     let number = NEXT_PROBE_PORT.fetch_add(1, Ordering::Relaxed) % PROBE_PORTS.len();
     PROBE_PORTS.clone().nth(number).unwrap_or(PROBE_PORTS.start)
-}
-
-async fn open_socket(
-    from: &Arc<Namespace>,
-    to: IpAddr,
-    kind: Type,
-    protocol: socket2::Protocol,
-) -> io::Result<socket2::Socket> {
-    let from = Arc::clone(from);
-    spawn_blocking(move || socket_in(&from, to, kind, protocol)).await?
 }
 
 fn success_result(since: Instant) -> ProbeResult {

@@ -203,8 +203,7 @@ impl Probe {
     /// Returns as soon as the container answers.
     async fn send(&self) -> bool {
         let ping = async {
-            self.may_ping
-                && !probe::ping_with(&self.from, self.server.ip(), 0, 1).await.is_failure()
+            self.may_ping && !probe::ping(&self.from, self.server.ip(), 0, 1).await.is_failure()
         };
         let syn = async {
             probe::answers_syn(&self.from, self.client, self.server).await.unwrap_or(false)

@@ -7,7 +7,7 @@ use netnode_kernel::{Hop, Neighbour, default_routes, host_nets, neighbour, next_
 use netnode_plan::wireguard::is_inside;
 use tokio::task::spawn_blocking;
 
-use super::obstacle::{Obstacle, Reason};
+use super::{Fault, Reason};
 use crate::cluster::members::{host_list, host_name};
 
 /// How a message refers to the route that is checked.
@@ -20,23 +20,18 @@ pub(super) enum Route {
 
 /// Returns the reason why the host's own packets don't get to `to`, if that reason is on the host or its link.
 /// A machine that is simply switched off is not reported. The caller must have sent a probe on that route first.
-pub(super) async fn check(to: IpAddr, route: Route) -> Option<Obstacle> {
+pub(super) async fn check(to: IpAddr, route: Route) -> Option<Fault> {
     match spawn_blocking(move || next_hop(None, to).ok_or_else(|| no_route(to))).await.ok()? {
         Ok(hop) => check_hop(hop, to, route).await.filter(|it| it.cause != Reason::NoNeighbour),
-        Err(obstacle) => Some(obstacle),
+        Err(fault) => Some(fault),
     }
-}
-
-/// Like [`check`], for the route to one machine.
-pub(super) async fn check_to_host(to: IpAddr) -> Option<Obstacle> {
-    check(to, Route::ToAddress).await
 }
 
 /// Reports the `hosts` whose IP version differs from that of `own`, the address that this host advertises.
 pub(super) fn check_ip_versions<'a>(
     own: SocketAddr,
     hosts: impl IntoIterator<Item = &'a MemberInfo>,
-) -> Option<Obstacle> {
+) -> Option<Fault> {
     // Ignore unknown addresses. Also ignore WireGuard's addresses, to which the hosts switch one after another.
     let version = |at: SocketAddr| {
         let version = if at.ip().to_canonical().is_ipv4() { "IPv4" } else { "IPv6" };
@@ -56,29 +51,26 @@ pub(super) fn check_ip_versions<'a>(
         "Set `advertise` to an address of the same IP version on every host, and restart netnode where you changed \
          it. An IPv6 address also needs `listen = \"[::]:{port}\"`"
     );
-    Some(Obstacle::new(Reason::Setting, what, advice))
+    Some(Reason::Setting.fault(what, advice))
 }
 
 /// Explains why the host has no usable route to `to`. Blocks the thread.
-pub(super) fn no_route(to: IpAddr) -> Obstacle {
+pub(super) fn no_route(to: IpAddr) -> Fault {
     let has_default = default_routes().iter().any(|(it, _)| it.address.is_ipv4() == to.is_ipv4());
     if has_default {
         let what = format!(
             "a blackhole or unreachable route, or a routing rule, rejects packets for {to}"
         );
-        return Obstacle::new(
-            Reason::NoRoute,
-            what,
-            "Look for it with `ip rule` and `ip route show table all`",
-        );
+        let advice = "Look for it with `ip rule` and `ip route show table all`";
+        return Reason::NoRoute.fault(what, advice);
     }
     let advice =
         "Check its interfaces with `ip link`, and its default route with `ip route` and `ip rule`";
-    Obstacle::new(Reason::NoRoute, format!("the host has no route to {to}"), advice)
+    Reason::NoRoute.fault(format!("the host has no route to {to}"), advice)
 }
 
 /// Checks a route's interface and its next hop.
-pub(super) async fn check_hop(hop: Hop, to: IpAddr, route: Route) -> Option<Obstacle> {
+pub(super) async fn check_hop(hop: Hop, to: IpAddr, route: Route) -> Option<Fault> {
     let (subject, command) = match route {
         Route::ToAddress => (format!("the route to {to}"), format!("`ip route get {to}`")),
         Route::Default => ("the default route".to_owned(), "`ip route`".to_owned()),
@@ -94,7 +86,7 @@ pub(super) async fn check_hop(hop: Hop, to: IpAddr, route: Route) -> Option<Obst
             format!("{to} is in the subnet of {lan}, but a route sends its packets to {name}");
         let advice =
             format!("Check {command}, and remove that route or exempt the subnet from the VPN");
-        return Some(Obstacle::new(Reason::NoRoute, what, advice));
+        return Some(Reason::NoRoute.fault(what, advice));
     }
     // Any other interface with a controller may belong to a VRF, where a route to the LAN is normal.
     if link.bridge.is_some()
@@ -103,29 +95,22 @@ pub(super) async fn check_hop(hop: Hop, to: IpAddr, route: Route) -> Option<Obst
     {
         let what = format!("{subject} leads to the bridge port {name} instead of a router");
         let advice = "Remove that route, and make DHCP clients such as dhcpcd and ConnMan ignore bridge ports";
-        return Some(Obstacle::new(Reason::NoRoute, what, advice));
+        return Some(Reason::NoRoute.fault(what, advice));
     }
     if !link.is_running {
         let what = format!("{subject} leads to interface {name}, which has no carrier");
-        return Some(Obstacle::new(
-            Reason::Link,
-            what,
-            "Check its cable, Wi-Fi or VPN, and `ip route`",
-        ));
+        return Some(Reason::Link.fault(what, "Check its cable, Wi-Fi or VPN, and `ip route`"));
     }
-    Some(match (entry, gateway) {
-        (Some(Neighbour::Silent), Some(_)) => Obstacle::new(
-            Reason::Gateway,
-            format!("{subject} leads to the gateway {next}, which doesn't answer on {name}"),
-            format!("Check that the router is on, and that {command} names the right gateway"),
-        ),
-        (Some(Neighbour::Silent), None) => Obstacle::new(
-            Reason::NoNeighbour,
-            format!("{subject} leads to {name}, where no machine answers for that address"),
-            format!(
-                "Check the address, that the machine is on, and that {command} names the right interface"
-            ),
-        ),
-        _ => return None,
-    })
+    entry.filter(|it| *it == Neighbour::Silent)?;
+    if gateway.is_some() {
+        let what = format!("{subject} leads to the gateway {next}, which doesn't answer on {name}");
+        let advice =
+            format!("Check that the router is on, and that {command} names the right gateway");
+        return Some(Reason::Gateway.fault(what, advice));
+    }
+    let what = format!("{subject} leads to {name}, where no machine answers for that address");
+    let advice = format!(
+        "Check the address, that the machine is on, and that {command} names the right interface"
+    );
+    Some(Reason::NoNeighbour.fault(what, advice))
 }

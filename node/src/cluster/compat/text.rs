@@ -16,12 +16,6 @@ pub(crate) fn container_of(finding: &Finding) -> Option<&str> {
     })
 }
 
-/// Strips the suggested fix from an endpoint error that another host sent in its `doctor` response, where the error and
-/// the fix form one string. The fix applies only to that host, and its command may be truncated.
-pub(crate) fn without_remedy(text: &str) -> &str {
-    text.split_once("; ").map_or(text, |(cause, _)| cause)
-}
-
 /// Strips the command that older releases embed in the text of a firewall finding.
 pub(crate) fn without_command(text: &str) -> &str {
     text.split_once("; to let it pass: ").map_or(text, |(cause, _)| cause)
@@ -50,7 +44,7 @@ mod tests {
 
     #[test]
     fn suggested_commands_are_stripped_from_other_hosts_error_text() {
-        assert_eq!(without_remedy("blocked by ufw; to let it pass: ipta"), "blocked by ufw");
-        assert_eq!(without_remedy("the bridge is full"), "the bridge is full");
+        assert_eq!(without_command("blocked by ufw; to let it pass: ipta"), "blocked by ufw");
+        assert_eq!(without_command("the bridge is full"), "the bridge is full");
     }
 }

@@ -9,7 +9,7 @@ use netnode_plan::{
     tables::Rows,
 };
 
-use super::{Inputs, fault, network_fault};
+use super::{Inputs, fault, limit, network_fault};
 use crate::{
     cluster::{compat, members::host_name_in},
     diagnose::Context,
@@ -39,25 +39,22 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
     }
     // Report this host's policy gaps here only in a passive run, as used by `status` and the dashboard. A full `doctor`
     // run collects the gaps of all hosts separately.
-    if has_own_rules && inputs.is_passive() {
-        let (name, members) =
-            (host_name_in(&inputs.members, db.id()), policies.own_members().await);
-        faults.extend(gaps(&Overview::new(
-            catalog,
-            vec![HostMembers { name, state: HostState::Own, members }],
-        )));
+    if has_own_rules && inputs.is_passive {
+        let name = host_name_in(&inputs.members, db.id());
+        let own =
+            HostMembers { name, state: HostState::Own, members: policies.own_members().await };
+        faults.extend(gaps(&Overview::new(catalog, vec![own])));
     }
     Ok(faults)
 }
 
 pub(super) fn gaps(overview: &Overview) -> Vec<Finding> {
     let all = overview.policies().into_iter().flat_map(|Listed { faults, .. }| faults);
-    let mut all = Vec::from_iter(all.collect::<std::collections::BTreeSet<_>>());
-    if let Some(more @ 1..) = all.len().checked_sub(MAX_GAPS) {
-        all.truncate(MAX_GAPS);
-        all.push(format!("policies have {more} more gaps; run `netdbctl policy ls` to list them"));
-    }
-    all.into_iter().map(|what| fault(Cause::Network, what)).collect()
+    let all: std::collections::BTreeSet<_> = all.collect();
+    let mut all = all.into_iter().map(|what| fault(Cause::Network, what)).collect();
+    let rest = "more gaps; run `netdbctl policy ls` to list them";
+    limit(&mut all, MAX_GAPS, |more| fault(Cause::Network, format!("policies have {more} {rest}")));
+    all
 }
 
 fn has_rules(rows: &Rows) -> bool {

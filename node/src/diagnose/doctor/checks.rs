@@ -8,8 +8,9 @@ use futures_util::{
     FutureExt,
     future::{BoxFuture, try_join_all},
 };
-use netdb::{Info, MemberInfo, Stopped};
+use netdb::{Info, MemberInfo, MemberState, NodeId, Stopped};
 use netnode_api::doctor::{Finding, Tested};
+use netnode_docker::FoundContainer;
 use netnode_kernel::Freshness;
 use tokio::sync::OnceCell;
 
@@ -48,7 +49,7 @@ const CHECKS: &[Check] = &[
     Check(Passive, StatusOnly, |it| now(endpoints::conflicts(it.context))),
     Check(Passive, Host, |it| later(routing::examine(&it.context.endpoints).map(Ok))),
     Check(Passive, Host, |it| now(kernel::rejected_rules(&it.context.endpoints))),
-    Check(Passive, Host, |it| later(networks::check_removed_networks(it.context).map(Ok))),
+    Check(Passive, Host, |it| later(networks::check_removed_networks(it).map(Ok))),
     Check(Passive, Node, |it| now(networks::address_conflicts(&it.context.endpoints))),
     Check(Passive, Node, |it| later(roster::check_minority(it))),
     Check(Passive, Node, |it| later(identity::copied_hosts(it))),
@@ -69,12 +70,12 @@ const CHECKS: &[Check] = &[
     Check(Passive, Containers, |it| later(discovery::examine(it))),
     Check(Passive, Containers, |it| now(host_access::obstacles(it.context))),
     Check(Slow, Containers, |it| later(host_access::check_names(it.context).map(Ok))),
-    Check(Passive, Containers, |it| later(listeners::examine(it.context).map(Ok))),
+    Check(Passive, Containers, |it| later(listeners::examine(it).map(Ok))),
     Check(Slow, Containers, |it| later(replies::examine(it.context).map(Ok))),
     Check(Passive, Containers, |it| now(it.context.plugin_warnings.findings())),
     Check(Passive, Containers, |it| later(resolvers::examine(&it.context.dns).map(Ok))),
     Check(Passive, Containers, |_| now(host::failed_operations())),
-    Check(Passive, Containers, |it| later(stranded::examine(it.context).map(Ok))),
+    Check(Passive, Containers, |it| later(stranded::examine(it).map(Ok))),
     Check(Passive, Host, |it| later(it.context.unsynced.examine(&it.context.db))),
     Check(Passive, Services, |it| later(cut_off::absent_hosts(it))),
     Check(Passive, Services, |it| later(services::examine(&it.context.services).map(Ok))),
@@ -127,7 +128,14 @@ pub(super) struct Inputs<'a> {
     pub(super) reach: Reach,
     /// The policies of all hosts, which only `doctor` collects.
     pub(super) policies: Option<Overview>,
-    is_passive: bool,
+    pub(super) is_passive: bool,
+    cache: Cache,
+}
+
+/// The observations that are made when the first check needs them.
+#[derive(Default)]
+struct Cache {
+    running: OnceCell<Vec<FoundContainer>>,
     probes: OnceCell<Outcomes>,
     firewall: OnceCell<FirewallTest>,
     endpoints: OnceCell<Vec<Finding>>,
@@ -137,18 +145,13 @@ impl<'a> Inputs<'a> {
     /// Prepares a run of the checks of all modes.
     pub(super) async fn full(context: &'a Context, reach: Reach) -> Result<Self, Stopped> {
         let (info, members) = (context.db.info().await?, context.db.members().await?);
-        let (policies, probes, firewall, endpoints) = Default::default();
-        Ok(Self {
-            context,
-            info,
-            members,
-            reach,
-            policies,
-            is_passive: false,
-            probes,
-            firewall,
-            endpoints,
-        })
+        let cache = Cache::default();
+        Ok(Self { context, info, members, reach, policies: None, is_passive: false, cache })
+    }
+
+    /// Lists Docker's running containers, on the first call.
+    pub(super) async fn running_containers(&self) -> &[FoundContainer] {
+        self.cache.running.get_or_init(|| self.context.running_containers()).await
     }
 
     /// Prepares a run of the passive checks.
@@ -160,7 +163,7 @@ impl<'a> Inputs<'a> {
 
     /// Reports the endpoints that don't work, after a short wait for pending endpoints.
     async fn endpoint_findings(&self) -> Vec<Finding> {
-        self.endpoints.get_or_init(|| endpoints::examine(self.context)).await.clone()
+        self.cache.endpoints.get_or_init(|| endpoints::examine(self.context)).await.clone()
     }
 
     /// Probes from a sample of containers and to the published ports, on the first call.
@@ -174,7 +177,7 @@ impl<'a> Inputs<'a> {
             Outcomes { tested: Tested { ports, ..all.tested }, ..all }
         };
         let probe = probe.boxed();
-        self.probes.get_or_init(|| probe).await
+        self.cache.probes.get_or_init(|| probe).await
     }
 
     /// Runs the checks of the given scopes.
@@ -188,10 +191,6 @@ impl<'a> Inputs<'a> {
         Ok(try_join_all(running).await?.concat())
     }
 
-    pub(super) fn is_passive(&self) -> bool {
-        self.is_passive
-    }
-
     /// Whether cached firewall tests are good enough for this run.
     pub(super) fn freshness(&self) -> Freshness {
         if self.is_passive { Freshness::Recent } else { Freshness::Now }
@@ -200,7 +199,11 @@ impl<'a> Inputs<'a> {
     /// Tests this host's firewall on the first call, and returns the cached result afterwards. Several checks use it to
     /// suppress findings that are only consequences of a blocked port.
     pub(super) async fn firewall(&self) -> Result<&FirewallTest, Stopped> {
-        self.firewall.get_or_try_init(|| firewall::test(self)).await
+        self.cache.firewall.get_or_try_init(|| firewall::test(self)).await
+    }
+
+    pub(super) fn is_alive(&self, node: NodeId) -> bool {
+        self.members.iter().any(|it| it.member.id == node && it.state == MemberState::Alive)
     }
 
     pub(super) fn gossip_port(&self) -> u16 {

@@ -6,7 +6,7 @@ use netdb::{DEFAULT_PORT, MemberInfo, MemberState, Stopped};
 use netnode_api::doctor::{Cause, Finding, Place};
 use netnode_plan::host::firewall::Opening;
 
-use super::{Inputs, fault, refused, warning, with_command};
+use super::{Inputs, fault, other_members, refused, warning, with_command};
 use crate::{
     cluster::shutdowns,
     diagnose::{
@@ -30,9 +30,7 @@ pub(super) async fn examine_unless_blocked(
 /// Returns a fault if this host is alone although the cluster has, or appears to have, other members.
 pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Option<Finding>, Stopped> {
     let Inputs { context: Context { db, .. }, info, members, reach, .. } = inputs;
-    let is_up =
-        |other: &&MemberInfo| !matches!(other.state, MemberState::Failed | MemberState::Left);
-    let is_alone = members.iter().filter(is_up).all(|other| other.member.id == db.id());
+    let is_alone = other_members(members, db.id()).all(|it| it.state == MemberState::Failed);
     let unknown = if is_alone { db.unknown_sender().await? } else { None };
     let what = match (&reach.refused_by, unknown) {
         (Some(hosts), _) => refused::describe(hosts),
@@ -58,16 +56,12 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Option<Finding>, Stop
 /// Returns a fault for each host that runs without netnode, and a note about each host that has stopped on purpose.
 pub(super) async fn absent_hosts(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
     let Inputs { context, members, .. } = inputs;
+    let note = |what| warning(Cause::Down, what);
     let finding = |(node, (name, absence))| {
         let evidence = match absence {
-            Absence::ShutDown(it) => {
-                return warning(Cause::Down, format!("host {name} {}", it.describe()));
-            }
+            Absence::ShutDown(it) => return note(format!("host {name} {}", it.describe())),
             Absence::Restarting => {
-                return warning(
-                    Cause::Down,
-                    format!("netnode on host {name} has stopped, and may be restarting"),
-                );
+                return note(format!("netnode on host {name} has stopped, and may be restarting"));
             }
             Absence::NoDaemon if context.count_survivors(node) > 0 => {
                 " or not responding. The host still answers, but newly started containers can't reach its containers, \
@@ -92,13 +86,9 @@ fn has_survivors(inputs: &Inputs<'_>, member: &MemberInfo) -> bool {
     member.state == MemberState::Failed && inputs.context.count_survivors(member.member.id) > 0
 }
 
-async fn are_all_shut_down(
-    Inputs { context: Context { db, .. }, members, .. }: &Inputs<'_>,
-) -> Result<bool, Stopped> {
-    let others = members
-        .iter()
-        .filter(|it| it.member.id != db.id() && it.state != MemberState::Left)
-        .count();
+async fn are_all_shut_down(inputs: &Inputs<'_>) -> Result<bool, Stopped> {
+    let (db, members) = (&inputs.context.db, &inputs.members);
+    let others = other_members(members, db.id()).count();
     Ok(others > 0 && shutdowns::list(db, members).await?.len() == others)
 }
 

@@ -21,10 +21,8 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Vec<Finding> {
         Vec::from_iter(unfinished.map(|error| fault(Cause::WireGuard, error.to_string())));
     for TunnelStatus { tunnel, link, error } in devices.status().await.unwrap_or_default() {
         if let Some(error) = error {
-            findings.push(fault(
-                Cause::WireGuard,
-                format!("devices cannot connect to this host: {error}"),
-            ));
+            let what = format!("devices cannot connect to this host: {error}");
+            findings.push(fault(Cause::WireGuard, what));
             continue;
         }
         for (device, grant) in

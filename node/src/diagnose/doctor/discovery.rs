@@ -8,20 +8,15 @@ use std::{
     time::Duration,
 };
 
-use netdb::{MemberState, Stopped};
+use netdb::Stopped;
 use netnode_api::doctor::{Cause, Finding, Place};
 use netnode_docker::discovery::{Conflict, Container, Listing, View};
 use netnode_plan::records::Feature;
 
 use super::{Inputs, fault, warning, with_command};
 use crate::{
-    cluster::{
-        compat,
-        members::{host_list, short_list},
-        network_lists,
-        tables::cluster_table,
-    },
-    diagnose::{Context, advice::RECREATE_SERVICE},
+    cluster::{compat, members::host_list, network_lists, tables::cluster_table},
+    diagnose::{Context, advice::RECREATE_SERVICE, list},
     discovery::{Discovery, MAX_ROW_BYTES, cluster_network, read_networks},
 };
 
@@ -59,11 +54,8 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
                  the containers that mount it",
                 docker.api.display()
             );
-            findings.push(with_command(
-                fault(Cause::Container, what),
-                Place::Here,
-                "systemctl restart netnode",
-            ));
+            let finding = fault(Cause::Container, what);
+            findings.push(with_command(finding, Place::Here, "systemctl restart netnode"));
         }
         Err(why) => {
             let what = format!(
@@ -110,7 +102,7 @@ async fn unseen_containers(context: &Context, listing: &Listing) -> Result<Vec<F
     }
     let catalog = context.networks.tables().catalog.borrow().clone();
     let names = read.iter().filter_map(|id| Some(catalog.get(*id)?.record.name.to_string()));
-    let names = short_list(names.collect::<BTreeSet<_>>().into_iter());
+    let names = list(names.collect::<BTreeSet<_>>());
     let programs = LazyCell::new(running_programs);
     let findings = listing.containers.values().filter_map(|container| {
         let (proxy, placement) = (listing.proxy_needed_by(container)?, listing.placement_of(container));
@@ -242,11 +234,7 @@ async fn older_hosts(inputs: &Inputs<'_>, listing: &Listing) -> Result<Option<Fi
     let present: BTreeSet<_> =
         rows.flat_map(|it| it.records().map(|((node, _), _)| *node)).collect();
     let mut older = compat::hosts_without(db, Feature::Discovery).await?;
-    older.retain(|(node, _)| {
-        let mut members = inputs.members.iter();
-        present.contains(node)
-            && members.any(|it| it.member.id == *node && it.state == MemberState::Alive)
-    });
+    older.retain(|(node, _)| present.contains(node) && inputs.is_alive(*node));
     let hosts = host_list(older.iter().map(|(_, name)| name.to_string()));
     let what = format!(
         "this host's proxy cannot discover the containers on {hosts}. Upgrade netnode there"

@@ -10,7 +10,7 @@ use netnode_api::{
 use netnode_docker::{Difference, Inventory, KEY, Note, USAGE, Usages, listed_as};
 use netnode_plan::{host::publish::Published, records::ServiceRecord};
 
-use super::{Inputs, fault, network_fault};
+use super::{Inputs, fault, limit, network_fault, warning};
 use crate::{diagnose::Context, networks::api};
 
 /// Maximum number of container findings in one diagnosis.
@@ -18,15 +18,9 @@ const MAX_FINDINGS: usize = 20;
 
 /// Reads the usage rows that each host's Docker plugin publishes, for one service or for all services.
 pub(crate) async fn usages(db: &NetDb, only: Option<&ServiceRecord>) -> Result<Usages, Stopped> {
-    let filter = Filter {
-        network: Name::new(CLUSTER_NETWORK).ok(),
-        table: Name::new(USAGE).ok(),
-        lifetime: Some(Lifetime::Cluster),
-        prefix: only.map(|record| format!("{}/", service_name(record))).unwrap_or_default().into(),
-        ..Filter::default()
-    };
+    let prefix = only.map(|record| format!("{}/", service_name(record))).unwrap_or_default();
     let mut usages = Usages::default();
-    for (_, row) in db.rows(filter).await? {
+    for (_, row) in db.rows(cluster_rows(USAGE, prefix)).await? {
         usages.add(row.key(), row.value());
     }
     Ok(usages)
@@ -56,34 +50,31 @@ pub(crate) fn note_texts(notes: Vec<Note>) -> Vec<String> {
 pub(super) async fn findings(inputs: &Inputs<'_>) -> Vec<Finding> {
     let context = inputs.context;
     let Some(docker) = &context.docker else { return Vec::new() };
+    // An error means that the node is stopping, which ends the diagnosis anyway.
+    let notes = local_service_notes(inputs).await.unwrap_or_default();
+    let compared = compare_networks(context).await;
+    let convert = |Note { what, is_fault }| Finding { is_fault, ..fault(Cause::Container, what) };
+    let mut all =
+        Vec::from_iter(compared.as_ref().err().and_then(|it| unreachable_engine(context, it)));
+    all.extend(notes.into_iter().chain(docker.notes.all()).map(convert));
+    all.extend(blocked_containers(context, &docker.inventory));
+    all.extend(policy_bypasses(context, &docker.inventory));
+    all.sort_by_key(|it| !it.is_fault);
+    let rest = "more not shown; run `netdbctl service ls` and `netdbctl ps` to see all warnings";
+    limit(&mut all, MAX_FINDINGS, |more| warning(Cause::Container, format!("{more} {rest}")));
+    let (differences, ignored) = compared.unwrap_or_default();
+    let ignored = ignored.into_iter().map(|what| fault(Cause::Network, what));
+    differences.into_iter().map(mismatch_finding).chain(ignored).chain(all).collect()
+}
+
+/// The differences between Docker's networks and the cluster's, and the settings that have no effect.
+type Comparison = (Vec<Difference>, Vec<String>);
+
+pub(super) async fn compare_networks(context: &Context) -> Result<Comparison, String> {
+    let Some(docker) = &context.docker else { return Ok(Comparison::default()) };
     let catalog = context.networks.catalog();
     let all: Vec<_> = catalog.iter().map(|(id, listed)| api::network(id, listed)).collect();
-    // An error means that the node is stopping, which ends the diagnosis anyway.
-    let mut notes = local_service_notes(inputs).await.unwrap_or_default();
-    let (differences, ignored) =
-        netnode_docker::check_networks(docker, &all).await.unwrap_or_else(|error| {
-            notes.extend(unreachable_engine(context, &error));
-            Default::default()
-        });
-    notes.extend(docker.notes.all());
-    notes.extend(blocked_containers(context, &docker.inventory));
-    notes.extend(policy_bypasses(context, &docker.inventory));
-    notes.sort_by_key(|note| !note.is_fault);
-    if let Some(more @ 1..) = notes.len().checked_sub(MAX_FINDINGS) {
-        notes.truncate(MAX_FINDINGS);
-        let what = format!(
-            "{more} more not shown; run `netdbctl service ls` and `netdbctl ps` to see all warnings"
-        );
-        notes.push(Note { what, is_fault: false });
-    }
-    let of_note = |Note { what, is_fault }| Finding { is_fault, ..fault(Cause::Container, what) };
-    let ignored = ignored.into_iter().map(|what| fault(Cause::Network, what));
-    differences
-        .into_iter()
-        .map(mismatch_finding)
-        .chain(ignored)
-        .chain(notes.into_iter().map(of_note))
-        .collect()
+    netnode_docker::check_networks(docker, &all).await
 }
 
 /// Reports the containers that netnode has kept from restarting.
@@ -93,39 +84,33 @@ pub(super) async fn failed_restarts(context: &Context) -> Option<Finding> {
 
 /// Returns a fault if the Docker Engine API is unreachable although Docker containers are attached to netnode's
 /// networks.
-fn unreachable_engine(context: &Context, error: &str) -> Option<Note> {
+fn unreachable_engine(context: &Context, error: &str) -> Option<Finding> {
     let endpoints = context.endpoints.list();
     endpoints.iter().filter_map(|it| it.local.key.as_ref()).find(|key| key.starts_with(KEY))?;
     let what = format!(
         "netnode cannot read the names, labels and health of Docker's containers: {error}. Start Docker, or \
          correct the `docker_engine` setting"
     );
-    Some(Note { what, is_fault: true })
+    Some(fault(Cause::Container, what))
 }
 
 /// Warnings about containers that have policy rules, but can get around them.
-fn policy_bypasses(context: &Context, inventory: &Inventory) -> Vec<Note> {
+fn policy_bypasses(context: &Context, inventory: &Inventory) -> Vec<Finding> {
     let (catalog, endpoints) = (context.networks.catalog(), context.endpoints.list());
     let restricted = endpoints.iter().filter_map(|endpoint| {
         let workload = endpoint.local.workload(&catalog);
-        endpoint
-            .local
-            .key
-            .as_ref()
-            .filter(|_| workload.ingress.is_some() || workload.egress.is_some())
+        let has_rules = workload.ingress.is_some() || workload.egress.is_some();
+        endpoint.local.key.as_ref().filter(|_| has_rules)
     });
     let index = inventory.read();
     let bypasses: BTreeSet<_> = restricted.flat_map(|key| index.bypasses(key)).collect();
-    let note = |(container, how)| Note {
-        what: format!("container {container} can bypass its policy rules: {how}"),
-        is_fault: false,
-    };
-    bypasses.into_iter().map(note).collect()
+    let describe = |(name, how)| format!("container {name} can bypass its policy rules: {how}");
+    bypasses.into_iter().map(|it| warning(Cause::Container, describe(it))).collect()
 }
 
 /// Returns warnings about new containers that can't start, because a host port that they publish is already published
 /// by a different service.
-fn blocked_containers(context: &Context, inventory: &Inventory) -> Vec<Note> {
+fn blocked_containers(context: &Context, inventory: &Inventory) -> Vec<Finding> {
     let (services, shown) = (context.services.all(), context.endpoints.watch().borrow().clone());
     let open = services.iter().flat_map(|(_, listed)| {
         let ports = listed.record.ports.iter().filter(|port| shown.mesh.open.contains(port));
@@ -142,7 +127,7 @@ fn blocked_containers(context: &Context, inventory: &Inventory) -> Vec<Note> {
              that port on every host. Use a different port for the container or the service",
             port.published, holder.name
         );
-        Some(Note { what, is_fault: false })
+        Some(warning(Cause::Container, what))
     };
     inventory.read().unstarted_ports().filter_map(blocked).collect()
 }
@@ -184,4 +169,11 @@ fn mismatch_finding(Difference { name, network, what, is_used }: Difference) -> 
 
 fn service_name(record: &ServiceRecord) -> &str {
     listed_as(record.name.as_str(), &record.labels)
+}
+
+/// Selects the rows of a cluster-wide table whose keys start with `prefix`.
+pub(crate) fn cluster_rows(table: &str, prefix: String) -> Filter {
+    let (network, table) = (Name::new(CLUSTER_NETWORK).ok(), Name::new(table).ok());
+    let lifetime = Some(Lifetime::Cluster);
+    Filter { network, table, lifetime, prefix: prefix.into(), ..Filter::default() }
 }

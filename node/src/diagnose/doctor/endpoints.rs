@@ -7,12 +7,15 @@ use std::{
 
 use netnode_api::{
     doctor::{Cause, Finding},
-    endpoints::{Endpoint, EndpointState},
+    endpoints::EndpointState::{self, Conflict, Error, Pending, Ready},
 };
 use tokio::time::{Instant, sleep};
 
-use super::{fault, warning};
-use crate::{cluster::members::short_list, diagnose::Context};
+use super::{fault, limit, warning};
+use crate::{
+    diagnose::{Context, list},
+    endpoints::Endpoint,
+};
 
 /// An endpoint that stays pending for this long is stuck, and not merely being attached.
 const PENDING_GRACE: Duration = Duration::from_secs(2);
@@ -30,56 +33,51 @@ enum Condition {
 
 /// Returns one finding per reason. Endpoints on removed networks are reported separately.
 pub(super) async fn examine(context: &Context) -> Vec<Finding> {
-    let before: BTreeSet<String> = troubled(context).map(|it| it.id).collect();
-    let remaining = || troubled(context).filter(|it| before.contains(&it.id));
-    let is_pending = |it: Endpoint| matches!(it.state, EndpointState::Pending(_));
+    let before: BTreeSet<_> = troubled(context).map(|(it, ..)| it.id).collect();
+    let remaining = || troubled(context).filter(|(it, ..)| before.contains(&it.id));
+    let is_pending = || remaining().any(|(_, state, _)| matches!(state, Pending(_)));
     let end = Instant::now() + PENDING_GRACE;
-    while !before.is_empty() && Instant::now() < end && remaining().any(is_pending) {
+    while !before.is_empty() && Instant::now() < end && is_pending() {
         sleep(POLL_INTERVAL).await;
     }
     let mut reasons = BTreeMap::<(Condition, String), Vec<String>>::new();
-    for endpoint in remaining() {
-        for why in endpoint.degraded {
-            reasons.entry((Condition::Degraded, why)).or_default().push(endpoint.name.clone());
-        }
-        let reason = match endpoint.state {
-            EndpointState::Ready => continue,
-            EndpointState::Conflict(why) if endpoint.works => (Condition::InConflict, why),
-            EndpointState::Conflict(why)
-            | EndpointState::Pending(why)
-            | EndpointState::Error(why) => (Condition::Broken, why),
+    for (Endpoint { local, degraded, .. }, state, works) in remaining() {
+        let of_state = match state {
+            Ready => None,
+            Conflict(why) if works => Some((Condition::InConflict, why)),
+            Conflict(why) | Pending(why) | Error(why) => Some((Condition::Broken, why)),
         };
-        reasons.entry(reason).or_default().push(endpoint.name);
+        for reason in degraded.into_iter().map(|why| (Condition::Degraded, why)).chain(of_state) {
+            reasons.entry(reason).or_default().push(local.name.to_string());
+        }
     }
-    let more = reasons.len().saturating_sub(MAX_REASONS);
-    let findings = reasons.into_iter().take(MAX_REASONS).map(|((condition, why), names)| {
+    let findings = reasons.into_iter().map(|((condition, why), names)| {
         let what = describe(names, condition, &why);
         Finding { is_fault: condition != Condition::InConflict, ..fault(Cause::Endpoint, what) }
     });
-    let rest =
-        format!("{more} more problem(s) are not shown; run `netdbctl ps` to list all endpoints");
-    findings.chain((more > 0).then(|| warning(Cause::Endpoint, rest))).collect()
+    let mut findings = findings.collect();
+    let rest = "more problem(s) are not shown; run `netdbctl ps` to list all endpoints";
+    limit(&mut findings, MAX_REASONS, |more| warning(Cause::Endpoint, format!("{more} {rest}")));
+    findings
 }
 
-/// Lists the endpoints that are not ready, or are degraded for a reason that no other check reports. Only the fields
-/// that describe an endpoint's condition are set.
-fn troubled(context: &Context) -> impl Iterator<Item = Endpoint> {
+/// Lists the endpoints that are not ready, or are degraded for a reason that no other check reports, each with its
+/// state and whether it works.
+fn troubled(context: &Context) -> impl Iterator<Item = (Endpoint, EndpointState, bool)> {
     let catalog = context.networks.catalog();
-    let all = context.endpoints.list().into_iter();
-    let all = all.filter(move |it| catalog.get(it.local.network).is_some()).map(|mut it| {
+    context.endpoints.list().into_iter().filter_map(move |mut it| {
+        catalog.get(it.local.network)?;
         it.degraded.retain(|why| !it.diagnosed.contains(why));
         let (state, works) = context.endpoint_condition(&it);
-        let (id, name) = (it.id.to_string(), it.local.name.to_string());
-        Endpoint { id, name, state, works, degraded: it.degraded, ..Endpoint::default() }
-    });
-    all.filter(|it| it.state != EndpointState::Ready || !it.degraded.is_empty())
+        (state != Ready || !it.degraded.is_empty()).then_some((it, state, works))
+    })
 }
 
 /// Warns about each endpoint that has a conflict.
 pub(super) fn conflicts(context: &Context) -> Vec<Finding> {
     let catalog = context.networks.catalog();
     let all = context.endpoints.list().into_iter().filter_map(|it| {
-        let (EndpointState::Conflict(why), _) = context.endpoint_condition(&it) else {
+        let (Conflict(why), _) = context.endpoint_condition(&it) else {
             return None;
         };
         let (name, id) = (&it.local.name, it.local.network);
@@ -99,7 +97,7 @@ fn describe(names: Vec<String>, condition: Condition, why: &str) -> String {
         Condition::Degraded => "degraded",
         Condition::InConflict => "working, but with a conflict",
     };
-    format!("{} {verb} {state}: {why}", short_list(names.into_iter()))
+    format!("{} {verb} {state}: {why}", list(names))
 }
 
 #[cfg(test)]

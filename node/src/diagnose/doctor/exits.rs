@@ -20,18 +20,15 @@ use netnode_plan::{
 };
 use tokio::{task::spawn_blocking, time::sleep};
 
-use super::{fault, outcomes::Outcomes, sample::Sample, warning};
-use crate::{
-    cluster::members::short_list,
-    diagnose::{
-        Context,
-        connection::{self, Target},
-        inside::Connection,
-        obstacle::Obstacle,
-        probe::{self, ProbeResult},
-        uplink::{self, Route},
-        way_out::{self, End},
-    },
+use super::{fault, outcomes::Outcomes, sample::Sample};
+use crate::diagnose::{
+    Context, Fault, Reason,
+    connection::{self, Target},
+    inside::Connection,
+    list,
+    probe::{self, ProbeResult},
+    uplink::{self, Route},
+    way_out::{self, End},
 };
 
 /// The TCP ports that nearly every container needs to reach on the internet.
@@ -45,21 +42,11 @@ const LOST_ROUTE: &str = "this host has lost its default route, so containers ca
     `ip link`, `ip route` and `ip rule`";
 
 /// The result of one container's connection to a target that answers the host.
-struct Checked<'a> {
+struct Exit<'a> {
     container: &'a Sample,
     target: Target,
-    result: Result<(), End>,
-}
-
-/// The cause of a failed connection, if it is outside the container.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Loss {
-    Obstacle(Obstacle),
-    /// The firewall with this name blocks traffic to the LAN, which may be deliberate.
-    Firewall(String),
-    Unknown {
-        last_seen: String,
-    },
+    /// Where the packets end, if there is no answer.
+    end: Option<End>,
 }
 
 /// Probes the host's gateways and DNS resolver from each container.
@@ -98,21 +85,22 @@ pub(super) async fn note_default_route(context: &Context) -> Vec<(Peer, Option<I
 }
 
 /// Checks the containers' connections to a target. The result is empty if the target doesn't answer the host.
-async fn check_target<'a>(containers: &[&'a Sample], target: Target) -> Vec<Checked<'a>> {
-    let mut all: Vec<Checked<'a>> = Vec::new();
+async fn check_target<'a>(containers: &[&'a Sample], target: Target) -> Vec<Exit<'a>> {
+    let mut all: Vec<Exit<'a>> = Vec::new();
     if !answers_host(target).await {
         return all;
     }
     let check = |container: &'a Sample| async move {
         container.open_route(target.address()).await?;
-        let overlays = container.overlays.clone();
-        let result = connection::check(&container.namespace, overlays, target).await;
-        Some(Checked { container, target, result })
+        let checked = connection::check(&container.namespace, target).await;
+        let has_failed = checked.result.is_failure();
+        let end = if has_failed { Some(checked.follow(&container.overlays).await) } else { None };
+        Some(Exit { container, target, end })
     };
     for batch in containers.chunks(BATCH_SIZE) {
         let checks: Vec<_> = batch.iter().copied().map(check).collect();
         all.extend(join_all(checks).await.into_iter().flatten());
-        if all.iter().filter(|it| it.result.is_err()).count() >= BATCH_SIZE {
+        if all.iter().filter(|it| it.end.is_some()).count() >= BATCH_SIZE {
             break;
         }
     }
@@ -120,71 +108,66 @@ async fn check_target<'a>(containers: &[&'a Sample], target: Target) -> Vec<Chec
 }
 
 async fn answers_host(target: Target) -> bool {
-    let Some(host) = probe::host() else { return false };
     let gateway_entry = async {
         let Target::Gateway(at) = target else { return None };
         sleep(GATEWAY_TIMEOUT).await;
         spawn_blocking(move || neighbour(None, next_hop(None, at)?.link.index, at)).await.ok()?
     };
     tokio::select! {
-        answers = target.answers(&host) => answers,
+        result = connection::from_host(target) => !result.is_failure(),
         Some(Neighbour::Resolved) = gateway_entry => false,
     }
 }
 
 /// Builds one finding for each cause of the failed connections.
-fn merge(context: &Context, all: &[Checked<'_>]) -> Outcomes {
-    let (passed, failed): (Vec<_>, Vec<_>) = all.iter().partition(|it| it.result.is_ok());
-    let path = |it: &Checked<'_>| (it.container.name(), it.target.address());
-    let mut losses = BTreeMap::<Loss, Vec<_>>::new();
-    for checked in failed {
+fn merge(context: &Context, all: &[Exit<'_>]) -> Outcomes {
+    let (passed, failed): (Vec<_>, Vec<_>) = all.iter().partition(|it| it.end.is_none());
+    let path = |it: &Exit<'_>| (it.container.name(), it.target.address());
+    let mut losses = BTreeMap::<Fault, (BTreeSet<_>, BTreeSet<_>)>::new();
+    for checked @ Exit { container, target, end } in failed {
         // A router is often the resolver too, and either answer proves that the path works.
         if passed.iter().all(|it| path(it) != path(checked))
-            && checked.container.is_running(context)
-            && let Some(loss) = checked.result.as_ref().err().and_then(Loss::at)
+            && container.is_running(context)
+            && let Some(loss) = end.as_ref().and_then(loss_at)
         {
-            losses.entry(loss).or_default().push(checked);
+            let role = if matches!(target, Target::Resolver(_)) { "resolver" } else { "gateway" };
+            let (names, targets) = losses.entry(loss).or_default();
+            names.insert(container.name());
+            targets.insert(format!("the {role} {}", target.address()));
         }
     }
     let mut outcomes = Outcomes::default();
     outcomes.tested.exits = passed.len();
-    for (loss, affected) in losses {
-        let (names, targets): (BTreeSet<_>, BTreeSet<_>) =
-            affected.iter().map(|it| (it.container.name(), it.target.to_string())).unzip();
-        let [names, targets] = [names, targets].map(|it| short_list(it.into_iter()));
+    for (Fault { cause, what, advice }, (names, targets)) in losses {
+        let (names, targets) = (list(names), list(targets));
         let effect = format!("{names} can't reach {targets}, although the host can");
-        match loss {
-            Loss::Obstacle(Obstacle { what, advice, .. }) => {
-                let what = format!("{what}. As a result, {effect}. {advice}");
-                outcomes.explained.push(fault(Cause::Routes, what));
-            }
-            Loss::Firewall(name) => {
-                let what = format!("{name} blocks the traffic between {names} and {targets}");
-                outcomes.symptoms.push(warning(Cause::Routes, what));
-            }
-            Loss::Unknown { last_seen } => {
-                let what = format!(
-                    "{effect}. The cause is unknown; the packets were last seen {last_seen}"
-                );
-                outcomes.symptoms.push(fault(Cause::Routes, what));
-            }
-        }
+        let Outcomes { explained, symptoms, .. } = &mut outcomes;
+        let (findings, what) = match cause {
+            Reason::Firewall => (symptoms, format!("{what} between {names} and {targets}")),
+            Reason::Connection => (symptoms, format!("{effect}. The cause is unknown; {what}")),
+            _ => (explained, format!("{what}. As a result, {effect}. {advice}")),
+        };
+        // A firewall may block traffic to the LAN on purpose.
+        findings
+            .push(Finding { is_fault: cause != Reason::Firewall, ..fault(Cause::Routes, what) });
     }
     outcomes
 }
 
-impl Loss {
-    fn at(end: &End) -> Option<Self> {
-        let last_seen = match end {
-            End::Obstacle(it) => return Some(Self::Obstacle(it.clone())),
-            End::Firewall(it, _) | End::ReplyDropped(it) => return Some(Self::Firewall(it.name())),
-            End::Left(hop) => format!("leaving {}", hop.link.name),
-            End::Bridge(link) => format!("on their way to bridge {link}"),
-            End::Returned => "returning to the host".to_owned(),
-            _ => return None,
-        };
-        Some(Self::Unknown { last_seen })
-    }
+/// The cause of a failed connection, if it is outside the container.
+fn loss_at(end: &End) -> Option<Fault> {
+    let lost =
+        |place: &str| Reason::Connection.fault(format!("the packets were last seen {place}"), "");
+    Some(match end {
+        End::Host(it) => it.clone(),
+        End::Firewall(it, _) | End::ReplyDropped(it) => {
+            Reason::Firewall.fault(format!("{} blocks the traffic", it.name()), "")
+        }
+        End::Left(hop) => lost(&format!("leaving {}", hop.link.name)),
+        End::Bridge(link) => lost(&format!("on their way to bridge {link}")),
+        End::Returned => lost("returning to the host"),
+        _ => return None,
+    })
 }
 
 /// A web request that is traced through the host.
@@ -216,7 +199,7 @@ async fn trace_internet(containers: &[&Sample], internet: Option<&Peer>) -> Opti
     let trace = move || test_firewalls(&packets, Freshness::Now).ok();
     let outcomes = spawn_blocking(trace).await.ok()??;
     let names: BTreeSet<_> = requests.iter().map(|it| it.container.name()).collect();
-    let names = short_list(names.into_iter());
+    let names = list(names);
     for port in WEB_PORTS {
         let all = requests.iter().zip(outcomes.chunks(2));
         let all = all.filter(|(it, _)| it.connection.server.port() == port);
@@ -232,15 +215,16 @@ async fn trace_internet(containers: &[&Sample], internet: Option<&Peer>) -> Opti
 impl WebRequest<'_> {
     /// Explains the outcomes of the request and its reply, unless both pass. `names` lists the affected containers.
     async fn explain(&self, outcomes: &[Outcome], names: &str) -> Option<Finding> {
-        let (to, port) = (self.connection.server.ip(), self.connection.server.port());
+        let (to, port) = (self.connection.server, self.connection.server.port());
         let subject = format!("connections from {names} to port {port} on the internet");
         let cause = match outcomes {
             [Outcome::Unrouted, _] => {
-                format!("{}, so {subject} fail", way_out::unrouted(&self.client.link).what)
+                let cause = way_out::unrouted("packets from bridge", &self.client.link).what;
+                format!("{cause}, so {subject} fail")
             }
             // The connection stays on the host, where a transparent proxy may accept it.
             [Outcome::Delivered, _] => {
-                let probed = probe::probe(&self.container.namespace, to, Some(port), Protocol::Tcp);
+                let probed = probe::port(&self.container.namespace, to, Protocol::Tcp);
                 (probed.await == ProbeResult::Refused).then(|| {
                     format!("a NAT rule redirects {subject} to a closed port of the host")
                 })?

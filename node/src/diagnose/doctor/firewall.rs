@@ -26,7 +26,7 @@ use tokio::task::spawn_blocking;
 use super::{
     Inputs, ReportedFinding,
     blocks::{self, Block},
-    fault, warning, with_command,
+    fault, other_members, warning, with_command,
 };
 use crate::{
     dataplane::{
@@ -120,14 +120,14 @@ impl BlockedPort {
     pub(super) fn finding(&self, purpose: &str, is_fault: bool) -> Finding {
         let what = format!("{}, which {purpose}", self.describe());
         let fix = self.dropper.open_port(self.opening, self.is_inside);
-        Finding { is_fault, ..fault_with_fix(what, &self.dropper, fix) }
+        fixable(what, &self.dropper, fix, is_fault)
     }
 }
 
-/// Builds a firewall fault, with the rules that `doctor --fix` may add.
-pub(super) fn fault_with_fix(what: String, dropper: &Dropper, fix: Option<Fix>) -> Finding {
+/// Builds a finding about a firewall, with the rules that `doctor --fix` may add.
+pub(super) fn fixable(what: String, by: &Dropper, fix: Option<Fix>, is_fault: bool) -> Finding {
     let (is_safe, fixes) = (fix.is_some(), fix.iter().cloned().collect());
-    Finding { is_fault: true, is_safe, fixes, ..note_with_fix(what, dropper, fix) }
+    Finding { is_fault, is_safe, fixes, ..note_with_fix(what, by, fix) }
 }
 
 /// Returns the ports that every host needs. `is_alone` is true if no other host has joined yet.
@@ -167,13 +167,10 @@ pub(super) async fn test(inputs: &Inputs<'_>) -> Result<FirewallTest, Stopped> {
     let [plain, sealed] = endpoints.tunnel_openings();
     let port = inputs.gossip_port();
     let mut needs = required_ports(port, &plain, is_alone, has_overlays(false));
-    let sealed = sealed.into_iter().filter(|_| has_overlays(true));
-    needs.extend(sealed.map(|opening| RequiredPort {
-        opening,
-        purpose: "is required for encrypted overlay networks",
-        is_used: !is_alone,
-        is_vital: false,
-    }));
+    for opening in sealed.into_iter().filter(|_| has_overlays(true)) {
+        let purpose = "is required for encrypted overlay networks";
+        needs.push(RequiredPort { opening, purpose, is_used: !is_alone, is_vital: false });
+    }
     let openings: Vec<_> = needs.iter().map(|need| need.opening).collect();
     let tested = closed(db, None, openings.clone(), freshness).await?;
     let forwarding = endpoints.forwarding.test_forwarding(freshness).await?;
@@ -192,13 +189,8 @@ pub(super) async fn test(inputs: &Inputs<'_>) -> Result<FirewallTest, Stopped> {
     }
     let error =
         tested.as_ref().err().filter(|error| error.kind() != io::ErrorKind::PermissionDenied);
-    findings.extend(
-        error
-            .map(ToString::to_string)
-            .or(forwarding.error.clone())
-            .as_deref()
-            .map(untested_warning),
-    );
+    let error = error.map(ToString::to_string).or(forwarding.error.clone());
+    findings.extend(error.as_deref().map(untested_warning));
     let mut closed = tested.unwrap_or_default();
     // Unless ESP itself is blocked, ignore the ports that are used only inside IPsec. A firewall rule may accept only
     // packets that arrive through IPsec, which test packets can't do.
@@ -234,11 +226,9 @@ pub(crate) async fn closed(
     freshness: Freshness,
 ) -> Result<io::Result<Vec<BlockedPort>>, Stopped> {
     let (own, routes) = (db.info().await?.node.member.addr.ip(), db.routes().await?);
-    let mut members = db.members().await?;
-    members.retain(|info| {
-        let node = info.member.id;
-        node != db.id() && info.state != MemberState::Left && only.is_none_or(|only| only == node)
-    });
+    let members = db.members().await?;
+    let mut members: Vec<_> = other_members(&members, db.id()).collect();
+    members.retain(|it| only.is_none_or(|only| only == it.member.id));
     members.sort_by_key(|info| info.state == MemberState::Alive);
     let addresses =
         members.iter().map(|info| routes.get(&info.member.id).unwrap_or(&info.member.addr));
@@ -275,36 +265,23 @@ pub(crate) fn blocked_ports_for(
     let mut closed = firewall::closed(&senders, openings, freshness)?;
     if let Senders::Members(peers) = &senders {
         // Skip the ports listed after ESP, because their packets leave the host only inside IPsec.
-        let plain =
-            openings.iter().position(|it| *it == Opening::Esp).map_or(openings.len(), |at| at + 1);
-        closed.extend(firewall::closed_outbound(
-            peers,
-            openings.get(..plain).unwrap_or_default(),
-            freshness,
-        )?);
+        let plain = openings.split_inclusive(|it| *it == Opening::Esp).next().unwrap_or_default();
+        closed.extend(firewall::closed_outbound(peers, plain, freshness)?);
     }
-    Ok(closed
-        .into_iter()
-        .map(|(opening, dropper)| BlockedPort { opening, dropper, is_inside: is_inside(own) })
-        .collect())
+    let port = |(opening, dropper)| BlockedPort { opening, dropper, is_inside: is_inside(own) };
+    Ok(closed.into_iter().map(port).collect())
 }
 
 /// Predicts that the firewall will block forwarded container traffic, which can't be tested before the first container
 /// exists. If a firewall manager such as ufw blocks netnode's ports, it has not been configured for netnode, and it
 /// blocks forwarding by default too.
 pub(crate) fn predict_blocked_forwarding(closed: &[BlockedPort]) -> Option<Finding> {
-    let manager = closed
-        .iter()
-        .filter(|it| !it.is_outbound())
-        .map(|it| &it.dropper)
-        .find(|dropper| dropper.is_managed() && dropper.placement.is_some())?;
+    let mut inbound = closed.iter().filter(|it| !it.is_outbound()).map(|it| &it.dropper);
+    let manager = inbound.find(|it| it.is_managed() && it.placement.is_some())?;
     let manager = Dropper { hook: Hook::Forward, ..manager.clone() };
     let what =
         format!("by default, {} also blocks outbound traffic from containers", manager.name());
-    Some(Finding {
-        is_fault: false,
-        ..fault_with_fix(what, &manager, manager.open_forwarding(&BTreeSet::new()))
-    })
+    Some(fixable(what, &manager, manager.open_forwarding(&BTreeSet::new()), false))
 }
 
 fn forwarding_blocks(forwarding: &Forwarding) -> Vec<Block> {
@@ -336,7 +313,7 @@ fn forwarding_blocks(forwarding: &Forwarding) -> Vec<Block> {
         } else {
             published
         };
-        let finding = fault_with_fix(format!("{name} blocks {blocked}"), dropper, fix);
+        let finding = fixable(format!("{name} blocks {blocked}"), dropper, fix, true);
         Block {
             is_vital: traffic.contains(&Traffic::Routed),
             ..Block::new(dropper, blocked, finding)
@@ -406,7 +383,7 @@ fn docker_gateway_finding(dropper: &Dropper) -> Finding {
         _ => false,
     };
     if !is_opened_by_docker || dropper.deliberate_block().is_some() {
-        return fault_with_fix(what, dropper, dropper.open_docker_gateway());
+        return fixable(what, dropper, dropper.open_docker_gateway(), true);
     }
     let what =
         format!("{what}. Restarting Docker restores its firewall rules. {DOCKER_RESTART_WARNING}");

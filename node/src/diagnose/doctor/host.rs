@@ -34,15 +34,12 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Vec<Finding> {
     let (own, further) = (node.member.addr.ip(), endpoints.rows.further_addresses());
     let catalog = networks.catalog();
     let used = catalog.iter().filter(|(id, _)| endpoints.is_used(*id));
-    let of_host = endpoints.list().into_iter().filter(|endpoint| endpoint.local.netns == HOST);
-    let of_host: Vec<_> = of_host.map(|endpoint| endpoint.local.network).collect();
+    let of_host: Vec<_> = inputs.context.endpoints_in(HOST).iter().map(|it| it.network).collect();
     let used: Vec<_> = used.map(|(id, it)| (it.record.clone(), of_host.contains(&id))).collect();
     let has_docker = endpoints.list().iter().any(|it| it.local.handed_over);
     let look = move || {
-        let mut findings: Vec<_> = check_conntrack()
-            .into_iter()
-            .chain(check_writable(&state_dir).or_else(|| low_disk_space(&state_dir)))
-            .collect();
+        let mut findings = Vec::from_iter(check_conntrack());
+        findings.extend(check_disk(&state_dir));
         match host_nets() {
             Ok(nets) => {
                 findings.extend(check_addresses(&nets, own, &further));
@@ -97,31 +94,18 @@ fn conntrack_finding(count: u64, max: u64) -> Option<Finding> {
     (percent >= nearly).then(|| with_command(finding, Place::Here, command))
 }
 
-/// Reports an unwritable state directory, for example after the kernel has remounted a failing disk
+/// Reports a state directory that is nearly full, or unwritable, as after the kernel has remounted a failing disk
 /// read-only.
-fn check_writable(state_dir: &Path) -> Option<Finding> {
-    let error =
-        std::io::Error::from(rustix::fs::access(state_dir, rustix::fs::Access::WRITE_OK).err()?);
-    let what = format!(
-        "the state directory {} is not writable: {error}. Containers cannot start or stop. Check `dmesg` and the \
-         mount options",
-        state_dir.display()
-    );
-    Some(fault(Cause::Disk, what))
-}
-
-/// Warns of a nearly full disk, which would soon cause table writes to fail.
-fn low_disk_space(state_dir: &Path) -> Option<Finding> {
+fn check_disk(state_dir: &Path) -> Option<Finding> {
+    let subject = format!("the state directory {}", state_dir.display());
+    if let Err(error) = rustix::fs::access(state_dir, rustix::fs::Access::WRITE_OK) {
+        let advice = "Containers cannot start or stop. Check `dmesg` and the mount options";
+        return Some(fault(Cause::Disk, format!("{subject} is not writable: {error}. {advice}")));
+    }
     let disk = rustix::fs::statvfs(state_dir).ok()?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-    let what = || {
-        format!(
-            "only {} MB of space is left for the state directory {}",
-            free >> 20,
-            state_dir.display()
-        )
-    };
-    (free < MIN_FREE_BYTES).then(|| warning(Cause::Disk, what()))
+    let what = format!("only {} MB of space is left for {subject}", free >> 20);
+    (free < MIN_FREE_BYTES).then(|| warning(Cause::Disk, what))
 }
 
 /// Reports addresses that this host advertises but that are not assigned to any interface.

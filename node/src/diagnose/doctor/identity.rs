@@ -30,17 +30,11 @@ fn check_clock(offset_us: i64, others: usize) -> Option<Finding> {
     let off = Duration::from_secs(offset_us.unsigned_abs().saturating_add(500_000) / 1_000_000);
     let (off, direction) =
         (humantime::format_duration(off), if offset_us > 0 { "behind" } else { "ahead of" });
-    let (what, place) = match others {
-        1 => (
-            format!(
-                "this host's clock is {off} {direction} the other host's (either clock may be wrong)"
-            ),
-            Place::Both,
-        ),
-        _ => {
-            (format!("this host's clock is {off} {direction} the rest of the cluster"), Place::Here)
-        }
+    let (reference, place) = match others {
+        1 => ("the other host's (either clock may be wrong)", Place::Both),
+        _ => ("the rest of the cluster", Place::Here),
     };
+    let what = format!("this host's clock is {off} {direction} {reference}");
     let finding = with_command(fault(Cause::Clock, what), place, "timedatectl set-ntp true");
     (offset_us.unsigned_abs() > MAX_CLOCK_OFFSET_US).then_some(finding)
 }
@@ -99,10 +93,8 @@ pub(super) fn unusable_addresses(inputs: &Inputs<'_>) -> impl Iterator<Item = Fi
     // A host that is off may return with another address, so it only causes a note.
     let alive = members.iter().filter(|it| it.state == MemberState::Alive);
     let is_fault = uplink::check_ip_versions(own, alive).is_some();
-    let mismatch = uplink::check_ip_versions(own, members).map(|it| Finding {
-        is_fault,
-        ..fault(Cause::Address, format!("{}. {}", it.what, it.advice))
-    });
+    let mismatch = uplink::check_ip_versions(own, members)
+        .map(|it| Finding { is_fault, ..fault(Cause::Address, it.to_string()) });
     local_addresses(inputs).into_iter().chain(mismatch)
 }
 

@@ -13,10 +13,10 @@ use tokio::task::spawn_blocking;
 
 use super::{fault, resolvers::ADVICE, sample::Sample};
 use crate::{
-    cluster::members::short_list,
     diagnose::{
         Context,
         inside::{self, Connection, Role},
+        list,
         probe::{self, ATTEMPTS, DNS_ATTEMPTS, Lookup},
     },
     dns::lookups::PROBE_NAME,
@@ -36,15 +36,12 @@ pub(super) async fn test_own_names(
     let results = join_all(sample.iter().map(|it| resolves_own_name(context, it))).await;
     let failed = sample.iter().zip(&results).filter(|(_, it)| **it == Some(false));
     let failed: BTreeSet<_> = failed.map(|(it, _)| it.name()).collect();
-    let finding = (!failed.is_empty()).then(|| {
-        let what = format!(
-            "{} can't resolve the names of containers, because netnode's resolver gets no queries there. Look for \
-             firewall rules inside the container, or restart it",
-            short_list(failed.into_iter())
-        );
-        fault(Cause::Container, what)
-    });
-    (finding, results.iter().flatten().count())
+    let what = format!(
+        "{} can't resolve the names of containers, because netnode's resolver gets no queries there. Look for \
+         firewall rules inside the container, or restart it",
+        list(&failed)
+    );
+    ((!failed.is_empty()).then(|| fault(Cause::Container, what)), results.iter().flatten().count())
 }
 
 /// Tests whether a container can resolve its own name. Returns `None` if the test proves nothing: the name is not
@@ -93,8 +90,8 @@ pub(super) async fn test_external_names(
         upstreams.iter().map(|at| probe::look_up(&host, *at, (name, "A"), DNS_ATTEMPTS)).collect();
     let (failed, from_host) = tokio::try_join!(failures, join_all(of_host).map(Ok)).ok()?;
     let Local { name: first, netns, .. } = &failed.first()?.local;
-    let names = short_list(failed.iter().map(|it| it.name()));
-    let list = |all: &[SocketAddr]| short_list(all.iter().map(|at| at.ip().to_string()));
+    let names = list(failed.iter().map(|it| it.name()));
+    let addresses = |all: &[SocketAddr]| list(all.iter().map(SocketAddr::ip));
     let own = context.dns.own_resolvers(netns).filter(|own| !upstreams.starts_with(own));
     let failure = from_host.iter().find_map(|it| match it {
         Lookup::Failed(status) => Some(format!("answers with {status}")),
@@ -104,11 +101,12 @@ pub(super) async fn test_external_names(
     let what = match (own, failure) {
         (None, Some(how)) if !from_host.iter().any(Lookup::is_resolved) => format!(
             "the upstream resolver {} {how}, so {names} can't resolve external names. {ADVICE}",
-            list(&upstreams)
+            addresses(&upstreams)
         ),
         (own, _) => {
-            let by =
-                own.map(|own| format!(" through {}, which the container engine chose", list(&own)));
+            let by = own.map(|own| {
+                format!(" through {}, which the container engine chose", addresses(&own))
+            });
             format!(
                 "{names} can't resolve external names{}. Run `netdbctl why {first} {EXTERNAL_DOMAIN}`",
                 by.unwrap_or_default()

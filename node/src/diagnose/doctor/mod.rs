@@ -43,7 +43,7 @@ mod wireguard;
 
 use std::{collections::BTreeSet, fmt::Display, time::Duration};
 
-use netdb::{MemberInfo, MemberState, Stopped};
+use netdb::{MemberInfo, MemberState, NodeId, Stopped};
 use netnode_api::doctor::{Cause, Diagnosis, Finding, Place};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -51,7 +51,7 @@ use tokio::time::sleep;
 use self::{
     checks::{
         Inputs,
-        Scope::{Containers, Host, Node, Services, StatusOnly, Symptoms},
+        Scope::{self, Containers, Host, Node, Services, StatusOnly, Symptoms},
     },
     firewall::MissingRule,
     reach::Reach,
@@ -81,7 +81,8 @@ pub(crate) async fn examine(
     context: &Context,
     policies: impl Future<Output = Result<Overview, Stopped>>,
 ) -> Result<Diagnosis, Stopped> {
-    if let Some(findings) = if_stalled() {
+    if let Some(what) = watchdog::stall() {
+        let findings = vec![fault(Cause::Container, what)];
         return Ok(Diagnosis { findings, ..Diagnosis::default() });
     }
     context.dns.reload_upstreams().await;
@@ -108,18 +109,10 @@ pub(crate) async fn examine(
     let findings = sort_findings(found);
     // Exclude the members that the tests could not reach, because gossip takes a while to notice that a host is down.
     let down = reach::down(&after).await?;
-    let is_up = |info: &&MemberInfo| {
-        let node = info.member.id;
-        info.state == MemberState::Alive && node != context.db.id() && !down.contains(&node)
-    };
-    let members = before.members.iter().filter(is_up).count();
-    Ok(Diagnosis {
-        findings,
-        members,
-        down: down.len(),
-        paths: paths?.len(),
-        tested: before.probes().await.tested,
-    })
+    let others = other_members(&before.members, context.db.id()).map(|it| it.member.id);
+    let members = others.filter(|it| before.is_alive(*it) && !down.contains(it)).count();
+    let (down, paths, tested) = (down.len(), paths?.len(), before.probes().await.tested);
+    Ok(Diagnosis { findings, members, down, paths, tested })
 }
 
 /// Whether faults of this kind can make probes fail.
@@ -137,11 +130,7 @@ fn drops_packets(cause: Cause) -> bool {
 
 /// Runs all passive checks, for `netdbctl status`.
 pub(crate) async fn passive_findings(context: &Context) -> Result<Vec<Finding>, Stopped> {
-    if let Some(findings) = if_stalled() {
-        return Ok(findings);
-    }
-    let inputs = Inputs::passive(context).await?;
-    Ok(sort_findings(inputs.run(&[Host, Node, Containers, Services]).await?))
+    Ok(sort_findings(run_passive(context, &[Host, Node, Containers, Services]).await?))
 }
 
 /// Returns this host's faults that keep its containers on a routed network from reaching the other containers.
@@ -161,10 +150,7 @@ pub(crate) async fn outages(context: &Context, network: &str) -> Result<Vec<Find
 
 /// Runs the passive checks for this host's report to a dashboard.
 pub(crate) async fn own_findings(context: &Context) -> Result<Vec<ReportedFinding>, Stopped> {
-    if let Some(findings) = if_stalled() {
-        return Ok(findings.into_iter().map(Into::into).collect());
-    }
-    let mut found = Inputs::passive(context).await?.run(&[Host, Node, Containers]).await?;
+    let mut found = run_passive(context, &[Host, Node, Containers]).await?;
     // Omit the automatic fixes: only the local `netdbctl` applies them, and a dashboard host on another release may not
     // know every kind of fix.
     for it in &mut found {
@@ -173,10 +159,12 @@ pub(crate) async fn own_findings(context: &Context) -> Result<Vec<ReportedFindin
     Ok(found)
 }
 
-/// If one of the daemon's tasks is stalled, returns the findings that say so. The caller then skips all other checks,
-/// which might wait for that task indefinitely.
-fn if_stalled() -> Option<Vec<Finding>> {
-    watchdog::stall().map(|what| vec![fault(Cause::Container, what)])
+/// Runs passive checks, unless one of the daemon's tasks is stalled. The checks might wait for that task indefinitely.
+async fn run_passive(context: &Context, scopes: &[Scope]) -> Result<Vec<ReportedFinding>, Stopped> {
+    match watchdog::stall() {
+        Some(what) => Ok(vec![fault(Cause::Container, what).into()]),
+        None => Inputs::passive(context).await?.run(scopes).await,
+    }
 }
 
 /// Returns the warnings in the node's status.
@@ -239,6 +227,19 @@ fn with_command(finding: Finding, place: Place, command: impl Into<String>) -> F
 
 fn warning(cause: Cause, what: impl Into<String>) -> Finding {
     Finding { is_fault: false, ..fault(cause, what) }
+}
+
+/// Replaces the findings beyond `max` with one finding, which `rest` builds from their number.
+fn limit(findings: &mut Vec<Finding>, max: usize, rest: impl Fn(usize) -> Finding) {
+    if findings.len() > max {
+        let more = findings.drain(max..).count();
+        findings.push(rest(more));
+    }
+}
+
+/// The members other than `own` that have not left the cluster.
+fn other_members(all: &[MemberInfo], own: NodeId) -> impl Iterator<Item = &MemberInfo> {
+    all.iter().filter(move |it| it.member.id != own && it.state != MemberState::Left)
 }
 
 #[cfg(test)]

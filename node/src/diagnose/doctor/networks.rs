@@ -5,41 +5,41 @@ use netdb::{NetDb, NetworkInfo, Stopped};
 use netnode_api::doctor::{Cause, Finding, Place};
 use netnode_plan::records::Feature;
 
-use super::{fault, network_fault, stranded::restart_command, warning, with_command};
+use super::{Inputs, fault, network_fault, stranded::restart_command, warning};
 use crate::{
-    cluster::{compat, members::short_list},
-    diagnose::{Context, namesakes},
+    cluster::compat,
+    diagnose::{Context, list, namesakes},
     endpoints::Endpoints,
 };
 
 /// Returns a fault for each removed network that still has local endpoints.
-pub(super) async fn check_removed_networks(context: &Context) -> Vec<Finding> {
+pub(super) async fn check_removed_networks(inputs: &Inputs<'_>) -> Vec<Finding> {
+    let context = inputs.context;
     let (removed, mut restart) = (context.endpoints.on_removed_networks(), None);
-    if let Some(docker) = context.docker.as_ref().filter(|_| !removed.is_empty()) {
+    if !removed.is_empty() {
         let (catalog, all) = (context.networks.catalog(), context.endpoints.list());
         let cut_off = all.iter().filter(|it| catalog.get(it.local.network).is_none());
         let keys: Vec<_> = cut_off.filter_map(|it| it.local.key.as_ref()).collect();
-        let running = netnode_docker::running_containers(docker).await;
+        let running = inputs.running_containers().await;
         restart =
-            restart_command(&running, |it| it.endpoints.values().any(|key| keys.contains(&key)));
+            restart_command(running, |it| it.endpoints.values().any(|key| keys.contains(&key)));
     }
     let finding = |(network, names): (String, Vec<String>)| {
-        let names = short_list(names.into_iter());
+        let names = list(names);
         let what = format!(
             "this host still has endpoints ({names}) on network {network}, which was removed from the cluster, so \
              they have no connectivity on that network"
         );
-        let fault = |advice| network_fault(Cause::Network, network, format!("{what}. {advice}"));
-        let Some(command) = &restart else {
-            return fault(
-                "Recreate the network, then restart the containers or reattach the endpoints",
-            );
+        let advice = match restart {
+            Some(_) => "Restarting a Docker container recreates its networks",
+            None => "Recreate the network, then restart the containers or reattach the endpoints",
         };
-        with_command(
-            fault("Restarting a Docker container recreates its networks"),
-            Place::Here,
-            command,
-        )
+        let finding = network_fault(Cause::Network, network, format!("{what}. {advice}"));
+        Finding {
+            command: restart.clone(),
+            place: restart.as_ref().map(|_| Place::Here),
+            ..finding
+        }
     };
     removed.into_iter().map(finding).collect()
 }
@@ -47,7 +47,7 @@ pub(super) async fn check_removed_networks(context: &Context) -> Vec<Finding> {
 /// Reports duplicate VNIs, subnets and network names.
 pub(super) async fn conflicts(context: &Context) -> Result<Vec<Finding>, Stopped> {
     let namesakes = namesakes::list(context).await?.into_iter().map(|it| {
-        let what = format!("{}. {}", it.what, it.advice);
+        let what = it.fault.to_string();
         if it.is_fault {
             network_fault(Cause::Network, it.name, what)
         } else {
@@ -56,10 +56,8 @@ pub(super) async fn conflicts(context: &Context) -> Result<Vec<Finding>, Stopped
     });
     let catalog = context.networks.catalog();
     let lost = catalog.iter().filter_map(|(id, _)| catalog.displaced(id));
-    Ok(lost
-        .map(|lost| network_fault(Cause::Network, &lost.name, lost.to_string()))
-        .chain(namesakes)
-        .collect())
+    let lost = lost.map(|lost| network_fault(Cause::Network, &lost.name, lost.to_string()));
+    Ok(lost.chain(namesakes).collect())
 }
 
 /// Warns about addresses that were allocated twice.

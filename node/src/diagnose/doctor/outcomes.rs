@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
-use netdb::{MemberState, NodeId};
+use netdb::NodeId;
 use netnode_api::doctor::{Cause, Finding, Tested};
 use netnode_plan::access::Connection;
 
@@ -14,8 +14,12 @@ use super::{
     sample::{self, PER_GROUP, Sample},
 };
 use crate::{
-    cluster::members::{host_name_in, short_list},
-    diagnose::probe::{self, ProbeResult},
+    cluster::members::host_name_in,
+    diagnose::{
+        connection::{self, Target},
+        list,
+        probe::ProbeResult,
+    },
     endpoints::policy_labels::Member,
 };
 
@@ -40,86 +44,75 @@ pub(super) async fn test(inputs: &Inputs<'_>) -> Outcomes {
     if containers.is_empty() {
         return Outcomes::default();
     }
-    let ((unresolved, names), external, exits, (unreached, peers)) = tokio::join!(
+    let ((unresolved, names), external, mut all, (unreached, peers)) = tokio::join!(
         lookups::test_own_names(context, &sample),
         lookups::test_external_names(context, &containers),
         exits::test(context, &containers),
         test_peers(inputs, &sample)
     );
-    let Outcomes { tested, mut explained, mut symptoms } = exits;
     // Report failed lookups of external names only if no known fault of outbound connectivity already explains them.
-    symptoms.extend(unreached.into_iter().chain(external.filter(|_| explained.is_empty())));
-    explained.extend(unresolved);
-    Outcomes {
-        tested: Tested { containers: containers.len(), names, peers, ..tested },
-        explained,
-        symptoms,
-    }
+    all.symptoms.extend(unreached.into_iter().chain(external.filter(|_| all.explained.is_empty())));
+    all.explained.extend(unresolved);
+    all.tested = Tested { containers: containers.len(), names, peers, ..all.tested };
+    all
 }
 
 /// Pings the containers on other hosts whose policies allow pings. Returns the faults, and the number of pings.
 async fn test_peers(inputs: &Inputs<'_>, sample: &[Sample]) -> (Vec<Finding>, usize) {
     let Inputs { context, members, .. } = inputs;
-    let (catalog, tables) =
-        (context.networks.catalog(), context.networks.tables().rows.borrow().clone());
-    let is_up = |node: NodeId| {
-        members.iter().any(|it| it.member.id == node && it.state == MemberState::Alive)
-    };
-    let mut pings = Vec::new();
-    for client in sample {
-        let Some((rows, from)) =
-            tables.of(client.local.network).zip(client.local.addresses.first())
-        else {
-            continue;
-        };
-        let mut hosts = BTreeMap::<NodeId, usize>::new();
-        for (holder, record, _) in rows.with_states().filter(|((node, _), row, _)| {
-            *node != context.db.id() && is_up(*node) && !row.is_for_host(*node)
-        }) {
-            let connection = Connection::Peer(&client.workload.identity, from.addr());
-            let is_open = || {
-                Member::of_row(rows, holder)
-                    .is_some_and(|it| it.workload(&catalog).allows(connection, None))
-            };
-            let has_room =
-                hosts.get(&holder.0).map_or(hosts.len() < MAX_HOSTS, |it| *it < PER_GROUP);
-            if let Some(to) = record.addresses.first().filter(|_| has_room && is_open()) {
-                *hosts.entry(holder.0).or_default() += 1;
-                pings.push((client, holder.0, record.name.to_string(), to.addr()));
-            }
+    let pings: Vec<_> = sample.iter().flat_map(|it| select_peers(inputs, it)).collect();
+    let checks: Vec<_> =
+        pings.iter().map(|it| connection::check(&it.client.namespace, it.target)).collect();
+    let results = join_all(checks).await;
+    let mut paths = BTreeMap::<_, Vec<_>>::new();
+    for (ping, checked) in pings.iter().zip(results) {
+        // Ignore the pings that could not be sent, which happens if the sending container's own firewall blocks them.
+        if !matches!(checked.result, ProbeResult::Failed(_)) {
+            paths.entry((ping.client.local.network, ping.node)).or_default().push((ping, checked));
         }
     }
-    let results =
-        join_all(pings.iter().map(|(client, .., to)| probe::ping_or_knock(&client.namespace, *to)))
-            .await;
-    let mut paths = BTreeMap::<_, Vec<_>>::new();
-    // Ignore the pings that could not be sent, which happens if the sending container's own firewall blocks them.
-    for ((client, node, server, _), result) in
-        pings.iter().zip(results).filter(|(_, it)| !matches!(it, ProbeResult::Failed(_)))
-    {
-        paths.entry((client.local.network, *node)).or_default().push((
-            client.name(),
-            server,
-            result.is_failure(),
-        ));
-    }
-    let failed =
-        paths.into_iter().filter(|(_, all)| all.iter().all(|(.., has_failed)| *has_failed));
-    let finding = |((network, node), all): (_, Vec<(String, &String, bool)>)| {
+    paths.retain(|_, all| all.iter().all(|(_, it)| it.result.is_failure()));
+    let findings = paths.into_iter().filter_map(|((network, node), all)| {
         let (clients, servers): (BTreeSet<_>, BTreeSet<_>) =
-            all.into_iter().map(|(from, to, _)| (from, to.clone())).unzip();
-        // Report a fault only if several containers don't answer, because a single container may drop all packets
-        // itself.
-        let is_fault = servers.len() > 1;
-        let (client, server) = (clients.first()?.clone(), servers.first()?.clone());
-        let what = format!(
-            "pings from {} to {} on host {} get no answer on network {}. Run `netdbctl why {client} {server}`",
-            short_list(clients.into_iter()),
-            short_list(servers.into_iter()),
-            host_name_in(members, node),
-            catalog.get(network)?.record.name
-        );
-        Some(Finding { is_fault, ..fault(Cause::Network, what) })
-    };
-    (failed.filter_map(finding).collect(), pings.len())
+            all.iter().map(|(it, _)| (it.client.name(), &it.server)).unzip();
+        let (client, server) = (clients.first()?, servers.first()?);
+        let (from, to, host) = (list(&clients), list(&servers), host_name_in(members, node));
+        let name = context.networks.catalog().get(network)?.record.name.clone();
+        let pings = format!("pings from {from} to {to} on host {host}");
+        let advice = format!("Run `netdbctl why {client} {server}`");
+        let what = format!("{pings} get no answer on network {name}. {advice}");
+        // A single container may drop all packets itself.
+        Some(Finding { is_fault: servers.len() > 1, ..fault(Cause::Network, what) })
+    });
+    (findings.collect(), pings.len())
+}
+
+/// A ping to a container on the host `node`.
+struct Ping<'a> {
+    client: &'a Sample,
+    node: NodeId,
+    server: String,
+    target: Target,
+}
+
+fn select_peers<'a>(inputs: &Inputs<'_>, client: &'a Sample) -> Vec<Ping<'a>> {
+    let context = inputs.context;
+    let (catalog, tables) =
+        (context.networks.catalog(), context.networks.tables().rows.borrow().clone());
+    let Some(rows) = tables.of(client.local.network) else { return Vec::new() };
+    let Some(from) = client.local.addresses.first() else { return Vec::new() };
+    let connection = Connection::Peer(&client.workload.identity, from.addr());
+    let mut hosts = BTreeMap::<NodeId, Vec<_>>::new();
+    for (holder @ (node, _), row, _) in rows.with_states() {
+        let is_peer = inputs.is_alive(node) && node != context.db.id() && !row.is_for_host(node);
+        let has_room = hosts.get(&node).map_or(hosts.len() < MAX_HOSTS, |it| it.len() < PER_GROUP);
+        let is_open = |it: Member| it.workload(&catalog).allows(connection, None);
+        if let Some(to) = row.addresses.first().filter(|_| is_peer && has_room)
+            && Member::of_row(rows, holder).is_some_and(is_open)
+        {
+            let (server, target) = (row.name.to_string(), Target::Peer(to.addr()));
+            hosts.entry(node).or_default().push(Ping { client, node, server, target });
+        }
+    }
+    hosts.into_values().flatten().collect()
 }

@@ -19,7 +19,7 @@ use netnode_plan::{
             testing::{Outcome, Peer, TestPacket, Tool},
         },
         lb::Idle,
-        planner::{Local, State},
+        planner::Local,
         publish::Published,
     },
     records::Protocol,
@@ -27,9 +27,7 @@ use netnode_plan::{
 use tokio::task::spawn_blocking;
 
 use super::fault;
-use crate::diagnose::{
-    Context, advice::DOCKER_RESTART_WARNING, obstacle::Obstacle, ports, probe::is_port_open,
-};
+use crate::diagnose::{Context, Fault, advice::DOCKER_RESTART_WARNING, ports, probe::is_port_open};
 
 const MAX_PORTS: usize = 64;
 /// The TCP connect timeout, which allows for one retransmission of the SYN.
@@ -91,44 +89,35 @@ fn list(context: &Context, peers: &[Peer]) -> BTreeMap<SocketAddr, Server> {
     let limited: Vec<_> =
         all.iter().filter(|it| limits_clients(&it.local)).map(|it| &it.local.netns).collect();
     let mut ports = BTreeMap::new();
-    for local in all.iter().filter(|it| it.state == State::Ready).map(|it| &it.local) {
+    for local in context.ready_endpoints().iter().filter(|it| !limited.contains(&&it.netns)) {
         let is_ready = local.backend.as_ref().is_some_and(|it| Idle::of(it, false).is_none());
-        let of_service =
-            ports::of_service(context, local).filter(|it| is_ready && open.contains(it));
-        let ours =
-            of_service.map(Published::from).chain(local.published.clone()).map(|it| (it, false));
+        let ours = ports::of_endpoint(context, local, |it| is_ready && open.contains(it));
+        let ours = ours.into_iter().map(|it| (it, false));
         let dockers = context.docker_ports(local.key.as_deref());
         let dockers = dockers.iter().filter_map(|it| Some((it.parse().ok()?, true)));
         for (Published { front, to }, is_dockers) in dockers.chain(ours) {
-            let is_tested = front.protocol == Protocol::Tcp && !limited.contains(&&local.netns);
             let Ok(namespace) = context.endpoints.sandboxes().find(&local.netns) else { break };
             let addresses: Vec<_> = if is_dockers {
                 // Test only IPv4. Docker's gateway has no IPv6, so only `docker-proxy` answers on the host's IPv6
                 // addresses.
-                own.get(&true)
-                    .and_then(|at| next_hop(Some(&namespace), *at)?.source)
-                    .into_iter()
-                    .collect()
+                let hop = own.get(&true).and_then(|at| next_hop(Some(&namespace), *at));
+                Vec::from_iter(hop.and_then(|it| it.source))
             } else {
                 ports::targets(local).collect()
             };
-            for address in addresses.into_iter().filter(|_| is_tested) {
+            for address in addresses.into_iter().filter(|_| front.protocol == Protocol::Tcp) {
                 let host = match front.bind {
                     Bind::Any => own.get(&address.is_ipv4()).copied(),
-                    Bind::Address(at)
-                        if at.is_ipv4() == address.is_ipv4() && !at.is_unspecified() =>
-                    {
-                        Some(at)
-                    }
+                    Bind::Address(at) if at.is_ipv4() == address.is_ipv4() => Some(at),
                     _ => None,
                 };
-                let (name, namespace, direct) =
-                    (local.name.to_string(), Arc::clone(&namespace), (address, to).into());
-                let server = Server { name, namespace, direct, is_dockers };
-                ports.extend(
-                    host.filter(|_| ports.len() < MAX_PORTS)
-                        .map(|at| ((at, front.port).into(), server)),
-                );
+                if let Some(at) = host.filter(|at| !at.is_unspecified() && ports.len() < MAX_PORTS)
+                {
+                    let (name, namespace) = (local.name.to_string(), Arc::clone(&namespace));
+                    let server =
+                        Server { name, namespace, direct: (address, to).into(), is_dockers };
+                    ports.insert((at, front.port).into(), server);
+                }
             }
         }
     }
@@ -144,13 +133,15 @@ fn clients_packets(front: SocketAddr, peers: &[Peer]) -> Vec<TestPacket> {
 /// Reports a port that works for the host itself, but for no other client.
 async fn explain_trace(server: &Server, port: u16, outcomes: &[Outcome]) -> Option<Finding> {
     let name = &server.name;
-    if let Some(obstacle) = ports::check_translation(&server.namespace, port, outcomes).await {
-        let Obstacle { what, advice, .. } = obstacle;
-        return Some(fault(Cause::Port, format!("{what} instead of {name}. {advice}")));
-    }
-    // Report only ports that Docker publishes, because the firewall check covers the ports that netnode publishes.
-    let is_blocked = server.is_dockers && !outcomes.iter().any(Outcome::has_passed);
-    let dropper = outcomes.iter().find_map(Outcome::foreign_dropper).filter(|_| is_blocked)?;
+    let dropper =
+        match ports::check_inbound(Some(Arc::clone(&server.namespace)), port, outcomes).await {
+            ports::Inbound::Redirected(Fault { what, advice, .. }) => {
+                return Some(fault(Cause::Port, format!("{what} instead of {name}. {advice}")));
+            }
+            // The firewall check covers the ports that netnode publishes.
+            ports::Inbound::Blocked(dropper) if server.is_dockers => dropper,
+            _ => return None,
+        };
     // Docker's forwarding rules accept its ports before ufw sees them, so if ufw drops the packet, the administrator
     // has set that up on purpose.
     let is_intended = matches!(

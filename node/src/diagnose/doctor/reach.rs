@@ -12,7 +12,7 @@ use netnode_plan::host::{
 use tokio::time::sleep;
 
 use super::{
-    Inputs, back, fault, refused,
+    Inputs, back, fault, other_members, refused,
     remote::{self, BlockedTransport, HostDiagnosis},
     warning, with_command,
 };
@@ -21,7 +21,7 @@ use crate::{
         members::{host_list, host_name},
         rpc,
     },
-    diagnose::{Context, obstacle::Obstacle, probe::is_port_open, survivors::hosts, uplink},
+    diagnose::{Context, probe::is_port_open, survivors::hosts, uplink},
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -66,27 +66,23 @@ impl Reach {
 
     /// Whether the tests have reached none of the other members, which gossip takes a while to notice.
     pub(super) fn is_isolated(&self, own: NodeId) -> bool {
-        let mut others =
-            self.members.iter().filter(|it| it.member.id != own && it.state != MemberState::Left);
-        !self.down.is_empty()
-            && others
-                .all(|it| it.state != MemberState::Restarting && self.down.contains(&it.member.id))
+        let is_down = |it: &MemberInfo| {
+            it.state != MemberState::Restarting && self.down.contains(&it.member.id)
+        };
+        !self.down.is_empty() && other_members(&self.members, own).all(is_down)
     }
 
     /// Whether every member that gossip considers alive has responded.
     pub(super) fn is_complete(&self) -> bool {
-        self.members
-            .iter()
-            .all(|it| it.state != MemberState::Alive || !self.down.contains(&it.member.id))
+        let mut alive = self.members.iter().filter(|it| it.state == MemberState::Alive);
+        alive.all(|it| !self.down.contains(&it.member.id))
     }
 }
 
 /// Connects to the other members, and asks some of them to connect back.
 pub(super) async fn test(context: &Context, members: Vec<MemberInfo>) -> Reach {
-    let (reach, no_inbound_tcp) = tokio::join!(
-        check_reachability(context, &members),
-        back::test_inbound(&context.db, &members)
-    );
+    let inbound = back::test_inbound(&context.db, &members);
+    let (reach, no_inbound_tcp) = tokio::join!(check_reachability(context, &members), inbound);
     Reach { members, no_inbound_tcp, ..reach }
 }
 
@@ -136,10 +132,11 @@ pub(super) async fn path_faults(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Sto
         let is_local = it.cause == Cause::Firewall && it.place == Some(Place::Here);
         is_closed && (is_local || (it.cause == Cause::Blocked && firewall.blocks_outbound()))
     };
-    Ok(all.iter().map(finding_from_advice).filter(|it| !is_explained(it)).collect())
+    Ok(all.iter().map(path_finding).filter(|it| !is_explained(it)).collect())
 }
 
-fn finding_from_advice(Advice { cause, what, remedy }: &Advice) -> Finding {
+/// Converts the result of a path test, for both `doctor` and `why`.
+pub(crate) fn path_finding(Advice { cause, what, remedy }: &Advice) -> Finding {
     let cause = match cause {
         paths::Cause::Firewall => Cause::Firewall,
         paths::Cause::Between => Cause::Blocked,
@@ -159,9 +156,7 @@ fn finding_from_advice(Advice { cause, what, remedy }: &Advice) -> Finding {
 /// Connects to the other members over TCP, and compares the results with their gossip state.
 async fn check_reachability(context: &Context, members: &[MemberInfo]) -> Reach {
     let Context { db, endpoints, .. } = context;
-    let others = members.iter().filter(|info| info.member.id != db.id());
-    let mut others: Vec<&MemberInfo> =
-        others.filter(|info| info.state != MemberState::Left).collect();
+    let mut others: Vec<_> = other_members(members, db.id()).collect();
     others.sort_by_key(|info| info.state == MemberState::Alive);
     others.truncate(MAX_MEMBERS);
     // Skip a failed member whose address a live member has taken, because the probe would reach the wrong host.
@@ -171,25 +166,17 @@ async fn check_reachability(context: &Context, members: &[MemberInfo]) -> Reach 
         info.state == MemberState::Failed && in_use.contains(&info.member.addr)
     };
     let replaced: Vec<_> = others.extract_if(.., |info| is_replaced(info)).collect();
-    let probed = probe(db, &others).await;
-    let select = |alive, open| select(&others, &probed, (alive, open));
-    let (mut no_tcp, mut no_udp, down) =
-        (select(true, false), select(false, true), select(false, false));
+    let Groups { healthy, mut no_tcp, mut no_udp, down } = probe(db, &others).await;
     // Don't report restarting members as unreachable over UDP. A restart may have begun or ended during the probes.
     let excused = not_gossiping(db).await.unwrap_or_default();
     no_udp
         .retain(|info| info.state != MemberState::Restarting && !excused.contains(&info.member.id));
-    let healthy = select(true, true);
+
     let is_alone = no_tcp.is_empty() && healthy.is_empty();
-    let kinds = [
-        (&no_udp, BlockedTransport::Udp),
-        (&no_tcp, BlockedTransport::Tcp),
-        (&healthy, BlockedTransport::Nothing),
-    ];
-    let asked = kinds
-        .into_iter()
-        .flat_map(|(group, missing)| group.iter().map(move |info| (*info, missing)));
-    let asked: Vec<(&MemberInfo, BlockedTransport)> = asked.take(MAX_DIAGNOSED_HOSTS).collect();
+    let asked = no_udp.iter().map(|it| (*it, BlockedTransport::Udp));
+    let asked = asked.chain(no_tcp.iter().map(|it| (*it, BlockedTransport::Tcp)));
+    let asked = asked.chain(healthy.iter().map(|it| (*it, BlockedTransport::Nothing)));
+    let asked: Vec<_> = asked.take(MAX_DIAGNOSED_HOSTS).collect();
     let requests = asked.iter().map(|(info, missing)| (info.member.id, *missing));
     let answers = remote::request_diagnoses(db, requests).await;
     let rejecting = refused::rejecting_hosts(db, no_udp.iter().copied()).await;
@@ -205,14 +192,12 @@ async fn check_reachability(context: &Context, members: &[MemberInfo]) -> Reach 
     // Don't report a host as hung if its containers still answer, because a separate check reports its dead daemon.
     let is_silent = |it: &&MemberInfo| context.count_survivors(it.member.id) == 0;
     let silent: Vec<_> = hung.iter().copied().filter(is_silent).collect();
-    let hanging = hung_warning(&silent).filter(|_| refused_by.is_none());
+    let hanging = reinstalled(&silent, describe_hung).filter(|_| refused_by.is_none());
     let explained = hosts::absences(context, members).await.unwrap_or_default();
-    let vanished: Vec<_> = down
-        .iter()
-        .copied()
-        .filter(|it| !explained.contains_key(&it.member.id) && is_silent(it))
-        .collect();
-    let unreached = [replaced_warning(&replaced), hanging, explain_down(&vanished).await];
+    let mut vanished = down.clone();
+    vanished.retain(|it| !explained.contains_key(&it.member.id) && is_silent(it));
+    let unreached =
+        [reinstalled(&replaced, describe_replaced), hanging, explain_down(&vanished).await];
     Reach {
         no_tcp: describe_blocked(&no_tcp, |port| {
             format!("cannot be reached on TCP port {port}, which is needed to join and sync")
@@ -228,22 +213,16 @@ async fn check_reachability(context: &Context, members: &[MemberInfo]) -> Reach 
     }
 }
 
-/// Returns the members whose test results equal `wanted`, a pair of flags: whether the member responds to gossip over
-/// UDP, and whether its TCP port accepts connections.
-fn select<'a>(
-    others: &[&'a MemberInfo],
-    (connected, silent): &(BTreeSet<NodeId>, BTreeSet<NodeId>),
-    wanted: (bool, bool),
-) -> Vec<&'a MemberInfo> {
-    let is_match = |info: &&MemberInfo| {
-        let is_up = !matches!(info.state, MemberState::Failed | MemberState::Suspect);
-        (is_up && !silent.contains(&info.member.id), connected.contains(&info.member.id)) == wanted
-    };
-    others.iter().copied().filter(is_match).collect()
+/// Members, by the transports over which they respond.
+#[derive(Default)]
+struct Groups<'a> {
+    healthy: Vec<&'a MemberInfo>,
+    no_tcp: Vec<&'a MemberInfo>,
+    no_udp: Vec<&'a MemberInfo>,
+    down: Vec<&'a MemberInfo>,
 }
 
-/// Returns the members that accept TCP connections, and the members that do not respond over UDP.
-async fn probe(db: &NetDb, others: &[&MemberInfo]) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
+async fn probe<'a>(db: &NetDb, others: &[&'a MemberInfo]) -> Groups<'a> {
     let mut connected = connected_members(db, others).await;
     let mut silent = silent_members(db).await;
     // Ping the members that gossip lists as alive too. That state may come from other members without any direct
@@ -256,7 +235,17 @@ async fn probe(db: &NetDb, others: &[&MemberInfo]) -> (BTreeSet<NodeId>, BTreeSe
     let mut again = others.to_vec();
     again.retain(|info| !connected.contains(&info.member.id) && !silent.contains(&info.member.id));
     connected.extend(connected_members(db, &again).await);
-    (connected, silent)
+    let mut groups = Groups::default();
+    for info in others {
+        let is_up = !matches!(info.state, MemberState::Failed | MemberState::Suspect);
+        match (is_up && !silent.contains(&info.member.id), connected.contains(&info.member.id)) {
+            (true, true) => groups.healthy.push(info),
+            (true, false) => groups.no_tcp.push(info),
+            (false, true) => groups.no_udp.push(info),
+            (false, false) => groups.down.push(info),
+        }
+    }
+    groups
 }
 
 /// Returns the members that are expected to accept TCP connections without responding to gossip, because they are
@@ -276,55 +265,40 @@ fn describe_blocked(hosts: &[&MemberInfo], what: impl Fn(u16) -> String) -> Opti
 /// Returns a note about unreachable hosts, or a fault if this host's own route or interface is the cause.
 async fn explain_down(hosts: &[&MemberInfo]) -> Option<Finding> {
     let first = hosts.first()?;
-    Some(
-        if let Some(Obstacle { what, advice, .. }) =
-            uplink::check_to_host(first.member.addr.ip()).await
-        {
-            fault(
-                Cause::Routes,
-                format!("{} cannot be reached, because {what}. {advice}", describe_hosts(&[first])),
-            )
-        } else {
-            let what = format!(
-                "{} cannot be reached and may be switched off or disconnected. Otherwise, check that netnode runs there",
-                describe_hosts(hosts)
-            );
-            warning(Cause::Down, what)
-        },
+    if let Some(cause) = uplink::check(first.member.addr.ip(), uplink::Route::ToAddress).await {
+        let what = format!("{} cannot be reached, because {cause}", describe_hosts(&[first]));
+        return Some(fault(Cause::Routes, what));
+    }
+    let what = format!(
+        "{} cannot be reached and may be switched off or disconnected. Otherwise, check that netnode runs there",
+        describe_hosts(hosts)
+    );
+    Some(warning(Cause::Down, what))
+}
+
+/// Builds a note about hosts that may have been reinstalled. `describe` completes its text up to the advice.
+fn reinstalled(hosts: &[&MemberInfo], describe: fn(&str) -> String) -> Option<Finding> {
+    let what = describe(&describe_hosts(hosts));
+    let id = match hosts {
+        [] => return None,
+        [one] => one.member.id.to_string(),
+        _ => "OLD-HOST-ID".to_owned(),
+    };
+    let purpose = "to release the address ranges of the old installation";
+    Some(warning(Cause::Down, format!("{what}, run `netdbctl ipam reclaim {id}` {purpose}")))
+}
+
+fn describe_hung(hosts: &str) -> String {
+    format!(
+        "no response from {hosts}, although the TCP port is open. netnode may be hung, so first run `systemctl restart \
+         netnode` on each affected host. If a host was reinstalled instead"
     )
 }
 
-fn hung_warning(hosts: &[&MemberInfo]) -> Option<Finding> {
-    let what = format!(
-        "no response from {}, although the TCP port is open. netnode may be hung, so first run `systemctl restart \
-         netnode` on each affected host. If a host was reinstalled instead, {}",
-        describe_hosts(hosts),
-        reclaim_advice(hosts)?
-    );
-    Some(warning(Cause::Down, what))
-}
-
-fn replaced_warning(hosts: &[&MemberInfo]) -> Option<Finding> {
-    let what = format!(
-        "{} cannot be reached, and another host now uses the same address. If the host was reinstalled, {}",
-        describe_hosts(hosts),
-        reclaim_advice(hosts)?
-    );
-    Some(warning(Cause::Down, what))
-}
-
-fn reclaim_advice(hosts: &[&MemberInfo]) -> Option<String> {
-    match hosts {
-        [] => None,
-        [one] => Some(format!(
-            "run `netdbctl ipam reclaim {}` to release the address ranges of the old installation",
-            one.member.id
-        )),
-        _ => Some(
-            "run `netdbctl ipam reclaim ID` with its old host ID to release its address ranges"
-                .to_owned(),
-        ),
-    }
+fn describe_replaced(hosts: &str) -> String {
+    format!(
+        "{hosts} cannot be reached, and another host now uses the same address. If the host was reinstalled"
+    )
 }
 
 fn describe_hosts(found: &[&MemberInfo]) -> String {

@@ -20,7 +20,6 @@ use tokio::sync::Semaphore;
 use super::{fault, firewall, host, warning, with_command};
 use crate::{
     cluster::{
-        compat::text::without_remedy,
         members::{host_list, host_name},
         rpc::{self, Reply},
     },
@@ -30,9 +29,9 @@ use crate::{
 const TOPIC: &str = "doctor";
 /// Maximum number of requests handled concurrently. Additional requests are ignored.
 const MAX_CONCURRENT_REQUESTS: usize = 4;
-/// Maximum number of networks in a response, and of warnings about remote endpoints.
+/// Maximum number of networks in a response.
 const MAX_LISTED: usize = 8;
-/// Maximum number of characters quoted from another host.
+/// Maximum number of characters of an endpoint's error in a response.
 const MAX_TEXT: usize = 300;
 
 /// The gossip transport over which the requester cannot reach the queried host.
@@ -104,12 +103,9 @@ async fn own_diagnosis(
 ) -> Result<HostDiagnosis, Stopped> {
     let openings = missing.opening(db.local_addr().port()).into_iter().collect();
     let closed = firewall::closed(db, Some(requester), openings, Freshness::Recent).await?;
-    let barriers = closed
-        .iter()
-        .flatten()
-        .filter(|it| !it.is_outbound())
-        .filter_map(|it| it.dropper.barrier())
-        .collect();
+    let inbound = closed.iter().flatten().filter(|it| !it.is_outbound());
+    let barriers = inbound.filter_map(|it| it.dropper.barrier()).collect();
+    let truncate = |text: &str| text.chars().take(MAX_TEXT).collect::<String>();
     let broken = endpoints.list().into_iter().filter_map(|endpoint| match endpoint.state {
         State::Pending(why) | State::Error(why) => Some((endpoint.local.network, truncate(&why))),
         State::Ready | State::Conflict(_) => None,
@@ -151,22 +147,19 @@ pub(super) fn findings(
     endpoints: &Endpoints,
 ) -> Vec<Finding> {
     let mut filters = BTreeMap::<_, Vec<String>>::new();
-    let (mut full, mut broken) = (Vec::new(), BTreeMap::<String, Vec<String>>::new());
+    let (mut full, mut broken) = (Vec::new(), Vec::new());
     for (info, missing) in asked {
         let Some(facts) = answers.get(&info.member.id) else { continue };
         if let Some(opening) = missing.opening(info.member.addr.port()) {
             for barrier in &facts.barriers {
-                filters
-                    .entry((opening.to_string(), barrier.name(), facts.is_guess))
-                    .or_default()
-                    .push(host_name(info));
+                let key = (opening.to_string(), barrier.name(), facts.is_guess);
+                filters.entry(key).or_default().push(host_name(info));
             }
         }
         full.extend(facts.conntrack_is_full.then(|| host_name(info)));
-        let shared = facts.broken.iter().find(|(network, _)| endpoints.is_used(*network));
-        if let Some((_, why)) = shared {
-            broken.entry(truncate(without_remedy(why))).or_default().push(host_name(info));
-        }
+        // Don't quote the reason, which may contain a command that is meant for that host.
+        let is_shared = facts.broken.iter().any(|(network, _)| endpoints.is_used(*network));
+        broken.extend(is_shared.then(|| host_name(info)));
     }
     let full = (!full.is_empty()).then(|| {
         let hosts = host_list(full.into_iter());
@@ -184,16 +177,10 @@ pub(super) fn findings(
         };
         with_command(fault(Cause::Firewall, what), Place::There, "netdbctl doctor")
     });
-    let broken = broken.into_iter().take(MAX_LISTED).map(|(why, hosts)| {
-        let hosts = host_list(hosts.into_iter());
-        warning(
-            Cause::Endpoint,
-            format!("some endpoints on {hosts} are not working ({why}). For details, run `netdbctl doctor` on {hosts}"),
-        )
+    let broken = (!broken.is_empty()).then(|| {
+        let hosts = host_list(broken.into_iter());
+        let advice = format!("For details, run `netdbctl doctor` on {hosts}");
+        warning(Cause::Endpoint, format!("some endpoints on {hosts} are not working. {advice}"))
     });
     full.into_iter().chain(filters).chain(broken).collect()
-}
-
-fn truncate(text: &str) -> String {
-    text.chars().take(MAX_TEXT).collect()
 }

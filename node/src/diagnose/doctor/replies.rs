@@ -3,14 +3,14 @@
 //! A test connection from the host can miss this problem, because the container has a direct route to the host. The
 //! findings are notes, because a container may deliberately answer only some clients.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::net::IpAddr;
 
 use netnode_api::doctor::{Cause, Finding};
 use netnode_kernel::{Hop, outside_peers, reply_hop};
 use netnode_plan::host::{
     firewall::Bind,
     links::REPLY_TABLE,
-    planner::{EgressLink, Local, State},
+    planner::{EgressLink, Local},
     publish::Published,
 };
 use tokio::task::spawn_blocking;
@@ -29,17 +29,13 @@ pub(super) async fn examine(context: &Context) -> Vec<Finding> {
 }
 
 fn find_diverted(context: &Context) -> Vec<Finding> {
-    let all = context.endpoints.list();
-    let ready = || all.iter().filter(|it| it.state == State::Ready).map(|it| &it.local);
-    // The endpoints of a container share one gateway link, so collect the ports by container.
-    let mut ports = BTreeMap::<&str, Vec<Published>>::new();
-    for local in ready() {
-        let of_service = ports::of_service(context, local).map(Published::from);
-        ports.entry(&local.netns).or_default().extend(of_service.chain(local.published.clone()));
-    }
+    let ready = context.ready_endpoints();
     let (clients, sandboxes) = (outside_peers(), context.endpoints.sandboxes());
     let check = |local: &Local, link: &EgressLink, address: IpAddr| {
-        let port = ports.get(local.netns.as_str())?.iter().find(|it| forwards_to(it, address))?;
+        // The endpoints of a container share one gateway link.
+        let siblings = ready.iter().filter(|it| it.netns == local.netns);
+        let mut ports = siblings.flat_map(|it| ports::of_endpoint(context, it, |_| true));
+        let port = ports.find(|it| forwards_to(it, address))?;
         let sandbox = sandboxes.find(&local.netns).ok()?;
         let clients = clients.iter().filter(|it| it.address.is_ipv4() == address.is_ipv4());
         let diverted = clients
@@ -50,7 +46,7 @@ fn find_diverted(context: &Context) -> Vec<Finding> {
         Some(describe(local, link, address, diverted))
     };
     let mut findings = Vec::new();
-    for local in ready() {
+    for local in &ready {
         if let Some(link) = local.egress_link.as_ref().filter(|link| !link.exit.is_all()) {
             findings
                 .extend(link.usable_addresses().filter_map(|net| check(local, link, net.addr())));

@@ -2,7 +2,7 @@
 
 use netnode_api::doctor::{Cause, Finding};
 
-use super::{fault, warning};
+use super::fault;
 use crate::dns::Dns;
 
 /// The advice shown for unresponsive resolvers.
@@ -14,20 +14,12 @@ pub(crate) const ADVICE: &str = "Check the host's /etc/resolv.conf or the `dns_r
 pub(crate) async fn examine(dns: &Dns) -> Option<Finding> {
     let (all, dead) = dns.dead_upstreams().await;
     let list = dead.iter().map(|at| at.ip().to_string()).collect::<Vec<_>>().join(", ");
-    match dead.len() {
-        0 => None,
-        count if count < all.len() => {
-            let what = format!(
-                "DNS lookups from containers are slow because some upstream resolvers are not responding ({list}). \
-                 {ADVICE}"
-            );
-            Some(warning(Cause::Container, what))
-        }
-        _ => {
-            let what = format!(
-                "external DNS names cannot be resolved because no upstream resolver is responding ({list}). {ADVICE}"
-            );
-            Some(fault(Cause::Container, what))
-        }
-    }
+    let is_fault = dead.len() >= all.len();
+    let effect = if is_fault {
+        "external DNS names cannot be resolved because no upstream resolver is responding"
+    } else {
+        "DNS lookups from containers are slow because some upstream resolvers are not responding"
+    };
+    let what = format!("{effect} ({list}). {ADVICE}");
+    (!dead.is_empty()).then(|| Finding { is_fault, ..fault(Cause::Container, what) })
 }

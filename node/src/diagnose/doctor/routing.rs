@@ -9,7 +9,7 @@ use netnode_plan::{
 use tokio::task::spawn_blocking;
 
 use super::{warning, with_command};
-use crate::{cluster::members::short_list, endpoints::Endpoints};
+use crate::{diagnose::list, endpoints::Endpoints};
 
 /// Returns the findings for the latest plan.
 pub(super) async fn examine(endpoints: &Endpoints) -> Vec<Finding> {
@@ -17,7 +17,7 @@ pub(super) async fn examine(endpoints: &Endpoints) -> Vec<Finding> {
     let mut findings: Vec<Finding> = shown.fit.too_early.iter().map(precedence_warning).collect();
     findings.extend(shown.fit.bans.iter().map(reject_rule_warning));
     if !shown.fit.unmarked.is_empty() {
-        let addresses = short_list(shown.fit.unmarked.iter().map(ToString::to_string));
+        let addresses = list(&shown.fit.unmarked);
         let what = format!(
             "too many addresses on this host have their own routing rules, so replies from published ports on \
              {addresses} use the main routing table. Assign the same priority to all rules that use the same table"

@@ -5,10 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 use netnode_kernel::{Hop, Namespace};
 use netnode_plan::{
     access::Workload,
-    host::{
-        links::HOST,
-        planner::{Local, State},
-    },
+    host::{links::HOST, planner::Local},
     records::INGRESS,
 };
 
@@ -42,23 +39,19 @@ impl Sample {
 
     /// Whether the container is still attached. A probe from a container that is stopping proves nothing.
     pub(super) fn is_running(&self, context: &Context) -> bool {
-        !context
-            .endpoints
-            .select(|_, it| it.netns == self.local.netns && it.name == self.local.name)
-            .is_empty()
+        let is_same = |it: &Local| it.netns == self.local.netns && it.name == self.local.name;
+        !context.endpoints.select(|_, it| is_same(it)).is_empty()
     }
 }
 
 /// Selects a few running containers for each network and container engine, preferring containers without network policy
 /// rules.
 pub(super) fn select(context: &Context) -> Vec<Sample> {
-    let (catalog, all, sandboxes) =
-        (context.networks.catalog(), context.endpoints.list(), context.endpoints.sandboxes());
+    let (catalog, sandboxes) = (context.networks.catalog(), context.endpoints.sandboxes());
     let mut groups = BTreeMap::<_, Vec<Sample>>::new();
-    let mut running: Vec<_> =
-        all.iter().filter(|it| it.state == State::Ready && it.local.netns != HOST).collect();
-    running.sort_by_key(|it| it.local.policy.has_rules());
-    for local in running.into_iter().map(|it| &it.local).filter(|it| !it.is_device_gateway()) {
+    let mut running = context.ready_endpoints();
+    running.sort_by_key(|it| it.policy.has_rules());
+    for local in running.iter().filter(|it| it.netns != HOST && !it.is_device_gateway()) {
         let engine = local.key.as_deref().and_then(|key| key.split(':').next());
         let group = groups.entry((local.network, engine)).or_default();
         let is_users =
@@ -67,12 +60,7 @@ pub(super) fn select(context: &Context) -> Vec<Sample> {
             && is_users
             && let Ok(namespace) = sandboxes.find(&local.netns)
         {
-            let locals: Vec<_> = all
-                .iter()
-                .map(|it| &it.local)
-                .filter(|it| it.netns == local.netns)
-                .cloned()
-                .collect();
+            let locals = context.endpoints_in(&local.netns);
             let mut workload = local.workload(&catalog);
             for other in &locals {
                 workload.add_rules_of(&other.workload(&catalog));

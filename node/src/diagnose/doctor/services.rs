@@ -7,7 +7,7 @@ use netnode_plan::{
 };
 
 use super::{fault, warning};
-use crate::{cluster::members::short_list, services::Services};
+use crate::{diagnose::list, services::Services};
 
 /// Maximum number of services reported individually.
 const MAX_FINDINGS: usize = 16;
@@ -26,19 +26,16 @@ pub(crate) async fn examine(services: &Services) -> Vec<Finding> {
         match known.of(network, name).unwrap_or_default() {
             [] => empty.push(name.to_string()),
             backends => {
-                let reasons = short_list(backends.iter().map(describe));
-                findings.push(fault(
-                    Cause::Container,
-                    format!("service {name} has no ready backend ({reasons})"),
-                ));
+                let reasons = list(backends.iter().map(describe));
+                let what = format!("service {name} has no ready backend ({reasons})");
+                findings.push(fault(Cause::Container, what));
             }
         }
     }
     findings.truncate(MAX_FINDINGS);
     if !empty.is_empty() {
         let subject = if empty.len() == 1 { "service" } else { "services" };
-        let what =
-            format!("no backends are attached to {subject} {}", short_list(empty.into_iter()));
+        let what = format!("no backends are attached to {subject} {}", list(empty));
         findings.push(warning(Cause::Container, what));
     }
     findings

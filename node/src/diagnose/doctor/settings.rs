@@ -57,19 +57,17 @@ fn version_warnings(versions: &VersionsInfo, members: &[MemberInfo]) -> Vec<Stri
         return vec![old_protocol_message(protocol, versions.speaks)];
     }
     let left_out = versions.behind.iter().filter(|(_, speaks)| *speaks < protocol);
-    let warnings = left_out.map(|(node, speaks)| {
-        let name = host_name_in(members, *node);
-        format!(
-            "host {name} is cut off from the cluster: it supports protocol versions up to {speaks}, \
-             but the cluster uses version {protocol}. Upgrade netnode on {name}"
-        )
-    });
-    warnings.collect()
+    let names = left_out.map(|(node, speaks)| (host_name_in(members, *node), *speaks));
+    names.map(|(name, speaks)| cut_off(&format!("host {name}"), &name, protocol, speaks)).collect()
 }
 
 pub(crate) fn old_protocol_message(protocol: u8, speaks: u8) -> String {
+    cut_off("this host", "this host", protocol, speaks)
+}
+
+fn cut_off(subject: &str, name: &str, protocol: u8, speaks: u8) -> String {
     format!(
-        "this host is cut off from the cluster: it supports protocol versions up to {speaks}, but \
-         the cluster uses version {protocol}. Upgrade netnode on this host"
+        "{subject} is cut off from the cluster: it supports protocol versions up to {speaks}, but \
+         the cluster uses version {protocol}. Upgrade netnode on {name}"
     )
 }

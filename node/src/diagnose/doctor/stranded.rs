@@ -3,15 +3,11 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use netnode_api::doctor::{Cause, Finding, Place};
-use netnode_docker::{Config, FoundContainer, check_networks, running_containers};
+use netnode_docker::FoundContainer;
 use tokio::time::sleep;
 
-use super::fault;
-use crate::{
-    cluster::members::short_list,
-    diagnose::{Context, namesakes},
-    networks::api,
-};
+use super::{Inputs, docker::compare_networks, fault};
+use crate::diagnose::{Context, list, namesakes};
 
 /// How long a container must have been without its network. Docker lists a stopping container as running until it has
 /// disconnected the container.
@@ -27,19 +23,19 @@ enum Loss {
 }
 
 /// Returns one fault for each network or namespace that containers have lost.
-pub(super) async fn examine(context: &Context) -> Vec<Finding> {
-    let Some(docker) = &context.docker else { return Vec::new() };
-    let before = losses(context, &running_containers(docker).await);
+pub(super) async fn examine(inputs: &Inputs<'_>) -> Vec<Finding> {
+    let context = inputs.context;
+    let before = losses(context, inputs.running_containers().await);
     if before.is_empty() {
         return Vec::new();
     }
     sleep(STOP_TIME).await;
-    let running = running_containers(docker).await;
+    let running = context.running_containers().await;
     let lasting = Vec::from_iter(&before & &losses(context, &running));
     let mut findings = Vec::new();
     for group in lasting.chunk_by(|one, next| one.0 == next.0) {
         let Some((loss, _)) = group.first() else { continue };
-        let names = short_list(group.iter().map(|(_, name)| name.clone()));
+        let names = list(group.iter().map(|(_, name)| name.clone()));
         let mut command =
             restart_command(&running, |it| group.iter().any(|(_, name)| *name == it.name));
         let what = match loss {
@@ -47,7 +43,9 @@ pub(super) async fn examine(context: &Context) -> Vec<Finding> {
                 format!("{names} lost the network when container {owner} restarted")
             }
             Loss::Endpoint(network) => {
-                let caution = if is_mismatched(context, docker, network).await {
+                // If Docker's settings differ from the cluster's, the containers would fail to start.
+                let (mismatched, _) = compare_networks(context).await.unwrap_or_default();
+                let caution = if mismatched.iter().any(|it| it.name == *network) {
                     command = None;
                     ". Recreate that network first"
                 } else if namesakes::belongs_to_others(context, network).await {
@@ -65,14 +63,6 @@ pub(super) async fn examine(context: &Context) -> Vec<Finding> {
         findings.push(Finding { command, place, ..fault(Cause::Endpoint, what) });
     }
     findings
-}
-
-/// Whether a network has other settings in Docker than in the cluster, so that its containers would fail to start.
-async fn is_mismatched(context: &Context, docker: &Config, network: &str) -> bool {
-    let all: Vec<_> =
-        context.networks.catalog().iter().map(|(id, it)| api::network(id, it)).collect();
-    let (mismatched, _) = check_networks(docker, &all).await.unwrap_or_default();
-    mismatched.iter().any(|it| it.name == network)
 }
 
 /// The command that restarts the selected containers, and then the containers that share their network namespaces.

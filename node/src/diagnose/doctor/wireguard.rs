@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 
 use super::{
     Inputs, fault,
-    firewall::{blocked_ports_for, fault_with_fix},
+    firewall::{blocked_ports_for, fixable},
     reach, warning,
 };
 use crate::{
@@ -27,13 +27,8 @@ use crate::{
 /// Reports an unavailable WireGuard interface or a duplicate of this host. `netdbctl status` also shows these
 /// faults.
 pub(super) fn link_findings(wireguard: &WireGuard) -> Vec<Finding> {
-    let obstacle = wireguard.status().obstacle;
-    let obstacle = obstacle.map(|why| {
-        fault(
-            Cause::WireGuard,
-            format!("the WireGuard interface is unavailable on this host: {why}"),
-        )
-    });
+    let describe = |why| format!("the WireGuard interface is unavailable on this host: {why}");
+    let obstacle = wireguard.status().obstacle.map(|why| fault(Cause::WireGuard, describe(why)));
     let what = "another host is running with a copy of this host's state directory, which disrupts WireGuard traffic \
          to both. On the host with the copy, stop netnode, run `netnode cleanup`, remove the state directory, and \
          join the cluster again";
@@ -128,43 +123,29 @@ fn reason(
         members.iter().find(|info| info.member.id == node).map(host_label).unwrap_or_default()
     };
     let port = other.port;
-    Some(match path {
-        PeerPath::By(relay, _) if !answers => {
-            let relay = host(relay);
-            (
-                true,
-                format!(
-                    "traffic is relayed through {relay} but gets no response; run `netdbctl doctor` on {relay} to \
-                     check whether its firewall drops the traffic"
-                ),
-            )
-        }
-        PeerPath::By(relay, Detour::Failed) => (
-            false,
-            format!(
-                "traffic is relayed through {} because {}",
-                host(relay),
-                why_no_direct_path(shown, other)
-            ),
+    let what = match path {
+        PeerPath::By(relay, _) if !answers => format!(
+            "traffic is relayed through {0} but gets no response; run `netdbctl doctor` on {0} to check whether its \
+             firewall drops the traffic",
+            host(relay)
         ),
-        PeerPath::None if other.is_public && !shown.reaches_public => {
-            let what = format!(
-                "no response on WireGuard's UDP port {port}. The remote host may be down, a firewall or cloud \
-                 security group may block the port, or this host may have been evicted. This host cannot fall back \
-                 to public hosts that joined while it was offline"
-            );
-            (true, what)
+        PeerPath::By(relay, Detour::Failed) => {
+            let (relay, why) = (host(relay), why_no_direct_path(shown, other));
+            return Some((false, format!("traffic is relayed through {relay} because {why}")));
         }
-        PeerPath::None if state == MemberState::Alive => {
-            let what = format!(
-                "there is no direct path, and no other host can act as a relay. Open UDP port {port} on the remote \
-                 host, or UDP port {} on this host",
-                shown.own.port
-            );
-            (true, what)
-        }
+        PeerPath::None if other.is_public && !shown.reaches_public => format!(
+            "no response on WireGuard's UDP port {port}. The remote host may be down, a firewall or cloud \
+             security group may block the port, or this host may have been evicted. This host cannot fall back \
+             to public hosts that joined while it was offline"
+        ),
+        PeerPath::None if state == MemberState::Alive => format!(
+            "there is no direct path, and no other host can act as a relay. Open UDP port {port} on the remote \
+             host, or UDP port {} on this host",
+            shown.own.port
+        ),
         PeerPath::Direct(_) | PeerPath::By(..) | PeerPath::None => return None,
-    })
+    };
+    Some((true, what))
 }
 
 fn why_no_direct_path(shown: &LinkStatus, other: &Announcement) -> String {
@@ -205,28 +186,21 @@ pub(super) async fn firewall_findings(inputs: &Inputs<'_>) -> Vec<Finding> {
     let is_alone = members.len() < 2;
     let test = move || {
         let (outside, inside) = (Ipv4Addr::UNSPECIFIED.into(), own.addresses().link().into());
-        // Check the TCP port for joining only while this host is alone, because an administrator may close that port
-        // once all hosts have joined.
-        let needs = [
-            (
-                outside,
-                Opening::Udp(own.port),
-                "is required for incoming WireGuard connections",
-                own.is_public || is_alone,
-            ),
-            (outside, Opening::Tcp(own.gossip_port), "other hosts need in order to join", is_alone),
-            (
-                inside,
-                Opening::Udp(MESSAGE_PORT),
-                "is required inside the WireGuard tunnel to discover direct paths",
-                true,
-            ),
-        ];
         let mut findings = Vec::new();
-        for (at, opening, purpose, _) in needs.into_iter().filter(|(.., is_needed)| *is_needed) {
+        let mut check = |at, opening, purpose| {
             let closed = blocked_ports_for(at, &[], &[opening], freshness).unwrap_or_default();
             findings.extend(closed.iter().map(|closed| closed.finding(purpose, !is_alone)));
+        };
+        if own.is_public || is_alone {
+            let purpose = "is required for incoming WireGuard connections";
+            check(outside, Opening::Udp(own.port), purpose);
         }
+        // An administrator may close the TCP port once all hosts have joined.
+        if is_alone {
+            check(outside, Opening::Tcp(own.gossip_port), "other hosts need in order to join");
+        }
+        let purpose = "is required inside the WireGuard tunnel to discover direct paths";
+        check(inside, Opening::Udp(MESSAGE_PORT), purpose);
         let tests = if is_relay { ForwardingTests::of_relay() } else { ForwardingTests::default() };
         let outcomes = test_firewalls(&tests.packets(), freshness).unwrap_or_default();
         findings.extend(tests.blocked(&outcomes).iter().map(|Blocked { dropper, .. }| {
@@ -234,10 +208,7 @@ pub(super) async fn firewall_findings(inputs: &Inputs<'_>) -> Vec<Finding> {
                 "{} blocks the traffic that this host relays between hosts that have no direct connection",
                 dropper.name()
             );
-            Finding {
-                is_fault: !is_alone,
-                ..fault_with_fix(what, dropper, dropper.open_relay())
-            }
+            fixable(what, dropper, dropper.open_relay(), !is_alone)
         }));
         findings
     };

@@ -10,7 +10,7 @@ use super::{
     cluster::{Cluster, Container, service_has_name},
     source::Source,
 };
-use crate::{cluster::members::short_list, endpoints::policy_labels::Member};
+use crate::{diagnose::list, endpoints::policy_labels::Member};
 
 /// The networks on which a name matches, by a description of the service or container.
 type Matches = BTreeMap<String, String>;
@@ -50,6 +50,6 @@ fn describe(cluster: &Cluster, container: &Container) -> (String, String) {
 }
 
 fn warning(check: &str, name: &str, all: &Matches) -> Option<Step> {
-    let list = short_list(all.iter().map(|(what, network)| format!("{what} (network {network})")));
+    let list = list(all.iter().map(|(what, network)| format!("{what} (network {network})")));
     (all.len() > 1).then(|| Step::warn(check, format!("{name} is ambiguous: it matches {list}")))
 }

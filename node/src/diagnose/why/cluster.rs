@@ -84,7 +84,7 @@ impl Cluster {
         probe: RemoteCheck,
     ) -> Option<T> {
         if node == self.own {
-            return serde_json::from_value(run_probe(&self.context, node, probe).await).ok();
+            return serde_json::from_value(run_probe(&self.context, node, probe).await?).ok();
         }
         remote::ask(&self.context.db, node, probe).await.ok()
     }
@@ -100,6 +100,11 @@ impl Cluster {
     /// Formats a node as "host NAME".
     pub(super) fn host(&self, node: NodeId) -> String {
         format!("host {}", host_name_in(&self.members, node))
+    }
+
+    /// Formats this host as "host NAME".
+    pub(super) fn here(&self) -> String {
+        self.host(self.own)
     }
 
     /// Whether a host has failed, and none of its containers answers.
@@ -190,13 +195,8 @@ impl Container {
         })
     }
 
-    /// Returns all DNS names of the container.
-    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
-        self.endpoint.names()
-    }
-
     pub(super) fn has_name(&self, name: &str) -> bool {
-        self.names().any(|own| own.eq_ignore_ascii_case(name))
+        self.endpoint.names().any(|own| own.eq_ignore_ascii_case(name))
     }
 
     pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {

@@ -1,53 +1,41 @@
 //! The checks for a connection from a container of this host.
 
-use std::{
-    fs,
-    net::{IpAddr, SocketAddr},
-};
+use std::net::{IpAddr, SocketAddr};
 
 use futures_util::future::join_all;
 use netdb::{Stopped, may_name};
 use netnode_api::why::Step;
-use netnode_kernel::peer_at;
-use netnode_plan::{
-    host::{
-        firewall::testing::{Outcome, PacketKind},
-        planner::Local,
-    },
-    records::{NetworkId, ServiceRecord},
-};
+use netnode_plan::records::ServiceRecord;
 use tokio::task::spawn_blocking;
 
 use super::{
     ambiguity, backends,
     cluster::{Cluster, Container},
     destination::Destination,
-    ends::Ends,
-    external, firewall, missing,
+    ends, external, missing,
     name::{self, Origin},
     policy, proxy,
     source::Source,
 };
-use crate::{
-    cluster::members::short_list,
-    diagnose::{
-        advice::DOCKER_RESTART_WARNING,
-        doctor::reach::unresponsive_members,
-        inside::Connection,
-        obstacle::Reason,
-        probe::{self, ProbeResult},
-        way_out,
-    },
+use crate::diagnose::{
+    Reason,
+    advice::DOCKER_RESTART_WARNING,
+    connection::{self, Checked, Target, address_for},
+    doctor::reach::unresponsive_members,
+    list,
+    probe::{self, ProbeResult},
+    way_out,
 };
 
 /// The conventional name for Docker's `host-gateway`.
 const DOCKER_HOST_NAME: &str = "host.docker.internal";
 
 /// The context of one connection check, and the steps recorded so far.
-struct Checks<'a> {
-    cluster: &'a Cluster,
-    source: &'a Source,
-    to: &'a Destination,
+pub(super) struct Checks<'a> {
+    pub(super) cluster: &'a Cluster,
+    pub(super) source: &'a Source,
+    pub(super) to: &'a Destination,
+    origin: Origin,
     steps: Vec<Step>,
 }
 
@@ -61,14 +49,16 @@ pub(super) async fn check(
 ) -> Result<Vec<Step>, Stopped> {
     let ambiguity = ambiguity::check_destination(cluster, source, &to.host);
     let steps = source.steps.iter().chain(&ambiguity).cloned().collect();
+    let mut checks = Checks { cluster, source, to, origin: Origin::Literal, steps };
     let (addresses, origin) = match to.address() {
         Some(address) => (vec![address], Origin::Literal),
-        None => match name::resolve(cluster, source, to).await {
+        None => match name::resolve(&checks).await {
             Ok(resolved) => resolved,
-            Err(step) => return Ok([steps, vec![step]].concat()),
+            Err(step) => return Ok([checks.steps, vec![step]].concat()),
         },
     };
-    let mut checks = Checks { cluster, source, to, steps };
+
+    checks.origin = origin;
     let Some((address, other_version)) = checks.choose_address(&addresses).await else {
         return Ok(checks.steps);
     };
@@ -80,27 +70,22 @@ pub(super) async fn check(
         containers.retain(|it| !cluster.is_down(it.node));
     }
     if let Some(service) = source.services(cluster).find(|it| it.vips.contains(&address)) {
-        checks.check_service(service, address, origin).await?;
+        checks.check_service(service, address).await?;
     } else if !containers.is_empty() {
         containers.truncate(backends::MAX_BACKENDS);
-        checks.named_containers(&containers, address, origin).await?;
+        checks.check_named(&containers, address).await?;
     } else if address.is_loopback() || address.is_unspecified() {
-        checks.check_loopback(address, origin).await;
+        checks.check_loopback(address).await;
     } else if is_forwarded
         && !may_name(cluster.context.db.info().await?.node.member.addr.ip(), address)
     {
-        let step = Reason::NotChecked.fail(
-            "connect",
-            format!(
-                "{address} is a link-local or metadata address, which can only be tested from the \
-             container's host"
-            ),
+        let detail = format!(
+            "{address} is a link-local or metadata address, which can only be tested from the container's host"
         );
-        checks
-            .steps
-            .push(step.with_advice(format!("Run this command on {}.", cluster.host(cluster.own))));
+        let advice = format!("Run this command on {}.", cluster.here());
+        checks.steps.push(Reason::NotChecked.fail("connect", detail).with_advice(advice));
     } else {
-        checks.check_external(address, origin).await;
+        checks.check_external(address).await;
     }
     // The usual advice, to use another port, could connect the client to another project's server.
     if ambiguity.is_some() {
@@ -114,47 +99,35 @@ async fn is_hosts(address: IpAddr) -> bool {
     spawn_blocking(move || probe::has_address(None, address)).await.unwrap_or(false)
 }
 
-impl Checks<'_> {
+impl<'a> Checks<'a> {
     /// Chooses the IPv4 address, unless only IPv6 works. Also returns a warning if a container or service is
     /// reachable over only one IP version.
     async fn choose_address(&self, addresses: &[IpAddr]) -> Option<(IpAddr, Option<Step>)> {
         let first = *addresses.first()?;
-        let is_inside = |at: &IpAddr| {
-            self.source.locals.iter().any(|it| it.addresses.iter().any(|net| net.contains(at)))
-        };
+        let is_inside = |at: &IpAddr| self.source.local_near(*at).is_some();
         let v6 = addresses.iter().copied().find(|at| at.is_ipv6() && is_inside(at));
         let Some(v6) = v6.filter(|_| first.is_ipv4() && self.to.port.is_some()) else {
             return Some((first, None));
         };
         let (by_v4, by_v6) = tokio::join!(self.probe(first), self.probe(v6));
-        let (works, fails, probed) = match (by_v4.is_failure(), by_v6.is_failure()) {
-            (false, true) => (first, v6, by_v6),
-            (true, false) => (v6, first, by_v4),
+        let (works, failed) = match (by_v4.result.is_failure(), by_v6.result.is_failure()) {
+            (false, true) => (first, by_v6),
+            (true, false) => (v6, by_v4),
             _ => return Some((first, None)),
         };
-        let warning = Step::warn("connect", self.connection_step(fails, &probed).detail).with_advice(
+        let warning = Step::warn("connect", self.connection_step(&failed).detail).with_advice(
             "Clients that use only this IP version cannot connect. Make the server listen on both \
              IPv4 and IPv6.",
         );
         Some((works, Some(warning)))
     }
 
-    async fn check_service(
-        &mut self,
-        service: &ServiceRecord,
-        vip: IpAddr,
-        origin: Origin,
-    ) -> Result<(), Stopped> {
+    async fn check_service(&mut self, service: &ServiceRecord, vip: IpAddr) -> Result<(), Stopped> {
         let network = self.cluster.network(service.network).map(|it| it.name.to_string());
-        let (host, name, network) = (&self.to.host, &service.name, network.unwrap_or_default());
-        self.steps.push(Step::ok(
-            "name",
-            format!("{host} is service {name} on network {network} at {vip}{origin}"),
-        ));
+        let what = format!("service {} on network {}", service.name, network.unwrap_or_default());
+        self.identify(&what, vip);
         let ready = backends::check_readiness(self.cluster, service, &mut self.steps).await;
-        if !ready.is_empty() {
-            self.check_containers(&ready, vip, service.network).await?;
-        }
+        self.check_containers(&ready, vip).await?;
         let mut mapped = service.ports.iter().filter(|it| it.published != it.target);
         if let Some(port) = mapped.find(|it| Some(it.published) == self.to.port) {
             self.advise_on_port(&format!(
@@ -165,6 +138,12 @@ impl Checks<'_> {
         Ok(())
     }
 
+    /// Records what the destination's name stands for.
+    fn identify(&mut self, what: &str, address: IpAddr) {
+        let (host, origin) = (&self.to.host, self.origin);
+        self.steps.push(Step::ok("name", format!("{host} is {what} at {address}{origin}")));
+    }
+
     /// Replaces the advice for the containers that don't listen on the destination port.
     fn advise_on_port(&mut self, advice: &str) {
         for step in self.steps.iter_mut().filter(|it| it.cause == Some(Reason::NoListener.code())) {
@@ -172,136 +151,98 @@ impl Checks<'_> {
         }
     }
 
-    async fn named_containers(
-        &mut self,
-        all: &[&Container],
-        address: IpAddr,
-        origin: Origin,
-    ) -> Result<(), Stopped> {
+    async fn check_named(&mut self, all: &[&'a Container], at: IpAddr) -> Result<(), Stopped> {
         let Some(first) = all.first() else { return Ok(()) };
         if self.cluster.is_down(first.node) {
             self.steps.push(missing::explain_host_down(self.cluster, "name", first).await);
             return Ok(());
         }
-        let (names, network) =
-            (short_list(all.iter().map(|it| self.cluster.describe(it))), first.network());
-        self.steps.push(Step::ok(
-            "name",
-            format!(
-                "{} is container {names}, on network {network} at {address}{origin}",
-                self.to.host
-            ),
-        ));
+        let names = list(all.iter().map(|it| self.cluster.describe(it)));
+        self.identify(&format!("container {names}, on network {}", first.network()), at);
         self.steps.extend(missing::explain_paused(self.cluster, all).await);
-        self.check_containers(all, address, first.endpoint.network.parse().unwrap_or_default())
-            .await
+        self.check_containers(all, at).await
     }
 
     /// Checks each container, and then the address that the name resolves to.
-    async fn check_containers(
-        &mut self,
-        all: &[&Container],
-        address: IpAddr,
-        network: NetworkId,
-    ) -> Result<(), Stopped> {
-        let (cluster, protocol) = (self.cluster, self.to.protocol);
+    async fn check_containers(&mut self, all: &[&'a Container], to: IpAddr) -> Result<(), Stopped> {
+        let Some(first) = all.first() else { return Ok(()) };
+        let (cluster, &Destination { port, protocol, .. }) = (self.cluster, self.to);
         self.steps.extend(proxy::check(self.source, &self.to.host).await);
         self.steps.extend(backends::fault_steps(cluster, all));
-        let ends =
-            all.iter().filter_map(|it| Ends::new((cluster, self.source), it, (address, self.to)));
-        self.steps.extend(ends.filter_map(|it| policy::ingress(&it, self.to)));
-        let record = cluster.network(network);
+        for server in all {
+            self.steps.extend(policy::ingress(self, server, to));
+        }
+        let record = cluster.network(first.endpoint.network.parse().unwrap_or_default());
         let encrypted = record.is_some_and(|it| it.options.encrypted);
         let tunnelled = if record.is_some_and(|it| it.driver.is_tunnelled()) { all } else { &[] };
         let this = &*self;
-        let visit = async |container: &Container| {
-            let at = container
-                .addresses()
-                .find(|it| it.is_ipv4() == address.is_ipv4())
-                .unwrap_or(address);
-            let (probed, listeners) =
-                tokio::join!(this.probe(at), backends::listeners(cluster, container, protocol));
-            let is_open = matches!(probed, ProbeResult::Answered(_)) && this.to.port.is_some();
-            let stalled = match Ends::new((cluster, this.source), container, (at, this.to)) {
-                Some(ends) if is_open => ends.check_accepted().await,
-                _ => None,
-            };
-            (at, probed, listeners, stalled)
+        let visit = |server: &'a Container| async move {
+            let at = server.addresses().find(|it| it.is_ipv4() == to.is_ipv4()).unwrap_or(to);
+            let (probe, listeners) =
+                tokio::join!(this.probe(at), backends::listeners(cluster, server, protocol));
+            let is_open = probe.result.is_answered() && port.is_some();
+            let stalled = if is_open { ends::check(this, server, &probe).await } else { None };
+            (probe, listeners, stalled)
         };
-        let visits = join_all(all.iter().map(|it| visit(it)).collect::<Vec<_>>());
+        let visits = join_all(all.iter().copied().map(visit).collect::<Vec<_>>());
         let (paths, visits) =
             tokio::join!(backends::check_paths(cluster, tunnelled, encrypted), visits);
         self.steps.extend(paths?);
         let has_path = self.has_no_failure();
         let (mut listening, mut failures) = (Vec::new(), Vec::new());
-        for (container, (at, probed, listeners, stalled)) in all.iter().zip(&visits) {
+        for (server, (probe, listeners, stalled)) in all.iter().zip(&visits) {
             self.steps.extend(stalled.clone().filter(|_| has_path));
-            let unconfirmed = self.to.port.filter(|_| !matches!(probed, ProbeResult::Answered(_)));
-            let to = unconfirmed.map(|port| SocketAddr::new(*at, port));
-            let problem = to.and_then(|to| {
-                backends::check_listener(cluster, container, listeners.as_ref(), to, protocol)
-            });
+            let unconfirmed = port.filter(|_| !probe.result.is_answered());
+            let problem = unconfirmed.and_then(|port| listeners.check((probe.to, port).into()));
             let is_explained = problem.as_ref().is_some_and(Step::is_failure);
             match problem {
                 Some(step) => self.steps.push(step),
-                None => listening.push(cluster.label(container)),
+                None => listening.push(cluster.label(server)),
             }
-            if probed.is_failure() && has_path && !is_explained {
-                failures.push(self.explain_failure(container, (*at, probed), listeners).await);
+            if probe.result.is_failure() && has_path && !is_explained {
+                failures.push(self.explain_failure(listeners, probe).await);
             }
         }
-        self.steps.extend(
-            self.to.port.and_then(|port| backends::listening_step(listening, port, protocol)),
-        );
+        self.steps
+            .extend(port.and_then(|port| backends::listening_step(&listening, port, protocol)));
         // Reuse the earlier probe of this address, if there was one. For a ping, reuse the probe of any backend,
         // because a virtual IP belongs to no interface and never answers pings.
-        let known = visits.iter().find(|(at, ..)| *at == address || self.to.port.is_none());
-        let (address, last) = match known {
-            Some((at, probed, ..)) => (*at, probed.clone()),
-            None => (address, self.probe(address).await),
-        };
         if failures.is_empty() {
-            failures.push(self.connection_step(address, &last));
+            failures.push(match visits.iter().find(|(it, ..)| it.to == to || port.is_none()) {
+                Some((probe, ..)) => self.connection_step(probe),
+                None => self.connection_step(&self.probe(to).await),
+            });
         }
         self.steps.extend(failures);
         Ok(())
     }
 
     /// Explains a connection that fails although the path works and the container listens.
-    async fn explain_failure(
-        &self,
-        container: &Container,
-        (at, probed): (IpAddr, &ProbeResult),
-        listeners: &backends::Listeners,
-    ) -> Step {
-        let (name, source) = (&container.endpoint.name, &self.source.name);
-        let detail = self.describe_probe(&format!("{name} ({})", self.to.describe(at)), probed);
-        let other = [container.node].into_iter().filter(|it| *it != self.cluster.own);
-        if listeners.is_none()
-            && !unresponsive_members(&self.cluster.context.db, other).await.is_empty()
-        {
-            return missing::explain_host_down(self.cluster, "path", container).await;
+    async fn explain_failure(&self, listeners: &backends::Listeners<'_>, probe: &Checked) -> Step {
+        let (backends::Listeners { cluster, server, sockets, .. }, at) = (listeners, probe.to);
+        let (name, source) = (&server.endpoint.name, &self.source.name);
+        let detail =
+            self.describe_probe(&format!("{name} ({})", self.to.describe(at)), &probe.result);
+        let inside = |advice| Reason::InsideContainer.fail("connect", &detail).with_advice(advice);
+        let other = [server.node].into_iter().filter(|it| *it != cluster.own);
+        if sockets.is_none() && !unresponsive_members(&cluster.context.db, other).await.is_empty() {
+            return missing::explain_host_down(cluster, "path", server).await;
         }
         if self.to.port.is_none() && !probe::knock(&self.source.namespace, at).await.is_failure() {
-            let advice =
-                format!("{name} answers over TCP, so it only ignores pings. Test a port instead.");
-            return Reason::InsideContainer.fail("connect", detail).with_advice(advice);
+            return inside(format!(
+                "{name} answers over TCP, so it only ignores pings. Test a port instead."
+            ));
         }
-        if let Some(ends) = Ends::new((self.cluster, self.source), container, (at, self.to)) {
-            if let Some(step) = ends.explain_failure().await {
-                return step;
-            }
-            if let Some(step) = self.check_bridge(container, ends.connection).await {
-                return step;
-            }
+        if let Some(step) = ends::check(self, server, probe).await {
+            return step;
         }
-        let is_on_port = |it: &&SocketAddr| Some(it.port()) == self.to.port;
-        let is_v6_only = listeners
-            .as_ref()
-            .is_some_and(|all| all.iter().filter(is_on_port).all(SocketAddr::is_ipv6));
-        if *probed == ProbeResult::Refused && is_v6_only && at.is_ipv4() {
-            let advice = format!("{name} listens on IPv6 only. Make it listen on 0.0.0.0 too.");
-            return Reason::InsideContainer.fail("connect", detail).with_advice(advice);
+        if let Some(step) = self.check_bridge(server, probe).await {
+            return step;
+        }
+        let is_on_ipv4 = |it: &SocketAddr| Some(it.port()) == self.to.port && it.is_ipv4();
+        let is_v6_only = sockets.as_ref().is_some_and(|all| !all.iter().any(is_on_ipv4));
+        if probe.result == ProbeResult::Refused && is_v6_only && at.is_ipv4() {
+            return inside(format!("{name} listens on IPv6 only. Make it listen on 0.0.0.0 too."));
         }
         let advice = format!(
             "The cause is unknown. The packets were last seen leaving {source}. Check any `tc` filters, and the sysctls \
@@ -311,125 +252,90 @@ impl Checks<'_> {
     }
 
     /// With `br_netfilter`, the host's firewall sees the packets within a bridge.
-    async fn check_bridge(&self, container: &Container, connection: Connection) -> Option<Step> {
-        let is_bridge =
-            self.cluster.network(container.endpoint.network.parse().ok()?)?.driver.is_bridge();
-        let is_filtered = fs::read("/proc/sys/net/bridge/bridge-nf-call-iptables")
-            .is_ok_and(|it| it.starts_with(b"1"));
-        let trace = move || {
-            let link = peer_at(connection.client).filter(|_| is_bridge && is_filtered)?.link;
-            Some((way_out::trace(&link, connection, PacketKind::First), link))
-        };
-        let (Outcome::Dropped(dropper), link) = spawn_blocking(trace).await.ok()?? else {
-            return None;
-        };
-        let subject = format!(
-            "packets from {} to {}",
-            self.source.name,
-            self.to.describe(connection.server.ip())
-        );
-        let (host, port) =
-            (self.cluster.host(self.cluster.own), (connection.server.port(), self.to.protocol));
-        Some(firewall::blocked_step(&dropper, (&host, &link), &subject, port))
+    async fn check_bridge(&self, server: &Container, probe: &Checked) -> Option<Step> {
+        let local = self.source.local_for(server)?;
+        self.cluster.network(local.network).filter(|it| it.driver.is_bridge())?;
+        let end = way_out::cross_bridge(probe.connection(address_for(local, probe.to)?)).await?;
+        external::describe(self, probe, end).await.0
     }
 
     /// Checks a connection to a loopback address, which refers to the source container itself.
-    async fn check_loopback(&mut self, address: IpAddr, origin: Origin) {
-        let (probed, name) = (self.probe(address).await, &self.source.name);
-        let detail = format!(
-            "{} refers to {name} itself, not to its host or another container",
-            self.to.host
-        );
-        let host = &self.to.host;
-        let is_from_dns = origin == Origin::Dns && !host.ends_with("localhost");
-        let (what, advice) = if is_from_dns {
-            (
-                format!("the upstream resolver answers {address} for {host}, as DNS blocklists do"),
-                "Allow the name in that resolver, such as Pi-hole or AdGuard Home.",
-            )
+    async fn check_loopback(&mut self, address: IpAddr) {
+        let (probe, name, host) = (self.probe(address).await, &self.source.name, &self.to.host);
+        let detail =
+            format!("{host} refers to {name} itself, not to its host or another container");
+        let fail = |what, advice| Reason::Loopback.fail("name", what).with_advice(advice);
+        self.steps.push(if !probe.result.is_failure() {
+            Step::ok("name", detail)
+        } else if self.origin == Origin::Dns && !host.ends_with("localhost") {
+            let what =
+                format!("the upstream resolver answers {address} for {host}, as DNS blocklists do");
+            fail(what, "Allow the name in that resolver, such as Pi-hole or AdGuard Home.")
         } else {
-            (detail.clone(), "Use the name of the other container or service.")
-        };
-        let step = Reason::Loopback.fail("name", what).with_advice(advice);
-        self.steps.push(if probed.is_failure() { step } else { Step::ok("name", detail) });
-        self.steps.push(self.connection_step(address, &probed));
+            fail(detail, "Use the name of the other container or service.")
+        });
+        self.steps.push(self.connection_step(&probe));
     }
 
     /// Checks an address that belongs to no container or service on the source's networks.
-    async fn check_external(&mut self, address: IpAddr, origin: Origin) {
-        let (probed, source, host) = (self.probe(address).await, self.source, &self.to.host);
-        let is_near = |local: &&Local| local.addresses.iter().any(|net| net.contains(&address));
-        let other = self.cluster.containers.iter().find(|it| it.has_address(address));
-        let is = if self.to.address().is_some() {
-            String::new()
-        } else {
-            format!(" resolves to {address}{origin}, which")
+    async fn check_external(&mut self, address: IpAddr) {
+        let (probe, host, origin) = (self.probe(address).await, &self.to.host, self.origin);
+        let subject = match origin {
+            Origin::Literal => host.clone(),
+            _ => format!("{host} resolves to {address}{origin}, which"),
         };
-        let near =
-            source.locals.iter().filter(is_near).find_map(|it| self.cluster.network(it.network));
-        let is_gateway =
-            near.is_some_and(|it| it.subnets.iter().any(|subnet| subnet.gateway == Some(address)));
-        let near =
-            near.filter(|it| !(it.driver.is_on_wire() || (is_gateway && it.has_host_gateway())));
-        let step = match (other, near) {
-            _ if !probed.is_failure() => None,
-            (_, Some(network)) => {
-                let subnet = format!("the subnet of network {}", network.name);
-                let detail =
-                    format!("{host}{is} is in {subnet}, but no container has that address");
-                let advice = if origin == Origin::HostsFile {
-                    "Remove the entry from `extra_hosts` or `--add-host`. Container addresses \
-                     change, and netnode resolves container names automatically."
-                } else {
-                    "Connect by name, because container addresses change. If this address belongs \
-                     to an external machine, recreate the network with a different `--subnet`."
-                };
-                Some(Reason::UnknownAddress.fail("name", detail).with_advice(advice))
-            }
-            (Some(other), None) => Some(name::no_common_network(
-                self.cluster,
-                source,
-                &self.cluster.describe(other),
-                other.network(),
-            )),
-            (None, None) if host == DOCKER_HOST_NAME && !is_hosts(address).await => {
-                let detail =
-                    format!("{host} is {address}{origin}, but the host doesn't have that address");
-                let advice = format!(
-                    "If the address has changed, recreate the container. If docker0 has lost it, restart Docker. {DOCKER_RESTART_WARNING}."
-                );
-                Some(Reason::UnknownAddress.fail("name", detail).with_advice(advice))
-            }
-            (None, None) => {
-                self.hidden_by_hosts_file(address).filter(|_| origin == Origin::HostsFile)
-            }
-        };
-        if let Some(step) = step {
+        if probe.result.is_failure()
+            && let Some(step) = self.explain_address(address, &subject).await
+        {
             return self.steps.push(step);
         }
-        self.steps.push(Step::ok(
-            "name",
-            format!("{host}{is} is outside the networks of {}", source.name),
-        ));
-        let name = (origin == Origin::Dns).then_some(&**host);
-        self.check_egress(address, name, probed).await;
+        let detail = format!("{subject} is outside the networks of {}", self.source.name);
+        self.steps.push(Step::ok("name", detail));
+        self.check_egress(&probe, (origin == Origin::Dns).then_some(host)).await;
     }
 
-    fn hidden_by_hosts_file(&self, address: IpAddr) -> Option<Step> {
-        let name = &self.to.host;
-        let hidden = self.source.peers(self.cluster).find(|it| it.has_name(name))?;
-        let detail = format!(
-            "the container's /etc/hosts maps {name} to {address}, which hides {}",
-            self.cluster.describe(hidden)
-        );
+    /// Returns a failed step if an address that doesn't answer is evidently the wrong one.
+    async fn explain_address(&self, address: IpAddr, subject: &str) -> Option<Step> {
+        let (Self { cluster, source, origin, .. }, host) = (self, &self.to.host);
+        let fail =
+            |what, advice: &str| Reason::UnknownAddress.fail("name", what).with_advice(advice);
+        if let Some(network) = source.local_near(address).and_then(|it| cluster.network(it.network))
+            && !network.driver.is_on_wire()
+            && !(network.has_host_gateway()
+                && network.subnets.iter().any(|it| it.gateway == Some(address)))
+        {
+            let subnet = format!("the subnet of network {}", network.name);
+            let advice = if *origin == Origin::HostsFile {
+                "Remove the entry from `extra_hosts` or `--add-host`. Container addresses \
+                 change, and netnode resolves container names automatically."
+            } else {
+                "Connect by name, because container addresses change. If this address belongs \
+                 to an external machine, recreate the network with a different `--subnet`."
+            };
+            let what = format!("{subject} is in {subnet}, but no container has that address");
+            return Some(fail(what, advice));
+        }
+        if let Some(other) = cluster.containers.iter().find(|it| it.has_address(address)) {
+            return Some(name::no_common_network(self, &cluster.describe(other), other.network()));
+        }
+        if host == DOCKER_HOST_NAME && !is_hosts(address).await {
+            let what =
+                format!("{host} is {address}{origin}, but the host doesn't have that address");
+            let advice = "If the address has changed, recreate the container. If docker0 has lost it, restart Docker";
+            return Some(fail(what, &format!("{advice}. {DOCKER_RESTART_WARNING}.")));
+        }
+        let hidden = cluster.describe(source.peers(cluster).find(|it| it.has_name(host))?);
+        let what =
+            format!("the container's /etc/hosts maps {host} to {address}, which hides {hidden}");
         let advice = "Remove the entry from `extra_hosts` or `--add-host`.";
-        Some(Reason::UnknownAddress.fail("name", detail).with_advice(advice))
+        (*origin == Origin::HostsFile).then(|| fail(what, advice))
     }
 
     /// Checks the policy, route and firewall for an external address. `name` is the name that DNS resolved to it.
-    async fn check_egress(&mut self, address: IpAddr, name: Option<&str>, probed: ProbeResult) {
-        match policy::egress(self.cluster, self.source, (address, name), self.to) {
-            Some(step) if step.is_failure() && matches!(probed, ProbeResult::Answered(_)) => {
+    async fn check_egress(&mut self, probe: &Checked, name: Option<&str>) {
+        let (address, probed) = (probe.to, &probe.result);
+        match policy::egress(self, address, name) {
+            Some(step) if step.is_failure() && probed.is_answered() => {
                 self.steps.push(Step::warn(&step.check, step.detail).with_advice(
 "The connection works anyway. Either the address belongs to an allowed domain, or the \
                      container has a way around its rules, which `netdbctl doctor` reports."));
@@ -438,17 +344,14 @@ impl Checks<'_> {
             step => self.steps.extend(step),
         }
         // Check that the container itself lacks the route, because a missing route on the host causes the same error.
-        if probed == ProbeResult::NoRoute
-            && probe::route(&self.source.namespace, address).await.is_none()
-        {
+        if *probed == ProbeResult::NoRoute && probe::route(&probe.from, address).await.is_none() {
             return self.steps.push(self.no_route_step(address));
         }
-        let mut step = self.connection_step(address, &probed);
-        if matches!(probed, ProbeResult::Answered(_)) {
+        let mut step = self.connection_step(probe);
+        if probed.is_answered() {
             self.steps.extend(external::check_mtu(self.source, address).await);
         } else {
-            let (cause, advice) =
-                external::explain((self.cluster, self.source), address, self.to, &probed).await;
+            let (cause, advice) = external::explain(self, probe).await;
             self.steps.extend(cause);
             step.advice = advice.filter(|_| probed.is_failure() && self.has_no_failure());
         }
@@ -457,33 +360,28 @@ impl Checks<'_> {
 
     /// Explains why the container has no route to an outside address.
     fn no_route_step(&self, address: IpAddr) -> Step {
-        let (cause, advice) = if self.source.is_internal(self.cluster) {
-            (
-                Reason::InternalNetwork,
-                "The container is only on internal networks. Attach it to a non-internal network.",
-            )
-        } else {
-            (
-                Reason::NoRoute,
-                "Check the container's default route, and that its network and host support this \
-                 IP version.",
-            )
-        };
         let detail = format!("{} has no route to {address}", self.source.name);
-        cause.fail("path", detail).with_advice(advice)
+        if self.source.is_internal(self.cluster) {
+            let advice =
+                "The container is only on internal networks. Attach it to a non-internal network.";
+            return Reason::InternalNetwork.fail("path", detail).with_advice(advice);
+        }
+        let advice = "Check the container's default route, and that its network and host support this IP version.";
+        Reason::NoRoute.fail("path", detail).with_advice(advice)
     }
 
-    fn connection_step(&self, address: IpAddr, probed: &ProbeResult) -> Step {
-        let detail = self.describe_probe(&self.to.describe(address), probed);
-        if probed.is_failure() {
+    fn connection_step(&self, Checked { to, result, .. }: &Checked) -> Step {
+        let detail = self.describe_probe(&self.to.describe(*to), result);
+        if result.is_failure() {
             Reason::Connection.fail("connect", detail)
         } else {
             Step::ok("connect", detail)
         }
     }
 
-    async fn probe(&self, address: IpAddr) -> ProbeResult {
-        probe::probe(&self.source.namespace, address, self.to.port, self.to.protocol).await
+    async fn probe(&self, address: IpAddr) -> Checked {
+        let target = Target::Exact(address, self.to.port, self.to.protocol);
+        connection::check(&self.source.namespace, target).await
     }
 
     fn describe_probe(&self, target: &str, probed: &ProbeResult) -> String {

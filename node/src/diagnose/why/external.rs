@@ -6,11 +6,12 @@ use std::net::{IpAddr, SocketAddr};
 use netnode_api::why::Step;
 use netnode_plan::records::{LinkName, Protocol};
 
-use super::{cluster::Cluster, destination::Destination, firewall, source::Source};
+use super::{container::Checks, firewall, source::Source};
 use crate::diagnose::{
+    connection::{self, Checked},
     inside::TRACED_PORT,
     probe::{self, ProbeResult},
-    way_out::{self, End, FailedProbe},
+    way_out::End,
 };
 
 /// Ping sizes for the MTU test, in bytes: a small packet that fits through any tunnel, and the largest packet that the
@@ -18,36 +19,24 @@ use crate::diagnose::{
 const SMALL_PACKET: u32 = 1200;
 const LARGE_PACKET: u32 = 1500;
 
-/// Traces where a failed probe to an external address was lost. The result is as for [`describe`].
-pub(super) async fn explain(
-    (cluster, source): (&Cluster, &Source),
-    to: IpAddr,
-    &Destination { port, protocol, .. }: &Destination,
-    probed: &ProbeResult,
-) -> (Option<Step>, Option<String>) {
-    let is_refused = *probed == ProbeResult::Refused;
-    let failed = FailedProbe { to, port, protocol, is_refused, since: source.since };
-    let overlays = probe::overlay_addresses(&cluster.catalog, &source.locals);
-    let end = way_out::follow(&source.namespace, overlays, failed).await;
-    let results = (probed, probe::on_host(to, port, protocol));
-    describe((cluster, source), (to, port, protocol), end, results).await
+/// A step to show before a failed probe's result, and advice to attach to that result if the step names no cause.
+type Verdict = (Option<Step>, Option<String>);
+
+/// Traces where a failed probe to an external address was lost.
+pub(super) async fn explain(checks: &Checks<'_>, probe: &Checked) -> Verdict {
+    let overlays = probe::overlay_addresses(&checks.cluster.catalog, &checks.source.locals);
+    describe(checks, probe, probe.follow(&overlays).await).await
 }
 
-/// Returns a diagnostic step to show before a failed probe's result, and advice to attach to that result if the step
-/// names no cause. `from_host` repeats the probe from the host's own namespace.
-pub(super) async fn describe(
-    (cluster, source): (&Cluster, &Source),
-    (to, port, protocol): (IpAddr, Option<u16>, Protocol),
-    end: End,
-    (probed, from_host): (&ProbeResult, impl Future<Output = ProbeResult>),
-) -> (Option<Step>, Option<String>) {
-    let (host, name) = (cluster.host(cluster.own), &source.name);
+pub(super) async fn describe(checks: &Checks<'_>, probe: &Checked, end: End) -> Verdict {
+    let (Checks { cluster, source, .. }, &Checked { to, port, protocol, .. }) = (checks, probe);
+    let (host, name) = (cluster.here(), &source.name);
     let target = port.map_or(to.to_string(), |port| SocketAddr::new(to, port).to_string());
     let subject = format!("packets from {name} to {target}");
     let has_passed = matches!(end, End::Delivered | End::Left(_));
     let unknown = |text: String| format!("The cause is unknown. {text}");
     let advice = match end {
-        End::Obstacle(it) => return (Some(it.step("path", &format!("on {host}"))), None),
+        End::Host(it) => return (Some(it.step("path", &format!("on {host}"))), None),
         End::Container(it) => return (Some(it.step("path", &format!("inside {name}"))), None),
         End::Firewall(dropper, link) => {
             let port = (port.unwrap_or(TRACED_PORT), protocol);
@@ -56,10 +45,8 @@ pub(super) async fn describe(
         End::ReplyDropped(dropper) => {
             let subject = format!("the replies to {subject}");
             let step = firewall::failure("firewall", &dropper.name(), &host, &subject);
-            return (
-                Some(step.with_advice("Accept established connections ahead of that rule.")),
-                None,
-            );
+            let advice = "Accept established connections ahead of that rule.";
+            return (Some(step.with_advice(advice)), None);
         }
         End::Tunnel(link) => {
             unknown(format!("The packets enter the tunnel {link} inside {name}, so check its VPN."))
@@ -79,7 +66,7 @@ pub(super) async fn describe(
         End::Delivered => format!(
             "This address belongs to {host}. Check that a process listens on it, and not only on 127.0.0.1."
         ),
-        End::Left(hop) => describe_beyond(&hop.link.name, (probed, &from_host.await)),
+        End::Left(hop) => describe_beyond(&hop.link.name, probe).await,
         End::Returned => {
             unknown(format!("The replies were last seen passing {host} on their way to {name}."))
         }
@@ -90,8 +77,8 @@ pub(super) async fn describe(
 
 /// Describes a container's failed probe whose packets did leave the host, by comparing its result with that of the same
 /// probe sent from the host itself.
-fn describe_beyond(link: &LinkName, results: (&ProbeResult, &ProbeResult)) -> String {
-    let more = match results {
+async fn describe_beyond(link: &LinkName, probe: &Checked) -> String {
+    let more = match (&probe.result, connection::from_host(probe.target).await) {
         (ProbeResult::Refused, ProbeResult::Refused) => {
             return "The destination or a firewall refuses that port, also for the host itself."
                 .into();
@@ -112,7 +99,7 @@ fn describe_beyond(link: &LinkName, results: (&ProbeResult, &ProbeResult)) -> St
 /// Warns if the destination answers small pings, while large pings vanish without an ICMP error.
 pub(super) async fn check_mtu(source: &Source, to: IpAddr) -> Option<Step> {
     let mtu = probe::route(&source.namespace, to).await?.mtu.min(LARGE_PACKET);
-    let ping = |size, attempts| probe::ping_with(&source.namespace, to, size, attempts);
+    let ping = |size, attempts| probe::ping(&source.namespace, to, size, attempts);
     if mtu <= SMALL_PACKET
         || ping(SMALL_PACKET, 1).await.is_failure()
         || ping(mtu, 2).await != ProbeResult::TimedOut

@@ -13,7 +13,7 @@ use netnode_plan::{
     records::{LinkName, Protocol},
 };
 
-use crate::diagnose::{Context, advice::DOCKER_RESTART_WARNING, obstacle::Reason};
+use crate::diagnose::{Context, Reason, advice::DOCKER_RESTART_WARNING};
 
 /// Builds a failed diagnostic step saying that `firewall` on `host` blocks some traffic. `subject` describes that
 /// traffic, and `check` is the step's name.
@@ -70,7 +70,7 @@ pub(super) fn blocked_step(
 }
 
 /// The name of the firewall that blocks connections from the routing mesh to containers of this host.
-pub(super) async fn firewall_blocking_published_ports(context: &Context) -> Option<String> {
+pub(super) async fn blocking_published_ports(context: &Context) -> Option<String> {
     let tested = context.endpoints.forwarding.test_forwarding(Freshness::Recent).await.ok()?;
     let mut all =
         tested.blocked.iter().filter(|it| it.traffic == Traffic::Published && !it.is_ipv6_only);

@@ -17,11 +17,12 @@ use super::{
     remote::RemoteCheck,
 };
 use crate::{
-    cluster::{members::short_list, rpc},
+    cluster::rpc,
     diagnose::{
+        Reason,
         advice::RECREATE_SERVICE,
         doctor::firewall::closed,
-        obstacle::Reason,
+        list,
         probe::{self, ProbeResult},
         survivors::hosts::{Absence, RESTART_COMMAND},
         uplink,
@@ -33,12 +34,8 @@ const MAX_QUERIED_HOSTS: usize = 48;
 
 /// Builds the diagnostic step for a container on an unresponsive host. Reports the local firewall instead if
 /// it blocks that host.
-pub(super) async fn explain_host_down(
-    cluster: &Cluster,
-    check: &str,
-    container: &Container,
-) -> Step {
-    explain_absence(cluster, check, container.node, &container.endpoint.name).await
+pub(super) async fn explain_host_down(cluster: &Cluster, check: &str, of: &Container) -> Step {
+    explain_absence(cluster, check, of.node, &of.endpoint.name).await
 }
 
 /// Explains why a service has no backends, with one step for each host that has a container of the service.
@@ -58,15 +55,11 @@ pub(super) async fn explain_empty_service(cluster: &Cluster, service: &ServiceRe
         if node != cluster.own && !cluster.others().any(|it| it == node) {
             return explain_absence(cluster, "backends", node, &subject).await;
         }
-        match docker_container(cluster, node, &format!("service:{name}")).await {
-            Some(found) => explain_docker_container(cluster, "backends", &(node, found)),
-            None => {
-                fail(format!("{subject} is on {}, but its state is unknown", cluster.host(node)))
-                    .with_advice(
-                        "Run `systemctl status docker` and `docker ps --all` on that host.",
-                    )
-            }
+        if let Some(found) = docker_container(cluster, node, &format!("service:{name}")).await {
+            return explain_docker_container(cluster, "backends", &(node, found));
         }
+        fail(format!("{subject} is on {}, but its state is unknown", cluster.host(node)))
+            .with_advice("Run `systemctl status docker` and `docker ps --all` on that host.")
     };
     join_all(hosts.into_iter().map(explain)).await
 }
@@ -77,7 +70,7 @@ async fn explain_absence(cluster: &Cluster, check: &str, node: NodeId, name: &st
         closed(&cluster.context.db, Some(node), vec![Opening::Udp(port)], Freshness::Now).await;
     if let Some(closed) = tested.into_iter().flatten().flatten().next() {
         let way = if closed.is_outbound() { "to" } else { "from" };
-        let (own, subject) = (cluster.host(cluster.own), format!("UDP port {port} {way} {host}"));
+        let (own, subject) = (cluster.here(), format!("UDP port {port} {way} {host}"));
         return firewall::failure(check, &closed.dropper.name(), &own, &subject)
             .with_advice(format!("Run `netdbctl doctor --fix` on {own}."));
     }
@@ -102,18 +95,13 @@ async fn explain_absence(cluster: &Cluster, check: &str, node: NodeId, name: &st
         return step("is down, or shares its address with another machine: netnode's port is closed there")
             .with_advice("Run `systemctl status netnode` on that host. If netnode is running, look for another machine with that address.");
     }
-    if probed.is_failure()
-        && let Some(obstacle) = uplink::check_to_host(address.ip()).await
-    {
-        return obstacle.step(
-            check,
-            &format!("{name} is on {host}, which is unreachable: on {}", cluster.host(cluster.own)),
-        );
-    }
-    let what = if probed.is_failure() {
-        "is down or unreachable"
-    } else {
+    let what = if !probed.is_failure() {
         "is switched on, but doesn't answer over UDP"
+    } else if let Some(fault) = uplink::check(address.ip(), uplink::Route::ToAddress).await {
+        let place = format!("{name} is on {host}, which is unreachable: on {}", cluster.here());
+        return fault.step(check, &place);
+    } else {
+        "is down or unreachable"
     };
     step(what).with_advice("Start that host. If it is running, run `netdbctl doctor` there.")
 }
@@ -166,19 +154,12 @@ pub(super) fn explain_docker_container(
         return fail(Reason::NoCommonNetwork, &format!("uses the network of container {owner}"))
             .with_advice(format!("Use the name {owner} instead."));
     }
+    let (apart, all) = (|what: &str| fail(Reason::NoCommonNetwork, what), list(&found.networks));
     let step = match found.networks.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
-        [] => fail(Reason::NoCommonNetwork, "is not attached to any network"),
+        [] => apart("is not attached to any network"),
         ["bridge"] => fail(Reason::DefaultBridge, "is only on Docker's default bridge"),
-        [mode @ ("host" | "none")] => {
-            fail(Reason::NoCommonNetwork, &format!("uses network mode {mode}"))
-        }
-        _ => {
-            let networks = short_list(found.networks.iter().cloned());
-            fail(
-                Reason::NoCommonNetwork,
-                &format!("is only on networks that netnode does not manage: {networks}"),
-            )
-        }
+        [mode @ ("host" | "none")] => apart(&format!("uses network mode {mode}")),
+        _ => apart(&format!("is only on networks that netnode does not manage: {all}")),
     };
     step.with_advice("Attach both containers to a network that uses the netnode driver, with `--network NAME` or \
      with `networks:` in Compose.")

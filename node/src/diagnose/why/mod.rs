@@ -40,6 +40,7 @@ mod publications;
 mod remote;
 mod source;
 
+use ipnet::IpNet;
 use netdb::{NodeId, Stopped};
 use netnode_api::{
     error::{Code, Problem},
@@ -47,14 +48,17 @@ use netnode_api::{
     naming::select_on_hosts,
     why::{Explanation, OUTSIDE, Step, WhyRequest},
 };
+use netnode_plan::records::Protocol;
 use serde_json::{Value, json};
 
 pub(crate) use self::remote::serve;
 use self::{cluster::Cluster, destination::Destination, remote::RemoteCheck};
-use super::{Context, obstacle::Reason, probe};
+use super::{Context, Reason, ports, probe};
 
 /// Maximum argument length in bytes: a DNS name (RFC 1035, section 2.3.4) plus a host or port.
 const MAX_TEXT: usize = 320;
+/// Maximum number of listeners that a host reports.
+const MAX_LISTENERS: usize = 512;
 
 /// The result of the checks on one host.
 enum Progress {
@@ -110,7 +114,9 @@ pub(crate) async fn run_remote_check(
     query: RemoteCheck,
     endpoints: impl Future<Output = Result<AllEndpoints, Stopped>>,
 ) -> Value {
-    let RemoteCheck::Explain(request) = query else { return run_probe(context, from, query).await };
+    let RemoteCheck::Explain(request) = query else {
+        return json!(run_probe(context, from, query).await);
+    };
     match check(context, &request, endpoints, true).await {
         Ok((_, Progress::Done(steps))) => json!(steps),
         _ => json!([Reason::UnknownName
@@ -118,38 +124,39 @@ pub(crate) async fn run_remote_check(
     }
 }
 
-/// Runs a single probe on this host, for the host `from`. The result is null if the probe can't be run.
-async fn run_probe(context: &Context, from: NodeId, query: RemoteCheck) -> Value {
-    match query {
-        RemoteCheck::Explain(_) => Value::Null,
+/// Runs a single probe on this host, for the host `from`. Returns `None` if the probe can't be run.
+async fn run_probe(context: &Context, from: NodeId, query: RemoteCheck) -> Option<Value> {
+    let local = |id: &str| Some(context.endpoints.get(id.parse().ok()?)?.local);
+    Some(match query {
+        RemoteCheck::Explain(_) => return None,
         RemoteCheck::WayBack { encrypted } => {
             json!(backends::check_way(context, from, encrypted).await)
         }
-        RemoteCheck::Listeners { endpoint, probed: Some(probed), .. } => {
-            json!(ends::check_own_server(context, &endpoint, probed).await)
-        }
-        RemoteCheck::Listeners { endpoint, protocol, .. } => {
-            json!(backends::own_listeners(context, &endpoint, protocol).await)
+        RemoteCheck::Listeners { endpoint, protocol, probed } => {
+            let local = local(&endpoint)?;
+            let namespace = context.endpoints.sandboxes().find(&local.netns).ok()?;
+            let check = move || match probed {
+                Some(probed) => json!(ends::check_server(&namespace, &local, probed)),
+                // A truncated list would make an open port look closed.
+                None => json!(
+                    ports::listeners(&namespace, protocol).filter(|it| it.len() <= MAX_LISTENERS)
+                ),
+            };
+            tokio::task::spawn_blocking(check).await.ok()?
         }
         RemoteCheck::Backend { endpoint, port } => {
-            json!(backends::probe_local_endpoint(context, &endpoint, port).await)
+            let address = local(&endpoint)?.egress_link?.addresses.iter().map(IpNet::addr).min()?;
+            json!(probe::from_host((address, port).into(), Protocol::Tcp).await)
         }
-        RemoteCheck::Container(name) => match &context.docker {
-            Some(docker) => json!(netnode_docker::find_container(docker, &name).await),
-            None => Value::Null,
-        },
-        RemoteCheck::Forwarding => {
-            json!(firewall::firewall_blocking_published_ports(context).await)
+        RemoteCheck::Container(name) => {
+            json!(netnode_docker::find_container(context.docker.as_ref()?, &name).await)
         }
+        RemoteCheck::Forwarding => json!(firewall::blocking_published_ports(context).await),
         RemoteCheck::ConnectBack { port, protocol } => {
-            match probe::connect_back_address(&context.db, from).await {
-                Ok(Some(address)) => {
-                    json!(probe::from_host((address, port).into(), protocol).await)
-                }
-                _ => Value::Null,
-            }
+            let address = probe::connect_back_address(&context.db, from).await.ok()??;
+            json!(probe::from_host((address, port).into(), protocol).await)
         }
-    }
+    })
 }
 
 /// Validates the request and runs the checks. `is_forwarded` is true if the request came from another host.
@@ -177,10 +184,8 @@ async fn check(
     let progress = if request.from == OUTSIDE {
         outside::check(&cluster, &to, is_forwarded).await?
     } else if to.host.is_empty() {
-        let problem = Problem::new(
-            Code::Invalid,
-            format!("destination {} is missing a name or address", request.to),
-        );
+        let message = format!("destination {} is missing a name or address", request.to);
+        let problem = Problem::new(Code::Invalid, message);
         return Err(problem.with_hint("specify the destination as NAME:PORT").into());
     } else {
         match source::find(&cluster, request).await? {

@@ -10,25 +10,24 @@ use std::{
 use futures_util::future::join_all;
 use netnode_api::why::Step;
 use netnode_dns::resolv_conf;
-use netnode_kernel::{Namespace, ProcessRoot};
-use netnode_plan::{host::planner::Local, records::Protocol};
+use netnode_kernel::ProcessRoot;
+use netnode_plan::host::planner::Local;
 use tokio::task::spawn_blocking;
 
 use super::{
     cluster::{Cluster, Container, service_has_name, service_names},
+    container::Checks,
     destination::Destination,
     external, missing, policy,
     source::Source,
 };
-use crate::{
-    cluster::members::short_list,
-    diagnose::{
-        connection::{self, Target},
-        doctor::resolvers::ADVICE,
-        obstacle::Reason,
-        probe::{self, ATTEMPTS, DNS_ATTEMPTS, Lookup, ProbeResult},
-        uplink,
-    },
+use crate::diagnose::{
+    Reason,
+    connection::{self, Target},
+    doctor::resolvers::ADVICE,
+    list,
+    probe::{self, ATTEMPTS, DNS_ATTEMPTS, Lookup},
+    uplink,
 };
 
 /// Maximum number of search domains and name servers tried, as in musl and glibc.
@@ -47,79 +46,59 @@ pub(super) enum Origin {
 
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if *self == Self::HostsFile {
-            " (from the container's /etc/hosts)"
-        } else {
-            ""
-        })
+        match self {
+            Self::HostsFile => f.write_str(" (from the container's /etc/hosts)"),
+            Self::Literal | Self::Dns => Ok(()),
+        }
     }
 }
 
-/// The contents of the container's resolver configuration files.
-#[derive(Default)]
-struct ResolverFiles {
-    hosts: String,
-    resolv_conf: String,
-}
-
 /// Resolves a name as the source container would, with IPv4 addresses first. The error explains the failure.
-pub(super) async fn resolve(
-    cluster: &Cluster,
-    source: &Source,
-    to: &Destination,
-) -> Result<(Vec<IpAddr>, Origin), Step> {
+pub(super) async fn resolve(checks: &Checks<'_>) -> Result<(Vec<IpAddr>, Origin), Step> {
+    let Checks { cluster, source, to, .. } = checks;
     cluster.context.dns.reload_upstreams().await;
     let name = &*to.host;
-    let written =
-        source.locals.iter().find_map(|local| Some(local.resolv_conf.as_ref()?.path.clone()));
-    let (namespace, netns) =
-        (Arc::clone(&source.namespace), source.locals.first().map(|it| it.netns.clone()));
-    let read = move || ResolverFiles::read(&namespace, &netns.unwrap_or_default(), written);
-    let files = if source.locals.iter().any(|it| it.is_device_gateway() || it.is_host_access()) {
-        // Query netnode's resolver directly: a device gateway has no `resolv.conf`, and the host's file may point to
-        // systemd-resolved instead.
-        let server = cluster.context.dns.listen().map(|at| format!("nameserver {}", at.ip()));
-        ResolverFiles { resolv_conf: server.unwrap_or_default(), ..ResolverFiles::default() }
-    } else {
-        spawn_blocking(read).await.unwrap_or_default()
-    };
-    let mut addresses = look_up_in_hosts_file(&files.hosts, name);
+    let (hosts, resolv_conf) =
+        if source.locals.iter().any(|it| it.is_device_gateway() || it.is_host_access()) {
+            // Query netnode's resolver directly: a device gateway has no `resolv.conf`, and the host's file may point to
+            // systemd-resolved instead.
+            let server = cluster.context.dns.listen().map(|at| format!("nameserver {}", at.ip()));
+            (String::new(), server.unwrap_or_default())
+        } else {
+            (read_file(source, "hosts").await, read_file(source, "resolv.conf").await)
+        };
+    let mut addresses = look_up_in_hosts_file(&hosts, name);
     let origin = if addresses.is_empty() { Origin::Dns } else { Origin::HostsFile };
     if origin == Origin::Dns {
-        let mut servers = resolv_conf::upstreams(&files.resolv_conf, |_| false, |_| None);
+        let mut servers = resolv_conf::upstreams(&resolv_conf, |_| false, |_| None);
         servers.truncate(MAX_SERVERS);
-        let domains = resolv_conf::search_domains(&files.resolv_conf);
-        addresses = match look_up(source, &servers, &domains, name).await {
+
+        addresses = match look_up(source, &servers, &resolv_conf, name).await {
             Lookup::Found(addresses) => addresses,
-            failure => {
-                return Err(explain(cluster, source, (to, &servers), &failure).await);
-            }
+            failure => return Err(explain(checks, &servers, &failure).await),
         };
     }
     addresses.sort_by_key(IpAddr::is_ipv6);
     Ok((addresses, origin))
 }
 
-impl ResolverFiles {
-    /// Reads the files, blocking the thread. `written` is the path of the `resolv.conf` that netnode wrote
-    /// for the container.
-    fn read(namespace: &Namespace, netns: &str, written: Option<String>) -> Self {
-        if let Some(root) = ProcessRoot::find(namespace, true) {
-            let read = |path| root.read(path).unwrap_or_default();
-            return Self { hosts: read("/etc/hosts"), resolv_conf: read("/etc/resolv.conf") };
+/// Reads a file in the container's `/etc`. A missing file counts as empty.
+async fn read_file(source: &Source, name: &'static str) -> String {
+    let (namespace, locals) = (Arc::clone(&source.namespace), source.locals.clone());
+    let read = move || {
+        let path = format!("/etc/{name}");
+        if let Some(root) = ProcessRoot::find(&namespace, true) {
+            return root.read(&path);
+        }
+        let written = locals.iter().find_map(|it| it.resolv_conf.as_ref());
+        if let Some(written) = written.filter(|_| name == "resolv.conf") {
+            return fs::read_to_string(&written.path).ok();
         }
         // `ip netns exec` mounts the files in this directory over the host's files.
-        let folder = Path::new("/etc/netns").join(Path::new(netns).file_name().unwrap_or_default());
-        let of_netns = |name| {
-            fs::read_to_string(folder.join(name))
-                .or_else(|_| fs::read_to_string(Path::new("/etc").join(name)))
-        };
-        let resolv_conf = written.map_or_else(|| of_netns("resolv.conf"), fs::read_to_string);
-        Self {
-            hosts: of_netns("hosts").unwrap_or_default(),
-            resolv_conf: resolv_conf.unwrap_or_default(),
-        }
-    }
+        let folder = Path::new("/etc/netns").join(Path::new(&locals.first()?.netns).file_name()?);
+        fs::read_to_string(folder.join(name)).or_else(|_| fs::read_to_string(path)).ok()
+    };
+    spawn_blocking(read).await.ok().flatten().unwrap_or_default()
 }
 
 /// The addresses of a name in a `hosts` file (hosts(5)).
@@ -133,13 +112,9 @@ fn look_up_in_hosts_file(text: &str, name: &str) -> Vec<IpAddr> {
 }
 
 /// Resolves a name through the first DNS server that responds. The name itself is tried before the search
-/// domains.
-async fn look_up(
-    source: &Source,
-    servers: &[SocketAddr],
-    domains: &[String],
-    name: &str,
-) -> Lookup {
+/// domains in `config`, the text of `resolv.conf`.
+async fn look_up(source: &Source, servers: &[SocketAddr], config: &str, name: &str) -> Lookup {
+    let domains = resolv_conf::search_domains(config);
     let domains = domains.iter().take(if name.ends_with('.') { 0 } else { MAX_DOMAINS });
     let names: Vec<String> = domains.map(|domain| format!("{name}.{domain}")).collect();
     let of_name = async |name: &str| {
@@ -162,16 +137,12 @@ async fn look_up(
     searched.into_iter().find(|it| matches!(it, Lookup::Found(_))).unwrap_or(first)
 }
 
-async fn explain(
-    cluster: &Cluster,
-    source: &Source,
-    (to, servers): (&Destination, &[SocketAddr]),
-    failure: &Lookup,
-) -> Step {
+async fn explain(checks: &Checks<'_>, servers: &[SocketAddr], failure: &Lookup) -> Step {
+    let Checks { cluster, source, to, .. } = checks;
     let name = &*to.host;
     let first = servers.first().copied();
     let uses_ours = first.is_some_and(|server| is_netnode_resolver(cluster, source, server));
-    let servers = short_list(servers.iter().map(|at| at.ip().to_string()));
+    let servers = list(servers.iter().map(SocketAddr::ip));
     let short =
         name.trim_end_matches('.').trim_end_matches(&format!(".{}", cluster.context.dns.domain()));
     let is_shared = source.peers(cluster).any(|it| it.has_name(short))
@@ -183,11 +154,8 @@ async fn explain(
         } else {
             "and DNS queries get no response"
         };
-        let ours = cluster
-            .context
-            .dns
-            .listen()
-            .map_or("netnode's resolver".to_owned(), |at| at.ip().to_string());
+        let ours = cluster.context.dns.listen();
+        let ours = ours.map_or("netnode's resolver".to_owned(), |at| at.ip().to_string());
         let detail = format!("the resolv.conf of {} lists {servers}, {effect}", source.name);
         return Reason::ResolvConf.fail("resolver", detail).with_advice(format!(
             "Make {ours} the container's first name server. Attach the container with \
@@ -198,16 +166,16 @@ async fn explain(
         return Reason::ResolverBlocked.fail("resolver", format!("{} gets no response from netnode's resolver at {servers}", source.name))
             .with_advice("Check that no firewall rule inside the container blocks port 53, and run `netdbctl doctor` on its host.");
     }
-    if let Some(step) = explain_known_name(cluster, source, short).await {
+    if let Some(step) = explain_known_name(checks, short).await {
         return step;
     }
     if !short.contains('.') {
         return explain_unknown_name(cluster, source, short).await;
     }
-    if let Some(step) = policy::dns(cluster, source, to).filter(|_| uses_ours) {
+    if let Some(step) = policy::dns(checks).filter(|_| uses_ours) {
         return step;
     }
-    explain_outside(cluster, source, name, (!uses_ours).then_some(&servers), failure).await
+    explain_outside(checks, (!uses_ours).then_some(&servers), failure).await
 }
 
 /// Whether netnode's resolver answers for a name that needs no upstream resolver.
@@ -219,27 +187,22 @@ async fn is_resolver_alive(cluster: &Cluster, source: &Source, server: Option<So
 
 /// Queries an upstream resolver directly from the container, and returns a diagnostic step if there is no response. The
 /// step includes `advice` if the resolver doesn't respond to the host either.
-async fn check_way_to(
-    cluster: &Cluster,
-    source: &Source,
-    (resolver, advice): (SocketAddr, &str),
-) -> Option<Step> {
-    let (at, name, target) = (resolver.ip(), &source.name, Target::Resolver(resolver));
-    let host = probe::host().filter(|_| !at.is_loopback())?;
-    let overlays = probe::overlay_addresses(&cluster.catalog, &source.locals);
-    let (answers_host, checked) =
-        tokio::join!(target.answers(&host), connection::check(&source.namespace, overlays, target));
-    let (end, subject) = (checked.err()?, format!("the upstream resolver {at}"));
+async fn check_way_to(checks: &Checks<'_>, resolver: SocketAddr, advice: &str) -> Option<Step> {
+    let Checks { cluster, source: Source { name, namespace, .. }, .. } = checks;
+    let at = Some(resolver.ip()).filter(|it| !it.is_loopback())?;
+    let (target, subject) = (Target::Resolver(resolver), format!("the upstream resolver {at}"));
+    let (from_host, probe) =
+        tokio::join!(connection::from_host(target), connection::check(namespace, target));
+    probe.result.is_failure().then_some(())?;
     let dead = |what: String| Reason::DeadResolver.fail("name", format!("{subject} {what}"));
-    if !answers_host {
-        let place = format!("{subject} is not responding: on {}", cluster.host(cluster.own));
+    if from_host.is_failure() {
+        let place = format!("{subject} is not responding: on {}", cluster.here());
         let silent =
             dead(format!("answers neither {name} nor its host")).with_advice(format!("{advice}."));
-        return Some(uplink::check_to_host(at).await.map_or(silent, |it| it.step("name", &place)));
+        let fault = uplink::check(at, uplink::Route::ToAddress).await;
+        return Some(fault.map_or(silent, |it| it.step("name", &place)));
     }
-    let results = (&ProbeResult::TimedOut, std::future::ready(ProbeResult::Sent));
-    let to = (at, Some(resolver.port()), Protocol::Udp);
-    let (step, advice) = external::describe((cluster, source), to, end, results).await;
+    let (step, advice) = external::explain(checks, &probe).await;
     let unexplained = dead(format!("answers the host, but not {name}"));
     step.filter(Step::is_failure).or(Some(unexplained.with_advice(advice.unwrap_or_default())))
 }
@@ -249,9 +212,7 @@ async fn check_way_to(
 async fn check_forwarding(source: &Source, resolver: SocketAddr, name: &str) -> Option<Step> {
     let host = probe::host()?;
     probe::look_up(&host, resolver, (name, "A"), ATTEMPTS).await.is_resolved().then_some(())?;
-    let namespace = Arc::clone(&source.namespace);
-    let read = move || ProcessRoot::find(&namespace, true)?.read("/etc/resolv.conf");
-    let text = spawn_blocking(read).await.ok().flatten().unwrap_or_default();
+    let text = read_file(source, "resolv.conf").await;
     // Docker 26 and later list the resolvers in a comment, such as `# ExtServers: [host(192.0.2.1)]`.
     let listed = text.lines().find_map(|it| it.strip_prefix("# ExtServers:")).unwrap_or_default();
     let listed: Vec<IpAddr> =
@@ -261,7 +222,7 @@ async fn check_forwarding(source: &Source, resolver: SocketAddr, name: &str) -> 
         Reason::DeadResolver.fail("name", format!("the lookup fails in {name}, although the resolver {resolver} answers the host"))
             .with_advice("The cause is unknown. Docker keeps the resolvers that the host had when a container started, so restart the container if they have changed.")
     } else {
-        let listed = short_list(listed.iter().map(ToString::to_string));
+        let listed = list(&listed);
         Reason::DeadResolver.fail("name", format!("Docker still sends the queries of {name} to {listed}, but the host now uses {resolver}"))
             .with_advice(format!("{}.", crate::diagnose::advice::RESTART_CONTAINER))
     })
@@ -269,13 +230,8 @@ async fn check_forwarding(source: &Source, resolver: SocketAddr, name: &str) -> 
 
 /// Explains why an external DNS name doesn't resolve in the container. If the container doesn't use netnode's resolver,
 /// `foreign` lists the resolvers that it uses.
-async fn explain_outside(
-    cluster: &Cluster,
-    source: &Source,
-    name: &str,
-    foreign: Option<&str>,
-    failure: &Lookup,
-) -> Step {
+async fn explain_outside(checks: &Checks<'_>, foreign: Option<&str>, failure: &Lookup) -> Step {
+    let Checks { cluster, source, to: Destination { host: name, .. }, .. } = checks;
     let (upstreams, dead) = cluster.context.dns.dead_upstreams().await;
     if foreign.is_none() && source.is_internal(cluster) {
         let detail = format!(
@@ -288,25 +244,23 @@ async fn explain_outside(
     }
     let own = source.locals.first().and_then(|it| cluster.context.dns.own_resolvers(&it.netns));
     let own = own.filter(|own| !upstreams.starts_with(own));
-    let first = own.as_ref().unwrap_or(&upstreams).first().filter(|_| foreign.is_none());
+    let upstreams = own.as_ref().unwrap_or(&upstreams);
+    let first = upstreams.first().filter(|_| foreign.is_none());
     let advice = if own.is_some() { OWN_ADVICE } else { ADVICE };
     if let (Some(resolver), Lookup::Failed(_) | Lookup::NoAnswer) = (first, failure) {
-        if let Some(step) = Box::pin(check_way_to(cluster, source, (*resolver, advice))).await {
+        if let Some(step) = Box::pin(check_way_to(checks, *resolver, advice)).await {
             return step;
         }
         if let Some(step) = check_forwarding(source, *resolver, name).await {
             return step;
         }
     }
-    let upstreams =
-        short_list(own.as_ref().unwrap_or(&upstreams).iter().map(|at| at.ip().to_string()));
     let asked = match foreign {
-        None => format!("the upstream resolver {upstreams}"),
+        None => format!("the upstream resolver {}", list(upstreams.iter().map(SocketAddr::ip))),
         Some(servers) => format!("the resolver {servers}"),
     };
     let dead_step = |what: &str, advice: &str| {
-        let detail = format!("{asked} {what}");
-        Reason::DeadResolver.fail("name", detail).with_advice(format!("{advice}."))
+        Reason::DeadResolver.fault(what, advice).step_after("name", &format!("{asked} "))
     };
     match failure {
         Lookup::Failed(status) if own.is_some() || dead.is_empty() => {
@@ -335,7 +289,8 @@ fn is_netnode_resolver(cluster: &Cluster, source: &Source, server: SocketAddr) -
 }
 
 /// Explains why the name of an existing container or service does not resolve.
-async fn explain_known_name(cluster: &Cluster, source: &Source, name: &str) -> Option<Step> {
+async fn explain_known_name(checks: &Checks<'_>, name: &str) -> Option<Step> {
+    let Checks { cluster, source, .. } = checks;
     let named: Vec<&Container> = cluster.containers.iter().filter(|it| it.has_name(name)).collect();
     let services = || cluster.services.iter().filter(|it| service_has_name(it, name));
     let shared: Vec<&Container> = source.peers(cluster).filter(|it| it.has_name(name)).collect();
@@ -353,10 +308,8 @@ async fn explain_known_name(cluster: &Cluster, source: &Source, name: &str) -> O
     }
     if !shared.is_empty() {
         let reasons = super::backends::unready_reasons(cluster, &shared);
-        return Some(Reason::NoReadyBackend.fail(
-            "backends",
-            format!("{name} has no address, because no backend is ready: {reasons}"),
-        ));
+        let detail = format!("{name} has no address, because no backend is ready: {reasons}");
+        return Some(Reason::NoReadyBackend.fail("backends", detail));
     }
     if let Some(service) = source.services(cluster).find(|it| service_has_name(it, name)) {
         let mut steps = Vec::new();
@@ -367,22 +320,16 @@ async fn explain_known_name(cluster: &Cluster, source: &Source, name: &str) -> O
     let own = || source.locals.iter().filter_map(|it| cluster.network(it.network));
     let likeliest = named.iter().min_by_key(|it| own().all(|on| on.name.as_str() != it.network()));
     let network = likeliest.map(|it| it.network().to_owned()).or_else(of_service)?;
-    Some(no_common_network(cluster, source, name, &network))
+    Some(no_common_network(checks, name, &network))
 }
 
-pub(super) fn no_common_network(
-    cluster: &Cluster,
-    source: &Source,
-    name: &str,
-    network: &str,
-) -> Step {
+pub(super) fn no_common_network(checks: &Checks<'_>, name: &str, network: &str) -> Step {
+    let Checks { cluster, source, .. } = checks;
     let mut own = source.locals.iter().filter_map(|it| cluster.network(it.network));
     if let Some(split) = cluster.namesakes.iter().find(|it| it.name.as_str() == network)
         && own.any(|it| it.name == split.name)
     {
-        return Reason::NoCommonNetwork
-            .fail("name", split.what.clone())
-            .with_advice(format!("{}.", split.advice));
+        return split.fault.step_after("name", "");
     }
     let detail =
         format!("{name} is on network {network}, but {} is on {}", source.name, source.networks);
@@ -397,25 +344,18 @@ async fn explain_unknown_name(cluster: &Cluster, source: &Source, name: &str) ->
         return missing::explain_docker_container(cluster, "name", &found);
     }
     let (containers, services) = (source.peers(cluster), source.services(cluster));
-    let known = containers.flat_map(Container::names).chain(services.flat_map(service_names));
-    let step = Reason::UnknownName.fail(
-        "name",
-        format!("no container or service named {name} was found on {}", source.networks),
-    );
-    if cluster.find_host(name).is_some() {
-        return step.with_advice(format!(
-            "{name} is a host. Use its address, or the name of a container."
-        ));
-    }
+    let known =
+        containers.flat_map(|it| it.endpoint.names()).chain(services.flat_map(service_names));
     let similar = missing::most_similar(name, known).map(|it| format!("Did you mean {it}?"));
     let hints: Vec<String> = cluster.absent_host_advice().into_iter().chain(similar).collect();
-    if hints.is_empty() {
-        step.with_advice(
-            "Run `netdbctl ps --all` and `netdbctl service ls` to list the available names.",
-        )
+    let detail = format!("no container or service named {name} was found on {}", source.networks);
+    Reason::UnknownName.fail("name", detail).with_advice(if cluster.find_host(name).is_some() {
+        format!("{name} is a host. Use its address, or the name of a container.")
+    } else if hints.is_empty() {
+        "Run `netdbctl ps --all` and `netdbctl service ls` to list the available names.".to_owned()
     } else {
-        step.with_advice(hints.join(" "))
-    }
+        hints.join(" ")
+    })
 }
 
 #[cfg(test)]

@@ -1,12 +1,9 @@
 //! The checks for a connection from outside to a published port.
 
-use std::{
-    collections::BTreeSet,
-    net::{IpAddr, Ipv4Addr},
-};
+use std::net::{IpAddr, Ipv4Addr};
 
 use futures_util::future::join_all;
-use netdb::{NodeId, Stopped};
+use netdb::Stopped;
 use netnode_api::why::{OUTSIDE, Step, WhyRequest};
 use netnode_kernel::{outside_peers, trace_packet};
 use netnode_plan::{
@@ -32,8 +29,8 @@ use super::{
 use crate::{
     cluster::rpc,
     diagnose::{
-        obstacle::Reason,
-        ports,
+        Reason,
+        ports::{self, Inbound},
         probe::{self, ProbeResult, from_host},
     },
 };
@@ -50,14 +47,14 @@ pub(super) async fn check(
     let is_named = cluster.services.iter().any(|it| service_has_name(it, &to.host))
         || cluster.containers.iter().any(|it| it.has_name(&to.host));
     let host = cluster.find_host(&to.host).filter(|_| !is_named);
-    let forward = |node, to: Destination| {
+    let forward = |node| {
         if cluster.is_down(node) {
             return RemoteError::Unreachable.step("port", &cluster.host(node)).into();
         }
         Progress::Forward(node, WhyRequest::new(OUTSIDE, to.to_string()))
     };
     if let Some(node) = host.filter(|node| *node != cluster.own && !is_forwarded) {
-        return Ok(forward(node, to.clone()));
+        return Ok(forward(node));
     }
     // Check this host's published ports if the destination is a host, a bare port or any IP address. An unknown IP
     // address is assumed to be that of a router that forwards the port to this host.
@@ -76,37 +73,30 @@ pub(super) async fn check(
         return Ok(publications::unpublished_step(cluster, to, name.is_some(), &all).into());
     };
     if let Some(node) = found.node.filter(|node| *node != cluster.own) {
-        return Ok(forward(node, to.clone()));
+        return Ok(forward(node));
     }
-    let assumed = (host.is_none() && to.address().is_some()).then(|| {
-        let own = cluster.host(cluster.own);
-        Step::warn(
-            "name",
-            format!(
-                "no host advertises {}; assuming that this address is forwarded to {own}",
-                to.host
-            ),
-        )
-    });
+    let mut steps = Vec::new();
+    if host.is_none() && to.address().is_some() {
+        let assumption = format!("assuming that this address is forwarded to {}", cluster.here());
+        steps.push(Step::warn("name", format!("no host advertises {}; {assumption}", to.host)));
+    }
     let number = to.port.unwrap_or(found.port.front.port);
     let port = found.port.single(number).unwrap_or_else(|| found.port.clone());
-    let bound = match port.front.bind {
-        Bind::Address(at) if !at.is_unspecified() && !at.is_loopback() => Some(at),
-        _ => None,
-    };
-    let only = bound.filter(|at| to.address() != Some(*at)).map(|at| {
+    if let Bind::Address(at) = port.front.bind
+        && !(at.is_unspecified() || at.is_loopback() || to.address() == Some(at))
+    {
         let detail = format!("port {number} is published only on the address {at}");
         let step = if host.is_some() && to.address().is_some() {
             Reason::PortClosed.fail("port", detail)
         } else {
             Step::warn("port", detail)
         };
-        step.with_advice(
-            "Clients must use that address. Otherwise, publish the port without an address.",
-        )
-    });
-    let steps = only.into_iter().chain(examine(cluster, found, &port).await?);
-    Ok(Progress::Done(assumed.into_iter().chain(steps).collect()))
+        let advice =
+            "Clients must use that address. Otherwise, publish the port without an address.";
+        steps.push(step.with_advice(advice));
+    }
+    steps.extend(examine(cluster, found, &port).await?);
+    Ok(Progress::Done(steps))
 }
 
 /// Returns the ports that Docker publishes for the named container, or for all local containers. Fails with
@@ -116,11 +106,9 @@ async fn docker_publications<'a>(
     name: Option<&String>,
 ) -> Result<Vec<Publication<'a>>, Step> {
     let Some(name) = name else {
-        let all = cluster.context.docker_publishers().await;
-        return Ok(all
-            .iter()
-            .flat_map(|it| publications::from_docker(cluster, cluster.own, it))
-            .collect());
+        let all = cluster.context.running_containers().await;
+        let ports = all.iter().flat_map(|it| publications::from_docker(cluster, cluster.own, it));
+        return Ok(ports.collect());
     };
     match missing::find_in_docker(cluster, name).await {
         Some((node, found)) if found.is_running => {
@@ -153,29 +141,30 @@ async fn examine(
         ready.iter().map(|it| backends::listeners(cluster, it, protocol)).collect::<Vec<_>>(),
     );
     let peers = test_clients(port).await?;
+    let own = peers.first().map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |peer| peer.own);
     let (paths, listeners, (firewalls, is_partly_blocked), (client, probed)) = tokio::join!(
         backends::check_paths(cluster, &ready, false),
         listeners,
         check_firewalls(cluster, &ready, (port, &peers)),
-        connect(cluster, port, peers.first()),
+        connect(cluster, port, own),
     );
     let limits = ready.iter().filter_map(|it| policy::published(cluster, it, (protocol, port.to)));
     let limits: Vec<Step> = limits.collect();
     let blocks_some = !limits.is_empty() || is_partly_blocked;
     steps.extend(firewalls.into_iter().chain(limits).chain(paths?));
     let mut listening = Vec::new();
-    let is_confirmed = ready.len() == 1 && matches!(probed, ProbeResult::Answered(_));
+    let is_confirmed = ready.len() == 1 && probed.is_answered();
     // Match listeners by port only. The port forwards to the container's address on its host's bridge, and only that
     // host knows the address.
     let to = (Ipv4Addr::UNSPECIFIED, port.to).into();
-    for (container, found) in ready.iter().zip(listeners) {
-        match backends::check_listener(cluster, container, found.as_ref(), to, protocol) {
+    for found in listeners {
+        match found.check(to) {
             Some(step) if !is_confirmed => steps.push(step),
-            _ => listening.push(*container),
+            _ => listening.push(found.server),
         }
     }
-    let names = listening.iter().map(|it| cluster.label(it)).collect();
-    steps.extend(backends::listening_step(names, port.to, protocol));
+    let names: Vec<_> = listening.iter().map(|it| cluster.label(it)).collect();
+    steps.extend(backends::listening_step(&names, port.to, protocol));
     if protocol == Protocol::Tcp {
         steps.extend(unreachable_backends(cluster, &listening, port.to, &probed).await);
     }
@@ -231,8 +220,7 @@ async fn unreachable_backends(
 
 /// Builds the diagnostic step that reports whether this host forwards the published port.
 fn port_step(cluster: &Cluster, found: &Publication<'_>, port: &Published) -> Step {
-    let (shown, host) =
-        (cluster.context.endpoints.watch().borrow().clone(), cluster.host(cluster.own));
+    let (shown, host) = (cluster.context.endpoints.watch().borrow().clone(), cluster.here());
     let subject = format!("port {}/{} on {host}", port.front.port, port.front.protocol);
     let closed = |why: &str| {
         let detail = format!("{subject} is not forwarded to {}: {why}", found.owner);
@@ -266,88 +254,55 @@ async fn check_firewalls(
     ready: &[&Container],
     (port, peers): (&Published, &[Peer]),
 ) -> (Vec<Step>, bool) {
-    let (host, (number, protocol)) =
-        (cluster.host(cluster.own), (port.front.port, port.front.protocol));
-    let (mut steps, mut outcomes) = (Vec::new(), Vec::new());
-    let is_alike = |it: &&Peer| {
-        peers
-            .first()
-            .is_some_and(|first| first.link == it.link && first.own.is_ipv4() == it.own.is_ipv4())
-    };
-    let clients: Vec<_> = peers.iter().filter(is_alike).collect();
-    for client in &clients {
-        let packet = ports::client_packet(client, number, protocol);
-        let traced = spawn_blocking(move || trace_packet(packet).unwrap_or(Outcome::Unknown));
-        outcomes.push(traced.await.unwrap_or(Outcome::Unknown));
-    }
-    let dropper = outcomes.iter().find_map(Outcome::foreign_dropper).zip(peers.first());
-    let is_forwarded =
-        outcomes.iter().any(|it| matches!(it, Outcome::Forwarded | Outcome::Translated(_)));
-    steps.extend(stale_nat_step(cluster, ready, number, &outcomes).await);
-    match (dropper, is_forwarded) {
-        (Some((dropper, peer)), false) => steps.push(firewall::blocked_step(
-            dropper,
-            (&host, &peer.link),
-            &format!("connections to port {number}"),
-            (number, protocol),
-        )),
-        (Some((dropper, _)), true) => {
-            let blocked =
-                clients.iter().zip(&outcomes).find(|(_, it)| it.foreign_dropper().is_some());
-            let which = match blocked {
-                Some((peer, _)) if peers.first() != Some(*peer) => {
-                    format!("such as {}", peer.address)
-                }
+    let (host, number, protocol) = (cluster.here(), port.front.port, port.front.protocol);
+    let way = |it: &Peer| (it.link.clone(), it.own.is_ipv4());
+    let clients: Vec<_> =
+        peers.iter().filter(|it| peers.first().map(way) == Some(way(it))).collect();
+    let packets: Vec<_> =
+        clients.iter().map(|it| ports::client_packet(it, number, protocol)).collect();
+    let trace = |packet| trace_packet(packet).unwrap_or(Outcome::Unknown);
+    let outcomes = spawn_blocking(move || packets.into_iter().map(trace).collect::<Vec<_>>());
+    let outcomes = outcomes.await.unwrap_or_default();
+    let only = ready.first().filter(|it| ready.len() == 1 && it.node == cluster.own);
+    let server =
+        only.and_then(|it| cluster.context.endpoints.sandboxes().find(&it.endpoint.netns).ok());
+    let inbound = ports::check_inbound(server, number, &outcomes).await;
+    let mut steps = Vec::from_iter(match &inbound {
+        Inbound::Redirected(fault) => Some(fault.step("port", &format!("on {host}"))),
+        Inbound::Blocked(dropper) => peers.first().map(|peer| {
+            let subject = format!("connections to port {number}");
+            firewall::blocked_step(dropper, (&host, &peer.link), &subject, (number, protocol))
+        }),
+        Inbound::Limited(dropper, index) => {
+            let which = match clients.get(*index) {
+                Some(peer) if *index > 0 => format!("such as {}", peer.address),
                 _ => "including those on the internet".to_owned(),
             };
             let detail = format!("{} on {host} blocks some clients, {which}", dropper.name());
-            steps.push(
-                Step::warn("firewall", detail)
-                    .with_advice("If your client is one of them, change that rule."),
-            );
+            let advice = "If your client is one of them, change that rule.";
+            Some(Step::warn("firewall", detail).with_advice(advice))
         }
-        (None, true) => {
-            steps.push(Step::ok(
-                "firewall",
-                format!("{host} allows external traffic to port {number}"),
-            ));
+        Inbound::Forwarded => {
+            Some(Step::ok("firewall", format!("{host} allows external traffic to port {number}")))
         }
-        (None, false) => {}
-    }
-    let others: BTreeSet<NodeId> =
-        ready.iter().map(|it| it.node).filter(|it| *it != cluster.own).collect();
+        Inbound::Unknown => None,
+    });
     let ask = |node| cluster.probe_on::<String>(node, RemoteCheck::Forwarding);
-    for (node, answer) in rpc::ask_all(others, rpc::UNLIMITED, ask).await {
+    for (node, answer) in
+        rpc::ask_all(backends::other_hosts(cluster, ready), rpc::UNLIMITED, ask).await
+    {
         if let Some(firewall) = answer {
             let host = cluster.host(node);
             let step = firewall::failure("firewall", &firewall, &host, "published ports");
             steps.push(step.with_advice(format!("Run `netdbctl doctor` on {host}.")));
         }
     }
-    (steps, dropper.is_some() && is_forwarded)
+    (steps, matches!(inbound, Inbound::Limited(..)))
 }
 
-/// Reports a NAT rule that diverts a published port's packets away from the single container that should receive them.
-async fn stale_nat_step(
-    cluster: &Cluster,
-    ready: &[&Container],
-    port: u16,
-    outcomes: &[Outcome],
-) -> Option<Step> {
-    let [container] = ready else { return None };
-    let netns = (container.node == cluster.own).then_some(&container.endpoint.netns)?;
-    let namespace = cluster.context.endpoints.sandboxes().find(netns).ok()?;
-    let obstacle = ports::check_translation(&namespace, port, outcomes).await?;
-    Some(obstacle.step("port", &format!("on {}", cluster.host(cluster.own))))
-}
-
-/// Connects to the port from another host if possible, or else from this host. Also returns the client's
-/// name.
-async fn connect(
-    cluster: &Cluster,
-    port: &Published,
-    peer: Option<&Peer>,
-) -> (String, ProbeResult) {
+/// Connects to the port from another host if possible, or else from this host to its address `own`. Also returns
+/// the client's name.
+async fn connect(cluster: &Cluster, port: &Published, own: IpAddr) -> (String, ProbeResult) {
     let (number, protocol) = (port.front.port, port.front.protocol);
     if let Some(node) = cluster.others().next().filter(|_| port.front.bind == Bind::Any)
         && let Some(probed) =
@@ -355,9 +310,5 @@ async fn connect(
     {
         return (cluster.host(node), probed);
     }
-    let own = peer.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |peer| peer.own);
-    (
-        format!("{} itself", cluster.host(cluster.own)),
-        from_host((own, number).into(), protocol).await,
-    )
+    (format!("{} itself", cluster.here()), from_host((own, number).into(), protocol).await)
 }

@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeSet,
     net::{IpAddr, Ipv4Addr},
-    sync::Arc,
 };
 
 use netnode_api::{endpoints::Endpoint, why::Step};
@@ -12,23 +11,24 @@ use netnode_plan::{
         self, ANY_SUBJECT, Connection, NONE, Rule, Target, Workload, Zone, entries, normalise,
     },
     host::links::HOST,
-    records::{Direction, NetworkId, NetworkRecord, Protocol},
-    tables::catalog::Catalog,
+    records::{Direction, NetworkRecord, Protocol},
 };
 
 use super::{
     cluster::{Cluster, Container},
+    container::Checks,
     destination::Destination,
-    ends::Ends,
-    source::Source,
 };
-use crate::{diagnose::obstacle::Reason, endpoints::policy_labels::Member};
+use crate::{
+    diagnose::{Reason, connection::address_for},
+    endpoints::policy_labels::Member,
+};
 
 const CHECK: &str = "policy";
 
 /// A container, with the endpoints whose rules apply to its ingress or its egress traffic.
-struct Subject {
-    catalog: Arc<Catalog>,
+struct Subject<'a> {
+    cluster: &'a Cluster,
     direction: Direction,
     name: String,
     members: Vec<Member>,
@@ -36,13 +36,14 @@ struct Subject {
 }
 
 /// Checks a connection to a container on a shared network. Returns `None` if no rule applies.
-pub(super) fn ingress(ends: &Ends<'_>, to: &Destination) -> Option<Step> {
-    let Ends { cluster, source, local, server, connection } = *ends;
+pub(super) fn ingress(checks: &Checks<'_>, server: &Container, at: IpAddr) -> Option<Step> {
+    let Checks { cluster, source, to, .. } = checks;
+    let local = source.local_for(server)?;
     let subject = Subject::server(cluster, server, |it| it.id == server.endpoint.id)?;
     let member = subject.members.first()?;
     let client = source.members.iter().find(|it| it.network == member.network)?;
-    let from = connection.client;
-    let identity = client.workload(&subject.catalog).identity;
+    let from = address_for(local, at)?;
+    let identity = client.workload(&cluster.catalog).identity;
     let is_local = client.id == member.id || (local.netns == HOST && server.node == cluster.own);
     let connection = if is_local { Connection::Local } else { Connection::Peer(&identity, from) };
     let is_allowed = subject.workload.allows(connection, server_port(to));
@@ -56,13 +57,9 @@ pub(super) fn ingress(ends: &Ends<'_>, to: &Destination) -> Option<Step> {
 }
 
 /// Checks a connection that leaves the container's networks. `name` is the name that DNS resolved to `address`.
-pub(super) fn egress(
-    cluster: &Cluster,
-    source: &Source,
-    (address, name): (IpAddr, Option<&str>),
-    to: &Destination,
-) -> Option<Step> {
-    let subject = Subject::client(cluster, source)?;
+pub(super) fn egress(checks: &Checks<'_>, address: IpAddr, name: Option<&str>) -> Option<Step> {
+    let Checks { cluster, to, .. } = checks;
+    let subject = Subject::client(checks)?;
     let zone = cluster.context.endpoints.planning.snapshot().zone_of(address);
     let is_allowed =
         subject.workload.allows(Connection::Outbound { to: address, zone, name }, server_port(to));
@@ -75,9 +72,8 @@ pub(super) fn egress(
 }
 
 /// Returns a failed step if the container may not resolve an external name.
-pub(super) fn dns(cluster: &Cluster, source: &Source, to: &Destination) -> Option<Step> {
-    let subject =
-        Subject::client(cluster, source).filter(|it| !it.workload.may_resolve(&to.host))?;
+pub(super) fn dns(checks @ Checks { to, .. }: &Checks<'_>) -> Option<Step> {
+    let subject = Subject::client(checks).filter(|it| !it.workload.may_resolve(&to.host))?;
     let rule = rule_for(domain(&to.host)?, server_port(to));
     Some(subject.step(false, &format!("DNS queries for {}", to.host), &rule))
 }
@@ -117,11 +113,11 @@ pub(super) fn pending(name: &str) -> Step {
         .with_advice("If this persists, run `netdbctl doctor` on the container's host.")
 }
 
-impl Subject {
+impl<'a> Subject<'a> {
     /// Collects the ingress rules of a server container, from the endpoints on its host that `applies` selects. Returns
     /// `None` if its inbound traffic is unrestricted.
     fn server(
-        cluster: &Cluster,
+        cluster: &'a Cluster,
         server: &Container,
         applies: impl Fn(&Endpoint) -> bool,
     ) -> Option<Self> {
@@ -133,21 +129,20 @@ impl Subject {
     }
 
     /// Returns `None` if the container's egress is unrestricted.
-    fn client(cluster: &Cluster, source: &Source) -> Option<Self> {
+    fn client(Checks { cluster, source, .. }: &Checks<'a>) -> Option<Self> {
         Self::new(cluster, Direction::Egress, source.name.clone(), source.members.clone())
             .filter(|_| !source.namespace.is_hosts())
     }
 
     fn new(
-        cluster: &Cluster,
+        cluster: &'a Cluster,
         direction: Direction,
         name: String,
         mut members: Vec<Member>,
     ) -> Option<Self> {
-        let catalog = Arc::clone(&cluster.catalog);
         members
             .retain(|it| cluster.network(it.network).is_some_and(NetworkRecord::supports_policies));
-        let mut workloads = members.iter().map(|it| it.workload(&catalog));
+        let mut workloads = members.iter().map(|it| it.workload(&cluster.catalog));
         let mut workload = workloads.next()?;
         for other in workloads {
             workload.add_rules_of(&other);
@@ -156,13 +151,8 @@ impl Subject {
             Direction::Ingress => workload.ingress.is_some(),
             Direction::Egress => workload.egress.is_some(),
         };
-        (is_restricted || workload.is_pending).then_some(Self {
-            catalog,
-            direction,
-            name,
-            members,
-            workload,
-        })
+        let applies = is_restricted || workload.is_pending;
+        applies.then_some(Self { cluster, direction, name, members, workload })
     }
 
     /// Builds the diagnostic step that says whether the container's policy allows the traffic described by `what`. If
@@ -188,12 +178,11 @@ impl Subject {
                 let error = error.map(|error| format!(" ({error})")).unwrap_or_default();
                 origins.insert(format!("its label netnode.{direction} is {list:?}{error}"));
             }
-            let network = self.network_name(member.network);
-            for subject in member.workload(&self.catalog).identity.names().chain([ANY_SUBJECT]) {
-                let stored = self
-                    .catalog
-                    .rules_for(member.network, subject)
-                    .filter(|it| it.direction == direction);
+            let (catalog, id) = (&self.cluster.catalog, member.network);
+            let Some(record) = self.cluster.network(id) else { continue };
+            let network = &record.name;
+            for subject in member.workload(catalog).identity.names().chain([ANY_SUBJECT]) {
+                let stored = catalog.rules_for(id, subject).filter(|it| it.direction == direction);
                 let list = stored.map(|it| &*it.rule).collect::<Vec<_>>().join(" ");
                 if !list.is_empty() {
                     origins.insert(format!(
@@ -201,9 +190,7 @@ impl Subject {
                     ));
                 }
             }
-            let is_isolated =
-                self.catalog.get(member.network).is_some_and(|it| it.record.options.is_isolated());
-            if is_isolated && direction == Direction::Ingress {
+            if record.options.is_isolated() && direction == Direction::Ingress {
                 origins.insert(format!("network {network} is isolated"));
             }
         }
@@ -221,10 +208,6 @@ impl Subject {
             "To allow {what}, give {name} the label `netnode.{direction}: \"{label}\"`, or add the rule with \
              `netdbctl policy {direction}`."
         )
-    }
-
-    fn network_name(&self, id: NetworkId) -> String {
-        self.catalog.get(id).map_or_else(|| id.short(), |it| it.record.name.to_string())
     }
 }
 

@@ -15,7 +15,7 @@ use super::{
     destination::Destination,
     missing,
 };
-use crate::{cluster::members::short_list, diagnose::obstacle::Reason};
+use crate::diagnose::{Reason, list};
 
 /// A published port and the containers that it forwards to.
 pub(super) struct Publication<'a> {
@@ -52,15 +52,9 @@ pub(super) fn from_netnode<'a>(
     for service in &cluster.services {
         let is_meant = name.is_none_or(|name| service_has_name(service, name))
             || named().any(|it| it.service() == Some(service.name.as_str()));
-        for port in service.ports.iter().filter(|it| is_meant && it.mode == PublishMode::Ingress) {
-            let (owner, mesh) = (format!("service {}", service.name), Some((service, *port)));
-            all.push(Publication {
-                owner,
-                port: (*port).into(),
-                mesh,
-                node: None,
-                container: None,
-            });
+        for &port in service.ports.iter().filter(|it| is_meant && it.mode == PublishMode::Ingress) {
+            let (owner, mesh) = (format!("service {}", service.name), Some((service, port)));
+            all.push(Publication { owner, port: port.into(), mesh, node: None, container: None });
         }
     }
     for container in named() {
@@ -88,15 +82,10 @@ pub(super) fn from_docker<'a>(
 
 /// Builds the diagnostic step for a name that matches no service, container or host.
 pub(super) fn unknown_name_step(cluster: &Cluster, name: &str) -> Step {
-    let known = cluster
-        .containers
-        .iter()
-        .flat_map(Container::names)
-        .chain(cluster.services.iter().flat_map(service_names));
-    let advice = missing::most_similar(name, known)
-        .map_or("Run `netdbctl service ls` to list the services.".to_owned(), |it| {
-            format!("Did you mean {it}?")
-        });
+    let services = cluster.services.iter().flat_map(service_names);
+    let known = cluster.containers.iter().flat_map(|it| it.endpoint.names()).chain(services);
+    let advice = missing::most_similar(name, known).map(|it| format!("Did you mean {it}?"));
+    let advice = advice.as_deref().unwrap_or("Run `netdbctl service ls` to list the services.");
     let detail = format!("no service, container or host is named {name}");
     Reason::UnknownName.fail("name", detail).with_advice(advice)
 }
@@ -107,7 +96,7 @@ pub(super) fn unpublished_step(
     is_named: bool,
     all: &[Publication<'_>],
 ) -> Step {
-    let subject = if is_named { to.host.clone() } else { cluster.host(cluster.own) };
+    let subject = if is_named { to.host.clone() } else { cluster.here() };
     let port = to.port.map_or("any port".to_owned(), |port| format!("port {port}/{}", to.protocol));
     let others: BTreeSet<String> = all.iter().map(|it| it.port.to_string()).collect();
     let advice = if others.is_empty() {
@@ -115,7 +104,7 @@ pub(super) fn unpublished_step(
     } else {
         format!(
             "Published ports: {}. External clients must use the first port of each pair.",
-            short_list(others.into_iter())
+            list(others)
         )
     };
     let detail = format!("{subject} doesn't publish {port}");

@@ -15,7 +15,7 @@ use tokio::{
 
 use crate::{
     cluster::rpc::{self, Reply},
-    diagnose::{inside::Connection, obstacle::Reason},
+    diagnose::{Reason, inside::Connection},
     runtime::tasks,
 };
 

@@ -1,6 +1,6 @@
 //! Finds the source container of the connection to check.
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 use netdb::NodeId;
 use netnode_api::{
@@ -20,8 +20,7 @@ use super::{
     missing, policy,
 };
 use crate::{
-    cluster::members::short_list,
-    diagnose::{obstacle::Reason, probe::Since},
+    diagnose::{Reason, list},
     endpoints::policy_labels::Member,
 };
 
@@ -37,9 +36,6 @@ pub(super) struct Source {
     pub(super) networks: String,
     /// The diagnostic steps about the source container, which begin the explanation.
     pub(super) steps: Vec<Step>,
-    /// The position in the sequence of probe source ports before the first probe was sent. It is used to find the
-    /// probes' conntrack entries.
-    pub(super) since: Since,
 }
 
 impl Source {
@@ -63,6 +59,11 @@ impl Source {
         cluster.services.iter().filter(|it| self.locals.iter().any(|own| own.network == it.network))
     }
 
+    /// This container's endpoint whose subnet contains the address.
+    pub(super) fn local_near(&self, address: IpAddr) -> Option<&Local> {
+        self.locals.iter().find(|it| it.addresses.iter().any(|net| net.contains(&address)))
+    }
+
     /// This container's endpoint on the network of `other`.
     pub(super) fn local_for(&self, other: &Container) -> Option<&Local> {
         let network: NetworkId = other.endpoint.network.parse().ok()?;
@@ -81,10 +82,8 @@ pub(super) async fn find(
 ) -> Result<Result<Source, Progress>, WhyError> {
     let (name, host) =
         text.split_once('@').map_or((text.as_str(), None), |(name, host)| (name, Some(host)));
-    let no_host = |host| {
-        Problem::new(Code::NotFound, format!("host {host} not found"))
-            .with_hint("run `netdbctl hosts` to list the hosts")
-    };
+    let no_host =
+        |host| not_found(&format!("host {host}"), "run `netdbctl hosts` to list the hosts");
     let host = host.map(|host| cluster.find_host(host).ok_or_else(|| no_host(host))).transpose()?;
     let mut found = select(cluster, name, host);
     if found.is_none() && host.is_none_or(|host| host == cluster.own) {
@@ -97,10 +96,8 @@ pub(super) async fn find(
         // If the container shares another container's network namespace, as a sidecar does, use that other container's
         // endpoints.
         let (node, container) = &in_docker;
-        let owner = container
-            .shares_network_of
-            .as_ref()
-            .filter(|_| container.is_running && !container.is_stranded);
+        let is_sharing = container.is_running && !container.is_stranded;
+        let owner = container.shares_network_of.as_ref().filter(|_| is_sharing);
         found = owner.and_then(|owner| select(cluster, owner, Some(*node)));
         if found.is_none() {
             return Ok(
@@ -115,15 +112,13 @@ pub(super) async fn find(
         found = Some(select(cluster, &host_endpoint_name(node), Some(node)).ok_or(problem)?);
     }
     let Some(found) = found else {
-        let similar =
-            missing::most_similar(name, cluster.containers.iter().flat_map(Container::names));
-        let hint = similar
-            .map_or("run `netdbctl ps --all` to list the containers".to_owned(), |it| {
-                format!("did you mean {it}?")
-            });
-        return Err(Problem::new(Code::NotFound, format!("container {text} not found"))
-            .with_hint(hint)
-            .into());
+        let similar = missing::most_similar(
+            name,
+            cluster.containers.iter().flat_map(|it| it.endpoint.names()),
+        );
+        let hint = similar.map(|it| format!("did you mean {it}?"));
+        let hint = hint.as_deref().unwrap_or("run `netdbctl ps --all` to list the containers");
+        return Err(not_found(&format!("container {text}"), hint).into());
     };
     Ok(if cluster.is_down(found.node) || cluster.absences.contains_key(&found.node) {
         Err(missing::explain_host_down(cluster, "source", found).await.into())
@@ -194,7 +189,7 @@ fn local_source(cluster: &Cluster, found: &Container) -> Result<Source, Progress
     let all =
         cluster.containers.iter().filter(|it| it.node == found.node && it.endpoint.netns == *netns);
     let all: Vec<&Container> = all.collect();
-    let networks = short_list(all.iter().map(|it| it.network().to_owned()));
+    let networks = list(all.iter().map(|it| it.network().to_owned()));
     let plural = if all.len() > 1 { "s" } else { "" };
     let is_host = namespace.is_hosts() && name == host_endpoint_name(found.node);
     let name = if is_host { cluster.host(found.node) } else { name };
@@ -207,7 +202,10 @@ fn local_source(cluster: &Cluster, found: &Container) -> Result<Source, Progress
     }
     steps.extend(all.iter().any(|it| it.endpoint.policy.pending).then(|| policy::pending(&name)));
     let members = all.iter().filter_map(|it| Member::new(&it.endpoint)).collect();
-    let locals = cluster.context.endpoints.select(|_, local| local.netns == *netns);
-    let locals = locals.into_iter().map(|it| it.local).collect();
-    Ok(Source { name, namespace, locals, members, networks, steps, since: Since::now() })
+    let locals = cluster.context.endpoints_in(netns);
+    Ok(Source { name, namespace, locals, members, networks, steps })
+}
+
+fn not_found(what: &str, hint: &str) -> Problem {
+    Problem::new(Code::NotFound, format!("{what} not found")).with_hint(hint)
 }
