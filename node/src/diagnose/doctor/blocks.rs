@@ -51,3 +51,35 @@ fn merge(first: &Block, all: &[Block]) -> Option<ReportedFinding> {
     let is_fault = same.iter().any(|it| it.reported.finding.is_fault);
     Some(Finding { is_fault, what, ..first.reported.finding.clone() }.into())
 }
+
+#[cfg(test)]
+mod tests {
+    use netnode_api::doctor::Cause;
+    use netnode_plan::host::firewall::Hook;
+
+    use super::{
+        super::{fault, warning},
+        *,
+    };
+
+    fn block(table: &str, hook: Hook, finding: Finding) -> Block {
+        let tool = Tool::Nft { table: table.into(), chain: format!("{hook:?}") };
+        let dropper = Dropper { tool, hook, placement: None, is_host_blocked: true };
+        Block::new(&dropper, &finding.what.clone(), finding)
+    }
+
+    #[test]
+    fn one_deliberate_block_gives_one_finding_for_all_of_its_chains() {
+        let found = findings(&[
+            block("inet vpn", Hook::Input, warning(Cause::Firewall, "gossip")),
+            block("inet bans", Hook::Input, warning(Cause::Firewall, "joins")),
+            block("inet vpn", Hook::Output, fault(Cause::Firewall, "tunnels")),
+            block("inet vpn", Hook::Forward, warning(Cause::Firewall, "containers")),
+        ]);
+        assert_eq!(found.len(), 2);
+        let Finding { what, is_fault, .. } = &found[0].finding;
+        assert!(what.starts_with("the table inet vpn blocks gossip, tunnels, and containers. "));
+        assert!(is_fault);
+        assert_eq!(found[1].finding, warning(Cause::Firewall, "joins"));
+    }
+}
