@@ -17,7 +17,8 @@ pub(crate) mod why;
 
 use std::sync::{Arc, atomic::AtomicBool};
 
-use netdb::{NetDb, NodeId};
+use netdb::{MemberInfo, NetDb, NodeId};
+use netnode_api::{naming::HostNames, node::Who};
 use netnode_docker::FoundContainer;
 
 pub(crate) use self::doctor::{plugin_warnings::WarningStore, sync::Unsynced};
@@ -75,4 +76,12 @@ impl Context {
 fn list(items: impl IntoIterator<Item: ToString>) -> String {
     let names: Vec<_> = items.into_iter().map(|it| it.to_string()).collect();
     crate::cluster::members::short_list(names.into_iter())
+}
+
+/// Translates the stored names of the hosts' own endpoints to `@HOST`.
+fn host_names(members: &[MemberInfo]) -> HostNames {
+    let name = |it: &MemberInfo| it.name.as_ref().map(ToString::to_string);
+    HostNames(
+        members.iter().map(|it| Who { id: it.member.id.to_string(), name: name(it) }).collect(),
+    )
 }

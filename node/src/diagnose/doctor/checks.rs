@@ -46,7 +46,7 @@ const CHECKS: &[Check] = &[
     Check(Passive, Node, |it| now(wireguard::link_findings(&it.context.wireguard))),
     Check(Passive, Host, |it| later(wireguard::firewall_findings(it).map(Ok))),
     Check(Passive, Node, |it| later(networks::quarantined_writes(&it.context.db))),
-    Check(Passive, StatusOnly, |it| now(endpoints::conflicts(it.context))),
+    Check(Passive, StatusOnly, |it| now(endpoints::conflicts(it))),
     Check(Passive, Host, |it| later(routing::examine(&it.context.endpoints).map(Ok))),
     Check(Passive, Host, |it| now(kernel::rejected_rules(&it.context.endpoints))),
     Check(Passive, Host, |it| later(networks::check_removed_networks(it).map(Ok))),
@@ -163,7 +163,7 @@ impl<'a> Inputs<'a> {
 
     /// Reports the endpoints that don't work, after a short wait for pending endpoints.
     async fn endpoint_findings(&self) -> Vec<Finding> {
-        self.cache.endpoints.get_or_init(|| endpoints::examine(self.context)).await.clone()
+        self.cache.endpoints.get_or_init(|| endpoints::examine(self)).await.clone()
     }
 
     /// Probes from a sample of containers and to the published ports, on the first call.

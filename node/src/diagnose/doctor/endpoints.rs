@@ -11,9 +11,9 @@ use netnode_api::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{fault, limit, warning};
+use super::{Inputs, fault, limit, warning};
 use crate::{
-    diagnose::{Context, list},
+    diagnose::{Context, host_names, list},
     endpoints::Endpoint,
 };
 
@@ -32,7 +32,7 @@ enum Condition {
 }
 
 /// Returns one finding per reason. Endpoints on removed networks are reported separately.
-pub(super) async fn examine(context: &Context) -> Vec<Finding> {
+pub(super) async fn examine(Inputs { context, members, .. }: &Inputs<'_>) -> Vec<Finding> {
     let before: BTreeSet<_> = troubled(context).map(|(it, ..)| it.id).collect();
     let remaining = || troubled(context).filter(|(it, ..)| before.contains(&it.id));
     let is_pending = || remaining().any(|(_, state, _)| matches!(state, Pending(_)));
@@ -48,7 +48,7 @@ pub(super) async fn examine(context: &Context) -> Vec<Finding> {
             Conflict(why) | Pending(why) | Error(why) => Some((Condition::Broken, why)),
         };
         for reason in degraded.into_iter().map(|why| (Condition::Degraded, why)).chain(of_state) {
-            reasons.entry(reason).or_default().push(local.name.to_string());
+            reasons.entry(reason).or_default().push(host_names(members).show(local.name.as_str()));
         }
     }
     let findings = reasons.into_iter().map(|((condition, why), names)| {
@@ -74,13 +74,13 @@ fn troubled(context: &Context) -> impl Iterator<Item = (Endpoint, EndpointState,
 }
 
 /// Warns about each endpoint that has a conflict.
-pub(super) fn conflicts(context: &Context) -> Vec<Finding> {
+pub(super) fn conflicts(Inputs { context, members, .. }: &Inputs<'_>) -> Vec<Finding> {
     let catalog = context.networks.catalog();
     let all = context.endpoints.list().into_iter().filter_map(|it| {
         let (Conflict(why), _) = context.endpoint_condition(&it) else {
             return None;
         };
-        let (name, id) = (&it.local.name, it.local.network);
+        let (name, id) = (host_names(members).show(it.local.name.as_str()), it.local.network);
         let network =
             catalog.get(id).map_or_else(|| id.to_string(), |on| on.record.name.to_string());
         Some(format!("endpoint {name} on network {network} has a conflict: {why}"))

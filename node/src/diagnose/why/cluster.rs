@@ -25,6 +25,7 @@ use crate::{
     diagnose::{
         Context,
         doctor::docker::usages,
+        host_names,
         namesakes::{self, Namesakes},
         survivors::hosts::{self, Absence, Absences, RESTART_COMMAND},
     },
@@ -150,17 +151,22 @@ impl Cluster {
         self.containers.iter().filter(|it| it.endpoint.network == network).filter(serves).collect()
     }
 
+    /// Shows a host's stored name as `@HOST`, in an endpoint's name or in a rule.
+    pub(super) fn show(&self, text: &str) -> String {
+        host_names(&self.members).show(text)
+    }
+
     /// Returns the container's name, qualified by its host if the name is ambiguous.
     pub(super) fn label(&self, container: &Container) -> String {
         let name = &container.endpoint.name;
         let has_twin =
             self.containers.iter().any(|it| it.endpoint.name == *name && it.node != container.node);
-        if has_twin { self.describe(container) } else { name.clone() }
+        if has_twin { self.describe(container) } else { self.show(name) }
     }
 
     /// Formats a container as "CONTAINER on host NAME".
     pub(super) fn describe(&self, container: &Container) -> String {
-        format!("{} on {}", container.endpoint.name, self.host(container.node))
+        format!("{} on {}", self.show(&container.endpoint.name), self.host(container.node))
     }
 }
 

@@ -183,7 +183,8 @@ impl<'a> Subject<'a> {
             let network = &record.name;
             for subject in member.workload(catalog).identity.names().chain([ANY_SUBJECT]) {
                 let stored = catalog.rules_for(id, subject).filter(|it| it.direction == direction);
-                let list = stored.map(|it| &*it.rule).collect::<Vec<_>>().join(" ");
+                let list =
+                    stored.map(|it| self.cluster.show(&it.rule)).collect::<Vec<_>>().join(" ");
                 if !list.is_empty() {
                     origins.insert(format!(
                         "network {network} has the {direction} rules {list:?} for {subject}"
@@ -199,14 +200,18 @@ impl<'a> Subject<'a> {
 
     /// Suggests a label that keeps the container's valid rules and adds `rule`.
     fn advice(&self, what: &str, rule: &str) -> String {
-        let Self { direction, name, members, .. } = self;
+        let Self { cluster, direction, name, members, .. } = self;
+        let (shown, command) = (cluster.show(rule), format!("`netdbctl policy {direction}`"));
+        // Only the command accepts `@HOST`, whereas a label needs the stored name.
+        if shown != rule {
+            return format!("To allow {what}, give {name} the rule `{shown}` with {command}.");
+        }
         let label = members.iter().find_map(|it| it.labels.rules(*direction)).unwrap_or_default();
         let kept =
             entries(label).filter_map(|it| normalise(*direction, it).ok()).filter(|it| it != NONE);
         let label = kept.chain([rule.to_owned()]).collect::<Vec<_>>().join(",");
         format!(
-            "To allow {what}, give {name} the label `netnode.{direction}: \"{label}\"`, or add the rule with \
-             `netdbctl policy {direction}`."
+            "To allow {what}, give {name} the label `netnode.{direction}: \"{label}\"`, or add the rule with {command}."
         )
     }
 }
