@@ -105,6 +105,7 @@ fn a_rule_for_a_host_does_not_admit_a_container_with_its_name() {
         knock(site.host(0), &db);
         run(&site, 0, "policy denied", 0, &[]).contains("@n0\tdb")
     });
+    run(&site, 1, &format!("why @n0 {db}"), 1, &["the rule `@n0:80`"]);
     let namesake = attach(&site, 0, "n0", "-n web");
     run(&site, 1, "policy learn web", 0, &[]);
     run(&site, 1, "policy allow web @missing db:80", 3, &["missing"]);
