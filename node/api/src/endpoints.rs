@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
-use netnode_values::{BackendState, Health};
+use netnode_values::{BackendState, Health, published::Published};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -262,6 +262,16 @@ impl Endpoint {
     /// The IP addresses of the endpoint, with the prefix lengths of their subnets.
     pub fn addresses(&self) -> impl Iterator<Item = IpNet> {
         self.addresses.iter().filter_map(|address| address.parse().ok())
+    }
+
+    /// The ports that netnode publishes for the endpoint, except for mappings that are unknown to this release.
+    pub fn published(&self) -> impl Iterator<Item = Published> {
+        self.published.iter().filter_map(|port| port.parse().ok())
+    }
+
+    /// The ports that Docker publishes for the container, except for mappings that are unknown to this release.
+    pub fn docker_ports(&self) -> impl Iterator<Item = Published> {
+        self.docker_ports.iter().filter_map(|port| port.parse().ok())
     }
 }
 

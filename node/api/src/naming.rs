@@ -48,8 +48,7 @@ impl Endpoint {
     /// Returns how `name` refers to the endpoint, if it does.
     pub fn matches(&self, name: &str) -> Option<Match> {
         let is_dns_name = self.names().any(|own| own.eq_ignore_ascii_case(name));
-        let address = |text: &str| text.split('/').next()?.parse::<IpAddr>().ok();
-        let is_address = |at| self.addresses.iter().any(|own| address(own) == Some(at));
+        let is_address = |at: IpAddr| self.addresses().any(|own| own.addr() == at);
         if self.name == name {
             Some(Match::Name)
         } else if is_dns_name && self.name.strip_prefix(name).is_some_and(|it| it.starts_with('.'))

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use netnode_values::{BackendState, Health};
+use netnode_values::{BackendState, ExternalTraffic, Health};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -183,6 +183,11 @@ impl Service {
     /// The virtual IPs of the service.
     pub fn vips(&self) -> impl Iterator<Item = IpAddr> {
         self.vips.iter().filter_map(|vip| vip.parse().ok())
+    }
+
+    /// The backends that receive connections from outside, unless the setting is unknown to this release.
+    pub fn external_traffic(&self) -> Option<ExternalTraffic> {
+        self.external_traffic.parse().ok()
     }
 }
 

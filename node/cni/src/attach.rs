@@ -14,6 +14,7 @@ use netnode_api::{
     endpoints::{AttachEndpoint, Endpoint, EndpointState},
     error::Code,
     networks::{CreateNetwork, Network},
+    values::Scope,
 };
 
 use crate::{
@@ -196,7 +197,8 @@ pub(crate) async fn detach(client: &Client, key: &str) -> Result<(), ClientError
 pub(crate) fn find_network<'a>(all: &'a [Network], named: &str) -> Option<&'a Network> {
     // If names collide, prefer cluster networks over local networks, and then the oldest.
     let of_name = all.iter().filter(|network| network.name == named);
-    let first = of_name.min_by_key(|network| (network.scope != "cluster", network.created_us));
+    let first =
+        of_name.min_by_key(|network| (network.scope() != Some(Scope::Cluster), network.created_us));
     first.or_else(|| {
         let mut by_id = all.iter().filter(|network| network.id.starts_with(named));
         by_id.next().filter(|_| by_id.next().is_none())

@@ -12,13 +12,11 @@ use netnode_api::{
     endpoints::{Endpoint, EndpointState},
     error::{Code, Problem},
     hosts::{AllEndpoints, AllFound, FindQuery, Found, HostEndpoint, Kind},
+    naming::MIN_ID_PREFIX,
 };
 use netnode_plan::{host::publish::Published, tables::catalog::Listed};
 
 use super::{Control, convert, problem::ApiError};
-
-/// Minimum length of an ID prefix that can match.
-const MIN_ID_PREFIX: usize = 4;
 
 /// The search text, and its value as an IP address if it parses.
 struct SearchTerm {
@@ -42,14 +40,8 @@ impl SearchTerm {
         number.parse().is_ok_and(|number| front.offset(number).is_some())
     }
 
-    /// Whether the search address is among `addresses`, ignoring ports and prefix lengths.
-    fn matches_address<'a>(&self, addresses: impl IntoIterator<Item = &'a String>) -> bool {
-        let plain = |text: &str| {
-            let address = text.parse().or_else(|_| text.split('/').next().unwrap_or(text).parse());
-            let socket = || text.parse().map(|socket: std::net::SocketAddr| socket.ip());
-            address.ok().or_else(|| socket().ok())
-        };
-        self.address.is_some() && addresses.into_iter().any(|text| plain(text) == self.address)
+    fn matches_address(&self, addresses: impl IntoIterator<Item = IpAddr>) -> bool {
+        addresses.into_iter().any(|address| Some(address) == self.address)
     }
 }
 
@@ -91,7 +83,7 @@ async fn find_services(control: &Control, term: &SearchTerm) -> Result<Vec<Found
         let is_match = term.matches_name(record.name.as_str())
             || record.aliases().any(|alias| term.matches_name(alias))
             || term.matches_id(&id.to_string())
-            || term.matches_address(&addresses)
+            || term.matches_address(record.vips.iter().copied())
             || port.is_some();
         if !is_match {
             continue;
@@ -118,11 +110,12 @@ fn with_port(state: String, port: Option<impl std::fmt::Display>) -> String {
 }
 
 fn match_host(term: &SearchTerm, info: &MemberInfo) -> Option<Found> {
-    let (id, at) = (info.member.id.to_string(), info.member.addr.to_string());
+    let (id, at) = (info.member.id.to_string(), info.member.addr);
     let name = info.name.as_ref().map_or_else(|| id.clone(), ToString::to_string);
-    let is_match = term.matches_name(&name) || term.matches_id(&id) || term.matches_address([&at]);
+    let is_match =
+        term.matches_name(&name) || term.matches_id(&id) || term.matches_address([at.ip()]);
     let state = convert::member_state(info.state).as_str().to_owned();
-    let (kind, addresses) = (Kind::Host, vec![at]);
+    let (kind, addresses) = (Kind::Host, vec![at.to_string()]);
     is_match.then_some(Found { kind, name, host: None, network: None, addresses, state })
 }
 
@@ -147,16 +140,13 @@ fn match_endpoint(
     term: &SearchTerm,
     HostEndpoint { host, endpoint }: HostEndpoint,
 ) -> Option<Found> {
-    let Endpoint { id, name, aliases, addresses, mac, backend, key, .. } = &endpoint;
-    let backend = backend.as_ref().map(|backend| [&backend.task, &backend.service]);
-    let mut called = [name].into_iter().chain(aliases).chain(backend.into_iter().flatten());
-    let mut ports = endpoint.published.iter().chain(&endpoint.docker_ports);
-    let port = ports.find(|port| port.parse().is_ok_and(|it| term.matches_port(&it)));
-    let is_match = called.any(|name| term.matches_name(name))
+    let Endpoint { id, mac, key, .. } = &endpoint;
+    let port = endpoint.published().chain(endpoint.docker_ports()).find(|it| term.matches_port(it));
+    let is_match = endpoint.names().any(|name| term.matches_name(name))
         || term.matches_id(id)
         || term.matches_name(mac)
         || key.as_deref().is_some_and(|key| term.matches_name(key) || term.matches_id(key))
-        || term.matches_address(addresses)
+        || term.matches_address(endpoint.addresses().map(|it| it.addr()))
         || port.is_some();
     let network = endpoint.network_name.clone().unwrap_or_else(|| endpoint.network.clone());
     is_match.then(|| Found {
@@ -187,6 +177,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_single_port_of_docker_is_not_shown_as_a_range() {
+        let docker_ports = vec!["443:443/unknown".into(), "443-443:443-443/tcp".into()];
+        let endpoint = Endpoint { docker_ports, ..Endpoint::default() };
+        let host = netnode_api::node::Who { id: String::new(), name: None };
+        let term = SearchTerm { text: "443".into(), address: None };
+        let found = match_endpoint(&term, HostEndpoint { host, endpoint }).unwrap();
+        assert!(found.state.ends_with("publishes 443:443/tcp"), "{}", found.state);
+    }
+
+    #[test]
     fn searching_for_a_port_matches_published_host_ports_by_range_and_protocol() {
         let range: Published = "8080-8089:80-89/udp".parse().unwrap();
         let matches =
@@ -198,8 +198,8 @@ mod tests {
     #[test]
     fn searching_for_an_ip_address_matches_any_notation_of_that_address() {
         let term = |text: &str| SearchTerm { text: text.to_owned(), address: text.parse().ok() };
-        let all = ["10.0.0.7/20", "192.0.2.1:7940", "[2001:db8::1]:7940", "fd00::2/64"];
-        let all = all.map(ToOwned::to_owned);
+        let all = ["10.0.0.7", "192.0.2.1", "2001:db8::1", "fd00::2"]
+            .map(|it| it.parse::<IpAddr>().unwrap());
         for (text, is_there) in [
             ("10.0.0.7", true),
             ("192.0.2.1", true),
@@ -208,7 +208,7 @@ mod tests {
             ("10.0.0.70", false),
             ("web", false),
         ] {
-            assert_eq!(term(text).matches_address(&all), is_there, "{text}");
+            assert_eq!(term(text).matches_address(all), is_there, "{text}");
         }
         assert!(term("ab12").matches_id("ab12ff") && !term("ab1").matches_id("ab12ff"));
         assert!(term("web").matches_name("Web"));

@@ -8,12 +8,15 @@
 extern crate alloc;
 
 mod driver;
+mod link_name;
 pub mod ports;
+pub mod published;
 mod service;
 
 use alloc::{format, string::String};
 
 pub use driver::{Driver, Scope};
+pub use link_name::{LinkName, LinkNameError};
 pub use service::{BackendState, ExternalTraffic, Health, Protocol, PublishMode, ServiceMode};
 
 /// The text is not one of the values that this release knows.

@@ -12,7 +12,7 @@ use netnode_api::{
         Backend, ClosedPort, CreateService, Hindered, PublishedPort, Service as ApiService,
         ServiceDetail, ServiceState, UpdateService,
     },
-    values::{BackendState, Health, PublishMode},
+    values::{BackendState, ExternalTraffic, Health, PublishMode},
 };
 
 use super::{
@@ -224,7 +224,7 @@ fn inspect(io: &mut Io<'_>, detail: &ServiceDetail, wide: bool) -> Result<(), Fa
     if service.prefer_local {
         facts.push(("prefers", "backends on the client's host".to_owned()));
     }
-    if service.external_traffic != "cluster" {
+    if service.external_traffic() != Some(ExternalTraffic::Cluster) {
         facts.push(("from outside", "forwarded only to backends on the receiving host".to_owned()));
     }
     facts.extend(service.publish_on.iter().map(|label| {

@@ -13,7 +13,7 @@ use ipnet::IpNet;
 use netdb_gossip_core::identity::Name;
 
 use crate::{
-    host::publish::Published,
+    host::publish::{Published, lead_to},
     records::{Backend, Driver, EndpointId, NetworkId, PublishMode, PublishedPort},
     tables::services::Services,
 };
@@ -143,7 +143,9 @@ impl HostPorts {
             let (port, service) = (*port, service.clone());
             let denied = match candidate.reached {
                 Err(why) => Some(Denied::NoRoute { port, service, why }),
-                Ok(at) if published.lead_to(at).is_none() => Some(Denied::Family { port, service }),
+                Ok(at) if lead_to(&published, at).is_none() => {
+                    Some(Denied::Family { port, service })
+                }
                 Ok(_) => self.find_conflict(all, &published).map(|(to, by)| {
                     let (to, by) = (to.clone(), by.clone());
                     Denied::Taken { port, service, to, by }

@@ -29,7 +29,6 @@ mod endpoint;
 mod family;
 mod features;
 mod id;
-mod link_name;
 mod mac;
 mod mesh;
 mod network;
@@ -61,7 +60,6 @@ pub use endpoint::{
 pub use family::Family;
 pub use features::{FEATURES, Feature};
 pub use id::{EndpointId, NetworkId, ParseIdError, ServiceId};
-pub use link_name::{LinkName, LinkNameError};
 pub use mac::{Mac, ParseMacError};
 pub use mesh::{
     AddressesRecord, IngressPort, IngressRecord, MAX_HOST_ADDRESSES, MAX_MESH_WEIGHT, MeshError,
@@ -72,6 +70,7 @@ pub use netnode_values::{
     BackendState, Driver, ExternalTraffic, Health, Protocol, PublishMode, ServiceMode,
     ports::{MAX_RANGE, MAX_SHIFTED, PortRange, RangeError},
 };
+pub use netnode_values::{LinkName, LinkNameError};
 pub use network::{
     GATEWAY, INGRESS, ISOLATE_LABEL, MAX_LABEL, MAX_LABELS, MAX_MTU, MAX_SUBNETS, MAX_VNI, MIN_MTU,
     MIN_MTU_V6, MacvlanMode, NetworkError, NetworkOptions, NetworkRecord, PROGRAM_LABEL, Parent,

@@ -23,7 +23,7 @@ use crate::{
             Exit, Interface, Kind, Link, Mark, Netns, Plug, Port, Setting, default_routes,
             port_name,
         },
-        publish::Published,
+        publish::{Published, lead_to},
     },
     records::{GATEWAY, LinkName, Mac, NetworkId, NetworkRecord},
 };
@@ -180,7 +180,7 @@ pub(super) fn desired_firewall(
     firewall.bridges.insert(name, firewall::Bridge { subnets, egress });
     for endpoint in endpoints.iter().filter(|endpoint| endpoint.has_published_ports()) {
         let ports = endpoint.published.iter();
-        firewall.published.extend(ports.filter_map(|port| port.lead_to(&endpoint.reached)));
+        firewall.published.extend(ports.filter_map(|port| lead_to(port, &endpoint.reached)));
         if network.isolates_by_filter(endpoint) {
             firewall.isolated_ports.extend(port_name(endpoint.interface.id));
         }

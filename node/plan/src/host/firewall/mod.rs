@@ -63,6 +63,7 @@ use alloc::{
 use core::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 
 use ipnet::IpNet;
+pub use netnode_values::published::{Bind, Front};
 
 pub use access_host::{
     DOCKER_GATEWAY_BRIDGE, DOMAIN_SET_PREFIX, EGRESS_CHAIN_PREFIX, GuardedContainer, HostAccess,
@@ -103,7 +104,7 @@ use crate::{
         lb::{Balance, Kept},
         links::Netns,
     },
-    records::{Family, LinkName, NetworkId, PortRange},
+    records::{Family, LinkName, NetworkId},
 };
 
 /// The name of our tables.
@@ -111,10 +112,6 @@ pub const TABLE: &str = "netnode";
 
 /// The administrator's chain in the host's table. Forwarded packets traverse it first.
 pub const USER: &str = "user";
-
-/// The size limit above which a port range that is published on all addresses excludes loopback; see
-/// [`Front::skips_loopback`].
-const MAX_LOOPBACK_RANGE: u16 = 256;
 
 /// The desired packet filter of one namespace. An empty filter needs no table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -225,63 +222,6 @@ pub enum Egress {
     Closed,
     /// Outbound traffic is allowed, and is masqueraded with the host's address.
     Masqueraded,
-}
-
-/// The host side of a published port or port range.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Front {
-    /// The host addresses on which the port is open.
-    pub bind: Bind,
-    /// TCP, UDP or SCTP.
-    pub protocol: Protocol,
-    /// The port number, or the first port of a range.
-    pub port: u16,
-    /// The number of ports: 1 unless it is a range.
-    pub count: u16,
-}
-
-impl Front {
-    /// Whether more than one port is published.
-    pub fn is_range(&self) -> bool {
-        self.count > 1
-    }
-
-    /// Whether this is a large port range on all addresses, which is not published on loopback. Processes such as
-    /// containerd and netnode's resolver listen on random loopback ports, and the range would capture their traffic.
-    pub fn skips_loopback(&self) -> bool {
-        self.count > MAX_LOOPBACK_RANGE
-            && match self.bind {
-                Bind::Address(at) => at.is_unspecified(),
-                Bind::Link(_) => false,
-                Bind::Any => true,
-            }
-    }
-
-    /// The published port numbers.
-    pub fn numbers(&self) -> PortRange {
-        PortRange { first: self.port, count: self.count }
-    }
-
-    /// Whether the two overlap in protocol and port number, ignoring their bind addresses.
-    pub fn shares_number(&self, other: &Self) -> bool {
-        self.protocol == other.protocol && self.numbers().overlaps(other.numbers())
-    }
-
-    /// The offset of `port` within the range, or `None` if it is outside.
-    pub fn offset(&self, port: u16) -> Option<u16> {
-        port.checked_sub(self.port).filter(|offset| *offset < self.count)
-    }
-}
-
-/// The host addresses on which a published port is open. If two bindings match, the first in this order wins.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Bind {
-    /// One address.
-    Address(IpAddr),
-    /// All addresses, for traffic that comes in by this link.
-    Link(LinkName),
-    /// All addresses.
-    Any,
 }
 
 /// The backends of a published port. A new connection goes to a random slot, and a backend may occupy several

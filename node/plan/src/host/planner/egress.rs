@@ -26,7 +26,7 @@ use crate::{
         host_ports::{HostPorts, NoRoute},
         lb::{Kept, kept},
         links::{Attached, Exit, HOST, Interface, Link, Netns, Setting, default_routes, port_name},
-        publish::Published,
+        publish::{Published, lead_to},
     },
     records::{EndpointId, LinkName, NetworkId, NetworkRecord},
     tables::catalog::Catalog,
@@ -116,7 +116,7 @@ pub fn unreached(
             catalog.get(local.network).map(|on| exits.dnat_addresses(local, &on.record))?;
         let (port, why) = match reached {
             Err(why) => (first, Some(why)),
-            Ok(at) => (local.published.iter().find(|port| port.lead_to(at).is_none())?, None),
+            Ok(at) => (local.published.iter().find(|port| lead_to(port, at).is_none())?, None),
         };
         Some((*id, port.clone(), why))
     })
@@ -305,7 +305,7 @@ impl<'a> EgressInterfaces<'a> {
             let ports = of
                 .iter()
                 .flat_map(|(id, local)| local.published.iter().map(move |port| (*id, port)));
-            ports.filter(|(_, port)| port.lead_to(&exit.addresses).is_none())
+            ports.filter(|(_, port)| lead_to(port, &exit.addresses).is_none())
         })
     }
 }
