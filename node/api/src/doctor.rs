@@ -1,6 +1,8 @@
 //! The diagnosis of a host: findings, their causes, and commands that help.
 
-pub use netnode_fix::{Allow, Arguments, Firewall, Fix, Opening, Step};
+pub use netnode_fix::{
+    Allow, Arguments, Change, Firewall, Fix, IptablesRule, Opening, Step, UfwRule,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

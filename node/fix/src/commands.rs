@@ -2,34 +2,47 @@
 
 use alloc::{borrow::ToOwned, format, string::String, vec, vec::Vec};
 
-use crate::{ADMIN_TABLE, Allow, Arguments, Firewall, Fix, Opening, Step, place};
+use crate::{
+    ADMIN_TABLE, Allow, Arguments, Change, Firewall, Fix, IptablesRule, Opening, Step, UfwRule,
+    place,
+};
 
 const PERMANENT: &str = "firewall-cmd --permanent";
 
-/// Builds the commands for a fix. All names in the fix must be plain words, which need no quoting.
-pub(crate) fn build(Fix { firewall, allow }: &Fix) -> Option<Vec<Step>> {
-    let (prefix, rules) = match firewall {
-        Firewall::Firewalld { zone } => return firewalld(zone.as_deref(), allow),
-        Firewall::Ufw => ("ufw".to_owned(), ufw(allow)?),
+/// Builds the changes of a fix. All names in the fix must be plain words, which need no quoting.
+pub(crate) fn build(Fix { firewall, allow }: &Fix) -> Option<Vec<Change>> {
+    Some(match firewall {
+        Firewall::Firewalld { zone } => {
+            firewalld(zone.as_deref(), allow)?.into_iter().map(Change::Other).collect()
+        }
+        Firewall::Ufw => ufw(allow)?.into_iter().map(Change::Ufw).collect(),
         Firewall::Iptables { v4, is_legacy, table, chain } => {
             let (chain, before) = place(chain);
             let (version, legacy) =
                 (if *v4 { "" } else { "6" }, if *is_legacy { "-legacy" } else { "" });
             let table = if table == "filter" { String::new() } else { format!("-t {table}") };
-            let place = before.map_or(format!("-A {chain}"), |at| format!("-I {chain} {at}"));
-            (format!("ip{version}tables{legacy} {table} {place}"), iptables(allow)?)
+            let tool = format!("ip{version}tables{legacy} {table}");
+            let rule = |spec| IptablesRule { tool: tool.clone(), chain: chain.to_owned(), spec };
+            let change = |rule: IptablesRule| match before {
+                Some(number) => Change::Other(Step::Run(rule.insert(number))),
+                None => Change::Append(rule),
+            };
+            iptables(allow)?.into_iter().map(rule).map(change).collect()
         }
         Firewall::Nft { table, .. } if table != ADMIN_TABLE => return None,
         Firewall::Nft { family, table, chain } => {
             let (chain, before) = place(chain);
             let (verb, place) = (before.map_or("add", |_| "insert"), selector(before, "position"));
-            (format!("nft {verb} rule {family} {table} {chain} {place}"), nft(allow)?)
+            let add =
+                |rule| run(&format!("nft {verb} rule {family} {table} {chain} {place} {rule}"));
+            nft(allow)?.into_iter().map(add).map(Change::Other).collect()
         }
-    };
-    Some(rules.iter().map(|rule| run(&format!("{prefix} {rule}"))).collect())
+    })
 }
 
-fn ufw(allow: &Allow) -> Option<Vec<String>> {
+fn ufw(allow: &Allow) -> Option<Vec<UfwRule>> {
+    let route =
+        |way: &str, name: &str| UfwRule { is_route: true, traffic: format!("{way} on {name}") };
     Some(match allow {
         Allow::Port { opening, is_outgoing, interface } => {
             let on = selector(interface.as_deref(), if *is_outgoing { "out on" } else { "in on" });
@@ -39,15 +52,13 @@ fn ufw(allow: &Allow) -> Option<Vec<String>> {
                 ((protocol, Some(port)), Some(_)) => format!("proto {protocol} to any port {port}"),
                 ((protocol, None), _) => format!("proto {protocol} from any"),
             };
-            vec![format!("allow {on} {what}")]
+            vec![UfwRule { is_route: false, traffic: format!("{on} {what}") }]
         }
         Allow::Forwarding { prefixes, interfaces } => patterns(prefixes, '+', interfaces)
-            .flat_map(|name| {
-                ["in", "out"].map(|way| format!("route allow {way} on {name} comment netnode"))
-            })
+            .flat_map(|name| ["in", "out"].map(|way| route(way, &name)))
             .collect(),
         // One rule for packets from the bridge is enough, because ufw accepts replies by default.
-        Allow::Egress { bridge } => vec![format!("route allow in on {bridge} comment netnode")],
+        Allow::Egress { bridge } => vec![route("in", bridge)],
         Allow::Relay { .. } => return None,
     })
 }

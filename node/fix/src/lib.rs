@@ -7,6 +7,7 @@
 
 extern crate alloc;
 
+mod change;
 mod commands;
 mod step;
 
@@ -20,7 +21,10 @@ use core::{fmt, net::Ipv4Addr};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use self::step::{Arguments, Step};
+pub use self::{
+    change::{Change, IptablesRule, UfwRule},
+    step::{Arguments, Step},
+};
 
 /// The only table that is edited with `nft`. Any other table may belong to a program such as a VPN client.
 pub const ADMIN_TABLE: &str = "filter";
@@ -121,6 +125,11 @@ impl Fix {
     /// The commands that add the rules. Returns `None` if the firewall has no such rules, or if a name is not a plain
     /// word.
     pub fn steps(&self) -> Option<Vec<Step>> {
+        Some(self.changes()?.into_iter().map(Change::into_step).collect())
+    }
+
+    /// Like [`Self::steps`], for a caller that compares the new rules with the existing rules first.
+    pub fn changes(&self) -> Option<Vec<Change>> {
         let of_firewall = match &self.firewall {
             Firewall::Firewalld { zone } => zone.as_deref().into_iter().collect(),
             Firewall::Ufw => Vec::new(),

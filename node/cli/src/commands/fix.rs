@@ -2,7 +2,9 @@
 
 use std::{env, fs, os::unix::fs::MetadataExt, path::Path, process::Command};
 
-use netnode_api::doctor::{Arguments, FIX, Finding, Firewall, Fix, Step};
+use netnode_api::doctor::{
+    Arguments, Change, FIX, Finding, Firewall, Fix, IptablesRule, Step, UfwRule,
+};
 
 use crate::{Io, failure::Failure};
 
@@ -43,13 +45,12 @@ pub(super) fn apply(
                 "netnode suggested an invalid firewall rule. See {FIREWALL_GUIDE}"
             ))
         };
-        for step in fix.steps().ok_or_else(invalid)? {
-            if fix.firewall == Firewall::Ufw && replaces_ufw_denial(&step)? {
-                continue;
-            }
-            let step = match fix.firewall {
-                Firewall::Iptables { is_legacy: true, .. } => place_legacy_rule(step)?,
-                _ => step,
+        let is_legacy = matches!(fix.firewall, Firewall::Iptables { is_legacy: true, .. });
+        for change in fix.changes().ok_or_else(invalid)? {
+            let step = match change {
+                Change::Ufw(rule) if replaces_ufw_denial(&rule)? => continue,
+                Change::Append(rule) if is_legacy => place_legacy_rule(&rule)?,
+                change => change.into_step(),
             };
             writeln!(io.err, "running `{step}`")?;
             run_step(&step)?;
@@ -60,27 +61,22 @@ pub(super) fn apply(
 }
 
 /// ufw replaces a rule that differs only in its action. The daemon can't see such a rule if ufw uses iptables-legacy.
-fn replaces_ufw_denial(step: &Step) -> Result<bool, Failure> {
-    let bare = |line: &str| line.split(" comment ").next().unwrap_or_default().to_owned();
-    let denials = ["deny", "reject"].map(|it| bare(&step.to_string()).replacen("allow", it, 1));
+fn replaces_ufw_denial(rule: &UfwRule) -> Result<bool, Failure> {
+    let bare = |line: &str| Arguments::split(line.split(" comment ").next().unwrap_or_default());
+    let denials = rule.denials();
     Ok(run(&Arguments::split("ufw show added"))?.lines().any(|it| denials.contains(&bare(it))))
 }
 
-/// Makes a step add its rule only once, and before a final catch-all. The daemon can't read iptables-legacy's rules.
-fn place_legacy_rule(step: Step) -> Result<Step, Failure> {
-    let line = step.to_string();
-    let parts = line.split_once(" -A ").and_then(|(tool, it)| Some((tool, it.split_once(' ')?)));
-    let Some((tool, (chain, rule))) = parts else { return Ok(step) };
-    let command = |words: String| Arguments::split(&format!("{tool} {words}"));
+/// Makes a step that adds a rule only once, before a final catch-all. The daemon can't read iptables-legacy's rules.
+fn place_legacy_rule(rule: &IptablesRule) -> Result<Step, Failure> {
     // The first line is the policy, so a rule's index is its number.
-    let listed = run(&command(format!("-S {chain}")))?;
+    let listed = run(&rule.list_chain())?;
     let rules: Vec<_> = listed.lines().enumerate().collect();
     // Docker appends the rule that isolates its gateway bridge even after a catch-all.
     let unaffected = ["-j ACCEPT", "-i docker_gwbridge -o docker_gwbridge -j DROP"];
     let tail = rules.iter().rev().filter(|it| !unaffected.iter().any(|end| it.1.ends_with(end)));
     let at = tail.take_while(|(_, it)| is_catch_all(it)).last().map_or(rules.len(), |it| it.0);
-    let exists = command(format!("-C {chain} {rule}"));
-    Ok(Step::Unless(exists, command(format!("-I {chain} {at} {rule}"))))
+    Ok(rule.insert_once(at as u64))
 }
 
 /// Whether a line of `iptables -S` drops, rejects or logs all traffic.
