@@ -101,6 +101,9 @@ pub enum Place {
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "kebab-case")]
+// The text form.
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Cause {
     /// The kernel's connection tracking table is full.
     Conntrack,
@@ -118,6 +121,7 @@ pub enum Cause {
     /// The network between two hosts drops some or all packets.
     Blocked,
     /// This host cannot reach any other host.
+    #[strum(to_string = "cut-off")]
     CutOff,
     /// Large packets are lost between hosts.
     Mtu,
@@ -173,28 +177,7 @@ impl Cause {
 
     /// The cause's identifier in `doctor` output.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Conntrack => "conntrack",
-            Self::Setting => "setting",
-            Self::Endpoint => "endpoint",
-            Self::CutOff => "cut-off",
-            Self::Firewall => "firewall",
-            Self::WireGuard => "wireguard",
-            Self::Blocked => "blocked",
-            Self::Address => "address",
-            Self::Mtu => "mtu",
-            Self::Checksums => "checksums",
-            Self::Routes => "routes",
-            Self::Network => "network",
-            Self::Copy => "copy",
-            Self::Port => "port",
-            Self::Container => "container",
-            Self::Disk => "disk",
-            Self::Clock => "clock",
-            Self::Keys => "keys",
-            Self::Down => "down",
-            Self::Kernel => "kernel",
-        }
+        self.into()
     }
 }
 

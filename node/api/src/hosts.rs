@@ -1,7 +1,5 @@
 //! Types for cluster-wide queries: endpoint lists, searches by name or address, and events.
 
-use std::fmt;
-
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -41,6 +39,9 @@ pub struct FindQuery {
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
+// The text form.
+#[derive(strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum Kind {
     /// A host that runs netnode.
     Host,
@@ -56,21 +57,8 @@ pub enum Kind {
     Table,
     /// A type added by a newer release of netnode.
     #[serde(other)]
+    #[strum(to_string = "-")]
     Unknown,
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Host => "host",
-            Self::Network => "network",
-            Self::Service => "service",
-            Self::Endpoint => "endpoint",
-            Self::Cluster => "cluster",
-            Self::Table => "table",
-            Self::Unknown => "-",
-        })
-    }
 }
 
 /// An object that matches a search.

@@ -44,6 +44,9 @@ pub struct Status {
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
+// The text form.
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum MemberState {
     /// The host is responding.
     Alive,
@@ -63,14 +66,7 @@ pub enum MemberState {
 impl MemberState {
     /// The state as displayed to users.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Alive => "alive",
-            Self::Suspect => "suspect",
-            Self::Restarting => "restarting",
-            Self::Failed => "failed",
-            Self::Left => "left",
-            Self::Unknown => "unknown",
-        }
+        self.into()
     }
 }
 

@@ -55,6 +55,9 @@ impl fmt::Display for Dot {
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
+// The text form.
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum RowState {
     /// The host is responding.
     Alive,
@@ -72,13 +75,7 @@ pub enum RowState {
 impl RowState {
     /// The state as displayed to users.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Alive => "alive",
-            Self::Suspect => "suspect",
-            Self::Restarting => "restarting",
-            Self::Failed => "failed",
-            Self::Unknown => "unknown",
-        }
+        self.into()
     }
 }
 
@@ -208,6 +205,9 @@ pub struct Table {
 /// A write operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
+// The text form.
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Operation {
     /// Create a row. Fails if the row already exists on this host.
     Create,
@@ -222,12 +222,7 @@ pub enum Operation {
 impl Operation {
     /// The operation's name in URL queries.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Create => "create",
-            Self::Update => "update",
-            Self::Upsert => "upsert",
-            Self::Delete => "delete",
-        }
+        self.into()
     }
 }
 
@@ -384,12 +379,17 @@ pub struct Old {
 /// The reason why a row is no longer visible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
+// The text form.
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum DeleteReason {
     /// The row was deleted.
     Deleted,
     /// The host that owns the row failed. The row reappears if the host recovers.
+    #[strum(to_string = "owner failed")]
     OwnerFailed,
     /// The host that owns the row left the cluster.
+    #[strum(to_string = "owner left")]
     OwnerLeft,
     /// The row's owner or this host detached from the gossip scope.
     Detached,
@@ -401,12 +401,6 @@ pub enum DeleteReason {
 impl DeleteReason {
     /// The reason as displayed to users.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Deleted => "deleted",
-            Self::OwnerFailed => "owner failed",
-            Self::OwnerLeft => "owner left",
-            Self::Detached => "detached",
-            Self::Unknown => "unknown",
-        }
+        self.into()
     }
 }

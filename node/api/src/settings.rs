@@ -25,12 +25,14 @@ pub struct Setting {
 }
 
 /// Where the value of a setting was set.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, strum::Display)]
 #[serde(tag = "by", rename_all = "snake_case")]
+#[strum(serialize_all = "lowercase")]
 pub enum Origin {
     /// The value is the profile's default or the built-in default.
     Default,
     /// The value comes from the configuration file.
+    #[strum(to_string = "{path}:{line}")]
     File {
         /// The path of the configuration file.
         path: String,
@@ -38,24 +40,15 @@ pub enum Origin {
         line: usize,
     },
     /// The value comes from an environment variable.
+    #[strum(to_string = "environment {variable}")]
     Environment {
         /// The name of the environment variable.
         variable: String,
     },
     /// The value comes from a command-line flag.
+    #[strum(to_string = "flag {flag}")]
     Flag {
         /// The name of the flag.
         flag: String,
     },
-}
-
-impl std::fmt::Display for Origin {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Default => f.write_str("default"),
-            Self::File { path, line } => write!(f, "{path}:{line}"),
-            Self::Environment { variable } => write!(f, "environment {variable}"),
-            Self::Flag { flag } => write!(f, "flag {flag}"),
-        }
-    }
 }

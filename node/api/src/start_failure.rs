@@ -2,7 +2,6 @@
 //! cannot connect.
 
 use std::{
-    fmt,
     fs::{self, File},
     io::{self, Read},
     path::{Path, PathBuf},
@@ -14,7 +13,8 @@ use serde::{Deserialize, Serialize};
 const MAX_FILE: u64 = 16 << 10;
 
 /// The error that kept netnode from running.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("the daemon exited with an error: {message}")]
 pub struct StartFailure {
     /// The error message from the failed start.
     pub message: String,
@@ -56,11 +56,3 @@ pub fn network_fault_file(socket: &Path) -> PathBuf {
 fn path(socket: &Path) -> PathBuf {
     socket.with_added_extension("error")
 }
-
-impl fmt::Display for StartFailure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the daemon exited with an error: {}", self.message)
-    }
-}
-
-impl std::error::Error for StartFailure {}

@@ -69,6 +69,9 @@ pub struct WireGuardHost {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "WireGuardStage")]
+// The text form.
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Stage {
     /// The host has no WireGuard interface.
     Off,
@@ -83,12 +86,7 @@ pub enum Stage {
 impl Stage {
     /// The stage as displayed to users.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Off => "off",
-            Self::Ready => "ready",
-            Self::Both => "both",
-            Self::On => "on",
-        }
+        self.into()
     }
 }
 

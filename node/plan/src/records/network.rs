@@ -5,7 +5,6 @@ use alloc::{
     string::{String, ToString},
     vec::Vec,
 };
-use core::fmt;
 
 use ipnet::IpNet;
 use netdb_gossip_core::identity::Name;
@@ -45,6 +44,9 @@ const MAX_VLAN: u16 = 4094;
 
 /// How macvlan endpoints on one parent reach each other.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+// The text form.
+#[derive(strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum MacvlanMode {
     /// Endpoints communicate directly.
     #[default]
@@ -53,16 +55,6 @@ pub enum MacvlanMode {
     Private,
     /// Frames go through the external switch, which must support hairpin forwarding.
     Vepa,
-}
-
-impl fmt::Display for MacvlanMode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Bridge => "bridge",
-            Self::Private => "private",
-            Self::Vepa => "vepa",
-        })
-    }
 }
 
 /// A host's interface, and the VLAN on it if there is one: `eth0`, `eth0.41`.

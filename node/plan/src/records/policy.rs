@@ -4,7 +4,6 @@
 //! nor the syntax of a later release opens an endpoint.
 
 use alloc::{collections::BTreeSet, string::String, vec::Vec};
-use core::fmt;
 
 use netdb_gossip_core::codec;
 use serde::{Deserialize, Serialize};
@@ -27,8 +26,12 @@ const MAX_NAME_LEN: usize = 255;
 
 /// The connections that a rule applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+// The text form.
+#[derive(strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum Direction {
     /// Connections to a container.
+    #[strum(to_string = "allow")]
     Ingress,
     /// Connections from a container to destinations outside its networks.
     Egress,
@@ -133,14 +136,5 @@ impl StoredRule {
     /// Decodes the key of a row.
     pub fn from_key(key: &[u8]) -> Option<Self> {
         codec::decode(key).ok()
-    }
-}
-
-impl fmt::Display for Direction {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Ingress => "allow",
-            Self::Egress => "egress",
-        })
     }
 }

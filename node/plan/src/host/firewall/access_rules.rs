@@ -10,7 +10,8 @@ use super::{
 use crate::{access::Ports, records::EndpointId};
 
 /// The kind of connection that was denied. The log prefix holds it together with the ID of the restricted endpoint.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum DeniedPath {
     /// A connection to the endpoint over its network.
     Overlay,
@@ -33,12 +34,7 @@ impl DeniedPath {
     }
 
     fn name(self) -> &'static str {
-        match self {
-            Self::Overlay => "overlay",
-            Self::Published => "published",
-            Self::Outbound => "outbound",
-            Self::Translated => "translated",
-        }
+        self.into()
     }
 }
 

@@ -8,38 +8,50 @@
 mod tests;
 
 use alloc::{collections::BTreeSet, string::String, vec::Vec};
-use core::fmt;
 
 use super::{Chain, Expr, Field, Table, Tables, USER, Verdict};
 
 /// A group of rules that can be installed without the other groups.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
 pub enum FilterFeature {
     /// Ingress and egress rules.
+    #[strum(to_string = "network policies")]
     Policies,
     /// The rules that drop cleartext packets of encrypted networks.
+    #[strum(to_string = "encrypted networks")]
     Encryption,
     /// The rules that protect the WireGuard link.
+    #[strum(to_string = "the WireGuard interface")]
     WireGuard,
     /// The isolation of bridge ports on hosts with `br_netfilter`.
+    #[strum(to_string = "isolating containers with published ports")]
     Isolation,
     /// The translation of published ports.
+    #[strum(to_string = "published ports")]
     PublishedPorts,
     /// The routing mesh.
+    #[strum(to_string = "the routing mesh")]
     Mesh,
     /// Published ports at `::1`.
+    #[strum(to_string = "published ports at [::1]")]
     Localhost,
     /// The reply marks for source-based routing.
+    #[strum(to_string = "replies through additional uplinks")]
     Uplinks,
     /// The translation of virtual addresses.
+    #[strum(to_string = "virtual IPs")]
     Balancing,
     /// The timeout of half-closed connections.
+    #[strum(to_string = "half-closed connections")]
     HalfClosed,
     /// Bandwidth limits.
+    #[strum(to_string = "bandwidth limits")]
     Limits,
     /// The redirection of DNS queries to a gateway.
+    #[strum(to_string = "DNS queries to the gateway address")]
     GatewayDns,
     /// The redirection of DNS queries from nested containers.
+    #[strum(to_string = "DNS queries from nested containers")]
     NestedDns,
 }
 
@@ -78,26 +90,6 @@ impl FilterFeature {
             ("names", "") => Self::GatewayDns,
             ("names", _) => Self::NestedDns,
             _ => return None,
-        })
-    }
-}
-
-impl fmt::Display for FilterFeature {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Policies => "network policies",
-            Self::Encryption => "encrypted networks",
-            Self::WireGuard => "the WireGuard interface",
-            Self::Isolation => "isolating containers with published ports",
-            Self::PublishedPorts => "published ports",
-            Self::Mesh => "the routing mesh",
-            Self::Localhost => "published ports at [::1]",
-            Self::Uplinks => "replies through additional uplinks",
-            Self::Balancing => "virtual IPs",
-            Self::HalfClosed => "half-closed connections",
-            Self::Limits => "bandwidth limits",
-            Self::GatewayDns => "DNS queries to the gateway address",
-            Self::NestedDns => "DNS queries from nested containers",
         })
     }
 }

@@ -1,8 +1,6 @@
 //! Docker Engine's filter tables as read from the kernel. `engine.rs` uses them to let our forwarded traffic
 //! through.
 
-use core::fmt;
-
 use super::{Table, UserChain};
 
 /// Docker's filter table for one IP version.
@@ -17,7 +15,8 @@ pub struct Other {
 }
 
 /// The family of a table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum Scope {
     /// Both IP versions.
     Inet,
@@ -25,14 +24,4 @@ pub enum Scope {
     Ip,
     /// IPv6.
     Ip6,
-}
-
-impl fmt::Display for Scope {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Inet => "inet",
-            Self::Ip => "ip",
-            Self::Ip6 => "ip6",
-        })
-    }
 }

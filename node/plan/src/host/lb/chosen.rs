@@ -1,7 +1,5 @@
 //! Decides which backends are eligible for new connections, and which existing flows each backend keeps.
 
-use core::fmt;
-
 use netdb_core::view::OwnerState;
 use netdb_gossip_core::identity::NodeId;
 
@@ -9,23 +7,31 @@ use super::Kept;
 use crate::records::{Backend, BackendState, Health};
 
 /// The reason why a backend gets no new connections.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
 pub enum Idle {
     /// The backend only finishes its existing connections.
+    #[strum(to_string = "it is draining")]
     Draining,
     /// The backend was disabled.
+    #[strum(to_string = "it is disabled")]
     Disabled,
     /// The backend's health check fails.
+    #[strum(to_string = "it is unhealthy")]
     Unhealthy,
     /// The backend's weight is 0.
+    #[strum(to_string = "its weight is 0")]
     NoWeight,
     /// The backend's node has failed.
+    #[strum(to_string = "its host is down")]
     Failed,
     /// The backend's node is suspected to have failed, and backends on other nodes are available instead.
+    #[strum(to_string = "its host is not responding, and other backends are available")]
     Suspected,
     /// The backend is on another node, while the service prefers local backends and the client's node has one.
+    #[strum(to_string = "the service prefers backends on the client's host")]
     Elsewhere,
     /// The backend has no address of the required family.
+    #[strum(to_string = "it has no address of this IP version")]
     NoAddress,
 }
 
@@ -37,21 +43,6 @@ impl Idle {
             if has_failed { OwnerState::Failed } else { OwnerState::Alive },
             backend,
         )
-    }
-}
-
-impl fmt::Display for Idle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Draining => "it is draining",
-            Self::Disabled => "it is disabled",
-            Self::Unhealthy => "it is unhealthy",
-            Self::NoWeight => "its weight is 0",
-            Self::Failed => "its host is down",
-            Self::Suspected => "its host is not responding, and other backends are available",
-            Self::Elsewhere => "the service prefers backends on the client's host",
-            Self::NoAddress => "it has no address of this IP version",
-        })
     }
 }
 

@@ -225,11 +225,13 @@ fn blocked_advice(what: &str, end: &End, (at, host): (Side, &str)) -> Advice {
 }
 
 /// Why packets don't get through.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Cause {
     /// A firewall on one of the hosts drops the packets.
     Firewall,
     /// A device between the hosts drops the packets.
+    #[strum(to_string = "blocked")]
     Between,
     /// Large packets are lost.
     Mtu,
@@ -246,13 +248,7 @@ impl Cause {
 
     /// A short lower-case identifier for the cause.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Firewall => "firewall",
-            Self::Between => "blocked",
-            Self::Mtu => "mtu",
-            Self::Checksums => "checksums",
-            Self::Setting => "setting",
-        }
+        self.into()
     }
 }
 
