@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -20,6 +20,7 @@ use netnode_plan::{
     records::Family,
     tables::catalog::Catalog,
 };
+use netnode_runtime::lock;
 use tokio::{
     sync::{Mutex as AsyncMutex, watch},
     task,
@@ -61,7 +62,7 @@ impl Policies {
         for local in locals.values() {
             workloads.entry(&local.netns).or_default().add_rules_of(&local.workload(catalog));
         }
-        let (mut sandboxes, mut changed) = (self.sandboxes(), BTreeSet::new());
+        let (mut sandboxes, mut changed) = (lock(&self.sandboxes), BTreeSet::new());
         for path in paths {
             let access = match workloads.remove(path) {
                 None => {
@@ -87,18 +88,14 @@ impl Policies {
     /// Subscribes to the rules that say which external names a sandbox may resolve. An unknown sandbox yields
     /// `Access::Pending`, which means that its rules are not known yet.
     pub(super) fn subscribe(&self, path: &str) -> watch::Receiver<Access> {
-        self.sandboxes()
+        lock(&self.sandboxes)
             .get(path)
             .map_or_else(|| watch::channel(Access::Pending).1, watch::Sender::subscribe)
     }
 
     /// Whether a sandbox is denied any external names.
     pub(super) fn limits_names(&self, path: &str) -> bool {
-        self.sandboxes().get(path).is_some_and(|access| limits_names(&access.borrow()))
-    }
-
-    fn sandboxes(&self) -> MutexGuard<'_, BTreeMap<String, watch::Sender<Access>>> {
-        self.sandboxes.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.sandboxes).get(path).is_some_and(|access| limits_names(&access.borrow()))
     }
 }
 

@@ -6,12 +6,13 @@ use std::{
     mem,
     net::IpAddr,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
 };
 
 use netnode_dns::Observer;
+use netnode_runtime::lock;
 use tokio::{sync::Notify, time::Instant};
 
 /// The text before and after the random part of the names that `doctor` looks up from containers. The domain is reserved
@@ -100,10 +101,6 @@ impl Observer for SandboxObserver {
             names.remove(&oldest.unwrap_or_default());
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -24,6 +24,7 @@ use netnode_plan::{
     records::{self, NetworkId},
     tables::catalog::Catalog,
 };
+use netnode_runtime::lock;
 use tokio::{sync::watch, time::Instant};
 
 use super::{
@@ -413,7 +414,7 @@ impl Names for SandboxNames {
         }
         let list = SearchList { own: &self.settings.domain, others: &data.search_domains };
         let now_ms = u64::try_from(self.created_at.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let mut searches = self.searches.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut searches = lock(&self.searches);
         convert_verdict(searches.handle(now_ms, list, (name, family), found))
     }
 

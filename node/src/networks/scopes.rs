@@ -3,12 +3,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use netdb::{AttachError, Name, NameError, NetDb, Network, Stopped};
 use netnode_plan::records::NetworkId;
+use netnode_runtime::lock;
 use tokio::time::{sleep, timeout};
 
 use crate::{ipam::Ipam, networks::tables::Tables, runtime::tasks};
@@ -70,7 +71,7 @@ impl Scopes {
     }
 
     pub(crate) fn lease(&self, network: NetworkId) -> Lease {
-        *lock_counts(&self.leases).leases.entry(network).or_default() += 1;
+        *lock(&self.leases).leases.entry(network).or_default() += 1;
         Lease { leases: Arc::clone(&self.leases), network }
     }
 
@@ -120,7 +121,7 @@ impl Scopes {
 
     /// Leaves a scope after a delay, once it has no leases.
     pub(crate) fn leave_later(&self, network: NetworkId) {
-        if !lock_counts(&self.leases).leaving.insert(network) {
+        if !lock(&self.leases).leaving.insert(network) {
             return;
         }
         let scopes = self.clone();
@@ -129,7 +130,7 @@ impl Scopes {
             while scopes.is_needed(network) {
                 sleep(LEAVE_DELAY).await;
             }
-            lock_counts(&scopes.leases).leaving.remove(&network);
+            lock(&scopes.leases).leaving.remove(&network);
             scopes.leave_if_idle(network).await;
         });
     }
@@ -147,13 +148,13 @@ impl Scopes {
     }
 
     fn is_needed(&self, network: NetworkId) -> bool {
-        lock_counts(&self.leases).leases.contains_key(&network)
+        lock(&self.leases).leases.contains_key(&network)
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let leases = &mut lock_counts(&self.leases).leases;
+        let leases = &mut lock(&self.leases).leases;
         if let Some(count) = leases.get_mut(&self.network) {
             *count = count.saturating_sub(1);
             if *count == 0 {
@@ -161,9 +162,4 @@ impl Drop for Lease {
             }
         }
     }
-}
-
-/// Ignores lock poisoning. Each count changes in a single step, so a panic cannot leave it inconsistent.
-fn lock_counts(leases: &Leases) -> MutexGuard<'_, LeaseCounts> {
-    leases.lock().unwrap_or_else(PoisonError::into_inner)
 }

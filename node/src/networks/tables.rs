@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     mem,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use futures_util::{FutureExt, future::select_all};
@@ -27,6 +27,7 @@ use netnode_plan::{
         survivors::{self, Answering},
     },
 };
+use netnode_runtime::lock;
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::Instant,
@@ -316,7 +317,7 @@ struct RemovedNames(Arc<Mutex<BTreeMap<NetworkId, Name>>>);
 
 impl RemovedNames {
     fn insert_name(&self, network: NetworkId, name: Name) {
-        let mut names = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut names = lock(&self.0);
         if names.len() >= MAX_REMOVED_NAMES {
             names.pop_first();
         }
@@ -324,7 +325,7 @@ impl RemovedNames {
     }
 
     fn name(&self, network: NetworkId) -> Option<Name> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&network).cloned()
+        lock(&self.0).get(&network).cloned()
     }
 }
 

@@ -8,7 +8,7 @@ use std::{
     future::pending,
     io::{self, ErrorKind::NotFound},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
@@ -24,6 +24,7 @@ use netnode_plan::{
     },
     records::{Direction, EndpointId, Protocol},
 };
+use netnode_runtime::lock;
 use tokio::time::Instant;
 
 use super::members::LocalMembers;
@@ -96,15 +97,11 @@ impl Denials {
     /// Returns the denials in a stable order, and the reasons why they may be incomplete.
     pub(crate) async fn list(&self, db: &NetDb) -> (Vec<Denial>, Vec<String>) {
         let now_us = clock::now_us(db).await;
-        self.records().list(now_us)
+        lock(&self.0).list(now_us)
     }
 
     pub(super) fn queries_of(&self, endpoint: EndpointId) -> u64 {
-        self.records().queries.get(&endpoint).copied().unwrap_or(0)
-    }
-
-    fn records(&self) -> MutexGuard<'_, Records> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).queries.get(&endpoint).copied().unwrap_or(0)
     }
 }
 
@@ -192,7 +189,7 @@ impl Recorder {
                     }
                     let snapshot = Arc::clone(&snapshots.borrow_and_update());
                     locals = Arc::clone(&snapshot.locals);
-                    self.denials.records().queries.retain(|id, _| locals.contains_key(id));
+                    lock(&self.denials.0).queries.retain(|id, _| locals.contains_key(id));
                     logs = self.subscribe(&snapshot, logs).await;
                 }
             }
@@ -246,7 +243,7 @@ impl Recorder {
 
     fn set_obstacle(&self, why: Option<String>) {
         SUBSCRIBE.check(why.as_ref().map_or(Ok(()), Err));
-        self.denials.records().obstacle =
+        lock(&self.denials.0).obstacle =
             why.map(|it| format!("denied packets are not recorded: {it}"));
     }
 
@@ -267,7 +264,7 @@ impl Recorder {
         let describe = |(protocol, port): (Protocol, u16)| format!("{port}/{protocol}");
         let port = port.map_or_else(|| Denial::NO_PORT.to_owned(), describe);
         let key = self.key(&Member::of_local(endpoint, local), direction);
-        self.denials.records().add(key, (peer, Some(port)));
+        lock(&self.denials.0).add(key, (peer, Some(port)));
     }
 
     fn record_query(&self, sandbox: &str, name: String) {
@@ -278,7 +275,7 @@ impl Recorder {
             return;
         };
         let (key, mut records) =
-            (self.key(&Member::of_local(*id, local), Direction::Egress), self.denials.records());
+            (self.key(&Member::of_local(*id, local), Direction::Egress), lock(&self.denials.0));
         *records.queries.entry(*id).or_default() += 1;
         records.add(key, (name, None));
     }

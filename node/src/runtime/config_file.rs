@@ -8,13 +8,14 @@ use std::{
     fs::{self, File},
     io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use netnode_api::{
     doctor::Cause,
     files::{self, Fsync},
 };
+use netnode_runtime::lock;
 
 use super::{fallbacks::Fallback, state_file::remove_file, systemd};
 use crate::settings::{Resolved, Settings, SettingsError, Sources, file_line, table};
@@ -71,7 +72,7 @@ impl ConfigFile {
 
     /// Whether any of the active settings come from the copy.
     pub(crate) fn uses_copy(&self) -> bool {
-        self.active().is_from_copy
+        lock(&self.active).is_from_copy
     }
 
     /// Rereads the sources that were used at startup.
@@ -82,7 +83,7 @@ impl ConfigFile {
     /// Records the settings that are active after a successful reload. If some of the changes need a restart, the
     /// corresponding values from the copy stay in force.
     pub(crate) fn record_reload(&self, settings: &Settings, needs_restart: bool) {
-        let mut active = self.active();
+        let mut active = lock(&self.active);
         active.settings = settings.clone();
         active.is_from_copy &= needs_restart;
     }
@@ -94,10 +95,10 @@ impl ConfigFile {
         if fs::read(copy).is_ok_and(|saved| saved == text) {
             return SAVE_COPY.succeed();
         }
-        let lock = self.active().settings.state_dir.join(LOCK_FILE);
+        let lock_file = lock(&self.active).settings.state_dir.join(LOCK_FILE);
         let save = || -> io::Result<()> {
             // The lock file must survive a power cut too, because it shows that the copy is current.
-            File::open(lock)?.sync_all()?;
+            File::open(lock_file)?.sync_all()?;
             files::replace(copy, text, Fsync::FileAndDirectory)
         };
         if SAVE_COPY.check(save()).is_none() {
@@ -118,7 +119,7 @@ impl ConfigFile {
         // A pipe can't be read twice, and opening it could block.
         let is_special = |path: &PathBuf| path.exists() && !path.is_file() && !path.is_dir();
         let error = (!self.sources.file().is_some_and(is_special)).then(|| self.read().err());
-        let Active { settings, is_from_copy } = &*self.active();
+        let Active { settings, is_from_copy } = &*lock(&self.active);
         let (problem, remedy) = match error.flatten() {
             Some(error) => (error.summary(), "Correct the file, then restart netnode"),
             None if *is_from_copy => {
@@ -134,10 +135,6 @@ impl ConfigFile {
              including {}. {remedy}",
             values.join(", ")
         ))
-    }
-
-    fn active(&self) -> MutexGuard<'_, Active> {
-        self.active.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

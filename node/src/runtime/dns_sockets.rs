@@ -9,9 +9,11 @@ use std::{
     fs::File,
     io, mem,
     os::fd::{AsFd, BorrowedFd},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::Mutex,
     time::Duration,
 };
+
+use netnode_runtime::lock;
 
 use super::{handover::SavedSockets, systemd};
 
@@ -35,7 +37,7 @@ struct State {
 pub(crate) fn begin_start() {
     let mut inherited = systemd::take_fds(|name| name.starts_with(PREFIX));
     let is_looping = inherited.remove(MARKER).is_some();
-    *state() = State { inherited, deferred: is_looping.then(SavedSockets::new) };
+    *lock(&STATE) = State { inherited, deferred: is_looping.then(SavedSockets::new) };
     if is_looping {
         close_inherited();
     } else if let Ok(marker) = File::open("/dev/null") {
@@ -45,7 +47,7 @@ pub(crate) fn begin_start() {
 
 /// Lets systemd keep the sockets from now on, because the daemon has run for a while or is stopping on request.
 pub(crate) fn mark_stable() {
-    let mut state = state();
+    let mut state = lock(&STATE);
     for (name, files) in state.deferred.take().unwrap_or_default() {
         systemd::store_fds(&name, &files.iter().map(AsFd::as_fd).collect::<Vec<_>>());
     }
@@ -54,7 +56,7 @@ pub(crate) fn mark_stable() {
 
 /// Takes the sockets of the previous process, in order to serve them.
 pub(crate) fn take_inherited() -> SavedSockets {
-    mem::take(&mut state().inherited)
+    mem::take(&mut lock(&STATE).inherited)
 }
 
 /// Closes the sockets of the previous process, because this process won't serve them.
@@ -66,7 +68,7 @@ pub(crate) fn close_inherited() {
 
 /// Keeps a sandbox's sockets open for the next process.
 pub(crate) fn store(name: &str, files: &[BorrowedFd<'_>]) -> io::Result<()> {
-    if let Some(deferred) = &mut state().deferred {
+    if let Some(deferred) = &mut lock(&STATE).deferred {
         let copies = files.iter().map(BorrowedFd::try_clone_to_owned);
         deferred.insert(name.to_owned(), copies.collect::<Result<_, _>>()?);
     } else {
@@ -77,12 +79,8 @@ pub(crate) fn store(name: &str, files: &[BorrowedFd<'_>]) -> io::Result<()> {
 
 /// Reverses [`store`].
 pub(crate) fn remove(name: &str) {
-    if let Some(deferred) = &mut state().deferred {
+    if let Some(deferred) = &mut lock(&STATE).deferred {
         deferred.remove(name);
     }
     systemd::remove_stored_fds(name);
-}
-
-fn state() -> MutexGuard<'static, State> {
-    STATE.lock().unwrap_or_else(PoisonError::into_inner)
 }

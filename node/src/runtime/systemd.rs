@@ -8,11 +8,12 @@ use std::{
     os::fd::{BorrowedFd, OwnedFd},
     path::Path,
     process::Stdio,
-    sync::{LazyLock, Mutex, PoisonError},
+    sync::{LazyLock, Mutex},
     time::Duration,
 };
 
 use netnode_api::doctor::Cause;
+use netnode_runtime::lock;
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 use sd_notify::NotifyState;
 use tokio::{process::Command, time::timeout};
@@ -87,7 +88,7 @@ pub(crate) fn take_fds(is_wanted: impl Fn(&str) -> bool) -> SavedSockets {
         STORE_FDS.check(inherited_fds(|name, file| all.entry(name).or_default().push(file)));
         Mutex::new(all)
     });
-    let mut all = INHERITED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = lock(&INHERITED);
     all.extract_if(.., |name, _| is_wanted(name)).collect()
 }
 

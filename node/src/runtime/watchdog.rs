@@ -6,11 +6,12 @@
 use std::{
     convert::Infallible,
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use netdb::NetDb;
+use netnode_runtime::lock;
 use tokio::{
     sync::Notify,
     time::{sleep, timeout},
@@ -42,7 +43,7 @@ impl Heartbeat {
     /// Starts watching a task, which must poll [`Self::respond`] from now on.
     pub(crate) fn register(name: &'static str) -> Self {
         let heartbeat = Self::default();
-        state().tasks.push((name, heartbeat.clone()));
+        lock(&STATE).tasks.push((name, heartbeat.clone()));
         heartbeat
     }
 
@@ -70,7 +71,7 @@ pub(crate) async fn run(db: Option<&NetDb>) -> Infallible {
         if let Some(db) = db {
             wait_for("the table store", db.info(), limit).await;
         }
-        let tasks = state().tasks.clone();
+        let tasks = lock(&STATE).tasks.clone();
         for (name, heartbeat) in tasks {
             wait_for(name, heartbeat.wait_for_progress(), limit).await;
         }
@@ -80,7 +81,7 @@ pub(crate) async fn run(db: Option<&NetDb>) -> Infallible {
 
 /// Describes the task that is stalled, if any.
 pub(crate) fn stall() -> Option<String> {
-    state().stall.clone()
+    lock(&STATE).stall.clone()
 }
 
 /// Waits for a task's response. After `limit`, reports a stall and stops notifying systemd.
@@ -100,14 +101,10 @@ async fn wait_for(name: &str, response: impl Future, limit: Duration) {
         "{name} has made no progress for {limit}. Check that the disk responds, and restart netnode"
     );
     tracing::error!("{message}");
-    state().stall = Some(message);
+    lock(&STATE).stall = Some(message);
     response.await;
-    state().stall = None;
+    lock(&STATE).stall = None;
     tracing::info!("{name} is making progress again");
-}
-
-fn state() -> MutexGuard<'static, State> {
-    STATE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

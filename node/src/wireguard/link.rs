@@ -5,11 +5,12 @@ use std::{
     collections::BTreeMap,
     future, io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use netnode_kernel::{LinkSetup, SentCounter, WireGuardLink, request_receive_buffer};
 use netnode_plan::wireguard::{Addresses, Device, DeviceChange, Key, LINK, MESSAGE_PORT};
+use netnode_runtime::lock;
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::{net::UdpSocket, task::spawn_blocking};
 
@@ -141,8 +142,7 @@ impl Link {
         call: impl FnOnce(&mut Handles) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let handles = Arc::clone(&self.handles);
-        spawn_blocking(move || call(&mut handles.lock().unwrap_or_else(PoisonError::into_inner)))
-            .await?
+        spawn_blocking(move || call(&mut lock(&handles))).await?
     }
 }
 

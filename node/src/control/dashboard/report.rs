@@ -2,7 +2,7 @@
 //! endpoints only if they have changed.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
@@ -12,6 +12,7 @@ use netnode_api::{
     traffic::HostLink,
     wireguard::Way,
 };
+use netnode_runtime::lock;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
@@ -174,7 +175,7 @@ impl Control {
     /// Returns the cached findings and refreshes them in the background, because a diagnosis takes seconds
     /// when endpoints are failing.
     fn findings(&self) -> Option<Vec<ReportedFinding>> {
-        let mut state = self.cached_diagnosis();
+        let mut state = lock(&self.diagnosis_cache.0);
         let age = state.latest.as_ref().map_or(Duration::MAX, |(at, _)| at.elapsed());
         if age > REFRESH_AFTER && !std::mem::replace(&mut state.is_running, true) {
             tasks::job("the dashboard's diagnosis", self.clone().refresh_diagnosis());
@@ -185,7 +186,7 @@ impl Control {
     async fn refresh_diagnosis(self) {
         let mut found = doctor::own_findings(&self.components).await.ok();
         let mut tcp_verified_at =
-            self.cached_diagnosis().tcp_verified_at.filter(|at| at.elapsed() < TCP_TEST_TTL);
+            lock(&self.diagnosis_cache.0).tcp_verified_at.filter(|at| at.elapsed() < TCP_TEST_TTL);
         // Test inbound TCP connectivity only if no other finding reports a missing firewall rule, because such a
         // finding would already explain a failed test.
         let unexplained = found.as_mut().filter(|all| all.iter().all(|it| it.rule.is_none()));
@@ -198,11 +199,8 @@ impl Control {
             findings.sort_by_key(|it| !it.finding.is_fault);
             (Instant::now(), findings)
         });
-        *self.cached_diagnosis() = CachedDiagnosis { latest, is_running: false, tcp_verified_at };
-    }
-
-    fn cached_diagnosis(&self) -> MutexGuard<'_, CachedDiagnosis> {
-        self.diagnosis_cache.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.diagnosis_cache.0) =
+            CachedDiagnosis { latest, is_running: false, tcp_verified_at };
     }
 
     /// Returns the paths from this host to other hosts, sorted by host ID.

@@ -13,7 +13,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -27,6 +27,7 @@ use netnode_plan::{
     },
     records::{Driver, LinkName, NetworkRecord, PortRange, RangeError},
 };
+use netnode_runtime::lock;
 use nix::net::if_::if_nametoindex;
 use socket2::{Domain, Socket, Type};
 
@@ -304,7 +305,7 @@ impl HeldPorts {
         let wanted = wanted.filter(|(front, _)| has_socket(front));
         let wanted: BTreeMap<&Front, [bool; 2]> =
             wanted.map(|(front, backs)| (front, ip_versions(backs))).collect();
-        let PortSockets { sockets, runtime_ports, is_incomplete } = &mut *self.lock();
+        let PortSockets { sockets, runtime_ports, is_incomplete } = &mut *lock(&self.0);
         *is_incomplete = false;
         // Release first, because a port may now be needed on different addresses.
         sockets.retain(|front, (versions, _)| wanted.get(front) == Some(versions));
@@ -323,7 +324,7 @@ impl HeldPorts {
 
     /// Releases ports so that they can be probed. [`HeldPorts::reserve`] reserves them again.
     pub(crate) fn release<'a>(&self, ports: impl IntoIterator<Item = &'a Published>) {
-        let PortSockets { sockets, is_incomplete, .. } = &mut *self.lock();
+        let PortSockets { sockets, is_incomplete, .. } = &mut *lock(&self.0);
         for port in ports {
             let before = sockets.len();
             sockets.retain(|front, _| !front.shares_number(&port.front));
@@ -334,7 +335,7 @@ impl HeldPorts {
     /// Records whether a container runtime reserves these ports itself, in which case netnode does not bind
     /// them.
     pub(crate) fn leave_to_runtime(&self, ports: &[Published], holds: bool) {
-        let runtime_ports = &mut self.lock().runtime_ports;
+        let runtime_ports = &mut lock(&self.0).runtime_ports;
         for port in ports.iter().filter(|port| has_socket(&port.front)) {
             let port = port_key(&port.front);
             if holds {
@@ -347,12 +348,7 @@ impl HeldPorts {
 
     /// Whether any reservation needs to be retried.
     pub(super) fn is_incomplete(&self) -> bool {
-        self.lock().is_incomplete
-    }
-
-    /// Ignores poisoning: each change is a single step, so the data stays valid after a panic.
-    fn lock(&self) -> MutexGuard<'_, PortSockets> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).is_incomplete
     }
 }
 

@@ -9,7 +9,7 @@ use std::{
     collections::VecDeque,
     fs,
     path::Path,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -19,6 +19,7 @@ use netnode_api::{
     hosts::{Action, HostEvent, Kind, Repeated},
     node::Who,
 };
+use netnode_runtime::lock;
 use nix::unistd::{Uid, User};
 use serde::{Deserialize, Serialize};
 use tokio::{net::UnixStream, sync::Notify, task, time::sleep};
@@ -179,7 +180,7 @@ impl Journal {
     pub(crate) async fn save(&self) -> bool {
         let this = self.clone();
         let save = move || {
-            let mut file = this.file.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut file = lock(&this.file);
             file.as_mut().map_or(Ok(()), |file| file.save(&this))
         };
         let saved = task::spawn_blocking(save).await.unwrap_or_else(|error| Err(error.into()));
@@ -189,7 +190,7 @@ impl Journal {
     /// Adds an event that was loaded from the journal file. If it is a coalesced repeat, it replaces its earlier
     /// occurrence. Returns the highest sequence number in the journal.
     fn restore(&self, noted: JournalEntry) -> u64 {
-        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = lock(&self.events);
         let last = events.back().map_or(0, |last| last.number);
         if noted.number <= last {
             return last;
@@ -212,7 +213,7 @@ impl Journal {
     /// Adds an event, coalescing it with a recent equal event. Returns whether to log the event, which is
     /// false for a repeat of a recent rejection or row write.
     fn add(&self, generation: u64, mut event: HostEvent) -> bool {
-        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = lock(&self.events);
         let first = generation.saturating_mul(NUMBERS_PER_GENERATION);
         let number = events.back().map_or(first, |last| first.max(last.number.saturating_add(1)));
         let index = events.iter().rposition(|noted| can_coalesce(&noted.event, &event));
@@ -239,7 +240,7 @@ impl Journal {
 
     /// Returns the latest `most` events with a number greater than `after` and no older than `since_us`.
     pub(crate) fn since(&self, after: u64, since_us: u64, most: usize) -> Vec<JournalEntry> {
-        let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let events = lock(&self.events);
         let first = events.partition_point(|noted| noted.number <= after);
         let all = events.range(first..).filter(|noted| noted.event.at_us >= since_us);
         let all: Vec<JournalEntry> = all.cloned().collect();
