@@ -111,6 +111,21 @@ impl HostNames {
         let shown = host.and_then(|it| Some(format!("@{}", it.name.as_ref()?)));
         shown.filter(|it| self.stored(it).is_some()).map_or_else(|| text.into(), |it| it + ports)
     }
+
+    /// The name to show for an endpoint, which is `@HOST` for a host's own endpoints.
+    pub fn show_endpoint(&self, endpoint: &Endpoint) -> String {
+        // The namespace is unknown if the endpoint's host is down.
+        let may_be_host = matches!(&*endpoint.netns, "host" | "");
+        if may_be_host { self.show(&endpoint.name) } else { endpoint.name.clone() }
+    }
+}
+
+impl HostEndpoint {
+    /// Whether `text` is `@HOST`, and this is one of that host's own endpoints.
+    pub fn is_host(&self, text: &str) -> bool {
+        let shown = || HostNames(vec![self.host.clone()]).show_endpoint(&self.endpoint);
+        text.starts_with('@') && shown().eq_ignore_ascii_case(text)
+    }
 }
 
 /// Returns the start of the host's ID, if `name` has the form that netnode gives to a host's own endpoints.

@@ -112,8 +112,10 @@ fn with_port(state: String, port: Option<impl std::fmt::Display>) -> String {
 fn match_host(term: &SearchTerm, info: &MemberInfo) -> Option<Found> {
     let (id, at) = (info.member.id.to_string(), info.member.addr);
     let name = info.name.as_ref().map_or_else(|| id.clone(), ToString::to_string);
-    let is_match =
-        term.matches_name(&name) || term.matches_id(&id) || term.matches_address([at.ip()]);
+    let is_match = term.matches_name(&name)
+        || term.matches_name(&format!("@{name}"))
+        || term.matches_id(&id)
+        || term.matches_address([at.ip()]);
     let state = convert::member_state(info.state).as_str().to_owned();
     let (kind, addresses) = (Kind::Host, vec![at.to_string()]);
     is_match.then_some(Found { kind, name, host: None, network: None, addresses, state })
@@ -136,13 +138,13 @@ fn match_network(term: &SearchTerm, id: &str, listed: &Listed) -> Option<Found> 
     })
 }
 
-fn match_endpoint(
-    term: &SearchTerm,
-    HostEndpoint { host, endpoint }: HostEndpoint,
-) -> Option<Found> {
+fn match_endpoint(term: &SearchTerm, found: HostEndpoint) -> Option<Found> {
+    let is_host = found.is_host(&term.text);
+    let HostEndpoint { host, endpoint } = found;
     let Endpoint { id, mac, key, .. } = &endpoint;
     let port = endpoint.published().chain(endpoint.docker_ports()).find(|it| term.matches_port(it));
-    let is_match = endpoint.names().any(|name| term.matches_name(name))
+    let is_match = is_host
+        || endpoint.names().any(|name| term.matches_name(name))
         || term.matches_id(id)
         || term.matches_name(mac)
         || key.as_deref().is_some_and(|key| term.matches_name(key) || term.matches_id(key))

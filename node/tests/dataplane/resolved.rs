@@ -115,7 +115,11 @@ fn a_rule_for_a_host_does_not_admit_a_container_with_its_name() {
     run(&site, 1, "policy ls", 0, &["@n0:80"]);
     run(&site, 1, "policy ls --json", 0, &["\"host-"]);
     run(&site, 1, "policy suggest web", 0, &["is host n0"]);
-    run(&site, 0, "endpoint inspect @n0 -n web", 0, &["host-"]);
+    for command in ["endpoint inspect @N0 -n web", "network inspect web", "find @n0"] {
+        assert!(!run(&site, 0, command, 0, &["@n0"]).contains("host-"), "{command}");
+        run(&site, 0, &format!("{command} --json"), 0, &["\"host-"]);
+    }
+    run(&site, 1, "endpoint inspect @n0 -n web", 3, &["is on host n0"]);
     run(&site, 1, &format!("why @n0 {db}"), 0, &["from host n0"]);
     run(&site, 1, "why @n0 db:80", 1, &["db.web.netnode.internal"]);
     run(&site, 1, "policy rm web db --allow @n0:80", 0, &[]);

@@ -63,7 +63,8 @@ pub(super) async fn run(
             if json.json {
                 print_json(io, &endpoint)
             } else {
-                print_fields(io, 12, &inspect_fields(&endpoint))
+                let hosts = hosts::names(client).await?;
+                print_fields(io, 12, &inspect_fields(&endpoint, &hosts))
             }
         }
         Endpoint::Ls(args) => list(args, client, io).await,
@@ -77,7 +78,7 @@ pub(super) async fn list(args: List, client: &Client, io: &mut Io<'_>) -> Result
     }
     let (endpoints, hosts) = (client.endpoints().await?, hosts::names(client).await?);
     print_list(io, format, &COLUMNS, &endpoints, |endpoint| cells(endpoint, &hosts).into())?;
-    print_notes(io, format, endpoints.iter().map(|one| (&one.name, &one.notes)))
+    print_notes(io, format, endpoints.iter().map(|one| (hosts.show_endpoint(one), &one.notes)))
 }
 
 async fn detach(args: Detach, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
@@ -109,10 +110,10 @@ async fn detach(args: Detach, client: &Client, io: &mut Io<'_>) -> Result<(), Fa
     Ok(writeln!(io.out, "{}", text::escaped(&name))?)
 }
 
-fn inspect_fields(endpoint: &ApiEndpoint) -> Vec<(&'static str, String)> {
+fn inspect_fields(endpoint: &ApiEndpoint, hosts: &HostNames) -> Vec<(&'static str, String)> {
     let mut facts = vec![
         ("id", endpoint.id.clone()),
-        ("name", endpoint.name.clone()),
+        ("name", hosts.show_endpoint(endpoint)),
         ("network", lookup::network_of(endpoint).to_owned()),
         ("state", state(&endpoint.state).0),
         ("netns", endpoint.netns.clone()),
@@ -263,8 +264,6 @@ pub(super) fn cluster_cells(endpoint: &ApiEndpoint, hosts: &HostNames) -> [Cell;
 }
 
 fn cells(endpoint: &ApiEndpoint, hosts: &HostNames) -> [Cell; 9] {
-    // The namespace is unknown if the endpoint's host is down.
-    let may_be_host = matches!(&*endpoint.netns, "host" | "");
     let network = endpoint.network_name.as_deref().unwrap_or(text::short_id(&endpoint.network));
     let (state, tone) = match &*endpoint.degraded {
         [_, ..] if endpoint.state == EndpointState::Ready => {
@@ -274,7 +273,7 @@ fn cells(endpoint: &ApiEndpoint, hosts: &HostNames) -> [Cell; 9] {
     };
     [
         Cell::new(network),
-        Cell::new(if may_be_host { hosts.show(&endpoint.name) } else { endpoint.name.clone() }),
+        Cell::new(hosts.show_endpoint(endpoint)),
         Cell::new(endpoint.addresses.join(" ")),
         Cell::new(&*endpoint.interface),
         Cell::new(endpoint.published.join(" ")),

@@ -6,7 +6,7 @@ use netnode_api::{
     client::{Client, ClientError},
     dashboard::Dashboard,
     error::Code,
-    hosts::{Found, HostEndpoint, HostEvent},
+    hosts::{Found, HostEndpoint, HostEvent, Kind},
     naming::HostNames,
     node::Who,
 };
@@ -59,7 +59,7 @@ pub(super) async fn endpoints(
         },
     )?;
     let endpoints = all.endpoints.iter().map(|one| &one.endpoint);
-    print_notes(io, format, endpoints.map(|one| (&one.name, &one.notes)))?;
+    print_notes(io, format, endpoints.map(|one| (hosts.show_endpoint(one), &one.notes)))?;
     warn_unresponsive(io, &all.silent)
 }
 
@@ -128,7 +128,7 @@ pub(super) async fn find(
     print_list(io, format, &FIND_COLUMNS, &all.found, |found: &Found| {
         vec![
             Cell::new(found.kind.to_string()),
-            Cell::new(&*found.name),
+            Cell::new(shown_name(found.kind, &found.name, found.host.as_ref())),
             Cell::new(found.host.as_ref().map_or_else(String::new, host_name)),
             Cell::new(found.network.as_deref().unwrap_or_default()),
             Cell::new(found.addresses.join(" ")),
@@ -187,7 +187,8 @@ fn format_event(event: &HostEvent, color: bool) -> String {
     let on = network.as_ref().map(|network| format!(" on {}", text::escaped(network)));
     let by = by.as_ref().map(|by| format!(", by {}", text::escaped(by)));
     let timestamp = Tone::Dimmed.paint(&text::timestamp(*at_us), color);
-    let (name, what) = (text::escaped(name), text::escape_controls(what));
+    let (name, what) =
+        (text::escaped(&shown_name(*kind, name, Some(host))), text::escape_controls(what));
     let (on, by) = (on.unwrap_or_default(), by.unwrap_or_default());
     let again =
         repeated.map(|it| format!(" ({} times since {})", it.times, text::timestamp(it.first_us)));
@@ -195,9 +196,17 @@ fn format_event(event: &HostEvent, color: bool) -> String {
     format!("{timestamp} {}: {kind} {name}{on}: {what}{by}{again}", host_name(host))
 }
 
+/// The name to show for an object on `host`, which is `@HOST` for the host's own endpoints.
+fn shown_name(kind: Kind, name: &str, host: Option<&Who>) -> String {
+    match (kind, host) {
+        (Kind::Endpoint, Some(host)) => HostNames(vec![host.clone()]).show(name),
+        _ => name.to_owned(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use netnode_api::hosts::{Kind, Repeated};
+    use netnode_api::hosts::Repeated;
 
     use super::*;
 
@@ -205,7 +214,7 @@ mod tests {
     fn event_is_formatted_with_host_subject_user_and_repeat_count() {
         let event = HostEvent {
             at_us: 1_797_923_214_000_000,
-            host: Who { id: "ab".into(), name: Some("a".into()) },
+            host: Who { id: "ab".repeat(16), name: Some("a".into()) },
             kind: Kind::Endpoint,
             name: "api-1".into(),
             network: Some("web".into()),
@@ -217,6 +226,15 @@ mod tests {
         let told = format_event(&event, false);
         let rest = "a: endpoint api-1 on web: attached, 10.0.0.2/20, by root (netdbctl)";
         assert!(told.ends_with(rest), "{told}");
+        for (kind, name, shown) in [
+            (Kind::Endpoint, "host-abababab", "endpoint @a on"),
+            (Kind::Endpoint, "node-abababababab", "endpoint @a on"),
+            (Kind::Endpoint, "host-cdcdcdcd", "endpoint host-cdcdcdcd on"),
+            (Kind::Service, "host-abababab", "service host-abababab on"),
+        ] {
+            let line = format_event(&HostEvent { kind, name: name.into(), ..event.clone() }, false);
+            assert!(line.contains(shown), "{line}");
+        }
         let repeated = Some(Repeated { times: 3, first_us: 1_797_923_000_000_000 });
         assert!(
             format_event(&HostEvent { repeated, ..event }, false)

@@ -234,7 +234,7 @@ fn print_list<T: Serialize>(
 fn print_notes<'a>(
     io: &mut Io<'_>,
     format: Format,
-    items: impl IntoIterator<Item = (&'a String, &'a Vec<String>)>,
+    items: impl IntoIterator<Item = (impl std::fmt::Display, &'a Vec<String>)>,
 ) -> Result<(), Failure> {
     io.out.flush()?;
     for (name, notes) in items.into_iter().filter(|_| !format.json && !format.jsonl) {

@@ -6,11 +6,12 @@ use netnode_api::{
     client::Client,
     endpoints::Endpoint,
     ipam::SpaceUsage,
+    naming::HostNames,
     networks::{CreateNetwork, Network as ApiNetwork, NetworkDetail, Subnet},
 };
 
 use super::{
-    endpoint, heading,
+    endpoint, heading, hosts,
     ipam::{NODE_COLUMNS, node_rows, print_warnings},
     print_fields, print_json, print_list, remove_each,
 };
@@ -48,7 +49,10 @@ pub(super) async fn run(command: Network, client: &Client, io: &mut Io<'_>) -> R
         }
         Network::Inspect { network, json } => {
             let detail = client.network(&network).await?;
-            if json.json { print_json(io, &detail) } else { inspect(io, &detail) }
+            if json.json {
+                return print_json(io, &detail);
+            }
+            inspect(io, &detail, &hosts::names(client).await?)
         }
         Network::Rm { networks, force, json } => {
             let remove = async |name: &str| {
@@ -117,17 +121,17 @@ fn state(network: &ApiNetwork) -> Cell {
     Cell::new(format!("conflict: network {with} already uses {}", conflict.claim)).tone(Tone::Bad)
 }
 
-fn endpoint_cells(endpoint: &Endpoint) -> Vec<Cell> {
+fn endpoint_cells(endpoint: &Endpoint, hosts: &HostNames) -> Vec<Cell> {
     let (state, tone) = endpoint::state(&endpoint.state);
     vec![
-        Cell::new(&*endpoint.name),
+        Cell::new(hosts.show_endpoint(endpoint)),
         Cell::new(endpoint.addresses.join(" ")),
         Cell::new(&*endpoint.interface),
         Cell::new(state).tone(tone),
     ]
 }
 
-fn inspect(io: &mut Io<'_>, detail: &NetworkDetail) -> Result<(), Failure> {
+fn inspect(io: &mut Io<'_>, detail: &NetworkDetail, hosts: &HostNames) -> Result<(), Failure> {
     let network = &detail.network;
     let yes = |what: bool| if what { "yes" } else { "no" };
     let mut facts = vec![
@@ -168,7 +172,7 @@ fn inspect(io: &mut Io<'_>, detail: &NetworkDetail) -> Result<(), Failure> {
             io.out,
             &ENDPOINT_COLUMNS,
             io.terminal,
-            detail.endpoints.iter().map(endpoint_cells),
+            detail.endpoints.iter().map(|it| endpoint_cells(it, hosts)),
         )?;
     }
     // Every node is assigned a share of the free addresses, so most nodes would be listed. Hide the nodes that have
@@ -195,7 +199,7 @@ mod tests {
         let (mut out, mut err, mut input) = (Vec::new(), Vec::new(), std::io::empty());
         let terminal = Terminal::default();
         let mut io = Io { out: &mut out, err: &mut err, input: &mut input, terminal };
-        inspect(&mut io, detail).unwrap();
+        inspect(&mut io, detail, &HostNames::default()).unwrap();
         String::from_utf8(out).unwrap()
     }
 

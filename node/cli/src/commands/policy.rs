@@ -114,7 +114,7 @@ async fn list(
 ) -> Result<(), Failure> {
     let (all, hosts) = (client.policies(network).await?, hosts::names(client).await?);
     print_list(io, format, &COLUMNS, &all.policies, |it| cells(it, &hosts))?;
-    print_notes(io, format, all.policies.iter().map(|it| (&it.subject, &it.notes)))?;
+    print_notes(io, format, all.policies.iter().map(|it| (hosts.show(&it.subject), &it.notes)))?;
     if !format.json && !format.jsonl {
         for gap in all.policies.iter().flat_map(|it| &it.gaps).collect::<BTreeSet<_>>() {
             writeln!(io.err, "fault: {}", text::escape_controls(gap))?;

@@ -8,6 +8,7 @@ use netnode_api::{
     client::{Client, ClientError},
     endpoints::Endpoint,
     error::{Code, Problem},
+    hosts::HostEndpoint,
     naming::{MIN_ID_PREFIX, Match, select},
 };
 
@@ -34,7 +35,7 @@ pub(crate) async fn find(
     let mut of_host = None;
     if name.starts_with('@') {
         let hosts = super::hosts::names(client).await?;
-        of_host = local.iter().find(|it| it.netns == "host" && hosts.show(&it.name) == name);
+        of_host = local.iter().find(|it| hosts.show_endpoint(it).eq_ignore_ascii_case(name));
     }
     if let Some(endpoint) = find_unique(&local, of_host.map_or(name, |it| &it.name))? {
         return Ok(endpoint.clone());
@@ -138,11 +139,11 @@ pub(super) async fn refine_not_found(
 /// Queries every host, because the daemon only knows the endpoints of networks that this host replicates.
 async fn search_other_hosts(client: &Client, name: &str, network: Option<&str>) -> Option<Problem> {
     let all = tokio::time::timeout(SEARCH_TIMEOUT, client.all_endpoints()).await.ok()?.ok()?;
-    let is_match = |endpoint: &Endpoint| {
-        endpoint.matches(name).is_some()
-            && network.is_none_or(|network| network_of(endpoint) == network)
+    let is_match = |found: &&HostEndpoint| {
+        (found.endpoint.matches(name).is_some() || found.is_host(name))
+            && network.is_none_or(|network| network_of(&found.endpoint) == network)
     };
-    let matches = all.endpoints.iter().filter(|found| is_match(&found.endpoint));
+    let matches = all.endpoints.iter().filter(is_match);
     let hosts: BTreeSet<_> = matches.map(|found| host_name(&found.host)).collect();
     let (message, hint) = match Vec::from_iter(hosts).as_slice() {
         [] => return None,
