@@ -4,7 +4,7 @@ use std::{net::IpAddr, sync::Arc};
 
 use axum::{
     Json,
-    extract::{Path, Query, State, rejection::QueryRejection},
+    extract::{Path, State},
 };
 use ipnet::IpNet;
 use netdb::Name;
@@ -25,7 +25,7 @@ use netnode_plan::{
 
 use super::{
     Control,
-    problem::{ApiError, JsonBody},
+    problem::{ApiError, JsonBody, Params},
 };
 use crate::{
     devices::{self, DeviceError, Grant, NewDevice, Refusal, Running, Tunnel, TunnelStatus},
@@ -196,9 +196,9 @@ pub(super) async fn list(
 pub(super) async fn remove(
     State(control): State<Arc<Control>>,
     Path(name): Path<String>,
-    query: Result<Query<RemoveDevice>, QueryRejection>,
+    Params(RemoveDevice { network, host }): Params<RemoveDevice>,
 ) -> Result<Json<RemovedDevice>, ApiError> {
-    let (Query(RemoveDevice { network, host }), name) = (query?, Name::new(&name)?);
+    let name = Name::new(&name)?;
     let found = network.as_ref().and_then(|network| control.networks.find(network).ok());
     let id = found.map(|(id, it)| original_id(id, &it.record));
     // Also match by the stored network name, so that access to a network that has been removed can still be revoked.

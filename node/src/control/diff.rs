@@ -2,10 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::{
-    Json,
-    extract::{Query, State, rejection::QueryRejection},
-};
+use axum::{Json, extract::State};
 use netdb::{DiffError, HeldRow, Lifetime, Name, NetworkSum, NodeId, WriterSum};
 use netnode_api::{
     Payload,
@@ -16,13 +13,16 @@ use netnode_api::{
     error::{Code, Problem},
 };
 
-use super::{Control, convert, names::Names, problem::ApiError};
+use super::{
+    Control, convert,
+    names::Names,
+    problem::{ApiError, Params},
+};
 
 pub(super) async fn diff(
     State(control): State<Arc<Control>>,
-    query: Result<Query<DiffQuery>, QueryRejection>,
+    Params(query): Params<DiffQuery>,
 ) -> Result<Json<Diff>, ApiError> {
-    let Query(query) = query?;
     let names = Names::load(&control.db).await?;
     let (left, right) = (names.find(&query.left)?, names.find(&query.right)?);
     let network = match &query.network {

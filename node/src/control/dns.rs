@@ -3,10 +3,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-use axum::{
-    Json,
-    extract::{Query, State, rejection::QueryRejection},
-};
+use axum::{Json, extract::State};
 use netdb::{MemberInfo, Name, NodeId};
 use netnode_api::{
     dns::{DnsAnswer, DnsNetwork, DnsPart, DnsQuery},
@@ -21,7 +18,10 @@ use netnode_plan::{
     records::{Alias, Aliases, BackendState, Health},
 };
 
-use super::{Control, problem::ApiError};
+use super::{
+    Control,
+    problem::{ApiError, Params},
+};
 use crate::dns::{AttachedNetwork, ExplainedLookup};
 
 /// The record type to query if the request specifies none.
@@ -60,9 +60,8 @@ pub(super) fn parse_aliases(texts: Vec<String>) -> Result<Aliases, Problem> {
 
 pub(super) async fn query(
     State(control): State<Arc<Control>>,
-    query: Result<Query<DnsQuery>, QueryRejection>,
+    Params(DnsQuery { endpoint, name, kind }): Params<DnsQuery>,
 ) -> Result<Json<DnsAnswer>, ApiError> {
-    let Query(DnsQuery { endpoint, name, kind }) = query?;
     let sandbox =
         control.with_host_hint(&endpoint, control.endpoints.sandbox_of(&endpoint)).await?;
     let kind = kind.as_deref().unwrap_or(DEFAULT_RECORD_TYPE);

@@ -7,11 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use axum::{
-    body::Bytes,
-    extract::{Query, State, rejection::QueryRejection},
-    response::Response,
-};
+use axum::{body::Bytes, extract::State, response::Response};
 use netdb::{EventsError, MemberInfo, MemberState, NodeEvent, NodeId, Stopped};
 use netnode_api::{
     client::HEARTBEAT,
@@ -24,7 +20,7 @@ use tokio::time::sleep;
 use super::{
     Control, convert, endpoints, find,
     names::Names,
-    problem::ApiError,
+    problem::{ApiError, Params},
     stopped,
     stream::{self, Source, respond, sse_event},
 };
@@ -55,9 +51,8 @@ struct EventStream {
 
 pub(super) async fn follow(
     State(control): State<Arc<Control>>,
-    query: Result<Query<EventsQuery>, QueryRejection>,
+    Params(EventsQuery { since_s, once }): Params<EventsQuery>,
 ) -> Result<Response, ApiError> {
-    let EventsQuery { since_s, once } = query?.0;
     let since_us = since_s.saturating_mul(1_000_000);
     let since_us = clock::now_us(&control.db).await.saturating_sub(since_us);
     let (cursors, sent) = (BTreeMap::new(), Instant::now());

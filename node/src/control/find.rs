@@ -3,10 +3,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use axum::{
-    Json,
-    extract::{Query, State, rejection::QueryRejection},
-};
+use axum::{Json, extract::State};
 use netdb::MemberInfo;
 use netnode_api::{
     endpoints::{Endpoint, EndpointState},
@@ -16,7 +13,10 @@ use netnode_api::{
 };
 use netnode_plan::{host::publish::Published, tables::catalog::Listed};
 
-use super::{Control, convert, problem::ApiError};
+use super::{
+    Control, convert,
+    problem::{ApiError, Params},
+};
 
 /// The search text, and its value as an IP address if it parses.
 struct SearchTerm {
@@ -47,9 +47,9 @@ impl SearchTerm {
 
 pub(super) async fn find(
     State(control): State<Arc<Control>>,
-    query: Result<Query<FindQuery>, QueryRejection>,
+    Params(query): Params<FindQuery>,
 ) -> Result<Json<AllFound>, ApiError> {
-    let text = query?.0.what.trim().to_lowercase();
+    let text = query.what.trim().to_lowercase();
     if text.is_empty() {
         return Err(Problem::new(
             Code::Invalid,

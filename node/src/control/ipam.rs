@@ -6,10 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use axum::{
-    Json,
-    extract::{Query, State, rejection::QueryRejection},
-};
+use axum::{Json, extract::State};
 use netdb::{NodeId, Stopped};
 use netnode_api::{
     error::{Code, Problem},
@@ -31,7 +28,7 @@ use netnode_plan::{
 use super::{
     Control,
     names::Names,
-    problem::{ApiError, JsonBody},
+    problem::{ApiError, JsonBody, Params},
 };
 use crate::{
     ipam::{AllocateError, ReclaimError, Takeover},
@@ -40,9 +37,8 @@ use crate::{
 
 pub(super) async fn usage(
     State(control): State<Arc<Control>>,
-    query: Result<Query<UsageQuery>, QueryRejection>,
+    Params(UsageQuery { network }): Params<UsageQuery>,
 ) -> Result<Json<Usage>, ApiError> {
-    let Query(UsageQuery { network }) = query?;
     let network = match network {
         Some(network) => Some(control.networks.find(&network)?.0),
         None => None,

@@ -2,10 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::{
-    Json,
-    extract::{Query, State, rejection::QueryRejection},
-};
+use axum::{Json, extract::State};
 use netdb::OwnerState;
 use netnode_api::{
     lb::{BackendShare, LbQuery, VirtualAddress},
@@ -16,13 +13,16 @@ use netnode_plan::{
     records::{ServiceId, ServiceRecord},
 };
 
-use super::{Control, names::Names, problem::ApiError};
+use super::{
+    Control,
+    names::Names,
+    problem::{ApiError, Params},
+};
 
 pub(super) async fn show(
     State(control): State<Arc<Control>>,
-    query: Result<Query<LbQuery>, QueryRejection>,
+    Params(LbQuery { endpoint, service }): Params<LbQuery>,
 ) -> Result<Json<Vec<VirtualAddress>>, ApiError> {
-    let Query(LbQuery { endpoint, service }) = query?;
     let networks = endpoint.map(|text| control.endpoints.sandbox_networks(&text)).transpose()?;
     let only = service.map(|text| control.services.find(&text)).transpose()?.map(|(id, _)| id);
     let all = control.services.all();

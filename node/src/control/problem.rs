@@ -4,10 +4,10 @@ use axum::{
     Json,
     body::Bytes,
     extract::{
-        FromRequest, Request,
+        FromRequest, FromRequestParts, Query, Request,
         rejection::{BytesRejection, QueryRejection},
     },
-    http::StatusCode,
+    http::{StatusCode, request::Parts},
     response::{IntoResponse, Response},
 };
 use netdb::{
@@ -38,6 +38,17 @@ impl IntoResponse for ApiError {
 impl From<Problem> for ApiError {
     fn from(problem: Problem) -> Self {
         Self(problem)
+    }
+}
+
+/// Extracts the query parameters, so that failures have the API's error format.
+pub(crate) struct Params<T>(pub(crate) T);
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
+        Ok(Self(Query::from_request_parts(parts, state).await?.0))
     }
 }
 

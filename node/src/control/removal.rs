@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use axum::{
-    extract::{Path, Query, State, rejection::QueryRejection},
+    extract::{Path, State},
     http::StatusCode,
 };
 use netdb::{Name, NodeId, Stopped};
@@ -17,16 +17,15 @@ use netnode_plan::{devices::original_id, tables::catalog::Scope};
 use super::{
     Control,
     names::Names,
-    problem::{ApiError, write_problem},
+    problem::{ApiError, Params, write_problem},
 };
 use crate::observe::journal::is_docker_request;
 
 pub(super) async fn remove(
     State(control): State<Arc<Control>>,
     Path(name): Path<String>,
-    query: Result<Query<RemoveNetwork>, QueryRejection>,
+    Params(RemoveNetwork { force, keep_devices }): Params<RemoveNetwork>,
 ) -> Result<StatusCode, ApiError> {
-    let Query(RemoveNetwork { force, keep_devices }) = query?;
     let (id, listed) = match control.networks.find(&name) {
         Ok(found) => found,
         Err(_) if !is_docker_request() && forget_rules(&control, &name).await? => {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use axum::{
     Json,
     body::{Body, Bytes},
-    extract::{Query, State, rejection::QueryRejection},
+    extract::State,
     http::header,
     response::{IntoResponse, Response},
 };
@@ -20,7 +20,7 @@ use netnode_api::{
 use super::{
     Control,
     convert::{self, RowConverter, lifetime_from_api, operation_from_api},
-    problem::{self, ApiError, JsonBody},
+    problem::{self, ApiError, JsonBody, Params},
     select::Selection,
 };
 use crate::observe::journal::is_docker_request;
@@ -47,9 +47,9 @@ enum Cursor {
 
 pub(super) async fn list(
     State(control): State<Arc<Control>>,
-    query: Result<Query<RowQuery>, QueryRejection>,
+    Params(query): Params<RowQuery>,
 ) -> Result<Response, ApiError> {
-    let selection = control.select(&query?.0).await?;
+    let selection = control.select(&query).await?;
     let now_us = control.db.cluster_time().await?.0;
     let list = List { db: control.db.clone(), selection, now_us, cursor: Cursor::Start };
     let lines = stream::unfold(list, |mut list| async {
@@ -117,9 +117,9 @@ struct TableTotals {
 
 pub(super) async fn tables(
     State(control): State<Arc<Control>>,
-    query: Result<Query<RowQuery>, QueryRejection>,
+    Params(query): Params<RowQuery>,
 ) -> Result<Json<Vec<rows::Table>>, ApiError> {
-    let selection = control.select(&query?.0).await?;
+    let selection = control.select(&query).await?;
     let mut sums: BTreeMap<(Arc<Name>, Arc<str>, Lifetime), TableTotals> = BTreeMap::new();
     let mut list = List { db: control.db.clone(), selection, now_us: 0, cursor: Cursor::Start };
     while let Some(page) = list.page().await {

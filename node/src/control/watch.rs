@@ -5,11 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use axum::{
-    body::Bytes,
-    extract::{Query, State, rejection::QueryRejection},
-    response::Response,
-};
+use axum::{body::Bytes, extract::State, response::Response};
 use netdb::{Event, Lifetime, NodeId};
 use netnode_api::{
     client::HEARTBEAT,
@@ -21,7 +17,7 @@ use super::{
     Control,
     convert::RowConverter,
     names::Names,
-    problem::ApiError,
+    problem::{ApiError, Params},
     select::Selection,
     stopped,
     stream::{self, Source, respond, sse_event},
@@ -44,9 +40,9 @@ struct WatchStream {
 
 pub(super) async fn watch(
     State(control): State<Arc<Control>>,
-    query: Result<Query<RowQuery>, QueryRejection>,
+    Params(query): Params<RowQuery>,
 ) -> Result<Response, ApiError> {
-    let selection = control.select(&query?.0).await?;
+    let selection = control.select(&query).await?;
     let watch = control.db.watch(selection.filter.clone()).await?;
     let clock_offset_us = control.db.info().await?.node.clock_offset;
     let refreshed = Instant::now();

@@ -17,7 +17,7 @@ use std::{
 
 use axum::{
     Json,
-    extract::{Path, Query, State, rejection::QueryRejection},
+    extract::{Path, State},
 };
 use netdb::{MemberState, Stopped};
 use netnode_api::{
@@ -37,7 +37,7 @@ use super::{
     Control,
     hosts::{HostRequest, HostResponses},
     names::Names,
-    problem::{ApiError, JsonBody, write_problem},
+    problem::{ApiError, JsonBody, Params, write_problem},
 };
 use crate::{
     cluster::{clock, compat},
@@ -48,9 +48,8 @@ use crate::{
 
 pub(super) async fn list(
     State(control): State<Arc<Control>>,
-    query: Result<Query<PolicyQuery>, QueryRejection>,
+    Params(PolicyQuery { network }): Params<PolicyQuery>,
 ) -> Result<Json<Policies>, ApiError> {
-    let Query(PolicyQuery { network }) = query?;
     let mut all = control.list_policies().await?;
     if let Some(text) = network {
         let is_known = all.policies.iter().any(|it| it.network == text);

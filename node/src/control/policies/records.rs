@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use axum::{
     Json,
-    extract::{Path, Query, State, rejection::QueryRejection},
+    extract::{Path, State},
 };
 use netdb::{MemberInfo, MemberState, Stopped};
 use netnode_api::{
@@ -28,7 +28,7 @@ use crate::{
     control::{
         Control,
         hosts::{HostRequest, HostResponses},
-        problem::{ApiError, JsonBody, write_problem},
+        problem::{ApiError, JsonBody, Params, write_problem},
     },
     endpoints::Unenforceable,
     policies::learning::{MAX_DURATION, Session},
@@ -50,9 +50,8 @@ pub(in crate::control) enum DenialPart {
 
 pub(in crate::control) async fn denied(
     State(control): State<Arc<Control>>,
-    query: Result<Query<PolicyQuery>, QueryRejection>,
+    Params(PolicyQuery { network }): Params<PolicyQuery>,
 ) -> Result<Json<Denials>, ApiError> {
-    let Query(PolicyQuery { network }) = query?;
     let mut all = control.denials(0).await?;
     if let Some(text) = network {
         // Match the name against the recorded denials first, because they remain after their network is removed.

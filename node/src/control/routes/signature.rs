@@ -9,7 +9,7 @@ use axum::{
 };
 use netnode_api::operations as op;
 
-use crate::control::problem::JsonBody;
+use crate::control::problem::{JsonBody, Params};
 
 /// Extracts the argument types and the return type of a handler function.
 pub(super) trait Signature<Arguments, Returned> {
@@ -38,7 +38,7 @@ pub(super) trait Input<Q, B> {}
 
 impl Input<(), ()> for () {}
 impl<P> Input<(), ()> for Path<P> {}
-impl<Q, E> Input<Q, ()> for Result<Query<Q>, E> {}
+impl<Q> Input<Q, ()> for Params<Q> {}
 impl<T> Input<(), op::Json<T>> for JsonBody<T> {}
 impl<Q, E, T> Input<Q, op::Lines<T>> for (Result<Query<Q>, E>, Body) {}
 impl<Q, B, P, Last: Input<Q, B>> Input<Q, B> for (Path<P>, Last) {}
