@@ -102,7 +102,7 @@ pub(super) fn lifetime_from_api(lifetime: rows::Lifetime) -> Lifetime {
     }
 }
 
-fn row_state(state: OwnerState) -> rows::RowState {
+pub(super) fn row_state(state: OwnerState) -> rows::RowState {
     match state {
         OwnerState::Alive => rows::RowState::Alive,
         OwnerState::Suspect => rows::RowState::Suspect,
@@ -139,7 +139,7 @@ pub(super) fn member(info: &MemberInfo, this: NodeId) -> node::Member {
         way: None,
         state: member_state(info.state),
         generation: info.member.generation.0,
-        rtt_us: info.rtt.map(|rtt| u64::try_from(rtt.as_micros()).unwrap_or(u64::MAX)),
+        rtt_us: info.rtt.map(micros),
         conflict: info.conflict,
         is_self: info.member.id == this,
         shut_down_us: None,
@@ -157,6 +157,10 @@ pub(super) fn scope(info: &NetworkInfo) -> node::Scope {
         hash: format!("{:016x}", info.hash),
         peers: info.peers,
     }
+}
+
+pub(super) fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
 pub(super) fn millis(time: Duration) -> u64 {

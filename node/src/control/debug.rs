@@ -9,7 +9,12 @@ use netnode_api::{
     debug::{Aside, Child, Debug, Gap, Link, Missing, NetworkDebug, Pull, Queue, Timer, Writer},
 };
 
-use super::{Control, convert, names::Names, problem::ApiError};
+use super::{
+    Control,
+    convert::{self, micros},
+    names::Names,
+    problem::ApiError,
+};
 
 pub(super) async fn debug(State(control): State<Arc<Control>>) -> Result<Json<Debug>, ApiError> {
     let names = Names::load(&control.db).await?;
@@ -38,10 +43,6 @@ pub(super) async fn debug(State(control): State<Arc<Control>>) -> Result<Json<De
         timer_count: node.timer_count,
         next_deadline_us: node.next_deadline.map(micros),
     }))
-}
-
-fn micros(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
 /// Converts the node's internal state to the API types that `netdbctl debug` prints.

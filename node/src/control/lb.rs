@@ -3,18 +3,14 @@
 use std::sync::Arc;
 
 use axum::{Json, extract::State};
-use netdb::OwnerState;
-use netnode_api::{
-    lb::{BackendShare, LbQuery, VirtualAddress},
-    rows::RowState,
-};
+use netnode_api::lb::{BackendShare, LbQuery, VirtualAddress};
 use netnode_plan::{
     host::lb::{Explained, Share},
     records::{ServiceId, ServiceRecord},
 };
 
 use super::{
-    Control,
+    Control, convert,
     names::Names,
     problem::{ApiError, Params},
 };
@@ -70,12 +66,7 @@ fn share_to_api(share: &Share, names: &Names) -> BackendShare {
         name: endpoint.to_string(),
         address: address.map(|address| address.to_string()),
         node: names.who(*node),
-        node_state: match state {
-            OwnerState::Alive => RowState::Alive,
-            OwnerState::Suspect => RowState::Suspect,
-            OwnerState::Restarting => RowState::Restarting,
-            OwnerState::Failed => RowState::Failed,
-        },
+        node_state: convert::row_state(*state),
         weight: backend.weight,
         share_percent: if *all == 0 { 0.0 } else { 100.0 * count(own) / count(all) },
         why: idle.map(|idle| idle.to_string()),

@@ -14,7 +14,7 @@ use netnode_api::traffic::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Control,
+    Control, convert,
     hosts::{HostRequest, HostResponses},
     problem::ApiError,
 };
@@ -41,7 +41,7 @@ impl Control {
         let mut links: Vec<HostLink> = links
             .map(|(node, link)| HostLink {
                 to: node.to_string(),
-                rtt_us: link.rtt.map(|rtt| u64::try_from(rtt.as_micros()).unwrap_or(u64::MAX)),
+                rtt_us: link.rtt.map(convert::micros),
                 loss_permille: link.loss,
                 cut_off: cut_off.contains(&node),
             })
@@ -144,7 +144,6 @@ pub(super) async fn spread(
     let hosts =
         items.into_iter().map(|(node, counts)| HostSpread { host: names.who(node), counts });
     let bounds = Times::default();
-    let bounds =
-        bounds.within().map(|(bound, _)| u64::try_from(bound.as_micros()).unwrap_or(u64::MAX));
+    let bounds = bounds.within().map(|(bound, _)| convert::micros(bound));
     Ok(Json(AllSpread { bounds_us: bounds.collect(), hosts: hosts.collect() }))
 }
