@@ -264,6 +264,15 @@ impl Endpoint {
         self.addresses.iter().filter_map(|address| address.parse().ok())
     }
 
+    /// Formats the state for display. An endpoint that is ready but lacks a feature is shown as degraded.
+    pub fn describe_state(&self) -> String {
+        if self.state == EndpointState::Ready && !self.degraded.is_empty() {
+            format!("degraded: {}", self.degraded.join("; "))
+        } else {
+            self.state.to_string()
+        }
+    }
+
     /// The ports that netnode publishes for the endpoint, except for mappings that are unknown to this release.
     pub fn published(&self) -> impl Iterator<Item = Published> {
         self.published.iter().filter_map(|port| port.parse().ok())
@@ -327,15 +336,21 @@ pub struct ChangeBackend {
 /// The state of an endpoint on its host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "state", content = "why", rename_all = "snake_case")]
+// The text form.
+#[derive(strum::Display)]
 pub enum EndpointState {
     /// The endpoint is working.
     #[default]
+    #[strum(to_string = "ready")]
     Ready,
     /// The endpoint is not ready yet. `why` contains the reason.
+    #[strum(to_string = "pending: {0}")]
     Pending(String),
     /// The endpoint has a conflict, for example over a name, address or port. `why` describes the conflict.
+    #[strum(to_string = "conflict: {0}")]
     Conflict(String),
     /// The endpoint has failed. `why` describes the error.
+    #[strum(to_string = "error: {0}")]
     Error(String),
 }
 

@@ -18,7 +18,7 @@ use netnode_plan::records::NetworkId;
 use tokio::time::sleep;
 
 use super::{
-    Control, convert, endpoints, find,
+    Control, convert, endpoints,
     names::Names,
     problem::{ApiError, Params},
     stopped,
@@ -168,7 +168,7 @@ pub(crate) async fn record_events(control: Arc<Control>, rejected_joins: &mut u6
                 // Skip endpoints that still have a placeholder name. If the fault persists, it is recorded later under
                 // the container's name.
                 all.retain(|(_, it)| !(it.handed_over && is_provisional(Kind::Endpoint, &it.name)));
-                let now = all.iter().filter(|(_, it)| is_faulty(it)).map(|(id, it)| (*id, find::describe_state(it)));
+                let now = all.iter().filter(|(_, it)| is_faulty(it)).map(|(id, it)| (*id, it.describe_state()));
                 let now: BTreeMap<_, String> = now.collect();
                 for (id, endpoint) in &all {
                     let (was, is) = (faults.get(id), now.get(id));

@@ -6,7 +6,7 @@ use std::{net::IpAddr, sync::Arc};
 use axum::{Json, extract::State};
 use netdb::MemberInfo;
 use netnode_api::{
-    endpoints::{Endpoint, EndpointState},
+    endpoints::Endpoint,
     error::{Code, Problem},
     hosts::{AllEndpoints, AllFound, FindQuery, Found, HostEndpoint, Kind},
     naming::MIN_ID_PREFIX,
@@ -157,21 +157,8 @@ fn match_endpoint(term: &SearchTerm, found: HostEndpoint) -> Option<Found> {
         host: Some(host),
         network: Some(network),
         addresses: endpoint.addresses.clone(),
-        state: with_port(describe_state(&endpoint), port),
+        state: with_port(endpoint.describe_state(), port),
     })
-}
-
-/// Formats the state of an endpoint for display.
-pub(super) fn describe_state(endpoint: &Endpoint) -> String {
-    match &endpoint.state {
-        EndpointState::Ready if !endpoint.degraded.is_empty() => {
-            format!("degraded: {}", endpoint.degraded.join("; "))
-        }
-        EndpointState::Ready => "ready".to_owned(),
-        EndpointState::Pending(why) => format!("pending: {why}"),
-        EndpointState::Conflict(why) => format!("conflict: {why}"),
-        EndpointState::Error(why) => format!("error: {why}"),
-    }
 }
 
 #[cfg(test)]

@@ -115,7 +115,7 @@ fn inspect_fields(endpoint: &ApiEndpoint, hosts: &HostNames) -> Vec<(&'static st
         ("id", endpoint.id.clone()),
         ("name", hosts.show_endpoint(endpoint)),
         ("network", lookup::network_of(endpoint).to_owned()),
-        ("state", state(&endpoint.state).0),
+        ("state", endpoint.state.to_string()),
         ("netns", endpoint.netns.clone()),
         ("interface", endpoint.interface.clone()),
         ("mac", endpoint.mac.clone()),
@@ -231,7 +231,7 @@ async fn attach(wanted: Attach, client: &Client, io: &mut Io<'_>) -> Result<(), 
     if wanted.json.json {
         print_json(io, &endpoint)?;
     } else {
-        let state = text::escape_controls(&state(&endpoint.state).0);
+        let state = text::escape_controls(&endpoint.state.to_string());
         writeln!(io.out, "{interface} {} {state}", addresses.join(" "))?;
         for fault in &endpoint.degraded {
             writeln!(io.err, "warning: {}", text::escape_controls(fault))?;
@@ -265,12 +265,6 @@ pub(super) fn cluster_cells(endpoint: &ApiEndpoint, hosts: &HostNames) -> [Cell;
 
 fn cells(endpoint: &ApiEndpoint, hosts: &HostNames) -> [Cell; 9] {
     let network = endpoint.network_name.as_deref().unwrap_or(text::short_id(&endpoint.network));
-    let (state, tone) = match &*endpoint.degraded {
-        [_, ..] if endpoint.state == EndpointState::Ready => {
-            (format!("degraded: {}", endpoint.degraded.join("; ")), Tone::Bad)
-        }
-        _ => state(&endpoint.state),
-    };
     [
         Cell::new(network),
         Cell::new(hosts.show_endpoint(endpoint)),
@@ -278,20 +272,19 @@ fn cells(endpoint: &ApiEndpoint, hosts: &HostNames) -> [Cell; 9] {
         Cell::new(&*endpoint.interface),
         Cell::new(endpoint.published.join(" ")),
         Cell::new(endpoint.backend.as_ref().map_or_else(String::new, backend_summary)),
-        Cell::new(state).tone(tone),
+        state_cell(endpoint),
         Cell::new(&*endpoint.netns),
         Cell::new(endpoint.aliases.join(" ")),
     ]
 }
 
-/// The text and colour for an endpoint's state.
-pub(super) fn state(state: &EndpointState) -> (String, Tone) {
-    match state {
-        EndpointState::Ready => ("ready".into(), Tone::Good),
-        EndpointState::Pending(why) => (format!("pending: {why}"), Tone::Dimmed),
-        EndpointState::Conflict(why) => (format!("conflict: {why}"), Tone::Bad),
-        EndpointState::Error(why) => (format!("error: {why}"), Tone::Bad),
-    }
+/// A cell that shows an endpoint's state.
+pub(super) fn state_cell(endpoint: &ApiEndpoint) -> Cell {
+    Cell::new(endpoint.describe_state()).tone(match endpoint.state {
+        EndpointState::Ready if endpoint.degraded.is_empty() => Tone::Good,
+        EndpointState::Pending(_) => Tone::Dimmed,
+        _ => Tone::Bad,
+    })
 }
 
 #[cfg(test)]

@@ -122,12 +122,11 @@ fn state(network: &ApiNetwork) -> Cell {
 }
 
 fn endpoint_cells(endpoint: &Endpoint, hosts: &HostNames) -> Vec<Cell> {
-    let (state, tone) = endpoint::state(&endpoint.state);
     vec![
         Cell::new(hosts.show_endpoint(endpoint)),
         Cell::new(endpoint.addresses.join(" ")),
         Cell::new(&*endpoint.interface),
-        Cell::new(state).tone(tone),
+        endpoint::state_cell(endpoint),
     ]
 }
 

@@ -244,10 +244,9 @@ fn inspect(io: &mut Io<'_>, detail: &ServiceDetail, wide: bool) -> Result<(), Fa
     }
     let hindered = service.hindered.iter().filter(|it| it.state != EndpointState::Ready);
     for Hindered { node, endpoint, state } in hindered {
-        let (how, _) = super::endpoint::state(state);
         facts.push((
             io.terminal.wording("hindered", "problem"),
-            format!("{endpoint} on {}: {how}", host_name(node)),
+            format!("{endpoint} on {}: {state}", host_name(node)),
         ));
     }
     facts.extend(service.degraded.iter().map(|why| ("degraded", why.clone())));

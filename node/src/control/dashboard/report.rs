@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 use crate::{
-    control::{Control, endpoints, find, traffic::FlowReportItem, wireguard},
+    control::{Control, endpoints, traffic::FlowReportItem, wireguard},
     diagnose::doctor::{self, ReportedFinding},
     observe::journal::JournalEntry,
     runtime::tasks,
@@ -92,7 +92,7 @@ impl From<Endpoint> for EndpointSummary {
         let is_ready = it.state == EndpointState::Ready;
         let is_faulty =
             !it.works && !matches!(it.state, EndpointState::Ready | EndpointState::Pending(_));
-        let state = (!is_ready || !it.degraded.is_empty()).then(|| find::describe_state(&it));
+        let state = (!is_ready || !it.degraded.is_empty()).then(|| it.describe_state());
         let (fault, note) = if is_faulty { (state, None) } else { (None, state) };
         let serves =
             it.backend.as_ref().is_some_and(|backend| (is_ready || it.works) && backend.is_ready());
