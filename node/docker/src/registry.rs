@@ -4,7 +4,7 @@
 //! name therefore reserves the subnet until the real name is known.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::atomic::{AtomicBool, Ordering},
     time::{Duration, Instant},
 };
@@ -52,8 +52,8 @@ pub(crate) struct Registry {
     register_lock: Mutex<()>,
     /// Set while the plugin creates a Docker network to mirror an existing cluster network.
     is_mirroring: AtomicBool,
-    /// Whether two cluster networks have the same name.
-    has_duplicates: AtomicBool,
+    /// The IDs of the cluster networks that have the same name as an older network.
+    duplicates: std::sync::Mutex<BTreeSet<String>>,
     /// Held exclusively during a merge, so that no endpoint is created on the network that the merge removes.
     merge_lock: RwLock<()>,
 }
@@ -166,14 +166,16 @@ impl Registry {
     }
 
     pub(crate) fn record_duplicates(&self, all: &[Network]) {
-        let has_duplicates = all.iter().any(|it| merge::older_namesake(it).is_some());
-        self.has_duplicates.store(has_duplicates, Ordering::Relaxed);
+        let newer = all.iter().filter(|it| merge::older_namesake(it).is_some());
+        *lock(&self.duplicates) = newer.map(|it| it.id.clone()).collect();
     }
 
     /// Tries to merge a network before it gets a new endpoint. The guard prevents merges until that endpoint exists.
     pub(crate) async fn prepare_endpoint(&self, env: &Env, id: &str) -> RwLockReadGuard<'_, ()> {
+        let network = env.state.network(id).and_then(|known| known.network);
+        let is_duplicate = network.is_some_and(|it| lock(&self.duplicates).contains(&it));
         // A merge needs Docker's API, which doesn't answer while Docker restarts its containers at boot.
-        if self.has_duplicates.load(Ordering::Relaxed) && env.inventory.read().is_connected() {
+        if is_duplicate && env.inventory.read().is_connected() {
             self.merge(env, id).await;
         }
         self.merge_lock.read().await
@@ -397,4 +399,23 @@ fn subnet_mismatch_error(name: &str) -> String {
          and repeat your `up` command with `--force-recreate`. \
          With `docker network create`, use `--ipam-driver null` or `--ipam-opt netnode.network={name}`"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_an_endpoint_on_a_duplicate_network_waits_for_other_endpoints() {
+        let (_folder, config) = crate::tests::host();
+        let (env, registry) = (Env::new(config), Registry::default());
+        env.inventory.set_connected(true);
+        let _other_endpoint = registry.prepare_endpoint(&env, "d1").await;
+        for (duplicate, waits) in [("n2", false), ("n1", true)] {
+            lock(&registry.duplicates).insert(duplicate.into());
+            assert_eq!(registry.prepare_endpoint(&env, "d1").now_or_never().is_none(), waits);
+        }
+    }
 }

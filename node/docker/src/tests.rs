@@ -125,7 +125,7 @@ async fn join_sets_the_names_and_the_rules_in_one_request() {
 }
 
 /// Builds a plugin configuration whose state has the network `d1`, and whose `check_rules` callback always panics.
-fn host() -> (TempDir, Config) {
+pub(crate) fn host() -> (TempDir, Config) {
     let folder = tempfile::tempdir().unwrap();
     let config = Config {
         plugin: folder.path().join("netnode.sock"),
