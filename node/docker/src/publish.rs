@@ -130,11 +130,11 @@ async fn free_port(
 ) -> Result<Option<String>> {
     let mut holders = Vec::new();
     for holder in others.filter(|other| ports::conflicting(other, port).next().is_some()) {
-        let name = &holder.name;
+        let (name, nodes) = (&holder.name, tables::nodes_using(env, holder).await?);
         // A service that moves to another network takes its own ports along.
         if is_idle(holder)
             && listed_as(name, &holder.labels) != listed_as(&service.name, &service.labels)
-            && let Some(host) = tables::absent_host(env, holder).await?
+            && let Some(host) = tables::absent_host(env, &nodes).await?
         {
             return Ok(Some(format!(
                 "it is reserved while {host} is unreachable. To release it, run `netdbctl service rm {name}`"
@@ -144,9 +144,7 @@ async fn free_port(
             && ports::are_from_label(holder, ports::conflicting(holder, port))
             && match evict {
                 PortEviction::Idle => true,
-                PortEviction::Abandoned(idle) => {
-                    idle.contains(&holder.id) || tables::nodes_using(env, holder).await?.is_empty()
-                }
+                PortEviction::Abandoned(idle) => idle.contains(&holder.id) || nodes.is_empty(),
             };
         if !yields {
             return Ok(Some(format!("service {name} already uses it")));

@@ -143,14 +143,13 @@ impl Review {
         let were_absent = std::mem::take(&mut self.absent);
         self.idle.clear();
         for service in services.iter().filter(|service| is_idle(service)) {
-            if tables::absent_host(env, service).await?.is_some() {
+            let nodes = tables::nodes_using(env, service).await?;
+            if tables::absent_host(env, &nodes).await?.is_some() {
                 self.absent.insert(service.id.clone());
             } else if !were_absent.contains(&service.id) {
                 self.idle.insert(service.id.clone());
             }
-            if !ports::are_from_label(service, service.ports.iter())
-                || !tables::nodes_using(env, service).await?.is_empty()
-            {
+            if !ports::are_from_label(service, service.ports.iter()) || !nodes.is_empty() {
                 continue;
             }
             self.unused.insert(service.id.clone());

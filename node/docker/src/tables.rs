@@ -82,9 +82,8 @@ pub(crate) async fn nodes_using(env: &Env, service: &Service) -> Result<Vec<Stri
     Ok(usages(env, &format!("{name}/")).await?.nodes(name, &service.network))
 }
 
-/// The name of an unreachable host that has containers of a service.
-pub(crate) async fn absent_host(env: &Env, service: &Service) -> Result<Option<String>> {
-    let nodes = nodes_using(env, service).await?;
+/// The name of an unreachable host among `nodes`.
+pub(crate) async fn absent_host(env: &Env, nodes: &[String]) -> Result<Option<String>> {
     let mut hosts = env.node.members().await?.into_iter().filter(|it| nodes.contains(&it.id));
     Ok(hosts
         .find(|it| !matches!(it.state, MemberState::Alive | MemberState::Left))
