@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     Config,
-    engine::{ContainerSummary, Engine},
+    engine::Engine,
     env::Env,
     error::{Result, if_found},
 };
@@ -88,9 +88,9 @@ async fn search(engine: &Engine, driver: &str, failures: &mut Failures) -> Resul
     let (all, mut networks) = (engine.containers().await?, engine.networks().await?);
     networks.retain(|it| it.driver == driver);
     let mut exited: Vec<_> = all.iter().filter(|it| it.has_exited()).collect();
-    exited.sort_by_key(|it| (namespace_owner(it, &all).is_some(), it.name()));
+    exited.sort_by_key(|it| (it.namespace_owner(&all).is_some(), it.name()));
     for container in exited {
-        let owner = namespace_owner(container, &all);
+        let owner = container.namespace_owner(&all);
         let joined = &owner.unwrap_or(container).network_settings.networks;
         let ours: Vec<_> =
             networks.iter().filter(|it| joined.contains_key(&it.spec.name)).collect();
@@ -113,15 +113,6 @@ async fn search(engine: &Engine, driver: &str, failures: &mut Failures) -> Resul
         }
     }
     Ok(())
-}
-
-/// The container whose network namespace `container` shares, as with `network_mode: service:NAME`.
-fn namespace_owner<'a>(
-    container: &ContainerSummary,
-    all: &'a [ContainerSummary],
-) -> Option<&'a ContainerSummary> {
-    let owner = container.host_config.network_mode.strip_prefix("container:")?;
-    all.iter().find(|it| it.id == owner || it.name() == owner)
 }
 
 fn is_plugin_error(error: &str, driver: &str, network: &str) -> bool {

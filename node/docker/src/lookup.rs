@@ -1,4 +1,6 @@
 //! Looks up the state, networks and published ports of Docker containers for diagnostics.
+//!
+//! These lookups ask Docker instead of the inventory, because a diagnosis must be right even if the plugin is behind.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -74,28 +76,39 @@ async fn examine<'a>(
     let (engine, driver, mut found) = (Engine::new(&config.engine), config.driver(), Vec::new());
     let networks =
         timeout(TIMEOUT, engine.networks()).await.ok().and_then(Result::ok).unwrap_or_default();
+    let is_ours = |id: &str| networks.iter().any(|it| it.id == id && it.driver == driver);
     let started = async |id| {
         let state = timeout(TIMEOUT, engine.container(id)).await.ok()?.ok()?.state;
         humantime::parse_rfc3339(&state.started_at).ok()
     };
     for container in selected {
-        let mut described = describe(container, all);
-        for (name, on) in &container.network_settings.networks {
-            let is_ours = networks.iter().any(|it| it.id == on.network_id && it.driver == driver);
-            described
-                .endpoints
-                .extend(is_ours.then(|| (name.clone(), endpoint_key(&on.endpoint_id))));
-        }
+        let (joined, owner) =
+            (&container.network_settings.networks, container.namespace_owner_name(all));
         // Docker gives a container a new namespace at each start, so containers that share its old namespace are left
         // behind.
-        if let Some(owner) = container.host_config.network_mode.strip_prefix("container:") {
-            let is_gone =
-                !all.iter().any(|it| it.is_running() && (it.id == owner || it.name() == owner));
-            let times = started(owner).await.zip(started(&container.id).await);
-            described.is_stranded = container.is_running()
-                && (is_gone || times.is_some_and(|(owner, own)| owner > own));
-        }
-        found.push(described);
+        let has_lost_owner = match container.namespace_owner(all) {
+            Some(owner) if owner.is_running() => {
+                let times = started(&owner.id).await.zip(started(&container.id).await);
+                times.is_some_and(|(owner, own)| owner > own)
+            }
+            _ => owner.is_some(),
+        };
+        let ours = joined.iter().filter(|(_, on)| is_ours(&on.network_id));
+        let ports = container.ports.iter().filter(|it| it.public_port != 0).map(|it| {
+            format!("{}{}:{}/{}", it.address_prefix(), it.public_port, it.private_port, it.protocol)
+        });
+        found.push(FoundContainer {
+            name: container.name().to_owned(),
+            is_running: container.is_running(),
+            is_paused: container.is_paused(),
+            networks: joined.keys().cloned().collect(),
+            shares_network_of: owner.map(str::to_owned),
+            ports: ports.collect(),
+            endpoints: ours
+                .map(|(name, on)| (name.clone(), endpoint_key(&on.endpoint_id)))
+                .collect(),
+            is_stranded: container.is_running() && has_lost_owner,
+        });
     }
     found
 }
@@ -103,23 +116,4 @@ async fn examine<'a>(
 async fn list(config: &Config) -> Vec<ContainerSummary> {
     let listed = timeout(TIMEOUT, Engine::new(&config.engine).containers()).await;
     listed.ok().and_then(Result::ok).unwrap_or_default()
-}
-
-fn describe(container: &ContainerSummary, all: &[ContainerSummary]) -> FoundContainer {
-    let owner = container.host_config.network_mode.strip_prefix("container:");
-    let name_of =
-        |id| all.iter().find(|it| it.id == id).map_or(id, ContainerSummary::name).to_owned();
-    let ports = container.ports.iter().filter(|it| it.public_port != 0).map(|it| {
-        format!("{}{}:{}/{}", it.address_prefix(), it.public_port, it.private_port, it.protocol)
-    });
-    FoundContainer {
-        name: container.name().to_owned(),
-        is_running: container.is_running(),
-        is_paused: container.is_paused(),
-        networks: container.network_settings.networks.keys().cloned().collect(),
-        shares_network_of: owner.map(name_of),
-        ports: ports.collect(),
-        endpoints: BTreeMap::new(),
-        is_stranded: false,
-    }
 }

@@ -116,10 +116,8 @@ pub(crate) fn unused_label_notes(
         if networks.any(|on| ours(&on.network_id)) {
             return None;
         }
-        let why = match container.host_config.network_mode.strip_prefix("container:") {
+        let why = match container.namespace_owner_name(containers) {
             Some(owner) => {
-                let known = containers.iter().find(|other| other.id == owner);
-                let owner = known.map_or(owner, ContainerSummary::name);
                 format!("the container shares the network of container {owner}. Move the label to that container")
             }
             None => "the container is not on a netnode network. Connect it to a network that uses the netnode driver".to_owned(),

@@ -158,6 +158,18 @@ impl ContainerSummary {
         names.find(|name| !name.contains('/')).unwrap_or(&self.id)
     }
 
+    /// The container whose network namespace this one shares, as with `network_mode: service:NAME`.
+    pub(crate) fn namespace_owner<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
+        let owner = self.namespace_owner_name(all)?;
+        all.iter().find(|it| it.name() == owner)
+    }
+
+    /// The name of the [`Self::namespace_owner`], or its ID if it has been removed.
+    pub(crate) fn namespace_owner_name<'a>(&'a self, all: &'a [Self]) -> Option<&'a str> {
+        let owner = self.host_config.network_mode.strip_prefix("container:")?;
+        Some(all.iter().find(|it| it.id == owner).map_or(owner, Self::name))
+    }
+
     pub(crate) fn is_running(&self) -> bool {
         matches!(self.state.as_str(), "running" | "paused")
     }
