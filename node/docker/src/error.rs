@@ -1,10 +1,10 @@
 //! The error type of the plugin's operations.
 
-use std::{io, time::Duration};
+use std::time::Duration;
 
 use hyper::StatusCode;
 use netnode_api::{client::ClientError, error::Code};
-use netnode_runtime::timers::Retry;
+use netnode_runtime::{state_file::StateFileError, timers::Retry};
 
 use crate::engine::EngineError;
 
@@ -20,7 +20,7 @@ pub(crate) enum CallError {
     #[error(transparent)]
     Engine(#[from] EngineError),
     #[error("netnode failed to save the state of its Docker plugin: {0}")]
-    State(#[from] io::Error),
+    State(#[from] StateFileError),
     /// A container's service cannot be extended to an additional network while some hosts run an older release. Those
     /// hosts would not register backends on that network, so their containers would receive no requests.
     #[error("some hosts still run an older release of netnode")]

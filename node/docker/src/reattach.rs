@@ -28,5 +28,5 @@ async fn connect(
         tracing::info!(container, "reconnecting a container that has lost its endpoint");
         if_found(env.engine.connect(network, container, settings).await)?;
     }
-    Ok(env.state.change(|all| all.reattachments.retain(|it| it != pending))?)
+    env.state.change(|all| all.reattachments.retain(|it| it != pending))
 }

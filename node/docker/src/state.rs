@@ -3,27 +3,16 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, io,
-    path::{Path, PathBuf},
+    fs,
+    path::Path,
     sync::Mutex,
 };
 
-use netnode_api::{
-    doctor::Cause,
-    files::{self, Fsync},
-    networks::CreateNetwork,
-    values::Driver,
-};
-use netnode_runtime::{fallbacks::Fallback, lock};
+use netnode_api::{networks::CreateNetwork, values::Driver};
+use netnode_runtime::{lock, state_file::StateFile};
 use serde::{Deserialize, Serialize};
 
-use crate::health::StopPeriod;
-
-const LOAD: Fallback = Fallback::note(
-    Cause::Container,
-    "load the Docker plugin's state",
-    "netnode restores it from Docker. Check the disk with `dmesg`, then delete the damaged file",
-);
+use crate::{error::Result, health::StopPeriod};
 
 /// The content of the state file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -80,12 +69,8 @@ pub(crate) struct StoredNetwork {
 
 impl StoredState {
     /// Reads the state file without changing it.
-    pub(crate) fn read(path: &Path) -> io::Result<Self> {
-        match fs::read(path) {
-            Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
-            Err(error) => Err(error),
-        }
+    pub(crate) fn read(path: &Path) -> Option<Self> {
+        serde_json::from_slice(&fs::read(path).ok()?).ok()
     }
 
     /// Records the Docker installation and node that this state belongs to.
@@ -117,7 +102,7 @@ impl StoredNetwork {
 /// The in-memory state, which is written to disk on every change.
 #[derive(Debug)]
 pub(crate) struct State {
-    path: PathBuf,
+    file: StateFile,
     stored: Mutex<StoredState>,
 }
 
@@ -129,13 +114,8 @@ impl State {
     /// Loads the saved state. An unreadable file counts as empty, because the Engine API can restore most of
     /// it.
     pub(crate) fn load(path: &Path) -> Self {
-        let stored = StoredState::read(path).unwrap_or_else(|error| {
-            // Move the unreadable file aside, because the next change would overwrite it.
-            let path = files::set_aside(path).unwrap_or(path.to_owned());
-            LOAD.fail(format!("{}: {error}", path.display()));
-            StoredState::default()
-        });
-        Self { path: path.to_owned(), stored: Mutex::new(stored) }
+        let file = StateFile::unversioned(path);
+        Self { stored: Mutex::new(file.load_or_default()), file }
     }
 
     pub(crate) fn snapshot(&self) -> StoredState {
@@ -160,13 +140,13 @@ impl State {
     }
 
     /// Sets [`StoredNetwork::followed`], and returns the previous value. Ignores an unknown network.
-    pub(crate) fn set_followed(&self, id: &str, followed: bool) -> io::Result<bool> {
+    pub(crate) fn set_followed(&self, id: &str, followed: bool) -> Result<bool> {
         let replace = |known: &mut StoredNetwork| std::mem::replace(&mut known.followed, followed);
         self.change(|all| all.networks.get_mut(id).is_some_and(replace))
     }
 
     /// Modifies the state. Any change is durable when this returns successfully.
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut StoredState) -> T) -> io::Result<T> {
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut StoredState) -> T) -> Result<T> {
         let mut stored = lock(&self.stored);
         let before = stored.clone();
         let changed = change(&mut stored);
@@ -174,8 +154,7 @@ impl State {
             // If the write fails, roll back the in-memory list of containers with policy labels, so that a retry sees a
             // change and writes again. Otherwise a container could start without being recorded on disk, and its
             // traffic would not be blocked when it restarts after a reboot.
-            files::replace(&self.path, &serde_json::to_vec(&*stored)?, Fsync::FileAndDirectory)
-                .inspect_err(|_| stored.restricted = before.restricted)?;
+            self.file.save(&*stored).inspect_err(|_| stored.restricted = before.restricted)?;
         }
         Ok(changed)
     }
@@ -198,6 +177,17 @@ mod tests {
         let reported = netnode_runtime::fallbacks::of_host();
         assert!(reported.iter().any(|(_, what)| what.contains("docker.json.damaged")));
         assert_eq!(fs::read(folder.path().join("docker.json.damaged")).unwrap(), b"{");
+    }
+
+    #[test]
+    fn the_state_file_keeps_its_released_format_without_a_version() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("docker.json");
+        fs::write(&path, r#"{"networks":{},"removed":["a"]}"#).unwrap();
+        State::load(&path).change(|all| all.removed.insert("b".into())).unwrap();
+        let released =
+            r#"{"networks":{},"removed":["a","b"],"stops":{},"restricted":{},"owner":null}"#;
+        assert_eq!(fs::read_to_string(&path).unwrap(), released);
     }
 
     #[test]

@@ -50,11 +50,14 @@ pub enum Recovery {
 pub struct StateFile {
     path: PathBuf,
     recovery: Recovery,
+    /// The value of the file's `version` field, if it has one.
+    version: Option<u32>,
 }
 
 #[derive(Serialize)]
 struct Versioned<'a, T> {
-    version: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<u32>,
     #[serde(flatten)]
     content: &'a T,
 }
@@ -67,7 +70,22 @@ struct Version {
 impl StateFile {
     /// Refers to the file `name`, which need not exist yet.
     pub fn new(state_dir: &Path, name: &str, recovery: Recovery) -> Self {
-        Self { path: state_dir.join(name), recovery }
+        Self { path: state_dir.join(name), recovery, version: Some(VERSION) }
+    }
+
+    /// Refers to a file that can be rebuilt, and whose released format has no `version` field.
+    pub fn unversioned(path: &Path) -> Self {
+        Self { path: path.to_owned(), recovery: Recovery::Rebuild, version: None }
+    }
+
+    /// Like [`Self::load`], but reports an unreadable file as damaged instead of failing.
+    pub fn load_or_default<T: DeserializeOwned + Default>(&self) -> T {
+        self.load().unwrap_or_else(|failure| {
+            if self.recover(&failure.error).is_err() {
+                SET_ASIDE.fail(failure);
+            }
+            T::default()
+        })
     }
 
     /// Loads the saved content, or returns the default if the file does not exist.
@@ -78,6 +96,7 @@ impl StateFile {
             Err(error) => return Err(self.wrap_error(error)),
         };
         let content = match serde_json::from_slice(&bytes) {
+            _ if self.version.is_none() => serde_json::from_slice(&bytes),
             Ok(Version { version: VERSION }) => serde_json::from_slice(&bytes),
             Ok(Version { version }) => {
                 let message = format!(
@@ -122,7 +141,7 @@ impl StateFile {
 
     /// Replaces the file; the new content is durable when this returns.
     pub fn save<T: Serialize>(&self, content: &T) -> Result<(), StateFileError> {
-        let text = serde_json::to_vec(&Versioned { version: VERSION, content });
+        let text = serde_json::to_vec(&Versioned { version: self.version, content });
         self.write(&text.map_err(|error| self.wrap_error(error.into()))?)
     }
 
