@@ -21,7 +21,7 @@ use crate::{
     inventory::{ContainerInfo, docker_ports},
     keys::endpoint_key,
     names::{DnsNames, dns_names, label_notes, service_spec},
-    notes::Note,
+    notes::{Note, record_attempt},
     policy_labels::{LabelPolicy, bypasses},
     ports::duplicate_port_warning,
     queue::PendingEvents,
@@ -34,7 +34,7 @@ impl Plugin {
         let inspected = self.inspect_container(id, pending).await;
         env.listing.mark_inspected(id);
         let task = format!("read the names and labels of container {}", id.get(..12).unwrap_or(id));
-        env.notes.record_attempt(&task, inspected.as_ref().err());
+        record_attempt(&task, inspected.as_ref().err());
         let Some((container, mut endpoints, stop)) = inspected? else { return Ok(()) };
         let health = if stop.is_some() { Health::Unhealthy } else { health(&container) };
         let labels = &container.config.labels;
@@ -149,7 +149,7 @@ pub(crate) async fn container_info(env: &Env, container: &Container) -> Result<C
     });
     // Docker's DNS settings are optional, so a failure to read them must not keep the container from being registered.
     let dns = env.engine.dns_settings().await;
-    env.notes.record_attempt("read Docker's version", dns.as_ref().err());
+    record_attempt("read Docker's version", dns.as_ref().err());
     info.dns = Some(dns.unwrap_or_default().with_servers(&container.host_config.dns));
     Ok(info)
 }

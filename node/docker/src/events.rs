@@ -23,7 +23,9 @@ use crate::{
     failed_restarts,
     health::STOP_TIMEOUT,
     keys::{KEY, RESERVATION_PREFIX, endpoint_key},
-    names, panics,
+    names,
+    notes::record_attempt,
+    panics,
     queue::{PendingEvents, SyncQueue},
     review::follow_services,
 };
@@ -54,7 +56,7 @@ impl Plugin {
             let events = self.env.engine.events().await;
             let refusal =
                 events.as_ref().err().filter(|it| matches!(it, EngineError::Refused { .. }));
-            self.env.notes.record_attempt("subscribe to Docker's events", refusal);
+            record_attempt("subscribe to Docker's events", refusal);
             match events {
                 Ok(events) => {
                     tracing::info!("connected to Docker");
@@ -121,7 +123,7 @@ impl Plugin {
     async fn sync_task(self: Arc<Self>, id: String, pending: PendingEvents) -> TaskResult {
         let caught = panics::catch(&id, self.sync_container(&id, &pending)).await;
         let task = format!("synchronise container {}", id.get(..12).unwrap_or(&id));
-        self.env.notes.record_attempt(&task, caught.as_ref().err());
+        record_attempt(&task, caught.as_ref().err());
         let retry = caught.map_err(CallError::from).flatten().err().map(|error| {
             tracing::debug!(container = id, %error, "failed to register a container's name or service");
             PendingEvents { has_failed: !matches!(error, CallError::OlderHosts), ..pending }
@@ -195,7 +197,7 @@ async fn missed_signals(env: Arc<Env>) -> TaskResult {
     let since = now.checked_sub(STOP_TIMEOUT).unwrap_or(now);
     let read = || async {
         let kills = env.engine.kill_events(since..now).await;
-        env.notes.record_attempt("read past stop signals from Docker", kills.as_ref().err());
+        record_attempt("read past stop signals from Docker", kills.as_ref().err());
         kills
     };
     let kills = until_ok(RECONNECT_DELAY, read).await;
@@ -209,7 +211,7 @@ async fn missed_signals(env: Arc<Env>) -> TaskResult {
 async fn resync_all(plugin: Arc<Plugin>) -> TaskResult {
     let env = &plugin.env;
     let restored = plugin.registry.restore_lost(env).await;
-    env.notes.record_attempt("restore its records of Docker's networks", restored.err());
+    record_attempt("restore its records of Docker's networks", restored.err());
     let log = |error| tracing::debug!(%error, "failed to list Docker's containers");
     let list = || async { env.engine.containers().await.map_err(log) };
     let all = until_ok(RECONNECT_DELAY, list).await;
@@ -234,7 +236,7 @@ async fn remove_orphans(env: Arc<Env>) -> TaskResult {
         Ok(())
     };
     let error = removed.await.err();
-    env.notes.record_attempt("remove endpoints that no longer exist in Docker", error);
+    record_attempt("remove endpoints that no longer exist in Docker", error);
     TaskResult::Finished
 }
 

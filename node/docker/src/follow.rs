@@ -11,6 +11,7 @@ use crate::{
     env::Env,
     error::{CallError, Result, ignore_not_found},
     networks::MANAGED_LABEL,
+    notes::record_attempt,
     plan::{Claim, Snapshot, Step, steps},
     reattach,
     registry::Registry,
@@ -48,7 +49,7 @@ pub(crate) async fn follow_networks(env: &Env, registry: &Registry) {
                 }
             };
             let error = (!failed.is_empty()).then(|| failed.join("; "));
-            env.notes.record_attempt("synchronise networks with Docker", error);
+            record_attempt("synchronise networks with Docker", error);
         }
     };
     tokio::join!(reconcile, tables::watch(env, WATCHED_TABLES, &env.networks_changed));

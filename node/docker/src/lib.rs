@@ -175,7 +175,7 @@ pub async fn run(config: Config) -> Infallible {
     config.inventory.set_connected(false);
     config.listing.clear();
     config.notes.clear();
-    let socket = bind_with_retry(&config.plugin, &config.notes).await;
+    let socket = bind_with_retry(&config.plugin).await;
     let plugin = Arc::new(Plugin::new(&config));
     let descriptions = config.state.with_file_name(INVENTORY_FILE);
     config.inventory.load(&descriptions);
@@ -213,15 +213,15 @@ pub async fn run(config: Config) -> Infallible {
 
 /// Rejects Docker's requests with the error `why`. Used when netnode cannot start.
 pub async fn refuse(plugin: &Path, why: &str) -> Infallible {
-    let socket = bind_with_retry(plugin, &Notes::default()).await;
+    let socket = bind_with_retry(plugin).await;
     let why = why.to_owned();
     let answer = move |method: String, _| ready(static_response(&method).ok_or(why.clone()));
     socket.serve(answer).await
 }
 
-async fn bind_with_retry(path: &Path, notes: &Notes) -> PluginSocket {
+async fn bind_with_retry(path: &Path) -> PluginSocket {
     let warn = |error| tracing::warn!(path = %path.display(), %error, "failed to open the Docker plugin socket; choose another path with the `docker_plugin` setting");
-    let bind = || async { PluginSocket::bind(path, notes).await.map_err(warn) };
+    let bind = || async { PluginSocket::bind(path).await.map_err(warn) };
     until_ok(BIND_RETRY_DELAY, bind).await
 }
 

@@ -7,9 +7,14 @@ use std::{
     time::Duration,
 };
 
-use netnode_runtime::lock;
-use tokio::time::Instant;
+use netnode_api::doctor::Cause;
+use netnode_runtime::{
+    fallbacks::{self, Fallback},
+    lock,
+};
 
+/// The subject under which the runtime records the failures of the plugin's background tasks.
+pub(crate) const SUBJECT: &str = "the Docker plugin";
 /// How long a background task must keep failing before `doctor` reports it. Most failures end with the next retry.
 const FAILURE_GRACE: Duration = Duration::from_secs(3);
 
@@ -48,8 +53,6 @@ struct Inner {
     by_endpoint: BTreeMap<String, (String, Vec<Note>)>,
     /// Notes about containers without an endpoint.
     unattached: Vec<Note>,
-    /// The background tasks whose last attempt failed, each with the time of its first failure and its error.
-    failing: BTreeMap<String, (Instant, String)>,
 }
 
 impl Notes {
@@ -64,22 +67,8 @@ impl Notes {
         let by_endpoint = all.by_endpoint.values().flat_map(|(container, notes)| {
             notes.iter().map(move |note| note.about(&format!("container {container}")))
         });
-        let failing = all.failing.iter().filter(|(_, (since, _))| since.elapsed() >= FAILURE_GRACE);
-        let failing = failing
-            .map(|(task, (_, error))| Note::fault(format!("netnode failed to {task}: {error}")));
+        let failing = fallbacks::older_than(SUBJECT, FAILURE_GRACE).into_iter().map(Note::fault);
         by_endpoint.chain(all.unattached.iter().cloned()).chain(failing).collect()
-    }
-
-    /// Records whether a background task's latest attempt failed, for `doctor`. `task` is a verb phrase that is
-    /// inserted into the message "netnode failed to TASK".
-    pub(crate) fn record_attempt(&self, task: &str, error: Option<impl Display>) {
-        let mut all = lock(&self.0);
-        let before = all.failing.remove(task);
-        if let Some(error) = error {
-            tracing::debug!(%error, "failed to {task}");
-            let since = before.map_or_else(Instant::now, |(since, _)| since);
-            all.failing.insert(task.to_owned(), (since, error.to_string()));
-        }
     }
 
     /// Replaces the notes about an endpoint, and logs the new ones.
@@ -106,6 +95,7 @@ impl Notes {
     /// Forgets all notes. A task that keeps failing is reported again.
     pub(crate) fn clear(&self) {
         *lock(&self.0) = Inner::default();
+        fallbacks::forget(SUBJECT);
     }
 
     /// Keys of the endpoints that have notes.
@@ -118,21 +108,8 @@ impl Notes {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use tokio::time::sleep;
-
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_failing_background_task_is_reported_after_a_grace_period_until_it_succeeds() {
-        let notes = Notes::default();
-        notes.record_attempt("list", Some("first"));
-        assert_eq!(notes.all(), []);
-        sleep(FAILURE_GRACE).await;
-        notes.record_attempt("list", Some("second"));
-        assert_eq!(notes.all(), [Note::fault("netnode failed to list: second")]);
-        notes.record_attempt("list", None::<&str>);
-        assert_eq!(notes.all(), []);
-    }
+/// Records whether a background task's latest attempt failed, for `doctor`. `task` is a verb phrase that is
+/// inserted into the message "failed to TASK".
+pub(crate) fn record_attempt(task: &str, error: Option<impl Display>) {
+    Fallback::retried(Cause::Container, task).check_for(SUBJECT, error.map_or(Ok(()), Err));
 }

@@ -7,6 +7,7 @@
 use crate::{
     env::Env,
     error::{Result, if_found},
+    notes::record_attempt,
     state::Reattachment,
 };
 
@@ -14,7 +15,7 @@ use crate::{
 pub(crate) async fn resume(env: &Env) {
     for pending in env.state.reattachments() {
         let task = format!("connect container {} to its network again", pending.name);
-        env.notes.record_attempt(&task, connect(env, &pending).await.err());
+        record_attempt(&task, connect(env, &pending).await.err());
     }
 }
 

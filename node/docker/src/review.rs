@@ -19,6 +19,7 @@ use crate::{
     error::{Result, ignore_not_found},
     keys::endpoint_key,
     names::{PUBLISH_LABEL, service_spec},
+    notes::record_attempt,
     ports,
     publish::{PortEviction, Publisher},
     services::{is_docker_managed, is_idle},
@@ -40,10 +41,7 @@ pub(crate) async fn follow_services(env: &Env, policies: &Policies, publisher: &
         loop {
             let full = full_at <= Instant::now();
             let reviewed = review.run(env, policies, publisher, full).await;
-            env.notes.record_attempt(
-                "update the services of Docker's containers",
-                reviewed.as_ref().err(),
-            );
+            record_attempt("update the services of Docker's containers", reviewed.as_ref().err());
             match reviewed {
                 Ok(()) if full => full_at = Instant::now() + env.cleanup_period,
                 Ok(()) => {}

@@ -31,7 +31,7 @@ use tokio::{
     time::{Interval, timeout},
 };
 
-use crate::{Notes, protocol::error_response};
+use crate::{notes::record_attempt, protocol::error_response};
 
 /// The maximum size of a request body, in bytes. Docker sends a few hundred.
 const MAX_BODY: usize = 1 << 20;
@@ -48,20 +48,19 @@ pub(crate) struct PluginSocket {
     file: SocketFile,
     listener: UnixListener,
     file_checks: Interval,
-    notes: Notes,
 }
 
 impl PluginSocket {
-    /// Listens at `path`, atomically replacing any stale socket file. `notes` receives any error.
-    pub(crate) async fn bind(path: &Path, notes: &Notes) -> io::Result<Self> {
-        let bound = Self::listen(path, notes.clone()).await;
+    /// Listens at `path`, atomically replacing any stale socket file. `doctor` reports any error.
+    pub(crate) async fn bind(path: &Path) -> io::Result<Self> {
+        let bound = Self::listen(path).await;
         let task =
             format!("open the Docker plugin socket {} (setting `docker_plugin`)", path.display());
-        notes.record_attempt(&task, bound.as_ref().err());
+        record_attempt(&task, bound.as_ref().err());
         bound
     }
 
-    async fn listen(path: &Path, notes: Notes) -> io::Result<Self> {
+    async fn listen(path: &Path) -> io::Result<Self> {
         if UnixStream::connect(path).await.is_ok() {
             return Err(io::Error::new(
                 io::ErrorKind::AddrInUse,
@@ -82,7 +81,7 @@ impl PluginSocket {
         }
         renamed?;
         let file = SocketFile { path: path.to_owned(), metadata };
-        Ok(Self { file, listener, file_checks: ticks(FILE_CHECK_INTERVAL), notes })
+        Ok(Self { file, listener, file_checks: ticks(FILE_CHECK_INTERVAL) })
     }
 
     /// Serves requests indefinitely. `handler` receives the plugin method and the request body, and
@@ -103,7 +102,7 @@ impl PluginSocket {
     /// Binds the socket again if its file is gone. Installing or removing Docker clears the plugin directory.
     async fn rebind_if_removed(&mut self) {
         if !self.file.exists()
-            && let Ok(new) = Self::bind(&self.file.path, &self.notes).await
+            && let Ok(new) = Self::bind(&self.file.path).await
         {
             tracing::warn!(path = %self.file.path.display(), "recreated the Docker plugin socket, which had been removed");
             *self = new;
@@ -148,22 +147,28 @@ where
 
 #[cfg(test)]
 mod tests {
+    use netnode_runtime::fallbacks;
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
         time::sleep,
     };
 
     use super::*;
+    use crate::notes::SUBJECT;
 
     #[tokio::test(start_paused = true)]
     async fn plugin_socket_is_recreated_after_its_file_is_removed() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("plugins/netnode.sock");
-        let notes = Notes::default();
-        let socket = PluginSocket::bind(&path, &notes).await.unwrap();
-        assert!(PluginSocket::bind(&path, &notes).await.is_err(), "it is in use");
-        sleep(READ_TIMEOUT).await;
-        assert!(notes.all()[0].what.contains("another process is listening"));
+        let is_reported = || {
+            let all = fallbacks::older_than(SUBJECT, Duration::ZERO);
+            all.iter().any(|it| it.contains("another process is listening"))
+        };
+        let socket = PluginSocket::bind(&path).await.unwrap();
+        // Other tests clear the process's record when they start a plugin.
+        for attempt in (0..).take_while(|_| !is_reported()) {
+            assert!(PluginSocket::bind(&path).await.is_err() && attempt < 100);
+        }
         tokio::spawn(socket.serve(|method, _| async move { Ok(method.into()) }));
         fs::remove_dir_all(folder.path().join("plugins")).unwrap();
         let mut stream = loop {
@@ -177,6 +182,6 @@ mod tests {
         stream.read_to_string(&mut message).await.unwrap();
         assert!(message.ends_with("\"Plugin.Activate\""), "{message}");
         assert!(message.contains("connection: close"), "{message}");
-        assert_eq!(notes.all(), []);
+        assert!(!is_reported());
     }
 }

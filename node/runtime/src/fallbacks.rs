@@ -29,17 +29,17 @@ const MAX_SUBJECTS: usize = 8_192;
 /// The key under which host-wide failures are recorded, in place of an endpoint ID or sandbox path.
 const HOST: &str = "";
 
-/// The failures by subject, which is an endpoint's ID or a sandbox's path, and then by action.
-type Record = BTreeMap<String, BTreeMap<&'static str, Failure>>;
+/// The failures by subject, such as an endpoint's ID or a sandbox's path, and then by action.
+type Record = BTreeMap<String, BTreeMap<String, Failure>>;
 
 static RECORD: Mutex<Record> = Mutex::new(BTreeMap::new());
 
 /// An operation that the daemon can run without. Its failure reads "failed to ACTION: ERROR; EFFECT".
 #[derive(Clone, Copy, Debug)]
-pub struct Fallback {
+pub struct Fallback<Action = &'static str> {
     cause: Cause,
     /// Identifies the operation.
-    action: &'static str,
+    action: Action,
     /// The consequence for the user, and the remedy.
     effect: &'static str,
     grace: Duration,
@@ -48,25 +48,26 @@ pub struct Fallback {
 struct Failure {
     cause: Cause,
     since: Instant,
-    /// The message for the user, or `None` while the failure is too recent to be reported.
-    message: Option<String>,
+    message: String,
+    /// Whether an attempt has failed after the grace period.
+    is_confirmed: bool,
 }
 
-impl Fallback {
+impl<'a> Fallback<&'a str> {
     /// Defines a host-wide operation whose failure is a note in `doctor`. Record its results with [`Self::check`].
-    pub const fn note(cause: Cause, action: &'static str, effect: &'static str) -> Self {
+    pub const fn note(cause: Cause, action: &'a str, effect: &'static str) -> Self {
         Self { cause, action, effect, grace: Duration::ZERO }
     }
 
     /// Defines a host-wide operation that is retried, and is reported only if it keeps failing. Record its results with
     /// [`Self::check`].
-    pub const fn retried(cause: Cause, action: &'static str) -> Self {
+    pub const fn retried(cause: Cause, action: &'a str) -> Self {
         Self { cause, action, effect: "netnode keeps trying", grace: RETRY_GRACE }
     }
 
     /// Defines an operation whose failure marks an endpoint or sandbox as degraded. Record its results with
     /// [`Self::check_for`].
-    pub const fn degraded(action: &'static str, effect: &'static str) -> Self {
+    pub const fn degraded(action: &'a str, effect: &'static str) -> Self {
         Self::note(Cause::Endpoint, action, effect)
     }
 
@@ -114,12 +115,13 @@ impl Fallback {
             record.len() < MAX_SUBJECTS || subject == HOST || record.contains_key(subject);
         let failures =
             if has_room { record.entry(subject.to_owned()).or_default() } else { &mut unrecorded };
-        let failure =
-            failures.entry(action).or_insert(Failure { cause, since: now, message: None });
-        if failure.since + grace <= now && failure.message.as_ref() != Some(&message) {
+        let first = Failure { cause, since: now, message: String::new(), is_confirmed: false };
+        let failure = failures.entry(action.to_owned()).or_insert(first);
+        if failure.since + grace <= now && (!failure.is_confirmed || failure.message != message) {
             tracing::warn!(of = Some(subject).filter(|it| *it != HOST), "{message}");
-            failure.message = Some(message);
+            failure.is_confirmed = true;
         }
+        failure.message = message;
     }
 }
 
@@ -131,6 +133,13 @@ pub fn of_host() -> Vec<(Cause, String)> {
 /// The failures for an endpoint's ID or a sandbox's path.
 pub fn reasons(subject: &str) -> impl Iterator<Item = String> + use<> {
     reported(&lock(&RECORD), subject).into_iter().map(|(_, message)| message)
+}
+
+/// The failures of a subject that began at least `age` ago, even if their operations have not been retried since.
+pub fn older_than(subject: &str, age: Duration) -> Vec<String> {
+    let record = lock(&RECORD);
+    let failures = record.get(subject).into_iter().flat_map(BTreeMap::values);
+    failures.filter(|it| it.since.elapsed() >= age).map(|it| it.message.clone()).collect()
 }
 
 /// Returns every subject that has a failure on record, which includes endpoint IDs and sandbox paths.
@@ -145,7 +154,7 @@ pub fn forget(subject: &str) {
 
 fn reported(record: &Record, subject: &str) -> Vec<(Cause, String)> {
     let failures = record.get(subject).into_iter().flat_map(BTreeMap::values);
-    failures.filter_map(|it| Some((it.cause, it.message.clone()?))).collect()
+    failures.filter(|it| it.is_confirmed).map(|it| (it.cause, it.message.clone())).collect()
 }
 
 #[cfg(test)]
@@ -168,6 +177,16 @@ mod tests {
             Fallback::retried(Cause::Disk, "test").add(&mut record, HOST, &"why", start + elapsed);
             assert_eq!(reported(&record, HOST).len(), count);
         }
+    }
+
+    #[test]
+    fn a_failure_can_be_found_by_its_age_before_its_operation_is_retried() {
+        Fallback::retried(Cause::Disk, "test").check_for("rare", Err::<(), _>("why"));
+        assert_eq!(older_than("rare", Duration::MAX), [""; 0]);
+        assert_eq!(
+            older_than("rare", Duration::ZERO),
+            ["failed to test: why; netnode keeps trying"]
+        );
     }
 
     #[test]
