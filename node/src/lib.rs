@@ -284,7 +284,6 @@ fn docker_plugin(settings: &settings::Settings) -> Option<netnode_docker::Config
         notes: netnode_docker::Notes::default(),
         inventory: netnode_docker::Inventory::default(),
         api: discovery::path_beside(&settings.socket),
-        listing: netnode_docker::discovery::SharedListing::default(),
         check_rules: endpoints::policy_labels::check_rules,
     })
 }

@@ -1,7 +1,7 @@
 //! Syncs a container's DNS names, health and services to its endpoints. Docker does not pass these to
 //! plugins, so they are read from the Engine API.
 
-use std::{collections::BTreeSet, fs, time::SystemTime};
+use std::{collections::BTreeSet, time::SystemTime};
 
 use netnode_api::{
     endpoints::{ChangeBackend, ChangeEndpoint, Endpoint},
@@ -18,11 +18,11 @@ use crate::{
     gateway,
     hand_over::HOST_NETNS,
     health::{Health, StopPeriod, health},
-    inventory::{ContainerInfo, docker_ports},
+    inventory::{LocalContainer, docker_ports},
     keys::endpoint_key,
     names::{DnsNames, dns_names, label_notes, service_spec},
     notes::{Note, record_attempt},
-    policy_labels::{LabelPolicy, bypasses},
+    policy_labels::LabelPolicy,
     ports::duplicate_port_warning,
     queue::PendingEvents,
 };
@@ -32,7 +32,7 @@ impl Plugin {
     pub(crate) async fn sync_container(&self, id: &str, pending: &PendingEvents) -> Result<()> {
         let Self { env, services, publisher, policies, starting, .. } = self;
         let inspected = self.inspect_container(id, pending).await;
-        env.listing.mark_inspected(id);
+        env.inventory.mark_inspected(id);
         let task = format!("read the names and labels of container {}", id.get(..12).unwrap_or(id));
         record_attempt(&task, inspected.as_ref().err());
         let Some((container, mut endpoints, stop)) = inspected? else { return Ok(()) };
@@ -83,7 +83,7 @@ impl Plugin {
         synced
     }
 
-    /// Inspects a container, and updates its entries in `env.inventory` and `env.listing`. If the container has
+    /// Inspects a container, and updates its entry in the inventory. If the container has
     /// endpoints, returns the container, its endpoints and the stop period that is in progress, if any.
     async fn inspect_container(
         &self,
@@ -93,15 +93,13 @@ impl Plugin {
         let env = &self.env;
         let Some(container) = if_found(env.engine.container(id).await)? else {
             env.inventory.put(id, None);
-            env.listing.put(id, None);
             self.policies.forget(id);
             return Ok(None);
         };
         let now = SystemTime::now();
         let stops = [StopPeriod::from_signals(&pending.signals, &container), env.state.stop(id)];
         let stop = stops.into_iter().flatten().find(|stop| stop.is_in_progress(&container, now));
-        env.listing.put(id, Some(env.to_listed(&container, stop.is_some())));
-        env.inventory.put(id, Some(container_info(env, &container).await?));
+        env.inventory.put(id, Some(container_info(env, &container, stop.is_some()).await?));
         let endpoints = endpoints(env, &container).await?;
         Ok((!endpoints.is_empty()).then_some((container, endpoints, stop)))
     }
@@ -137,16 +135,18 @@ impl Plugin {
     }
 }
 
-pub(crate) async fn container_info(env: &Env, container: &Container) -> Result<ContainerInfo> {
+pub(crate) async fn container_info(
+    env: &Env,
+    container: &Container,
+    is_stopping: bool,
+) -> Result<LocalContainer> {
     let is_ours = |id: &str| env.state.network(id).is_some();
     let joined = &container.network_settings.networks;
     let needs_order = joined.len() > 1 && joined.values().any(|on| is_ours(&on.network_id));
     let networks = if needs_order { env.engine.networks().await? } else { Vec::new() };
     let is_internal = |id: &str| networks.iter().any(|it| it.id == id && it.spec.internal);
-    let mut info = ContainerInfo::from_container(container, is_ours, is_internal);
-    info.bypasses = bypasses(container, |source| {
-        fs::canonicalize(source).is_ok_and(|it| Some(it) == fs::canonicalize(&env.api).ok())
-    });
+    let mut info =
+        LocalContainer::from_container(container, &env.api, is_stopping, is_ours, is_internal);
     // Docker's DNS settings are optional, so a failure to read them must not keep the container from being registered.
     let dns = env.engine.dns_settings().await;
     record_attempt("read Docker's version", dns.as_ref().err());

@@ -6,13 +6,7 @@ use netnode_api::client::{Client, ClientError};
 use netnode_runtime::timers::Retry;
 use tokio::sync::{Notify, OnceCell};
 
-use crate::{
-    CheckRules, Config, Inventory, Notes,
-    discovery::{LocalContainer, SharedListing},
-    engine::{Container, Engine},
-    error::Result,
-    state::State,
-};
+use crate::{CheckRules, Config, Inventory, Notes, engine::Engine, error::Result, state::State};
 
 /// The time allowed for netnode to open its control socket. Docker itself times out after 30 s.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -29,7 +23,6 @@ pub(crate) struct Env {
     pub(crate) state: State,
     pub(crate) notes: Notes,
     pub(crate) inventory: Inventory,
-    pub(crate) listing: SharedListing,
     /// The socket of the read-only Docker API.
     pub(crate) api: PathBuf,
     /// Notified when Docker's or the cluster's networks may have changed.
@@ -59,20 +52,12 @@ impl Env {
             state: State::load(&config.state),
             notes: config.notes,
             inventory: config.inventory,
-            listing: config.listing,
             api: config.api,
             networks_changed: Notify::new(),
             containers_changed: Notify::new(),
             unconfirmed_routes: Mutex::default(),
             identity: OnceCell::new(),
         }
-    }
-
-    /// Builds a container's entry in the listing.
-    pub(crate) fn to_listed(&self, container: &Container, is_stopping: bool) -> LocalContainer {
-        LocalContainer::new(container, &self.api, is_stopping, |id| {
-            self.state.network(id).is_some()
-        })
     }
 
     /// Returns the local node's identity, waiting for the daemon if necessary. The plugin starts before the

@@ -69,7 +69,6 @@ impl Plugin {
                         never = failed_restarts::log(&self.env) => match never {},
                     }
                     self.env.inventory.set_connected(false);
-                    self.env.listing.clear();
                     self.env.notes.clear();
                     self.env.engine.record_disconnect();
                 }
@@ -180,8 +179,7 @@ fn inspect_task(env: Arc<Env>, actor: Actor) -> impl Future<Output = TaskResult>
     async move {
         let describe = async {
             let container = env.engine.container(&id).await?;
-            env.listing.add(&id, env.to_listed(&container, false));
-            container_info(&env, &container).await
+            container_info(&env, &container, false).await
         };
         let log =
             |error| tracing::debug!(container = id, %error, "failed to inspect a new container");
@@ -215,9 +213,7 @@ async fn resync_all(plugin: Arc<Plugin>) -> TaskResult {
     let log = |error| tracing::debug!(%error, "failed to list Docker's containers");
     let list = || async { env.engine.containers().await.map_err(log) };
     let all = until_ok(RECONNECT_DELAY, list).await;
-    let running = all.iter().filter(|it| it.is_running()).map(|it| it.id.clone());
-    let mut wanted = env.inventory.begin_resync(&running.collect());
-    wanted.extend(env.listing.begin_resync(all.into_iter().map(|it| it.id).collect()));
+    let wanted = env.inventory.begin_resync(&all);
     TaskResult::NeedsSync(wanted.into_iter().map(|id| (id, PendingEvents::default())).collect())
 }
 

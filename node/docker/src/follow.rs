@@ -60,7 +60,7 @@ async fn reconcile_networks(env: &Env, registry: &Registry) -> Result<Vec<String
     let mut failed = Vec::new();
     for _ in 0..MAX_ROUNDS {
         let engine = env.engine.networks().await?;
-        env.listing.set_networks(&engine, |id| {
+        env.inventory.set_networks(&engine, |id| {
             env.state.network(id).filter(|known| !known.is_local())?.network
         });
         let (cluster, claims) = (env.node.networks().await?, claims(env).await?);

@@ -27,7 +27,7 @@
 //! | `queue`, `container_endpoint`, `backends`, `vips` | scheduling a container's sync, and registering it as a backend |
 //! | `names`, `ports`, `health`, `volumes`, `policy_labels` | interpreting a container's labels and state |
 //! | `review`, `usage` | tracking which hosts use a service, and removing unused services |
-//! | `inventory` | container data for netnode's DNS server and port publishing |
+//! | `inventory` | the inspected containers, for DNS, port publishing and `discovery` |
 //! | `discovery` | the contents of the read-only Docker API that shows the containers of all hosts |
 //! | `notes`, `deploy_labels`, `differences`, `failed_restarts`, `lookup` | diagnostics |
 //! | `error`, `panics` | handling failures |
@@ -110,7 +110,7 @@ pub use events::FORGOTTEN_AFTER;
 pub use failed_restarts::failed_restarts;
 pub use follow::CLAIMS_TABLE;
 use hand_over::HandOvers;
-pub use inventory::{DockerPort, Index, Inventory, Resolution, Resolver};
+pub use inventory::{DockerPort, Index, Inventory, LocalContainer, Resolution, Resolver};
 pub use keys::KEY;
 pub use leave::remove_networks;
 pub use lookup::{FoundContainer, find_container, running_containers};
@@ -151,8 +151,6 @@ pub struct Config {
     pub inventory: Inventory,
     /// The socket of the read-only Docker API, which proxies mount to discover the containers of all hosts.
     pub api: PathBuf,
-    /// Receives all local containers and networks, for the read-only Docker API.
-    pub listing: discovery::SharedListing,
     /// Validates policy rules, whose syntax the daemon defines.
     pub check_rules: CheckRules,
 }
@@ -173,7 +171,6 @@ impl Config {
 pub async fn run(config: Config) -> Infallible {
     // Reset the shared state, because an earlier call of `run` may have ended while it was connected to Docker.
     config.inventory.set_connected(false);
-    config.listing.clear();
     config.notes.clear();
     let socket = bind_with_retry(&config.plugin).await;
     let plugin = Arc::new(Plugin::new(&config));

@@ -136,7 +136,6 @@ pub(crate) fn host() -> (TempDir, Config) {
         notes: Notes::default(),
         inventory: Inventory::default(),
         api: folder.path().join("docker.sock"),
-        listing: discovery::SharedListing::default(),
         check_rules: |_| panic!("injected"),
     };
     let network = state::StoredNetwork { network: Some("n1".into()), ..Default::default() };

@@ -384,7 +384,7 @@ async fn hand_over_docker_api(parts: &Context) {
     let Some((docker, discovery)) = parts.docker.as_ref().zip(parts.discovery.as_ref()) else {
         return;
     };
-    let listing = docker.listing.subscribe().borrow().clone();
+    let listing = docker.inventory.subscribe().borrow().clone();
     let is_used = !listing.is_complete() || listing.readers().next().is_some();
     if let Some(socket) = discovery.socket.clone().ok().filter(|_| is_used)
         && let Err(error) = tasks::blocking(move || socket.hand_over()).await

@@ -81,10 +81,10 @@ impl Discovery {
         });
         let (followers, oversized) = (watch::Sender::default(), publisher.oversized());
         let (sender, snapshot) = watch::channel(None);
-        let channels = (docker.listing.subscribe(), followers.clone(), sender);
+        let channels = (docker.inventory.subscribe(), followers.clone(), sender);
         let viewer = Viewer::new(db, networks.tables(), endpoints, channels).await?;
         tasks::restartable("the container viewer", viewer, |it| Box::pin(it.run()));
-        let state = (publisher, docker.listing.subscribe(), endpoints.clone());
+        let state = (publisher, docker.inventory.subscribe(), endpoints.clone());
         tasks::restartable("the container publisher", state, |(it, listing, endpoints)| {
             Box::pin(it.run(listing, endpoints))
         });

@@ -10,7 +10,10 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::{engine, keys::endpoint_key, names};
+use crate::{
+    engine::{self, ListedPort},
+    names,
+};
 
 /// The maximum number of entries in [`Description::ports`]. Proxies use the lowest port, and a range can have
 /// thousands.
@@ -37,7 +40,7 @@ pub struct Description {
     pub(super) ports: BTreeSet<(u16, String)>,
     /// All of the container's labels. None can be left out, because a proxy may be configured to exclude containers by
     /// any label.
-    pub(super) labels: BTreeMap<String, String>,
+    pub(crate) labels: BTreeMap<String, String>,
 }
 
 /// The networks, addresses and published ports through which a proxy on this host can reach a container.
@@ -47,19 +50,26 @@ pub struct Placement {
     pub mode: String,
     /// The networks by their names in this host's Docker.
     pub networks: BTreeMap<String, Attachment>,
-    /// The host addresses and ports that Docker publishes, by `PORT/PROTOCOL` of the container.
-    pub(super) bindings: BTreeMap<String, Vec<(String, String)>>,
+    /// The ports that Docker has published.
+    pub(crate) bindings: Vec<ListedPort>,
 }
 
 /// A container's attachment to one network.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
     /// The network's ID in this host's Docker.
     pub network_id: String,
-    /// Empty unless the container is running.
-    pub addresses: Vec<IpAddr>,
+    /// The network's name in lower case, if the container is local.
+    pub network_name: String,
     /// The key of a local container's endpoint, if netnode manages the network.
     pub endpoint_key: Option<String>,
+    /// The container's DNS names, if Docker manages the network.
+    pub names: BTreeSet<String>,
+    /// Empty unless the container is running.
+    pub addresses: Vec<IpAddr>,
+    /// Whether the network is internal. This is known only if the container is also on one of netnode's networks.
+    #[serde(default)]
+    pub is_internal: bool,
 }
 
 /// A container on this host or on another host of the cluster.
@@ -80,7 +90,7 @@ pub struct Container {
 }
 
 impl Description {
-    pub(super) fn new(container: &engine::Container, is_stopping: bool) -> Self {
+    pub(crate) fn new(container: &engine::Container, is_stopping: bool) -> Self {
         let engine::Container { config, state, network_settings, .. } = container;
         let exposed = config.exposed_ports.keys().filter(|_| state.running);
         let ports = exposed.chain(network_settings.ports.keys()).filter_map(|port| {
@@ -136,31 +146,15 @@ impl Placement {
     /// The placement of another host's container, which has no published ports here.
     pub fn remote(networks: BTreeMap<String, Attachment>) -> Self {
         let mode = networks.keys().next().cloned().unwrap_or_default();
-        Self { mode, networks, bindings: BTreeMap::new() }
+        Self { mode, networks, bindings: Vec::new() }
     }
 
-    /// The placement of a container on this host. `is_ours` returns whether netnode manages the Docker network with the
-    /// given ID.
-    pub(super) fn local(container: &engine::Container, is_ours: impl Fn(&str) -> bool) -> Self {
-        let settings = &container.network_settings;
-        let networks = settings.networks.iter().map(|(name, on)| {
-            let has_endpoint = !on.endpoint_id.is_empty() && is_ours(&on.network_id);
-            let attachment = Attachment {
-                network_id: on.network_id.clone(),
-                addresses: on.addresses(),
-                endpoint_key: has_endpoint.then(|| endpoint_key(&on.endpoint_id)),
-            };
-            (name.clone(), attachment)
-        });
-        let bindings = settings.ports.iter().filter_map(|(port, all)| {
-            let all = all.as_ref()?.iter().map(|it| (it.host_ip.clone(), it.host_port.clone()));
-            Some((port.clone(), all.collect()))
-        });
-        Self {
-            mode: container.host_config.network_mode.clone(),
-            networks: networks.collect(),
-            bindings: bindings.collect(),
-        }
+    /// The host ports on which Docker publishes a port of the container.
+    pub(super) fn bindings_of(&self, port: u16, protocol: &str) -> Vec<&ListedPort> {
+        self.bindings
+            .iter()
+            .filter(|it| it.private_port == port && it.protocol == protocol)
+            .collect()
     }
 
     /// Each address, with the name of its network.

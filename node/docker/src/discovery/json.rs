@@ -49,13 +49,12 @@ pub fn summary(container: &Container) -> Value {
     let Container { description: it, placement, .. } = container;
     let mut ports = Vec::new();
     for (port, protocol) in &it.ports {
-        let bound = placement.bindings.get(&format!("{port}/{protocol}"));
-        let published = bound.into_iter().flatten().map(|(address, public)| {
-            let public = public.parse::<u16>().unwrap_or_default();
-            json!({ "PrivatePort": port, "Type": protocol, "IP": address, "PublicPort": public })
+        let bound = placement.bindings_of(*port, protocol);
+        let published = bound.iter().map(|it| {
+            json!({ "PrivatePort": port, "Type": protocol, "IP": it.address, "PublicPort": it.public_port })
         });
         ports.extend(published);
-        ports.extend(bound.is_none().then(|| json!({ "PrivatePort": port, "Type": protocol })));
+        ports.extend(bound.is_empty().then(|| json!({ "PrivatePort": port, "Type": protocol })));
     }
     let status = match it.health.as_str() {
         "" => it.status.clone(),
@@ -80,10 +79,12 @@ pub fn details(container: &Container) -> Value {
     let Container { description: it, placement, .. } = container;
     let names = || it.ports.iter().map(|(port, protocol)| format!("{port}/{protocol}"));
     let exposed: Map<_, _> = names().map(|port| (port, json!({}))).collect();
-    let binding = |(address, port): &(_, _)| json!({ "HostIp": address, "HostPort": port });
-    let ports = names().map(|port| {
-        let bound = placement.bindings.get(&port).map(|all| all.iter().map(binding).collect());
-        (port, bound.unwrap_or(Value::Null))
+    let ports = names().zip(&it.ports).map(|(name, (port, protocol))| {
+        let bound = placement.bindings_of(*port, protocol);
+        let all = bound
+            .iter()
+            .map(|it| json!({ "HostIp": it.address, "HostPort": it.public_port.to_string() }));
+        (name, if bound.is_empty() { Value::Null } else { all.collect() })
     });
     let mut state = json!({
         "Status": it.status,

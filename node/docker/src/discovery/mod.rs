@@ -25,5 +25,5 @@ mod view;
 pub use container::{Attachment, Container, Description, Placement};
 pub use departures::{Departures, Forward};
 pub use filters::Filters;
-pub use listing::{Listing, LocalContainer, LocalNetwork, SharedListing};
+pub use listing::{Listing, LocalNetwork};
 pub use view::{Conflict, View};

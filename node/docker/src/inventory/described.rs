@@ -1,31 +1,39 @@
-//! The names, networks and ports of one container, from the engine's description. This module does no I/O.
+//! The model of one local container, built from the engine's description.
 
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    fs,
+    path::Path,
+    sync::Arc,
+    time::SystemTime,
 };
 
 use netnode_api::services::PublishedPort;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    discovery::{Attachment, Description, Placement},
     engine::{Container, ContainerNetwork, DnsSettings, ListedPort},
     keys::endpoint_key,
-    names::{compose_project, compose_service, service_spec},
+    names::{DISCOVER_LABEL, compose_project, compose_service, service_spec},
+    policy_labels::bypasses,
     ports,
 };
 
 /// Docker's default network, on which containers have no names.
 const DEFAULT_BRIDGE: &str = "bridge";
-/// The maximum number of port ranges in [`ContainerInfo::bound_ports`], and the maximum number of ports in one range.
+/// The maximum number of port ranges in [`LocalContainer::bound_ports`], and the maximum number of ports in one range.
 /// The limits keep that list small, because it is sent to other hosts on request.
 const MAX_BOUND_RANGES: usize = 512;
 const MAX_RANGE_LEN: u16 = 1024;
 
 /// A container's entry in the inventory. All DNS names are in lower case.
+///
+/// The saved fields answer DNS queries while Docker is down. Only the listing may use the others, because it never
+/// contains an entry that was loaded from the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ContainerInfo {
+pub struct LocalContainer {
     pub(super) name: String,
     /// The name of the container's service in the cluster.
     pub(super) service: Option<String>,
@@ -43,49 +51,50 @@ pub(crate) struct ContainerInfo {
     pub(super) is_unstarted: bool,
     /// The ways in which the container can get around policy rules.
     #[serde(default)]
-    pub(crate) bypasses: Vec<String>,
+    pub(super) bypasses: Vec<String>,
     /// The container's upstream DNS settings. `None` if this entry was loaded from a file that an earlier release
     /// saved.
     #[serde(default)]
     pub(crate) dns: Option<DnsSettings>,
+    /// The name, state and labels, in the form that is sent to other hosts.
+    #[serde(skip)]
+    pub description: Arc<Description>,
+    /// All configured networks, and the addresses on them.
+    #[serde(skip)]
+    pub placement: Arc<Placement>,
+    /// Whether the container mounts the socket of the read-only Docker API.
+    #[serde(skip)]
+    pub is_reader: bool,
+    /// Whether the container mounts Docker's socket or the read-only socket.
+    #[serde(skip)]
+    pub(crate) has_socket: bool,
+    /// The ID and start time of the main process, if the container is running.
+    #[serde(skip)]
+    pub process: Option<(u32, SystemTime)>,
 }
 
-/// A container on one network.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Attachment {
-    pub(super) network_id: String,
-    pub(super) network_name: String,
-    /// The endpoint key, if netnode manages the network.
-    pub(super) endpoint_key: Option<String>,
-    /// The container's DNS names, if Docker manages the network.
-    pub(super) names: BTreeSet<String>,
-    pub(super) addresses: Vec<IpAddr>,
-    /// Whether the network is internal. This is known only if the container is also on one of netnode's networks.
-    #[serde(default)]
-    pub(super) is_internal: bool,
-}
+impl LocalContainer {
+    /// The networks that the container's `netnode.discover` label names, if it has that label.
+    pub fn chosen_networks(&self) -> Option<BTreeSet<&str>> {
+        let names = self.description.labels.get(DISCOVER_LABEL)?.split(',').map(str::trim);
+        Some(names.filter(|name| !name.is_empty()).collect())
+    }
 
-impl ContainerInfo {
-    /// Builds an inventory entry. `is_ours` and `is_internal` both take a Docker network ID.
+    /// Builds an inventory entry. `socket` is the read-only Docker API. `is_ours` and `is_internal` both take a
+    /// Docker network ID.
     pub(crate) fn from_container(
         container: &Container,
+        socket: &Path,
+        is_stopping: bool,
         is_ours: impl Fn(&str) -> bool,
         is_internal: impl Fn(&str) -> bool,
     ) -> Self {
         let (name, labels) = (container.name.trim_start_matches('/'), &container.config.labels);
-        let joined = container.network_settings.networks.iter();
-        let mut joined: Vec<_> = joined
-            .filter(|(_, on)| container.state.running && !on.endpoint_id.is_empty())
-            .collect();
-        // Sort the networks as Docker sorts bridge networks: by priority, number of gateways and name. A network has
-        // one gateway per IP family unless it is internal.
-        joined.sort_by_key(|(network, on)| {
-            let gateways = if is_internal(&on.network_id) { 0 } else { on.addresses().len() };
-            (Reverse(on.gw_priority), Reverse(gateways), *network)
-        });
-        let attachment = |(network, on): &(&String, &ContainerNetwork)| {
-            let endpoint_key = is_ours(&on.network_id).then(|| endpoint_key(&on.endpoint_id));
-            let has_names = endpoint_key.is_none() && *network != DEFAULT_BRIDGE;
+        let joined = in_lookup_order(container, &is_internal);
+        let attachment = |(network, on): (&String, &ContainerNetwork)| {
+            let has_endpoint = !on.endpoint_id.is_empty() && is_ours(&on.network_id);
+            let endpoint_key = has_endpoint.then(|| endpoint_key(&on.endpoint_id));
+            let has_names = endpoint_key.is_none() && network != DEFAULT_BRIDGE;
             let names = on.names().into_iter().chain([name.to_owned()]).filter(|_| has_names);
             Attachment {
                 network_id: on.network_id.clone(),
@@ -101,20 +110,66 @@ impl ContainerInfo {
             Some((alias.rsplit('/').next()?.to_ascii_lowercase(), target.to_ascii_lowercase()))
         });
         let service = service_spec(name, labels).map(|spec| spec.service);
+        let settings = &container.network_settings;
+        let placement = Placement {
+            mode: container.host_config.network_mode.clone(),
+            networks: settings.networks.iter().map(|on| (on.0.clone(), attachment(on))).collect(),
+            bindings: ListedPort::all(&settings.ports).collect(),
+        };
+        // Show a container as stopping only if it has a netnode endpoint. For other containers, the plugin doesn't
+        // remember the stop signal until the container exits.
+        let has_endpoint = placement.networks.values().any(|on| on.endpoint_key.is_some());
+        let started_at = humantime::parse_rfc3339(&container.state.started_at).ok();
         Self {
             name: name.to_ascii_lowercase(),
             own_names: own_names(container, service.is_some()),
             links: links.collect(),
-            networks: joined.iter().map(attachment).collect(),
+            networks: joined.into_iter().map(attachment).collect(),
             ports: docker_ports(container),
             bound_ports: bound_ports(container),
             is_unstarted: container.state.status == "created",
-            bypasses: Vec::new(),
+            bypasses: bypasses(container, |source| is_same_file(source.as_ref(), socket)),
             dns: None,
             project: compose_project(labels).cloned(),
             service,
+            description: Arc::new(Description::new(container, is_stopping && has_endpoint)),
+            placement: Arc::new(placement),
+            is_reader: container.mounts.iter().any(|it| gives_access(it.source.as_ref(), socket)),
+            has_socket: container.mounts.iter().any(|it| it.source.ends_with("/docker.sock")),
+            process: Some(container.state.pid).filter(|pid| *pid != 0).zip(started_at),
         }
     }
+}
+
+/// The networks that a running container has joined, in DNS lookup order.
+fn in_lookup_order(
+    container: &Container,
+    is_internal: impl Fn(&str) -> bool,
+) -> Vec<(&String, &ContainerNetwork)> {
+    let joined = container.network_settings.networks.iter();
+    let mut joined: Vec<_> =
+        joined.filter(|(_, on)| container.state.running && !on.endpoint_id.is_empty()).collect();
+    // Sort the networks as Docker sorts bridge networks: by priority, number of gateways and name. A network has
+    // one gateway per IP family unless it is internal.
+    joined.sort_by_key(|(network, on)| {
+        let gateways = if is_internal(&on.network_id) { 0 } else { on.addresses().len() };
+        (Reverse(on.gw_priority), Reverse(gateways), *network)
+    });
+    joined
+}
+
+/// Whether a mount with this `source` exposes the API socket or its directory to a container, possibly through a
+/// symlink such as `/var/run`. Symlinks are resolved only if the file name matches, because other sources may be on a
+/// file system that hangs.
+fn gives_access(source: &Path, socket: &Path) -> bool {
+    let mut paths = socket.ancestors().take(2);
+    paths.any(|ours| {
+        source == ours || (source.file_name() == ours.file_name() && is_same_file(source, ours))
+    })
+}
+
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    fs::canonicalize(one).is_ok_and(|it| Some(it) == fs::canonicalize(other).ok())
 }
 
 /// The names that the container resolves to its own address: its name, its host name and its Compose service

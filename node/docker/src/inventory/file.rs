@@ -3,13 +3,13 @@
 //!
 //! The file is only a cache of Docker's responses. It is written without `fsync`, and ignored if damaged.
 
-use std::{collections::BTreeMap, fs, path::Path, time::Duration};
+use std::{collections::BTreeMap, fs, io, path::Path, time::Duration};
 
 use netnode_api::files::{self, Fsync};
 use netnode_runtime::tasks;
 use tokio::time::sleep;
 
-use super::{ContainerInfo, Inventory};
+use super::{Inventory, LocalContainer};
 
 /// The shortest time between two writes.
 const SAVE_INTERVAL: Duration = Duration::from_millis(500);
@@ -22,27 +22,30 @@ impl Inventory {
             return;
         }
         let saved = fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        let saved: BTreeMap<String, ContainerInfo> = saved.unwrap_or_default();
+        let saved: BTreeMap<String, LocalContainer> = saved.unwrap_or_default();
         for (id, described) in saved {
-            self.put(&id, Some(described));
+            self.change(|index| index.put(&id, Some(described.into())));
         }
     }
 
     /// Saves the inventory whenever it changes. Never returns.
     pub(crate) async fn save_on_change(&self, path: &Path) {
-        let mut saved = BTreeMap::new();
+        let mut saved = b"{}".to_vec();
         loop {
             self.0.needs_save.notified().await;
-            let now = self.read().containers.clone();
-            if now != saved {
-                let (path, content) = (path.to_owned(), now.clone());
-                let save =
-                    move || files::replace(&path, &serde_json::to_vec(&content)?, Fsync::Never);
-                if let Err(error) = tasks::blocking(save).await {
-                    tracing::debug!(%error, "failed to save the container inventory");
-                } else {
-                    saved = now;
+            let (all, path, before) =
+                (self.read().containers.clone(), path.to_owned(), saved.clone());
+            let save = move || {
+                let all: BTreeMap<_, _> = all.iter().map(|(id, it)| (id, it.as_ref())).collect();
+                let json = serde_json::to_vec(&all)?;
+                if json != before {
+                    files::replace(&path, &json, Fsync::Never)?;
                 }
+                io::Result::Ok(json)
+            };
+            match tasks::blocking(save).await {
+                Ok(json) => saved = json,
+                Err(error) => tracing::debug!(%error, "failed to save the container inventory"),
             }
             sleep(SAVE_INTERVAL).await;
         }

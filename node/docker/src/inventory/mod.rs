@@ -1,8 +1,9 @@
-//! The containers of this host's engine, shared in memory with netnode's resolver and its published ports.
+//! The containers of this host's engine, shared in memory with netnode's resolver, its published ports and the
+//! read-only Docker API.
 //!
 //! | module | purpose |
 //! | --- | --- |
-//! | `described` | the names, networks and ports of one container |
+//! | `described` | the model of one container |
 //! | `file` | keeps the descriptions over a restart of netnode |
 //! | `resolve` | resolves a name in the order that Docker uses |
 
@@ -18,12 +19,18 @@ use std::{
     time::Duration,
 };
 
-pub(crate) use described::{ContainerInfo, docker_ports};
+pub use described::LocalContainer;
+pub(crate) use described::docker_ports;
 use netnode_api::services::PublishedPort;
 pub use resolve::{Resolution, Resolver};
 use tokio::{
     sync::{Notify, watch},
     time::timeout,
+};
+
+use crate::{
+    discovery::{Listing, LocalNetwork},
+    engine::{ContainerSummary, EngineNetwork},
 };
 
 /// The longest time that a starting container waits for netnode to release its ports.
@@ -36,6 +43,8 @@ pub struct Inventory(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     index: RwLock<Index>,
+    /// Shares those entries of `index` that were inspected since connecting to Docker.
+    listing: watch::Sender<Listing>,
     /// Notified when the inventory needs to be saved.
     needs_save: Notify,
     /// Incremented whenever the ports that Docker publishes change.
@@ -47,7 +56,7 @@ struct Shared {
 /// A consistent view of the inventory.
 #[derive(Debug, Default)]
 pub struct Index {
-    containers: BTreeMap<String, ContainerInfo>,
+    containers: BTreeMap<String, Arc<LocalContainer>>,
     /// The container of each endpoint key.
     by_endpoint: BTreeMap<String, String>,
     /// Container IDs by DNS name, for networks that Docker manages.
@@ -77,6 +86,11 @@ impl Inventory {
         self.0.index.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Subscribes to the containers and networks that the running Docker has confirmed.
+    pub fn subscribe(&self) -> watch::Receiver<Listing> {
+        self.0.listing.subscribe()
+    }
+
     /// A number that grows whenever [`Index::ports`] changes.
     pub fn ports_version(&self) -> watch::Receiver<u64> {
         self.0.ports_version.subscribe()
@@ -88,8 +102,46 @@ impl Inventory {
     }
 
     /// Replaces the description of a container; `None` removes it.
-    pub(crate) fn put(&self, id: &str, described: Option<ContainerInfo>) {
-        self.change(|index| index.put(id, described));
+    pub(crate) fn put(&self, id: &str, described: Option<LocalContainer>) {
+        let described = described.map(Arc::new);
+        self.change(|index| index.put(id, described.clone()));
+        self.0.listing.send_if_modified(|listing| {
+            let is_new = listing.containers.remove(id) != described;
+            listing.containers.extend(described.map(|it| (id.to_owned(), it)));
+            is_new
+        });
+    }
+
+    /// Stops the listing from waiting for a container, even if its inspection failed. An incomplete listing would hide
+    /// all other containers.
+    pub(crate) fn mark_inspected(&self, id: &str) {
+        self.0.listing.send_if_modified(|listing| {
+            listing.uninspected.as_mut().is_some_and(|ids| ids.remove(id) && ids.is_empty())
+        });
+    }
+
+    /// Replaces the networks. `cluster_id` takes a Docker network ID.
+    pub(crate) fn set_networks(
+        &self,
+        all: &[EngineNetwork],
+        cluster_id: impl Fn(&str) -> Option<String>,
+    ) {
+        let networks = all.iter().map(|EngineNetwork { id, driver, spec, .. }| {
+            let network = LocalNetwork {
+                id: id.clone(),
+                cluster_id: cluster_id(id),
+                driver: driver.clone(),
+                is_internal: spec.internal,
+                labels: spec.labels.clone(),
+            };
+            (spec.name.clone(), network)
+        });
+        let networks = Arc::new(networks.collect());
+        self.0.listing.send_if_modified(|listing| {
+            let is_new = !listing.has_networks || listing.networks != networks;
+            (listing.networks, listing.has_networks) = (networks, true);
+            is_new
+        });
     }
 
     /// Records that the engine has created a container of a service.
@@ -98,7 +150,13 @@ impl Inventory {
     }
 
     /// Stores the result of inspecting a new container, unless a more recent entry already exists.
-    pub(crate) fn add(&self, id: &str, described: Option<ContainerInfo>) {
+    pub(crate) fn add(&self, id: &str, described: Option<LocalContainer>) {
+        let described = described.map(Arc::new);
+        if let Some(new) = described.clone() {
+            self.0.listing.send_modify(|listing| {
+                listing.containers.entry(id.to_owned()).or_insert(new);
+            });
+        }
         self.change(|index| {
             let was_announced = index.created.remove(id).is_some();
             (!index.containers.contains_key(id) && index.put(id, described)) || was_announced
@@ -114,24 +172,32 @@ impl Inventory {
     }
 
     /// Records whether the event stream is open. Entries are kept on disconnection, because containers may
-    /// outlive Docker.
+    /// outlive Docker, but they leave the listing.
     pub(crate) fn set_connected(&self, is_connected: bool) {
+        if !is_connected {
+            self.0.listing.send_replace(Listing::default());
+        }
         self.change(|index| {
             (index.is_connected, index.uninspected) = (is_connected, None);
             !std::mem::take(&mut index.created).is_empty()
         });
     }
 
-    /// Starts a full refresh of the inventory from Docker's list of running containers. Returns the IDs to inspect,
+    /// Starts a full refresh of the inventory from Docker's list of containers. Returns the IDs to inspect,
     /// which also include previously known containers, because these containers may have been removed.
-    pub(crate) fn begin_resync(&self, running: &BTreeSet<String>) -> BTreeSet<String> {
-        let mut all = BTreeSet::new();
+    pub(crate) fn begin_resync(&self, all: &[ContainerSummary]) -> BTreeSet<String> {
+        let running = all.iter().filter(|it| it.is_running());
+        let mut ids: BTreeSet<_> = running.map(|it| it.id.clone()).collect();
         self.change(|index| {
-            all = running.iter().chain(index.containers.keys()).cloned().collect();
-            index.uninspected.get_or_insert_with(|| all.clone());
+            ids.extend(index.containers.keys().cloned());
+            index.uninspected.get_or_insert_with(|| ids.clone());
             false
         });
-        all
+        ids.extend(all.iter().map(|it| it.id.clone()));
+        self.0.listing.send_modify(|listing| {
+            listing.uninspected.get_or_insert_with(|| ids.clone());
+        });
+        ids
     }
 
     /// Modifies the index. The closure returns whether Docker's published ports have changed.
@@ -187,26 +253,27 @@ impl Index {
             .created
             .values()
             .map(|service| DockerPort { service: service.clone(), port: None });
-        let known =
-            self.containers.values().flat_map(|ContainerInfo { service, ports, .. }| {
+        let known = self.containers.values().map(Arc::as_ref).flat_map(
+            |LocalContainer { service, ports, .. }| {
                 ports.iter().filter_map(|port| {
                     Some(DockerPort { service: service.clone()?, port: Some(port.clone()) })
                 })
-            });
+            },
+        );
         any.chain(known).collect()
     }
 
     /// The ports of containers that have never started, each with the container's name and service.
     pub fn unstarted_ports(&self) -> impl Iterator<Item = (&str, Option<&str>, &PublishedPort)> {
         let unstarted = self.containers.values().filter(|container| container.is_unstarted);
-        unstarted.flat_map(|ContainerInfo { name, service, ports, .. }| {
+        unstarted.map(Arc::as_ref).flat_map(|LocalContainer { name, service, ports, .. }| {
             ports.iter().map(|port| (name.as_str(), service.as_deref(), port))
         })
     }
 
     /// Replaces or removes a container's entry, and returns whether that changed the set of ports that Docker
     /// publishes.
-    fn put(&mut self, id: &str, described: Option<ContainerInfo>) -> bool {
+    fn put(&mut self, id: &str, described: Option<Arc<LocalContainer>>) -> bool {
         if let Some(uninspected) = &mut self.uninspected {
             uninspected.remove(id);
         }
@@ -225,7 +292,7 @@ impl Index {
                 self.by_name.entry(name.clone()).or_default().insert(id.to_owned());
             }
         }
-        let has_ports = |container: &ContainerInfo| !container.ports.is_empty();
+        let has_ports = |container: &Arc<LocalContainer>| !container.ports.is_empty();
         let ports_changed = before.iter().chain(&described).any(has_ports);
         self.containers.extend(described.map(|described| (id.to_owned(), described)));
         ports_changed

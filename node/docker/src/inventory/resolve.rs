@@ -6,14 +6,14 @@
 
 use std::{borrow::Cow, collections::BTreeSet, net::IpAddr};
 
-use super::{ContainerInfo, Index, described::Attachment};
-use crate::DnsSettings;
+use super::{Index, LocalContainer};
+use crate::{DnsSettings, discovery::Attachment};
 
 /// Resolves names from the perspective of one container.
 #[derive(Clone, Copy, Debug)]
 pub struct Resolver<'a> {
     pub(super) index: &'a Index,
-    pub(super) container: &'a ContainerInfo,
+    pub(super) container: &'a LocalContainer,
 }
 
 /// The result of a lookup.
@@ -112,7 +112,7 @@ impl Resolver<'_> {
     /// Splits a query for `NAME.NETWORK` into `NAME` and the container's attachment to `NETWORK`, if `NAME` is one of
     /// the container's own names or `links:` aliases. Returns any other name unchanged.
     fn split<'n>(&self, name: &'n str) -> (&'n str, Option<&Attachment>) {
-        let ContainerInfo { own_names, links, networks, .. } = self.container;
+        let LocalContainer { own_names, links, networks, .. } = self.container;
         let split = networks.iter().find_map(|on| {
             let short = name.strip_suffix(&on.network_name)?.strip_suffix('.')?;
             (own_names.contains(short) || links.contains_key(short)).then_some((short, Some(on)))

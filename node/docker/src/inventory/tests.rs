@@ -31,8 +31,13 @@ fn container(service: &str, number: u8, networks: &[&str], more: &Value) -> Valu
 
 fn put(inventory: &Inventory, container: Value) {
     let container: crate::engine::Container = serde_json::from_value(container).unwrap();
-    let described =
-        ContainerInfo::from_container(&container, |id| OURS.contains(&id), |id| id == "b_internal");
+    let described = LocalContainer::from_container(
+        &container,
+        "/api/docker.sock".as_ref(),
+        false,
+        |id| OURS.contains(&id),
+        |id| id == "b_internal",
+    );
     inventory.put(&container.name, Some(described));
 }
 
@@ -116,7 +121,9 @@ fn lookups_on_docker_networks_are_incomplete_until_all_containers_are_inspected(
     assert!(is_complete());
     put(&inventory, container("worker", 1, &["default", "z_shared"], &json!({})));
     assert!(!is_complete());
-    assert_eq!(inventory.begin_resync(&["/app-redis-2".to_owned()].into()).len(), 2);
+    let redis =
+        serde_json::from_value(json!({ "Id": "/app-redis-2", "State": "running" })).unwrap();
+    assert_eq!(inventory.begin_resync(&[redis]).len(), 2);
     assert!(!is_complete());
     put(&inventory, container("redis", 2, &["default"], &json!({})));
     put(&inventory, container("worker", 1, &["default", "z_shared"], &json!({})));
@@ -158,16 +165,32 @@ async fn inventory_is_saved_and_restored_across_restarts() {
     }
     after.load(&path);
     assert_eq!(resolve(&after, "redis"), "[10.0.1.7]");
+    assert!(after.subscribe().borrow().containers.is_empty(), "Docker has not confirmed them");
+    assert_eq!(before.subscribe().borrow().containers.len(), 2);
+    before.set_connected(false);
+    assert!(before.subscribe().borrow().containers.is_empty());
+    assert_eq!(resolve(&before, "redis"), "[10.0.1.7]");
+}
+
+#[test]
+fn a_saved_container_keeps_its_released_format() {
+    let released = concat!(
+        r#"{"name":"a","service":null,"project":null,"own_names":["a"],"links":{},"networks":[{"network_id":"1","#,
+        r#""network_name":"n","endpoint_key":null,"names":["a"],"addresses":["10.0.0.2"],"is_internal":false}],"#,
+        r#""ports":[],"bound_ports":["[::1]:81-81:80-80/tcp"],"is_unstarted":false,"bypasses":[],"dns":null}"#
+    );
+    let loaded: LocalContainer = serde_json::from_str(released).unwrap();
+    assert_eq!(serde_json::to_string(&loaded).unwrap(), released);
 }
 
 #[test]
 fn loading_the_saved_inventory_does_not_overwrite_newer_entries() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("containers.json");
-    let saved = BTreeMap::from([("removed", ContainerInfo::default())]);
+    let saved = BTreeMap::from([("removed", LocalContainer::default())]);
     std::fs::write(&path, serde_json::to_vec(&saved).unwrap()).unwrap();
     let inventory = Inventory::default();
-    inventory.put("new", Some(ContainerInfo::default()));
+    inventory.put("new", Some(LocalContainer::default()));
     inventory.load(&path);
     assert!(inventory.read().containers.keys().eq(["new"]));
 }
