@@ -38,7 +38,7 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
     let oversized = discovery.oversized.borrow().clone();
     let mut findings: Vec<_> =
         oversized.iter().take(MAX_FINDINGS).map(|it| too_large(it)).collect();
-    let listing = docker.listing.subscribe().borrow().clone();
+    let listing = docker.inventory.subscribe().borrow().clone();
     findings.extend(refused_client(discovery, &listing, &docker.api));
     findings.extend(unseen_containers(context, &listing).await?);
     if listing.readers().next().is_none() {
