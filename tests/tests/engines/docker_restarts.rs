@@ -1,6 +1,6 @@
 //! Restarts of the engine and of netnode, in any order, and many containers one after the other.
 
-use std::{fs, os::unix::fs::PermissionsExt};
+use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use netdb_tests::{
@@ -11,6 +11,10 @@ use netdb_tests::{
 };
 use netnode_api::endpoints::AttachEndpoint;
 use nix::sys::signal::Signal;
+use tokio::{
+    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, copy},
+    net::{UnixListener, UnixStream},
+};
 
 use crate::{
     docker::{CREATE, wait_ping},
@@ -121,13 +125,9 @@ async fn containers_resolve_after_docker_and_netnode_restart_in_any_order() {
     }
 }
 
-#[tokio::test]
-async fn a_container_still_starting_when_netnode_connects_to_docker_gets_its_dns_name() {
-    let test = "a_container_still_starting_when_netnode_connects_to_docker_gets_its_dns_name";
-    let Some(mut engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
-    let (node, machine) = (&mut engines.cluster.nodes[0], &mut engines.machines[0]);
-    // Install a wrapper around runc that blocks a container's start, after Docker has connected its networks, until the
-    // file `held` is deleted.
+/// Starts Docker with the runtime `held`, which blocks a container's start, after Docker has connected its networks,
+/// until the returned file is deleted.
+async fn start_docker_with_held_runtime(machine: &mut Machine) -> PathBuf {
     let [runtime, held] = ["runtime", "held"].map(|name| machine.folder().join(name));
     let wait = format!("touch {0}; while [ -e {0} ]; do sleep 0.05; done", held.display());
     let script =
@@ -135,6 +135,107 @@ async fn a_container_still_starting_when_netnode_connects_to_docker_gets_its_dns
     fs::write(&runtime, script).unwrap();
     fs::set_permissions(&runtime, fs::Permissions::from_mode(0o755)).unwrap();
     machine.start_docker(&[&format!("--add-runtime=held={}", runtime.display())]).await.unwrap();
+    held
+}
+
+/// Passes Docker's requests on to the plugin. Calls `delay` with the request line before the handshake, and before
+/// Docker gets each response of the network driver.
+async fn relay(listener: &UnixListener, machine: &Machine, mut delay: impl AsyncFnMut(&str)) {
+    let socket =
+        format!("/proc/{}/root/run/docker/plugins/netnode.sock", machine.host.init.unwrap());
+    loop {
+        let mut docker = BufReader::new(listener.accept().await.unwrap().0);
+        let (mut line, mut response) = (String::new(), Vec::new());
+        docker.read_line(&mut line).await.unwrap();
+        if line.contains("Plugin.Activate") {
+            delay(&line).await;
+        }
+        let plugin = until("the plugin listens", async || Ok(UnixStream::connect(&socket).await?));
+        let (mut reader, mut writer) = plugin.await.unwrap().into_split();
+        writer.write_all(line.as_bytes()).await.unwrap();
+        tokio::select! {
+            Ok(_) = copy(&mut docker, &mut writer) => panic!("Docker abandoned {line}"),
+            _ = reader.read_to_end(&mut response) => {}
+        }
+        if line.contains("NetworkDriver") {
+            delay(&line).await;
+        }
+        docker.write_all(&response).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_container_loses_nothing_if_netnode_is_killed_after_each_phase_of_its_start() {
+    let test = "a_container_loses_nothing_if_netnode_is_killed_after_each_phase_of_its_start";
+    let Some(mut engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
+    let (node, machine) = (&mut engines.cluster.nodes[0], &mut engines.machines[0]);
+    let held = start_docker_with_held_runtime(machine).await;
+    // Docker finds the relay while netnode's own socket is missing, and keeps using it.
+    node.kill().unwrap();
+    let listener = UnixListener::bind(machine.folder().join("relay.sock")).unwrap();
+    let link = "p=/run/docker/plugins/netnode; rm $p.sock; mkdir $p; ln -s $PWD/relay.sock $p/netnode.sock";
+    machine.shell(link).await.unwrap();
+    let starts = async {
+        machine.docker(&[&CREATE[..], &["null", "web"]].concat()).await.unwrap();
+        let flags = [
+            "--network=web",
+            "--network-alias=www",
+            "--runtime=held",
+            "--label=netnode.service=shop",
+            "--label=netnode.allow=client",
+        ];
+        machine.container("server", &flags, &[]).await.unwrap();
+    };
+    let mut kills = 0;
+    let interrupts = async {
+        let restart = async |line: &str| {
+            if ["CreateEndpoint", "Join", "ProgramExternalConnectivity"]
+                .iter()
+                .any(|it| line.contains(it))
+            {
+                node.kill().unwrap();
+                kills += 1;
+            }
+            if node.pid().is_none() {
+                node.start().await.unwrap();
+            }
+        };
+        tokio::select! {
+            () = relay(&listener, machine, restart) => {}
+            found = until("the container is held", async || Ok(fs::metadata(&held).map(drop)?)) => found.unwrap(),
+        }
+        let early = node.client().endpoint("server").await.unwrap();
+        assert_eq!(early.policy.allow.as_deref(), Some("client"));
+        // netnode misses the start event.
+        node.kill().unwrap();
+        fs::remove_file(&held).unwrap();
+        early
+    };
+    let ((), early) = tokio::join!(starts, interrupts);
+    assert!(kills >= 2, "Docker bypassed the relay");
+    node.start().await.unwrap();
+    tokio::select! {
+        () = relay(&listener, machine, async |_| ()) => {}
+        started = machine.container("client", &["--network=web"], &[]) => assert_ne!(started.unwrap(), 0),
+    }
+    until("the endpoint is complete", async || {
+        let now = node.client().endpoint("server").await?;
+        ensure!(now.addresses == early.addresses && now.policy == early.policy, "{now:?}");
+        ensure!(now.netns != "host" && now.backend.is_some_and(|it| it.service == "shop"));
+        Ok(())
+    })
+    .await
+    .unwrap();
+    wait_ping(machine, "client", "www").await;
+    wait_endpoints(node, &["client", "server"]).await;
+}
+
+#[tokio::test]
+async fn a_container_still_starting_when_netnode_connects_to_docker_gets_its_dns_name() {
+    let test = "a_container_still_starting_when_netnode_connects_to_docker_gets_its_dns_name";
+    let Some(mut engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
+    let (node, machine) = (&mut engines.cluster.nodes[0], &mut engines.machines[0]);
+    let held = start_docker_with_held_runtime(machine).await;
     machine.docker(&[&CREATE[..], &["null", "web"]].concat()).await.unwrap();
     machine.container("first", &["--network=web"], &[]).await.unwrap();
     wait_endpoints(node, &["first"]).await;
