@@ -110,7 +110,9 @@ pub use events::FORGOTTEN_AFTER;
 pub use failed_restarts::failed_restarts;
 pub use follow::CLAIMS_TABLE;
 use hand_over::HandOvers;
-pub use inventory::{DockerPort, Index, Inventory, LocalContainer, Resolution, Resolver};
+pub use inventory::{
+    BoundRange, DockerPort, Index, Inventory, LocalContainer, Resolution, Resolver,
+};
 pub use keys::KEY;
 pub use leave::remove_networks;
 pub use lookup::{FoundContainer, find_container, running_containers};

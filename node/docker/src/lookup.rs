@@ -7,12 +7,13 @@ use std::{
     time::Duration,
 };
 
+use netnode_plan::host::publish::Published;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::{
     Config,
-    engine::{ContainerSummary, Engine},
+    engine::{ContainerSummary, Engine, ListedPort},
     keys::endpoint_key,
     names::{SHORT_ID_LEN, compose_service, service_spec},
 };
@@ -33,8 +34,8 @@ pub struct FoundContainer {
     pub networks: Vec<String>,
     /// The name of the container whose network namespace it uses.
     pub shares_network_of: Option<String>,
-    /// The ports that Docker publishes, as `[ADDRESS:]PUBLISHED:TARGET/PROTOCOL`.
-    pub ports: BTreeSet<String>,
+    /// The ports that Docker publishes.
+    pub ports: BTreeSet<Published>,
     /// The networks with netnode's driver, each with the key that the container's endpoint should have.
     #[serde(default)]
     pub endpoints: BTreeMap<String, String>,
@@ -94,16 +95,13 @@ async fn examine<'a>(
             _ => owner.is_some(),
         };
         let ours = joined.iter().filter(|(_, on)| is_ours(&on.network_id));
-        let ports = container.ports.iter().filter(|it| it.public_port != 0).map(|it| {
-            format!("{}{}:{}/{}", it.address_prefix(), it.public_port, it.private_port, it.protocol)
-        });
         found.push(FoundContainer {
             name: container.name().to_owned(),
             is_running: container.is_running(),
             is_paused: container.is_paused(),
             networks: joined.keys().cloned().collect(),
             shares_network_of: owner.map(str::to_owned),
-            ports: ports.collect(),
+            ports: container.ports.iter().filter_map(ListedPort::mapping).collect(),
             endpoints: ours
                 .map(|(name, on)| (name.clone(), endpoint_key(&on.endpoint_id)))
                 .collect(),

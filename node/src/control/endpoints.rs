@@ -322,7 +322,11 @@ pub(super) fn to_api(control: &Control, endpoint: &endpoints::Endpoint) -> Endpo
         addresses: local.addresses.iter().map(ToString::to_string).collect(),
         mac: local.mac.to_string(),
         published: local.published.iter().chain(hosted).map(ToString::to_string).collect(),
-        docker_ports: control.docker_ports(local.key.as_deref()),
+        docker_ports: control
+            .docker_ports(local.key.as_deref())
+            .into_iter()
+            .map(String::from)
+            .collect(),
         default_route: local.default_route,
         gw_priority: local.gw_priority,
         mtu: *mtu,

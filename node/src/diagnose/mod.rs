@@ -19,7 +19,7 @@ use std::sync::{Arc, atomic::AtomicBool};
 
 use netdb::{MemberInfo, NetDb, NodeId};
 use netnode_api::{naming::HostNames, node::Who};
-use netnode_docker::FoundContainer;
+use netnode_docker::{BoundRange, FoundContainer};
 
 pub(crate) use self::doctor::{plugin_warnings::WarningStore, sync::Unsynced};
 use self::fault::{Fault, Reason};
@@ -60,7 +60,7 @@ impl Context {
     }
 
     /// The ports that Docker publishes for the container of the endpoint with this key.
-    pub(crate) fn docker_ports(&self, key: Option<&str>) -> Vec<String> {
+    pub(crate) fn docker_ports(&self, key: Option<&str>) -> Vec<BoundRange> {
         let (Some(docker), Some(key)) = (&self.docker, key) else { return Vec::new() };
         docker.inventory.read().other_paths(key).0.to_vec()
     }

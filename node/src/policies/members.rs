@@ -40,7 +40,7 @@ impl LocalMembers {
             let index = self.inventory.read();
             let (ports, networks) = index.other_paths(key);
             details.is_docker = true;
-            details.docker_ports = ports.iter().filter_map(|it| it.parse().ok()).collect();
+            details.docker_ports = ports.iter().map(|it| it.0.clone()).collect();
             let other = |(name, leads_out): (&str, _)| OtherNetwork {
                 name: name.into(),
                 exit: Some(if leads_out { Exit::Anywhere } else { Exit::Host }),

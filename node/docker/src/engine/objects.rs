@@ -2,6 +2,10 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
+use netnode_plan::host::{
+    firewall::{Bind, Front},
+    publish::Published,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::or_default;
@@ -128,13 +132,14 @@ impl ListedPort {
         })
     }
 
-    /// The `ADDRESS:` part of the port's text form, which is empty if the port is published on all addresses.
-    pub(crate) fn address_prefix(&self) -> String {
-        match self.address.parse().ok().filter(|at: &IpAddr| !at.is_unspecified()) {
-            Some(IpAddr::V4(at)) => format!("{at}:"),
-            Some(IpAddr::V6(at)) => format!("[{at}]:"),
-            None => String::new(),
-        }
+    /// The mapping from the host to the container, if the port is published.
+    pub(crate) fn mapping(&self) -> Option<Published> {
+        let address = self.address.parse().ok().filter(|at: &IpAddr| !at.is_unspecified());
+        let (bind, protocol) =
+            (address.map_or(Bind::Any, Bind::Address), self.protocol.parse().ok()?);
+        let front = Front { bind, protocol, port: self.public_port, count: 1 };
+        (self.public_port != 0 && self.private_port != 0)
+            .then_some(Published { front, to: self.private_port })
     }
 }
 

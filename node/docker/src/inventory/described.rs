@@ -9,7 +9,14 @@ use std::{
     time::SystemTime,
 };
 
-use netnode_api::services::PublishedPort;
+use netnode_api::{
+    services::PublishedPort,
+    values::ports::{PortRange, bind_prefix},
+};
+use netnode_plan::host::{
+    firewall::{Bind, Front},
+    publish::Published,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -45,9 +52,9 @@ pub struct LocalContainer {
     /// The networks in DNS lookup order; empty unless the container is running.
     pub(super) networks: Vec<Attachment>,
     pub(super) ports: Vec<PublishedPort>,
-    /// All ports that Docker has published, as `[ADDRESS:]FIRST-LAST:FIRST-LAST/PROTOCOL`.
+    /// All ports that Docker has published.
     #[serde(default)]
-    pub(super) bound_ports: Vec<String>,
+    pub(super) bound_ports: Vec<BoundRange>,
     pub(super) is_unstarted: bool,
     /// The ways in which the container can get around policy rules.
     #[serde(default)]
@@ -126,7 +133,7 @@ impl LocalContainer {
             links: links.collect(),
             networks: joined.into_iter().map(attachment).collect(),
             ports: docker_ports(container),
-            bound_ports: bound_ports(container),
+            bound_ports: bound_ports(&placement.bindings),
             is_unstarted: container.state.status == "created",
             bypasses: bypasses(container, |source| is_same_file(source.as_ref(), socket)),
             dns: None,
@@ -196,31 +203,36 @@ pub(crate) fn docker_ports(container: &Container) -> Vec<PublishedPort> {
 }
 
 /// Combines the ports that Docker has published into ranges.
-fn bound_ports(container: &Container) -> Vec<String> {
-    let ports: BTreeSet<_> = ListedPort::all(&container.network_settings.ports)
-        .map(|it| ((it.address_prefix(), it.protocol), (it.public_port, it.private_port)))
-        .collect();
-    let mut ranges: Vec<(_, (u16, u16), u16)> = Vec::new();
-    for (kind, (host, target)) in ports {
+fn bound_ports(bindings: &[ListedPort]) -> Vec<BoundRange> {
+    let mut ranges: Vec<Published> = Vec::new();
+    for port in bindings.iter().filter_map(ListedPort::mapping).collect::<BTreeSet<_>>() {
+        let continues = |Published { front, to }: &Published| {
+            (&front.bind, front.protocol) == (&port.front.bind, port.front.protocol)
+                && front.port.checked_add(front.count) == Some(port.front.port)
+                && to.checked_add(front.count) == Some(port.to)
+        };
         match ranges.last_mut() {
-            Some((of, first, more))
-                if *of == kind
-                    && *more + 1 < MAX_RANGE_LEN
-                    && [host - first.0, target.wrapping_sub(first.1)] == [*more + 1; 2] =>
-            {
-                *more += 1;
+            Some(last) if last.front.count < MAX_RANGE_LEN && continues(last) => {
+                last.front.count += 1;
             }
-            _ => ranges.push((kind, (host, target), 0)),
+            _ => ranges.push(port),
         }
     }
-    let ranges = ranges.into_iter().take(MAX_BOUND_RANGES).map(
-        |((address, protocol), (host, target), more)| {
-            format!(
-                "{address}{host}-{}:{target}-{}/{protocol}",
-                host + more,
-                target.saturating_add(more)
-            )
-        },
-    );
-    ranges.collect()
+    ranges.into_iter().take(MAX_BOUND_RANGES).map(BoundRange).collect()
+}
+
+/// Ports that Docker has published. The saved inventory and the control API write even a single port as a range:
+/// `[ADDRESS:]FIRST-LAST:FIRST-LAST/PROTOCOL`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "String")]
+pub struct BoundRange(pub Published);
+
+impl From<BoundRange> for String {
+    fn from(BoundRange(Published { front, to }): BoundRange) -> Self {
+        let Front { bind, protocol, port, count } = front;
+        let address = if let Bind::Address(at) = bind { bind_prefix(at) } else { Self::new() };
+        let [host, target] =
+            [port, to].map(|first| format!("{first}-{}", PortRange { first, count }.last()));
+        format!("{address}{host}:{target}/{protocol}")
+    }
 }

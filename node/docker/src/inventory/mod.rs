@@ -19,8 +19,8 @@ use std::{
     time::Duration,
 };
 
-pub use described::LocalContainer;
 pub(crate) use described::docker_ports;
+pub use described::{BoundRange, LocalContainer};
 use netnode_api::services::PublishedPort;
 pub use resolve::{Resolution, Resolver};
 use tokio::{
@@ -238,7 +238,7 @@ impl Index {
 
     /// The ways to reach an endpoint's container that don't go through netnode. Returns the ports that Docker publishes
     /// for it, and its Docker-managed networks, each with whether it has external connectivity.
-    pub fn other_paths(&self, key: &str) -> (&[String], Vec<(&str, bool)>) {
+    pub fn other_paths(&self, key: &str) -> (&[BoundRange], Vec<(&str, bool)>) {
         let Some(container) = self.by_endpoint.get(key).and_then(|id| self.containers.get(id))
         else {
             return Default::default();

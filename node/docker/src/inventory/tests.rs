@@ -207,6 +207,7 @@ fn published_ports_are_combined_into_ranges_for_each_address_and_protocol() {
     put(&inventory, web);
     let index = inventory.read();
     let (ports, mut networks) = index.other_paths("docker:app-web-1@a_shared");
+    let ports: Vec<_> = ports.iter().cloned().map(String::from).collect();
     assert_eq!(ports, ["8080-8081:80-81/tcp", "8082-8082:82-82/udp", "[::1]:8083-8083:83-83/tcp"]);
     networks.sort_unstable();
     assert_eq!(networks, [("b_internal", false), ("c", true)]);

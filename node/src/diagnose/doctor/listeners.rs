@@ -43,7 +43,7 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Vec<Finding> {
     let targets = |local: &Local| -> Targets {
         let key = local.key.as_ref();
         let own = of_docker.iter().filter(|it| it.endpoints.values().any(|it| Some(it) == key));
-        let dockers = own.flat_map(|it| &it.ports).filter_map(|text| text.parse().ok());
+        let dockers = own.flat_map(|it| &it.ports).cloned();
         let ours = ports::of_endpoint(context, local, |_| true).into_iter().map(|it| (it, false));
         let all = dockers.map(|it: Published| (it, true)).chain(ours);
         let all = all.filter(|(it, _)| !it.front.is_range() && it.front.protocol != Protocol::Sctp);

@@ -94,7 +94,7 @@ fn list(context: &Context, peers: &[Peer]) -> BTreeMap<SocketAddr, Server> {
         let ours = ports::of_endpoint(context, local, |it| is_ready && open.contains(it));
         let ours = ours.into_iter().map(|it| (it, false));
         let dockers = context.docker_ports(local.key.as_deref());
-        let dockers = dockers.iter().filter_map(|it| Some((it.parse().ok()?, true)));
+        let dockers = dockers.into_iter().map(|it| (it.0, true));
         for (Published { front, to }, is_dockers) in dockers.chain(ours) {
             let Ok(namespace) = context.endpoints.sandboxes().find(&local.netns) else { break };
             let addresses: Vec<_> = if is_dockers {

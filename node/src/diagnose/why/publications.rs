@@ -74,7 +74,7 @@ pub(super) fn from_docker<'a>(
     found: &FoundContainer,
 ) -> Vec<Publication<'a>> {
     let endpoint = cluster.containers.iter().find(|it| it.node == node && it.belongs_to(found));
-    let ports = found.ports.iter().filter_map(|text| text.parse::<Published>().ok());
+    let ports = found.ports.iter().cloned();
     let owner = format!("Docker container {}", found.name);
     let publication = |port| Publication::on_host(node, owner.clone(), port, endpoint);
     ports.filter(|it| it.front.protocol != Protocol::Sctp).map(publication).collect()
