@@ -3,11 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 
 use netdb::{MemberInfo, MemberState};
-use netnode_kernel::{Hop, Neighbour, default_routes, host_nets, neighbour, next_hop};
+use netnode_kernel::{
+    Hop, Neighbour, default_routes, host_nets, neighbour, next_hop, traffic_control_drops,
+};
 use netnode_plan::wireguard::is_inside;
 use tokio::task::spawn_blocking;
 
-use super::{Fault, Reason};
+use super::{Fault, Reason, probe};
 use crate::cluster::members::{host_list, host_name};
 
 /// How a message refers to the route that is checked.
@@ -100,6 +102,20 @@ pub(super) async fn check_hop(hop: Hop, to: IpAddr, route: Route) -> Option<Faul
     if !link.is_running {
         let what = format!("{subject} leads to interface {name}, which has no carrier");
         return Some(Reason::Link.fault(what, "Check its cable, Wi-Fi or VPN, and `ip route`"));
+    }
+    let drops = async || spawn_blocking(move || traffic_control_drops(index)).await.unwrap_or(0);
+    let before = drops().await;
+    let is_suspect = before > 0 || matches!(entry, Some(Neighbour::Static(_)));
+    if is_suspect && probe::ping(&probe::host()?, next, 0, 1).await.is_failure() {
+        if drops().await > before {
+            let what = format!("traffic control on {name} drops the packets for {next}");
+            return Some(Reason::Link.fault(what, format!("Check `tc -s qdisc show dev {name}`")));
+        }
+        if let Some(Neighbour::Static(mac)) = entry {
+            let what = format!("{next} doesn't answer at {mac}, its static neighbour entry");
+            let advice = format!("If that is outdated, run `ip neigh delete {next} dev {name}`");
+            return Some(Reason::Gateway.fault(what, advice));
+        }
     }
     entry.filter(|it| *it == Neighbour::Silent)?;
     if gateway.is_some() {

@@ -41,11 +41,19 @@ fn check_way_out(test: &str, cases: &[(&str, &str, &str, &str)]) {
 fn the_why_and_doctor_commands_identify_a_broken_default_route() {
     let (restore, wrong) =
         ("ip route replace default via 192.0.2.3", "ip route replace default via 192.0.2.77");
+    let shaper = "tc qdisc add dev eth0 root tbf rate 20mbit burst 32 latency 400ms";
     let stray = "ip link add br9 up type bridge && ip link add stray up master br9 type veth peer name stray1 && \
                  ip link set stray1 up && ip route prepend default dev stray";
+    let outdated = "ip neighbour replace 192.0.2.3 lladdr 02:00:00:00:00:09 dev eth0";
     check_way_out(
         "the_why_and_doctor_commands_identify_a_broken_default_route",
         &[
+            (
+                shaper,
+                "tc qdisc delete dev eth0 root",
+                "traffic control on eth0",
+                "traffic control on eth0",
+            ),
             ("ip route delete default", restore, "has no route to", "has lost its default route"),
             (
                 wrong,
@@ -58,6 +66,12 @@ fn the_why_and_doctor_commands_identify_a_broken_default_route() {
                 "ip link delete stray",
                 "bridge port stray",
                 "the default route leads to the bridge port stray",
+            ),
+            (
+                outdated,
+                "ip neighbour delete 192.0.2.3 dev eth0",
+                "static neighbour entry",
+                "static neighbour entry",
             ),
         ],
     );
