@@ -9,6 +9,7 @@ use netnode_plan::{
 
 use super::{Context, Fault, Reason, advice::RECREATE_SERVICE, doctor::docker};
 use crate::cluster::members::{host_list, host_name_in};
+use crate::cluster::tables::cluster_table;
 
 /// Two networks that were created under one name by hosts that could not reach each other.
 pub(super) struct Namesakes {
@@ -86,7 +87,7 @@ async fn explain(
 
 /// The hosts whose Docker has created or used a network, including hosts that are off.
 async fn docker_hosts(context: &Context, network: NetworkId) -> Result<Vec<NodeId>, Stopped> {
-    let filter = docker::cluster_rows(CLAIMS_TABLE, format!("{network}/"));
+    let rows = cluster_table(&context.db, CLAIMS_TABLE).await?.list(format!("{network}/")).await?;
     let host = |key: &[u8]| str::from_utf8(key).ok()?.split_once('/')?.1.parse().ok();
-    Ok(context.db.rows(filter).await?.iter().filter_map(|(_, row)| host(row.key())).collect())
+    Ok(rows.iter().filter_map(|row| host(row.key())).collect())
 }

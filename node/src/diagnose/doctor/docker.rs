@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use netdb::{CLUSTER_NETWORK, Filter, Lifetime, MemberState, Name, NetDb, NodeId, Stopped};
+use netdb::{MemberState, NetDb, NodeId, Stopped};
 use netnode_api::{
     doctor::{Cause, Finding},
     services::PublishedPort,
@@ -11,7 +11,7 @@ use netnode_docker::{Difference, Inventory, KEY, Note, USAGE, Usages, listed_as}
 use netnode_plan::{host::publish::Published, records::ServiceRecord};
 
 use super::{Inputs, fault, limit, network_fault, warning};
-use crate::{diagnose::Context, networks::api};
+use crate::{cluster::tables::cluster_table, diagnose::Context, networks::api};
 
 /// Maximum number of container findings in one diagnosis.
 const MAX_FINDINGS: usize = 20;
@@ -20,7 +20,7 @@ const MAX_FINDINGS: usize = 20;
 pub(crate) async fn usages(db: &NetDb, only: Option<&ServiceRecord>) -> Result<Usages, Stopped> {
     let prefix = only.map(|record| format!("{}/", service_name(record))).unwrap_or_default();
     let mut usages = Usages::default();
-    for (_, row) in db.rows(cluster_rows(USAGE, prefix)).await? {
+    for row in cluster_table(db, USAGE).await?.list(prefix).await? {
         usages.add(row.key(), row.value());
     }
     Ok(usages)
@@ -169,11 +169,4 @@ fn mismatch_finding(Difference { name, network, what, is_used }: Difference) -> 
 
 fn service_name(record: &ServiceRecord) -> &str {
     listed_as(record.name.as_str(), &record.labels)
-}
-
-/// Selects the rows of a cluster-wide table whose keys start with `prefix`.
-pub(crate) fn cluster_rows(table: &str, prefix: String) -> Filter {
-    let (network, table) = (Name::new(CLUSTER_NETWORK).ok(), Name::new(table).ok());
-    let lifetime = Some(Lifetime::Cluster);
-    Filter { network, table, lifetime, prefix: prefix.into(), ..Filter::default() }
 }
