@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use netnode_plan::host::publish::Published;
+use netnode_api::values::published::Published;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 

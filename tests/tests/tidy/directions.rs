@@ -28,7 +28,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("netnode-cli", &["netnode-api", "netnode-version"]),
     ("netnode-cni", &["netnode-api"]),
     ("netnode-runtime", &["netnode-api"]),
-    ("netnode-docker", &["netnode-api", "netnode-plan", "netnode-runtime"]),
+    ("netnode-docker", &["netnode-api", "netnode-runtime"]),
     (
         "netnode",
         &[

@@ -2,10 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use netnode_plan::host::{
-    firewall::{Bind, Front},
-    publish::Published,
-};
+use netnode_api::values::published::{Bind, Front, Published};
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::or_default;

@@ -9,13 +9,10 @@ use std::{
     time::SystemTime,
 };
 
+use netnode_api::values::published::{Bind, Front, Published};
 use netnode_api::{
     services::PublishedPort,
     values::ports::{PortRange, bind_prefix},
-};
-use netnode_plan::host::{
-    firewall::{Bind, Front},
-    publish::Published,
 };
 use serde::{Deserialize, Serialize};
 
