@@ -1,7 +1,7 @@
 //! The diagnosis of a host: findings, their causes, and commands that help.
 
 pub use netnode_fix::{
-    Allow, Arguments, Change, Firewall, Fix, IptablesRule, Opening, Step, UfwRule,
+    Allow, Arguments, Firewall, FirewallChange, Fix, IptablesRule, Opening, Step, UfwRule,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

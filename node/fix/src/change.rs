@@ -7,7 +7,7 @@ use crate::{Arguments, Step};
 /// One change to a firewall.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Change {
+pub enum FirewallChange {
     /// Allows traffic in ufw.
     Ufw(UfwRule),
     /// Appends a rule to a chain of iptables.
@@ -16,7 +16,7 @@ pub enum Change {
     Other(Step),
 }
 
-impl Change {
+impl FirewallChange {
     /// The step that makes the change.
     pub fn into_step(self) -> Step {
         match self {
@@ -86,13 +86,15 @@ mod tests {
     use super::*;
     use crate::{Allow, Firewall, Fix};
 
-    fn first_change(firewall: Firewall) -> Change {
+    fn first_change(firewall: Firewall) -> FirewallChange {
         Fix { firewall, allow: Allow::Egress { bridge: "br0".into() } }.changes().unwrap().remove(0)
     }
 
     #[test]
     fn the_denials_of_a_ufw_rule_differ_only_in_their_action() {
-        let Change::Ufw(rule) = first_change(Firewall::Ufw) else { panic!("not a rule of ufw") };
+        let FirewallChange::Ufw(rule) = first_change(Firewall::Ufw) else {
+            panic!("not a rule of ufw")
+        };
         assert_eq!(
             rule.denials().map(|it| it.to_string()),
             ["ufw route deny in on br0", "ufw route reject in on br0"]
@@ -103,7 +105,7 @@ mod tests {
     fn an_iptables_rule_is_checked_and_inserted_in_its_own_table() {
         let (table, chain) = ("mangle".into(), "FORWARD".into());
         let change = first_change(Firewall::Iptables { v4: false, is_legacy: true, table, chain });
-        let Change::Append(rule) = change else { panic!("the rule is not appended") };
+        let FirewallChange::Append(rule) = change else { panic!("the rule is not appended") };
         let command = |rest| Arguments::split(&format!("ip6tables-legacy -t mangle {rest}"));
         assert_eq!(rule.list_chain(), command("-S FORWARD"));
         assert_eq!(

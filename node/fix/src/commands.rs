@@ -3,19 +3,19 @@
 use alloc::{borrow::ToOwned, format, string::String, vec, vec::Vec};
 
 use crate::{
-    ADMIN_TABLE, Allow, Arguments, Change, Firewall, Fix, IptablesRule, Opening, Step, UfwRule,
-    place,
+    ADMIN_TABLE, Allow, Arguments, Firewall, FirewallChange, Fix, IptablesRule, Opening, Step,
+    UfwRule, place,
 };
 
 const PERMANENT: &str = "firewall-cmd --permanent";
 
 /// Builds the changes of a fix. All names in the fix must be plain words, which need no quoting.
-pub(crate) fn build(Fix { firewall, allow }: &Fix) -> Option<Vec<Change>> {
+pub(crate) fn build(Fix { firewall, allow }: &Fix) -> Option<Vec<FirewallChange>> {
     Some(match firewall {
         Firewall::Firewalld { zone } => {
-            firewalld(zone.as_deref(), allow)?.into_iter().map(Change::Other).collect()
+            firewalld(zone.as_deref(), allow)?.into_iter().map(FirewallChange::Other).collect()
         }
-        Firewall::Ufw => ufw(allow)?.into_iter().map(Change::Ufw).collect(),
+        Firewall::Ufw => ufw(allow)?.into_iter().map(FirewallChange::Ufw).collect(),
         Firewall::Iptables { v4, is_legacy, table, chain } => {
             let (chain, before) = place(chain);
             let (version, legacy) =
@@ -24,8 +24,8 @@ pub(crate) fn build(Fix { firewall, allow }: &Fix) -> Option<Vec<Change>> {
             let tool = format!("ip{version}tables{legacy} {table}");
             let rule = |spec| IptablesRule { tool: tool.clone(), chain: chain.to_owned(), spec };
             let change = |rule: IptablesRule| match before {
-                Some(number) => Change::Other(Step::Run(rule.insert(number))),
-                None => Change::Append(rule),
+                Some(number) => FirewallChange::Other(Step::Run(rule.insert(number))),
+                None => FirewallChange::Append(rule),
             };
             iptables(allow)?.into_iter().map(rule).map(change).collect()
         }
@@ -35,7 +35,7 @@ pub(crate) fn build(Fix { firewall, allow }: &Fix) -> Option<Vec<Change>> {
             let (verb, place) = (before.map_or("add", |_| "insert"), selector(before, "position"));
             let add =
                 |rule| run(&format!("nft {verb} rule {family} {table} {chain} {place} {rule}"));
-            nft(allow)?.into_iter().map(add).map(Change::Other).collect()
+            nft(allow)?.into_iter().map(add).map(FirewallChange::Other).collect()
         }
     })
 }

@@ -22,7 +22,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    change::{Change, IptablesRule, UfwRule},
+    change::{FirewallChange, IptablesRule, UfwRule},
     step::{Arguments, Step},
 };
 
@@ -125,11 +125,11 @@ impl Fix {
     /// The commands that add the rules. Returns `None` if the firewall has no such rules, or if a name is not a plain
     /// word.
     pub fn steps(&self) -> Option<Vec<Step>> {
-        Some(self.changes()?.into_iter().map(Change::into_step).collect())
+        Some(self.changes()?.into_iter().map(FirewallChange::into_step).collect())
     }
 
     /// Like [`Self::steps`], for a caller that compares the new rules with the existing rules first.
-    pub fn changes(&self) -> Option<Vec<Change>> {
+    pub fn changes(&self) -> Option<Vec<FirewallChange>> {
         let of_firewall = match &self.firewall {
             Firewall::Firewalld { zone } => zone.as_deref().into_iter().collect(),
             Firewall::Ufw => Vec::new(),

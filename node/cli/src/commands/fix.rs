@@ -3,7 +3,7 @@
 use std::{env, fs, os::unix::fs::MetadataExt, path::Path, process::Command};
 
 use netnode_api::doctor::{
-    Arguments, Change, FIX, Finding, Firewall, Fix, IptablesRule, Step, UfwRule,
+    Arguments, FIX, Finding, Firewall, FirewallChange, Fix, IptablesRule, Step, UfwRule,
 };
 
 use crate::{Io, failure::Failure};
@@ -48,8 +48,8 @@ pub(super) fn apply(
         let is_legacy = matches!(fix.firewall, Firewall::Iptables { is_legacy: true, .. });
         for change in fix.changes().ok_or_else(invalid)? {
             let step = match change {
-                Change::Ufw(rule) if replaces_ufw_denial(&rule)? => continue,
-                Change::Append(rule) if is_legacy => place_legacy_rule(&rule)?,
+                FirewallChange::Ufw(rule) if replaces_ufw_denial(&rule)? => continue,
+                FirewallChange::Append(rule) if is_legacy => place_legacy_rule(&rule)?,
                 change => change.into_step(),
             };
             writeln!(io.err, "running `{step}`")?;
