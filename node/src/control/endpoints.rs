@@ -26,7 +26,6 @@ use super::{
 };
 use crate::{
     cluster::former,
-    diagnose::doctor::docker,
     dns::NoResolvConf,
     endpoints::{
         self, AttachRequest, BackendRequest, BackendUpdate, DetachError, EndpointChanges,
@@ -339,11 +338,15 @@ pub(super) fn to_api(control: &Control, endpoint: &endpoints::Endpoint) -> Endpo
         degraded: endpoint.degraded.clone(),
         bandwidth: Bandwidth { ingress_bps, egress_bps },
         policy: policy_to_api(&local.policy),
-        notes: docker::note_texts(docker::endpoint_notes(
-            &control.components,
-            local.key.as_deref(),
-        )),
+        notes: docker_notes(control, local.key.as_deref()),
     }
+}
+
+fn docker_notes(control: &Control, key: Option<&str>) -> Vec<String> {
+    let Some((docker, key)) = control.components.docker.as_ref().zip(key) else {
+        return Vec::new();
+    };
+    docker.notes.of_endpoint(key).into_iter().map(|note| note.what).collect()
 }
 
 pub(super) fn backend_to_api(backend: &records::Backend) -> Backend {

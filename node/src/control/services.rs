@@ -293,9 +293,10 @@ fn service_to_api(
             .map(|tally| BackendCount { ready: count(tally.ready), all: count(tally.all) }),
         hindered,
         degraded: own.first().map(|endpoint| endpoint.degraded.clone()).unwrap_or_default(),
-        notes: docker::note_texts(docker::service_notes(usages, &listed.record, |node| {
-            names.name_if_up(node)
-        })),
+        notes: docker::service_notes(usages, &listed.record, |node| names.name_if_up(node))
+            .into_iter()
+            .map(|note| note.what)
+            .collect(),
         state,
     }
 }

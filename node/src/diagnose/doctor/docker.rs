@@ -37,15 +37,6 @@ pub(crate) fn service_notes<'a>(
     usages.notes(service_name(record), &record.network.to_string(), host)
 }
 
-pub(crate) fn endpoint_notes(context: &Context, key: Option<&str>) -> Vec<Note> {
-    let docker = context.docker.as_ref().zip(key);
-    docker.map(|(docker, key)| docker.notes.of_endpoint(key)).unwrap_or_default()
-}
-
-pub(crate) fn note_texts(notes: Vec<Note>) -> Vec<String> {
-    notes.into_iter().map(|note| note.what).collect()
-}
-
 /// Returns findings about the local Docker Engine's networks and containers.
 pub(super) async fn findings(inputs: &Inputs<'_>) -> Vec<Finding> {
     let context = inputs.context;

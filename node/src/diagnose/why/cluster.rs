@@ -196,8 +196,8 @@ impl Container {
             service: Name::new(&backend.service).ok()?,
             task: Name::new(&backend.task).ok()?,
             weight: backend.weight,
-            health: backend.health.parse().unwrap_or(Health::Unhealthy),
-            state: backend.state.parse().unwrap_or(BackendState::Disabled),
+            health: backend.health().unwrap_or(Health::Unhealthy),
+            state: backend.state().unwrap_or(BackendState::Disabled),
         })
     }
 

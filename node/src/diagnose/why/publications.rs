@@ -58,7 +58,7 @@ pub(super) fn from_netnode<'a>(
         }
     }
     for container in named() {
-        for port in container.endpoint.published.iter().filter_map(|text| text.parse().ok()) {
+        for port in container.endpoint.published() {
             let owner = format!("container {}", container.endpoint.name);
             all.push(Publication::on_host(container.node, owner, port, Some(container)));
         }
