@@ -19,6 +19,11 @@ pub use driver::{Driver, Scope};
 pub use link_name::{LinkName, LinkNameError};
 pub use service::{BackendState, ExternalTraffic, Health, Protocol, PublishMode, ServiceMode};
 
+/// The label of a service whose names resolve as on Docker's bridge: to the containers that have them, even if those are
+/// unhealthy. The value lists the names, with commas. They exist even without a container, so that a lookup is never
+/// passed on to Docker, which may know a second copy of the service.
+pub const CONTAINER_NAMES_LABEL: &str = "netnode.container-names";
+
 /// The text is not one of the values that this release knows.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected {0}")]

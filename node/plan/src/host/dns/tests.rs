@@ -92,6 +92,29 @@ impl Site {
 }
 
 #[test]
+fn container_names_exist_without_a_container_and_lead_to_an_unhealthy_one() {
+    let (mut site, id) = (Site::new(), ServiceId([1; 16]));
+    let mut record = service(ServiceMode::DnsRr, &[], 1);
+    record.labels.insert(ALIASES.into(), "www".into());
+    record.labels.insert(netnode_values::CONTAINER_NAMES_LABEL.into(), "www,Shop_Front".into());
+    site.zone.put_service(id, Some(&record));
+    assert_eq!([site.verdict("www"), site.verdict("shop_front")], [Verdict::NoData; 2]);
+    let mut container = backend("shop_front", "10.0.0.2/24");
+    container.aliases = vec![name("www")];
+    put(&mut site.zone, A, 1, &container, OwnerStatus::Up);
+    assert_eq!(site.v4("tasks.www"), ["10.0.0.2"]);
+    container.backend.as_mut().unwrap().health = Health::Unhealthy;
+    put(&mut site.zone, A, 1, &container, OwnerStatus::Up);
+    for asked in ["www", "web", "shop_front"] {
+        assert_eq!(site.v4(asked), ["10.0.0.2"], "{asked}");
+    }
+    assert_eq!(site.verdict("tasks.www"), Verdict::NoData);
+    site.zone.put_endpoint(A, EndpointId([1; 16]), None);
+    site.zone.put_service(id, None);
+    assert_eq!(site.zone, Zone::default());
+}
+
+#[test]
 fn endpoint_resolves_by_short_and_qualified_names() {
     let mut site = Site::new();
     let mut record = endpoint("API-1", &["10.0.0.2/24", "fd00::2/64"]);

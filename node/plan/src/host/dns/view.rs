@@ -158,9 +158,11 @@ impl View<'_> {
             return None;
         }
         let alias = name.strip_prefix(TASKS_PREFIX).unwrap_or(name);
-        let service = format!("{project}_{alias}");
+        // The `tasks.` form of an alias leads to its service even if the alias itself leads to containers.
+        let (service, alias) =
+            (format!("{TASKS_PREFIX}{project}_{alias}"), format!("{TASKS_PREFIX}{alias}"));
         let own = self.seats.iter().filter(|seat| {
-            let found = seat.zone.resolve_service_alias(alias);
+            let found = seat.zone.resolve_service_alias(&alias);
             found.is_some_and(|it| strip_domain(&it, seat.network).unwrap_or(&it) == service)
         });
         own.min_by_key(|seat| !seat.zone.has_endpoints(name))

@@ -11,6 +11,7 @@ use core::net::IpAddr;
 
 use ipnet::IpNet;
 use netdb_gossip_core::identity::{Name, NodeId};
+use netnode_values::CONTAINER_NAMES_LABEL;
 
 use super::Family;
 use crate::{
@@ -179,7 +180,7 @@ impl Zone {
     /// Inserts or updates a service on this network, or removes it if `row` is `None`.
     pub fn put_service(&mut self, id: ServiceId, row: Option<&ServiceRecord>) {
         if let Some(before) = self.services.remove(&id) {
-            for name in service_names(&before.name) {
+            for name in indexed_names(&before) {
                 self.shrink_entry(&name, |entry| {
                     entry.services.remove(&(before.created_us, id));
                 });
@@ -195,7 +196,7 @@ impl Zone {
         }
         let Some(record) = row else { return };
         let record = Arc::new(record.clone());
-        for name in service_names(&record.name) {
+        for name in indexed_names(&record) {
             let entry = self.names.entry(name).or_default();
             entry.services.insert((record.created_us, id), Arc::clone(&record));
         }
@@ -274,14 +275,14 @@ impl Zone {
             up.extend(service.vips.iter().filter(|vip| family.has(vip)));
             return true;
         }
-        let any_ready = entry.any_ready();
+        let (any_ready, is_lenient) = (entry.any_ready(), entry.includes_unready(name));
         for ((id, role), held) in &entry.endpoints {
             let out = match held.standing {
                 OwnerStatus::Up => &mut *up,
                 OwnerStatus::Suspected => &mut *late,
                 OwnerStatus::Failed => continue,
             };
-            if held.is_in_response(*role, any_ready) {
+            if held.is_in_response(*role, any_ready, is_lenient) {
                 let own =
                     held.addresses.iter().filter(|address| self.owns_address(*id, held, address));
                 out.extend(own.filter(|address| family.has(address)));
@@ -297,7 +298,9 @@ impl Zone {
             None => ("", name),
         };
         let claimants = self.aliases.get(alias)?;
-        if self.names.get(alias).is_some_and(|entry| !entry.services.is_empty()) {
+        // A name from `CONTAINER_NAMES_LABEL` is not redirected, but its `tasks.` name is.
+        let mut holders = self.names.get(alias).into_iter().flat_map(|it| it.services.values());
+        if holders.any(|it| backends.is_empty() || is_named(it, alias)) {
             return None;
         }
         let mut services = claimants.iter().filter_map(|(_, id)| self.services.get(id));
@@ -357,7 +360,7 @@ impl Zone {
                 serves: *role == MatchKind::ServiceName,
                 told: vip_service.is_none()
                     && held.standing != OwnerStatus::Failed
-                    && held.is_in_response(*role, any_ready),
+                    && held.is_in_response(*role, any_ready, entry.includes_unready(name)),
             };
         services.map(service).chain(entry.endpoints.iter().map(endpoint)).collect()
     }
@@ -416,6 +419,13 @@ impl NameEntry {
         self.endpoints.values().any(|held| held.standing != OwnerStatus::Failed && held.is_ready())
     }
 
+    /// Whether a service's name falls back to backends that are not ready. Aliases from `links:` lead to that name.
+    fn includes_unready(&self, name: &str) -> bool {
+        self.services
+            .values()
+            .any(|it| is_named(it, name) && it.labels.contains_key(CONTAINER_NAMES_LABEL))
+    }
+
     /// The service that owns a name, if the name resolves to virtual addresses. A `tasks.` name never does.
     fn vip_service(&self, name: &str) -> Option<&ServiceRecord> {
         let holder = self.services.values().find(|service| is_named(service, name));
@@ -459,10 +469,10 @@ impl EndpointNames {
         self.serves.as_ref().is_none_or(|(.., takes_new)| *takes_new)
     }
 
-    /// Whether responses include this endpoint. A backend that is not ready resolves only by its own names,
-    /// and only if no ready endpoint shares the name.
-    fn is_in_response(&self, role: MatchKind, any_ready: bool) -> bool {
-        self.is_ready() || (role == MatchKind::OwnName && !any_ready)
+    /// Whether responses include this endpoint. A backend that is not ready resolves only by its own names, unless
+    /// `is_lenient` is set, and only if no ready endpoint shares the name.
+    fn is_in_response(&self, role: MatchKind, any_ready: bool, is_lenient: bool) -> bool {
+        self.is_ready() || ((role == MatchKind::OwnName || is_lenient) && !any_ready)
     }
 
     /// All names of the endpoint, including the additional `aliases`.
@@ -485,6 +495,16 @@ impl EndpointNames {
         }
         names
     }
+}
+
+/// The names that exist as long as a service does.
+fn indexed_names(service: &ServiceRecord) -> impl Iterator<Item = String> {
+    let listed = service
+        .labels
+        .get(CONTAINER_NAMES_LABEL)
+        .into_iter()
+        .flat_map(|it| it.split_terminator(','));
+    service_names(&service.name).into_iter().chain(listed.map(str::to_ascii_lowercase))
 }
 
 /// The two names of a service: `tasks.SERVICE` and `SERVICE`.
