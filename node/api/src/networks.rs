@@ -17,6 +17,22 @@ pub const DOCKER_LABEL: &str = "netnode.docker";
 /// key is `NETWORK_ID/NODE_ID`.
 pub const PODMAN_CLAIMS_TABLE: &str = "podman-networks";
 
+/// Among the subnets of a new cluster network, asks for an automatic IPv4 subnet next to a specified IPv6 subnet.
+pub const ANY_IPV4_SUBNET: &str = "0.0.0.0/0";
+
+/// Whether netnode can drop an option of Docker's bridge without changing who can reach whom.
+pub fn is_ignored_option(name: &str, value: &str) -> bool {
+    let is_on = ["true", "t", "1"].contains(&value.to_ascii_lowercase().as_str());
+    match name.strip_prefix("com.docker.network.").unwrap_or_default() {
+        // Docker applies the first two itself.
+        "enable_ipv4" | "enable_ipv6" | "bridge.name" | "bridge.default_bridge" => true,
+        "bridge.enable_icc" | "bridge.enable_ip_masquerade" => is_on,
+        "bridge.host_binding_ipv4" => value == "0.0.0.0",
+        "bridge.gateway_mode_ipv4" | "bridge.gateway_mode_ipv6" => value == "nat",
+        _ => false,
+    }
+}
+
 /// A request to create a network. The fields correspond to the options of `docker network create`.
 #[allow(clippy::struct_excessive_bools, reason = "options, each on its own")]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ipnet::IpNet;
 use netnode_api::{
-    networks::{CreateNetwork, Network},
+    networks::{CreateNetwork, Network, is_ignored_option},
     values::{Driver, Scope},
 };
 
@@ -45,6 +45,7 @@ pub(crate) fn definition(
     }
     let flag = |name: &str| request.options.get(name).and_then(serde_json::Value::as_bool);
     let mut options = user_options(&request.options);
+    options.retain(|name, value| !is_ignored_option(name, value));
     let named: Vec<&Pool> = pools().filter(|pool| !is_unspecified_pool(&pool.subnet)).collect();
     if named.is_empty() && flag("com.docker.network.enable_ipv4") == Some(false) {
         return Err(format!("a network without IPv4 needs `--ipam-driver {driver}`"));

@@ -194,12 +194,15 @@ impl Networks {
         let attaches_host =
             request.name.as_str() == INGRESS || request.parsed_options().is_routed();
         let addressed = request.is_addressed();
-        let wants4 = addressed && request.subnets.is_empty();
+        // The default prefix is the API's `ANY_IPV4_SUBNET`.
+        let asks4 = request.subnets.extract_if(.., |it| *it == IpNet::default()).count() > 0;
+        let wants4 = addressed && (asks4 || request.subnets.is_empty());
         let wants6 = ipv6 && !request.names_subnet(true);
         if wants4 {
-            request
-                .subnets
-                .push(self.allocate_subnet(SpaceId::Pool4, &host, attaches_host, reserved).await?);
+            request.subnets.insert(
+                0,
+                self.allocate_subnet(SpaceId::Pool4, &host, attaches_host, reserved).await?,
+            );
         }
         if addressed && wants6 {
             request

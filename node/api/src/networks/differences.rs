@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
 };
 
-use super::{CreateNetwork, Network, Subnet};
+use super::{ANY_IPV4_SUBNET, CreateNetwork, Network, Subnet};
 use crate::error::{Code, Problem};
 
 /// Pairs of Docker's and netnode's names for the same option.
@@ -59,8 +59,10 @@ impl CreateNetwork {
             ("ip-range", &self.ip_ranges, addresses(subnets(|subnet| subnet.ip_range.as_ref()))),
             ("gateway", &self.gateways, addresses(subnets(|subnet| subnet.gateway.as_ref()))),
         ] {
-            let missing: Vec<String> =
-                addresses(wanted.iter()).into_iter().filter(|one| !actual.contains(one)).collect();
+            let missing: Vec<String> = addresses(wanted.iter())
+                .into_iter()
+                .filter(|one| !actual.contains(one) && one != ANY_IPV4_SUBNET)
+                .collect();
             if !missing.is_empty() {
                 let actual: Vec<String> = actual.into_iter().collect();
                 let actual =
@@ -79,12 +81,18 @@ impl CreateNetwork {
 
     /// Whether `network` has a setting that this request doesn't mention. Ignores the VNI, which every overlay has.
     pub fn omits_settings_of(&self, network: &Network) -> bool {
-        let names = |options: &BTreeMap<String, String>| -> BTreeSet<String> {
-            options.iter().map(|(name, value)| normalize_option(name, value).0.to_owned()).collect()
+        !self.omitted_settings(network).is_empty()
+    }
+
+    /// The names of the settings that [`Self::omits_settings_of`] finds.
+    pub fn omitted_settings(&self, network: &Network) -> Vec<String> {
+        let names = |options: &BTreeMap<String, String>, internal: bool, ipv6: bool| {
+            let options = options.iter().map(|(name, value)| normalize_option(name, value).0);
+            let all = options.chain(internal.then_some("internal")).chain(ipv6.then_some("ipv6"));
+            all.filter(|name| *name != "vni").map(str::to_owned).collect::<BTreeSet<_>>()
         };
-        (network.internal && !self.internal)
-            || (network.has_ipv6() && !self.ipv6)
-            || names(&network.options).difference(&names(&self.options)).any(|name| name != "vni")
+        let actual = names(&network.options, network.internal, network.has_ipv6());
+        actual.difference(&names(&self.options, self.internal, self.ipv6)).cloned().collect()
     }
 
     /// Whether the request turns the option `isolate` on.
