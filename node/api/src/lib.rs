@@ -22,6 +22,8 @@
 )]
 
 pub mod client;
+#[doc(hidden)]
+pub mod compose;
 pub mod dashboard;
 pub mod debug;
 pub mod devices;

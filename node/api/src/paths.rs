@@ -115,6 +115,8 @@ pub const WATCH: &str = "/v1/watch";
 pub const KEYS: &str = "/v1/keys";
 /// `POST` starts a key rotation and returns [`Keys`](crate::keys::Keys).
 pub const ROTATE_KEYS: &str = "/v1/keys/rotate";
+/// `GET` returns the projects of `netdbctl compose`.
+pub const PROJECTS: &str = "/v1/compose/projects";
 /// `GET` returns [`Upgrade`](crate::upgrade::Upgrade).
 pub const UPGRADE: &str = "/v1/upgrade";
 /// `POST` switches the cluster to the highest protocol version that all live nodes support, and returns

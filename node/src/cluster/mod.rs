@@ -9,6 +9,7 @@ pub(crate) mod locks;
 pub(crate) mod members;
 pub(crate) mod network_lists;
 pub(crate) mod own_writes;
+pub(crate) mod projects;
 pub(crate) mod rpc;
 pub(crate) mod shutdowns;
 pub(crate) mod tables;

@@ -9,6 +9,7 @@ use axum::{
 use ipnet::IpNet;
 use netdb::Name;
 use netnode_api::{
+    compose::Projects,
     error::{Code, Problem},
     hosts::{Action, Kind},
     ipam::Usage,
@@ -43,6 +44,12 @@ pub(super) async fn list(
         catalog.iter().map(|(id, listed)| with_name_conflicts(&catalog, id, listed)).collect();
     all.sort_by(|one, other| (&one.name, &one.id).cmp(&(&other.name, &other.id)));
     Ok(Json(all))
+}
+
+pub(super) async fn projects(
+    State(control): State<Arc<Control>>,
+) -> Result<Json<Projects>, ApiError> {
+    Ok(Json(crate::cluster::projects::read(&control.db).await?))
 }
 
 pub(super) async fn create(

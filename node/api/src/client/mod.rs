@@ -1,6 +1,7 @@
 //! The control API client. Each request uses a new connection, with a timeout and a response size limit.
 
 mod cluster;
+mod compose;
 mod devices;
 mod doctor;
 mod lines;

@@ -12,6 +12,7 @@ use self::operation::{
     declare,
 };
 use crate::{
+    compose::Projects,
     dashboard::{Dashboard, OpenDashboard},
     debug::Debug,
     devices::{AddDevice, Device, DeviceConfig, RemoveDevice, RemovedDevice, UpdateDevice},
@@ -132,6 +133,8 @@ pub const TRUST_AUTHORITY: Operation<(), Json<TrustAuthority>, Json<Authority>> 
 
 // Networks
 
+pub const PROJECTS: Operation<(), (), Json<Projects>> =
+    declare(Get, paths::PROJECTS, "projects").summary("List the Compose projects that span hosts");
 pub const NETWORKS: Operation<(), (), Json<Vec<Network>>> =
     declare(Get, paths::NETWORKS, "networks").summary("List networks");
 pub const CREATE_NETWORK: Operation<(), Json<CreateNetwork>, Json<Network>> =

@@ -3,10 +3,9 @@
 //! Podman doesn't tell a plugin when it removes a network, so a claim lasts as long as the cluster network.
 
 use netnode_api::{
-    Payload,
     client::{Client, ClientError},
     networks::{DOCKER_LABEL, Network, PODMAN_CLAIMS_TABLE},
-    rows::{Lifetime, Operation, RowQuery, Write},
+    rows::{Lifetime, RowQuery},
 };
 
 /// The gossip scope that every node replicates.
@@ -18,7 +17,8 @@ pub(super) async fn claim(client: &Client, network: &Network) -> Result<(), Clie
     if !network.labels.contains_key(DOCKER_LABEL) {
         return Ok(());
     }
-    let own = format!("/{}", client.status().await?.node);
+    let node = client.status().await?.node;
+    let own = format!("/{node}");
     let query = RowQuery {
         network: Some(CLUSTER_SCOPE.to_owned()),
         table: Some(PODMAN_CLAIMS_TABLE.to_owned()),
@@ -34,15 +34,7 @@ pub(super) async fn claim(client: &Client, network: &Network) -> Result<(), Clie
     let all = client.networks().await?;
     let stale = claimed.into_iter().filter(|id| all.iter().all(|other| other.id != *id));
     for (id, is_claimed) in stale.map(|id| (id, false)).chain([(network.id.as_str(), true)]) {
-        let write = Write {
-            network: CLUSTER_SCOPE.to_owned(),
-            table: PODMAN_CLAIMS_TABLE.to_owned(),
-            lifetime: Lifetime::Cluster,
-            operation: if is_claimed { Operation::Upsert } else { Operation::Delete },
-            key: Payload(format!("{id}{own}").into_bytes()),
-            value: is_claimed.then(|| Payload(Vec::new())),
-        };
-        client.write(&write).await?;
+        client.set_host_row(PODMAN_CLAIMS_TABLE, id, &node, is_claimed.then(Vec::new)).await?;
     }
     Ok(())
 }

@@ -22,11 +22,14 @@ pub enum Feature {
     /// Sharing labelled containers with the proxies on other hosts.
     #[strum(to_string = "shared container labels")]
     Discovery = 4,
+    /// Keeping the networks of `netdbctl compose` from the Docker of a host that takes no part.
+    #[strum(to_string = "Compose projects")]
+    ComposeProjects = 5,
 }
 
 impl Feature {
     /// The value of the row that this release advertises.
-    pub const ADVERTISED: [u8; 1] = [Self::Discovery as u8];
+    pub const ADVERTISED: [u8; 1] = [Self::ComposeProjects as u8];
 
     /// Whether a node that advertises `row` supports this feature.
     pub fn is_in(self, row: &[u8]) -> bool {

@@ -1,0 +1,54 @@
+//! Client methods for Compose projects, and for the cluster-wide rows that plugins keep about their host.
+
+use super::{Client, ClientError};
+use crate::{
+    Payload,
+    compose::{HostRow, Projects},
+    error::Code,
+    operations as op,
+    rows::{Lifetime, Operation, Write},
+};
+
+#[doc(hidden)]
+impl Client {
+    /// Returns the Compose projects of all hosts.
+    pub async fn projects(&self) -> Result<Projects, ClientError> {
+        self.call(op::PROJECTS).await
+    }
+
+    /// Stores a record about the host with the ID `node`.
+    pub async fn store<T: HostRow>(&self, node: &str, record: &T) -> Result<(), ClientError> {
+        let value =
+            serde_json::to_vec(record).map_err(|it| ClientError::NotUnderstood(it.to_string()))?;
+        self.set_host_row(T::TABLE, &record.subject(), node, Some(value)).await
+    }
+
+    /// Deletes a record about the host with the ID `node`, if it exists.
+    pub async fn erase<T: HostRow>(&self, node: &str, record: &T) -> Result<(), ClientError> {
+        self.set_host_row(T::TABLE, &record.subject(), node, None).await
+    }
+
+    /// Writes the row `SUBJECT/NODE` of a cluster-wide table. Without a value, deletes the row if it exists.
+    pub async fn set_host_row(
+        &self,
+        table: &str,
+        subject: &str,
+        node: &str,
+        value: Option<Vec<u8>>,
+    ) -> Result<(), ClientError> {
+        let write = Write {
+            network: "_cluster".to_owned(),
+            table: table.to_owned(),
+            lifetime: Lifetime::Cluster,
+            operation: if value.is_some() { Operation::Upsert } else { Operation::Delete },
+            key: Payload(format!("{subject}/{node}").into_bytes()),
+            value: value.map(Payload),
+        };
+        match self.write(&write).await {
+            Err(ClientError::Refused(it)) if it.code == Code::NotFound && write.value.is_none() => {
+                Ok(())
+            }
+            written => written.map(drop),
+        }
+    }
+}

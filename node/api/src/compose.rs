@@ -1,0 +1,210 @@
+//! The Compose projects that `netdbctl compose` has put on cluster networks, and the rule that decides which host
+//! answers for a service that keeps data.
+//!
+//! Both tables are cluster-wide and hold JSON. Older releases replicate them without reading them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Marks a network that `netdbctl compose` created. The value is the project's name.
+pub const PROJECT_LABEL: &str = "netnode.project";
+
+/// A row that describes one host. Its key is `SUBJECT/NODE`.
+pub trait HostRow: Serialize {
+    /// The name of the table.
+    const TABLE: &str;
+    /// The first part of the key.
+    fn subject(&self) -> String;
+}
+
+/// The record that `netdbctl compose` has run for a project on a host.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Participation {
+    /// The name of the project.
+    pub project: String,
+    /// The project's directory on the host.
+    pub directory: String,
+    /// The services of the project, each with the name of its image, without registry and tag.
+    pub services: BTreeMap<String, String>,
+    /// The IDs of the cluster networks that the host's Docker has for the project.
+    pub networks: BTreeSet<String>,
+    /// The services that may keep separate data on several hosts.
+    pub allowed_copies: BTreeSet<String>,
+}
+
+impl HostRow for Participation {
+    const TABLE: &str = "compose-projects";
+
+    fn subject(&self) -> String {
+        self.project.clone()
+    }
+}
+
+/// The record that a host has run a service with writable volumes, and still has its container.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Instance {
+    /// The name of the project.
+    pub project: String,
+    /// The name of the service in the Compose file.
+    pub service: String,
+    /// The IDs of the container's networks that `netdbctl compose` created.
+    pub networks: BTreeSet<String>,
+    /// The instance with the lowest rank has the service's names.
+    pub rank: i64,
+}
+
+impl HostRow for Instance {
+    const TABLE: &str = "compose-volumes";
+
+    fn subject(&self) -> String {
+        format!("{}/{}", self.project, self.service)
+    }
+}
+
+impl Instance {
+    /// Whether a client could reach both instances by the same name.
+    fn competes_with(&self, other: &Self) -> bool {
+        (&self.project, &self.service) == (&other.project, &other.service)
+            && !self.networks.is_disjoint(&other.networks)
+    }
+}
+
+/// A record with the host that it describes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Host{T}")]
+pub struct OnHost<T> {
+    /// The host ID, in hexadecimal.
+    pub host_id: String,
+    /// The name of the host.
+    pub host: String,
+    /// Whether this is the host that handled the request.
+    pub is_self: bool,
+    /// Whether the host is down, and has expired or was removed.
+    pub is_expired: bool,
+    /// The record.
+    pub record: T,
+}
+
+/// The Compose projects of all hosts, including hosts that are switched off.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Projects {
+    /// The hosts that take part in each project.
+    pub participants: Vec<OnHost<Participation>>,
+    /// The hosts that have run each service with writable volumes.
+    pub instances: Vec<OnHost<Instance>>,
+    /// The names of the hosts whose release predates `netdbctl compose`.
+    pub outdated_hosts: Vec<String>,
+}
+
+impl Projects {
+    /// This host's record of a project.
+    pub fn own(&self, project: &str) -> Option<&Participation> {
+        let mut own = self.participants.iter().filter(|it| it.is_self).map(|it| &it.record);
+        own.find(|it| it.project == project)
+    }
+
+    /// The hosts that use the network with this ID, once for each of their projects.
+    pub fn users_of(&self, network: &str) -> impl Iterator<Item = &OnHost<Participation>> {
+        self.participants.iter().filter(move |it| it.record.networks.contains(network))
+    }
+
+    /// Whether this host uses the network with this ID.
+    pub fn takes_part(&self, network: &str) -> bool {
+        self.users_of(network).any(|it| it.is_self)
+    }
+
+    /// The recorded instances of the same service on the same networks, starting with the one that has the names.
+    pub fn ranking(&self, of: &Instance) -> Vec<&OnHost<Instance>> {
+        let mut all: Vec<_> =
+            self.instances.iter().filter(|it| it.record.competes_with(of)).collect();
+        all.sort_unstable_by_key(|it| (it.record.rank, &it.host_id));
+        all
+    }
+
+    /// The rank of a local instance. A new instance comes after all known ones, whatever the clocks say. The time only
+    /// decides between hosts that could not reach each other.
+    pub fn rank(&self, local: &Instance, now_us: i64) -> i64 {
+        let ranking = self.ranking(local);
+        let next = ranking.last().map_or(now_us, |it| it.record.rank.saturating_add(1).max(now_us));
+        ranking.iter().find(|it| it.is_self).map_or(next, |own| own.record.rank)
+    }
+
+    /// Whether the service's names must not lead to a local instance, which need not be recorded yet.
+    pub fn is_copy(&self, local: &Instance) -> bool {
+        !self.allows_copies(local) && self.ranking(local).first().is_some_and(|it| !it.is_self)
+    }
+
+    fn allows_copies(&self, of: &Instance) -> bool {
+        let mut all = self.participants.iter().map(|it| &it.record);
+        all.any(|it| it.project == of.project && it.allowed_copies.contains(&of.service))
+    }
+
+    /// Each copy of a service, paired with the instance that has the service's names.
+    pub fn copies(&self) -> impl Iterator<Item = (&OnHost<Instance>, &OnHost<Instance>)> {
+        let present = self.instances.iter().filter(|it| !it.is_expired);
+        present.filter(|it| !self.allows_copies(&it.record)).filter_map(|copy| {
+            let first = *self.ranking(&copy.record).first()?;
+            (first.host_id != copy.host_id).then_some((copy, first))
+        })
+    }
+}
+
+/// Quotes a word for a command that the user may paste into a shell.
+pub fn shell_word(word: &str) -> String {
+    shlex::Quoter::new().allow_nul(true).quote(word).unwrap_or_default().into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn db(network: &str, rank: i64) -> Instance {
+        let networks = [network.to_owned()].into();
+        Instance { project: "shop".into(), service: "db".into(), networks, rank }
+    }
+
+    /// The view of host b.
+    fn projects(instances: &[(&str, Instance)]) -> Projects {
+        let on = |(host, record): &(&str, Instance)| OnHost {
+            host_id: (*host).into(),
+            is_self: *host == "b",
+            record: record.clone(),
+            ..OnHost::default()
+        };
+        Projects { instances: instances.iter().map(on).collect(), ..Projects::default() }
+    }
+
+    #[test]
+    fn a_later_instance_is_a_copy_even_if_its_clock_is_behind() {
+        assert!(!projects(&[]).is_copy(&db("n", 0)));
+        let before = projects(&[("a", db("n", 100))]);
+        assert!(before.is_copy(&db("n", 0)));
+        let own = db("n", before.rank(&db("n", 0), 5));
+        let after = projects(&[("b", own.clone()), ("a", db("n", 100))]);
+        assert!(after.is_copy(&own));
+        assert_eq!(after.rank(&own, 900), own.rank);
+        assert!(after.copies().map(|(copy, _)| &copy.host_id).eq(["b"]));
+    }
+
+    #[test]
+    fn instances_on_separate_networks_do_not_compete_until_one_moves() {
+        let apart = projects(&[("a", db("older", 100)), ("b", db("newer", 50))]);
+        assert_eq!(apart.copies().count(), 0);
+        assert!(apart.is_copy(&db("older", 0)));
+        assert_eq!(apart.rank(&db("older", 0), 200), 200);
+    }
+
+    #[test]
+    fn an_expired_host_keeps_the_name_but_its_copy_is_not_reported() {
+        for (rank, has_name) in [(1, true), (3, false)] {
+            let mut all = projects(&[("a", db("n", rank)), ("b", db("n", 2))]);
+            all.instances[0].is_expired = true;
+            assert_eq!(all.is_copy(&db("n", 2)), has_name);
+            assert_eq!(all.copies().count(), usize::from(has_name));
+        }
+    }
+}

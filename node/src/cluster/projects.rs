@@ -1,0 +1,42 @@
+//! Reads the tables of `netdbctl compose`.
+
+use netdb::{NetDb, NodeId, Stopped};
+use netnode_api::compose::{HostRow, OnHost, Projects};
+use netnode_plan::records::Feature;
+use serde::de::DeserializeOwned;
+
+use super::{compat::hosts_without, tables::cluster_table};
+
+pub(crate) async fn read(db: &NetDb) -> Result<Projects, Stopped> {
+    let outdated = hosts_without(db, Feature::ComposeProjects).await?;
+    Ok(Projects {
+        participants: records(db).await?,
+        instances: records(db).await?,
+        outdated_hosts: outdated.iter().map(|(_, name)| name.to_string()).collect(),
+    })
+}
+
+/// Skips the rows of hosts that have left or were evicted, and rows that can't be decoded. A host that has expired
+/// still counts, because it may only be switched off.
+async fn records<T: HostRow + DeserializeOwned>(db: &NetDb) -> Result<Vec<OnHost<T>>, Stopped> {
+    let rows = cluster_table(db, T::TABLE).await?.list("").await?;
+    if rows.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (admitted, roster, members) =
+        (db.admitted().await?, db.roster().await?, db.members().await?);
+    let decode = |key: &[u8], value: &[u8]| {
+        let node: NodeId = str::from_utf8(key).ok()?.rsplit_once('/')?.1.parse().ok()?;
+        let state = roster.nodes.get(&node).copied().unwrap_or_default();
+        let (_, first_name) = admitted.iter().find(|(id, _)| *id == node && !state.has_left)?;
+        let name = members.iter().find(|it| it.member.id == node).and_then(|it| it.name.as_ref());
+        Some(OnHost {
+            host_id: node.to_string(),
+            host: name.unwrap_or(first_name).to_string(),
+            is_self: node == db.id(),
+            is_expired: state.is_given_up,
+            record: serde_json::from_slice(value).ok()?,
+        })
+    };
+    Ok(rows.iter().filter_map(|row| decode(row.key(), row.value())).collect())
+}
