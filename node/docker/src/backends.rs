@@ -64,6 +64,8 @@ pub(crate) async fn join_services(
             service => attached.record_err(&unserved, service),
         };
         match service {
+            // A copy needs its service only to keep Docker from answering for its names.
+            Ok(_) if attached.is_copy => {}
             Ok(service) => found.extend(service.map(|service| (service, is_new, attached))),
             Err(error) => outcome = Err(error),
         }

@@ -15,6 +15,10 @@ pub(crate) struct ContainerEndpoint {
     pub(crate) is_internal: bool,
     /// Whether the network is local to this host, and therefore cannot have services.
     pub(crate) is_local: bool,
+    /// On a network of `netdbctl compose`, the value for the service's `CONTAINER_NAMES_LABEL`.
+    pub(crate) shared_names: Option<String>,
+    /// Whether another host has the service's names on this network; see `copies`.
+    pub(crate) is_copy: bool,
     pub(crate) notes: Vec<Note>,
 }
 

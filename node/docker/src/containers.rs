@@ -12,6 +12,7 @@ use crate::{
     Plugin,
     backends::join_services,
     container_endpoint::ContainerEndpoint,
+    copies,
     engine::{Container, ContainerNetwork, ContainerSummary},
     env::Env,
     error::{CallError, Result, if_found, ignore_not_found},
@@ -20,7 +21,7 @@ use crate::{
     health::{Health, StopPeriod, health},
     inventory::{LocalContainer, docker_ports},
     keys::endpoint_key,
-    names::{DnsNames, dns_names, label_notes, service_spec},
+    names::{DnsNames, SHORT_ID_LEN, dns_names, label_notes, service_spec, shared_names},
     notes::{Note, record_attempt},
     policy_labels::LabelPolicy,
     ports::duplicate_port_warning,
@@ -111,7 +112,7 @@ impl Plugin {
         attached: &mut ContainerEndpoint,
         health: Health,
     ) -> Result<()> {
-        let ContainerEndpoint { key, endpoint, aliases, notes, .. } = attached;
+        let ContainerEndpoint { key, endpoint, aliases, notes, is_copy, .. } = attached;
         if endpoint.netns == HOST_NETNS && !self.hand_overs.is_running(key) {
             // netnode still records the endpoint as being in the host's namespace, so netnode was restarted before it
             // learned which sandbox Docker moved the interface into. Report the sandbox again.
@@ -124,12 +125,17 @@ impl Plugin {
         let (labels, host) = (&container.config.labels, &self.env.local_node().await?.name);
         let mut wanted = dns_names((&container.name, &container.id), labels, aliases, host);
         notes.append(&mut wanted.notes);
+        let mut change = ChangeEndpoint::default();
+        if *is_copy {
+            wanted.aliases.retain(|alias| container.id.get(..SHORT_ID_LEN) == Some(alias));
+            change.service = endpoint.backend.take().map(|_| String::new());
+        }
         let aliases: BTreeSet<String> = endpoint.aliases.iter().cloned().collect();
-        if wanted.name == endpoint.name && wanted.aliases == aliases {
+        if wanted.name == endpoint.name && wanted.aliases == aliases && change.service.is_none() {
             return Ok(());
         }
         let name = wanted.name.clone();
-        if_found(set_names(&self.env, key, wanted, ChangeEndpoint::default()).await)?;
+        if_found(set_names(&self.env, key, wanted, change).await)?;
         endpoint.name = name;
         Ok(())
     }
@@ -182,16 +188,28 @@ pub(crate) async fn register_early(
 
 /// The endpoints of a running container, with internal networks last.
 async fn endpoints(env: &Env, container: &Container) -> Result<Vec<ContainerEndpoint>> {
-    let mut endpoints = Vec::new();
+    let (mut endpoints, labels) = (Vec::new(), &container.config.labels);
+    let instance = copies::instance(env, labels, &container.mounts, &container.network_settings);
+    let is_copy = copies::is_copy(env, instance.as_ref()).await?;
     let networks = container.network_settings.networks.values();
     for on in networks.filter(|_| container.state.running) {
         let ContainerNetwork { network_id, endpoint_id, .. } = on;
         let Some(known) = env.state.network(network_id) else { continue };
         let key = endpoint_key(endpoint_id);
         let Some(endpoint) = if_found(env.node.endpoint(&key).await)? else { continue };
-        let (aliases, notes) = (on.names(), Vec::new());
-        let (is_internal, is_local) = (known.definition.internal, known.is_local());
-        endpoints.push(ContainerEndpoint { key, endpoint, aliases, is_internal, is_local, notes });
+        // Docker's resolver would answer for a copy under any of its names.
+        let mut guarded = [vec![container.name.clone()], on.names()].concat();
+        guarded.retain(|name| instance.is_some() && container.id.get(..SHORT_ID_LEN) != Some(name));
+        endpoints.push(ContainerEndpoint {
+            key,
+            endpoint,
+            aliases: on.names(),
+            is_internal: known.definition.internal,
+            is_local: known.is_local(),
+            shared_names: known.has_project().then(|| shared_names(labels, &guarded)),
+            is_copy: is_copy && known.has_project(),
+            notes: Vec::new(),
+        });
     }
     endpoints.sort_by_key(|attached| attached.is_internal);
     Ok(endpoints)

@@ -16,8 +16,9 @@ use crate::{
     Plugin,
     access::Joining,
     containers::register_early,
+    copies::may_be_copy,
     env::Env,
-    error::{Result, ignore_not_found, is_not_found},
+    error::{Result, if_found, ignore_not_found, is_not_found},
     gateway,
     hand_over::{HOST_NETNS, attach_request},
     keys::{endpoint_key, placeholder_name, reservation_key},
@@ -63,7 +64,10 @@ impl Plugin {
             ..ChangeEndpoint::default()
         };
         // An endpoint with aliases already has its names from an earlier `Join`.
-        let unnamed = container.filter(|_| endpoint.aliases.is_empty());
+        let unnamed = match container.filter(|_| endpoint.aliases.is_empty()) {
+            Some(it) if may_be_copy(&self.env, it, &request.network_id).await => None,
+            unnamed => unnamed,
+        };
         register_early(&self.env, &key, unnamed, &rules).await?;
         let Join { network_id, sandbox_key, .. } = request;
         gateway::prepare(&self.env, (&key, &endpoint), &sandbox_key, container).await?;
@@ -95,7 +99,15 @@ impl Plugin {
         self.hand_overs.cancel(&key);
         self.env.notes.forget(&key);
         self.starting.forget(&key);
-        ignore_not_found(self.env.node.remove_endpoint(&key).await)
+        let reusable = match self.env.state.project_network(&request.network_id) {
+            Some(_) => if_found(self.env.node.endpoint(&key).await)?,
+            None => None,
+        };
+        ignore_not_found(self.env.node.remove_endpoint(&key).await)?;
+        if let Some(endpoint) = reusable {
+            self.env.released.add(&endpoint);
+        }
+        Ok(())
     }
 }
 

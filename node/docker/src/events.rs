@@ -10,6 +10,7 @@ use std::{
 
 use netnode_runtime::timers::{ticks, until_ok};
 use tokio::{
+    sync::mpsc,
     task::JoinSet,
     time::{Instant, sleep, sleep_until},
 };
@@ -17,6 +18,7 @@ use tokio::{
 use crate::{
     Plugin,
     containers::container_info,
+    copies::Recorder,
     engine::{Actor, EngineError, Event, Events},
     env::Env,
     error::{CallError, Result, if_found, ignore_not_found},
@@ -63,9 +65,11 @@ impl Plugin {
                     // Networks may have changed before the event stream was opened.
                     self.env.networks_changed.notify_one();
                     self.env.inventory.set_connected(true);
+                    let (sender, changed_roles) = mpsc::channel(1);
+                    let copies = Recorder::new(sender);
                     tokio::select! {
-                        () = self.clone().follow_events(events) => {}
-                        () = follow_services(&self.env, &self.policies, &self.publisher) => {}
+                        () = self.clone().follow_events(events, changed_roles) => {}
+                        () = follow_services(&self.env, &self.policies, &self.publisher, copies) => {}
                         never = failed_restarts::log(&self.env) => match never {},
                     }
                     self.env.inventory.set_connected(false);
@@ -78,7 +82,11 @@ impl Plugin {
         }
     }
 
-    async fn follow_events(self: Arc<Self>, mut events: Events) {
+    async fn follow_events(
+        self: Arc<Self>,
+        mut events: Events,
+        mut changed_roles: mpsc::Receiver<String>,
+    ) {
         let (mut queue, mut work) = (SyncQueue::default(), JoinSet::new());
         work.spawn(missed_signals(self.env.clone()));
         let mut outdated = pin!(self.starting.outdated_weights(&self.env));
@@ -101,6 +109,7 @@ impl Plugin {
                     }
                     outdated.set(self.starting.outdated_weights(&self.env));
                 }
+                Some(id) = changed_roles.recv() => queue.enqueue(id, PendingEvents::default()),
                 _ = to_list.tick() => drop(work.spawn(resync_all(self.clone()))),
                 _ = to_clean.tick() => drop(work.spawn(remove_orphans(self.env.clone()))),
                 event = events.next(), if queue.has_room() => match event {

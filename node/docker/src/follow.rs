@@ -3,7 +3,10 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use netnode_api::networks::PODMAN_CLAIMS_TABLE;
+use netnode_api::{
+    compose::{HostRow, Participation},
+    networks::PODMAN_CLAIMS_TABLE,
+};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -24,7 +27,7 @@ use crate::{
 /// `NETWORK/NODE`, and the value is the network's Docker configuration on that node.
 pub const CLAIMS_TABLE: &str = "docker-networks";
 /// The tables whose changes trigger a reconciliation.
-const WATCHED_TABLES: [&str; 2] = ["networks", CLAIMS_TABLE];
+const WATCHED_TABLES: &[&str] = &["networks", CLAIMS_TABLE, Participation::TABLE];
 /// The interval between reconciliations when no change is signalled.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -64,6 +67,7 @@ async fn reconcile_networks(env: &Env, registry: &Registry) -> Result<Vec<String
             env.state.network(id).filter(|known| !known.is_local())?.network
         });
         let (cluster, claims) = (env.node.networks().await?, claims(env).await?);
+        let projects = env.node.projects().await?;
         registry.record_duplicates(&cluster);
         let own = &env.local_node().await?.id;
         let stored = env.state.change(|all| {
@@ -74,6 +78,12 @@ async fn reconcile_networks(env: &Env, registry: &Registry) -> Result<Vec<String
             for in_docker in &engine {
                 if let Some(known) = all.networks.get_mut(&in_docker.id) {
                     known.listed = true;
+                    // An earlier release may have added the network to Docker.
+                    if let Some(network) =
+                        cluster.iter().find(|it| known.network.as_ref() == Some(&it.id))
+                    {
+                        known.record_project(network);
+                    }
                 }
             }
             all.removed.retain(|id| cluster.iter().any(|network| network.id == *id));
@@ -83,6 +93,7 @@ async fn reconcile_networks(env: &Env, registry: &Registry) -> Result<Vec<String
         let steps = steps(&Snapshot {
             cluster: &cluster,
             claims: &claims,
+            projects: &projects,
             engine: &engine,
             stored: &stored,
             driver: &env.driver,

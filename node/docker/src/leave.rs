@@ -4,11 +4,13 @@
 
 use std::time::Duration;
 
+use netnode_api::client::Client;
 use tokio::time::timeout;
 
 use crate::{
     Config,
     engine::{ContainerSummary, Engine, EngineError},
+    error::{CallError, if_found},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -19,10 +21,15 @@ const MAX_NAMES: usize = 8;
 pub async fn remove_networks(config: &Config) -> Vec<String> {
     let (engine, driver, mut warnings) = (Engine::new(&config.engine), config.driver(), Vec::new());
     let remove = async {
+        // Otherwise the plugin would restore the networks of `netdbctl compose`.
+        let node = Client::new(&config.node);
+        for own in node.projects().await?.participants.iter().filter(|it| it.is_self) {
+            node.erase(&own.host_id, &own.record).await?;
+        }
         for network in engine.networks().await?.into_iter().filter(|it| it.driver == driver) {
             let users = engine.containers_on(&network.id).await?;
             if users.is_empty() {
-                engine.remove_network(&network.id).await?;
+                if_found(engine.remove_network(&network.id).await)?;
                 continue;
             }
             let names: Vec<_> = users.iter().take(MAX_NAMES).map(ContainerSummary::name).collect();
@@ -35,9 +42,9 @@ pub async fn remove_networks(config: &Config) -> Vec<String> {
         }
         Ok(())
     };
-    let error = match timeout(TIMEOUT, remove).await.unwrap_or(Err(EngineError::TimedOut)) {
+    let error = match timeout(TIMEOUT, remove).await.unwrap_or(Err(EngineError::TimedOut.into())) {
         // Docker is not installed, or not running.
-        Ok(()) | Err(EngineError::Unreachable { .. }) => None,
+        Ok(()) | Err(CallError::Engine(EngineError::Unreachable { .. })) => None,
         Err(error) => Some(format!(
             "failed to remove netnode's networks from Docker: {error}; see `docker network ls`"
         )),

@@ -39,6 +39,8 @@ pub(crate) const KNOWN_LABELS: [&str; 7] = [
 /// The maximum lengths of a netnode name and of a DNS label.
 const MAX_NAME: usize = 64;
 const MAX_LABEL: usize = 63;
+/// The maximum length of the value of a service's label.
+const MAX_LABEL_VALUE: usize = 256;
 /// The number of characters kept when an invalid name is replaced by a prefix and a hash.
 const MAX_PREFIX_LEN: usize = 46;
 /// The length of Docker's short container ID, which is also a DNS name.
@@ -105,6 +107,19 @@ pub(crate) fn dns_names(
         notes.push(Note::fault(what));
     }
     DnsNames { name, aliases, notes }
+}
+
+/// Lists a container's Compose service and its `other` names, as far as they fit into a service's label.
+pub(crate) fn shared_names(labels: &Labels, other: &[String]) -> String {
+    let mut listed: Vec<&str> = Vec::new();
+    for name in
+        compose_service(labels).into_iter().chain(other).map(|it| it.trim_start_matches('/'))
+    {
+        if !listed.contains(&name) && listed.join(",").len() + name.len() < MAX_LABEL_VALUE {
+            listed.push(name);
+        }
+    }
+    listed.join(",")
 }
 
 /// The service that a container's labels ask for.

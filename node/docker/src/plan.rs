@@ -2,9 +2,12 @@
 //!
 //! A host *claims* a network that its user created or its containers used. The claim is a row with the Docker
 //! configuration, which other hosts copy. A cluster network that the plugin created is removed with its last
-//! claim.
+//! claim. A network of `netdbctl compose` is mirrored only where that command has run, and again after a prune.
 
-use netnode_api::networks::Network;
+use netnode_api::{
+    compose::{PROJECT_LABEL, Projects},
+    networks::Network,
+};
 
 use crate::{
     engine::{EngineNetwork, Spec},
@@ -37,6 +40,7 @@ pub(crate) struct Claim {
 pub(crate) struct Snapshot<'a> {
     pub(crate) cluster: &'a [Network],
     pub(crate) claims: &'a [Claim],
+    pub(crate) projects: &'a Projects,
     pub(crate) engine: &'a [EngineNetwork],
     pub(crate) stored: &'a StoredState,
     /// The plugin's driver name in Docker.
@@ -98,6 +102,13 @@ pub(crate) fn steps(snapshot: &Snapshot<'_>) -> Vec<Step> {
             Some(_) if is_duplicate(snapshot, known, in_docker) => {
                 steps.push(Step::Remove { id: id.clone() });
             }
+            Some(network)
+                if known.followed
+                    && known.has_project()
+                    && !snapshot.projects.takes_part(network) =>
+            {
+                steps.push(Step::Remove { id: id.clone() });
+            }
             Some(network) => {
                 let is_own =
                     |claim: &Claim| claim.network == *network && claim.node == snapshot.own;
@@ -146,7 +157,12 @@ fn create_or_drop(snapshot: &Snapshot<'_>, network: &Network) -> Option<Step> {
         && !network.options.contains_key("routed")
         && !network.name.starts_with(PROVISIONAL_PREFIX)
         && older_namesake(network).is_none();
-    if !can_be || snapshot.stored.removed.contains(&id) {
+    let is_wanted = if network.labels.contains_key(PROJECT_LABEL) {
+        snapshot.projects.takes_part(&id)
+    } else {
+        !snapshot.stored.removed.contains(&id)
+    };
+    if !can_be || !is_wanted {
         return None;
     }
     // Create the Docker network from the configuration that another host has published, but only if that configuration

@@ -129,7 +129,8 @@ impl Registry {
             }
             self.create_in_cluster(env, definition).await?
         };
-        (definition.name, definition.driver) = (network.name, network.driver);
+        known.record_project(&network);
+        (known.definition.name, known.definition.driver) = (network.name, network.driver);
         (known.network, known.held) = (Some(network.id.clone()), None);
         env.state.change(|all| {
             all.removed.remove(&network.id);

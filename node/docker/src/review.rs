@@ -6,7 +6,10 @@ use std::{
     time::Duration,
 };
 
-use netnode_api::services::Service;
+use netnode_api::{
+    compose::{HostRow, Instance, Participation},
+    services::Service,
+};
 use tokio::{
     sync::Notify,
     time::{Instant, sleep, timeout_at},
@@ -14,11 +17,12 @@ use tokio::{
 
 use crate::{
     access::Policies,
+    copies::Recorder,
     engine::ContainerSummary,
     env::Env,
     error::{Result, ignore_not_found},
     keys::endpoint_key,
-    names::{PUBLISH_LABEL, service_spec},
+    names::{PUBLISH_LABEL, compose_project, service_spec},
     notes::record_attempt,
     ports,
     publish::{PortEviction, Publisher},
@@ -34,13 +38,18 @@ const MIN_RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reviews services whenever containers change. While a port is unavailable, changes to services also
 /// trigger a review.
-pub(crate) async fn follow_services(env: &Env, policies: &Policies, publisher: &Publisher) {
+pub(crate) async fn follow_services(
+    env: &Env,
+    policies: &Policies,
+    publisher: &Publisher,
+    mut copies: Recorder,
+) {
     let changed = Notify::new();
     let reviews = async {
         let (mut review, mut full_at) = (Review::default(), Instant::now());
         loop {
             let full = full_at <= Instant::now();
-            let reviewed = review.run(env, policies, publisher, full).await;
+            let reviewed = review.run(env, policies, publisher, &mut copies, full).await;
             record_attempt("update the services of Docker's containers", reviewed.as_ref().err());
             match reviewed {
                 Ok(()) if full => full_at = Instant::now() + env.cleanup_period,
@@ -54,7 +63,11 @@ pub(crate) async fn follow_services(env: &Env, policies: &Policies, publisher: &
             }
         }
     };
-    tokio::join!(reviews, tables::watch(env, [SERVICES_TABLE, USAGE], &changed));
+    tokio::join!(
+        reviews,
+        tables::watch(env, &[SERVICES_TABLE, USAGE], &changed),
+        tables::watch(env, &[Participation::TABLE, Instance::TABLE], &env.containers_changed)
+    );
 }
 
 /// State that is kept between reviews.
@@ -79,6 +92,7 @@ impl Review {
         env: &Env,
         policies: &Policies,
         publisher: &Publisher,
+        copies: &mut Recorder,
         full: bool,
     ) -> Result<()> {
         let containers = list_containers(env).await?;
@@ -86,6 +100,15 @@ impl Review {
         for container in containers.iter().filter(|it| it.is_running()) {
             let spec = service_spec(container.name(), &container.labels);
             if let Some(row) = spec.and_then(|spec| rows.get_mut(&spec.service)) {
+                for joined in container.network_settings.networks.values() {
+                    if let Some(on) = env
+                        .state
+                        .project_network(&joined.network_id)
+                        .and_then(|id| row.get_mut(&id))
+                    {
+                        on.hides_copies = compose_project(&container.labels).is_some();
+                    }
+                }
                 let mistakes =
                     policies.label_policy(env, &container.id, &container.labels).await.mistakes;
                 for on in row.values_mut() {
@@ -93,6 +116,7 @@ impl Review {
                 }
             }
         }
+        copies.update(env, &containers).await?;
         let has_ports =
             |one: &ContainerSummary| one.is_running() && one.labels.contains_key(PUBLISH_LABEL);
         let needs_services = full || containers.iter().any(has_ports);

@@ -3,7 +3,8 @@
 
 use netnode_api::{
     node::MemberState,
-    services::{CreateService, Service},
+    services::{CreateService, Service, UpdateService},
+    values::{CONTAINER_NAMES_LABEL, ServiceMode},
 };
 use tokio::sync::Mutex;
 
@@ -51,12 +52,15 @@ impl Services {
             let (plain, other) = (find(env, &spec.service).await?, find(env, &qualified).await?);
             if let Some(found) = other.iter().chain(&plain).find(|found| found.network == *network)
             {
-                return Ok(found.clone());
+                return update_names(env, found, spec, attached).await;
             }
             let mut create = create_request(spec, &spec.service);
             if let Some(plain) = plain {
                 if remove_if_moved(env, spec, &plain, networks).await? {
-                    create = recreate_request(plain);
+                    // A service from a network of `netdbctl compose` has that network's mode and names.
+                    if !plain.labels.contains_key(CONTAINER_NAMES_LABEL) {
+                        create = recreate_request(plain);
+                    }
                 } else if has_older_hosts(env).await? {
                     return Err(CallError::OlderHosts);
                 } else {
@@ -69,7 +73,14 @@ impl Services {
                 }
             }
             create.network.clone_from(network);
-            self.create_service(env, create).await
+            let Some(names) = &attached.shared_names else {
+                return self.create_service(env, create).await;
+            };
+            create.labels.insert(CONTAINER_NAMES_LABEL.to_owned(), names.clone());
+            if spec.publish.is_empty() && create.ports.is_empty() {
+                create.mode = Some(ServiceMode::DnsRr.to_string());
+            }
+            Ok(env.node.create_service(&create).await?)
         };
         retry_while_exists(MAX_CREATE_RETRIES, attempt).await.map(Some)
     }
@@ -102,6 +113,29 @@ impl Services {
         }
         Ok(env.node.create_service(&create).await?)
     }
+}
+
+/// Updates a service on a network of `netdbctl compose` after its file has changed. Published ports need a virtual IP,
+/// although the service's names don't lead to it.
+async fn update_names(
+    env: &Env,
+    service: &Service,
+    spec: &ServiceSpec,
+    attached: &ContainerEndpoint,
+) -> Result<Service> {
+    let Some(names) = attached.shared_names.as_ref().filter(|_| is_docker_managed(service)) else {
+        return Ok(service.clone());
+    };
+    let needs_vip = !spec.publish.is_empty() && service.vips.is_empty();
+    if !needs_vip && service.labels.get(CONTAINER_NAMES_LABEL) == Some(names) {
+        return Ok(service.clone());
+    }
+    let change = UpdateService {
+        mode: needs_vip.then(|| ServiceMode::Vip.to_string()),
+        label: [(CONTAINER_NAMES_LABEL.to_owned(), names.clone())].into(),
+        ..UpdateService::default()
+    };
+    Ok(env.node.update_service(&service.id, &change).await?)
 }
 
 /// Looks up a service by its exact name, never by ID.

@@ -8,7 +8,11 @@ use std::{
     sync::Mutex,
 };
 
-use netnode_api::{networks::CreateNetwork, values::Driver};
+use netnode_api::{
+    compose::PROJECT_LABEL,
+    networks::{CreateNetwork, Network},
+    values::Driver,
+};
 use netnode_runtime::{lock, state_file::StateFile};
 use serde::{Deserialize, Serialize};
 
@@ -93,6 +97,17 @@ impl StoredState {
 }
 
 impl StoredNetwork {
+    /// Remembers that `netdbctl compose` created the cluster network, if it did.
+    pub(crate) fn record_project(&mut self, network: &Network) {
+        if network.labels.contains_key(PROJECT_LABEL) {
+            self.definition.labels.clone_from(&network.labels);
+        }
+    }
+
+    pub(crate) fn has_project(&self) -> bool {
+        self.definition.labels.contains_key(PROJECT_LABEL)
+    }
+
     /// Whether the network exists only on this host.
     pub(crate) fn is_local(&self) -> bool {
         self.definition.driver() == Some(Driver::Bridge)
@@ -124,6 +139,11 @@ impl State {
 
     pub(crate) fn network(&self, id: &str) -> Option<StoredNetwork> {
         lock(&self.stored).networks.get(id).cloned()
+    }
+
+    /// The cluster's ID of the Docker network `id`, if `netdbctl compose` created it.
+    pub(crate) fn project_network(&self, id: &str) -> Option<String> {
+        lock(&self.stored).networks.get(id).filter(|it| it.has_project())?.network.clone()
     }
 
     /// Whether the Docker network with this ID is a netnode overlay.

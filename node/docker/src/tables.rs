@@ -5,9 +5,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join_all;
 use netnode_api::{
-    Payload,
     node::MemberState,
-    rows::{Lifetime, Operation, Row, RowQuery, Write},
+    rows::{Lifetime, Row, RowQuery},
     services::Service,
 };
 use serde::Serialize;
@@ -16,7 +15,7 @@ use tokio::{sync::Notify, time::sleep};
 use crate::{
     engine::EngineError,
     env::Env,
-    error::{Result, ignore_not_found},
+    error::Result,
     usage::{USAGE, Usages, listed_as},
 };
 
@@ -26,8 +25,8 @@ const CLUSTER_SCOPE: &str = "_cluster";
 const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Notifies `changed` whenever one of the tables changes. Never returns.
-pub(crate) async fn watch(env: &Env, tables: [&str; 2], changed: &Notify) {
-    join_all(tables.map(|table| watch_table(env, table, changed))).await;
+pub(crate) async fn watch(env: &Env, tables: &[&str], changed: &Notify) {
+    join_all(tables.iter().map(|table| watch_table(env, table, changed))).await;
 }
 
 async fn watch_table(env: &Env, table: &str, changed: &Notify) {
@@ -52,12 +51,11 @@ pub(crate) async fn has_rows(env: &Env, table: &str) -> Result<bool> {
 /// Writes this node's row about `subject`.
 pub(crate) async fn put(env: &Env, table: &str, subject: &str, row: &impl Serialize) -> Result<()> {
     let value = serde_json::to_vec(row).map_err(EngineError::from)?;
-    let write = write_request(table, subject, &env.local_node().await?.id, Some(value));
-    Ok(env.node.write(&write).await.map(drop)?)
+    Ok(env.node.set_host_row(table, subject, &env.local_node().await?.id, Some(value)).await?)
 }
 
 pub(crate) async fn delete(env: &Env, table: &str, subject: &str, node: &str) -> Result<()> {
-    ignore_not_found(env.node.write(&write_request(table, subject, node, None)).await)
+    Ok(env.node.set_host_row(table, subject, node, None).await?)
 }
 
 /// Whether this node's replica of the cluster-wide scope is in sync.
@@ -105,17 +103,5 @@ fn query(table: &str, prefix: &str) -> RowQuery {
         lifetime: Some(Lifetime::Cluster),
         prefix: Some(prefix.to_owned()).filter(|prefix| !prefix.is_empty()),
         ..RowQuery::default()
-    }
-}
-
-/// The request that stores `value`, or deletes the row if there is no value.
-fn write_request(table: &str, subject: &str, node: &str, value: Option<Vec<u8>>) -> Write {
-    Write {
-        network: CLUSTER_SCOPE.to_owned(),
-        table: table.to_owned(),
-        lifetime: Lifetime::Cluster,
-        operation: if value.is_some() { Operation::Upsert } else { Operation::Delete },
-        key: Payload(format!("{subject}/{node}").into_bytes()),
-        value: value.map(Payload),
     }
 }

@@ -44,6 +44,9 @@ pub(crate) struct NetworkUsage {
     /// The path of a writable volume in a container, unless the `netnode.volumes` label marks it as intended.
     #[serde(skip_serializing_if = "Option::is_none")]
     volume: Option<String>,
+    /// Whether the host keeps the service's names from a second copy; see `copies`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) hides_copies: bool,
 }
 
 impl NetworkUsage {
@@ -218,6 +221,7 @@ impl Usages {
 /// Warns if several hosts store data for one service, as when a Compose file with a database is started on
 /// each host.
 fn split_data_warning(hosts: &BTreeMap<String, &NetworkUsage>) -> Option<Note> {
+    hosts.values().find(|on| !on.hides_copies)?;
     let with_volume =
         hosts.iter().filter_map(|(host, on)| Some((host.as_str(), on.volume.as_deref()?)));
     let (hosts, volumes): (Vec<&str>, Vec<&str>) = with_volume.take(MAX_LISTED).unzip();

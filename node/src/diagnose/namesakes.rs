@@ -8,8 +8,11 @@ use netnode_plan::{
 };
 
 use super::{Context, Fault, Reason, advice::RECREATE_SERVICE, doctor::docker};
-use crate::cluster::members::{host_list, host_name_in};
-use crate::cluster::tables::cluster_table;
+use crate::cluster::{
+    members::{host_list, host_name_in},
+    projects,
+    tables::cluster_table,
+};
 
 /// Two networks that were created under one name by hosts that could not reach each other.
 pub(super) struct Namesakes {
@@ -60,6 +63,12 @@ async fn explain(
          Containers on one network cannot reach containers on the other"
     );
     let (users, is_used) = (docker_hosts(context, newer).await?, context.endpoints.is_used(newer));
+    if let Some(user) = projects::read(&context.db).await?.users_of(&newer.to_string()).next() {
+        let (directory, host) = (&user.record.directory, &user.host);
+        let advice =
+            format!("Run `netdbctl compose` in {directory} on host {host}, and follow its steps");
+        return Ok(Namesakes { name, is_fault: true, fault: split(what, advice) });
+    }
     if users.is_empty() {
         let advice = format!(
             "To keep only the older network, run {remove}, which lists any hosts that still use the newer one. Detach \

@@ -30,7 +30,7 @@ use tokio::{net::UnixStream, task::spawn_blocking, time::timeout};
 pub use dns::DnsSettings;
 pub(crate) use objects::{
     Actor, Container, ContainerNetwork, ContainerSummary, EngineNetwork, Event, Ipam, IpamConfig,
-    ListedPort, Mount, Spec,
+    ListedPort, Mount, NetworkSettings, Spec,
 };
 
 /// The request timeout. It is long because inspecting a starting container blocks until the container has started.

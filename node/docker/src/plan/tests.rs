@@ -98,6 +98,7 @@ impl Cluster {
                 let snapshot = Snapshot {
                     cluster: &self.networks,
                     claims: &self.claims,
+                    projects: &Projects::default(),
                     engine: &host.engine,
                     stored: &host.stored,
                     driver: "netnode",
@@ -215,6 +216,7 @@ fn one_hosts_conflicting_network_options_are_not_copied_to_docker_on_other_hosts
         let snapshot = Snapshot {
             cluster: &cluster.networks,
             claims: &cluster.claims,
+            projects: &Projects::default(),
             engine: &host.engine,
             stored: &host.stored,
             driver: "netnode",
@@ -270,8 +272,16 @@ fn a_mirrored_docker_network_is_removed_if_the_user_created_one_with_the_same_na
     });
     let cluster = &[serde_json::from_value(network).unwrap()];
     let (engine, stored) = (&engine, &stored);
-    let snapshot =
-        Snapshot { cluster, claims: &[], engine, stored, driver: "netnode", own: "a", now_us: 1 };
+    let snapshot = Snapshot {
+        cluster,
+        claims: &[],
+        projects: &Projects::default(),
+        engine,
+        stored,
+        driver: "netnode",
+        own: "a",
+        now_us: 1,
+    };
     let mut removals = steps(&snapshot);
     removals.retain(|step| matches!(step, Step::Remove { .. }));
     assert_eq!(removals, [Step::Remove { id: "ours".into() }]);
@@ -289,6 +299,7 @@ fn a_network_that_lost_a_name_conflict_is_not_mirrored_to_docker() {
         let snapshot = Snapshot {
             cluster,
             claims: &[],
+            projects: &Projects::default(),
             engine: &[],
             stored,
             driver: "netnode",

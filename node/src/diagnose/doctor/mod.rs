@@ -25,6 +25,7 @@ mod networks;
 mod outcomes;
 pub(super) mod plugin_warnings;
 mod ports;
+mod projects;
 mod published;
 pub(crate) mod reach;
 pub(crate) mod refused;
