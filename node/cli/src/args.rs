@@ -1,5 +1,6 @@
 //! The clap definitions of all commands and options. The implementations are in `commands`.
 
+pub(crate) mod compose;
 pub(crate) mod device;
 pub(crate) mod dns;
 pub(crate) mod endpoint;
@@ -73,6 +74,9 @@ pub(crate) enum Command {
         #[command(flatten)]
         json: Json,
     },
+    /// Let an unedited Compose project span hosts
+    #[command(after_help = help::compose::COMPOSE)]
+    Compose(compose::Compose),
     /// Manage networks
     #[command(alias = "networks", after_help = help::NETWORK)]
     Network {

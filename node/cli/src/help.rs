@@ -1,5 +1,6 @@
 //! The longer texts of `--help`: exit codes and examples.
 
+pub(crate) mod compose;
 pub(crate) mod device;
 pub(crate) mod groups;
 pub(crate) mod policy;

@@ -1,6 +1,7 @@
 //! Dispatches commands, and provides their shared output helpers. Each command calls the daemon and prints
 //! the response.
 
+mod compose;
 mod config;
 mod debug;
 mod device;
@@ -104,6 +105,7 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
             config::show(client, io, said, format).await
         }
         Command::Reload { json } => node::reload(client, io, json.json).await,
+        Command::Compose(options) => compose::run(options, client, io).await,
         Command::Network { command } => network::run(command, client, io).await,
         Command::Service { command } => service::run(command, client, io).await,
         Command::Device { command } => device::run(command, client, io).await,

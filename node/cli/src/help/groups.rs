@@ -8,7 +8,7 @@ use crate::args::Args;
 
 /// The commands under each heading, by their preferred name.
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Common commands", &["status", "doctor", "hosts", "ps", "why", "dashboard"]),
+    ("Common commands", &["status", "doctor", "hosts", "ps", "compose", "why", "dashboard"]),
     ("Networks and services", &["network", "service", "endpoint", "policy", "device", "ipam"]),
     (
         "Cluster management",

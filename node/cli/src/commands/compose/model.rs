@@ -1,0 +1,178 @@
+//! The parts of `docker compose config` that affect networks and placement. The environment is never deserialized.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    net::IpAddr,
+    path::PathBuf,
+};
+
+use ipnet::IpNet;
+use netnode_api::{
+    compose::PROJECT_LABEL,
+    networks::{ANY_IPV4_SUBNET, CreateNetwork, is_ignored_option},
+};
+use serde::Deserialize;
+
+/// Compose uses an existing network that has this label. Without Compose's project label, `down` keeps the network.
+const COMPOSE_NETWORK_LABEL: &str = "com.docker.compose.network";
+/// The driver options that mean the same to Docker and to netnode.
+const COPIED_OPTIONS: [&str; 2] = ["com.docker.network.driver.mtu", "encrypted"];
+/// The addresses of a range that containers may not get: the gateway and both ends of the subnet.
+const UNUSABLE_ADDRESSES: usize = 3;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Project {
+    pub(super) name: String,
+    pub(super) services: BTreeMap<String, Service>,
+    pub(super) networks: BTreeMap<String, Resource>,
+    pub(super) volumes: BTreeMap<String, Resource>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Service {
+    image: String,
+    pub(super) networks: BTreeMap<String, Option<Attachment>>,
+    pub(super) network_mode: String,
+    pub(super) ipc: String,
+    pub(super) pid: String,
+    pub(super) links: Vec<String>,
+    pub(super) volumes: Vec<Mount>,
+    pub(super) volumes_from: Vec<String>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Attachment {
+    ipv4_address: Option<IpAddr>,
+    ipv6_address: Option<IpAddr>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Mount {
+    /// A volume's key, or an absolute path. It is empty for an anonymous volume.
+    pub(super) source: PathBuf,
+    pub(super) read_only: bool,
+}
+
+/// A network or a volume.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Resource {
+    pub(super) name: String,
+    pub(super) driver: String,
+    pub(super) driver_opts: BTreeMap<String, String>,
+    pub(super) external: bool,
+    internal: bool,
+    enable_ipv4: Option<bool>,
+    enable_ipv6: Option<bool>,
+    ipam: Ipam,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Ipam {
+    config: Vec<Pool>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Pool {
+    subnet: Option<IpNet>,
+    ip_range: Option<IpNet>,
+    gateway: Option<String>,
+    aux_addresses: BTreeMap<String, String>,
+}
+
+impl Resource {
+    /// Whether the command creates this network in Compose's place.
+    pub(super) fn is_replaced(&self) -> bool {
+        !self.external && matches!(self.driver.as_str(), "" | "bridge" | "overlay")
+    }
+}
+
+impl Project {
+    /// The services with their images, without the registries and tags that often differ between hosts.
+    pub(super) fn identity(&self) -> BTreeMap<String, String> {
+        let bare = |image: &str| Some(image.rsplit('/').next()?.split([':', '@']).next()?.into());
+        let services = self.services.iter();
+        services.map(|(name, it)| (name.clone(), bare(&it.image).unwrap_or_default())).collect()
+    }
+
+    pub(super) fn fixed_addresses(&self, network: &str) -> Vec<IpAddr> {
+        let attached = self.services.values().filter_map(|it| it.networks.get(network)?.as_ref());
+        attached.flat_map(|it| [it.ipv4_address, it.ipv6_address]).flatten().collect()
+    }
+
+    /// Translates the file's network `key` into a cluster network.
+    pub(super) fn definition(
+        &self,
+        key: &str,
+        network: &Resource,
+    ) -> Result<CreateNetwork, String> {
+        let has_option = |name| network.driver_opts.get(name).is_some_and(|it| it == "true");
+        let labels = [(COMPOSE_NETWORK_LABEL, key), (PROJECT_LABEL, &self.name)];
+        let mut wanted = CreateNetwork {
+            name: network.name.clone(),
+            ipv6: network.enable_ipv6.unwrap_or(has_option("com.docker.network.enable_ipv6")),
+            internal: network.internal,
+            options: network.driver_opts.clone(),
+            attachable: true,
+            labels: labels.map(|(name, value)| (name.into(), value.into())).into(),
+            ..CreateNetwork::default()
+        };
+        wanted.options.retain(|name, value| !is_ignored_option(name, value));
+        if let Some((name, value)) =
+            wanted.options.iter().find(|it| !COPIED_OPTIONS.contains(&it.0.as_str()))
+        {
+            return Err(format!(
+                "network {key} has the option {name}={value}, which netnode cannot apply. If you don't need the \
+                 option, set `driver_opts: !reset {{}}` for the network in compose.override.yml"
+            ));
+        }
+        let fixed = self.fixed_addresses(key);
+        let attached = self.services.values().filter(|it| it.networks.contains_key(key)).count();
+        for pool in &network.ipam.config {
+            let is_enabled = |it: &IpNet| match it {
+                IpNet::V4(_) => network.enable_ipv4 != Some(false),
+                IpNet::V6(_) => wanted.ipv6,
+            };
+            let Some(subnet) = pool.subnet.filter(is_enabled).map(|it| it.trunc()) else {
+                continue;
+            };
+            let allowed = pool.ip_range.map_or(subnet, |it| it.trunc());
+            let automatic =
+                attached.saturating_sub(fixed.iter().filter(|at| subnet.contains(*at)).count());
+            let range =
+                free_block(allowed, &fixed, automatic + UNUSABLE_ADDRESSES).unwrap_or(allowed);
+            wanted.subnets.push(subnet.to_string());
+            wanted.ip_ranges.extend((range != subnet).then(|| range.to_string()));
+            wanted.gateways.extend(pool.gateway.clone());
+            wanted.aux_addresses.extend(pool.aux_addresses.clone());
+        }
+        // Docker also allocates an IPv4 subnet if the file has only an IPv6 subnet.
+        let pins_ipv4 =
+            network.ipam.config.iter().any(|it| matches!(it.subnet, Some(IpNet::V4(_))));
+        if !wanted.subnets.is_empty() && !pins_ipv4 && network.enable_ipv4 != Some(false) {
+            wanted.subnets.push(ANY_IPV4_SUBNET.to_owned());
+        }
+        Ok(wanted)
+    }
+}
+
+/// The largest block of `range` without a fixed address, if it has at least `size` addresses.
+fn free_block(range: IpNet, fixed: &[IpAddr], size: usize) -> Option<IpNet> {
+    let mut blocks = VecDeque::from([range]);
+    loop {
+        let block = blocks.pop_front()?;
+        if u32::from(block.max_prefix_len() - block.prefix_len()) < size.next_power_of_two().ilog2()
+        {
+            return None;
+        }
+        if !fixed.iter().any(|address| block.contains(address)) {
+            return Some(block);
+        }
+        blocks.extend(block.subnets(block.prefix_len() + 1).ok()?);
+    }
+}

@@ -1,0 +1,183 @@
+//! Tests of the decisions of `netdbctl compose`, with projects in the format of `docker compose config`.
+
+use netnode_api::{compose::OnHost, networks::CreateNetwork};
+use serde_json::{Value, from_value, json};
+
+use super::plan::{Action, Facts};
+use crate::args::compose::Files;
+
+fn facts(services: &Value, mut network: Value) -> Facts {
+    network["name"] = json!("shop_default");
+    let project = json!({
+        "name": "shop", "services": services, "networks": { "default": network },
+        "volumes": { "nas": { "driver_opts": { "type": "nfs" } } },
+    });
+    let (directory, command) = ("/srv/shop".into(), "compose".into());
+    Facts { project: from_value(project).unwrap(), directory, command, ..Facts::default() }
+}
+
+fn shop() -> Value {
+    json!({ "db": { "image": "postgres:17", "environment": { "PASSWORD": "hunter2" } }, "web": {} })
+}
+
+/// Adds the result of running the command for [`shop`] with an internal network, here or on another host.
+fn after_first_run(mut now: Facts, is_self: bool) -> Facts {
+    let mut first = facts(&shop(), json!({ "internal": true }));
+    let plan = first.plan();
+    let network = json!([{
+        "id": "n1", "name": "shop_default", "driver": "overlay", "scope": "cluster", "options": { "vni": "7" },
+        "subnets": [{ "subnet": "10.0.0.0/24", "aux_addresses": {} }], "internal": true, "attachable": true,
+        "labels": plan.networks[0].definition.labels, "created_us": 1, "conflicts": [],
+    }]);
+    first.cluster = from_value(network).unwrap();
+    let record = first.participation(&plan);
+    assert!(!serde_json::to_string(&(&record, &plan)).unwrap().contains("hunter2"));
+    now.projects.participants.push(OnHost {
+        host: "a".into(),
+        is_self,
+        record,
+        ..OnHost::default()
+    });
+    now.docker.extend(is_self.then(|| ("shop_default".into(), true)));
+    Facts { cluster: first.cluster, ..now }
+}
+
+fn obstacle(facts: &Facts) -> String {
+    facts.plan().obstacles.into_iter().collect()
+}
+
+fn definition(facts: &Facts) -> CreateNetwork {
+    assert_eq!(obstacle(facts), "");
+    facts.plan().networks.remove(0).definition
+}
+
+fn with_fixed(subnet: &str, fixed: &[u8]) -> Facts {
+    let service =
+        |last| json!({ "networks": { "default": { "ipv4_address": format!("10.0.0.{last}") } } });
+    let mut services: Value =
+        fixed.iter().map(|last| (format!("s{last}"), service(last))).collect();
+    services["other"] = json!({ "networks": { "default": null } });
+    facts(&services, json!({ "internal": true, "ipam": { "config": [{ "subnet": subnet }] } }))
+}
+
+#[test]
+fn automatic_addresses_avoid_fixed_ones_or_a_warning_says_that_they_cannot() {
+    let roomy = with_fixed("10.0.0.0/24", &[2, 250]);
+    assert_eq!(definition(&roomy).ip_ranges, ["10.0.0.64/26"]);
+    assert_eq!(roomy.plan().warnings, [""; 0]);
+    let tight = with_fixed("10.0.0.0/29", &[2, 5]);
+    assert_eq!(definition(&tight).ip_ranges, [""; 0]);
+    assert!(tight.plan().warnings[0].contains("10.0.0.2"));
+    let added_later = after_first_run(roomy, true).plan();
+    assert!(added_later.obstacles.is_empty() && added_later.warnings[0].contains("10.0.0.2"));
+}
+
+#[test]
+fn an_ipv6_subnet_is_used_only_if_ipv6_is_enabled() {
+    let config = json!([{ "subnet": "10.0.0.1/24" }, { "subnet": "fd00:BEEF:0::/64" }]);
+    let subnets = |is_on| {
+        definition(&facts(&shop(), json!({ "enable_ipv6": is_on, "ipam": { "config": config } })))
+            .subnets
+    };
+    assert_eq!(subnets(false), ["10.0.0.0/24"]);
+    assert_eq!(subnets(true), ["10.0.0.0/24", "fd00:beef::/64"]);
+}
+
+#[test]
+fn only_options_that_restrict_access_are_refused() {
+    let with = |name: &str, value: &str| {
+        facts(&shop(), json!({ "driver_opts": { format!("com.docker.network.{name}"): value } }))
+    };
+    assert_eq!(definition(&with("driver.mtu", "1400")).options.len(), 1);
+    assert!(definition(&with("bridge.name", "br-shop")).options.is_empty());
+    assert!(definition(&with("bridge.enable_icc", "true")).options.is_empty());
+    assert!(obstacle(&with("bridge.enable_icc", "false")).contains("enable_icc=false"));
+    assert!(obstacle(&with("bridge.host_binding_ipv4", "127.0.0.1")).contains("127.0.0.1"));
+}
+
+#[test]
+fn a_project_with_other_services_or_images_is_refused_unless_it_is_an_update() {
+    let run = |services: &Value, is_self| {
+        after_first_run(facts(services, json!({ "internal": true })), is_self)
+    };
+    let mirrored = run(&json!({ "db": { "image": "mirror:5000/postgres:18" }, "web": {} }), false);
+    assert_eq!(
+        (obstacle(&mirrored), mirrored.plan().networks[0].action),
+        (String::new(), Action::Add)
+    );
+    for other in [json!({ "db": { "image": "mysql" }, "web": {} }), json!({ "web": {} })] {
+        let refusal = obstacle(&run(&other, false));
+        assert!(
+            refusal.contains("host a. Services that differ: db.") && refusal.contains("`-p`"),
+            "{refusal}"
+        );
+        assert_eq!(obstacle(&Facts { may_share: true, ..run(&other, false) }), "");
+        assert_eq!(obstacle(&run(&other, true)), "");
+        assert_ne!(obstacle(&Facts { directory: "/home/shop".into(), ..run(&other, true) }), "");
+    }
+}
+
+#[test]
+fn added_and_removed_settings_are_both_explained() {
+    let refusal = obstacle(&after_first_run(facts(&shop(), json!({ "enable_ipv6": true })), true));
+    assert!(
+        refusal.contains("ipv6 is false, not true; internal is set, but not in the file"),
+        "{refusal}"
+    );
+}
+
+#[test]
+fn the_steps_for_a_bridge_repeat_the_users_options_with_quotes() {
+    let command = Files { file: vec!["my shop.yml".into()], ..Files::default() }.command();
+    let docker = [("shop_default".into(), false)].into();
+    let refusal = obstacle(&Facts { command, docker, ..facts(&shop(), json!({})) });
+    assert!(
+        refusal.contains("docker compose -f 'my shop.yml' stop && docker network rm shop_default"),
+        "{refusal}"
+    );
+}
+
+#[test]
+fn an_external_network_is_added_only_if_another_project_has_created_it() {
+    let attached = json!({ "networks": { "default": null } });
+    let blog = || facts(&json!({ "x": attached, "y": attached }), json!({ "external": true }));
+    let alone = blog().plan();
+    assert!(alone.networks.is_empty() && alone.warnings[0].contains("not a cluster network"));
+    assert!(alone.placement.together[0].reasons.contains("network default"));
+    let shared = after_first_run(blog(), false).plan();
+    assert!(shared.obstacles.is_empty() && shared.networks[0].action == Action::Add);
+}
+
+#[test]
+fn services_are_grouped_only_by_what_they_really_share() {
+    let mounts = |all: &[(&str, bool)]| {
+        let common = ["", "nas", "/etc/localtime"].map(|source| (source, false));
+        let all = all
+            .iter()
+            .chain(&common)
+            .map(|(source, ro)| json!({ "source": source, "read_only": ro }));
+        json!({ "volumes": all.collect::<Value>() })
+    };
+    let services = json!({
+        "app": mounts(&[("/srv/shop/data/media", false), ("/srv/shop/conf", true)]),
+        "backup": mounts(&[("/srv/shop/data", true)]),
+        "cron": { "volumes_from": ["backup:ro"] },
+        "db": mounts(&[("/srv/shop/database", false), ("/srv/shop/conf", true)]),
+        "monitor": mounts(&[("/", true), ("/var/run/docker.sock", false)]),
+        "proxy": mounts(&[("/var/run/docker.sock", false)]),
+        "shield": { "network_mode": "host" },
+        "torrent": { "network_mode": "service:vpn" },
+        "ui": { "links": ["vpn:gateway"] },
+        "vpn": {},
+    });
+    let expected = json!({
+        "together": [
+            { "services": ["app", "backup", "cron"], "reasons": ["volume /srv/shop/data", "volumes_from"] },
+            { "services": ["torrent", "ui", "vpn"], "reasons": ["links", "network_mode"] },
+        ],
+        "host_access": ["shield"],
+        "docker_socket": ["monitor", "proxy"],
+        "separate": ["db", "monitor", "proxy", "shield"],
+    });
+    assert_eq!(json!(facts(&services, json!({})).plan().placement), expected);
+}
