@@ -9,7 +9,7 @@ use netdb_tests::{
     node::Node,
     wait::until,
 };
-use netnode_api::endpoints::AttachEndpoint;
+use netnode_api::{doctor::Cause, endpoints::AttachEndpoint};
 use nix::sys::signal::Signal;
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, copy},
@@ -18,7 +18,7 @@ use tokio::{
 
 use crate::{
     docker::{CREATE, wait_ping},
-    policies::wait_finding,
+    policies::{wait_cause, wait_finding},
 };
 
 /// Waits until a node has these endpoints and no others.
@@ -306,7 +306,7 @@ async fn a_damaged_plugin_state_is_reported_and_detaches_no_container() {
     node.start().await.unwrap();
     wait_finding(node, "correct the `docker_engine` setting").await;
     machine.shell("mv /run/hidden.sock /run/docker.sock").await.unwrap();
-    wait_finding(node, "docker.json").await;
+    wait_cause(node, Cause::Disk, "docker.json").await;
     wait_endpoints(node, &["kept"]).await;
     // A starting engine can't describe its networks, so netnode must have restored its own record by now.
     machine.end("dockerd", Signal::SIGKILL).await.unwrap();

@@ -252,7 +252,7 @@ async fn wait_gap(node: &Node, text: &str) {
     wait_cause(node, Cause::Network, text).await;
 }
 
-async fn wait_cause(node: &Node, cause: Cause, text: &str) {
+pub(crate) async fn wait_cause(node: &Node, cause: Cause, text: &str) {
     until(&format!("doctor reports {text:?}"), async || {
         let all = findings(node, cause).await.join("\n");
         ensure!(all.contains(text), "{all}");
