@@ -18,7 +18,7 @@ use crate::{
     containers::register_early,
     copies::may_be_copy,
     env::Env,
-    error::{Result, if_found, ignore_not_found, is_not_found},
+    error::{Result, ignore_not_found, is_not_found},
     gateway,
     hand_over::{HOST_NETNS, attach_request},
     keys::{endpoint_key, placeholder_name, reservation_key},
@@ -99,15 +99,7 @@ impl Plugin {
         self.hand_overs.cancel(&key);
         self.env.notes.forget(&key);
         self.starting.forget(&key);
-        let reusable = match self.env.state.project_network(&request.network_id) {
-            Some(_) => if_found(self.env.node.endpoint(&key).await)?,
-            None => None,
-        };
-        ignore_not_found(self.env.node.remove_endpoint(&key).await)?;
-        if let Some(endpoint) = reusable {
-            self.env.released.add(&endpoint);
-        }
-        Ok(())
+        ignore_not_found(self.env.node.remove_endpoint(&key).await)
     }
 }
 

@@ -6,10 +6,7 @@ use netnode_api::client::{Client, ClientError};
 use netnode_runtime::timers::Retry;
 use tokio::sync::{Notify, OnceCell};
 
-use crate::{
-    CheckRules, Config, Inventory, Notes, engine::Engine, error::Result, reuse::Released,
-    state::State,
-};
+use crate::{CheckRules, Config, Inventory, Notes, engine::Engine, error::Result, state::State};
 
 /// The time allowed for netnode to open its control socket. Docker itself times out after 30 s.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -34,7 +31,6 @@ pub(crate) struct Env {
     pub(crate) containers_changed: Notify,
     /// The keys of the endpoints that got an IPv6 default route while their containers' other networks were unknown.
     pub(crate) unconfirmed_routes: Mutex<BTreeSet<String>>,
-    pub(crate) released: Released,
     /// The local node's identity, fetched on first use.
     identity: OnceCell<NodeIdentity>,
 }
@@ -60,7 +56,6 @@ impl Env {
             networks_changed: Notify::new(),
             containers_changed: Notify::new(),
             unconfirmed_routes: Mutex::default(),
-            released: Released::default(),
             identity: OnceCell::new(),
         }
     }

@@ -92,14 +92,6 @@ async fn reserve_address(
     };
     let wanted: Vec<String> =
         [address].into_iter().filter(|address| !address.is_empty()).map(str::to_owned).collect();
-    // Docker requests the IPv4 address first.
-    if address.is_empty()
-        && network.prefixes().min() == Some(pool)
-        && let Some(previous) = env.released.take(network)
-        && let Err(error) = env.node.attach_endpoint(&named(previous)).await
-    {
-        tracing::debug!(%error, "failed to reuse an address; allocating another");
-    }
     let endpoint = env.node.attach_endpoint(&named(wanted.clone())).await?;
     if let Some(own) = address_in_pool(&endpoint, pool, address) {
         return Ok(own);

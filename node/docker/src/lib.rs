@@ -26,7 +26,7 @@
 //! | `networks`, `plan`, `follow`, `replace`, `merge` | mirroring networks between the cluster and Docker |
 //! | `queue`, `container_endpoint`, `backends`, `vips` | scheduling a container's sync, and registering it as a backend |
 //! | `names`, `ports`, `health`, `volumes`, `policy_labels` | interpreting a container's labels and state |
-//! | `copies`, `reuse` | the names and addresses of containers on the networks of `netdbctl compose` |
+//! | `copies` | keeping names from a second database on the networks of `netdbctl compose` |
 //! | `review`, `usage` | tracking which hosts use a service, and removing unused services |
 //! | `inventory` | the inspected containers, for DNS, port publishing and `discovery` |
 //! | `discovery` | the contents of the read-only Docker API that shows the containers of all hosts |
@@ -78,7 +78,6 @@ mod queue;
 mod reattach;
 mod registry;
 mod replace;
-mod reuse;
 mod review;
 mod services;
 mod socket;

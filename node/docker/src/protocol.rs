@@ -84,8 +84,6 @@ pub(crate) struct Join {
 /// The body of `Leave` and `DeleteEndpoint`.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct EndpointRequest {
-    #[serde(rename = "NetworkID", default)]
-    pub(crate) network_id: String,
     #[serde(rename = "EndpointID")]
     pub(crate) endpoint_id: String,
 }

@@ -12,6 +12,7 @@ use netnode_plan::{
 use tokio::sync::oneshot;
 
 use super::{
+    history::reuses_addresses,
     store::{QuarantinedAddress, Store},
     task::Planning,
 };
@@ -144,7 +145,11 @@ impl Planning {
             }
         }
         for Removed { local, .. } in removed.iter().flat_map(|(_, entry)| entry) {
-            self.stored.store.history.send_modify(|history| history.add(local));
+            let is_reused = self.planner.catalog().get(local.network).is_some_and(reuses_addresses);
+            // Otherwise the dynamic addresses of Docker's endpoints would never be looked up.
+            if is_reused || !local.handed_over || !local.fixed.is_empty() {
+                self.stored.store.history.send_modify(|history| history.add(local));
+            }
         }
         let of_removed = removed.iter().flat_map(|(_, entry)| entry).flat_map(|entry| &entry.freed);
         let freed: Freed =

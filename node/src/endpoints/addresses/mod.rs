@@ -32,7 +32,11 @@ use conflicts::Reports;
 use super::{AddressError, AttachError, AttachRequest, env::Env};
 use crate::{
     cluster::members,
-    dataplane::planning::{Command, Edit, history::History, store::QuarantinedAddress},
+    dataplane::planning::{
+        Command, Edit,
+        history::{History, reuses_addresses},
+        store::QuarantinedAddress,
+    },
     ipam::AllocateError,
     networks::SpaceName,
     runtime::tasks,
@@ -98,7 +102,13 @@ impl Addresses {
         allocated: &mut Vec<(NetworkId, IpNet)>,
         in_use: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Vec<IpNet>, AddressError> {
-        let previous = self.history.borrow().addresses_of(network, &request.name);
+        let previous =
+            if request.hand_over && request.addresses.is_empty() && reuses_addresses(listed) {
+                let locals = self.env.planning.locals();
+                self.history.borrow().last_released(network, &locals)
+            } else {
+                self.history.borrow().addresses_of(network, &request.name)
+            };
         let mut tries = 0;
         loop {
             tries += 1;
