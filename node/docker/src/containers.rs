@@ -1,7 +1,7 @@
 //! Syncs a container's DNS names, health and services to its endpoints. Docker does not pass these to
 //! plugins, so they are read from the Engine API.
 
-use std::{collections::BTreeSet, time::SystemTime};
+use std::{collections::BTreeSet, sync::Arc, time::SystemTime};
 
 use netnode_api::{
     endpoints::{ChangeBackend, ChangeEndpoint, Endpoint},
@@ -100,8 +100,15 @@ impl Plugin {
         let now = SystemTime::now();
         let stops = [StopPeriod::from_signals(&pending.signals, &container), env.state.stop(id)];
         let stop = stops.into_iter().flatten().find(|stop| stop.is_in_progress(&container, now));
-        env.inventory.put(id, Some(container_info(env, &container, stop.is_some()).await?));
-        let endpoints = endpoints(env, &container).await?;
+        let Container { config, mounts, network_settings, .. } = &container;
+        let instance = copies::instance(env, &config.labels, mounts, network_settings);
+        let is_copy = copies::is_copy(env, instance.as_ref()).await?;
+        let mut info = container_info(env, &container, stop.is_some()).await?;
+        if is_copy {
+            Arc::make_mut(&mut info.description).hide_from_proxies();
+        }
+        env.inventory.put(id, Some(info));
+        let endpoints = endpoints(env, &container, instance.is_some(), is_copy).await?;
         Ok((!endpoints.is_empty()).then_some((container, endpoints, stop)))
     }
 
@@ -187,10 +194,13 @@ pub(crate) async fn register_early(
 }
 
 /// The endpoints of a running container, with internal networks last.
-async fn endpoints(env: &Env, container: &Container) -> Result<Vec<ContainerEndpoint>> {
+async fn endpoints(
+    env: &Env,
+    container: &Container,
+    has_data: bool,
+    is_copy: bool,
+) -> Result<Vec<ContainerEndpoint>> {
     let (mut endpoints, labels) = (Vec::new(), &container.config.labels);
-    let instance = copies::instance(env, labels, &container.mounts, &container.network_settings);
-    let is_copy = copies::is_copy(env, instance.as_ref()).await?;
     let networks = container.network_settings.networks.values();
     for on in networks.filter(|_| container.state.running) {
         let ContainerNetwork { network_id, endpoint_id, .. } = on;
@@ -199,7 +209,7 @@ async fn endpoints(env: &Env, container: &Container) -> Result<Vec<ContainerEndp
         let Some(endpoint) = if_found(env.node.endpoint(&key).await)? else { continue };
         // Docker's resolver would answer for a copy under any of its names.
         let mut guarded = [vec![container.name.clone()], on.names()].concat();
-        guarded.retain(|name| instance.is_some() && container.id.get(..SHORT_ID_LEN) != Some(name));
+        guarded.retain(|name| has_data && container.id.get(..SHORT_ID_LEN) != Some(name));
         endpoints.push(ContainerEndpoint {
             key,
             endpoint,

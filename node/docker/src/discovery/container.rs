@@ -110,6 +110,11 @@ impl Description {
         }
     }
 
+    /// Proxies send no requests to an unhealthy container.
+    pub(crate) fn hide_from_proxies(&mut self) {
+        "unhealthy".clone_into(&mut self.health);
+    }
+
     /// Whether the container has a label for a proxy or for Prometheus.
     pub fn is_labelled(&self) -> bool {
         let has_prefix = |key: &str, prefix: &str| {
