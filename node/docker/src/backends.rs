@@ -54,11 +54,7 @@ pub(crate) async fn join_services(
             (is_new(attached), services.ensure(env, spec, attached, &networks, health).await);
         let service = match service {
             Err(CallError::OlderHosts) => {
-                let note = format!(
-                    "{unserved} on this network until all hosts are upgraded, so it receives requests \
-                     even when it is unhealthy"
-                );
-                attached.notes.push(Note::warning(note));
+                attached.notes.push(older_hosts_note(&unserved));
                 Err(CallError::OlderHosts)
             }
             service => attached.record_err(&unserved, service),
@@ -94,6 +90,12 @@ pub(crate) async fn join_services(
     }
     env.containers_changed.notify_one();
     outcome
+}
+
+fn older_hosts_note(unserved: &str) -> Note {
+    Note::warning(format!(
+        "{unserved} on this network until all hosts are upgraded, so it receives requests even when it is unhealthy"
+    ))
 }
 
 async fn add_backend(

@@ -178,6 +178,10 @@ impl Usages {
         let closed: BTreeSet<_> =
             running.values().flat_map(|on| on.closed.iter().chain(&on.mistakes)).collect();
         let closed = closed.into_iter().take(MAX_LISTED).map(|what| Note::fault(truncate(what)));
+        // Requests are not balanced across hidden copies, which `doctor` reports separately.
+        if running.values().all(|on| on.hides_copies && on.volume.is_some()) {
+            return closed.collect();
+        }
         closed.chain(split_data_warning(&running)).chain(mismatch_warning(&running)).collect()
     }
 
@@ -221,7 +225,6 @@ impl Usages {
 /// Warns if several hosts store data for one service, as when a Compose file with a database is started on
 /// each host.
 fn split_data_warning(hosts: &BTreeMap<String, &NetworkUsage>) -> Option<Note> {
-    hosts.values().find(|on| !on.hides_copies)?;
     let with_volume =
         hosts.iter().filter_map(|(host, on)| Some((host.as_str(), on.volume.as_deref()?)));
     let (hosts, volumes): (Vec<&str>, Vec<&str>) = with_volume.take(MAX_LISTED).unzip();
