@@ -29,7 +29,9 @@ fn check_way_out(test: &str, cases: &[(&str, &str, &str, &str)]) {
         in_shell(site.host(0), fault);
         thread::scope(|scope| {
             scope.spawn(|| run(&site, 0, "why app 198.51.100.1:80", 1, &[why]));
-            run(&site, 0, "doctor", 1, &[doctor]);
+            let found = run(&site, 0, "doctor", 1, &[doctor]);
+            let is_named = doctor.contains("blocks");
+            assert!(!(is_named && found.contains("The cause is unknown")), "{found}");
         });
         in_shell(site.host(0), repair);
         until("the repair works", || ask(&app, "198.51.100.1:80").is_some());
@@ -89,7 +91,7 @@ fn the_why_and_doctor_commands_identify_firewall_rules_that_drop_one_port_or_onl
                 "port 80 on the internet",
             ),
             (
-                &chain("forward", "tcp sport 80 drop"),
+                &chain("forward", "tcp sport 80 drop; add rule inet t c ip saddr 192.0.2.3 drop"),
                 FLUSH,
                 "blocks the replies",
                 "inet t/c blocks the replies",

@@ -60,7 +60,7 @@ pub(super) async fn test(context: &Context, containers: &[&Sample]) -> Outcomes 
     let (checked, of_internet) =
         tokio::join!(join_all(checks), trace_internet(containers, internet));
     let checked: Vec<_> = checked.into_iter().flatten().collect();
-    let mut outcomes = merge(context, &checked);
+    let mut outcomes = merge(context, &checked, of_internet.as_ref().is_some_and(|it| it.is_fault));
     let is_checked = |at| checked.iter().any(|it| it.target == Target::Gateway(at));
     let of_route = match routes.first() {
         None if context.has_had_default_route.load(Ordering::Relaxed) => Some(LOST_ROUTE.into()),
@@ -119,17 +119,21 @@ async fn answers_host(target: Target) -> bool {
     }
 }
 
-/// Builds one finding for each cause of the failed connections.
-fn merge(context: &Context, all: &[Exit<'_>]) -> Outcomes {
-    let (passed, failed): (Vec<_>, Vec<_>) = all.iter().partition(|it| it.end.is_none());
+/// Builds one finding for each cause of the failed connections. An unknown cause is omitted if the container also has
+/// a known cause, which `all_blocked` says of every container.
+fn merge(context: &Context, all: &[Exit<'_>], all_blocked: bool) -> Outcomes {
     let path = |it: &Exit<'_>| (it.container.name(), it.target.address());
+    let passed: Vec<_> = all.iter().filter(|it| it.end.is_none()).map(path).collect();
+    // A router is often the resolver too, and either answer proves that the path works.
+    let failed = all.iter().filter(|it| !passed.contains(&path(it)));
+    let failed = failed.filter_map(|it| Some((it, loss_at(it.end.as_ref()?)?)));
+    let (mut unknown, known): (Vec<_>, Vec<_>) =
+        failed.partition(|(_, loss)| loss.cause == Reason::Connection);
+    let explained: BTreeSet<_> = known.iter().map(|(it, _)| it.container.name()).collect();
+    unknown.retain(|(it, _)| !all_blocked && !explained.contains(&it.container.name()));
     let mut losses = BTreeMap::<Fault, (BTreeSet<_>, BTreeSet<_>)>::new();
-    for checked @ Exit { container, target, end } in failed {
-        // A router is often the resolver too, and either answer proves that the path works.
-        if passed.iter().all(|it| path(it) != path(checked))
-            && container.is_running(context)
-            && let Some(loss) = end.as_ref().and_then(loss_at)
-        {
+    for (Exit { container, target, .. }, loss) in known.into_iter().chain(unknown) {
+        if container.is_running(context) {
             let role = if matches!(target, Target::Resolver(_)) { "resolver" } else { "gateway" };
             let (names, targets) = losses.entry(loss).or_default();
             names.insert(container.name());
