@@ -83,7 +83,8 @@ fn doctor_identifies_and_fixes_a_firewall_that_drops_outgoing_vxlan_packets() {
     attach(&site, 1, "db", "-n web");
     let why = format!("why app {}:80", addresses_of(&site, 1, "db")[0]);
     in_shell(site.host(0), &chain("output", "udp dport 4789 drop"));
-    run(&site, 0, &why, 1, &["on host n0, inet t/c blocks outgoing traffic to UDP port 4789"]);
+    let cause = "on host n0, inet t/c blocks outgoing traffic to UDP port 4789";
+    run(&site, 0, &why, 1, &[cause, "netnode doesn't edit that table"]);
     run(
         &site,
         1,

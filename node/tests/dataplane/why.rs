@@ -170,12 +170,7 @@ fn firewalls_and_failed_hosts_are_diagnosed_by_the_why_command_on_any_host() {
     expect(&site.daemons[0], ("outside", "api"), "inside-container", "api-1 on host n1");
     by_hand(&backend, "nft delete table inet f");
     in_shell(site.host(1), &format!("{INPUT} && nft add rule inet f i udp dport 4789 drop"));
-    expect(
-        &site.daemons[1],
-        ("client", "api:80"),
-        "firewall",
-        "Run `netdbctl doctor --fix` on host n1",
-    );
+    expect(&site.daemons[1], ("client", "api:80"), "firewall", "Run `netdbctl doctor` on host n1");
     site.lab.set_connected(1, false);
     site.daemons[1].kill();
     let daemon = &site.daemons[0];
@@ -185,6 +180,8 @@ fn firewalls_and_failed_hosts_are_diagnosed_by_the_why_command_on_any_host() {
     for connection in [("client", "api:80"), ("client", "api-1:80"), ("api-1", "client")] {
         expect(daemon, connection, "host-down", "host n1, which is down");
     }
+    in_shell(site.host(0), &format!("{INPUT} && nft add rule inet f i udp dport 7117 drop"));
+    expect(daemon, ("client", "api:80"), "firewall", "netnode doesn't edit that table");
 }
 
 #[test]

@@ -117,6 +117,12 @@ impl BlockedPort {
         format!("{} blocks {}", self.dropper.name(), self.traffic())
     }
 
+    /// Says how to open the port on `host`, without the last full stop.
+    pub(crate) fn advice(&self, host: &str) -> String {
+        let fix = || format!("Run `netdbctl doctor --fix` on {host}");
+        self.dropper.deliberate_block().map_or_else(fix, str::to_owned)
+    }
+
     pub(super) fn finding(&self, purpose: &str, is_fault: bool) -> Finding {
         let what = format!("{}, which {purpose}", self.describe());
         let fix = self.dropper.open_port(self.opening, self.is_inside);

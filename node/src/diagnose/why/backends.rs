@@ -204,8 +204,7 @@ pub(super) async fn check_way(context: &Context, node: NodeId, encrypted: bool) 
         closed(&context.db, Some(node), if encrypted { sealed } else { plain }, Freshness::Now)
             .await;
     if let Some(closed) = tested.ok()?.into_iter().flatten().find(BlockedPort::is_outbound) {
-        let advice = "Run `netdbctl doctor --fix` on that host";
-        return Some(Reason::Firewall.fault(closed.describe(), advice));
+        return Some(Reason::Firewall.fault(closed.describe(), closed.advice("that host")));
     }
     let member = context.db.members().await.ok()?.into_iter().find(|it| it.member.id == node)?;
     uplink::check(member.member.addr.ip(), uplink::Route::ToAddress).await
@@ -222,8 +221,7 @@ fn path_advice(cluster: &Cluster, node: NodeId, fault: &Finding) -> Option<Strin
         Place::There => cluster.host(node),
         Place::Both => "both hosts".to_owned(),
     };
-    let fix = (fault.cause == Cause::Firewall).then_some("netdbctl doctor --fix");
-    Some(format!("Run `{}` on {place}.", fix.or(fault.command.as_deref())?))
+    Some(format!("Run `{}` on {place}.", fault.command.as_ref()?))
 }
 
 /// Returns the listening sockets of a local or remote container.

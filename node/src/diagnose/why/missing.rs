@@ -72,7 +72,7 @@ async fn explain_absence(cluster: &Cluster, check: &str, node: NodeId, name: &st
         let way = if closed.is_outbound() { "to" } else { "from" };
         let (own, subject) = (cluster.here(), format!("UDP port {port} {way} {host}"));
         return firewall::failure(check, &closed.dropper.name(), &own, &subject)
-            .with_advice(format!("Run `netdbctl doctor --fix` on {own}."));
+            .with_advice(format!("{}.", closed.advice(&own)));
     }
     let step =
         |what: &str| Reason::HostDown.fail(check, format!("{name} is on {host}, which {what}"));
