@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::{FutureExt, future::select_all};
 use netdb::{NetDb, NodeId, Stopped, may_name};
 use netnode_dns::Answered;
 use netnode_kernel::{Hop, Namespace, next_hop, socket_in};
@@ -25,7 +26,7 @@ use tokio::{
     io::Interest,
     net::{TcpSocket, TcpStream, UdpSocket},
     task::spawn_blocking,
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::connection::{self, Target};
@@ -227,9 +228,12 @@ pub(super) async fn from_host(to: SocketAddr, protocol: Protocol) -> ProbeResult
     connection::from_host(Target::Exact(to.ip(), Some(to.port()), protocol)).await
 }
 
-/// Whether a TCP connection from the daemon succeeds within `limit`.
+/// Whether a TCP connection from the daemon succeeds within `limit`. The kernel repeats a lost SYN only after a second,
+/// so further attempts start until the first answer arrives.
 pub(super) async fn is_port_open(at: SocketAddr, limit: Duration) -> bool {
-    matches!(timeout(limit, TcpStream::connect(at)).await, Ok(Ok(_)))
+    let attempt = |n: u32| sleep(limit * n / 5).then(move |()| TcpStream::connect(at)).boxed();
+    let first = select_all((0..5).map(attempt));
+    matches!(timeout(limit, first).await, Ok((Ok(_), ..)))
 }
 
 /// Returns the only address at which a member may ask this host to connect back: the source address of its

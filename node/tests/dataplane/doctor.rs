@@ -205,13 +205,7 @@ fn doctors_first_finding_names_the_cause_of_packet_loss_and_a_fix() {
     assert!(first(&daemons[0], Cause::Blocked).what.contains("traffic to host n1 over"));
     assert!(first(&daemons[1], Cause::Blocked).what.contains("traffic from host n0 over"));
     on_switch("nft flush chain netdev between in");
-    // Allow host n0's outgoing TCP connections, but block the other hosts' connections to n0.
-    on_switch(
-        "nft add chain netdev between back { type filter hook ingress device host2 priority 0 ; }",
-    );
-    on_switch("nft add rule netdev between back tcp dport 7117 drop");
-    let what = first(&daemons[0], Cause::Blocked).what;
-    assert!(what.contains("host n1 cannot connect to this host on TCP port 7117"), "{what}");
+    check_inbound_tcp(&daemons[0]);
     on_switch("nft delete table netdev between");
 
     // A link on the path has a smaller MTU than the hosts.
@@ -225,6 +219,20 @@ fn doctors_first_finding_names_the_cause_of_packet_loss_and_a_fix() {
         by_hand(&host.namespace, "ip link set dev eth0 mtu 1400");
     }
     until("the network follows", || faults(&daemons[0]).is_empty());
+}
+
+/// Drops some and then all of host n1's TCP connection requests. Only the latter is a blocked port.
+fn check_inbound_tcp(daemon: &Daemon) {
+    on_switch(
+        "nft add chain netdev between back { type filter hook ingress device host2 priority 0 ; }",
+    );
+    let lose = "tcp dport 7117 tcp flags syn numgen inc mod 2 0 drop";
+    on_switch(&format!("nft add rule netdev between back {lose}"));
+    let found = faults(daemon);
+    assert!(found.iter().all(|it| !it.what.contains("cannot connect")), "{found:?}");
+    on_switch("nft add rule netdev between back tcp dport 7117 drop");
+    let what = first(daemon, Cause::Blocked).what;
+    assert!(what.contains("host n1 cannot connect to this host on TCP port 7117"), "{what}");
 }
 
 #[test]
