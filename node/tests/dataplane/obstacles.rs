@@ -234,6 +234,7 @@ fn diagnostics_identify_faults_inside_either_container_of_a_connection() {
     by_hand(&db, "sysctl -qw net.ipv4.icmp_echo_ignore_all=1");
     run(&site, 0, &format!("why app {server}"), 1, &["only ignores pings"]);
     let _hung = inside(&db, || TcpListener::bind("0.0.0.0:81")).unwrap();
-    run(&site, 0, &format!("why app {server}:81"), 1, &["doesn't accept its connections"]);
+    let hung = ["doesn't accept its connections"];
+    assert!(!run(&site, 0, &format!("why app {server}:81"), 1, &hung).contains("succeeded"));
     assert!(!run(&site, 0, &why, 0, &[]).contains("warn"));
 }

@@ -191,7 +191,7 @@ impl<'a> Checks<'a> {
         let has_path = self.has_no_failure();
         let (mut listening, mut failures) = (Vec::new(), Vec::new());
         for (server, (probe, listeners, stalled)) in all.iter().zip(&visits) {
-            self.steps.extend(stalled.clone().filter(|_| has_path));
+            failures.extend(stalled.clone().filter(|_| has_path));
             let unconfirmed = port.filter(|_| !probe.result.is_answered());
             let problem = unconfirmed.and_then(|port| listeners.check((probe.to, port).into()));
             let is_explained = problem.as_ref().is_some_and(Step::is_failure);
