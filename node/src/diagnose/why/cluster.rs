@@ -8,6 +8,7 @@ use netdb::{MemberInfo, MemberState, Name, NodeId, Stopped};
 use netnode_api::{
     endpoints::{Endpoint, EndpointState},
     hosts::{AllEndpoints, HostEndpoint},
+    values::CONTAINER_NAMES_LABEL,
 };
 use netnode_docker::{FoundContainer, Usages};
 use netnode_plan::{
@@ -224,7 +225,9 @@ impl Container {
 
 /// The names of a service in DNS.
 pub(super) fn service_names(service: &ServiceRecord) -> impl Iterator<Item = &str> {
-    [service.name.as_str()].into_iter().chain(service.aliases())
+    let of_containers = service.labels.get(CONTAINER_NAMES_LABEL).into_iter();
+    let of_containers = of_containers.flat_map(|it| it.split_terminator(','));
+    [service.name.as_str()].into_iter().chain(service.aliases()).chain(of_containers)
 }
 
 pub(super) fn service_has_name(service: &ServiceRecord, name: &str) -> bool {

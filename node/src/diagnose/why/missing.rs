@@ -17,7 +17,7 @@ use super::{
     remote::RemoteCheck,
 };
 use crate::{
-    cluster::rpc,
+    cluster::{projects, rpc},
     diagnose::{
         Reason,
         advice::RECREATE_SERVICE,
@@ -42,7 +42,12 @@ pub(super) async fn explain_host_down(cluster: &Cluster, check: &str, of: &Conta
 pub(super) async fn explain_empty_service(cluster: &Cluster, service: &ServiceRecord) -> Vec<Step> {
     let name = listed_as(service.name.as_str(), &service.labels);
     let fail = |detail| Reason::NoReadyBackend.fail("backends", detail);
-    let hosts = cluster.usages.nodes(name, &service.network.to_string());
+    let mut hosts = cluster.usages.nodes(name, &service.network.to_string());
+    for (copy, _) in projects::read(&cluster.context.db).await.unwrap_or_default().copies() {
+        if name == format!("{}_{}", copy.record.project, copy.record.service) {
+            hosts.retain(|it| *it != copy.host_id);
+        }
+    }
     let hosts: Vec<NodeId> =
         hosts.iter().filter_map(|it| it.parse().ok()).take(MAX_QUERIED_HOSTS).collect();
     if hosts.is_empty() {
