@@ -63,7 +63,7 @@ pub(super) async fn run(options: Compose, client: &Client, io: &mut Io<'_>) -> R
     if options.json {
         print_json(io, &plan)?;
     } else if plan.obstacles.is_empty() {
-        print_plan(io, &plan, &facts.command)?;
+        print_plan(io, &plan, &facts.command, options.dry_run)?;
     }
     if plan.obstacles.is_empty() {
         Ok(())
@@ -136,7 +136,12 @@ async fn create(
     }
 }
 
-fn print_plan(io: &mut Io<'_>, plan: &Plan, compose: &str) -> Result<(), Failure> {
+fn print_plan(
+    io: &mut Io<'_>,
+    plan: &Plan,
+    compose: &str,
+    is_dry_run: bool,
+) -> Result<(), Failure> {
     for warning in &plan.warnings {
         writeln!(io.err, "warning: {}", text::escape_controls(warning))?;
     }
@@ -145,6 +150,8 @@ fn print_plan(io: &mut Io<'_>, plan: &Plan, compose: &str) -> Result<(), Failure
     }
     for step in &plan.networks {
         let result = match step.action {
+            Action::Create if is_dry_run => "would be created",
+            Action::Add if is_dry_run => "would be added to this host",
             Action::Create => "created",
             Action::Add => "added to this host",
             Action::Keep => "up to date",
@@ -170,7 +177,10 @@ fn print_plan(io: &mut Io<'_>, plan: &Plan, compose: &str) -> Result<(), Failure
             print(io, &format!("{heading}: {}", services.join(" ")))?;
         }
     }
-    writeln!(io.out, "\nStart each service on one host. On this host, run:")?;
+    writeln!(
+        io.out,
+        "\nStart each service on one host; volumes don't move with it. On this host, run:"
+    )?;
     print(io, &format!("  docker {compose} up -d --no-deps SERVICE..."))?;
     print(io, "On each other host, copy the project's files and run:")?;
     print(io, &format!("  netdbctl {compose} && docker {compose} up -d --no-deps SERVICE..."))

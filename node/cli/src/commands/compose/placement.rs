@@ -18,7 +18,7 @@ pub(super) struct Placement {
     /// The services in the host's network namespace.
     pub(super) host_access: Vec<String>,
     pub(super) docker_socket: Vec<String>,
-    /// The services that are in no group.
+    /// The services that are in none of the other lists.
     pub(super) separate: Vec<String>,
 }
 
@@ -45,8 +45,11 @@ impl Placement {
                 placement.docker_socket.push(name.clone());
             }
         }
-        let is_free =
-            |name: &&String| placement.together.iter().all(|it| !it.services.contains(*name));
+        let is_free = |name: &&String| {
+            placement.together.iter().all(|it| !it.services.contains(*name))
+                && !placement.host_access.contains(name)
+                && !placement.docker_socket.contains(name)
+        };
         placement.separate = project.services.keys().filter(is_free).cloned().collect();
         placement
     }

@@ -177,7 +177,7 @@ fn services_are_grouped_only_by_what_they_really_share() {
         ],
         "host_access": ["shield"],
         "docker_socket": ["monitor", "proxy"],
-        "separate": ["db", "monitor", "proxy", "shield"],
+        "separate": ["db"],
     });
     assert_eq!(json!(facts(&services, json!({})).plan().placement), expected);
 }
