@@ -65,8 +65,18 @@ async fn why_reports_ambiguous_names_and_the_host_and_state_of_a_stopped_backend
     )
     .await;
 
-    b.container("idle", &["--network=shop", "-p", "9091:80"], &[]).await.unwrap();
-    wait_output(n2, "doctor", "note port: published port 9091/tcp").await;
+    let idle = ["--network=shop", "-p", "9091:80", "-p", "9100-9102:70-72/udp"];
+    b.container("idle", &idle, &[]).await.unwrap();
+    until("doctor reports the single port, but not the range", async || {
+        let said = n2.netdbctl(&["doctor"]).await?.stdout;
+        ensure!(
+            said.contains("note port: published port 9091/tcp") && !said.contains("9101/udp"),
+            "{said}"
+        );
+        Ok(())
+    })
+    .await
+    .unwrap();
 
     ambiguous_names_are_reported(a, n1).await;
 

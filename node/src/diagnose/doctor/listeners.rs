@@ -43,7 +43,11 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Vec<Finding> {
     let targets = |local: &Local| -> Targets {
         let key = local.key.as_ref();
         let own = of_docker.iter().filter(|it| it.endpoints.values().any(|it| Some(it) == key));
-        let dockers = own.flat_map(|it| &it.ports).cloned();
+        // Docker lists each port of a range. Two adjacent ports are usually separate entries, such as 80 and 81.
+        let mut ranges = context.docker_ports(key.map(String::as_str));
+        ranges.retain(|it| it.0.front.count > 2);
+        let is_single = |port: &&Published| !ranges.iter().any(|it| it.0.clashes(port));
+        let dockers = own.flat_map(|it| &it.ports).filter(is_single).cloned();
         let ours = ports::of_endpoint(context, local, |_| true).into_iter().map(|it| (it, false));
         let all = dockers.map(|it: Published| (it, true)).chain(ours);
         let all = all.filter(|(it, _)| !it.front.is_range() && it.front.protocol != Protocol::Sctp);
