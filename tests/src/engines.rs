@@ -28,6 +28,8 @@ pub const IMAGE: &str = "bb";
 pub const PROXIES: &str = "NETDB_PROXIES";
 /// The environment variable that names a folder with the programs of Kubernetes, etcd and Nomad.
 pub const ORCHESTRATORS: &str = "NETDB_ORCHESTRATORS";
+/// The environment variable that names a folder with Debian 13's unpacked packages of PostgreSQL, Redis and Zabbix.
+pub const SERVERS: &str = "NETDB_SERVERS";
 /// The programs that engines and their hosts need.
 const PROGRAMS: [&str; 7] =
     ["dockerd", "docker", "containerd", "runc", "iptables", "busybox", "tini"];

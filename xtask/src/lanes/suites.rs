@@ -1,9 +1,9 @@
 //! The lanes that run the workspace's tests. All of them use one build.
 
-use std::time::Duration;
+use std::{env, time::Duration};
 
 use anyhow::Result;
-use netdb_tests::engines::{Debian, ORCHESTRATORS, PROXIES};
+use netdb_tests::engines::{Debian, ORCHESTRATORS, PROXIES, SERVERS};
 
 use super::{Lane, Size, Verdict, nextest};
 use crate::{
@@ -39,8 +39,8 @@ const USER_NAMESPACE_TESTS: &[&str] = &[
 /// The option that makes nextest start each test in a new user namespace.
 const USER_NAMESPACE_RUNNER: &str =
     "--config=target.'cfg(unix)'.runner='unshare --map-root-user --net --mount'";
-/// The engine tests that only long runs include: tests that need Debian 13 or 14, and a scenario that takes
-/// minutes.
+/// The engine tests that only long runs include: most tests that need Debian 13 or 14, and a scenario that
+/// takes minutes.
 const LONG_ENGINE_TESTS: &str =
     "test(/::new$|debian_13|docker_28|podman_5|compose_2|old_and_new_engines|^home_lab::/)";
 
@@ -162,26 +162,29 @@ fn starting_with(prefixes: &[&str]) -> String {
 }
 
 /// Runs the engine tests. The whole lane is skipped if an engine is missing. Individual tests are skipped
-/// only if their newer engine can't be downloaded.
+/// only if their newer engine or their servers can't be downloaded.
 fn engines(shell: &Shell) -> Result<Verdict> {
     if let Err(why) = tools::engines(shell) {
         return Ok(Verdict::Skipped(format!("{why:#}")));
     }
-    let (newer, left_out): (&[Debian], _) = if shell.long() {
-        (&[Debian::Trixie, Debian::Forky], "none()")
-    } else {
-        (&[], LONG_ENGINE_TESTS)
-    };
+    let left_out = if shell.long() { "none()" } else { LONG_ENGINE_TESTS };
     let mut test = nextest::command(shell, &format!("binary(engines) - {left_out}"))?;
     test.env("NETDB_SKIPS_NOTHING", "1");
-    for &debian in newer {
-        match tools::debian_root::files(shell, debian) {
-            Ok(folder) => test.env(debian.variable(), folder),
-            // Continue without this Debian release. The tests that need it report themselves as skipped.
+    let mut roots = vec![(SERVERS.to_owned(), tools::debian_root::servers(shell))];
+    if shell.long() {
+        for debian in [Debian::Trixie, Debian::Forky] {
+            roots.push((debian.variable(), tools::debian_root::files(shell, debian)));
+        }
+    } else if env::var_os(Debian::Trixie.variable()).is_none() {
+        // The tests of `netdbctl compose` need only Docker and Compose 2, so they share the files of the lane `twin`.
+        roots.push((Debian::Trixie.variable(), tools::debian_root::docker_host(shell)));
+    }
+    for (variable, root) in roots {
+        match root {
+            Ok(folder) => test.env(variable, folder),
             Err(why) => {
                 println!(
-                    "NO DEBIAN {}, so none of its engines is tested: {why:#}",
-                    debian.number()
+                    "NO FILES FOR ${variable}, so the tests that need them are skipped: {why:#}"
                 );
                 test.env_remove("NETDB_SKIPS_NOTHING")
             }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use netdb_tests::engines::Debian;
+use netdb_tests::engines::{Debian, SERVERS};
 
 use super::{Tool, apt, said, try_install};
 use crate::shell::Shell;
@@ -21,6 +21,9 @@ const FORKY_PACKAGES: &str = "busybox-static,containerd,curl,docker-cli,docker-c
                      tini,util-linux";
 const DOCKER_HOST_PACKAGES: &str =
     "busybox-static,dbus,docker-cli,docker-compose,docker.io,iproute2,iptables,procps,systemd";
+/// Debian ships `zabbix_get` with the Zabbix proxy.
+const SERVER_PACKAGES: &str =
+    "base-files,coreutils,postgresql-17,redis-server,zabbix-agent,zabbix-proxy-sqlite3";
 const ARM64_PACKAGES: &str =
     "busybox,iproute2,kmod,libc-bin,linux-image-arm64,linux-image-arm64-16k";
 const TOOLS: [Tool; 4] = [
@@ -56,6 +59,15 @@ pub(crate) fn files(shell: &Shell, debian: Debian) -> Result<PathBuf> {
 pub(crate) fn docker_host(shell: &Shell) -> Result<PathBuf> {
     let tool = ["mmdebstrap", "--mode=root", "--variant=essential"];
     bootstrap(shell, "docker-host", DOCKER_HOST_PACKAGES, &tool, "trixie", None)
+}
+
+/// Returns a directory with servers from which tests build images. The packages are only unpacked, so no server starts.
+pub(crate) fn servers(shell: &Shell) -> Result<PathBuf> {
+    if let Some(named) = env::var_os(SERVERS) {
+        return Ok(named.into());
+    }
+    let tool = ["mmdebstrap", "--mode=root", "--variant=extract"];
+    bootstrap(shell, "servers", SERVER_PACKAGES, &tool, "trixie", None)
 }
 
 /// Returns a directory with unpacked arm64 packages of Debian 13. mmdebstrap has its own apt directories, so this
