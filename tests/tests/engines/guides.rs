@@ -179,5 +179,9 @@ pub(crate) async fn wait_output(machine: &Machine, directory: &str, command: &st
 
 /// Runs a command in a directory below the host's folder, which serves as the home directory.
 pub(crate) async fn shell_in(machine: &Machine, directory: &str, command: &str) -> Result<String> {
-    machine.shell(&format!("{SHIMS}\nHOME=$PWD; cd {directory} || exit\n{command}")).await
+    machine
+        .shell(&format!(
+            "{SHIMS}\nHOME=$PWD PATH=$PWD/bin:$PATH; cd {directory} || exit\n{command}"
+        ))
+        .await
 }

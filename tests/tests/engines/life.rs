@@ -11,7 +11,7 @@ use netnode_api::node::MemberState;
 
 use crate::docker::{CREATE, wait_ping};
 
-async fn use_fast_detection(engines: &mut Engines) {
+pub(crate) async fn use_fast_detection(engines: &mut Engines) {
     for node in &mut engines.cluster.nodes {
         node.add_flags(FAST_DETECTION);
         node.terminate().await.unwrap();
@@ -22,7 +22,7 @@ async fn use_fast_detection(engines: &mut Engines) {
     }
 }
 
-async fn cut_off(machine: &Machine, nodes: &[Node]) {
+pub(crate) async fn cut_off(machine: &Machine, nodes: &[Node]) {
     machine.shell("ip link set eth0 down").await.unwrap();
     for node in nodes {
         until("the hosts are apart", async || {

@@ -72,4 +72,6 @@ mod podman;
 mod policies;
 mod policy_exposure;
 mod policy_stack;
+mod vendor_guide;
+mod vendor_networks;
 mod why;

@@ -1,0 +1,172 @@
+//! Tests which hosts get the networks of `netdbctl compose`, and which containers their names lead to.
+
+use anyhow::{Context, ensure};
+use netdb_tests::{
+    binaries::Binaries,
+    engines::{Debian, Engines, Machine},
+    wait::until,
+};
+
+use crate::{
+    guides::{save, shell_in, wait_output},
+    life::{cut_off, use_fast_detection},
+};
+
+/// The network pins only an IPv6 subnet, and `web` is never healthy.
+const FILE: &str = r#"services:
+  web:
+    image: bb
+    stop_signal: KILL
+    healthcheck: { test: "false", interval: 1s, retries: 1 }
+  db:
+    image: bb
+    stop_signal: KILL
+    container_name: database
+    volumes: ["data:/data"]
+    networks: { default: { aliases: [store] } }
+networks:
+  default:
+    enable_ipv6: true
+    ipam: { config: [{ subnet: "fd00:5::/64" }] }
+volumes: { data: {} }
+"#;
+/// The service name, container name and alias of `db`.
+const DB_NAMES: &[&str] = &["db", "database", "store"];
+const WEB: &str = "shop-web-1";
+const DRIVER: &str = "docker network ls -f name=shop_default --format '{{.Driver}}'";
+
+/// Starts two hosts with Compose 2, on which [`shell_in`] finds `netdbctl`.
+pub(crate) async fn start(test: &str) -> Option<Engines> {
+    let engines = Engines::start_on(test, &[Some(Debian::Trixie); 2]).await.unwrap()?;
+    let netdbctl = Binaries::find().unwrap().netdbctl;
+    for (machine, node) in engines.machines.iter().zip(&engines.cluster.nodes) {
+        let script =
+            format!(r#"exec "{}" --socket "{}" "$@""#, netdbctl.display(), node.socket().display());
+        let install =
+            format!("mkdir bin; echo '#!/bin/sh\n{script}' >bin/netdbctl; chmod +x bin/*");
+        machine.shell(&install).await.unwrap();
+    }
+    Some(engines)
+}
+
+#[tokio::test]
+async fn a_project_network_behaves_like_a_bridge_and_hides_a_second_database() {
+    let test = "a_project_network_behaves_like_a_bridge_and_hides_a_second_database";
+    let Some(mut engines) = start(test).await else { return };
+    let [a, b] = &engines.machines[..] else { panic!("two hosts") };
+    save([a, b], "shop/compose.yml", FILE);
+    check_participation(a, b).await;
+    check_addresses(a, b).await;
+    check_copy(a, b).await;
+    check_remedies(a, b).await;
+
+    use_fast_detection(&mut engines).await;
+    let [a, b] = &engines.machines[..] else { panic!("two hosts") };
+    // A host that shuts down stops its containers first.
+    run(a, "docker compose stop db").await;
+    wait_names(b, DB_NAMES, &[]).await;
+    cut_off(a, &engines.cluster.nodes).await;
+    run(b, "docker compose up -d --force-recreate db").await;
+    wait_remedies(b).await;
+    assert_eq!(resolve(b, DB_NAMES).await, ["", "", ""]);
+
+    run(a, "ip link set eth0 up && docker compose rm -f db").await;
+    wait_names(b, DB_NAMES, &[&address(b, "database").await]).await;
+}
+
+async fn check_participation(a: &Machine, b: &Machine) {
+    run(a, "netdbctl compose").await;
+    assert!(run(a, "docker network prune -f").await.contains("shop_default"));
+    wait_output(a, ".", DRIVER, "netnode").await;
+    run(a, "docker compose up -d").await;
+    // When the second host's Docker has a later network, its plugin has also seen the project's network.
+    run(a, "netdbctl network create later").await;
+    wait_output(b, ".", "docker network inspect -f '{{.Name}}' later", "later").await;
+    save([a, b], "other/shop/compose.yml", "services: { db: { image: mysql } }");
+    let refusal = shell_in(b, "other/shop", "! netdbctl compose 2>&1").await.unwrap();
+    assert!(refusal.contains("belongs to project shop") && refusal.contains("`-p`"), "{refusal}");
+    assert_eq!(run(b, DRIVER).await, "");
+    run(b, "netdbctl compose").await;
+    assert_eq!(run(b, DRIVER).await, "netnode");
+}
+
+async fn check_addresses(a: &Machine, b: &Machine) {
+    b.container("client", &["--network=shop_default"], &[]).await.unwrap();
+    let health = format!("docker inspect -f '{{{{.State.Health.Status}}}}' {WEB}");
+    wait_output(a, ".", &health, "unhealthy").await;
+    let before = address(a, WEB).await;
+    wait_names(b, &["web"], &[&before]).await;
+    run(a, "docker compose restart web").await;
+    assert_eq!(address(a, WEB).await, before);
+    run(a, &format!("docker exec {WEB} ip -6 address | grep fd00:5:")).await;
+}
+
+/// Starts all services on the second host. Only the service without data gets its name there.
+async fn check_copy(a: &Machine, b: &Machine) {
+    let first = address(a, "database").await;
+    wait_names(b, DB_NAMES, &[&first]).await;
+    run(b, "docker compose up -d").await;
+    assert_eq!(resolve(b, DB_NAMES).await, [first.as_str(); 3]);
+    wait_names(b, &["web"], &[&address(a, WEB).await, &address(b, WEB).await]).await;
+    wait_remedies(a).await;
+    assert_eq!(resolve(b, DB_NAMES).await, [first.as_str(); 3]);
+}
+
+/// Runs each command that `doctor` prints. Afterwards, the second host has a copy again.
+async fn check_remedies(a: &Machine, b: &Machine) {
+    let (first, copy) = (address(a, "database").await, address(b, "database").await);
+    let [remove, promote, allow] = wait_remedies(b).await;
+    for (command, expected) in
+        [(allow, &[&*first, &*copy][..]), (promote, &[&*copy]), (remove, &[&*first])]
+    {
+        // The commands must work outside the project's directory.
+        shell_in(b, ".", &command).await.unwrap();
+        wait_names(b, DB_NAMES, expected).await;
+    }
+    wait_output(b, ".", "netdbctl doctor --json | grep 'second copy' | wc -l", "0").await;
+    run(b, "docker compose up -d").await;
+}
+
+/// Waits until `doctor` reports a copy as a fault, and returns the commands in that finding.
+async fn wait_remedies(host: &Machine) -> [String; 3] {
+    let reported = until("doctor reports the copy", async || {
+        let report = shell_in(host, ".", "! netdbctl doctor --json").await?;
+        let (_, finding) = report.split_once("second copy").with_context(|| report.clone())?;
+        let parts: Vec<_> = finding.split('`').collect();
+        Ok([1, 3, 5].map(|index| parts[index].to_owned()))
+    });
+    reported.await.unwrap()
+}
+
+/// Waits until each name resolves to exactly these addresses.
+async fn wait_names(host: &Machine, names: &[&str], addresses: &[&str]) {
+    let mut addresses = addresses.to_vec();
+    addresses.sort_unstable();
+    until(&format!("{names:?} resolve to {addresses:?}"), async || {
+        let found = resolve(host, names).await;
+        ensure!(found == vec![addresses.join(" "); names.len()], "{found:?}");
+        Ok(())
+    })
+    .await
+    .unwrap();
+}
+
+/// Returns the sorted IPv4 addresses of each name, as the container `client` sees them.
+async fn resolve(host: &Machine, names: &[&str]) -> Vec<String> {
+    let lookup = "nslookup -type=a $name. | sed -n 's/^Address: //p' | sort";
+    let script = format!("for name in {}; do echo =$({lookup}); done", names.join(" "));
+    let output = host.docker(&["exec", "client", "sh", "-c", &script]).await.unwrap();
+    output.lines().map(|line| line.trim_start_matches('=').to_owned()).collect()
+}
+
+async fn address(host: &Machine, container: &str) -> String {
+    let format = "{{.NetworkSettings.Networks.shop_default.IPAddress}}";
+    let address = host.docker(&["inspect", "-f", format, container]).await.unwrap();
+    assert!(address.contains('.'), "{container} has no IPv4 address");
+    address
+}
+
+async fn run(host: &Machine, command: &str) -> String {
+    println!("{command}");
+    shell_in(host, "shop", command).await.unwrap()
+}
