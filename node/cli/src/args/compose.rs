@@ -23,16 +23,16 @@ pub(crate) struct Compose {
 #[derive(Debug, Default, Args)]
 pub(crate) struct Files {
     /// Compose file (can be repeated)
-    #[arg(long, short, value_name = "PATH")]
+    #[arg(long, short, global = true, value_name = "PATH")]
     pub(crate) file: Vec<String>,
     /// Project name
     #[arg(long, short, global = true, value_name = "NAME")]
     pub(crate) project_name: Option<String>,
     /// Environment file (can be repeated)
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, global = true, value_name = "PATH")]
     pub(crate) env_file: Vec<String>,
     /// Working directory of the project
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, global = true, value_name = "PATH")]
     pub(crate) project_directory: Option<String>,
 }
 

@@ -146,7 +146,7 @@ fn print_plan(
         writeln!(io.err, "warning: {}", text::escape_controls(warning))?;
     }
     if plan.networks.is_empty() {
-        print(io, &format!("Project {} has no bridge network to replace.", plan.project))?;
+        return print(io, &format!("Project {} has no bridge network to replace.", plan.project));
     }
     for step in &plan.networks {
         let result = match step.action {

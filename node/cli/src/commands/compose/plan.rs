@@ -74,8 +74,11 @@ impl Facts {
             } else if !network.external
                 || found.is_none_or(|it| !it.labels.contains_key(PROJECT_LABEL))
             {
-                if network.external && found.is_none() {
+                // A macvlan network spans hosts, but only netnode's networks share their names.
+                if found.is_none() && network.driver != "netnode" {
                     local.push(key);
+                }
+                if network.external && found.is_none() && !["bridge", "host"].contains(&&**name) {
                     plan.warnings.push(format!(
                         "the external network {name} is not a cluster network. To span hosts, it must come from \
                          `netdbctl network create {}`, or from `netdbctl compose` in the project that defines it",
