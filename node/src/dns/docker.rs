@@ -61,6 +61,9 @@ impl Container {
             view.seats.iter().filter(|seat| parts.iter().any(|(on, _)| on == seat.network));
         let mut subnets = answering.flat_map(|seat| seat.subnets);
         let is_own = |address: &IpAddr| self.0.iter().any(|on| on.addresses.contains(address));
+        if answer.iter().any(|address| view.reserves(name, address)) {
+            return answer.iter().any(is_own);
+        }
         !subnets.any(|subnet| answer.iter().any(|address| subnet.contains(address)))
             || (answer.iter().any(is_own)
                 && parts.iter().any(|(_, part)| matches!(part, Part::Service { .. })))
@@ -150,6 +153,23 @@ mod tests {
     };
 
     use super::*;
+
+    #[test]
+    fn dockers_answer_with_a_copy_is_ignored_while_the_first_host_is_off() {
+        let (network, mut zone) = (NetworkId([1; 16]), Zone::default());
+        let mut record =
+            ServiceRecord::new(Name::new("shop_db").unwrap(), network, ServiceMode::DnsRr);
+        record.labels.insert(netnode_api::values::CONTAINER_NAMES_LABEL.into(), "db".into());
+        zone.put_service(ServiceId([1; 16]), Some(&record));
+        let subnets = ["10.1.0.0/24".parse().unwrap()];
+        let seats = [Seat { network: "shop", subnets: &subnets, zone: &zone, synced: true }];
+        let view = View { seats: &seats, project: None, domain: "netnode.internal" };
+        for name in ["db", "db.shop"] {
+            let prefers =
+                |at: [u8; 4]| Container::default().prefers_engine(&view, name, &[at.into()]);
+            assert!(!prefers([10, 1, 0, 2]) && prefers([172, 18, 0, 2]), "{name}");
+        }
+    }
 
     #[test]
     fn before_a_container_is_inspected_dockers_dns_answer_wins_if_it_is_on_another_network() {

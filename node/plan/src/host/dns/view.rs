@@ -114,6 +114,14 @@ impl View<'_> {
         parts
     }
 
+    /// Whether only the tables may answer for a name on the network of `address`. Docker's resolver may know a second
+    /// copy of the service.
+    pub fn reserves(&self, name: &str, address: &IpAddr) -> bool {
+        let mut seats =
+            self.seats.iter().filter(|it| it.subnets.iter().any(|net| net.contains(address)));
+        seats.any(|seat| seat.zone.reserves(strip_domain(name, seat.network).unwrap_or(name)))
+    }
+
     /// Performs a reverse (PTR) lookup, writing the fully qualified names to `out`, which must be empty.
     pub fn pointers(&self, address: IpAddr, out: &mut Vec<String>) -> Verdict {
         let holds = |seat: &&Seat<'_>| seat.subnets.iter().any(|net| net.contains(&address));

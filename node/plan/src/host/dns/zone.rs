@@ -382,6 +382,12 @@ impl Zone {
         }
     }
 
+    /// Whether a service lists this name in its [`CONTAINER_NAMES_LABEL`].
+    pub(super) fn reserves(&self, name: &str) -> bool {
+        let mut services = self.names.get(name).into_iter().flat_map(|it| it.services.values());
+        services.any(|it| it.labels.contains_key(CONTAINER_NAMES_LABEL))
+    }
+
     /// Whether a name exists, even if only on failed nodes.
     pub(super) fn has_name(&self, name: &str) -> bool {
         self.names.contains_key(name) || self.resolve_service_alias(name).is_some()
