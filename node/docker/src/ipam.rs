@@ -12,7 +12,7 @@ use crate::{
     error::{Result, ignore_not_found},
     hand_over::attach_request,
     keys::{RESERVATION_PREFIX, reservation_key},
-    networks::{find_by_subnet, strip_prefix_len},
+    networks::{canonical_subnet, find_by_subnet, strip_prefix_len},
     protocol::{AddressRequest, MAC_ADDRESS, text},
     registry::Registry,
 };
@@ -37,7 +37,7 @@ pub(crate) async fn request_address(
         let network = find_by_subnet(&all, std::slice::from_ref(&request.pool_id));
         let subnets = network.into_iter().flat_map(|network| &network.subnets);
         let own = subnets
-            .filter(|subnet| subnet.subnet == request.pool_id)
+            .filter(|subnet| subnet.subnet == pool.to_string())
             .find_map(|subnet| subnet.gateway.clone());
         // For IPv6, `hosts()` begins with the subnet's network address, so skip that address.
         let mut hosts = pool.hosts().filter(|host| *host != pool.network());
@@ -49,7 +49,7 @@ pub(crate) async fn request_address(
         // it.
         return Ok(with_length(&request.address));
     }
-    let network = network_of_pool(env, registry, &request.pool_id).await?;
+    let network = network_of_pool(env, registry, &pool.to_string()).await?;
     reserve_address(env, &network, pool, mac, &request.address).await
 }
 
@@ -60,9 +60,9 @@ async fn network_of_pool(env: &Env, registry: &Registry, pool: &str) -> Result<N
         return Ok(network.clone());
     }
     let stored = env.state.snapshot().networks;
-    let mut new = stored
-        .iter()
-        .filter(|(_, known)| known.definition.subnets.iter().any(|subnet| subnet == pool));
+    let mut new = stored.iter().filter(|(_, known)| {
+        known.definition.subnets.iter().any(|it| canonical_subnet(it) == pool)
+    });
     if let Some((id, _)) = new.next() {
         // Recreate the cluster network if it was removed while the Docker network remained.
         registry.register_again(env, id).await?;

@@ -56,7 +56,7 @@ pub(crate) fn definition(
     Ok(CreateNetwork {
         name: options.remove(NETWORK_OPTION).unwrap_or_default(),
         driver: options.remove(DRIVER_OPTION).unwrap_or_default(),
-        subnets: named.iter().map(|pool| pool.subnet.clone()).collect(),
+        subnets: named.iter().map(|pool| canonical_subnet(&pool.subnet)).collect(),
         gateways: gateways.map(str::to_owned).collect(),
         aux_addresses: aux
             .map(|(name, at)| (name.clone(), strip_prefix_len(at).to_owned()))
@@ -92,6 +92,7 @@ fn user_options(options: &Options) -> BTreeMap<String, String> {
 /// Finds the network that has one of these subnets, which are unique in the cluster. Skips provisional
 /// networks.
 pub(crate) fn find_by_subnet<'a>(all: &'a [Network], subnets: &[String]) -> Option<&'a Network> {
+    let subnets: Vec<_> = subnets.iter().map(|it| canonical_subnet(it)).collect();
     let has = |network: &&Network| network.subnets.iter().any(|own| subnets.contains(&own.subnet));
     all.iter().filter(|network| !network.name.starts_with(PROVISIONAL_PREFIX)).find(has)
 }
@@ -193,6 +194,11 @@ pub(crate) fn with_subnets(mut spec: Spec, network: &Network, driver: &str) -> S
         spec.ipam.config = to_docker_spec(network, driver).ipam.config;
     }
     spec
+}
+
+/// Spells a subnet as the cluster does. Docker passes on and stores what the user typed.
+pub(crate) fn canonical_subnet(text: &str) -> String {
+    text.parse::<IpNet>().map_or_else(|_| text.to_owned(), |subnet| subnet.to_string())
 }
 
 pub(crate) fn strip_prefix_len(address: &str) -> &str {

@@ -25,8 +25,8 @@ use crate::{
     keys::endpoint_key,
     merge,
     networks::{
-        MANAGED_LABEL, PROVISIONAL_PREFIX, cluster_name, create_request, definition,
-        find_by_subnet, is_unspecified_pool, network_option,
+        MANAGED_LABEL, PROVISIONAL_PREFIX, canonical_subnet, cluster_name, create_request,
+        definition, find_by_subnet, is_unspecified_pool, network_option,
     },
     protocol::{self, RequestPool},
     replace,
@@ -217,7 +217,7 @@ impl Registry {
         let offer = match request.pool.parse::<IpNet>() {
             Ok(any) if is_offer => self.choose_sized_pool(env, name, any).await?,
             _ if is_offer => self.choose_pool(env, name, request.v6).await?,
-            _ => (request.pool.clone(), None),
+            _ => (canonical_subnet(&request.pool), None),
         };
         let pool = offer.0.clone();
         if let Some(surplus) = self.pools.insert(request, offer) {
