@@ -1,6 +1,7 @@
 //! Allocates addresses for the IPAM driver. An address is reserved by creating an endpoint that a container later takes
 //! over.
 
+use futures_util::future::join_all;
 use ipnet::IpNet;
 use netnode_api::{
     endpoints::{AttachEndpoint, Endpoint},
@@ -9,7 +10,7 @@ use netnode_api::{
 
 use crate::{
     env::Env,
-    error::{Result, ignore_not_found},
+    error::{Result, if_found, ignore_not_found},
     hand_over::attach_request,
     keys::{RESERVATION_PREFIX, reservation_key},
     networks::{canonical_subnet, find_by_subnet, strip_prefix_len},
@@ -56,14 +57,19 @@ pub(crate) async fn request_address(
 /// Returns the cluster network that has this subnet. A new network may have to be registered first.
 async fn network_of_pool(env: &Env, registry: &Registry, pool: &str) -> Result<Network> {
     let subnets = [pool.to_owned()];
+    let mut stored = env.state.snapshot().networks;
+    stored.retain(|_, it| it.definition.subnets.iter().any(|it| canonical_subnet(it) == pool));
+    // The request doesn't identify the Docker network. If only some of the networks with this subnet are admitted,
+    // `CreateEndpoint` refuses the others.
+    let registered = stored.iter().find(|(_, known)| known.network.is_some());
+    if registered.is_none() {
+        let attempts = join_all(stored.keys().map(|id| registry.register(env, id))).await;
+        if_found(attempts.into_iter().reduce(Result::or).transpose())?;
+    }
     if let Some(network) = find_by_subnet(&env.node.networks().await?, &subnets) {
         return Ok(network.clone());
     }
-    let stored = env.state.snapshot().networks;
-    let mut new = stored.iter().filter(|(_, known)| {
-        known.definition.subnets.iter().any(|it| canonical_subnet(it) == pool)
-    });
-    if let Some((id, _)) = new.next() {
+    if let Some((id, _)) = registered {
         // Recreate the cluster network if it was removed while the Docker network remained.
         registry.register_again(env, id).await?;
     }

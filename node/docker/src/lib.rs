@@ -42,6 +42,7 @@
 )]
 
 mod access;
+mod admission;
 mod backends;
 mod container_endpoint;
 mod containers;

@@ -82,6 +82,17 @@ pub(crate) fn cluster_name(text: &str) -> String {
     format!("net-{start}-{:016x}", hash(text))
 }
 
+/// The cluster network that a driver or IPAM option selects.
+pub(crate) fn selected_network(spec: &Spec) -> Option<&String> {
+    let both = [&spec.options, &spec.ipam.options];
+    both.into_iter().filter_map(|it| it.get(NETWORK_OPTION)).find(|name| !name.is_empty())
+}
+
+/// The name of the cluster network to which a Docker network should belong.
+pub(crate) fn wanted_name(spec: &Spec) -> String {
+    selected_network(spec).cloned().unwrap_or_else(|| cluster_name(&spec.name))
+}
+
 /// The options from `docker network create -o`.
 fn user_options(options: &Options) -> BTreeMap<String, String> {
     let typed = options.get(GENERIC_OPTIONS_KEY).and_then(serde_json::Value::as_object);
@@ -105,6 +116,9 @@ pub(crate) fn is_cluster_wide(network: &Network) -> bool {
 
 /// Lists the settings in which a cluster network differs from a Docker network.
 pub(crate) fn differences(spec: &Spec, network: &Network, driver: &str) -> Vec<String> {
+    if wanted_name(spec) != network.name {
+        return vec![format!("name is {}, not {}", network.name, wanted_name(spec))];
+    }
     match definition(&create_request("", spec), driver) {
         Ok(mut definition) => {
             let ranges = spec.ipam.config.iter().map(|config| &config.ip_range);

@@ -5,7 +5,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::atomic::{AtomicBool, Ordering},
     time::{Duration, Instant},
 };
 
@@ -19,14 +18,15 @@ use serde_json::{Value, json};
 use tokio::sync::{Mutex, RwLock, RwLockReadGuard};
 
 use crate::{
+    admission,
     engine::Spec,
     env::Env,
     error::{Result, if_found, ignore_not_found, retry_while_exists},
     keys::endpoint_key,
     merge,
     networks::{
-        MANAGED_LABEL, PROVISIONAL_PREFIX, canonical_subnet, cluster_name, create_request,
-        definition, find_by_subnet, is_unspecified_pool, network_option,
+        MANAGED_LABEL, PROVISIONAL_PREFIX, canonical_subnet, definition, find_by_subnet,
+        is_unspecified_pool, network_option, wanted_name,
     },
     protocol::{self, RequestPool},
     replace,
@@ -50,8 +50,8 @@ pub(crate) struct Registry {
     pools: Pools,
     /// Held while a subnet is allocated or a Docker network is registered in the cluster.
     register_lock: Mutex<()>,
-    /// Set while the plugin creates a Docker network to mirror an existing cluster network.
-    is_mirroring: AtomicBool,
+    /// The name of the cluster network that the plugin is adding to Docker.
+    mirroring: std::sync::Mutex<Option<String>>,
     /// The IDs of the cluster networks that have the same name as an older network.
     duplicates: std::sync::Mutex<BTreeSet<String>>,
     /// Held exclusively during a merge, so that no endpoint is created on the network that the merge removes.
@@ -62,14 +62,22 @@ impl Registry {
     /// Creates the cluster network immediately, so that errors reach the user. Docker reveals the network's
     /// name only after this call, so a provisional name is used unless an option specifies the name.
     pub(crate) async fn create(&self, env: &Env, request: protocol::CreateNetwork) -> Result<()> {
-        let definition = self.pools.complete(definition(&request, &env.driver)?);
+        let mut definition = self.pools.complete(definition(&request, &env.driver)?);
         let id = request.network_id;
         let chosen = self.pools.has_provisional_subnet(&definition.subnets);
         let register_lock = self.register_lock.lock().await;
         let all = env.node.networks().await?;
-        let is_known =
-            !definition.name.is_empty() || find_by_subnet(&all, &definition.subnets).is_some();
-        let held = if is_known || self.is_mirroring.load(Ordering::Relaxed) {
+        let (holder, mirroring) =
+            (find_by_subnet(&all, &definition.subnets), lock(&self.mirroring).clone());
+        if let Some(holder) = holder.filter(|_| definition.name.is_empty()) {
+            if mirroring.as_ref() == Some(&holder.name) {
+                definition.name.clone_from(&holder.name);
+            } else {
+                admission::check_unnamed(env, holder).await?;
+            }
+        }
+        let is_known = !definition.name.is_empty();
+        let held = if is_known || holder.is_some() || mirroring.is_some() {
             None
         } else {
             let name = provisional_name(env, &all).await?;
@@ -94,33 +102,33 @@ impl Registry {
         let mut known = match env.state.network(id) {
             Some(StoredNetwork { network: Some(network), .. }) => return Ok(network),
             Some(known) => known,
-            // The state file was lost, so recover the definition from the Engine API.
-            None => {
-                let spec = env.engine.network(id).await?.spec;
-                StoredNetwork {
-                    definition: definition(&create_request(id, &spec), &env.driver)?,
-                    ..StoredNetwork::default()
-                }
-            }
+            None => StoredNetwork {
+                definition: admission::recover(env, id).await?,
+                ..StoredNetwork::default()
+            },
         };
         let definition = &mut known.definition;
-        replace::if_only_devices_remain(env, id, definition).await?;
+        let name = match &*definition.name {
+            "" => admission::look_up_name(env, id, &definition.subnets).await?,
+            name => name.to_owned(),
+        };
+        // A network that has a name before Docker lists it is a mirror, was selected by an option, or was recovered.
+        if definition.name.is_empty() || known.listed {
+            admission::check_project(env, id, &name).await?;
+        }
+        replace::if_only_devices_remain(env, &name, definition).await?;
+        definition.name = name;
         let all = env.node.networks().await?;
-        let found = find_by_subnet(&all, &definition.subnets);
         let found =
-            found.filter(|found| definition.name.is_empty() || definition.name == found.name);
+            find_by_subnet(&all, &definition.subnets).filter(|it| it.name == definition.name);
         let network = if let Some(found) = found {
             definition.check(found).map_err(ClientError::Refused)?;
             if definition.isolates() {
-                let existing =
-                    CreateNetwork { name: found.name.clone(), compare: true, ..definition.clone() };
+                let existing = CreateNetwork { compare: true, ..definition.clone() };
                 env.node.create_network(&existing).await?;
             }
             found.clone()
         } else {
-            if definition.name.is_empty() {
-                definition.name = cluster_name(&env.engine.network(id).await?.spec.name);
-            }
             if known.chosen && all.iter().any(|network| network.name == definition.name) {
                 return Err(subnet_mismatch_error(&definition.name).into());
             }
@@ -187,7 +195,9 @@ impl Registry {
     pub(crate) async fn merge(&self, env: &Env, id: &str) -> bool {
         let _merging = self.merge_lock.write().await;
         let log = |error| tracing::info!(%error, "failed to merge two networks with one name");
-        merge::remove_newer(env, id).await.map_err(log) == Ok(true)
+        let name = env.state.network(id).unwrap_or_default().definition.name;
+        admission::check_project(env, id, &name).await.map_err(log).is_ok()
+            && merge::remove_newer(env, id).await.map_err(log) == Ok(true)
             && self.register_again(env, id).await.map_err(log).is_ok()
     }
 
@@ -204,9 +214,9 @@ impl Registry {
 
     /// Creates a Docker network for an existing cluster network, and returns its Docker ID.
     pub(crate) async fn create_mirror(&self, env: &Env, spec: &Spec) -> Result<String> {
-        self.is_mirroring.store(true, Ordering::Relaxed);
+        *lock(&self.mirroring) = Some(wanted_name(spec));
         let created = env.engine.create_network(&env.driver, spec).await;
-        self.is_mirroring.store(false, Ordering::Relaxed);
+        *lock(&self.mirroring) = None;
         Ok(created?)
     }
 

@@ -8,27 +8,18 @@ use crate::{
     env::Env,
     error::Result,
     follow::{claims, prepare_removal},
-    networks::{MANAGED_LABEL, cluster_name, find_by_subnet},
+    networks::MANAGED_LABEL,
 };
 
-/// Before the Docker network `id` is registered, replaces the cluster network with the same name if its settings differ
+/// Before a Docker network is registered, replaces the cluster network with the same name if its settings differ
 /// and only WireGuard devices still use it.
 pub(crate) async fn if_only_devices_remain(
     env: &Env,
-    id: &str,
+    name: &str,
     definition: &CreateNetwork,
 ) -> Result<()> {
-    let all = env.node.networks().await?;
-    let mut kept = all.clone();
+    let mut kept = env.node.networks().await?;
     kept.retain(|it| it.labels.contains_key(MANAGED_LABEL) && differs(definition, it));
-    if kept.is_empty() {
-        return Ok(());
-    }
-    let name = match (&*definition.name, find_by_subnet(&all, &definition.subnets)) {
-        ("", Some(found)) => found.name.clone(),
-        ("", None) => cluster_name(&env.engine.network(id).await?.spec.name),
-        (name, _) => name.to_owned(),
-    };
     let Some(old) = kept.into_iter().find(|it| it.name == name) else { return Ok(()) };
     if env.node.devices().await?.iter().all(|it| it.network != name)
         || claims(env).await?.iter().any(|claim| claim.network == old.id)
@@ -36,7 +27,7 @@ pub(crate) async fn if_only_devices_remain(
     {
         return Ok(());
     }
-    let mut new = CreateNetwork { name, compare: true, ..definition.clone() };
+    let mut new = CreateNetwork { name: name.to_owned(), compare: true, ..definition.clone() };
     new.labels.insert(
         REPLACES_LABEL.to_owned(),
         old.labels.get(REPLACES_LABEL).unwrap_or(&old.id).clone(),
