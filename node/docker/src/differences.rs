@@ -1,15 +1,19 @@
-//! Finds Docker networks whose settings differ from their cluster network. This happens if the cluster
-//! network was recreated, or if an older release matched the two by name alone.
+//! Finds Docker networks that differ from their cluster network, or that collide with its name or subnet.
 
 use std::time::Duration;
 
-use netnode_api::networks::Network;
+use ipnet::IpNet;
+use netnode_api::{
+    compose::{PROJECT_LABEL, Projects, shell_word},
+    networks::Network,
+};
 use tokio::time::timeout;
 
 use crate::{
-    Config,
+    Config, Note,
     engine::{Engine, EngineNetwork},
-    networks::{self, NETWORK_OPTION, cluster_name},
+    gateway::GATEWAY_NETWORK,
+    networks::{self, is_cluster_wide, wanted_name},
     policy_labels::ignored_network_labels,
     state::StoredState,
 };
@@ -30,47 +34,84 @@ pub struct Difference {
     pub is_used: bool,
 }
 
-/// Lists the Docker networks that differ from their cluster networks, and describes their labels that have no effect.
+/// Lists the Docker networks that differ from their cluster networks, and describes other problems of networks.
 ///
 /// # Errors
 /// Docker doesn't list its networks. The text says why.
 pub async fn check_networks(
     config: &Config,
     cluster: &[Network],
-) -> Result<(Vec<Difference>, Vec<String>), String> {
+    projects: &Projects,
+) -> Result<(Vec<Difference>, Vec<Note>), String> {
     let engine = Engine::new(&config.engine);
     let listed = timeout(LIST_TIMEOUT, engine.networks()).await;
     let all = listed.map_err(|_| "Docker did not respond")?.map_err(|error| error.to_string())?;
     let (driver, stored) = (config.driver(), StoredState::read(&config.state).unwrap_or_default());
-    let ours = all.iter().filter(|in_docker| in_docker.driver == driver);
-    let ignored = ours
-        .clone()
-        .flat_map(|it| ignored_network_labels(&it.spec.name, &it.spec.labels))
-        .collect();
-    Ok((
-        ours.filter_map(|in_docker| difference(in_docker, &stored, cluster, &driver)).collect(),
-        ignored,
-    ))
+    let (mut differences, mut notes) = (Vec::new(), Vec::new());
+    for EngineNetwork { id, spec, driver: actual, .. } in &all {
+        let (name, wanted) = (spec.name.clone(), wanted_name(spec));
+        let known = stored.networks.get(id);
+        let id = known.and_then(|known| known.network.as_ref());
+        let network = cluster.iter().find(|it| id.map_or(it.name == wanted, |id| it.id == *id));
+        if *actual != driver {
+            notes.extend(network.and_then(|it| namesake(&name, actual, it, projects)));
+            continue;
+        }
+        notes.extend(ignored_network_labels(&name, &spec.labels).map(Note::fault));
+        let Some(network) = network else { continue };
+        let is_fault = !network.internal && known.is_none_or(|it| !it.followed);
+        notes.extend(gateway_overlap(&all, network).map(|what| Note { what, is_fault }));
+        let (what, network) = (networks::differences(spec, network, &driver), network.name.clone());
+        if network != wanted {
+            notes.push(Note::fault(format!(
+                "Docker network {name} was joined to cluster network {network} because it has the same subnet, so their \
+                 containers share names and reach each other. Give {name} another subnet, or the driver option \
+                 `netnode.network={network}` if that is intended. {}",
+                recreation_steps(&name)
+            )));
+        } else if !what.is_empty() {
+            differences.push(Difference { name, network, what, is_used: id.is_some() });
+        }
+    }
+    Ok((differences, notes))
 }
 
-fn difference(
-    in_docker: &EngineNetwork,
-    stored: &StoredState,
-    cluster: &[Network],
-    driver: &str,
-) -> Option<Difference> {
-    let id = stored.networks.get(&in_docker.id).and_then(|known| known.network.as_ref());
-    let named = in_docker.spec.options.get(NETWORK_OPTION).cloned();
-    let name = named.unwrap_or_else(|| cluster_name(&in_docker.spec.name));
-    let network = cluster.iter().find(|network| match id {
-        Some(id) => network.id == *id,
-        None => network.name == name,
-    })?;
-    let what = networks::differences(&in_docker.spec, network, driver);
-    (!what.is_empty()).then(|| Difference {
-        name: in_docker.spec.name.clone(),
-        network: network.name.clone(),
-        what,
-        is_used: id.is_some(),
-    })
+/// Reports a network of another driver that has the name of a cluster network. Swarm has its own `ingress`.
+fn namesake(name: &str, driver: &str, network: &Network, projects: &Projects) -> Option<Note> {
+    let has_project = network.labels.contains_key(PROJECT_LABEL);
+    let advice = if has_project {
+        "run `netdbctl compose` in the project's directory, which prints the steps".to_owned()
+    } else {
+        format!("give it netnode's `driver` and `ipam` settings. {}", recreation_steps(name))
+    };
+    let what = format!(
+        "Docker network {name} uses the {driver} driver on this host, so its containers cannot reach the cluster network \
+         with the same name. If the two are unrelated, you can rename either. To connect them, {advice}"
+    );
+    let is_fault = !has_project || projects.takes_part(&network.id);
+    (is_cluster_wide(network) && name != "ingress").then_some(Note { what, is_fault })
+}
+
+/// Unlike `docker compose down`, these steps keep anonymous volumes attached.
+fn recreation_steps(name: &str) -> String {
+    format!(
+        "Then stop its containers, run `docker network rm {}`, and repeat your `docker compose up` command with \
+         `--force-recreate`",
+        shell_word(name)
+    )
+}
+
+/// Such a network is not refused, because containers that have another gateway can use it.
+fn gateway_overlap(all: &[EngineNetwork], network: &Network) -> Option<String> {
+    let pools = &all.iter().find(|it| it.spec.name == GATEWAY_NETWORK)?.spec.ipam.config;
+    let overlaps = |own: &IpNet| network.prefixes().any(|it| it.contains(own) || own.contains(&it));
+    let subnet = pools.iter().filter_map(|it| it.subnet.parse().ok()).find(overlaps)?;
+    Some(format!(
+        "network {} overlaps {subnet} of {GATEWAY_NETWORK}, which Docker uses for outbound traffic, so containers that need \
+         both cannot start on this host. Give the network another subnet, or move the bridge: stop the containers on \
+         netnode's networks on this host, choose an unused SUBNET, and run `docker network rm {GATEWAY_NETWORK} && docker \
+         network create --subnet SUBNET -o com.docker.network.bridge.name={GATEWAY_NETWORK} \
+         -o com.docker.network.bridge.enable_icc=false {GATEWAY_NETWORK}`",
+        network.name
+    ))
 }

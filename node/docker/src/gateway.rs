@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The network that Docker creates for the outbound traffic of a plugin's containers.
-const GATEWAY_NETWORK: &str = "docker_gwbridge";
+pub(crate) const GATEWAY_NETWORK: &str = "docker_gwbridge";
 
 /// Tells netnode whether an endpoint's sandbox needs an interface for published ports and an IPv6 default route.
 /// `container` is `None` if Docker's API is unavailable.

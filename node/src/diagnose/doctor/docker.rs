@@ -11,7 +11,11 @@ use netnode_docker::{Difference, Inventory, KEY, Note, USAGE, Usages, listed_as}
 use netnode_plan::{host::publish::Published, records::ServiceRecord};
 
 use super::{Inputs, fault, limit, network_fault, warning};
-use crate::{cluster::tables::cluster_table, diagnose::Context, networks::api};
+use crate::{
+    cluster::{projects, tables::cluster_table},
+    diagnose::Context,
+    networks::api,
+};
 
 /// Maximum number of container findings in one diagnosis.
 const MAX_FINDINGS: usize = 20;
@@ -53,19 +57,22 @@ pub(super) async fn findings(inputs: &Inputs<'_>) -> Vec<Finding> {
     all.sort_by_key(|it| !it.is_fault);
     let rest = "more not shown; run `netdbctl service ls` and `netdbctl ps` to see all warnings";
     limit(&mut all, MAX_FINDINGS, |more| warning(Cause::Container, format!("{more} {rest}")));
-    let (differences, ignored) = compared.unwrap_or_default();
-    let ignored = ignored.into_iter().map(|what| fault(Cause::Network, what));
-    differences.into_iter().map(mismatch_finding).chain(ignored).chain(all).collect()
+    let (differences, others) = compared.unwrap_or_default();
+    let others = others
+        .into_iter()
+        .map(|Note { what, is_fault }| Finding { is_fault, ..fault(Cause::Network, what) });
+    differences.into_iter().map(mismatch_finding).chain(others).chain(all).collect()
 }
 
-/// The differences between Docker's networks and the cluster's, and the settings that have no effect.
-type Comparison = (Vec<Difference>, Vec<String>);
+/// The differences between Docker's networks and the cluster's, and other problems of those networks.
+type Comparison = (Vec<Difference>, Vec<Note>);
 
 pub(super) async fn compare_networks(context: &Context) -> Result<Comparison, String> {
     let Some(docker) = &context.docker else { return Ok(Comparison::default()) };
     let catalog = context.networks.catalog();
     let all: Vec<_> = catalog.iter().map(|(id, listed)| api::network(id, listed)).collect();
-    netnode_docker::check_networks(docker, &all).await
+    let projects = projects::read(&context.db).await.map_err(|error| error.to_string())?;
+    netnode_docker::check_networks(docker, &all, &projects).await
 }
 
 /// Reports the containers that netnode has kept from restarting.
