@@ -32,8 +32,8 @@ use crate::{
 
 /// The interval at which failures are retried and the host's routes are read, because a VPN may start at any time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// For its own endpoint, the host tries up to `PREFERRED_ATTEMPTS` addresses from among the last `PREFERRED_ADDRESSES`
-/// addresses of the subnet.
+/// For its own endpoint, the host tries up to `PREFERRED_ATTEMPTS` addresses from among `PREFERRED_ADDRESSES`
+/// addresses in the middle of the subnet.
 const PREFERRED_ADDRESSES: u8 = 16;
 const PREFERRED_ATTEMPTS: u8 = 3;
 
@@ -156,18 +156,22 @@ impl Endpoints {
         Ok(obstacles)
     }
 
-    /// Attaches the host itself to a network. Prefers addresses at the end of each subnet, because Compose files tend
-    /// to assign the first addresses statically to containers.
+    /// Attaches the host itself to a network. Prefers its previous addresses, and then the middle of each IP range or
+    /// subnet, because Compose files assign addresses at both ends to containers.
     async fn attach_host(&self, id: NetworkId, listed: &Listed) -> Result<(), AttachError> {
         let name = Name::new(&host_endpoint_name(self.db.id()))?;
         let mut request = AttachRequest::new(id.to_string(), name, HOST.into());
         request.interface = Some(LinkName::new(&interface_name(id))?);
         let [seed, ..] = self.db.id().0;
+        let ranges = listed.record.subnets.iter().map(|it| it.range.unwrap_or(it.prefix));
+        let mut choices = vec![self.addresses.previous(id, &request)];
         for attempt in 0..PREFERRED_ATTEMPTS {
             let offset = seed.wrapping_add(attempt) % PREFERRED_ADDRESSES;
-            let addresses =
-                listed.record.subnets.iter().filter_map(|it| near_end(it.prefix, offset));
-            let request = AttachRequest { addresses: addresses.collect(), ..request.clone() };
+            choices.push(ranges.clone().filter_map(|it| near_middle(it, offset)).collect());
+        }
+        choices.retain(|it| !it.is_empty());
+        for addresses in choices {
+            let request = AttachRequest { addresses, ..request.clone() };
             match Box::pin(self.attach_to((id, listed.clone()), request)).await {
                 Err(AttachError::Address(AddressError::InUse { .. })) => {}
                 Err(AttachError::Address(AddressError::AddressUnavailable { .. })) => break,
@@ -192,11 +196,11 @@ fn needs_endpoint(Listed { record, .. }: &Listed) -> bool {
         && !name.starts_with(PROVISIONAL_PREFIX)
 }
 
-/// Returns the address at `offset` from the end of a subnet. Skips the last two addresses, which are the broadcast
-/// address and sometimes the gateway.
-fn near_end(subnet: IpNet, offset: u8) -> Option<IpAddr> {
+/// Returns the address at `offset` below the middle of a subnet. A second host allocates the addresses of containers
+/// and virtual IPs from the middle upwards.
+fn near_middle(subnet: IpNet, offset: u8) -> Option<IpAddr> {
     let size = 1u128 << (subnet.max_prefix_len() - subnet.prefix_len()).min(16);
-    address_in(&subnet, size.checked_sub(3 + u128::from(offset) % (size / 4).max(1))?)
+    address_in(&subnet, size / 2 - u128::from(offset) % (size / 8).max(1))
 }
 
 /// The networks on which this host's only endpoints are for `host_access` or for device gateways.

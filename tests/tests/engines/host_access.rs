@@ -10,10 +10,24 @@ use netnode_api::node::MemberState;
 
 use crate::docker::{CREATE, wait_network};
 
+const SHOP: [&str; 6] = [
+    "netnode",
+    "--subnet=10.99.0.0/24",
+    "--ipv6",
+    "--subnet=fd99::/64",
+    "--ip-range=fd99::100/120",
+    "shop",
+];
 const SERVER: [&str; 3] = ["sh", "-c", "echo web >/www/index.html; exec httpd -f -h /www"];
 
 async fn get(from: &Machine, address: &str) -> Result<String> {
     from.shell(&format!("curl -sf -m 1 'http://{address}/'")).await
+}
+
+/// Returns the host's IPv4 address, and checks that both addresses avoid the ends of the subnet or IP range.
+async fn address_in_middle(host: &Machine) -> String {
+    host.shell("ip address | grep 'fd99::1[78]./'").await.unwrap();
+    host.shell("ip route get 10.99.0.2 | grep -o '10.99.0.1[12][0-9]'").await.unwrap()
 }
 
 #[tokio::test]
@@ -30,8 +44,7 @@ async fn host_access_reaches_containers_and_does_not_block_network_removal() {
         node.start().await.unwrap();
     }
     nodes[0].wait_alive(2).await.unwrap();
-    let subnets = ["netnode", "--subnet=10.99.0.0/24", "--ipv6", "--subnet=fd99::/64", "shop"];
-    b.docker(&[&CREATE[..], &subnets].concat()).await.unwrap();
+    b.docker(&[&CREATE[..], &SHOP].concat()).await.unwrap();
     until("the host is attached", async || a.shell("ip route | grep ^10.99.0.0/24").await)
         .await
         .unwrap();
@@ -59,8 +72,7 @@ async fn host_access_reaches_containers_and_does_not_block_network_removal() {
 
     a.container("published", &["--publish=8080:80"], &SERVER).await.unwrap();
     until("the port is open", async || get(a, "127.0.0.1:8080").await).await.unwrap();
-    let own =
-        a.shell("ip -o route get 10.99.0.2 | grep -o 'src [0-9.]*' | cut -c5-").await.unwrap();
+    let own = address_in_middle(a).await;
     for attempt in [format!("wget -qO- http://{own}:8080/"), format!("ping -c 1 {own}")] {
         assert!(
             b.shell(&format!("docker exec web timeout 1 {attempt}")).await.is_err(),

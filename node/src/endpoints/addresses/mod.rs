@@ -94,6 +94,11 @@ impl Addresses {
         found
     }
 
+    /// The addresses that an endpoint with the requested name had before it was detached.
+    pub(super) fn previous(&self, network: NetworkId, request: &AttachRequest) -> Vec<IpAddr> {
+        self.history.borrow().addresses_of(network, &request.name)
+    }
+
     async fn probe_candidates(
         &self,
         network: NetworkId,
@@ -107,7 +112,7 @@ impl Addresses {
                 let locals = self.env.planning.locals();
                 self.history.borrow().last_released(network, &locals)
             } else {
-                self.history.borrow().addresses_of(network, &request.name)
+                self.previous(network, request)
             };
         let mut tries = 0;
         loop {
