@@ -1,7 +1,15 @@
 //! Docker networks on hosts with a non-default setup.
 
-use netdb_tests::engines::{Debian, Engines, Machine};
-use netnode_api::networks::CreateNetwork;
+use std::fs;
+
+use anyhow::Context;
+use netdb_tests::{
+    engines::{Debian, Engines, Machine},
+    node::Node,
+    wait::until,
+};
+use netnode_api::{compose::PROJECT_LABEL, doctor::Finding, networks::CreateNetwork};
+use serde_json::Value;
 
 use crate::docker::{CREATE, wait_network, wait_ping};
 
@@ -28,7 +36,7 @@ async fn network_create_fails_with_a_hint_if_docker_cannot_use_the_subnet(engine
     machine.run(&["sh", "-c", all]).await.unwrap();
     for n in 1..=12 {
         let name = format!("n{n}");
-        netdb_tests::wait::until(&name, async || Ok(client.network(&name).await?)).await.unwrap();
+        until(&name, async || Ok(client.network(&name).await?)).await.unwrap();
     }
     let vpn = "ip link add wg0 type veth peer name wg1; ip link set wg1 up; ip link set wg0 up; \
                ip route add 10.0.0.0/8 dev wg0";
@@ -95,4 +103,106 @@ async fn ipv6_networks_work_on_old_and_new_engines() {
             wait_ping(machine, &name, &format!("{network}0")).await;
         }
     }
+}
+
+/// The settings of a vendor's file, with IPv6 addresses that are not canonical and options that netnode ignores.
+const PINNED: &str = "docker network create -d netnode --ipam-driver netnode --subnet 10.96.0.0/24 --ipv6 \
+    --subnet fd00:BEEF:0::/64 --gateway fd00:BEEF:0::9 --ip-range fd00:BEEF:0::100/120 \
+    -o com.docker.network.bridge.name=br-mail -o com.docker.network.bridge.enable_icc=true";
+
+async fn assert_refused(machine: &Machine, line: &str, reason: &str) {
+    let error = format!("{:#}", machine.shell(line).await.unwrap_err());
+    assert!(error.contains(reason), "{line}: {error}");
+}
+
+async fn finding(node: &Node, text: &str) -> Finding {
+    let find = async || {
+        let all = node.client().doctor().await?.findings;
+        all.iter().find(|it| it.what.contains(text)).cloned().with_context(|| format!("{all:?}"))
+    };
+    until(text, find).await.unwrap()
+}
+
+#[tokio::test]
+async fn colliding_networks_stay_apart_and_are_reported() {
+    let test = "colliding_networks_stay_apart_and_are_reported";
+    let systems = [Some(Debian::Forky), None];
+    let Some(mut engines) = Engines::start_on(test, &systems).await.unwrap() else { return };
+    let ([a, b], nodes) = (&engines.machines[..], &mut engines.cluster.nodes) else { panic!() };
+    Box::pin(move_overlapping_gateway_bridge(a, &nodes[0])).await;
+    Box::pin(keep_out_of_foreign_project(a, &nodes[0])).await;
+
+    a.shell(&format!("{PINNED} first")).await.unwrap();
+    a.container("db", &["--network=first", "--ip=10.96.0.5", "--ip6=fd00:BEEF:0::5"], &[])
+        .await
+        .unwrap();
+    let subnets = nodes[0].client().network("first").await.unwrap().network.subnets;
+    assert_eq!(subnets[1].ip_range.as_deref(), Some("fd00:beef::100/120"));
+    let taken = "in use by cluster network first";
+    assert_refused(a, &format!("{PINNED} second"), taken).await;
+    let closed = "docker network create -d netnode --ipam-driver null -o com.docker.network.bridge.enable_icc=false closed";
+    assert_refused(a, closed, "enable_icc").await;
+
+    // Without the mirror, only the name tells a second project from a second host of the first project.
+    wait_network(b, "first", true).await;
+    b.shell(&format!("docker network rm first && {PINNED} second")).await.unwrap();
+    assert_refused(b, "docker run --rm --network second --ip 10.96.0.5 bb true", taken).await;
+    b.shell(&format!("{PINNED} first")).await.unwrap();
+    b.container("app", &["--network=first"], &[]).await.unwrap();
+    assert_refused(b, "docker run --rm --network second bb true", taken).await;
+    b.shell("docker network rm second").await.unwrap();
+    wait_ping(b, "app", "db").await;
+    b.shell("docker rm -f app && docker network rm first").await.unwrap();
+    Box::pin(keep_network_joined_by_subnet(b, &mut nodes[1])).await;
+
+    b.shell("docker network create first").await.unwrap();
+    assert!(finding(&nodes[1], "first uses the bridge driver").await.is_fault);
+}
+
+/// Docker creates the bridge for the first container, when the network already exists.
+async fn move_overlapping_gateway_bridge(machine: &Machine, node: &Node) {
+    node.client().create_network(&overlay("low", &["172.18.0.0/24"])).await.unwrap();
+    wait_network(machine, "low", true).await;
+    machine.container("low", &["--network=low"], &[]).await.unwrap_err();
+    let found = finding(node, "of docker_gwbridge").await;
+    assert!(found.is_fault);
+    let command = found.what.split('`').nth(1).unwrap().replace("SUBNET", "172.30.0.0/16");
+    machine.shell(&format!("{command} && docker start low")).await.unwrap();
+    wait_ping(machine, "low", "172.30.0.1").await;
+}
+
+async fn keep_out_of_foreign_project(machine: &Machine, node: &Node) {
+    let labels = [(PROJECT_LABEL.into(), "shop".into())].into();
+    node.client().create_network(&CreateNetwork { labels, ..overlay("shop", &[]) }).await.unwrap();
+    machine.shell("docker network create shop").await.unwrap();
+    let found = finding(node, "shop uses the bridge driver").await;
+    assert!(!found.is_fault && found.what.contains("`netdbctl compose`"), "{found:?}");
+    let run = |options| {
+        format!(
+            "docker network rm shop && docker network create -d netnode --ipam-driver null {options} shop && \
+             docker run --rm --network shop bb true"
+        )
+    };
+    assert_refused(machine, &run(""), "this host takes no part").await;
+    machine.shell(&run("-o netnode.network=shop")).await.unwrap();
+}
+
+/// Links a network to `first` as release 0.3 did, and then loses that record.
+async fn keep_network_joined_by_subnet(machine: &Machine, node: &mut Node) {
+    let id = machine.shell(&format!("{PINNED} joined")).await.unwrap();
+    let first = node.client().network("first").await.unwrap().network.id;
+    let path = node.state_dir().join("docker.json");
+    node.terminate().await.unwrap();
+    let mut state: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    state["networks"][&id]["network"] = first.into();
+    state["networks"][&id]["wish"]["name"] = "first".into();
+    fs::write(&path, state.to_string()).unwrap();
+    node.start().await.unwrap();
+    machine.shell("docker run --name old --network joined bb true").await.unwrap();
+    node.terminate().await.unwrap();
+    fs::remove_file(&path).unwrap();
+    node.start().await.unwrap();
+    wait_network(machine, "first", true).await;
+    machine.shell("docker start --attach old && docker network rm first").await.unwrap();
+    assert!(finding(node, "joined was joined to cluster network first").await.is_fault);
 }
