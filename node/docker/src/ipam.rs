@@ -1,6 +1,8 @@
 //! Allocates addresses for the IPAM driver. An address is reserved by creating an endpoint that a container later takes
 //! over.
 
+use std::net::IpAddr;
+
 use futures_util::future::join_all;
 use ipnet::IpNet;
 use netnode_api::{
@@ -116,6 +118,9 @@ async fn reserve_address(
 
 /// Releases a reserved address that no Docker endpoint has taken over.
 pub(crate) async fn release_address(env: &Env, request: &AddressRequest) -> Result<()> {
+    if is_reused_at_once(env, request) {
+        return Ok(());
+    }
     for endpoint in env.node.endpoints().await? {
         let has = endpoint
             .addresses
@@ -128,9 +133,46 @@ pub(crate) async fn release_address(env: &Env, request: &AddressRequest) -> Resu
     Ok(())
 }
 
+/// Whether this is an automatic address on a network of `netdbctl compose`. Docker releases an address after it has
+/// deleted the endpoint, so the reservation may already be another container's. An abandoned one is removed as an orphan.
+fn is_reused_at_once(env: &Env, request: &AddressRequest) -> bool {
+    let Ok(address) = strip_prefix_len(&request.address).parse::<IpAddr>() else { return false };
+    env.state.snapshot().networks.values().filter(|it| it.has_project()).any(|known| {
+        let all = known.definition.ip_ranges.iter().chain(&known.definition.subnets);
+        let mut all = all.filter_map(|it| it.parse::<IpNet>().ok());
+        all.find(|it| it.addr().is_ipv4() == address.is_ipv4())
+            .is_some_and(|it| it.contains(&address))
+    })
+}
+
 /// The endpoint's address in `pool`, provided that it equals `address` or `address` is empty.
 fn address_in_pool(endpoint: &Endpoint, pool: IpNet, address: &str) -> Option<String> {
     let mut inside = endpoint.addresses().filter(|own| pool.contains(&own.addr()));
     let found = inside.find(|own| address.is_empty() || address.parse() == Ok(own.addr()))?;
     Some(found.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use netnode_api::compose::PROJECT_LABEL;
+
+    use super::*;
+    use crate::state::StoredNetwork;
+
+    #[tokio::test]
+    async fn on_a_project_network_only_a_fixed_address_releases_a_reservation() {
+        let (_folder, config) = crate::tests::host();
+        let (env, mut known) = (Env::new(config), StoredNetwork::default());
+        known.definition.labels.insert(PROJECT_LABEL.into(), "shop".into());
+        known.definition.subnets = vec!["10.0.0.0/24".into(), "fd00::/64".into()];
+        known.definition.ip_ranges = vec!["10.0.0.128/25".into()];
+        env.state.change(|all| all.networks.insert("d2".into(), known)).unwrap();
+        for (address, is_released) in
+            [("10.0.0.2", true), ("10.0.0.130", false), ("fd00::2", false)]
+        {
+            let request = AddressRequest { address: address.into(), ..AddressRequest::default() };
+            // No daemon is listening, so an attempt to remove a reservation fails.
+            assert_eq!(release_address(&env, &request).await.is_err(), is_released, "{address}");
+        }
+    }
 }
