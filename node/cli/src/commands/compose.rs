@@ -156,7 +156,11 @@ fn print_plan(
             Action::Add => "added to this host",
             Action::Keep => "up to date",
         };
-        print(io, &format!("Network {}: {result}", step.name))?;
+        let with = if step.shared_with.is_empty() { "" } else { ", shared with " };
+        print(
+            io,
+            &format!("Network {}: {result}{with}{}", step.name, step.shared_with.join(", ")),
+        )?;
     }
     writeln!(io.out)?;
     for group in &plan.placement.together {

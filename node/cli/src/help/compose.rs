@@ -11,7 +11,7 @@ Examples:
 
 pub(crate) const UNDO: &str = "\
 Stop the project's containers first. The last host also removes the networks
-from the cluster, with their services and policy rules.
+from the cluster, with their services.
 
 Examples:
   netdbctl compose undo";

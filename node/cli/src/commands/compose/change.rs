@@ -97,6 +97,14 @@ async fn undo(
         }
     }
     networks.retain(|it| rest.users_of(&it.id).next().is_none());
+    for Network { id, name, .. } in &networks {
+        if client.policies(Some(id)).await?.policies.iter().any(|it| it.origin != "label") {
+            return Err(Failure::Failed(format!(
+                "network {name} has policy rules that would be lost, so nothing was changed. Save the output of \
+                 `netdbctl policy ls`, and remove those rules first"
+            )));
+        }
+    }
     if own.is_none() && local.is_empty() && networks.is_empty() {
         return Ok(format!("This host takes no part in project {project}."));
     }

@@ -14,7 +14,7 @@ use netnode_api::{
 use serde::Deserialize;
 
 /// Compose uses an existing network that has this label. Without Compose's project label, `down` keeps the network.
-const COMPOSE_NETWORK_LABEL: &str = "com.docker.compose.network";
+pub(super) const COMPOSE_NETWORK_LABEL: &str = "com.docker.compose.network";
 /// The driver options that mean the same to Docker and to netnode.
 const COPIED_OPTIONS: [&str; 2] = ["com.docker.network.driver.mtu", "encrypted"];
 /// The addresses of a range that containers may not get: the gateway and both ends of the subnet.

@@ -9,7 +9,11 @@ use netnode_api::{
 };
 use serde::Serialize;
 
-use super::{docker, model::Project, placement::Placement};
+use super::{
+    docker,
+    model::{COMPOSE_NETWORK_LABEL, Project},
+    placement::Placement,
+};
 
 /// What the command knows before it changes anything.
 #[derive(Debug, Default)]
@@ -41,6 +45,8 @@ pub(super) struct Plan {
 pub(super) struct Step {
     pub(super) name: String,
     pub(super) action: Action,
+    /// The other hosts on the network, each as `HOST:DIRECTORY`.
+    pub(super) shared_with: Vec<String>,
     #[serde(skip)]
     pub(super) definition: CreateNetwork,
 }
@@ -94,7 +100,11 @@ impl Facts {
                 }
                 Some(_) => Action::Add,
             };
-            plan.networks.push(Step { name: name.clone(), action, definition });
+            let others =
+                found.iter().flat_map(|it| self.projects.users_of(&it.id)).filter(|it| !it.is_self);
+            let shared_with =
+                others.map(|it| format!("{}:{}", it.host, it.record.directory)).collect();
+            plan.networks.push(Step { name: name.clone(), action, shared_with, definition });
         }
         if plan.obstacles.is_empty() {
             plan.obstacles.extend(self.bridges(&plan.networks));
@@ -156,8 +166,8 @@ impl Facts {
         let hosts: BTreeSet<_> =
             self.projects.users_of(&found.id).map(|it| it.host.as_str()).collect();
         Err(format!(
-            "network {name} does not match the file: {}. To recreate it, run the first line on each of its hosts ({}), \
-             and then the second:\n  {undo}\n  {}",
+            "network {name} does not match the file: {}. To recreate it, wait until all its hosts ({}) are \
+             up, run the first line on each, and then the second:\n  {undo}\n  {}",
             differences.join("; "),
             Vec::from_iter(hosts).join(", "),
             self.restart()
@@ -273,5 +283,8 @@ fn differences(wanted: &CreateNetwork, found: &Network) -> Vec<String> {
     // `isolate` is set with `netdbctl policy`, not in the file.
     let omitted = wanted.omitted_settings(found).into_iter().filter(|it| it != "isolate");
     all.extend(omitted.map(|setting| format!("{setting} is set, but not in the file")));
+    let key = found.labels.get(COMPOSE_NETWORK_LABEL);
+    let renamed = key.filter(|_| key != wanted.labels.get(COMPOSE_NETWORK_LABEL));
+    all.extend(renamed.map(|key| format!("Compose accepts it only under the key {key}")));
     all
 }

@@ -127,6 +127,15 @@ fn added_and_removed_settings_are_both_explained() {
 }
 
 #[test]
+fn a_renamed_key_is_a_difference_and_the_other_hosts_are_named() {
+    let mut now = after_first_run(facts(&shop(), json!({ "internal": true })), false);
+    assert_eq!(now.plan().networks[0].shared_with, ["a:/srv/shop"]);
+    let network = now.project.networks.remove("default").unwrap();
+    now.project.networks.insert("back".into(), network);
+    assert!(obstacle(&now).contains("only under the key default"));
+}
+
+#[test]
 fn the_steps_for_a_bridge_repeat_the_users_options_with_quotes() {
     let command = Files { file: vec!["my shop.yml".into()], ..Files::default() }.command();
     let docker = [("shop_default".into(), false)].into();
