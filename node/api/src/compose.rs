@@ -43,7 +43,7 @@ impl HostRow for Participation {
     }
 }
 
-/// The record that a host has run a service with writable volumes, and still has its container.
+/// The record that a host has run a service with writable volumes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Instance {
@@ -55,6 +55,8 @@ pub struct Instance {
     pub networks: BTreeSet<String>,
     /// The instance with the lowest rank has the service's names.
     pub rank: i64,
+    /// Whether another host has a copy. If so, the record outlasts the container.
+    pub has_copy: bool,
 }
 
 impl HostRow for Instance {
@@ -164,7 +166,7 @@ mod tests {
 
     fn db(network: &str, rank: i64) -> Instance {
         let networks = [network.to_owned()].into();
-        Instance { project: "shop".into(), service: "db".into(), networks, rank }
+        Instance { project: "shop".into(), service: "db".into(), networks, rank, has_copy: false }
     }
 
     /// The view of host b.

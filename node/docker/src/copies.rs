@@ -38,7 +38,7 @@ pub(crate) fn instance(
             .values()
             .filter_map(|it| env.state.project_network(&it.network_id))
             .collect(),
-        rank: 0,
+        ..Instance::default()
     })
 }
 
@@ -97,6 +97,16 @@ impl Recorder {
                 // The row lasts while the container exists, even if a prune has removed the container's network.
                 wanted.entry(key(row)).or_insert_with(|| row.clone());
             }
+        }
+        // `docker compose down` and `up` must not switch the clients to a forgotten copy. A copy that appears only after
+        // the container's removal is a move, and gets the names.
+        let copied = projects.copies().filter(|(_, first)| first.is_self);
+        let copied: BTreeMap<_, _> = copied.map(|(_, it)| (key(&it.record), &it.record)).collect();
+        for row in copied.values().filter(|it| it.has_copy && projects.own(&it.project).is_some()) {
+            wanted.entry(key(row)).or_insert_with(|| (*row).clone());
+        }
+        for (key, row) in &mut wanted {
+            row.has_copy = copied.contains_key(key);
         }
         for (_, row) in stored.iter().filter(|(key, _)| !wanted.contains_key(key)) {
             env.node.erase(own, *row).await?;

@@ -4,6 +4,7 @@ use anyhow::{Context, ensure};
 use netdb_tests::{
     binaries::Binaries,
     engines::{Debian, Engines, Machine},
+    node::Node,
     wait::until,
 };
 
@@ -70,8 +71,32 @@ async fn a_project_network_behaves_like_a_bridge_and_hides_a_second_database() {
     wait_remedies(b).await;
     assert_eq!(resolve(b, DB_NAMES).await, ["", "", ""]);
 
-    run(a, "ip link set eth0 up && docker compose rm -f db").await;
+    run(a, "ip link set eth0 up").await;
+    check_removal([a, b], &engines.cluster.nodes[0]).await;
+}
+
+/// An update with `down` and `up` keeps the names from the copy. `undo` releases them, but never deletes policy rules.
+async fn check_removal([a, b]: [&Machine; 2], first: &Node) {
+    until("the first host knows of the copy", async || {
+        ensure!(first.client().projects().await?.instances.iter().any(|it| it.record.has_copy));
+        Ok(())
+    })
+    .await
+    .unwrap();
+    run(a, "docker compose down").await;
+    // The plugin updates this table after its records of services with data.
+    let hosts_of_db =
+        "netdbctl table dump -n _cluster -t docker-services --jsonl | grep -c shop_db/";
+    wait_output(a, ".", hosts_of_db, "1").await;
+    run(a, "docker compose up -d db").await;
+    wait_names(b, DB_NAMES, &[&address(a, "database").await]).await;
+    run(a, "docker compose down && netdbctl compose undo").await;
     wait_names(b, DB_NAMES, &[&address(b, "database").await]).await;
+
+    run(b, "netdbctl policy isolate shop_default && docker rm -f client && docker compose down")
+        .await;
+    assert!(run(b, "! netdbctl compose undo 2>&1").await.contains("policy rules"));
+    run(b, "netdbctl policy isolate shop_default --off && netdbctl compose undo").await;
 }
 
 async fn check_participation(a: &Machine, b: &Machine) {
