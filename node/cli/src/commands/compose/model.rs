@@ -11,7 +11,7 @@ use netnode_api::{
     compose::PROJECT_LABEL,
     networks::{ANY_IPV4_SUBNET, CreateNetwork, is_ignored_option},
 };
-use serde::Deserialize;
+use serde::{Deserialize, de::IgnoredAny};
 
 /// Compose uses an existing network that has this label. Without Compose's project label, `down` keeps the network.
 pub(super) const COMPOSE_NETWORK_LABEL: &str = "com.docker.compose.network";
@@ -37,6 +37,7 @@ pub(super) struct Service {
     pub(super) network_mode: String,
     pub(super) ipc: String,
     pub(super) pid: String,
+    pub(super) ports: Vec<IgnoredAny>,
     pub(super) links: Vec<String>,
     pub(super) volumes: Vec<Mount>,
     pub(super) volumes_from: Vec<String>,
