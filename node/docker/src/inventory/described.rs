@@ -215,6 +215,8 @@ fn bound_ports(bindings: &[ListedPort]) -> Vec<BoundRange> {
             _ => ranges.push(port),
         }
     }
+    // The ports on all addresses come first, because they matter most if the list is cut.
+    ranges.sort_by_key(|it| it.front.bind != Bind::Any);
     ranges.into_iter().take(MAX_BOUND_RANGES).map(BoundRange).collect()
 }
 
