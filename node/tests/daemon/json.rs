@@ -32,6 +32,9 @@ const EVICTIONS: [&str; 3] = ["authority create", "authority import", "authority
 /// Commands that need WireGuard: the data plane's tests run them in a virtual machine.
 const WIREGUARD: [&str; 4] = ["wireguard on", "device add", "device update", "device rm"];
 
+/// Commands that need Docker: the module `vendor_networks` of the engine tests runs them.
+const COMPOSE: [&str; 4] = ["compose", "compose allow-copies", "compose promote", "compose undo"];
+
 /// An example invocation of each `netdbctl` command, ordered so that each can succeed after the previous ones.
 const COMMAND_LINES: [&str; 68] = [
     "status",
@@ -144,9 +147,15 @@ fn every_command_supports_json_output() {
             assert!(gone.ended().success());
         }
     }
-    let elsewhere =
-        [&TEXT_COMMANDS[..], &NAMESPACE_COMMANDS, &EVICTIONS, &LONG_RUNNING_COMMANDS, &WIREGUARD]
-            .concat();
+    let elsewhere = [
+        &TEXT_COMMANDS[..],
+        &NAMESPACE_COMMANDS,
+        &EVICTIONS,
+        &LONG_RUNNING_COMMANDS,
+        &WIREGUARD,
+        &COMPOSE,
+    ]
+    .concat();
     all.retain(|command| !elsewhere.contains(&&**command));
     assert!(all.is_empty(), "not tried: {all:?}");
     assert!(host.ended().success());

@@ -90,7 +90,7 @@ async fn check_removal([a, b]: [&Machine; 2], first: &Node) {
     wait_output(a, ".", hosts_of_db, "1").await;
     run(a, "docker compose up -d db").await;
     wait_names(b, DB_NAMES, &[&address(a, "database").await]).await;
-    run(a, "docker compose down && netdbctl compose undo").await;
+    run_json(a, "docker compose down && netdbctl compose undo").await;
     wait_names(b, DB_NAMES, &[&address(b, "database").await]).await;
 
     run(b, "netdbctl policy isolate shop_default && docker rm -f client && docker compose down")
@@ -111,7 +111,8 @@ async fn check_participation(a: &Machine, b: &Machine) {
     let refusal = shell_in(b, "other/shop", "! netdbctl compose 2>&1").await.unwrap();
     assert!(refusal.contains("belongs to project shop") && refusal.contains("`-p`"), "{refusal}");
     assert_eq!(run(b, DRIVER).await, "");
-    run(b, "netdbctl compose").await;
+    assert_eq!(run_json(b, "netdbctl compose --dry-run").await["networks"][0]["action"], "add");
+    assert_eq!(run_json(b, "netdbctl compose").await["networks"][0]["action"], "add");
     assert_eq!(run(b, DRIVER).await, "netnode");
 }
 
@@ -137,17 +138,17 @@ async fn check_copy(a: &Machine, b: &Machine) {
     assert_eq!(resolve(b, DB_NAMES).await, [first.as_str(); 3]);
 }
 
-/// Runs each command that `doctor` prints. Afterwards, the second host has a copy again.
+/// Runs each command that `doctor` prints, outside the project's directory. Afterwards, the second host has a copy again.
 async fn check_remedies(a: &Machine, b: &Machine) {
     let (first, copy) = (address(a, "database").await, address(b, "database").await);
     let [remove, promote, allow] = wait_remedies(b).await;
-    for (command, expected) in
-        [(allow, &[&*first, &*copy][..]), (promote, &[&*copy]), (remove, &[&*first])]
+    for (host, command, expected) in
+        [(b, &allow, &[&*first, &*copy][..]), (b, &promote, &[&*copy]), (a, &promote, &[&*first])]
     {
-        // The commands must work outside the project's directory.
-        shell_in(b, ".", &command).await.unwrap();
+        assert!(run_json(host, &format!("cd .. && {command}")).await["result"].is_string());
         wait_names(b, DB_NAMES, expected).await;
     }
+    shell_in(b, ".", &remove).await.unwrap();
     wait_output(b, ".", "netdbctl doctor --json | grep 'second copy' | wc -l", "0").await;
     run(b, "docker compose up -d").await;
 }
@@ -194,4 +195,8 @@ async fn address(host: &Machine, container: &str) -> String {
 async fn run(host: &Machine, command: &str) -> String {
     println!("{command}");
     shell_in(host, "shop", command).await.unwrap()
+}
+
+async fn run_json(host: &Machine, command: &str) -> serde_json::Value {
+    serde_json::from_str(&run(host, &format!("{command} --json")).await).unwrap()
 }

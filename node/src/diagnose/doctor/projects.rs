@@ -19,7 +19,7 @@ pub(super) async fn copies(db: &NetDb) -> Result<Vec<Finding>, Stopped> {
         let (copy, first) = (&copy.host, &first.host);
         let what = format!(
             "service {service} of project {project} has a second copy with its own data on host {copy}; its name leads \
-             only to host {first}, which ran it first. On {copy}, remove the copy with \
+             only to host {first}, even while no container runs there. On {copy}, remove the copy with \
              `docker compose -p {project} rm -sf {service}`, move the name to it with \
              `netdbctl compose -p {project} promote {service}`, or use both with \
              `netdbctl compose -p {project} allow-copies {service}`"

@@ -113,7 +113,7 @@ async fn undo(
             client.erase(&client.status().await?.node, own).await?;
         }
         for (name, _) in &local {
-            // netnode removes a network by itself if no container has used it.
+            // The plugin may remove the network first, if no container has used it.
             if let Err(failure) = docker::run(&["network", "rm", name])
                 && docker::networks()?.contains_key(*name)
             {

@@ -15,7 +15,7 @@ use super::{
     placement::Placement,
 };
 
-/// What the command knows before it changes anything.
+/// The state of the project, the cluster and Docker before any change.
 #[derive(Debug, Default)]
 pub(super) struct Facts {
     pub(super) project: Project,
