@@ -126,7 +126,7 @@ async fn finding(node: &Node, text: &str) -> Finding {
 #[tokio::test]
 async fn colliding_networks_stay_apart_and_are_reported() {
     let test = "colliding_networks_stay_apart_and_are_reported";
-    let systems = [Some(Debian::Forky), None];
+    let systems = [Some(Debian::Trixie), None];
     let Some(mut engines) = Engines::start_on(test, &systems).await.unwrap() else { return };
     let ([a, b], nodes) = (&engines.machines[..], &mut engines.cluster.nodes) else { panic!() };
     Box::pin(move_overlapping_gateway_bridge(a, &nodes[0])).await;
