@@ -103,3 +103,15 @@ fn table_load_reports_that_the_host_has_not_joined_the_scope_even_with_a_large_i
     let done = host.ctl_with("table load red t -", &mut "no tab\n".as_bytes(), None);
     assert_ne!(done.code, 0, "{done:?}");
 }
+
+#[test]
+fn table_load_refuses_a_text_dump_with_or_without_its_heading() {
+    let host = Host::attached("a");
+    host.ok("table create blue t k v");
+    let dump = host.ok("table dump --network blue");
+    for text in [&*dump, dump.split_once('\n').unwrap().1] {
+        let done = host.ctl_with("table load blue copy --keep-going -", &mut text.as_bytes(), None);
+        assert!(done.code == 1 && done.err.contains("dump with `--jsonl`"), "{done:?}");
+    }
+    assert_eq!(host.ok("table dump --table copy --jsonl"), "");
+}

@@ -116,6 +116,11 @@ impl<'a> Lines<'a> {
             self.read_record().map_err(|what| Failure::Failed(self.error_at(number, &what)))?;
         let Some(record) = record else { return Ok(None) };
         self.continuations = self.number.saturating_sub(number);
+        if self.from == RowFormat::Tsv && is_text_dump(&record) {
+            let what = "the text output of `table dump` can't be loaded, because it doesn't contain the exact \
+                keys and values; dump with `--jsonl`, and load with `--from jsonl`";
+            return Err(Failure::Failed(self.error_at(number, what)));
+        }
         let is_heading = self.from == RowFormat::Csv && self.columns.is_none();
         let row = match self.row(&record) {
             Ok(row) => row,
@@ -244,6 +249,15 @@ impl<'a> Lines<'a> {
                 Ok(())
             }
         }
+    }
+}
+
+/// Whether a line is the heading or a row of a text dump. A filter such as `grep` may have removed the heading.
+fn is_text_dump(line: &[u8]) -> bool {
+    match line.split(|byte| *byte == b'\t').collect::<Vec<_>>().as_slice() {
+        [b"NETWORK", b"TABLE", b"LIFE", ..] => true,
+        [_, _, b"owner" | b"cluster", _, _, _, write_id, _, _, _] => write_id.contains(&b'#'),
+        _ => false,
     }
 }
 
