@@ -25,7 +25,7 @@ use std::{
 use clap::FromArgMatches;
 use netnode_api::client::Client;
 
-use args::Args;
+use args::{Args, Command, table::Table};
 use failure::Failure;
 pub use failure::exit;
 use terminal::Terminal;
@@ -61,7 +61,17 @@ pub async fn run_with_version(
     };
     io.terminal = io.terminal.with_color(args.color);
     let client = Client::new(&args.socket).with_timeout(Duration::from_secs(args.timeout));
-    let done = commands::run(args.command, &client, io).await;
+    // A stream may have nothing to write for hours. Other commands must finish their work even without a reader.
+    let is_stream = matches!(
+        args.command,
+        Command::Events { .. }
+            | Command::Top { .. }
+            | Command::Table { command: Table::Watch { .. } }
+    );
+    let done = tokio::select! {
+        done = commands::run(args.command, &client, io) => done,
+        Ok(()) = terminal::output_closed(), if is_stream => Err(Failure::Closed),
+    };
     let done = done.and_then(|()| io.out.flush().map_err(Failure::from));
     match done {
         Ok(()) => exit::OK,

@@ -7,6 +7,7 @@ use std::{
 
 use anstyle::{AnsiColor, Style};
 use clap::ValueEnum;
+use tokio::io::{Interest, unix::AsyncFd};
 
 /// When to colour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -67,6 +68,19 @@ impl Terminal {
             ColorChoice::Never => (self.color, self.err_color) = (false, false),
         }
         self
+    }
+}
+
+/// Waits until the reader of the process's standard output has gone. Fails if the output can't be polled, as with a file.
+pub(crate) async fn output_closed() -> io::Result<()> {
+    #[allow(deprecated, reason = "the descriptor stays open; its successor is unsafe to call")]
+    let output = AsyncFd::with_interest(io::stdout(), Interest::WRITABLE)?;
+    loop {
+        let mut event = output.writable().await?;
+        if event.ready().is_write_closed() {
+            return Ok(());
+        }
+        event.clear_ready();
     }
 }
 

@@ -61,6 +61,20 @@ async fn table_watch_streams_events_in_order_and_exits_when_the_node_stops() {
     assert_eq!(status.code(), Some(4), "the node stopped: {status}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn streaming_commands_end_with_their_reader_although_they_have_nothing_to_write() {
+    let cluster = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
+    for line in ["table watch --table none --changes", "events", "top --interval 3600"] {
+        let words: Vec<_> = line.split(' ').collect();
+        let mut command = cluster.nodes[0].netdbctl_command(&words);
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let mut child = command.spawn().unwrap();
+        drop(child.stdout.take());
+        let exit = tokio::task::spawn_blocking(move || child.wait().unwrap());
+        assert!(in_time("the command ended", exit).await.unwrap().unwrap().success(), "{line}");
+    }
+}
+
 /// The lines of a process, as they come.
 fn lines(child: &mut Child) -> mpsc::Receiver<String> {
     let (sender, receiver) = mpsc::channel(64);
