@@ -73,6 +73,7 @@ fn dump_supports_filters_and_all_output_formats() {
     let rows = |line: &str| json_lines(&host.ok(line));
     assert_eq!(rows("table dump --network blue --jsonl").len(), 3);
     assert_eq!(rows("table dump --network blue --table names --jsonl").len(), 2);
+    assert_eq!(rows("table dump blue names --jsonl").len(), 2);
     assert_eq!(rows("table dump --network blue --prefix web2 --jsonl").len(), 1);
     assert_eq!(rows("table dump --network blue --owner a --jsonl").len(), 1);
     let owned = &rows("table dump --network blue --lifetime owner --failed --jsonl")[0];

@@ -116,6 +116,12 @@ pub(crate) enum Table {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Select {
+    /// Same as `--network`
+    #[arg(value_name = "NETWORK", conflicts_with = "network")]
+    pub(crate) in_network: Option<String>,
+    /// Same as `--table`
+    #[arg(value_name = "TABLE", conflicts_with = "table")]
+    pub(crate) in_table: Option<String>,
     /// Limit the output to this network
     #[arg(long, short)]
     pub(crate) network: Option<String>,

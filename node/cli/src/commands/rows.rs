@@ -45,7 +45,9 @@ const SUMMARY_COLUMNS: [Column; 6] = [
 
 impl From<Select> for RowQuery {
     fn from(select: Select) -> Self {
-        let Select { network, table, prefix, owner, lifetime, failed } = select;
+        let Select { prefix, owner, lifetime, failed, .. } = select;
+        let network = select.network.or(select.in_network);
+        let table = select.table.or(select.in_table);
         let (lifetime, encoding) = (lifetime.map(Into::into), Encoding::Text);
         Self { network, table, lifetime, prefix, key: None, encoding, owner, failed }
     }
