@@ -17,7 +17,8 @@ fn rows_are_created_read_changed_and_deleted() {
     assert_eq!(host.ok("table get blue names web --value"), "10.0.0.3");
     host.ok("table delete blue names web");
     assert_eq!(host.ctl("table get blue names web").code, 3);
-    assert_eq!(host.ctl("table delete blue names web").code, 3);
+    let absent = host.ctl("table delete blue names web");
+    assert!(absent.code == 3 && !absent.err.contains("upsert"), "{absent:?}");
     assert_eq!(host.ctl("table update blue names web x").code, 3);
     // `table get` needs the exact key, so a prefix of a key is not found.
     assert_eq!(host.ctl("table get blue names d").code, 3);
