@@ -20,7 +20,7 @@ use super::{
     tables::{cluster_table, delete_if_present, text_by_node},
 };
 
-const TABLE: &str = "host-shutdowns";
+pub(crate) const TABLE: &str = "host-shutdowns";
 /// How long a host that is shutting down waits for the record of its shutdown to be written to disk.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The upper limit for a shutdown time: the start of the year 10,000, which RFC 3339 can't express.

@@ -1,6 +1,6 @@
 //! Converts `netdb` types to API types.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use netdb::{
     CLUSTER_NETWORK, DeleteReason, Entry, Event, EventKind, KeysInfo, Lifetime, MemberInfo,
@@ -8,13 +8,14 @@ use netdb::{
 };
 use netnode_api::{Payload, keys, node, rows};
 
-use super::names::Names;
+use super::{Control, describe, names::Names};
 
 /// The table of join tokens. Its values are secret, so API responses omit them.
 const SECRET_TABLE: &str = "_tokens";
 
 /// The context needed to convert rows and row events to API types.
 pub(super) struct RowConverter<'a> {
+    pub(super) control: &'a Control,
     pub(super) names: &'a Names,
     /// Cluster time, in microseconds since the Unix epoch.
     pub(super) now_us: u64,
@@ -29,7 +30,7 @@ impl RowConverter<'_> {
             lifetime: lifetime_to_api(entry.row.lifetime),
             key: Payload::from(&*entry.row.key),
             value: value_to_api(network, entry),
-            decoded: decode_fields(network, entry),
+            decoded: describe::fields(self.control, self.names, network, entry),
             owner: owner.map(|owner| owner.to_string()),
             owner_name: owner.and_then(|owner| self.names.of(owner).map(ToOwned::to_owned)),
             dot: dot_to_api(entry.dot),
@@ -61,13 +62,6 @@ fn value_to_api(network: &str, entry: &Entry) -> Payload {
     let secret = network == CLUSTER_NETWORK && &*entry.row.table == SECRET_TABLE;
     let bytes = entry.value.as_deref().filter(|_| !secret);
     Payload::from(bytes.unwrap_or_default())
-}
-
-/// Decodes the fields of a row in one of `netdb`'s internal tables. Returns `None` for other tables.
-fn decode_fields(network: &str, entry: &Entry) -> Option<BTreeMap<String, String>> {
-    let value = entry.value.as_deref().filter(|_| network == CLUSTER_NETWORK)?;
-    let fields = netdb::describe(&entry.row.table, &entry.row.key, value)?;
-    Some(fields.into_iter().map(|(name, text)| (name.to_owned(), text)).collect())
 }
 
 pub(super) fn dot_to_api(dot: netdb::Dot) -> rows::Dot {

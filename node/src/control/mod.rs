@@ -9,6 +9,7 @@ mod attach_errors;
 mod convert;
 mod dashboard;
 mod debug;
+mod describe;
 mod devices;
 mod diff;
 mod dns;

@@ -10,7 +10,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use futures_util::stream;
-use netdb::{Lifetime, Name, NetDb, NetworkRow, NodeId, Receipt, RowKey, WriteError};
+use netdb::{Lifetime, Name, NetworkRow, NodeId, Receipt, RowKey, WriteError};
 use netnode_api::{
     error::{Code, ErrorBody, Problem},
     hosts::{Action, Kind},
@@ -32,7 +32,7 @@ const MAX_KEY_CHARS: usize = 64;
 
 /// The state of a paginated row listing.
 struct List {
-    db: NetDb,
+    control: Arc<Control>,
     selection: Selection,
     now_us: u64,
     /// The position at which the next page starts.
@@ -51,7 +51,7 @@ pub(super) async fn list(
 ) -> Result<Response, ApiError> {
     let selection = control.select(&query).await?;
     let now_us = control.db.cluster_time().await?.0;
-    let list = List { db: control.db.clone(), selection, now_us, cursor: Cursor::Start };
+    let list = List { control, selection, now_us, cursor: Cursor::Start };
     let lines = stream::unfold(list, |mut list| async {
         let lines = list.next().await?;
         Some((Ok::<_, std::convert::Infallible>(lines), list))
@@ -70,7 +70,8 @@ impl List {
                     return Some(json_line(&ErrorBody { error }).into());
                 }
             };
-            let viewer = RowConverter { names: &self.selection.names, now_us: self.now_us };
+            let names = &self.selection.names;
+            let viewer = RowConverter { control: &self.control, names, now_us: self.now_us };
             let mut lines = Vec::new();
             for (network, row) in page.iter().filter(|(_, row)| self.selection.selects(row)) {
                 let row = viewer.row(network.as_str(), &row.entry, row.owner_state);
@@ -89,7 +90,7 @@ impl List {
             Cursor::After(network, key) => Some((&**network, key)),
             Cursor::End => return None,
         };
-        match self.db.rows_page(&self.selection.filter, after, ROWS_PER_PAGE).await {
+        match self.control.db.rows_page(&self.selection.filter, after, ROWS_PER_PAGE).await {
             Ok(page) => {
                 let (network, row) = page.last()?;
                 self.cursor = Cursor::After(Arc::clone(network), row.entry.row.clone());
@@ -121,7 +122,7 @@ pub(super) async fn tables(
 ) -> Result<Json<Vec<rows::Table>>, ApiError> {
     let selection = control.select(&query).await?;
     let mut sums: BTreeMap<(Arc<Name>, Arc<str>, Lifetime), TableTotals> = BTreeMap::new();
-    let mut list = List { db: control.db.clone(), selection, now_us: 0, cursor: Cursor::Start };
+    let mut list = List { control, selection, now_us: 0, cursor: Cursor::Start };
     while let Some(page) = list.page().await {
         for (network, row) in page?.into_iter().filter(|(_, row)| list.selection.selects(row)) {
             let key = &row.entry.row;

@@ -21,7 +21,7 @@ use super::{
 
 /// The table for a test row, which is rewritten periodically to measure replication latency while a client monitors
 /// that latency.
-const PROBE_TABLE: &str = "spread";
+pub(super) const PROBE_TABLE: &str = "spread";
 /// Minimum interval between two writes of the test row that measures replication latency.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 

@@ -96,7 +96,8 @@ impl WatchStream {
             }
         }
         let now_us = cluster_time(self.clock_offset_us);
-        let event = RowConverter { names: &self.selection.names, now_us }.event(event);
+        let names = &self.selection.names;
+        let event = RowConverter { control: &self.control, names, now_us }.event(event);
         let name = match event {
             WatchEvent::Created { .. } => "created",
             WatchEvent::Updated { .. } => "updated",

@@ -36,7 +36,7 @@ use self::{gateways::Gateways, maintain::Startup, registry::next_epoch, rows::De
 pub(crate) use self::{
     gateways::{Running, check_file},
     registry::{Device, Grant, NewDevice, Refusal, Tunnel},
-    rows::Listed,
+    rows::{DEVICES, Listed, REMOVALS, decode_removal},
 };
 use crate::{
     endpoints::{AttachError, Endpoint, Endpoints},

@@ -72,7 +72,7 @@ pub(crate) struct Grant {
 /// The permanent record that a device's key has lost its access to one network, or to all networks. It revokes every
 /// grant whose epoch is at most `epoch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Removal {
+pub(crate) struct Removal {
     pub(super) public_key: [u8; 32],
     pub(super) network: Option<NetworkId>,
     pub(super) epoch: u32,

@@ -20,6 +20,9 @@ use crate::{
     runtime::fallbacks::INVALID_ROW,
 };
 
+pub(crate) const DEVICES: &str = "devices";
+pub(crate) const REMOVALS: &str = "device-removals";
+
 /// Handles to both tables.
 #[derive(Clone)]
 pub(super) struct DeviceTables {
@@ -45,21 +48,12 @@ pub(crate) struct Listed {
 impl DeviceTables {
     pub(super) async fn open(db: &NetDb) -> Result<Self, Stopped> {
         let (devices, removals) =
-            (cluster_table(db, "devices").await?, cluster_table(db, "device-removals").await?);
+            (cluster_table(db, DEVICES).await?, cluster_table(db, REMOVALS).await?);
         Ok(Self { db: db.clone(), devices, removals })
     }
 
     pub(super) async fn read_removals(&self) -> Result<BTreeSet<Removal>, Stopped> {
-        let decode = |row: &Row| {
-            let (public_key, rest) = row.key().split_first_chunk()?;
-            let (network, epoch) = rest.split_first_chunk()?;
-            let network = Some(NetworkId(*network)).filter(|id| *id != NetworkId::default());
-            Some(Removal {
-                public_key: *public_key,
-                network,
-                epoch: u32::from_be_bytes(epoch.try_into().ok()?),
-            })
-        };
+        let decode = |row: &Row| decode_removal(row.key());
         Ok(self.removals.list(b"").await?.iter().filter_map(decode).collect())
     }
 
@@ -131,4 +125,12 @@ fn decode(row: &Row, removals: &BTreeSet<Removal>) -> Option<Listed> {
     let device = listed.device.clone();
     listed.device.networks.retain(|grant| !grant.is_removed(&device, removals));
     Some(listed)
+}
+
+pub(crate) fn decode_removal(key: &[u8]) -> Option<Removal> {
+    let (public_key, rest) = key.split_first_chunk()?;
+    let (network, epoch) = rest.split_first_chunk()?;
+    let network = Some(NetworkId(*network)).filter(|id| *id != NetworkId::default());
+    let epoch = u32::from_be_bytes(epoch.try_into().ok()?);
+    Some(Removal { public_key: *public_key, network, epoch })
 }

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The cluster-wide table that maps a node ID to the address of its duplicate.
-const TABLE: &str = "duplicates";
+pub(crate) const TABLE: &str = "duplicates";
 
 /// Logs any duplicate of this node, and publishes its address for as long as it runs.
 pub(crate) async fn watch(db: NetDb, period: Duration) {

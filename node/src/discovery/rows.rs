@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::runtime::fallbacks::INVALID_ROW;
 
-pub(super) const TABLE: &str = "docker-containers";
+pub(crate) const TABLE: &str = "docker-containers";
 /// The size limit of a row, most of which is labels.
 pub(crate) const MAX_ROW_BYTES: usize = 32 * 1024;
 const CONTAINER_ID_LEN: usize = 64;

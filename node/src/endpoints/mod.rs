@@ -80,7 +80,7 @@ use flows::Flows;
 use forwarding::ForwardingTester;
 use gate::ChangeGate;
 use gateway::Gateway;
-pub(crate) use moves::GoneError;
+pub(crate) use moves::{GoneError, MOVES};
 use rows::RowPublisher;
 use sandboxes::SandboxHandles;
 

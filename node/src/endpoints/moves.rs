@@ -26,7 +26,7 @@ use crate::{
 
 /// The cluster table of moves that the old host may have missed. The key is that host's ID followed by the endpoint's ID,
 /// and the value is the move counter. Earlier releases replicate the table without reading it.
-const MOVES: &str = "endpoint-moves";
+pub(crate) const MOVES: &str = "endpoint-moves";
 const RECORD: Fallback = Fallback::degraded(
     "record the endpoint's move",
     "if you detach it before its old host is back, it reappears there",

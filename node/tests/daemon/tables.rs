@@ -152,3 +152,35 @@ fn dump_to_a_closed_pipe_exits_successfully_without_errors() {
     assert_eq!((done.code, done.err.as_str()), (0, ""));
     assert!(done.out.len() < 10_000);
 }
+
+#[test]
+fn netnodes_own_rows_are_decoded_without_secrets_and_other_rows_are_not() {
+    let host = Host::attached("a");
+    let id = host.ok("network create --subnet 10.9.0.0/24 shop");
+    host.ok("scope attach shop --wait");
+    host.ok("service create --network shop web");
+    for row in json_lines(&host.ok("table dump --jsonl")) {
+        assert!(row["decoded"].is_object(), "{row}");
+    }
+    let dump = host.ok("table dump");
+    for field in ["name=shop", "prefix=10.9.0.0/24", "network=shop", "pool=shop range=10.9.0."] {
+        assert!(dump.contains(field), "{field} is missing from {dump}");
+    }
+    let decoded = |place: &str, value: &str| {
+        host.ok(&format!("table upsert {place} {value}"));
+        json_lines(&host.ok(&format!("table get {place} --jsonl")))[0]["decoded"].clone()
+    };
+    let project = format!(r#"{{"networks":["{}"]}}"#, id.trim());
+    assert_eq!(decoded("_cluster compose-projects p/h", &project)["networks"], "shop");
+    let container = r#"{"container":{"labels":{"auth":"secret"}}}"#;
+    assert_eq!(decoded("shop docker-containers k", container).to_string(), r#"{"labels":"auth"}"#);
+    let large = format!(r#"{{"project":"{}"}}"#, "x".repeat(32 * 1024));
+    for (place, value) in [
+        ("blue docker-containers k", container),
+        ("shop devices k", container),
+        ("shop endpoints k", "damaged"),
+        ("_cluster compose-volumes p/h", &large),
+    ] {
+        assert!(decoded(place, value).is_null(), "{place}");
+    }
+}

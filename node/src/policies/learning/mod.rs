@@ -34,8 +34,8 @@ use crate::{
     runtime::tasks,
 };
 
-const SESSIONS: &str = "policy-learning";
-const OBSERVATIONS: &str = "policy-observations";
+pub(crate) const SESSIONS: &str = "policy-learning";
+pub(crate) const OBSERVATIONS: &str = "policy-observations";
 /// The longest time for which one request turns learning on.
 pub(crate) const MAX_DURATION: Duration = Duration::from_hours(30 * 24);
 /// How long observations are kept after their session has ended.
