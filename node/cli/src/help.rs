@@ -380,8 +380,8 @@ Examples:
 pub(crate) const DUMP: &str = "\
 On a terminal, the table is fitted to the width of the window. Piped output is
 tab-separated and never truncated. Binary keys and values are printed in
-hexadecimal with the prefix 0x. Rows that describe hosts and cluster keys are
-decoded into fields.
+hexadecimal with the prefix 0x. netnode's own rows are decoded into fields,
+without those that are unset or false. For `table load`, use --jsonl or --csv.
 
 Examples:
   netdbctl table dump

@@ -62,7 +62,7 @@ fn needs_escaping(c: char) -> bool {
 
 /// Formats bytes as escaped text if they are UTF-8, or else in hexadecimal with a `0x` prefix.
 pub(crate) fn payload(payload: &Payload) -> String {
-    match payload.as_text() {
+    match payload.as_text().filter(|text| !text.contains('\0')) {
         Some(text) => escaped(text),
         None => format!("0x{}", payload.to_hex()),
     }

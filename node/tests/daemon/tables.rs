@@ -134,6 +134,19 @@ fn table_commands_accept_a_networks_name_in_place_of_its_id() {
     host.ok("table create shop names web 10.9.0.2");
     assert_eq!(host.ok(&format!("table get {id} names web --value")), "10.9.0.2");
     assert!(host.ok("table dump --network shop").contains("10.9.0.2"));
+    for line in ["table ls shop", "table dump shop", "table watch shop --count 1"] {
+        let shown = host.ok(line);
+        assert!(shown.contains("shop") && !shown.contains(id), "{line}: {shown}");
+        assert!(host.ok(&format!("{line} --jsonl")).contains(id), "{line}");
+    }
+    assert!(host.ok("table dump shop --raw").contains(id));
+    // A scope's own name takes precedence, so a network with the same name is shown by its ID.
+    host.ok("scope attach blue --wait");
+    let blue = host.ok("network create --subnet 10.8.0.0/24 blue");
+    let blue = blue.trim();
+    host.ok(&format!("scope attach {blue} --wait"));
+    host.ok(&format!("table create {blue} t k v"));
+    assert!(host.ok("table dump --table t").contains(blue));
     assert!(host.ok("scope peers shop").contains("alive"));
     host.ok("scope detach shop");
     // For a mistyped network name, the hint must be `scope ls` rather than `scope attach`, which would create an empty

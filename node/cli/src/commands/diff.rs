@@ -6,7 +6,7 @@ use netnode_api::{
     rows::Dot,
 };
 
-use super::{heading, host_name, print_items, print_json};
+use super::{heading, host_name, print_items, print_json, scope_names::ScopeNames};
 use crate::{
     Io,
     failure::Failure,
@@ -24,7 +24,12 @@ pub(super) async fn diff(
     json: bool,
 ) -> Result<(), Failure> {
     let diff_failed = |failure: Failure| Failure::DiffFailed(Box::new(failure));
-    let diff = client.diff(query).await.map_err(|error| diff_failed(error.into()))?;
+    let mut diff = client.diff(query).await.map_err(|error| diff_failed(error.into()))?;
+    let mut names = ScopeNames::default();
+    let shared = diff.networks.iter_mut().map(|it| &mut it.network);
+    for scope in shared.chain(diff.apart.iter_mut().map(|it| &mut it.network)).filter(|_| !json) {
+        names.rename(client, scope).await;
+    }
     let printed = if json { print_json(io, &diff) } else { print(io, &diff, wide) };
     match printed {
         // Report differences in the exit code even if the output pipe is closed.

@@ -23,6 +23,7 @@ mod policy;
 mod policy_records;
 mod rows;
 mod scope;
+mod scope_names;
 mod service;
 mod sheet;
 mod top;

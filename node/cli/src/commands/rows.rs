@@ -7,7 +7,11 @@ use netnode_api::{
     rows::{Row, RowQuery, RowState},
 };
 
-use super::{print_json_line, print_list, sheet};
+use super::{
+    print_json_line, print_list,
+    scope_names::{ID_LEN, ScopeNames},
+    sheet,
+};
 use crate::{
     Io,
     args::{
@@ -19,6 +23,9 @@ use crate::{
     terminal::Tone,
     text,
 };
+
+/// The width of a decoded row's key on a terminal. Most such keys are IDs, and the fields need the space.
+const SHORT_KEY_WIDTH: usize = 11;
 
 /// The columns of a dump.
 const COLUMNS: [Column; 10] = [
@@ -59,7 +66,11 @@ pub(super) async fn ls(
     network: Option<String>,
     format: Format,
 ) -> Result<(), Failure> {
-    let tables = client.tables(&RowQuery { network, ..RowQuery::default() }).await?;
+    let mut tables = client.tables(&RowQuery { network, ..RowQuery::default() }).await?;
+    let mut names = ScopeNames::default();
+    for table in tables.iter_mut().filter(|_| !format.json && !format.jsonl) {
+        names.rename(client, &mut table.network).await;
+    }
     print_list(io, format, &SUMMARY_COLUMNS, &tables, |table| {
         vec![
             Cell::new(&*table.network),
@@ -79,7 +90,7 @@ pub(super) async fn dump(
     format: Format,
     raw: bool,
 ) -> Result<(), Failure> {
-    print_rows(client.rows(&select.into()).await?, io, format, raw).await.map(|_| ())
+    print_rows(client, client.rows(&select.into()).await?, io, format, raw).await.map(|_| ())
 }
 
 pub(super) async fn dump_csv(
@@ -116,7 +127,7 @@ pub(super) async fn get(
         Failure::NotFound(format!("key {key} was not found in table {table} of network {network}"))
     };
     if !value {
-        let count = print_rows(rows, io, format, false).await?;
+        let count = print_rows(client, rows, io, format, false).await?;
         return if count == 0 { Err(missing()) } else { Ok(()) };
     }
     let rows = rows.collect().await?;
@@ -139,6 +150,7 @@ pub(super) fn bytes(text: &str, hex: bool, what: &str) -> Result<Payload, Failur
 
 /// Prints rows as they come and counts them.
 async fn print_rows(
+    client: &Client,
     mut rows: RowStream,
     io: &mut Io<'_>,
     format: Format,
@@ -146,6 +158,7 @@ async fn print_rows(
 ) -> Result<u64, Failure> {
     let view = RowView { full: format.wide || io.terminal.width.is_none(), raw };
     let mut layout = Layout::new(&COLUMNS, io.terminal, format.wide);
+    let mut names = ScopeNames::default();
     let mut count = 0;
     if format.json {
         write!(io.out, "[")?;
@@ -153,6 +166,8 @@ async fn print_rows(
     while let Some(mut row) = rows.next().await? {
         if raw {
             row.decoded = None;
+        } else if !format.json && !format.jsonl {
+            names.rename(client, &mut row.network).await;
         }
         if format.json {
             write!(io.out, "{}", if count == 0 { "\n" } else { ",\n" })?;
@@ -175,7 +190,7 @@ async fn print_rows(
 /// The format of a row's cells.
 #[derive(Clone, Copy)]
 struct RowView {
-    /// Whether to show full timestamps.
+    /// Whether to show full keys and timestamps.
     full: bool,
     raw: bool,
 }
@@ -191,7 +206,7 @@ impl RowView {
             Cell::new(&*row.network),
             Cell::new(&*row.table),
             Cell::new(row.lifetime.as_str()),
-            Cell::new(text::payload(&row.key)),
+            Cell::new(key(row, self.full)),
             Cell::new(value(row, self.raw)),
             Cell::new(owner(row)),
             Cell::new(row.dot.to_string()).tone(Tone::Dimmed),
@@ -202,12 +217,24 @@ impl RowView {
     }
 }
 
+/// Formats a row's key, which is shortened if it is long and the row is decoded, unless `full` is set.
+pub(super) fn key(row: &Row, full: bool) -> String {
+    let key = text::payload(&row.key);
+    if full || row.decoded.is_none() || key.len() < ID_LEN {
+        return key;
+    }
+    text::fit(&key, SHORT_KEY_WIDTH, text::Cut::End)
+}
+
 /// Formats a row's value as decoded fields if the daemon provides them, or else as raw bytes.
 pub(super) fn value(row: &Row, raw: bool) -> String {
     match &row.decoded {
         Some(fields) if !raw => {
-            let shown = |(name, value): (&String, &String)| format!("{name}={value}");
-            text::escaped(&fields.iter().map(shown).collect::<Vec<_>>().join(" "))
+            let mut shown: Vec<_> =
+                fields.iter().map(|(name, it)| format!("{name}={it}")).collect();
+            // The name comes first, because a terminal truncates the value.
+            shown.sort_by_key(|field| !field.starts_with("name="));
+            text::escaped(&shown.join(" "))
         }
         _ => text::payload(&row.value),
     }

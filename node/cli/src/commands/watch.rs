@@ -7,7 +7,8 @@ use netnode_api::{
 
 use super::{
     print_json_line,
-    rows::{owner, value},
+    rows::{key, owner, value},
+    scope_names::ScopeNames,
 };
 use crate::{
     Io,
@@ -36,8 +37,9 @@ pub(super) async fn watch(
     let mut events = client.watch(&select.into()).await?;
     let mut left = view.count;
     let mut quiet = view.changes;
+    let mut names = ScopeNames::default();
     while left != Some(0) {
-        let Some(event) = events.next().await? else { return Err(Failure::Stopped) };
+        let Some(mut event) = events.next().await? else { return Err(Failure::Stopped) };
         if quiet {
             quiet = event != WatchEvent::Snapshot;
             continue;
@@ -45,6 +47,13 @@ pub(super) async fn watch(
         if view.jsonl {
             print_json_line(io.out, &event)?;
         } else {
+            if let WatchEvent::Created { row }
+            | WatchEvent::Updated { row, .. }
+            | WatchEvent::Deleted { row, .. } = &mut event
+                && !view.raw
+            {
+                names.rename(client, &mut row.network).await;
+            }
             writeln!(io.out, "{}", format_event(&event, view.raw, io.terminal))?;
         }
         // Flush, so that a pipe receives each event immediately.
@@ -57,7 +66,7 @@ pub(super) async fn watch(
 fn format_event(event: &WatchEvent, raw: bool, terminal: Terminal) -> String {
     let color = terminal.color;
     let of = |row: &Row| {
-        let (table, key) = (text::escaped(&row.table), text::payload(&row.key));
+        let (table, key) = (text::escaped(&row.table), key(row, raw || terminal.width.is_none()));
         format!("{} {table} {key} ({})", row.network, owner(row))
     };
     match event {
@@ -68,6 +77,10 @@ fn format_event(event: &WatchEvent, raw: bool, terminal: Terminal) -> String {
         WatchEvent::Updated { row, old } if old.dot == row.dot => {
             let text = format!("~ {} owner is {}", of(row), row.state.as_str());
             Tone::Warning.paint(&text, color)
+        }
+        // The daemon doesn't decode the previous value.
+        WatchEvent::Updated { row, .. } if row.decoded.is_some() && !raw => {
+            Tone::Warning.paint(&format!("~ {} = {}", of(row), value(row, raw)), color)
         }
         WatchEvent::Updated { row, old } => {
             let was = text::payload(&old.value);

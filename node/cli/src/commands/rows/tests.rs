@@ -83,6 +83,8 @@ fn row_values_are_shown_as_decoded_fields_unless_the_raw_flag_is_set() {
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .into(),
     );
-    assert_eq!(value(&row, false), "address=10.0.0.1:7740 name=a\\nb");
+    assert_eq!(value(&row, false), "name=a\\nb address=10.0.0.1:7740");
+    row.key = Payload(vec![0; 16]);
+    assert_eq!((key(&row, true).len(), &*key(&row, false)), (34, "0x00000000…"));
     assert_eq!(value(&row, true), "\\u{1}\\u{2}");
 }
