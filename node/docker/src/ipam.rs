@@ -137,11 +137,11 @@ pub(crate) async fn release_address(env: &Env, request: &AddressRequest) -> Resu
 /// deleted the endpoint, so the reservation may already be another container's. An abandoned one is removed as an orphan.
 fn is_reused_at_once(env: &Env, request: &AddressRequest) -> bool {
     let Ok(address) = strip_prefix_len(&request.address).parse::<IpAddr>() else { return false };
+    let Ok(pool) = request.pool_id.parse::<IpNet>() else { return false };
     env.state.snapshot().networks.values().filter(|it| it.has_project()).any(|known| {
         let all = known.definition.ip_ranges.iter().chain(&known.definition.subnets);
         let mut all = all.filter_map(|it| it.parse::<IpNet>().ok());
-        all.find(|it| it.addr().is_ipv4() == address.is_ipv4())
-            .is_some_and(|it| it.contains(&address))
+        all.find(|it| pool.contains(it)).is_some_and(|it| it.contains(&address))
     })
 }
 
@@ -164,13 +164,21 @@ mod tests {
         let (_folder, config) = crate::tests::host();
         let (env, mut known) = (Env::new(config), StoredNetwork::default());
         known.definition.labels.insert(PROJECT_LABEL.into(), "shop".into());
-        known.definition.subnets = vec!["10.0.0.0/24".into(), "fd00::/64".into()];
+        known.definition.subnets =
+            vec!["10.0.0.0/24".into(), "10.0.1.0/24".into(), "fd00::/64".into()];
         known.definition.ip_ranges = vec!["10.0.0.128/25".into()];
         env.state.change(|all| all.networks.insert("d2".into(), known)).unwrap();
-        for (address, is_released) in
-            [("10.0.0.2", true), ("10.0.0.130", false), ("fd00::2", false)]
-        {
-            let request = AddressRequest { address: address.into(), ..AddressRequest::default() };
+        for (pool, address, is_released) in [
+            ("10.0.0.0/24", "10.0.0.2", true),
+            ("10.0.0.0/24", "10.0.0.130", false),
+            ("10.0.1.0/24", "10.0.1.2", false),
+            ("fd00::/64", "fd00::2", false),
+        ] {
+            let request = AddressRequest {
+                pool_id: pool.into(),
+                address: address.into(),
+                ..AddressRequest::default()
+            };
             // No daemon is listening, so an attempt to remove a reservation fails.
             assert_eq!(release_address(&env, &request).await.is_err(), is_released, "{address}");
         }
