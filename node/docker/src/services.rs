@@ -57,10 +57,7 @@ impl Services {
             let mut create = create_request(spec, &spec.service);
             if let Some(plain) = plain {
                 if remove_if_moved(env, spec, &plain, networks).await? {
-                    // A service from a network of `netdbctl compose` has that network's mode and names.
-                    if !plain.labels.contains_key(CONTAINER_NAMES_LABEL) {
-                        create = recreate_request(plain);
-                    }
+                    create = recreate_request(plain);
                 } else if has_older_hosts(env).await? {
                     return Err(CallError::OlderHosts);
                 } else {
@@ -190,10 +187,12 @@ fn create_request(spec: &ServiceSpec, name: &str) -> CreateService {
 }
 
 /// The request that recreates a service with the same settings on another network.
-fn recreate_request(service: Service) -> CreateService {
+fn recreate_request(mut service: Service) -> CreateService {
+    // The mode and names of a service on a network of `netdbctl compose` apply only to that network.
+    let keeps_mode = service.labels.remove(CONTAINER_NAMES_LABEL).is_none();
     CreateService {
         name: service.name,
-        mode: Some(service.mode),
+        mode: keeps_mode.then_some(service.mode),
         ports: service.ports,
         labels: service.labels,
         prefer_local: service.prefer_local,
@@ -212,4 +211,20 @@ pub(crate) fn is_docker_managed(service: &Service) -> bool {
 /// Whether a plugin-created service has no backends, not even on failed nodes.
 pub(crate) fn is_idle(service: &Service) -> bool {
     is_docker_managed(service) && service.backends.is_some_and(|backends| backends.all == 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_service_that_leaves_a_project_network_keeps_the_users_settings() {
+        let service = serde_json::json!({
+            "id": "1", "name": "db", "network": "2", "mode": "dnsrr", "vips": [], "ports": [],
+            "labels": { CONTAINER_NAMES_LABEL: "db" }, "prefer_local": false, "external_traffic": "cluster",
+            "health_port": 81, "created_us": 0, "conflicts": [], "closed": [], "hindered": [], "state": { "state": "ready" },
+        });
+        let request = recreate_request(serde_json::from_value(service).unwrap());
+        assert_eq!((request.mode, request.labels.len(), request.health_port), (None, 0, Some(81)));
+    }
 }
