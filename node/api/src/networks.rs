@@ -148,6 +148,11 @@ impl Network {
         self.scope.parse().ok()
     }
 
+    /// The ID of an older network with the same name.
+    pub fn older_namesake(&self) -> Option<&String> {
+        self.conflicts.iter().find(|it| it.kind == Some(Resource::Name)).map(|it| &it.with)
+    }
+
     /// The prefixes of the network's subnets.
     pub fn prefixes(&self) -> impl Iterator<Item = IpNet> {
         self.subnets.iter().filter_map(|it| it.subnet.parse().ok())

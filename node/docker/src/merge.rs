@@ -4,8 +4,6 @@
 //! A merge must never touch a running container, separate containers, or give one name two sets of data. In those cases
 //! the networks stay apart, and `doctor` lets the user choose.
 
-use netnode_api::networks::{Network, Resource};
-
 use crate::{
     env::Env,
     error::Result,
@@ -15,11 +13,6 @@ use crate::{
     ports, tables,
 };
 
-/// The ID of an older network with the same name.
-pub(crate) fn older_namesake(network: &Network) -> Option<&String> {
-    network.conflicts.iter().find(|it| it.kind == Some(Resource::Name)).map(|it| &it.with)
-}
-
 /// Removes the cluster network of the Docker network `id`, if it has an older namesake that its containers can use
 /// instead. Returns whether it did. The Docker network must then be registered again.
 pub(crate) async fn remove_newer(env: &Env, id: &str) -> Result<bool> {
@@ -27,7 +20,7 @@ pub(crate) async fn remove_newer(env: &Env, id: &str) -> Result<bool> {
     let find =
         |id: &String| all.iter().find(|it| it.id == *id && it.labels.contains_key(MANAGED_LABEL));
     let Some(newer) = known.network.as_ref().and_then(find) else { return Ok(false) };
-    let Some(older) = older_namesake(newer).and_then(find) else { return Ok(false) };
+    let Some(older) = newer.older_namesake().and_then(find) else { return Ok(false) };
     // If Docker knows the subnets, it keeps requesting addresses from them.
     let is_alike = known.definition.subnets.is_empty()
         && known.definition.check(older).is_ok()

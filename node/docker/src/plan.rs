@@ -11,7 +11,6 @@ use netnode_api::{
 
 use crate::{
     engine::{EngineNetwork, Spec},
-    merge::older_namesake,
     networks::{
         MANAGED_LABEL, PROVISIONAL_PREFIX, cluster_name, differences, for_older_engine,
         is_cluster_wide, portable_spec, to_docker_spec, with_subnets,
@@ -119,7 +118,7 @@ pub(crate) fn steps(snapshot: &Snapshot<'_>) -> Vec<Step> {
                 if snapshot
                     .cluster
                     .iter()
-                    .any(|it| it.id == *network && older_namesake(it).is_some())
+                    .any(|it| it.id == *network && it.older_namesake().is_some())
                 {
                     steps.push(Step::Merge { id: id.clone() });
                 }
@@ -156,7 +155,7 @@ fn create_or_drop(snapshot: &Snapshot<'_>, network: &Network) -> Option<Step> {
         && network.name != INGRESS
         && !network.options.contains_key("routed")
         && !network.name.starts_with(PROVISIONAL_PREFIX)
-        && older_namesake(network).is_none();
+        && network.older_namesake().is_none();
     let is_wanted = if network.labels.contains_key(PROJECT_LABEL) {
         snapshot.projects.takes_part(&id)
     } else {

@@ -175,7 +175,7 @@ impl Registry {
     }
 
     pub(crate) fn record_duplicates(&self, all: &[Network]) {
-        let newer = all.iter().filter(|it| merge::older_namesake(it).is_some());
+        let newer = all.iter().filter(|it| it.older_namesake().is_some());
         *lock(&self.duplicates) = newer.map(|it| it.id.clone()).collect();
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::IpNet;
 use netnode_api::{
     compose::{PROJECT_LABEL, Participation, Projects, shell_word},
-    networks::{CreateNetwork, Network, Resource as Conflict},
+    networks::{CreateNetwork, Network},
 };
 use serde::Serialize;
 
@@ -138,7 +138,7 @@ impl Facts {
     /// Of several networks with one name, prefers the one that this host uses, and then the oldest.
     fn find(&self, name: &str) -> Option<&Network> {
         let named = self.cluster.iter().filter(|it| it.name == name);
-        named.min_by_key(|it| (!self.projects.takes_part(&it.id), is_duplicate(it)))
+        named.min_by_key(|it| (!self.projects.takes_part(&it.id), it.older_namesake().is_some()))
     }
 
     /// Checks that the project can use an existing network.
@@ -153,7 +153,7 @@ impl Facts {
         }
         self.check_owner(found)?;
         let undo = format!("docker {compose} stop && netdbctl {compose} undo");
-        if is_duplicate(found) {
+        if found.older_namesake().is_some() {
             return Err(format!(
                 "another host created network {name} while this host could not reach it, so their containers are \
                  separate. To use that host's network, run:\n  {undo}\n  {}",
@@ -286,10 +286,6 @@ impl Facts {
         });
         dropped.chain(outdated).collect()
     }
-}
-
-fn is_duplicate(network: &Network) -> bool {
-    network.conflicts.iter().any(|it| it.kind == Some(Conflict::Name))
 }
 
 /// Compares in both directions. The range of automatic addresses may differ, because each new fixed address would
