@@ -57,6 +57,8 @@ pub struct Instance {
     pub rank: i64,
     /// Whether another host has a copy. If so, the record outlasts the container.
     pub has_copy: bool,
+    /// For a copy, the host ID and rank of the instance that has the names.
+    pub original: Option<(String, i64)>,
 }
 
 impl HostRow for Instance {
@@ -103,6 +105,32 @@ pub struct Projects {
 }
 
 impl Projects {
+    /// Restores the rank of each instance whose container was removed before its host had learned of a copy.
+    pub fn restore_originals(&mut self) {
+        for original in
+            self.instances.iter().filter_map(|it| self.lost_original(it)).collect::<Vec<_>>()
+        {
+            self.instances.retain(|it| {
+                it.host_id != original.host_id || !it.record.competes_with(&original.record)
+            });
+            self.instances.push(original);
+        }
+    }
+
+    fn lost_original(&self, copy: &OnHost<Instance>) -> Option<OnHost<Instance>> {
+        let (of, (id, rank)) = (&copy.record, copy.record.original.clone()?);
+        let user = self
+            .participants
+            .iter()
+            .find(|it| it.host_id == id && it.record.project == of.project)?;
+        let OnHost { host_id, host, is_self, is_expired, .. } = user.clone();
+        let record = Instance { rank, has_copy: true, original: None, ..of.clone() };
+        let is_lost = !copy.is_expired
+            && !self.allows_copies(of)
+            && rank < self.ranking(of).first()?.record.rank;
+        is_lost.then_some(OnHost { host_id, host, is_self, is_expired, record })
+    }
+
     /// This host's record of a project.
     pub fn own(&self, project: &str) -> Option<&Participation> {
         let mut own = self.participants.iter().filter(|it| it.is_self).map(|it| &it.record);
@@ -166,7 +194,13 @@ mod tests {
 
     fn db(network: &str, rank: i64) -> Instance {
         let networks = [network.to_owned()].into();
-        Instance { project: "shop".into(), service: "db".into(), networks, rank, has_copy: false }
+        Instance {
+            project: "shop".into(),
+            service: "db".into(),
+            networks,
+            rank,
+            ..Instance::default()
+        }
     }
 
     /// The view of host b.
@@ -190,6 +224,24 @@ mod tests {
         assert!(after.is_copy(&own));
         assert_eq!(after.rank(&own, 900), own.rank);
         assert!(after.copies().map(|(copy, _)| &copy.host_id).eq(["b"]));
+    }
+
+    #[test]
+    fn down_and_up_on_a_host_that_has_not_seen_the_copy_do_not_move_the_names() {
+        let copy = |rank| ("b", Instance { original: Some(("a".into(), 1)), ..db("n", rank) });
+        for (case, rows, user, is_copy) in [
+            ("down", vec![copy(2)], "a", true),
+            ("down and up", vec![copy(2), ("a", db("n", 3))], "a", true),
+            ("undo", vec![copy(2)], "b", false),
+            ("moved by the user", vec![copy(0)], "a", false),
+        ] {
+            let mut all = projects(&rows);
+            let record = Participation { project: "shop".into(), ..Participation::default() };
+            all.participants.push(OnHost { host_id: user.into(), record, ..OnHost::default() });
+            all.restore_originals();
+            assert_eq!(all.is_copy(&db("n", 0)), is_copy, "{case}");
+            assert_eq!(all.copies().count(), usize::from(is_copy), "{case}");
+        }
     }
 
     #[test]

@@ -107,6 +107,8 @@ impl Recorder {
         }
         for (key, row) in &mut wanted {
             row.has_copy = copied.contains_key(key);
+            let first = projects.ranking(row).first().copied().filter(|it| !it.is_self);
+            row.original = first.map(|it| (it.host_id.clone(), it.record.rank));
         }
         for (_, row) in stored.iter().filter(|(key, _)| !wanted.contains_key(key)) {
             env.node.erase(own, *row).await?;

@@ -9,11 +9,13 @@ use super::{compat::hosts_without, tables::cluster_table};
 
 pub(crate) async fn read(db: &NetDb) -> Result<Projects, Stopped> {
     let outdated = hosts_without(db, Feature::ComposeProjects).await?;
-    Ok(Projects {
+    let mut all = Projects {
         participants: records(db).await?,
         instances: records(db).await?,
         outdated_hosts: outdated.iter().map(|(_, name)| name.to_string()).collect(),
-    })
+    };
+    all.restore_originals();
+    Ok(all)
 }
 
 /// Skips the rows of hosts that have left or were evicted, and rows that can't be decoded. A host that has expired

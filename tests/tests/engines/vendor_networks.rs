@@ -78,7 +78,9 @@ async fn a_project_network_behaves_like_a_bridge_and_hides_a_second_database() {
 /// An update with `down` and `up` keeps the names from the copy. `undo` releases them, but never deletes policy rules.
 async fn check_removal([a, b]: [&Machine; 2], first: &Node) {
     until("the first host knows of the copy", async || {
-        ensure!(first.client().projects().await?.instances.iter().any(|it| it.record.has_copy));
+        let instances = first.client().projects().await?.instances;
+        ensure!(instances.iter().any(|it| it.record.has_copy));
+        ensure!(instances.iter().any(|it| it.record.original.is_some()));
         Ok(())
     })
     .await
