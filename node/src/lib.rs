@@ -63,7 +63,7 @@ use netnode_api::{DEFAULT_SOCKET, start_failure::StartFailure};
 use rustix::process::{Resource, Rlimit, setrlimit};
 
 use cli::{
-    args::{self, Action, CommandLine},
+    args::{self, Action, CommandLine, Config},
     generated,
 };
 use daemon::{logging, setup};
@@ -175,16 +175,17 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
     let out = &mut io::stdout().lock();
     match action {
         Action::Run => run_daemon(&sources),
-        Action::ConfigCheck => setup::config_check(&sources.resolve_on_host()?, out),
-        Action::ConfigShow { json } => setup::config_show(&resolved()?, json, out),
-        Action::ConfigTemplate => generated::config(out),
-        Action::ConfigManual => Ok(write!(out, "{}", generated::manual())?),
+        Action::Config(Config::Check) => setup::config_check(&sources.resolve_on_host()?, out),
+        Action::Config(Config::Show { json }) => setup::config_show(&resolved()?, json, out),
+        Action::Config(Config::Template) => generated::config(out),
+        Action::Config(Config::Manual) => Ok(write!(out, "{}", generated::manual())?),
         Action::Cleanup => block_on(daemon::clean_up(&resolved()?.settings)),
         Action::Metrics => Ok(out.write_all(metrics::page().as_bytes())?),
         Action::Openapi => Ok(out.write_all(control::openapi().as_bytes())?),
-        Action::Completions(shell) => generated::completions(shell, out),
-        Action::Man(dir) => generated::man(&dir, out),
+        Action::Completions { shell } => generated::completions(shell, out),
+        Action::Man { dir } => generated::man(&dir, out),
         Action::Init { protocol, wireguard } => {
+            let protocol = protocol.unwrap_or(netdb::LAST_VERSION);
             block_on(setup::init(&resolved()?, protocol, wireguard, out))
         }
         Action::Join { token, peers, replaces } => {

@@ -2,7 +2,7 @@
 
 use std::{ffi::OsString, path::PathBuf};
 
-use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches, Subcommand, value_parser};
 use clap_complete::Shell;
 use netdb::LAST_VERSION;
 
@@ -21,39 +21,85 @@ pub(crate) struct CommandLine {
     pub(crate) sources: Sources,
 }
 
-/// The subcommand to run.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The subcommand to run. The comments on the variants and fields are the help texts.
+#[derive(Clone, Debug, PartialEq, Eq, Subcommand)]
 pub(crate) enum Action {
+    /// Run the daemon (the default command)
+    #[command(after_help = MAIN_HELP)]
     Run,
+    /// Create a new cluster
+    #[command(after_help = INIT_HELP)]
     Init {
-        /// The cluster's initial protocol version.
-        protocol: u8,
-        /// Whether the cluster uses WireGuard.
+        /// Use WireGuard to encrypt traffic between hosts and to connect hosts behind NAT
+        #[arg(long, conflicts_with = "protocol")]
         wireguard: bool,
+        /// Initial protocol version, for compatibility with hosts that run an older release
+        #[arg(long, value_name = "VERSION")]
+        #[arg(value_parser = value_parser!(u8).range(1..=i64::from(LAST_VERSION)))]
+        protocol: Option<u8>,
     },
+    /// Join an existing cluster
+    #[command(after_help = JOIN_HELP)]
     Join {
+        /// Join token, or `-` to read the token from standard input
         token: String,
+        /// Address of a running host in the cluster, with an optional port
+        #[arg(id = "address", value_name = "ADDRESS", required = true)]
         peers: Vec<String>,
-        /// The name or ID of the node that this host ran before it was reinstalled.
+        /// Take over the addresses of this host's previous installation (name, ID or ID prefix)
+        #[arg(long = "replace", value_name = "HOST")]
         replaces: Option<String>,
     },
-    ConfigCheck,
-    ConfigShow {
+    /// Validate or show the configuration
+    #[command(subcommand, arg_required_else_help = false, after_help = CONFIG_HELP)]
+    Config(Config),
+    /// Remove the network configuration that netnode created on this host
+    #[command(after_help = CLEANUP_HELP)]
+    Cleanup,
+    /// Run netnode in a pod of the Kubernetes DaemonSet
+    #[command(after_help = KUBERNETES_HELP)]
+    #[allow(clippy::doc_markdown, reason = "help texts are not Markdown")]
+    Kubernetes(kubernetes::Options),
+    /// Print the metrics reference as Markdown
+    #[command(after_help = METRICS_HELP)]
+    Metrics,
+    /// Print the OpenAPI 3.1 description of the control API
+    #[command(after_help = OPENAPI_HELP)]
+    #[allow(clippy::doc_markdown, reason = "help texts are not Markdown")]
+    Openapi,
+    /// Generate a shell completion script
+    #[command(after_help = COMPLETIONS_HELP)]
+    Completions {
+        /// Shell to generate the script for
+        shell: Shell,
+    },
+    /// Generate a man page for each command
+    #[command(after_help = MAN_HELP)]
+    Man {
+        /// Output directory (created if it does not exist)
+        dir: PathBuf,
+    },
+}
+
+/// The subcommands of `netnode config`.
+#[derive(Clone, Debug, PartialEq, Eq, Subcommand)]
+pub(crate) enum Config {
+    /// Validate the configuration
+    #[command(after_help = CONFIG_HELP)]
+    Check,
+    /// Print a configuration file template
+    #[command(after_help = TEMPLATE_HELP)]
+    Template,
+    /// Print the settings reference as Markdown
+    #[command(after_help = MANUAL_HELP)]
+    Manual,
+    /// Show the value and the source of each setting
+    #[command(after_help = SHOW_HELP)]
+    Show {
+        /// Print the output as JSON
+        #[arg(long)]
         json: bool,
     },
-    /// Print the configuration file that the package installs.
-    ConfigTemplate,
-    Cleanup,
-    /// Run as the main process of a Kubernetes pod.
-    Kubernetes(kubernetes::Options),
-    /// Print the contents of `docs/reference/configuration.md`.
-    ConfigManual,
-    /// Print the contents of `docs/reference/metrics.md`.
-    Metrics,
-    /// Print the contents of `docs/openapi.json`.
-    Openapi,
-    Completions(Shell),
-    Man(PathBuf),
 }
 
 /// The settings that `--help` lists. `--help-all` and the man pages list every setting.
@@ -196,38 +242,14 @@ pub(crate) fn parse(
     version: &'static str,
 ) -> Result<CommandLine, clap::Error> {
     let matches = command().version(version).try_get_matches_from(args).map_err(refer_to_client)?;
-    let (deepest, action) = match matches.subcommand() {
-        Some(("init", sub)) => {
-            let protocol = sub.get_one("protocol").copied().unwrap_or(LAST_VERSION);
-            (sub, Action::Init { protocol, wireguard: sub.get_flag("wireguard") })
-        }
-        Some(("join", sub)) => {
-            let token = sub.get_one::<String>("token").cloned().unwrap_or_default();
-            let peers = sub.get_many::<String>("address").unwrap_or_default().cloned().collect();
-            let replaces = sub.get_one::<String>("replace").cloned();
-            (sub, Action::Join { token, peers, replaces })
-        }
-        Some(("config", sub)) => match sub.subcommand() {
-            Some(("show", sub)) => (sub, Action::ConfigShow { json: sub.get_flag("json") }),
-            Some(("template", sub)) => (sub, Action::ConfigTemplate),
-            Some(("manual", sub)) => (sub, Action::ConfigManual),
-            Some((_, sub)) => (sub, Action::ConfigCheck),
-            None => (sub, Action::ConfigCheck),
-        },
-        Some(("cleanup", sub)) => (sub, Action::Cleanup),
-        Some(("kubernetes", sub)) => {
-            (sub, Action::Kubernetes(kubernetes::Options::from_arg_matches(sub)?))
-        }
-        Some(("metrics", sub)) => (sub, Action::Metrics),
-        Some(("openapi", sub)) => (sub, Action::Openapi),
-        Some(("completions", sub)) => {
-            let shell = sub.get_one("shell").copied().unwrap_or(Shell::Bash);
-            (sub, Action::Completions(shell))
-        }
-        Some(("man", sub)) => (sub, Action::Man(sub.get_one("dir").cloned().unwrap_or_default())),
-        Some((_, sub)) => (sub, Action::Run),
-        None => (&matches, Action::Run),
+    let action = match matches.subcommand() {
+        Some(_) => Action::from_arg_matches(&matches)?,
+        None => Action::Run,
     };
+    let mut deepest = &matches;
+    while let Some((_, sub)) = deepest.subcommand() {
+        deepest = sub;
+    }
     let config = deepest.get_one::<PathBuf>("config").cloned();
     Ok(CommandLine { action, sources: Sources::of_process(config, setting_overrides(deepest)) })
 }
@@ -239,9 +261,8 @@ fn setting_overrides(matches: &ArgMatches) -> Vec<(&'static str, String)> {
 
 /// Builds the clap definition of all subcommands and flags.
 pub(crate) fn command() -> Command {
-    Command::new("netnode")
+    let flags = Command::new("netnode")
         .version(env!("CARGO_PKG_VERSION"))
-        .about("Run the daemon that connects containers across hosts. Use netdbctl to manage it.")
         .after_help(format!("{MAIN_HELP}\n\n{}", advanced_flags()))
         .after_long_help(MAIN_HELP)
         .args_override_self(true)
@@ -258,22 +279,13 @@ pub(crate) fn command() -> Command {
         )
         .disable_help_flag(true)
         .args(help_flags())
-        .args(SETTINGS.iter().flat_map(setting_flags))
-        .subcommand(
-            Command::new("run").about("Run the daemon (the default command)").after_help(MAIN_HELP),
-        )
-        .subcommands([init_command(), join_command(), config_command()])
-        .subcommand(
-            Command::new("cleanup")
-                .about("Remove the network configuration that netnode created on this host")
-                .after_help(CLEANUP_HELP),
-        )
-        .subcommand(
-            kubernetes::Options::augment_args(Command::new("kubernetes"))
-                .about("Run netnode in a pod of the Kubernetes DaemonSet")
-                .after_help(KUBERNETES_HELP),
-        )
-        .subcommands(generator_commands().map(without_settings))
+        .args(SETTINGS.iter().flat_map(setting_flags));
+    Action::augment_subcommands(flags)
+        .about("Run the daemon that connects containers across hosts. Use netdbctl to manage it.")
+        .mut_subcommand("metrics", without_settings)
+        .mut_subcommand("openapi", without_settings)
+        .mut_subcommand("completions", without_settings)
+        .mut_subcommand("man", without_settings)
 }
 
 /// Replaces clap's error with a hint if the unknown subcommand belongs to `netdbctl`.
@@ -294,97 +306,6 @@ fn without_settings(command: Command) -> Command {
     let config = Arg::new("config").long("config").value_parser(value_parser!(PathBuf));
     let settings = SETTINGS.iter().flat_map(setting_flags).map(|flag| flag.global(false));
     command.args(settings.chain([config]).map(|arg| arg.hide(true)))
-}
-
-fn init_command() -> Command {
-    let protocol = Arg::new("protocol")
-        .long("protocol")
-        .value_name("VERSION")
-        .value_parser(value_parser!(u8).range(1..=i64::from(LAST_VERSION)))
-        .help("Initial protocol version, for compatibility with hosts that run an older release");
-    let wireguard = Arg::new("wireguard")
-        .long("wireguard")
-        .action(ArgAction::SetTrue)
-        .conflicts_with("protocol")
-        .help("Use WireGuard to encrypt traffic between hosts and to connect hosts behind NAT");
-    Command::new("init")
-        .about("Create a new cluster")
-        .args([wireguard, protocol])
-        .after_help(INIT_HELP)
-}
-
-fn join_command() -> Command {
-    let token = Arg::new("token")
-        .required(true)
-        .value_name("TOKEN")
-        .help("Join token, or `-` to read the token from standard input");
-    let address = Arg::new("address")
-        .required(true)
-        .num_args(1..)
-        .value_name("ADDRESS")
-        .help("Address of a running host in the cluster, with an optional port");
-    let replace = Arg::new("replace").long("replace").value_name("HOST").help(
-        "Take over the addresses of this host's previous installation (name, ID or ID prefix)",
-    );
-    let join = Command::new("join").about("Join an existing cluster").after_help(JOIN_HELP);
-    join.arg(token).arg(address).arg(replace)
-}
-
-fn config_command() -> Command {
-    Command::new("config")
-        .about("Validate or show the configuration")
-        .after_help(CONFIG_HELP)
-        .subcommand_required(true)
-        .subcommand(
-            Command::new("check").about("Validate the configuration").after_help(CONFIG_HELP),
-        )
-        .subcommand(
-            Command::new("template")
-                .about("Print a configuration file template")
-                .after_help(TEMPLATE_HELP),
-        )
-        .subcommand(
-            Command::new("manual")
-                .about("Print the settings reference as Markdown")
-                .after_help(MANUAL_HELP),
-        )
-        .subcommand(
-            Command::new("show")
-                .about("Show the value and the source of each setting")
-                .after_help(SHOW_HELP)
-                .arg(
-                    Arg::new("json")
-                        .long("json")
-                        .action(ArgAction::SetTrue)
-                        .help("Print the output as JSON"),
-                ),
-        )
-}
-
-/// The subcommands that generate documentation and shell completions.
-fn generator_commands() -> [Command; 4] {
-    let shell = Arg::new("shell")
-        .required(true)
-        .value_name("SHELL")
-        .value_parser(value_parser!(Shell))
-        .help("Shell to generate the script for");
-    let dir = Arg::new("dir")
-        .required(true)
-        .value_name("DIR")
-        .value_parser(value_parser!(PathBuf))
-        .help("Output directory (created if it does not exist)");
-    let completions = Command::new("completions")
-        .about("Generate a shell completion script")
-        .after_help(COMPLETIONS_HELP);
-    let man =
-        Command::new("man").about("Generate a man page for each command").after_help(MAN_HELP);
-    let metrics = Command::new("metrics")
-        .about("Print the metrics reference as Markdown")
-        .after_help(METRICS_HELP);
-    let openapi = Command::new("openapi")
-        .about("Print the OpenAPI 3.1 description of the control API")
-        .after_help(OPENAPI_HELP);
-    [metrics, openapi, completions.arg(shell), man.arg(dir)]
 }
 
 /// Replaces clap's help flag, whose long form would list every setting.
@@ -449,7 +370,7 @@ mod tests {
             assert_eq!(parsed.sources.flags, [("mtu", "1000".to_owned())], "{line}");
         }
         let parsed = parsed("netnode --config /c config show --window 3").unwrap();
-        assert_eq!(parsed.action, Action::ConfigShow { json: false });
+        assert_eq!(parsed.action, Action::Config(Config::Show { json: false }));
         assert_eq!(parsed.sources.config, Some(PathBuf::from("/c")));
         assert_eq!(parsed.sources.flags, [("window", "3".to_owned())]);
     }
