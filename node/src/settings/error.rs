@@ -86,10 +86,8 @@ impl fmt::Display for SettingsError {
                 unseen.iter().try_for_each(|unseen| write!(f, "\n{unseen}"))
             }
             Self::Problems(problems) => {
-                for (i, problem) in problems.iter().enumerate() {
-                    write!(f, "{}{problem}", if i == 0 { "" } else { "\n" })?;
-                }
-                Ok(())
+                let lines: Vec<String> = problems.iter().map(Problem::to_string).collect();
+                f.write_str(&lines.join("\n"))
             }
         }
     }

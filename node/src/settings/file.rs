@@ -42,7 +42,8 @@ pub(super) fn read(
     })?;
     let mut given = Vec::new();
     for (key, value) in values {
-        let origin = Origin::File { path: path.into(), line: line_number(&content, key.span()) };
+        let line = line_number(&content, key.span());
+        let origin = Origin::File { path: path.display().to_string(), line };
         let key = key.into_inner();
         let Some(setting) = table::find(&key) else {
             let what = unknown_key_message(&key);

@@ -46,6 +46,7 @@ pub(crate) use group::{UnknownGroup, find_group};
 pub use host_access::NetworkSelection;
 pub(crate) use invisible::escape_message;
 pub use labels::Labels;
+pub use netnode_api::settings::Origin;
 pub(crate) use show::{differences_from_service, file_line, list};
 use table::{SETTINGS, Setting};
 pub use text::{LogFormat, LogLevel, MetricsAddress, Pool4, Pool6, Profile, Switch};
@@ -228,35 +229,6 @@ impl Settings {
 /// The longest time for which other hosts keep the rows of a host that has restarted.
 const MAX_REPUBLISH_TIME: Duration = Duration::from_mins(5);
 
-/// The source of a setting.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Origin {
-    /// The profile, or the built-in default.
-    Default,
-    /// A line of the configuration file.
-    File {
-        /// The path of the configuration file.
-        path: PathBuf,
-        /// The line number, starting at 1.
-        line: usize,
-    },
-    /// An environment variable.
-    Variable(String),
-    /// A flag on the command line.
-    Flag(String),
-}
-
-impl fmt::Display for Origin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Default => f.write_str("default"),
-            Self::File { path, line } => write!(f, "{}:{line}", path.display()),
-            Self::Variable(name) => write!(f, "environment {name}"),
-            Self::Flag(name) => write!(f, "flag {name}"),
-        }
-    }
-}
-
 /// All sources of settings. They are kept for a reload.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
@@ -404,9 +376,9 @@ impl Sources {
         for (name, text) in &self.variables {
             match setting_of_variable(name) {
                 Some(setting) => {
-                    let (text, origin) = (text.clone(), Origin::Variable(name.clone()));
+                    let origin = Origin::Environment { variable: name.clone() };
                     let name = name.trim_start_matches(VARIABLE_PREFIX).to_lowercase();
-                    given.push(Assignment { setting, name, text, origin });
+                    given.push(Assignment { setting, name, text: text.clone(), origin });
                 }
                 None if is_known_variable(name) => {}
                 None => warnings.push(format!("ignoring unknown environment variable {name}")),
@@ -414,7 +386,7 @@ impl Sources {
         }
         for (name, text) in &self.flags {
             if let Some(setting) = table::find(name) {
-                let (text, origin) = (text.clone(), Origin::Flag(table::flag_of(name)));
+                let (text, origin) = (text.clone(), Origin::Flag { flag: table::flag_of(name) });
                 given.push(Assignment { setting, name: (*name).to_owned(), text, origin });
             }
         }
@@ -525,10 +497,7 @@ fn check(resolved: &Resolved) -> Option<Problem> {
         Ok(()) if !whole || !DNS_TTL_RANGE.contains(&settings.dns_ttl) => {
             ("dns_ttl", "must be 0s to 1h, in whole seconds".to_owned())
         }
-        Ok(()) => match uncovered {
-            Some(what) => ("advertise_further", what),
-            None => return None,
-        },
+        Ok(()) => ("advertise_further", uncovered?),
         Err(netdb::ConfigError::Settings(InvalidConfig::Field { field, expected })) => {
             (field, format!("must be {expected}"))
         }

@@ -22,7 +22,7 @@ pub(crate) fn list(resolved: &Resolved) -> Vec<settings::Setting> {
         } else {
             (setting.get)(&defaults)
         },
-        origin: origin(resolved.origin(setting.name)),
+        origin: resolved.origin(setting.name).clone(),
         live: setting.live,
     };
     SETTINGS.iter().map(shown).collect()
@@ -59,17 +59,6 @@ fn differing_lines(here: &Resolved, service: &Resolved) -> Vec<String> {
         differs.then(|| file_line(setting.name, value))
     };
     SETTINGS.iter().filter_map(line).collect()
-}
-
-fn origin(origin: &Origin) -> settings::Origin {
-    match origin {
-        Origin::Default => settings::Origin::Default,
-        Origin::File { path, line } => {
-            settings::Origin::File { path: path.display().to_string(), line: *line }
-        }
-        Origin::Variable(name) => settings::Origin::Environment { variable: name.clone() },
-        Origin::Flag(name) => settings::Origin::Flag { flag: name.clone() },
-    }
 }
 
 #[cfg(test)]

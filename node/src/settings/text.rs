@@ -1,7 +1,6 @@
 //! Parses and formats setting values. Flags, variables and the file share one syntax for each type.
 
 use std::{
-    fmt,
     net::{IpAddr, SocketAddr},
     num::NonZeroU16,
     path::PathBuf,
@@ -98,11 +97,6 @@ macro_rules! choice {
             }
             fn show(&self) -> Option<String> {
                 Some(match self { $(Self::$variant => $word),+ }.to_owned())
-            }
-        }
-        impl fmt::Display for $kind {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(match self { $(Self::$variant => $word),+ })
             }
         }
     };
