@@ -202,29 +202,12 @@ fn hash(read: AttributeReader<'_>) -> Option<Expr> {
 
 fn meta(read: AttributeReader<'_>) -> Option<Expr> {
     let at = |kind| read.number(kind).and_then(register);
-    let key = read.number(expr::META_KEY)?;
-    if let Some(from) = at(expr::META_SREG) {
-        return match key {
-            expr::MARK => Some(Expr::Put(Target::Mark, from)),
-            expr::PRIORITY => Some(Expr::Put(Target::Priority, from)),
-            _ => None,
-        };
+    match (Meta::from_repr(read.number(expr::META_KEY)?)?, at(expr::META_SREG)) {
+        (meta, None) => Some(Expr::Meta(meta, at(expr::META_DREG)?)),
+        (Meta::Mark, Some(from)) => Some(Expr::Put(Target::Mark, from)),
+        (Meta::Priority, Some(from)) => Some(Expr::Put(Target::Priority, from)),
+        _ => None,
     }
-    let meta = match key {
-        expr::IIFNAME => Meta::InLink,
-        expr::IIF => Meta::InIndex,
-        expr::OIFNAME => Meta::OutLink,
-        expr::NFPROTO => Meta::Family,
-        expr::L4PROTO => Meta::Protocol,
-        expr::MARK => Meta::Mark,
-        expr::PRIORITY => Meta::Priority,
-        expr::IIFTYPE => Meta::InType,
-        expr::PKTTYPE => Meta::PacketType,
-        expr::SECPATH => Meta::Secured,
-        expr::SKUID => Meta::SocketUser,
-        _ => return None,
-    };
-    Some(Expr::Meta(meta, at(expr::META_DREG)?))
 }
 
 fn conntrack(read: AttributeReader<'_>) -> Option<Expr> {
@@ -260,12 +243,7 @@ fn conntrack(read: AttributeReader<'_>) -> Option<Expr> {
 
 fn payload(read: AttributeReader<'_>) -> Option<Expr> {
     let at = |kind| read.number(kind).and_then(register);
-    let base = match read.number(expr::PAYLOAD_BASE)? {
-        expr::LINK_HEADER => Header::Link,
-        expr::NETWORK_HEADER => Header::Network,
-        expr::TRANSPORT_HEADER => Header::Transport,
-        _ => return None,
-    };
+    let base = Header::from_repr(read.number(expr::PAYLOAD_BASE)?)?;
     let (offset, length) = (read.number(expr::PAYLOAD_OFFSET)?, read.number(expr::PAYLOAD_LEN)?);
     if let Some(from) = at(expr::PAYLOAD_SREG) {
         let sums = read.number(expr::PAYLOAD_CSUM_TYPE).unwrap_or(0);

@@ -108,7 +108,7 @@ fn add_iptables_rule(
         Some(handle) => (NLM_F_CREATE, rule.bytes(rule::POSITION, &handle.to_be_bytes())),
         None => (NLM_F_CREATE | NLM_F_APPEND, rule),
     };
-    message(NEWRULE, flags, foreign::family(scope), &rule.end())
+    message(NEWRULE, flags, scope as u8, &rule.end())
 }
 
 fn remove_iptables_rule(scope: Scope, chain: &str, handle: u64) -> RawMessage {
@@ -116,7 +116,7 @@ fn remove_iptables_rule(scope: Scope, chain: &str, handle: u64) -> RawMessage {
         .text(rule::TABLE, ENGINE_TABLE)
         .text(rule::CHAIN, chain)
         .bytes(rule::HANDLE, &handle.to_be_bytes());
-    message(DELRULE, 0, foreign::family(scope), &which.end())
+    message(DELRULE, 0, scope as u8, &which.end())
 }
 
 /// Encodes the conntrack timeout policy for half-closed TCP connections. Other TCP states get the namespace's
@@ -273,7 +273,7 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
     match expression {
         Expr::Meta(meta, into) => (
             "meta",
-            new().number(expr::META_KEY, meta_key(*meta)).number(expr::META_DREG, register(*into)),
+            new().number(expr::META_KEY, *meta as u32).number(expr::META_DREG, register(*into)),
         ),
         Expr::Ct(what, into) => ("ct", ct_key(*what).number(expr::CT_DREG, register(*into))),
         Expr::DestinationType(into) => ("fib", fib_lookup(expr::ADDRTYPE, expr::DADDR, *into)),
@@ -300,10 +300,10 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
             ("lookup", lookup(set, *key, None).number(expr::LOOKUP_FLAGS, expr::LOOKUP_INVERT))
         }
         Expr::Dispatch { map, key } => ("lookup", lookup(map, *key, Some(0))),
-        Expr::Dnat { family, address, port } => ("nat", dnat(*family, *address, *port)),
+        Expr::Dnat { family, address, port } => ("nat", nat(expr::DNAT, *family, *address, *port)),
         Expr::Random { modulus, into } => ("numgen", random(*modulus, *into)),
         Expr::Reject(how) => ("reject", reject(*how)),
-        Expr::SnatV4(from) => ("nat", snat_v4(*from)),
+        Expr::SnatV4(from) => ("nat", nat(expr::SNAT, Family::V4, *from, None)),
         Expr::WriteV4 { offset, from } => ("payload", write_v4(*offset, *from)),
         Expr::OverRate(rate) => ("limit", rate_limit(*rate)),
         Expr::WithinLogRate => ("limit", denied::rate_limit()),
@@ -321,14 +321,8 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
             ("immediate", to.nest(expr::IMMEDIATE_DATA, value))
         }
         Expr::Put(what, from) => set_metadata(*what, *from),
-        Expr::RouteSegment(into) => {
-            let to = new().number(expr::RT_DREG, register(*into));
-            ("rt", to.number(expr::RT_KEY, expr::TCPMSS))
-        }
-        Expr::RouteSecured(into) => {
-            let to = new().number(expr::RT_DREG, register(*into));
-            ("rt", to.number(expr::RT_KEY, expr::XFRM))
-        }
+        Expr::RouteSegment(into) => ("rt", route_key(expr::TCPMSS, *into)),
+        Expr::RouteSecured(into) => ("rt", route_key(expr::XFRM, *into)),
         Expr::ToNetwork(at) => ("byteorder", to_network_order(*at)),
         Expr::WriteSegment(from) => ("exthdr", set_tcp_mss(*from)),
         // These variants stand for expressions that are known only by name. The only such expression that netnode
@@ -393,29 +387,8 @@ fn ct_key(what: Ct) -> Attributes {
     }
 }
 
-fn meta_key(meta: Meta) -> u32 {
-    match meta {
-        Meta::InLink => expr::IIFNAME,
-        Meta::InIndex => expr::IIF,
-        Meta::OutLink => expr::OIFNAME,
-        Meta::Family => expr::NFPROTO,
-        Meta::Protocol => expr::L4PROTO,
-        Meta::Mark => expr::MARK,
-        Meta::Priority => expr::PRIORITY,
-        Meta::InType => expr::IIFTYPE,
-        Meta::PacketType => expr::PKTTYPE,
-        Meta::Secured => expr::SECPATH,
-        Meta::SocketUser => expr::SKUID,
-    }
-}
-
 pub(super) fn payload(base: Header, offset: u32, length: u32) -> Attributes {
-    let base = match base {
-        Header::Link => expr::LINK_HEADER,
-        Header::Network => expr::NETWORK_HEADER,
-        Header::Transport => expr::TRANSPORT_HEADER,
-    };
-    let from = Attributes::default().number(expr::PAYLOAD_BASE, base);
+    let from = Attributes::default().number(expr::PAYLOAD_BASE, base as u32);
     from.number(expr::PAYLOAD_OFFSET, offset).number(expr::PAYLOAD_LEN, length)
 }
 
@@ -424,8 +397,8 @@ fn set_metadata(what: Target, from: Register) -> (&'static str, Attributes) {
     let packet = |key| new().number(expr::META_KEY, key).number(expr::META_SREG, register(from));
     let connection = |key| new().number(expr::CT_KEY, key).number(expr::CT_SREG, register(from));
     match what {
-        Target::Mark => ("meta", packet(expr::MARK)),
-        Target::Priority => ("meta", packet(expr::PRIORITY)),
+        Target::Mark => ("meta", packet(Meta::Mark as u32)),
+        Target::Priority => ("meta", packet(Meta::Priority as u32)),
         Target::Trace => ("meta", packet(expr::NFTRACE)),
         Target::ConnectionMark => ("ct", connection(expr::CT_MARK)),
         Target::ConnectionLabels => ("ct", connection(expr::CT_LABELS)),
@@ -471,9 +444,9 @@ fn bitwise(at: Register, mask: &[u8], flipped: &[u8]) -> Attributes {
         .nest(expr::BITWISE_XOR, value(flipped))
 }
 
-fn dnat(family: Family, address: Register, port: Option<Register>) -> Attributes {
+fn nat(kind: u32, family: Family, address: Register, port: Option<Register>) -> Attributes {
     let attributes = Attributes::default()
-        .number(expr::NAT_TYPE, expr::DNAT)
+        .number(expr::NAT_TYPE, kind)
         .number(expr::NAT_FAMILY, family.number().into())
         .number(expr::NAT_REG_ADDR_MIN, register(address));
     match port {
@@ -549,18 +522,14 @@ fn compare(from: Register, equal: bool, value: &[u8]) -> Attributes {
         .nest(expr::CMP_DATA, Attributes::default().bytes(data::VALUE, value))
 }
 
-fn snat_v4(from: Register) -> Attributes {
-    Attributes::default()
-        .number(expr::NAT_TYPE, expr::SNAT)
-        .number(expr::NAT_FAMILY, Family::V4.number().into())
-        .number(expr::NAT_REG_ADDR_MIN, register(from))
-        .number(expr::NAT_FLAGS, expr::ADDRESS)
-}
-
 fn write_v4(offset: u32, from: Register) -> Attributes {
     payload(Header::Network, offset, 4)
         .number(expr::PAYLOAD_SREG, register(from))
         .number(expr::PAYLOAD_CSUM_TYPE, expr::CSUM_INET)
         .number(expr::PAYLOAD_CSUM_OFFSET, expr::V4_CHECKSUM)
         .number(expr::PAYLOAD_CSUM_FLAGS, expr::PSEUDO_HEADER)
+}
+
+fn route_key(key: u32, into: Register) -> Attributes {
+    Attributes::default().number(expr::RT_DREG, register(into)).number(expr::RT_KEY, key)
 }

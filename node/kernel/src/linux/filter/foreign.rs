@@ -9,7 +9,7 @@ use netnode_plan::host::firewall::{
 
 use super::{
     body, decode, dump,
-    numbers::{GETCHAIN, GETRULE, INET, IP, IP6, UNSPEC, chain, expr, rule},
+    numbers::{GETCHAIN, GETRULE, UNSPEC, chain, expr, rule},
     read_rules,
 };
 use crate::linux::{
@@ -34,7 +34,7 @@ pub(super) fn read_tables(socket: &mut Socket) -> io::Result<(Vec<Other>, Vec<Fo
     }
     let (mut others, mut forward) = (Vec::new(), Vec::new());
     for (family, mut table) in tables {
-        let Some(scope) = scope(family) else { continue };
+        let Some(scope) = Scope::from_repr(family) else { continue };
         let base = table.chains.get(IPTABLES_FORWARD).and_then(|chain| chain.base.as_ref());
         if let Some(base) = base.filter(|_| scope != Scope::Inet) {
             let rules = read_chain(socket, family, ENGINE_TABLE, IPTABLES_FORWARD)?;
@@ -57,7 +57,7 @@ pub(super) fn read_tables(socket: &mut Socket) -> io::Result<(Vec<Other>, Vec<Fo
 pub fn earlier_fixes(openings: &[Opening]) -> io::Result<Vec<String>> {
     let describe = |bytes: &Vec<u8>| {
         let read = body(bytes).filter(|it| it.get(rule::USERDATA).is_none())?;
-        let (scope, table) = (scope(*bytes.first()?)?, read.text(rule::TABLE)?);
+        let (scope, table) = (Scope::from_repr(*bytes.first()?)?, read.text(rule::TABLE)?);
         let is_foreign = ![ENGINE_TABLE, "firewalld"].contains(&table) && !table.starts_with(TABLE);
         let (chain, _) =
             decode::rule(read).filter(|it| is_foreign && is_fix_rule(&it.1, openings))?;
@@ -95,26 +95,8 @@ fn has_our_comment(read: AttributeReader<'_>) -> bool {
         || comments.any(|text| text == ENGINE_COMMENT.as_bytes())
 }
 
-/// Returns the `NFPROTO_*` constant of a table family.
-pub(super) fn family(scope: Scope) -> u8 {
-    match scope {
-        Scope::Inet => INET,
-        Scope::Ip => IP,
-        Scope::Ip6 => IP6,
-    }
-}
-
 /// Encodes our rule's comment as `nft` and `iptables` do: type, length and NUL-terminated text.
 pub(super) fn comment() -> Vec<u8> {
     let text = [ENGINE_COMMENT.as_bytes(), &[0]].concat();
     [vec![0, u8::try_from(text.len()).unwrap_or(u8::MAX)], text].concat()
-}
-
-pub(super) fn scope(family: u8) -> Option<Scope> {
-    match family {
-        INET => Some(Scope::Inet),
-        IP => Some(Scope::Ip),
-        IP6 => Some(Scope::Ip6),
-        _ => None,
-    }
 }

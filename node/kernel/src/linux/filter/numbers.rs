@@ -169,19 +169,8 @@ pub(super) mod expr {
     pub(in super::super) const META_KEY: u16 = 2;
     /// The frame's Ethernet type.
     pub(in super::super) const PROTOCOL: u32 = 1;
-    pub(in super::super) const PRIORITY: u32 = 2;
-    pub(in super::super) const IIF: u32 = 4;
-    pub(in super::super) const IIFNAME: u32 = 6;
-    pub(in super::super) const OIFNAME: u32 = 7;
     pub(in super::super) const META_SREG: u16 = 3;
-    pub(in super::super) const MARK: u32 = 3;
-    pub(in super::super) const IIFTYPE: u32 = 8;
-    pub(in super::super) const NFPROTO: u32 = 15;
-    pub(in super::super) const L4PROTO: u32 = 16;
     pub(in super::super) const NFTRACE: u32 = 12;
-    pub(in super::super) const SKUID: u32 = 10;
-    pub(in super::super) const PKTTYPE: u32 = 19;
-    pub(in super::super) const SECPATH: u32 = 25;
     pub(in super::super) const CT_DREG: u16 = 1;
     pub(in super::super) const CT_KEY: u16 = 2;
     pub(in super::super) const CT_DIRECTION: u16 = 3;
@@ -223,9 +212,6 @@ pub(super) mod expr {
     pub(in super::super) const CSUM_INET: u32 = 1;
     /// Offset of the checksum in an IPv4 header.
     pub(in super::super) const V4_CHECKSUM: u32 = 10;
-    pub(in super::super) const LINK_HEADER: u32 = 0;
-    pub(in super::super) const NETWORK_HEADER: u32 = 1;
-    pub(in super::super) const TRANSPORT_HEADER: u32 = 2;
     pub(in super::super) const BITWISE_SREG: u16 = 1;
     pub(in super::super) const BITWISE_DREG: u16 = 2;
     pub(in super::super) const BITWISE_LEN: u16 = 3;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, io, net::IpAddr, thread, time::Duration};
 use netlink_packet_core::NLM_F_CREATE;
 use netnode_plan::{
     host::firewall::{
-        Rule, TABLE,
+        Rule, Scope, TABLE,
         testing::{
             LegacyTables, MAX_PACKETS, Outcome, PacketKind, TEST_TABLE, TestPacket, TraceEvent,
             test_chains,
@@ -97,7 +97,7 @@ pub(in super::super) fn trace(packets: &[TestPacket]) -> io::Result<Vec<Outcome>
 fn chain_reader(mut socket: Socket) -> impl FnMut(&TraceEvent) -> Vec<(u64, Rule)> {
     let mut chains = BTreeMap::new();
     move |TraceEvent { scope, table, chain, .. }| {
-        let family = foreign::family(*scope);
+        let family = *scope as u8;
         let read = || foreign::read_chain(&mut socket, family, table, chain).unwrap_or_default();
         let rules = chains.entry((family, table.clone(), chain.clone())).or_insert_with(read);
         rules.iter().map(|(handle, _, rule)| (*handle, rule.clone())).collect()
@@ -206,7 +206,7 @@ fn decode_event(bytes: &[u8]) -> Option<(u32, TraceEvent)> {
     let decision = read.nested(trace::VERDICT);
     let code = decision.and_then(|it| it.signed(data::CODE)).or(read.signed(trace::POLICY));
     let event = TraceEvent {
-        scope: foreign::scope(*bytes.first()?)?,
+        scope: Scope::from_repr(*bytes.first()?)?,
         table: read.text(trace::TABLE)?.to_owned(),
         chain: read.text(trace::CHAIN)?.to_owned(),
         handle: read

@@ -203,31 +203,34 @@ pub enum Refusal {
 }
 
 /// Packet metadata.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+///
+/// The discriminants are the kernel's `NFT_META_*` numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr)]
+#[repr(u32)]
 pub enum Meta {
     /// Name of the input interface, padded with zeros to 16 bytes.
-    InLink,
+    InLink = 6,
     /// Index of the input interface, 32 bits. It is 0 for a packet that this host has sent.
-    InIndex,
+    InIndex = 4,
     /// Name of the output interface.
-    OutLink,
+    OutLink = 7,
     /// IP version, one byte ([`Family::number`]).
-    Family,
+    Family = 15,
     /// Transport protocol, one byte.
-    Protocol,
+    Protocol = 16,
     /// Mark, 32 bits.
-    Mark,
+    Mark = 3,
     /// Priority, 32 bits.
-    Priority,
+    Priority = 2,
     /// Type of the input interface (`ARPHRD_*`), 16 bits.
-    InType,
+    InType = 8,
     /// Whether the packet came in by IPsec, one byte.
-    Secured,
+    Secured = 25,
     /// The user ID of the socket that sent the packet, 32 bits. The rule doesn't match if the packet has no socket, or
     /// if its socket is in another namespace.
-    SocketUser,
+    SocketUser = 10,
     /// The kind of MAC address that the frame was sent to (`PACKET_*`), one byte.
-    PacketType,
+    PacketType = 19,
 }
 
 /// Conntrack metadata.
@@ -256,14 +259,17 @@ pub enum Ct {
 }
 
 /// A header of a packet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+///
+/// The discriminants are the kernel's `NFT_PAYLOAD_*_HEADER` numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr)]
+#[repr(u32)]
 pub enum Header {
     /// Ethernet.
-    Link,
+    Link = 0,
     /// IPv4 or IPv6.
-    Network,
+    Network = 1,
     /// TCP, UDP and so on.
-    Transport,
+    Transport = 2,
 }
 
 /// The action that a matching rule takes.

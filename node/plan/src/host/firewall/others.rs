@@ -15,13 +15,16 @@ pub struct Other {
 }
 
 /// The family of a table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+///
+/// The discriminants are the kernel's `NFPROTO_*` numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, strum::FromRepr)]
 #[strum(serialize_all = "lowercase")]
+#[repr(u8)]
 pub enum Scope {
     /// Both IP versions.
-    Inet,
+    Inet = 1,
     /// IPv4.
-    Ip,
+    Ip = 2,
     /// IPv6.
-    Ip6,
+    Ip6 = 10,
 }
