@@ -11,7 +11,7 @@ use netnode_plan::{
     host::{
         links::{Kind, Link, Netns, Setting},
         overlay::VXLAN,
-        policy,
+        policy::PolicyChange,
         reconcile::{Action, LinkChange, frame},
     },
     records::LinkName,
@@ -145,11 +145,10 @@ impl<'a> Session<'a> {
             Action::Policy(change) => {
                 let entered = self.enter(&Netns::Host)?;
                 let index = match change {
-                    policy::PolicyChange::PutRoute(route)
-                    | policy::PolicyChange::RemoveRoute(route) => {
+                    PolicyChange::PutRoute(route) | PolicyChange::RemoveRoute(route) => {
                         entered.indexes.resolve(&mut entered.socket, &route.link)?
                     }
-                    policy::PolicyChange::AddRule(_) | policy::PolicyChange::RemoveRule(_) => 0,
+                    PolicyChange::AddRule(_) | PolicyChange::RemoveRule(_) => 0,
                 };
                 entered.execute(rules::request(change, index))
             }
@@ -272,8 +271,7 @@ impl<'a> Session<'a> {
         }
         let failed =
             failed.into_iter().filter(|(action, error)| !is_already_applied(action, error));
-        let failed: Vec<Failure> =
-            failed.map(|(action, error)| Failure { action: action.clone(), error }).collect();
+        let failed = failed.map(|(action, error)| Failure { action: action.clone(), error });
         self.failures.extend(failed);
     }
 }
@@ -302,11 +300,8 @@ impl OpenNamespace {
                 Err(error) => failed.push((action, error)),
             }
         }
-        let mut requested = requested.as_slice();
-        while !requests.is_empty() {
-            let after = requests.split_off(MAX_BATCH.min(requests.len()));
-            let (now, later) = requested.split_at_checked(requests.len()).unwrap_or_default();
-            match self.socket.batch(requests) {
+        for now in requested.chunks(MAX_BATCH) {
+            match self.socket.batch(requests.drain(..now.len()).collect()) {
                 Ok(errors) => {
                     let named = |(place, error)| Some((*now.get::<usize>(place)?, error));
                     failed.extend(errors.into_iter().filter_map(named));
@@ -315,7 +310,6 @@ impl OpenNamespace {
                     failed.extend(now.iter().map(|action| (*action, clone_error(&error))));
                 }
             }
-            (requests, requested) = (after, later);
         }
         failed.extend(self.announce(run));
         failed
@@ -430,13 +424,9 @@ fn is_already_applied(action: &Action, error: &io::Error) -> bool {
         return error.kind() == io::ErrorKind::NotFound;
     }
     let is_removal = match action {
-        Action::RemoveNamespace(_) | Action::RemoveLink { .. } => true,
-        Action::Policy(change) => {
-            matches!(
-                change,
-                policy::PolicyChange::RemoveRule(_) | policy::PolicyChange::RemoveRoute(_)
-            )
-        }
+        Action::RemoveNamespace(_)
+        | Action::RemoveLink { .. }
+        | Action::Policy(PolicyChange::RemoveRule(_) | PolicyChange::RemoveRoute(_)) => true,
         Action::Change { change, .. } => matches!(
             change,
             LinkChange::RemoveAddress(_)

@@ -16,7 +16,7 @@ use netnode_plan::{
         links::{Kind, Link, Mark, Netns},
         reconcile::Action,
     },
-    records::{Family, LinkName, LinkNameError, MacvlanMode, NetworkId},
+    records::{Family, LinkName, MacvlanMode, NetworkId},
 };
 use nix::{
     errno::Errno,
@@ -196,7 +196,7 @@ fn verdict(result: io::Result<()>) -> Option<bool> {
         .then_some(false)
 }
 
-fn in_temporary_namespace<T: Send>(
+pub(super) fn in_temporary_namespace<T: Send>(
     attempt: impl FnOnce(File) -> io::Result<T> + Send,
 ) -> io::Result<T> {
     thread::scope(|scope| {
@@ -212,9 +212,7 @@ fn in_temporary_namespace<T: Send>(
 
 fn probe_features(netns: File) -> io::Result<Vec<MissingFeature>> {
     let namespaces = Namespaces::new(netns, PathBuf::new());
-    let name = |text: &str| {
-        LinkName::new(text).map_err(|error: LinkNameError| io::Error::other(error.to_string()))
-    };
+    let name = |text: &str| LinkName::new(text).map_err(io::Error::other);
     let (bridge, peer) = (name("bridge")?, name("peer")?);
     let local = Ipv4Addr::LOCALHOST.into();
     // Create the bridge first, because the macvlan and VLAN test links use it as their parent.

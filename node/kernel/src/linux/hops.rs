@@ -6,9 +6,9 @@ use std::{
 };
 
 use netlink_packet_route::{
-    RouteNetlinkMessage,
+    AddressFamily, RouteNetlinkMessage,
     link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage},
-    neighbour::{NeighbourMessage, NeighbourState},
+    neighbour::NeighbourState,
     route::{RouteAttribute, RouteType},
     tc::{TcAttribute, TcMessage},
 };
@@ -98,9 +98,8 @@ pub fn neighbour(
     interface: u32,
     address: IpAddr,
 ) -> Option<Neighbour> {
-    let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
-    route_socket(namespace)?.dump(&request).ok()?.into_iter().find_map(|message| {
-        let RouteNetlinkMessage::NewNeighbour(found) = message else { return None };
+    let all = query::neighbours(&mut route_socket(namespace)?, AddressFamily::Unspec).ok()?;
+    all.into_iter().find_map(|found| {
         let (ip, mac) = read::neighbour_addresses(&found);
         (found.header.ifindex == interface && ip == Some(address)).then_some(
             match (found.header.state, mac) {
@@ -203,15 +202,12 @@ fn decode_link(found: &LinkMessage) -> Option<HopLink> {
             _ => {}
         }
     }
-    let (name, flags) = (read::name(found)?, found.header.flags);
-    let (is_running, is_tunnel) =
-        (flags.contains(LinkFlags::LowerUp), flags.contains(LinkFlags::Pointopoint));
     Some(HopLink {
-        name,
+        name: read::name(found)?,
         index: found.header.index,
         mac,
-        is_running,
-        is_tunnel,
+        is_running: found.header.flags.contains(LinkFlags::LowerUp),
+        is_tunnel: found.header.flags.contains(LinkFlags::Pointopoint),
         peer: peer.filter(|_| is_veth),
         bridge,
         mtu,

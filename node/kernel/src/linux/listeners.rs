@@ -11,7 +11,7 @@ use std::{
 
 use netnode_plan::records::Protocol;
 
-use super::{identity::Namespace, namespace::inside};
+use super::{identity::Namespace, namespace::inside, read};
 
 /// `TCP_LISTEN`, as written in the state column of `/proc/net/tcp`.
 const LISTEN: &str = "0A";
@@ -99,10 +99,7 @@ fn parse_socket_address(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
     let word = |at: usize| u32::from_str_radix(address.get(at * 8..at * 8 + 8)?, 16).ok();
     let bytes: Vec<u8> = (0..4).map_while(word).flat_map(u32::to_ne_bytes).collect();
-    let address = match <[u8; 16]>::try_from(bytes.as_slice()) {
-        Ok(v6) => IpAddr::from(v6).to_canonical(),
-        Err(_) => IpAddr::from(<[u8; 4]>::try_from(bytes).ok()?),
-    };
+    let address = read::address(&bytes)?.to_canonical();
     Some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
 }
 

@@ -70,10 +70,7 @@ pub(super) fn route_to(
 }
 
 pub(super) fn address_family(family: Family) -> AddressFamily {
-    match family {
-        Family::V4 => AddressFamily::Inet,
-        Family::V6 => AddressFamily::Inet6,
-    }
+    family.number().into()
 }
 
 pub(super) fn into_link(message: Message) -> Option<LinkMessage> {

@@ -122,9 +122,7 @@ pub(super) fn set_group(index: u32, group: u32) -> Request {
 
 /// Removes all links of a group.
 pub(super) fn remove_group(group: u32) -> Request {
-    let mut message = LinkMessage::default();
-    message.attributes.push(LinkAttribute::Group(group));
-    (RouteNetlinkMessage::DelLink(message), 0)
+    (RouteNetlinkMessage::DelLink(link_at(0, [LinkAttribute::Group(group)])), 0)
 }
 
 /// Encodes a link change. Returns `None` for announcements and most sysctls, which rtnetlink does not

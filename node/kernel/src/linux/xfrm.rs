@@ -3,7 +3,7 @@
 //! The key exchange uses this module directly, because associations belong to pairs of hosts rather than to
 //! networks.
 
-use std::{fs::File, io, net::IpAddr, sync::Arc, thread};
+use std::{fs::File, io, net::IpAddr, sync::Arc};
 
 use netlink_packet_core::{
     NLM_F_CREATE, NLM_F_EXCL, NLM_F_REQUEST, NetlinkSerializable, Parseable,
@@ -25,12 +25,10 @@ use netnode_plan::{
     },
     records::Family,
 };
-use nix::{
-    errno::Errno,
-    sched::{CloneFlags, unshare},
-};
+use nix::errno::Errno;
 
 use super::{
+    capabilities::in_temporary_namespace,
     namespace::inside,
     socket::{MAX_BATCH, RawMessage, Socket},
 };
@@ -105,13 +103,7 @@ impl Xfrm {
 /// # Errors
 /// This process is not allowed to create namespaces.
 pub fn has_ipsec(underlay: Family) -> io::Result<bool> {
-    let attempt = move || {
-        unshare(CloneFlags::CLONE_NEWNET)?;
-        Ok(can_encrypt(File::open("/proc/thread-self/ns/net")?, underlay))
-    };
-    let tried = thread::spawn(attempt).join();
-    tried
-        .unwrap_or_else(|_| Err(io::Error::other("the thread that detects kernel features failed")))
+    in_temporary_namespace(|namespace| Ok(can_encrypt(namespace, underlay)))
 }
 
 /// Tries to add a security association in a temporary namespace that the caller provides.
@@ -267,8 +259,5 @@ fn policy(found: &policy::ModifyMessage) -> Option<Policy> {
 }
 
 fn family_of(family: Family) -> u16 {
-    match family {
-        Family::V4 => AF_INET,
-        Family::V6 => AF_INET6,
-    }
+    family.number().into()
 }

@@ -207,7 +207,7 @@ fn reachable(
     found
 }
 
-fn reference(expression: &Expr) -> Option<Object> {
+pub(super) fn reference(expression: &Expr) -> Option<Object> {
     match expression {
         Expr::Verdict(Verdict::Jump(chain) | Verdict::Goto(chain)) => {
             Some(Object::Chain(chain.clone()))

@@ -1,7 +1,9 @@
 //! Applies nftables transactions to in-memory tables, so that the simulated kernel behaves like Linux.
 
 use super::{
-    Chain, Edit, Edits, Expr, Field, Layer, SeenFirewall, Table, Verdict, next_generation,
+    Chain, Edit, Edits, Field, Layer, SeenFirewall, Table,
+    features::{Object, reference},
+    next_generation,
 };
 
 impl SeenFirewall {
@@ -71,26 +73,21 @@ impl SeenFirewall {
 }
 
 fn remove_chain(table: &mut Table, name: &str) -> Option<()> {
-    let mut rules = table.chains.values().flat_map(|chain| &chain.rules).flatten();
-    let leads = |expr: &Expr| match expr {
-        Expr::Verdict(Verdict::Jump(to) | Verdict::Goto(to)) => to == name,
-        _ => false,
-    };
     let maps = table.sets.values().filter(|set| set.value == [Field::Chain]);
     let mut targets = maps.flat_map(|map| map.elements.values());
-    let is_used = rules.any(leads) || targets.any(|to| to == name.as_bytes());
+    let is_used = is_referenced(table, &Object::Chain(name.into()))
+        || targets.any(|to| to == name.as_bytes());
     let chain = table.chains.remove(name).filter(|chain| chain.rules.is_empty());
     chain.filter(|_| !is_used).map(drop)
 }
 
 fn remove_set(table: &mut Table, name: &str) -> Option<()> {
-    let mut rules = table.chains.values().flat_map(|chain| &chain.rules).flatten();
-    let looks = |expr: &Expr| match expr {
-        Expr::Lookup { set, .. } | Expr::NotIn { set, .. } | Expr::Dispatch { map: set, .. } => {
-            set == name
-        }
-        _ => false,
-    };
-    let is_used = rules.any(looks);
+    let is_used = is_referenced(table, &Object::Set(name.into()));
     table.sets.remove(name).filter(|_| !is_used).map(drop)
+}
+
+/// Whether a rule of the table jumps to this chain, or looks something up in this set.
+fn is_referenced(table: &Table, object: &Object) -> bool {
+    let expressions = table.chains.values().flat_map(|chain| &chain.rules).flatten();
+    expressions.filter_map(reference).any(|it| it == *object)
 }
