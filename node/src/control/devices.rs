@@ -13,7 +13,6 @@ use netnode_api::{
         AddDevice, Device, DeviceConfig, DeviceDns, Key, RemoveDevice, RemovedDevice, UpdateDevice,
     },
     error::{Code, Problem},
-    hosts::{Action, Kind},
 };
 use netnode_kernel::Freshness;
 use netnode_plan::{
@@ -144,10 +143,8 @@ async fn configure(
     let (device, Running { tunnel, link, .. }) =
         control.devices.add(new, earlier.filter(|_| is_moved)).await?;
     for grant in if is_moved { &device.networks } else { &added } {
-        let subject = (Kind::Network, grant.name.as_str(), None);
-        control
-            .record_event(subject, Action::Other, &format!("added device {}", device.name))
-            .await;
+        let what = format!("added device {}", device.name);
+        control.record_network_event(grant.name.as_str(), &what).await;
     }
     let mut warnings = warnings(control, &tunnel, &device, &host).await;
     if earlier.is_some() && (is_moved || !added.is_empty()) {
@@ -236,13 +233,7 @@ pub(super) async fn remove(
     let grants = devices.iter().flat_map(|it| &it.networks).filter(|it| is_selected(it));
     let networks: Vec<String> = grants.map(|it| it.name.to_string()).collect();
     for network in &networks {
-        control
-            .record_event(
-                (Kind::Network, network, None),
-                Action::Other,
-                &format!("removed device {name}"),
-            )
-            .await;
+        control.record_network_event(network, &format!("removed device {name}")).await;
     }
     Ok(Json(RemovedDevice { name: name.to_string(), networks }))
 }

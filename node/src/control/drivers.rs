@@ -21,7 +21,7 @@ use tokio::{sync::watch, time::timeout};
 
 use super::{
     Control, endpoints,
-    problem::{ApiError, JsonBody},
+    problem::{ApiError, JsonBody, invalid},
     stopped,
     stream::{self, Source, respond, sse_event},
 };
@@ -182,7 +182,7 @@ pub(super) async fn report(
         let message = format!(
             "cannot set the state of endpoint {endpoint}: its network uses a built-in driver"
         );
-        return Err(Problem::new(Code::Invalid, message).into());
+        return Err(invalid(message));
     }
     endpoints::inspect(State(control), Path(endpoint)).await
 }

@@ -22,7 +22,7 @@ use super::{
     Control,
     dns::{case_conflict, parse_aliases, parse_dns_name},
     networks::parse,
-    problem::{ApiError, JsonBody, write_problem},
+    problem::{ApiError, JsonBody, invalid, write_problem},
 };
 use crate::{
     cluster::former,
@@ -201,7 +201,7 @@ fn check_service(control: &Control, name: &Name, network: NetworkId) -> Result<(
         .map_or_else(|| listed.record.network.short(), |network| network.record.name.to_string());
     let message =
         format!("service {name} is on network {there}; attach its backends to that network");
-    Err(Problem::new(Code::Invalid, message).into())
+    Err(invalid(message))
 }
 
 fn parse_backend(wanted: &AttachEndpoint) -> Result<Option<BackendRequest>, ApiError> {
@@ -210,7 +210,7 @@ fn parse_backend(wanted: &AttachEndpoint) -> Result<Option<BackendRequest>, ApiE
         if task.is_some() || weight.is_some() {
             let why =
                 "a task name or weight can only be set for a backend; specify a service as well";
-            return Err(Problem::new(Code::Invalid, why).into());
+            return Err(invalid(why));
         }
         return Ok(None);
     };
@@ -239,7 +239,7 @@ fn validate_key(text: String) -> Result<String, ApiError> {
     if text.is_empty() || text.len() > MAX_KEY_BYTES {
         let message =
             format!("an endpoint key must be 1 to {MAX_KEY_BYTES} bytes long, not {}", text.len());
-        return Err(Problem::new(Code::Invalid, message).into());
+        return Err(invalid(message));
     }
     Ok(text)
 }
@@ -266,7 +266,7 @@ fn attach_request(wanted: AttachEndpoint) -> Result<AttachRequest, ApiError> {
     if wanted.move_here && has_overrides {
         let why = "cannot set IP addresses, a MAC address, aliases, rules or a service when moving an endpoint; \
          the endpoint keeps its existing values";
-        return Err(Problem::new(Code::Invalid, why).into());
+        return Err(invalid(why));
     }
     let addresses = wanted.addresses.iter().map(|address| parse("addresses", address));
     let dns_servers = wanted.dns_servers.iter().map(|address| parse("dns_servers", address));
@@ -361,7 +361,7 @@ pub(super) fn backend_to_api(backend: &records::Backend) -> Backend {
 
 impl From<PublishError> for ApiError {
     fn from(error: PublishError) -> Self {
-        Problem::new(Code::Invalid, error).into()
+        invalid(error)
     }
 }
 

@@ -7,7 +7,6 @@ use axum::{Json, extract::State};
 use netdb::MemberInfo;
 use netnode_api::{
     endpoints::Endpoint,
-    error::{Code, Problem},
     hosts::{AllEndpoints, AllFound, FindQuery, Found, HostEndpoint, Kind},
     naming::MIN_ID_PREFIX,
 };
@@ -15,7 +14,7 @@ use netnode_plan::{host::publish::Published, tables::catalog::Listed};
 
 use super::{
     Control, convert,
-    problem::{ApiError, Params},
+    problem::{ApiError, Params, invalid},
 };
 
 /// The search text, and its value as an IP address if it parses.
@@ -51,11 +50,7 @@ pub(super) async fn find(
 ) -> Result<Json<AllFound>, ApiError> {
     let text = query.what.trim().to_lowercase();
     if text.is_empty() {
-        return Err(Problem::new(
-            Code::Invalid,
-            "specify a name, ID, address or port to search for",
-        )
-        .into());
+        return Err(invalid("specify a name, ID, address or port to search for"));
     }
     let address = text.split('/').next().and_then(|address| address.parse().ok());
     let term = SearchTerm { text, address };

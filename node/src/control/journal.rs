@@ -51,4 +51,9 @@ impl Control {
     pub(super) async fn record_event(&self, subject: Subject<'_>, action: Action, what: &str) {
         self.journal.record(&self.db, subject, action, what).await;
     }
+
+    /// Records something that happened to a network and has no [`Action`] of its own.
+    pub(super) async fn record_network_event(&self, network: &str, what: &str) {
+        self.record_event((Kind::Network, network, None), Action::Other, what).await;
+    }
 }

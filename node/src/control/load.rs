@@ -21,7 +21,7 @@ use tokio::{sync::SemaphorePermit, time::timeout};
 
 use super::{
     Control, MAX_BODY, convert,
-    problem::{self, ApiError},
+    problem::{self, ApiError, invalid},
 };
 
 /// Maximum number of writes awaiting commit. Concurrent writes share a transaction.
@@ -65,11 +65,7 @@ async fn begin(
 ) -> Result<(Table, Load, SemaphorePermit<'_>), ApiError> {
     let Query(load) = query?;
     if load.operation == Operation::Delete {
-        return Err(Problem::new(
-            Code::Invalid,
-            "a bulk load cannot delete rows; use create, update or upsert",
-        )
-        .into());
+        return Err(invalid("a bulk load cannot delete rows; use create, update or upsert"));
     }
     let table = control.table(&load.network, &load.table, load.lifetime).await?;
     let permit = control.loads.try_acquire().map_err(|_| {
@@ -234,7 +230,7 @@ impl Lines {
                 Some(Ok(data)) => self.buffer.extend_from_slice(&data),
                 Some(Err(error)) => {
                     let message = format!("failed to read the request body: {error}");
-                    return Err(Problem::new(Code::Invalid, message).into());
+                    return Err(invalid(message));
                 }
                 None if self.buffer.is_empty() => return Ok(None),
                 None => return Ok(Some(std::mem::take(&mut self.buffer))),

@@ -29,7 +29,7 @@ use super::{
     Control,
     dns::{case_conflict, parse_dns_name},
     drivers, endpoints, ipam,
-    problem::{ApiError, JsonBody, starting_problem, write_problem},
+    problem::{ApiError, JsonBody, invalid, starting_problem, write_problem},
 };
 use crate::networks::{NetworkError, api::network, scopes::JoinScopeError};
 
@@ -220,9 +220,7 @@ impl From<NetworkError> for ApiError {
             NetworkError::Request(_)
             | NetworkError::Space(_)
             | NetworkError::NoRoom(_)
-            | NetworkError::Local(LocalError::Request(_) | LocalError::NoRoom(_)) => {
-                Problem::new(Code::Invalid, error).into()
-            }
+            | NetworkError::Local(LocalError::Request(_) | LocalError::NoRoom(_)) => invalid(error),
             NetworkError::OwnLan(_) | NetworkError::Local(LocalError::OwnLan(_)) => {
                 let hint =
                     "specify a different --subnet, or omit it to allocate a subnet automatically";

@@ -218,3 +218,14 @@ impl From<WatchError> for ApiError {
         }
     }
 }
+
+impl From<WriteError> for ApiError {
+    fn from(error: WriteError) -> Self {
+        write_problem(&error).into()
+    }
+}
+
+/// Rejects a request that is wrong in itself, whatever the state of the cluster.
+pub(super) fn invalid(message: impl std::fmt::Display) -> ApiError {
+    Problem::new(Code::Invalid, message).into()
+}

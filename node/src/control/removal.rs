@@ -17,7 +17,7 @@ use netnode_plan::{devices::original_id, tables::catalog::Scope};
 use super::{
     Control,
     names::Names,
-    problem::{ApiError, Params, write_problem},
+    problem::{ApiError, Params},
 };
 use crate::observe::journal::is_docker_request;
 
@@ -60,11 +60,11 @@ pub(super) async fn remove(
         return Err(maybe_in_use_error(&name, &away).into());
     }
     let kept = if is_docker_request() {
-        control.networks.keep_rules(id, listed.record.name.as_str()).await
+        control.networks.keep_rules(id, listed.record.name.as_str()).await?
     } else {
-        control.networks.remove_kept_rules(listed.record.name.as_str(), |_| true).await.map(|_| 0)
+        control.networks.remove_kept_rules(listed.record.name.as_str(), |_| true).await?;
+        0
     };
-    let kept = kept.map_err(|error| write_problem(&error))?;
     control.networks.remove(&id.to_string()).await?;
     let what = match away.as_slice() {
         [] if kept > 0 => {
@@ -79,20 +79,10 @@ pub(super) async fn remove(
 }
 
 /// Deletes the policy rules that were saved from a removed network with this name, and returns whether there were any.
-async fn forget_rules(control: &Control, name: &str) -> Result<bool, Problem> {
-    let removed = control
-        .networks
-        .remove_kept_rules(name, |_| true)
-        .await
-        .map_err(|error| write_problem(&error))?;
+async fn forget_rules(control: &Control, name: &str) -> Result<bool, ApiError> {
+    let removed = control.networks.remove_kept_rules(name, |_| true).await?;
     if removed {
-        control
-            .record_event(
-                (Kind::Network, name, None),
-                Action::Other,
-                "had its kept policy rules removed",
-            )
-            .await;
+        control.record_network_event(name, "had its kept policy rules removed").await;
     }
     Ok(removed)
 }

@@ -83,7 +83,7 @@ impl Control {
         if count > 0 {
             let what =
                 format!("got the policy rules of the previous network with its name ({count})");
-            self.record_event((Kind::Network, network, None), Action::Other, &what).await;
+            self.record_network_event(network, &what).await;
         }
     }
 }

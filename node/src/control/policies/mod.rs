@@ -22,7 +22,6 @@ use axum::{
 use netdb::{MemberState, Stopped};
 use netnode_api::{
     error::{Code, Problem},
-    hosts::{Action, Kind},
     naming::HostNames,
     node::Who,
     policies::{ChangeRules, ChangedRules, Policies, Policy, PolicyQuery},
@@ -37,7 +36,7 @@ use super::{
     Control,
     hosts::{HostRequest, HostResponses},
     names::Names,
-    problem::{ApiError, JsonBody, Params, write_problem},
+    problem::{ApiError, JsonBody, Params, invalid},
 };
 use crate::{
     cluster::{clock, compat},
@@ -117,12 +116,8 @@ pub(super) async fn remove(
     let name = listed.record.name.as_str();
     let is_removed =
         |kept: &StoredRule| rules.contains(&StoredRule { network: id, ..kept.clone() });
-    control
-        .networks
-        .remove_kept_rules(name, is_removed)
-        .await
-        .map_err(|error| write_problem(&error))?;
-    control.networks.remove_rules(&rules).await.map_err(|error| write_problem(&error))?;
+    control.networks.remove_kept_rules(name, is_removed).await?;
+    control.networks.remove_rules(&rules).await?;
     control.apply_rules(id).await?;
     let (subjects, overview) = control.finish_change(&listed.record, &rules, "removed").await?;
     let view = overview.network(id);
@@ -157,11 +152,9 @@ async fn remove_kept(
     let subject = named.min_by_key(|it| it.len()).unwrap_or(&short).clone();
     let wanted = ChangeRules { subject: subject.clone(), ..wanted.clone() };
     let rules = select_stored((id, network), &stored, &wanted, &control.resolver(id).await?)?;
-    let removed =
-        control.networks.remove_kept_rules(network, |it| rules.contains(&unbound(it))).await;
-    removed.map_err(|error| write_problem(&error))?;
+    control.networks.remove_kept_rules(network, |it| rules.contains(&unbound(it))).await?;
     let what = format!("had kept policy rules for {subject} removed");
-    control.record_event((Kind::Network, network, None), Action::Other, &what).await;
+    control.record_network_event(network, &what).await;
     let [allow, egress] = [Direction::Ingress, Direction::Egress].map(|direction| {
         let left = stored
             .difference(&rules)
@@ -237,10 +230,6 @@ fn requested_rules(network: NetworkId, wanted: &ChangeRules) -> Vec<StoredRule> 
         }
     }
     rules
-}
-
-fn invalid(message: impl std::fmt::Display) -> ApiError {
-    Problem::new(Code::Invalid, message).into()
 }
 
 impl Control {
@@ -321,12 +310,7 @@ impl Control {
         Unenforceable::check_network(record)?;
         self.endpoints.check_rule_support(true, None).await?;
         self.add_accepted_rules(network, &[rule].into()).await?;
-        self.record_event(
-            (Kind::Network, record.name.as_str(), None),
-            Action::Other,
-            "was isolated",
-        )
-        .await;
+        self.record_network_event(record.name.as_str(), "was isolated").await;
         Ok(())
     }
 
@@ -359,10 +343,7 @@ impl Control {
         let added = rules
             .iter()
             .filter(|rule| before.rules_for(network, &rule.subject).all(|it| it != *rule));
-        self.networks
-            .remove_rules(&added.cloned().collect())
-            .await
-            .map_err(|error| write_problem(&error))?;
+        self.networks.remove_rules(&added.cloned().collect()).await?;
         self.apply_rules(network).await?;
         Err(error.into())
     }
@@ -387,7 +368,7 @@ impl Control {
         let subjects: BTreeSet<_> = rules.iter().map(|it| it.subject.clone()).collect();
         let what =
             format!("had policy rules for {} {verb}", Vec::from_iter(subjects.clone()).join(", "));
-        self.record_event((Kind::Network, network.name.as_str(), None), Action::Other, &what).await;
+        self.record_network_event(network.name.as_str(), &what).await;
         Ok((subjects, self.policy_overview().await?.0))
     }
 }
@@ -403,7 +384,7 @@ impl From<AddRulesError> for ApiError {
         match error {
             AddRulesError::TooMany => Problem::new(Code::Full, error).into(),
             AddRulesError::TooLong => invalid(error),
-            AddRulesError::Write(error) => write_problem(&error).into(),
+            AddRulesError::Write(error) => error.into(),
             AddRulesError::Stopped(stopped) => stopped.into(),
         }
     }

@@ -10,7 +10,6 @@ use axum::{
 use netdb::{MemberInfo, MemberState, Stopped};
 use netnode_api::{
     error::{Code, Problem},
-    hosts::{Action, Kind},
     policies::{Denial, Denials, Learn, Learning, PolicyQuery, SuggestedLabels, Suggestion},
 };
 use netnode_plan::{
@@ -28,7 +27,7 @@ use crate::{
     control::{
         Control,
         hosts::{HostRequest, HostResponses},
-        problem::{ApiError, JsonBody, Params, write_problem},
+        problem::{ApiError, JsonBody, Params},
     },
     endpoints::Unenforceable,
     policies::learning::{MAX_DURATION, Session},
@@ -80,11 +79,10 @@ pub(in crate::control) async fn learn(
         Unenforceable::check_network(&listed.record)?;
         listed.record.name.to_string()
     };
-    let session = control.policies.learning.learn_for(&name, duration).await;
-    let session =
-        session.map_err(|error| write_problem(&error))?.ok_or_else(|| never_learned(&name))?;
+    let session = control.policies.learning.learn_for(&name, duration).await?;
+    let session = session.ok_or_else(|| never_learned(&name))?;
     let what = if duration.is_zero() { "stopped learning" } else { "started learning" };
-    control.record_event((Kind::Network, &name, None), Action::Other, what).await;
+    control.record_network_event(&name, what).await;
     let notes = control.flush_observations(&name).await?;
     let now_us = clock::now_us(&control.db).await;
     Ok(Json(Learning { notes, ..learning_to_api(name, session, now_us) }))
