@@ -24,6 +24,7 @@ use netnode_plan::{
 
 use super::{
     Control,
+    names::prefer,
     problem::{ApiError, JsonBody, Params},
 };
 use crate::{
@@ -102,13 +103,6 @@ pub(super) async fn update(
     }
     let new = NewDevice { name, public_key: device.public_key, networks, endpoint, port: None };
     Ok(Json(configure(&control, new, Some(device), host.is_some()).await?))
-}
-
-/// Removes the items that don't match `is_preferred`. If no item matches, the list is left unchanged.
-fn prefer<T>(all: &mut Vec<T>, is_preferred: impl Fn(&T) -> bool) {
-    if all.iter().any(&is_preferred) {
-        all.retain(is_preferred);
-    }
 }
 
 /// Gives a device access to the networks in `new`, in addition to the networks that it already has (in `earlier`), and

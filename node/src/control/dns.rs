@@ -21,6 +21,7 @@ use netnode_plan::{
 use super::{
     Control,
     problem::{ApiError, Params},
+    wireguard::identify_host,
 };
 use crate::dns::{AttachedNetwork, ExplainedLookup};
 
@@ -92,13 +93,7 @@ fn to_api(explained: ExplainedLookup, members: &[MemberInfo], backends: &Backend
     let ExplainedLookup { answered, networks, parts, resolvers } = explained;
     let network =
         |AttachedNetwork { name, synced, internal }| DnsNetwork { name, synced, internal };
-    let who = |node: NodeId| {
-        let member = members.iter().find(|info| info.member.id == node);
-        Who {
-            id: node.to_string(),
-            name: member.and_then(|info| Some(info.name.as_ref()?.to_string())),
-        }
-    };
+    let who = |node| identify_host(node, members);
     let is_vip = |part: &Part| matches!(part, Part::Service { has_name: true, vips, .. } if !vips.is_empty());
     let with_vip: Vec<String> =
         parts.iter().filter(|(_, part)| is_vip(part)).map(|(network, _)| network.clone()).collect();

@@ -54,21 +54,17 @@ pub(super) async fn serve(
             format!("another process is already registered as driver {driver} on this host");
         Problem::new(Code::Conflict, message).with_hint("stop that process first")
     })?;
-    let (shown, catalog) = (control.endpoints.watch(), control.networks.watch());
-    let (networks, endpoints) = (BTreeMap::new(), BTreeMap::new());
-    let (is_synced, ended) = (false, false);
-    let source = DriverStream {
+    Ok(respond(DriverStream {
+        shown: control.endpoints.watch(),
+        catalog: control.networks.watch(),
         control,
         _serving: serving,
         driver,
-        shown,
-        catalog,
-        networks,
-        endpoints,
-        is_synced,
-        ended,
-    };
-    Ok(respond(source))
+        networks: BTreeMap::new(),
+        endpoints: BTreeMap::new(),
+        is_synced: false,
+        ended: false,
+    }))
 }
 
 /// Validates a driver name. Network records store it in place of an interface name, so the same limits apply.
@@ -129,15 +125,10 @@ impl DriverStream {
         });
         // Send every endpoint with the same fixed state, so that a state change produces no event. The external driver
         // is the source of these states, and needs no notification of them.
-        let (state, works, degraded) = (EndpointState::Ready, true, Vec::new());
-        let endpoints: BTreeMap<String, Endpoint> = all
-            .map(|it| {
-                (
-                    it.id.clone(),
-                    Endpoint { state: state.clone(), works, degraded: degraded.clone(), ..it },
-                )
-            })
-            .collect();
+        let ready =
+            |it| Endpoint { state: EndpointState::Ready, works: true, degraded: Vec::new(), ..it };
+        let endpoints: BTreeMap<String, Endpoint> =
+            all.map(|it| (it.id.clone(), ready(it))).collect();
         let mut events = Vec::new();
         for (id, endpoint) in &self.endpoints {
             if !endpoints.contains_key(id) {

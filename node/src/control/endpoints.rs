@@ -15,13 +15,13 @@ use netnode_api::{
 };
 use netnode_plan::{
     host::{firewall, publish::PublishError, routed},
-    records::{self, LinkName, NetworkId},
+    records::{self, NetworkId},
 };
 
 use super::{
     Control,
     dns::{case_conflict, parse_aliases, parse_dns_name},
-    networks::parse,
+    networks::{parse, parse_all},
     problem::{ApiError, JsonBody, invalid, write_problem},
 };
 use crate::{
@@ -268,8 +268,6 @@ fn attach_request(wanted: AttachEndpoint) -> Result<AttachRequest, ApiError> {
          the endpoint keeps its existing values";
         return Err(invalid(why));
     }
-    let addresses = wanted.addresses.iter().map(|address| parse("addresses", address));
-    let dns_servers = wanted.dns_servers.iter().map(|address| parse("dns_servers", address));
     let published = wanted.published.iter().map(|port| Ok(port.parse()?));
     Ok(AttachRequest {
         network: wanted.network,
@@ -280,13 +278,10 @@ fn attach_request(wanted: AttachEndpoint) -> Result<AttachRequest, ApiError> {
             parse_dns_name(&wanted.name)?
         },
         aliases: parse_aliases(wanted.aliases)?,
-        addresses: addresses.collect::<Result<_, _>>()?,
+        addresses: parse_all("addresses", &wanted.addresses)?,
         mac: wanted.mac.map(|mac| parse("mac", &mac)).transpose()?,
         netns: wanted.netns,
-        interface: wanted
-            .interface
-            .map(|name| parse::<LinkName>("interface", &name))
-            .transpose()?,
+        interface: wanted.interface.map(|name| parse("interface", &name)).transpose()?,
         published: published.collect::<Result<_, ApiError>>()?,
         service,
         gw_priority: wanted.gw_priority,
@@ -297,7 +292,7 @@ fn attach_request(wanted: AttachEndpoint) -> Result<AttachRequest, ApiError> {
         ports_held: wanted.ports_held,
         bandwidth: parse_bandwidth(wanted.bandwidth)?,
         policy: parse_policy(wanted.policy, wanted.validate_policy)?,
-        dns_servers: dns_servers.collect::<Result<_, _>>()?,
+        dns_servers: parse_all("dns_servers", &wanted.dns_servers)?,
         device_resolver: None,
     })
 }

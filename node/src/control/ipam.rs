@@ -39,10 +39,7 @@ pub(super) async fn usage(
     State(control): State<Arc<Control>>,
     Params(UsageQuery { network }): Params<UsageQuery>,
 ) -> Result<Json<Usage>, ApiError> {
-    let network = match network {
-        Some(network) => Some(control.networks.find(&network)?.0),
-        None => None,
-    };
+    let network = network.map(|text| control.networks.find(&text)).transpose()?.map(|(id, _)| id);
     Ok(Json(collect_usage(&control, network).await?))
 }
 
@@ -162,8 +159,7 @@ fn takeovers_to_api(
             }
         })
     });
-    let waits_for = waits_for.into_iter().map(|node| names.who(node));
-    Takeovers { ranges: ranges.collect(), waits_for: waits_for.collect() }
+    Takeovers { ranges: ranges.collect(), waits_for: names.all(waits_for) }
 }
 
 /// The error hint for a node that has not yet verified its address ranges with the cluster.

@@ -92,10 +92,7 @@ impl Names {
             return Ok(id);
         }
         let mut named = self.select(|_, name| name == Some(text));
-        let is_preferred = |id: &NodeId| self.0.get(id).is_some_and(|known| known.is_up == is_up);
-        if named.iter().any(is_preferred) {
-            named.retain(is_preferred);
-        }
+        prefer(&mut named, |id| self.0.get(id).is_some_and(|known| known.is_up == is_up));
         if !named.iter().any(|id| self.0.get(id).is_some_and(|known| known.is_up)) {
             let last = named.iter().max_by_key(|id| self.0.get(id).map(|known| known.generation));
             named = last.copied().into_iter().collect();
@@ -120,6 +117,13 @@ impl Names {
     fn select(&self, wanted: impl Fn(NodeId, Option<&str>) -> bool) -> Vec<NodeId> {
         let all = self.0.iter();
         all.filter(|(id, known)| wanted(**id, known.name.as_deref())).map(|(id, _)| *id).collect()
+    }
+}
+
+/// Removes the items that don't match `is_preferred`. If no item matches, the list is left unchanged.
+pub(super) fn prefer<T>(all: &mut Vec<T>, is_preferred: impl Fn(&T) -> bool) {
+    if all.iter().any(&is_preferred) {
+        all.retain(is_preferred);
     }
 }
 

@@ -109,20 +109,17 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
     let mut parameters: Vec<Value> = path_parameters(route.path);
     parameters.extend(query_parameters(route.query, generator));
     let refused = generator.subschema_for::<ErrorBody>();
-    let good = match route.response {
-        None => json!({ "204": { "description": "The request succeeded." } }),
-        Some(response) => {
-            json!({ "200": { "description": "The request succeeded.", "content": content(response, generator) } })
+    let description = "The request succeeded.";
+    let (status, success) = match route.response {
+        None => ("204", json!({ "description": description })),
+        Some(body) => {
+            ("200", json!({ "description": description, "content": content(body, generator) }))
         }
     };
-    let mut responses = if let Value::Object(good) = good { good } else { Map::new() };
-    responses.insert(
-        "default".to_owned(),
-        json!({
-            "description": "The request failed. The body contains an error code and a message.",
-            "content": { "application/json": { "schema": refused } },
-        }),
-    );
+    let failure = json!({
+        "description": "The request failed. The body contains an error code and a message.",
+        "content": { "application/json": { "schema": refused } },
+    });
     let mut operation = Map::new();
     operation.insert("operationId".to_owned(), route.name.into());
     operation.insert("summary".to_owned(), route.summary.into());
@@ -132,7 +129,7 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
     if let Some(body) = route.body {
         operation.insert("requestBody".to_owned(), json!({ "content": content(body, generator) }));
     }
-    operation.insert("responses".to_owned(), responses.into());
+    operation.insert("responses".to_owned(), json!({ status: success, "default": failure }));
     operation.into()
 }
 
@@ -154,16 +151,10 @@ fn path_parameters(path: &str) -> Vec<Value> {
 /// Describes each field of a query type as a query parameter. The type `()` has no fields.
 fn query_parameters(query: SchemaFn, generator: &mut SchemaGenerator) -> Vec<Value> {
     let schema = query(generator).to_value();
-    let required: Vec<&str> = schema
-        .get("required")
-        .and_then(Value::as_array)
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_str)
-        .collect();
+    let required = schema.get("required").and_then(Value::as_array);
     let fields = schema.get("properties").and_then(Value::as_object).into_iter().flatten();
     let parameter = |(name, schema): (&String, &Value)| {
-        let required = required.contains(&name.as_str());
+        let required = required.is_some_and(|all| all.iter().any(|it| it == name));
         json!({ "name": name, "in": "query", "required": required, "schema": schema })
     };
     fields.map(parameter).collect()

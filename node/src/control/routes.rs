@@ -62,11 +62,8 @@ fn name_and_filter(method: Method) -> (&'static str, MethodFilter) {
 
 /// All operations of the API.
 pub(super) fn routes() -> Vec<Route> {
-    let mut all = cluster_routes();
-    all.extend(network_routes());
-    all.extend(diagnosis_routes());
-    all.extend(extension_routes());
-    all
+    let groups = [cluster_routes(), network_routes(), diagnosis_routes(), extension_routes()];
+    groups.into_iter().flatten().collect()
 }
 
 fn cluster_routes() -> Vec<Route> {

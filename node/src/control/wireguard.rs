@@ -73,7 +73,7 @@ pub(super) fn path_to(
     })
 }
 
-fn identify_host(node: NodeId, members: &[MemberInfo]) -> Who {
+pub(super) fn identify_host(node: NodeId, members: &[MemberInfo]) -> Who {
     let name =
         members.iter().find(|info| info.member.id == node).and_then(|info| info.name.as_ref());
     Who { id: node.to_string(), name: name.map(ToString::to_string) }

@@ -96,33 +96,18 @@ impl From<Endpoint> for EndpointSummary {
         let (fault, note) = if is_faulty { (state, None) } else { (None, state) };
         let serves =
             it.backend.as_ref().is_some_and(|backend| (is_ready || it.works) && backend.is_ready());
-        let has_rules = it.policy.has_rules();
-        let Endpoint {
-            id,
-            name,
-            netns,
-            network,
-            network_name,
-            addresses,
-            mut published,
-            docker_ports,
-            backend,
-            ..
-        } = it;
-        published.extend(docker_ports);
-        let (network, service) = (network_name.unwrap_or(network), backend.map(|it| it.service));
         Self {
-            id,
-            name,
-            netns,
-            network,
-            addresses,
-            published,
-            service,
+            id: it.id,
+            name: it.name,
+            netns: it.netns,
+            network: it.network_name.unwrap_or(it.network),
+            addresses: it.addresses,
+            published: [it.published, it.docker_ports].concat(),
+            service: it.backend.map(|backend| backend.service),
             serves,
             fault,
             note,
-            has_rules,
+            has_rules: it.policy.has_rules(),
         }
     }
 }

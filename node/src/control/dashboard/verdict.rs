@@ -8,7 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use netnode_api::doctor::{Cause, FIX, Place};
 use serde::Serialize;
 
-use crate::{cluster::compat::text::without_command, diagnose::doctor::ReportedFinding};
+use crate::{
+    cluster::compat::text::without_command, control::names::prefer,
+    diagnose::doctor::ReportedFinding,
+};
 
 /// Maximum number of lines or commands per problem, and of characters per line.
 const MAX_LINES: usize = 3;
@@ -155,14 +158,9 @@ fn common_hosts(
 /// Several hosts may report the same problem: both ends report a faulty path, and all hosts report a faulty member.
 /// Keeps only the reports from the hosts that are most likely to be the cause.
 fn closest_to_cause<'a>(mut reports: Reports<'a>, common_hosts: &BTreeSet<String>) -> Reports<'a> {
-    let mut prefer = |is_near: &dyn Fn(&(&String, &ReportedFinding)) -> bool| {
-        if reports.iter().any(is_near) {
-            reports.retain(is_near);
-        }
-    };
-    prefer(&|(_, it)| it.rule.is_some());
-    prefer(&|(_, it)| it.finding.place != Some(Place::There));
-    prefer(&|(host, _)| common_hosts.contains(*host));
+    prefer(&mut reports, |(_, it)| it.rule.is_some());
+    prefer(&mut reports, |(_, it)| it.finding.place != Some(Place::There));
+    prefer(&mut reports, |(host, _)| common_hosts.contains(*host));
     reports
 }
 
