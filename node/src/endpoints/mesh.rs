@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use netdb::{Lifetime, Name, NameError, Stopped};
+use netdb::{Lifetime, Name, NameError};
 use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::{links::HOST, mesh, planner::State},
@@ -11,7 +11,7 @@ use netnode_plan::{
 };
 use tokio::time::sleep;
 
-use super::{AttachError, DetachError, Endpoints, RowError, attach::AttachRequest};
+use super::{Endpoints, RowError, attach::AttachRequest};
 use crate::{networks::scopes, runtime::fallbacks::Fallback, services::Services};
 
 const JOIN: Fallback =
@@ -23,20 +23,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Number of digits of the node ID in the name of the ingress endpoint.
 const ID_DIGITS: usize = 12;
 
-/// Why this node could not join or leave the mesh.
-#[derive(Debug, thiserror::Error)]
-enum MembershipError {
-    #[error(transparent)]
-    Attach(#[from] AttachError),
-    #[error(transparent)]
-    Detach(#[from] DetachError),
-    #[error(transparent)]
-    Rows(#[from] RowError),
-    #[error(transparent)]
-    Name(#[from] NameError),
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
-}
+/// A failed update is only reported and retried, so its causes need not be told apart.
+type MembershipError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The task that attaches and detaches this host's endpoint on the ingress network.
 pub(super) struct MeshMembership {

@@ -10,7 +10,7 @@ use netnode_plan::{
         ring::{Requested, SpaceError},
         spaces::{self, NoRoom, SpaceId},
     },
-    records::{self, Driver, Feature, INGRESS, NetworkId, NetworkRecord, Pool, Subnet},
+    records::{self, Driver, Feature, INGRESS, NetworkId, NetworkRecord, Pool, Pools},
     tables::{
         catalog::{Claim, FindError, Listed, Overlap, Scope},
         host_nets::{COMMON_SUBNETS, HostNets, OwnLan},
@@ -21,7 +21,7 @@ use netnode_plan::{
 
 use tokio::time::{Instant, timeout};
 
-use super::{Networks, SpaceName, holder, local::LocalNetworks, pools::LocalPools, routes};
+use super::{Networks, SpaceName, holder, local::LocalNetworks, routes};
 use crate::{
     cluster::{
         compat::{self, Unsupported},
@@ -135,8 +135,8 @@ impl Networks {
         request: NetworkRequest,
         ipv6: bool,
     ) -> Result<NetworkRecord, NetworkError> {
-        let (LocalPools { v4, v6 }, host) =
-            (self.local_pools, routes::read_with_swarm(&self.db).await?);
+        let Pools { v4, v6 } = self.local_pools;
+        let host = routes::read_with_swarm(&self.db).await?;
         let (created_us, networks) = (self.db.cluster_time().await?.0, self.clone());
         let create = move |local: &mut LocalNetworks| -> Result<_, NetworkError> {
             let pools = SubnetPools { v4, v6, host };
@@ -220,7 +220,8 @@ impl Networks {
         for (index, subnet) in (0..).zip(&record.subnets) {
             let (name, prefix) = (record.name.clone(), subnet.prefix);
             let what = SpaceName::Subnet { network: id, name, subnet: prefix };
-            self.create_space(SpaceId::Subnet(id, index), &what, subnet).await?;
+            let space = spaces::addresses(subnet)?;
+            self.ipam.create_space(SpaceId::Subnet(id, index), &what, space).await?;
             reserved.created_spaces = index + 1;
         }
         // Restore the policy rules of a removed network with this name first, so that no host ever sees the new network
@@ -344,16 +345,6 @@ impl Networks {
         let number = number.map_err(|why| allocation_error(of, why))?;
         reserved.numbers.push((space, number));
         Ok(number)
-    }
-
-    /// Creates the address space of a new subnet, which this node initially owns entirely.
-    async fn create_space(
-        &self,
-        space: SpaceId,
-        what: &SpaceName,
-        subnet: &Subnet,
-    ) -> Result<(), NetworkError> {
-        Ok(self.ipam.create_space(space, what, spaces::addresses(subnet)?).await?)
     }
 }
 

@@ -15,15 +15,9 @@ const RECOVERY: Recovery = Recovery::Manual(
 );
 
 /// The file's contents. Networks are stored as a list, because their IDs cannot be JSON keys.
-#[derive(Default, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct Content {
     networks: Vec<(NetworkId, NetworkRecord)>,
-}
-
-/// A borrowed form of [`Content`] for serialisation.
-#[derive(Serialize)]
-struct ContentRef<'a> {
-    networks: Vec<(NetworkId, &'a NetworkRecord)>,
 }
 
 /// Fails if the file of host-local networks would keep the daemon from starting.
@@ -73,9 +67,9 @@ impl LocalNetworks {
     /// Saves all networks, with network `id` replaced by `record`, or omitted if that is `None`.
     fn save(&self, id: NetworkId, record: Option<&NetworkRecord>) -> Result<(), StateFileError> {
         let others = self.networks.iter().filter(|(other, _)| **other != id);
-        let others = others.map(|(other, record)| (*other, record));
-        let networks = others.chain(record.map(|record| (id, record))).collect();
-        self.file.save(&ContentRef { networks })
+        let others = others.map(|(other, record)| (*other, record.clone()));
+        let networks = others.chain(record.map(|record| (id, record.clone()))).collect();
+        self.file.save(&Content { networks })
     }
 }
 

@@ -40,7 +40,7 @@ use netnode_plan::{
         spaces::{SpaceId, vnis},
         usage::percent,
     },
-    records::{KEPT_RULES, NETWORKS, NetworkId, NetworkRecord, POLICY_RULES, ROUTES},
+    records::{KEPT_RULES, NETWORKS, NetworkId, NetworkRecord, POLICY_RULES, Pools, ROUTES},
     tables::{
         catalog::{Catalog, Claim, FindError, Listed, Overlap, Scope, claimed_numbers},
         host_nets::{HostNets, OwnLan, overlap},
@@ -59,7 +59,7 @@ pub(crate) use create::NetworkError;
 use local::LocalNetworks;
 pub(crate) use local::check_file;
 pub(crate) use pools::PoolSettings;
-use pools::{LocalPools, PoolsWatch};
+use pools::PoolsWatch;
 pub(crate) use rules::AddRulesError;
 pub(crate) use spaces::NamedSpace;
 use tables::Tables;
@@ -82,7 +82,7 @@ pub(crate) struct Networks {
     host_routes: watch::Receiver<routes::RoutesByNode>,
     /// The host-local networks. The lock is held from validating a new network until it is in the catalog.
     local: Arc<Mutex<LocalNetworks>>,
-    local_pools: LocalPools,
+    local_pools: Pools,
     names: NameClaims,
     numbers: NameClaims<Claim>,
     tables: Tables,
@@ -112,8 +112,8 @@ impl Networks {
             (db.clone(), routes, pools.clone()),
             |(db, table, pools)| Box::pin(routes::publish(db, table, pools)),
         );
-        let (local, local_pools) =
-            (LocalNetworks::load(&settings.state_dir)?, LocalPools::of(db.id())?);
+        let local = LocalNetworks::load(&settings.state_dir)?;
+        let local_pools = pools::local(db.id())?;
         let tables = Tables::start(db, &ipam, pools.clone(), local.all()).await?;
         let (local, catalog) = (Arc::new(Mutex::new(local)), &tables.catalog);
         let names = NameClaims::serve(db, NAME_CLAIMS_TOPIC, catalog.clone(), holder).await?;

@@ -82,17 +82,9 @@ impl PoolSettings {
 }
 
 /// The subnet pools for host-local networks.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct LocalPools {
-    pub(super) v4: Pool,
-    pub(super) v6: Pool,
-}
-
-impl LocalPools {
-    pub(super) fn of(NodeId(node): NodeId) -> Result<Self, PoolError> {
-        let v4 = Pool::new(LOCAL_POOL4.into(), POOL4_LEN)?;
-        Ok(Self { v4, v6: Pool::new(unique_local(node), POOL6_LEN)? })
-    }
+pub(super) fn local(NodeId(node): NodeId) -> Result<Pools, PoolError> {
+    let v4 = Pool::new(LOCAL_POOL4.into(), POOL4_LEN)?;
+    Ok(Pools { v4, v6: Pool::new(unique_local(node), POOL6_LEN)? })
 }
 
 /// Derives a unique local /48 prefix (RFC 4193) from a random cluster or node ID.

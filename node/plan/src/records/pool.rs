@@ -89,7 +89,7 @@ pub enum PoolError {
     },
 }
 
-/// The pools of the cluster.
+/// The pools of the cluster, or of one host's local networks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pools {
     /// The pool for IPv4 subnets.
