@@ -3,10 +3,11 @@
 use netnode_api::{
     client::Client,
     dns::{DnsAnswer, DnsNetwork, DnsPart},
-    rows::RowState,
 };
 
-use super::{heading, host_name, print_fields, print_json};
+use super::{
+    endpoint::lookup::find_container, heading, host_name, host_state_cell, print_fields, print_json,
+};
 use crate::{
     Io,
     args::dns::Dns,
@@ -26,8 +27,14 @@ const MATCH_COLUMNS: [Column; 7] = [
     Column::new("TOLD", 12).titled("IN ANSWER").essential(),
 ];
 
-pub(super) async fn run(command: Dns, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
+pub(super) async fn run(
+    command: Dns,
+    network: Option<&str>,
+    client: &Client,
+    io: &mut Io<'_>,
+) -> Result<(), Failure> {
     let Dns::Query { endpoint, name, kind, trace, json } = command;
+    let endpoint = find_container(client, &endpoint, network).await?;
     let answer = client.dns_query(&endpoint, &name, &kind).await?;
     if json.json {
         return print_json(io, &answer);
@@ -83,12 +90,6 @@ fn describe_network(on: &DnsNetwork) -> String {
 }
 
 fn match_cells(part: &DnsPart) -> Vec<Cell> {
-    let state = part.node_state.as_ref().map_or("", |state| state.as_str());
-    let tone = match part.node_state {
-        Some(RowState::Failed) => Tone::Bad,
-        Some(RowState::Alive) | None => Tone::Good,
-        Some(_) => Tone::Warning,
-    };
     let (in_answer, answer_tone) = match (&part.why, part.told) {
         (_, true) => ("yes".to_owned(), Tone::Good),
         (Some(why), false) => (format!("no: {why}"), Tone::Warning),
@@ -100,7 +101,7 @@ fn match_cells(part: &DnsPart) -> Vec<Cell> {
         Cell::new(&*part.name),
         Cell::new(part.addresses.join(" ")),
         Cell::new(part.node.as_ref().map(host_name).unwrap_or_default()),
-        Cell::new(state).tone(tone),
+        part.node_state.map_or_else(|| Cell::new("").tone(Tone::Good), host_state_cell),
         Cell::new(in_answer).tone(answer_tone),
     ]
 }

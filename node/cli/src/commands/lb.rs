@@ -5,7 +5,7 @@ use netnode_api::{
     lb::{BackendShare, VirtualAddress},
 };
 
-use super::{heading, host_name, host_state_cell, print_json};
+use super::{endpoint::lookup::find_container, heading, host_name, host_state_cell, print_json};
 use crate::{
     Io,
     args::lb::Lb,
@@ -24,8 +24,20 @@ const BACKEND_COLUMNS: [Column; 7] = [
     Column::new("WHY NOT", 12).titled("EXCLUDED BECAUSE").essential(),
 ];
 
-pub(super) async fn run(command: Lb, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
+pub(super) async fn run(
+    command: Lb,
+    network: Option<&str>,
+    client: &Client,
+    io: &mut Io<'_>,
+) -> Result<(), Failure> {
     let Lb::Show { service, endpoint, json } = command;
+    let endpoint = match (endpoint, network) {
+        (Some(name), _) => Some(find_container(client, &name, network).await?),
+        (None, None) => None,
+        (None, Some(_)) => {
+            return Err(Failure::Usage("--network can only be used with --as ENDPOINT".to_owned()));
+        }
+    };
     let service = match service {
         Some(text) => Some(super::service::resolve(client, text).await?),
         None => None,

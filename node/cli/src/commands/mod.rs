@@ -49,10 +49,8 @@ use crate::{
     Io,
     args::{
         Command, Config, Format,
-        dns::Dns,
         evict::Host,
         ipam::Ipam,
-        lb::Lb,
         table::{LifetimeArg, Table},
     },
     failure::Failure,
@@ -112,8 +110,10 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
         Command::Device { command } => device::run(command, client, io).await,
         Command::Policy { command } => policy::run(command, client, io).await,
         Command::Endpoint { command } => endpoint::run(command, client, io).await,
-        Command::Dns { network, command } => run_dns(command, network.as_deref(), client, io).await,
-        Command::Lb { network, command } => run_lb(command, network.as_deref(), client, io).await,
+        Command::Dns { network, command } => {
+            dns::run(command, network.as_deref(), client, io).await
+        }
+        Command::Lb { network, command } => lb::run(command, network.as_deref(), client, io).await,
         Command::Ipam { command } => ipam::run(command, client, io).await,
         Command::Scope { command, format } => scope::run(command, format, client, io).await,
         Command::Complete { network, json } => {
@@ -129,39 +129,6 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
         Command::WireGuard { command } => wireguard::run(command, client, io).await,
         Command::Token { command } => keys::token(command, client, io).await,
         Command::Table { command } => table(command, client, io).await,
-    }
-}
-
-/// Runs a DNS command for the container that `--as` selects.
-async fn run_dns(
-    command: Dns,
-    network: Option<&str>,
-    client: &Client,
-    io: &mut Io<'_>,
-) -> Result<(), Failure> {
-    let Dns::Query { endpoint, name, kind, trace, json } = command;
-    let query = |endpoint| dns::run(Dns::Query { endpoint, name, kind, trace, json }, client, io);
-    endpoint::lookup::run_for_container(client, &endpoint, network, query).await
-}
-
-/// Runs a load balancer command for the container that `--as` selects, if any.
-async fn run_lb(
-    command: Lb,
-    network: Option<&str>,
-    client: &Client,
-    io: &mut Io<'_>,
-) -> Result<(), Failure> {
-    let Lb::Show { service, endpoint, json } = command;
-    let show = |endpoint| lb::run(Lb::Show { service, endpoint, json }, client, io);
-    match (endpoint, network) {
-        (Some(name), _) => {
-            endpoint::lookup::run_for_container(client, &name, network, |name| show(Some(name)))
-                .await
-        }
-        (None, None) => show(None).await,
-        (None, Some(_)) => {
-            Err(Failure::Usage("--network can only be used with --as ENDPOINT".to_owned()))
-        }
     }
 }
 

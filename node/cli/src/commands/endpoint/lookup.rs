@@ -12,7 +12,7 @@ use netnode_api::{
     naming::{MIN_ID_PREFIX, Match, select},
 };
 
-use crate::{commands::host_name, failure::Failure};
+use crate::commands::host_name;
 
 /// Limits how long the search on other hosts can delay an error message.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -48,28 +48,25 @@ pub(crate) async fn find(
     Err(refine_not_found(client, name, network, error).await)
 }
 
-/// Resolves `name` to a local container, and calls `command` with the name or ID of one of its endpoints. The name may
-/// match several endpoints if they all belong to that container.
-pub(crate) async fn run_for_container<F: Future<Output = Result<(), Failure>>>(
+/// Resolves `name` to the ID or name by which the daemon finds a container. Unlike [`find`], it accepts a name that
+/// matches several endpoints of the same container.
+pub(crate) async fn find_container(
     client: &Client,
     name: &str,
     network: Option<&str>,
-    command: impl FnOnce(String) -> F,
-) -> Result<(), Failure> {
-    let endpoint = match find(client, name, network).await {
-        Ok(endpoint) => endpoint.id,
+) -> Result<String, ClientError> {
+    match find(client, name, network).await {
         Err(error @ ClientError::Refused(Problem { code: Code::Conflict, .. })) => {
             let local = client.endpoints().await?;
             match select(&local, name).as_slice() {
                 [first, rest @ ..] if rest.iter().all(|it| it.netns == first.netns) => {
-                    first.name.clone()
+                    Ok(first.name.clone())
                 }
-                _ => return Err(error.into()),
+                _ => Err(error),
             }
         }
-        Err(error) => return Err(error.into()),
-    };
-    command(endpoint).await
+        found => Ok(found?.id),
+    }
 }
 
 /// Keeps only the endpoints on `network`, if it is given. `network` is matched as an ID prefix only if no network has
