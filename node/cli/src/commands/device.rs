@@ -9,7 +9,7 @@ use netnode_api::{
 use serde::Serialize;
 use x25519_dalek::{PublicKey, StaticSecret};
 
-use super::{print_json, print_list, print_notes};
+use super::{print_json, print_list, print_notes, warn};
 use crate::{
     Io,
     args::device::{Add, Device, File, Update},
@@ -44,7 +44,7 @@ pub(super) async fn run(command: Device, client: &Client, io: &mut Io<'_>) -> Re
             let update = UpdateDevice { networks, endpoint: file.endpoint.clone(), move_here };
             let config = client.update_device(&name, &update).await?;
             print_config(io, &config, None, (&file, json.json, false))?;
-            print_warnings(io, &config, json.json)
+            if json.json { Ok(()) } else { warn(io, &config.warnings) }
         }
         Device::Ls { format } => {
             let devices = client.devices().await?;
@@ -85,15 +85,7 @@ async fn add(args: &Add, client: &Client, io: &mut Io<'_>) -> Result<(), Failure
         }
         return Err(Failure::Failed(format!("the device was not added: {failure}")));
     }
-    print_warnings(io, &config, args.json.json)
-}
-
-/// JSON output has the warnings in a field instead.
-fn print_warnings(io: &mut Io<'_>, config: &DeviceConfig, is_json: bool) -> Result<(), Failure> {
-    for warning in config.warnings.iter().filter(|_| !is_json) {
-        writeln!(io.err, "warning: {}", text::escape_controls(warning))?;
-    }
-    Ok(())
+    if args.json.json { Ok(()) } else { warn(io, &config.warnings) }
 }
 
 /// Returns a private key and its public key.

@@ -6,12 +6,11 @@ use netnode_api::{
     client::{Client, ClientError},
     error::Code,
     evict::{Authority, Evict, Evicted, ExportAuthority, ImportAuthority, TrustAuthority},
-    node::Who,
     text_input::{BOM, LineReader},
 };
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 
-use super::{confirm, host_name, print_json};
+use super::{confirm, host_name, join_host_names, print_json, require_terminal};
 use crate::{
     Io,
     args::evict::{Authority as Command, Node},
@@ -55,15 +54,8 @@ pub(super) async fn node(command: Node, client: &Client, io: &mut Io<'_>) -> Res
     }
 }
 
-fn join_host_names(nodes: &[Who]) -> String {
-    nodes.iter().map(host_name).collect::<Vec<_>>().join(", ")
-}
-
 fn confirm_eviction(io: &mut Io<'_>, plan: &Evicted) -> Result<(), Failure> {
-    if !io.terminal.interactive {
-        let refused = "cannot ask for confirmation without a terminal; pass --yes to evict these hosts permanently";
-        return Err(Failure::Usage(refused.to_owned()));
-    }
+    require_terminal(io, "to evict these hosts permanently")?;
     if !plan.let_in.is_empty() {
         let (out, let_in) = (join_host_names(&plan.evicted), join_host_names(&plan.let_in));
         writeln!(

@@ -11,7 +11,7 @@ use netnode_api::{
     node::Who,
 };
 
-use super::{endpoint, host_name, print_json_line, print_list, print_notes};
+use super::{endpoint, host_name, join_host_names, print_json_line, print_list, print_notes};
 use crate::{
     Io,
     args::Format,
@@ -110,8 +110,7 @@ pub(super) fn warn_unresponsive(io: &mut Io<'_>, silent: &[Who]) -> Result<(), F
     if silent.is_empty() {
         return Ok(());
     }
-    let names: Vec<String> = silent.iter().map(host_name).collect();
-    let names = names.join(", ");
+    let names = join_host_names(silent);
     Ok(writeln!(
         io.err,
         "netdbctl: results may be incomplete: no response from {names} (down, or running an older release)"

@@ -9,7 +9,7 @@ use netnode_api::{
     node::Who,
 };
 
-use super::{host_name, print_json, print_list};
+use super::{host_name, join_host_names, print_json, print_list};
 use crate::{
     Io,
     args::{Format, ipam::Ipam},
@@ -49,11 +49,7 @@ pub(super) async fn run(command: Ipam, client: &Client, io: &mut Io<'_>) -> Resu
             }
             show(io, &usage, nodes, format)
         }
-        Ipam::Reclaim(crate::args::ipam::Reclaim { nodes, failed, yes, no_wait, json }) => {
-            let nodes = if failed { reclaim::failed_hosts(client).await? } else { nodes };
-            let options = reclaim::Options { yes, wait: !no_wait, json: json.json };
-            reclaim::reclaim(client, io, nodes, options).await
-        }
+        Ipam::Reclaim(args) => reclaim::reclaim(client, io, args).await,
     }
 }
 
@@ -83,8 +79,7 @@ pub(super) fn print_warnings(
         writeln!(io.err, "{label} {}", text::escaped(warning))?;
     }
     if !silent.is_empty() {
-        let silent: Vec<String> = silent.iter().map(host_name).collect();
-        let silent = silent.join(", ");
+        let silent = join_host_names(silent);
         writeln!(io.err, "{label} no response from {silent}; usage figures may be incomplete")?;
     }
     Ok(())

@@ -10,7 +10,7 @@ use netnode_api::{
     keys::{Keys as Keyring, RotateToken, Rotation, RotationStep, Token as JoinToken},
 };
 
-use super::{host_name, print_json, print_list};
+use super::{join_host_names, print_json, print_list};
 use crate::{
     Io,
     args::{
@@ -71,8 +71,7 @@ async fn list(client: &Client, io: &mut Io<'_>, format: Format) -> Result<(), Fa
 }
 
 fn stragglers(keys: &Keyring) -> Option<String> {
-    let hosts: Vec<_> = keys.stragglers.iter().map(host_name).collect();
-    (!hosts.is_empty()).then(|| hosts.join(", "))
+    (!keys.stragglers.is_empty()).then(|| join_host_names(&keys.stragglers))
 }
 
 /// Whether the key rotation has finished, or waits only for hosts that are listed as lagging behind (`stragglers`).

@@ -305,3 +305,22 @@ fn sync_state_cell(synced: bool, aside: usize) -> Cell {
         Cell::new("syncing").tone(Tone::Warning)
     }
 }
+
+fn join_host_names(hosts: &[Who]) -> String {
+    hosts.iter().map(host_name).collect::<Vec<_>>().join(", ")
+}
+
+/// Prints warnings to standard error, after the output that they refer to.
+fn warn(io: &mut Io<'_>, warnings: &[String]) -> Result<(), Failure> {
+    io.out.flush()?;
+    for warning in warnings {
+        writeln!(io.err, "warning: {}", text::escape_controls(warning))?;
+    }
+    Ok(())
+}
+
+/// Fails if nobody can answer a question. `advice` continues the words "pass --yes".
+fn require_terminal(io: &Io<'_>, advice: &str) -> Result<(), Failure> {
+    let refused = format!("cannot ask for confirmation without a terminal; pass --yes {advice}");
+    if io.terminal.interactive { Ok(()) } else { Err(Failure::Usage(refused)) }
+}

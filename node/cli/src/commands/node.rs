@@ -12,7 +12,7 @@ use netnode_api::{
     node::{Change, Member, MemberState, Reloaded},
 };
 
-use super::{confirm, print_json};
+use super::{confirm, print_json, require_terminal};
 use crate::{
     Io,
     failure::Failure,
@@ -109,10 +109,7 @@ pub(super) async fn leave(
 }
 
 async fn confirm_leave(client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
-    if !io.terminal.interactive {
-        let refused = "cannot ask for confirmation without a terminal; pass --yes to leave the cluster permanently";
-        return Err(Failure::Usage(refused.to_owned()));
-    }
+    require_terminal(io, "to leave the cluster permanently")?;
     let status = client.status().await?;
     // Ignore errors, because an older daemon may lack the WireGuard API route.
     if let Some(warning) =

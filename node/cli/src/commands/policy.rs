@@ -10,7 +10,7 @@ use netnode_api::{
 
 use super::{
     hosts::{self, warn_unresponsive},
-    policy_records as records, print_fields, print_json, print_list, print_notes,
+    policy_records as records, print_fields, print_json, print_list, print_notes, warn,
 };
 use crate::{
     Io,
@@ -81,11 +81,7 @@ pub(super) async fn run(command: Policy, client: &Client, io: &mut Io<'_>) -> Re
     let mut fields = vec![("allow", allow), ("egress", changed.egress.join(" "))];
     fields.retain(|(_, rules)| !rules.is_empty());
     print_fields(io, 7, &fields)?;
-    io.out.flush()?;
-    for warning in &changed.warnings {
-        writeln!(io.err, "warning: {}", text::escape_controls(warning))?;
-    }
-    Ok(())
+    warn(io, &changed.warnings)
 }
 
 /// Translates `CLIENT SERVER:PORTS` into the server's rule `CLIENT:PORTS`.

@@ -7,7 +7,7 @@ use netnode_api::{
     policies::{Denial, Learn, Learning, SuggestedLabels, Suggestion},
 };
 
-use super::{hosts::warn_unresponsive, print_json, print_list};
+use super::{hosts::warn_unresponsive, print_json, print_list, warn};
 use crate::{
     Io,
     args::Format,
@@ -169,12 +169,4 @@ fn print_service(io: &mut Io<'_>, service: &SuggestedLabels) -> Result<(), Failu
 /// Writes a YAML comment. Its text may come from containers, so it must not be able to end the line.
 fn comment(io: &mut Io<'_>, indent: &str, line: &str) -> Result<(), Failure> {
     Ok(writeln!(io.out, "{indent}# {}", text::escaped(line))?)
-}
-
-fn warn(io: &mut Io<'_>, warnings: &[String]) -> Result<(), Failure> {
-    io.out.flush()?;
-    for warning in warnings {
-        writeln!(io.err, "warning: {}", text::escape_controls(warning))?;
-    }
-    Ok(())
 }

@@ -9,9 +9,11 @@ use netnode_api::{
     node::{MemberState, Who},
 };
 
-use super::super::{confirm, host_name, print_items, print_json};
+use super::super::{
+    confirm, host_name, join_host_names, print_items, print_json, require_terminal,
+};
 use crate::{
-    Io,
+    Io, args,
     failure::Failure,
     layout::{Cell, Column},
     text,
@@ -28,15 +30,8 @@ const COLUMNS: [Column; 6] = [
     Column::new("RANGES", 6).right(),
 ];
 
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Options {
-    pub(super) yes: bool,
-    pub(super) wait: bool,
-    pub(super) json: bool,
-}
-
 /// Lists the failed members by name, or by ID if the name is missing or ambiguous.
-pub(super) async fn failed_hosts(client: &Client) -> Result<Vec<String>, Failure> {
+async fn failed_hosts(client: &Client) -> Result<Vec<String>, Failure> {
     let members = client.members().await?;
     let is_unique = |name: &&String| {
         members.iter().filter(|member| member.name.as_ref() == Some(name)).count() == 1
@@ -50,46 +45,33 @@ pub(super) async fn failed_hosts(client: &Client) -> Result<Vec<String>, Failure
 pub(super) async fn reclaim(
     client: &Client,
     io: &mut Io<'_>,
-    nodes: Vec<String>,
-    options: Options,
+    args::ipam::Reclaim { nodes, failed, yes, no_wait, json }: args::ipam::Reclaim,
 ) -> Result<(), Failure> {
+    let nodes = if failed { failed_hosts(client).await? } else { nodes };
     if nodes.is_empty() {
         let none = Takeovers { ranges: Vec::new(), waits_for: Vec::new() };
-        return print_result(io, &none, options.json, "nothing to reclaim: no host has failed");
+        return print_result(io, &none, json.json, "nothing to reclaim: no host has failed");
     }
     let wanted = Reclaim { nodes, check: true };
     let lost = client.reclaim(&wanted).await?;
-    if !options.yes {
+    if !yes {
         confirm_reclaim(io, &wanted.nodes, &lost)?;
     }
     let taken = client.reclaim(&Reclaim { check: false, ..wanted }).await?;
-    if taken.ranges.is_empty() {
-        return print_result(
-            io,
-            &taken,
-            options.json,
-            "nothing to reclaim: the specified hosts own no address, subnet or VNI ranges",
-        );
-    }
-    if !options.wait {
-        return print_result(
-            io,
-            &taken,
-            options.json,
-            "the ranges will be reassigned once all remaining hosts are up",
-        );
-    }
-    wait_for_takeover(client, io, &taken).await?;
-    print_result(io, &taken, options.json, "the ranges have been reclaimed")
+    let outcome = if taken.ranges.is_empty() {
+        "nothing to reclaim: the specified hosts own no address, subnet or VNI ranges"
+    } else if no_wait {
+        "the ranges will be reassigned once all remaining hosts are up"
+    } else {
+        wait_for_takeover(client, io, &taken).await?;
+        "the ranges have been reclaimed"
+    };
+    print_result(io, &taken, json.json, outcome)
 }
 
 /// Explains the risk, lists the affected ranges, and asks for confirmation.
 fn confirm_reclaim(io: &mut Io<'_>, nodes: &[String], lost: &Takeovers) -> Result<(), Failure> {
-    if !io.terminal.interactive {
-        let refused = "cannot ask for confirmation without a terminal; pass --yes only if these \
-            hosts are permanently down";
-        return Err(Failure::Usage(refused.to_owned()));
-    }
+    require_terminal(io, "only if these hosts are permanently down")?;
     let verb = if nodes.len() == 1 { "Is" } else { "Are" };
     let nodes = text::escaped(&nodes.join(", "));
     let ranges: u64 = lost.ranges.iter().map(|takeover| takeover.ranges).sum();
@@ -124,11 +106,10 @@ async fn wait_for_takeover(
         if left == 0 {
             return Ok(());
         }
-        let absent: Vec<String> = now.waits_for.iter().map(host_name).collect();
-        let what = if absent.is_empty() {
+        let what = if now.waits_for.is_empty() {
             "waiting until all remaining hosts have been up long enough to sync".to_owned()
         } else {
-            format!("waiting for {} to come online", absent.join(", "))
+            format!("waiting for {} to come online", join_host_names(&now.waits_for))
         };
         if what != last_printed {
             writeln!(io.err, "{what}")?;
