@@ -10,7 +10,7 @@ use super::{
 use crate::{access::Ports, records::EndpointId};
 
 /// The kind of connection that was denied. The log prefix holds it together with the ID of the restricted endpoint.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, strum::EnumString)]
 #[strum(serialize_all = "lowercase")]
 pub enum DeniedPath {
     /// A connection to the endpoint over its network.
@@ -25,16 +25,10 @@ pub enum DeniedPath {
 }
 
 impl DeniedPath {
-    const ALL: [Self; 4] = [Self::Overlay, Self::Published, Self::Outbound, Self::Translated];
-
     /// Parses the prefix of a logged packet.
     pub fn parse(prefix: &str) -> Option<(EndpointId, Self)> {
         let (name, id) = prefix.split_once(' ')?;
-        id.parse().ok().zip(Self::ALL.into_iter().find(|it| it.name() == name))
-    }
-
-    fn name(self) -> &'static str {
-        self.into()
+        id.parse().ok().zip(name.parse().ok())
     }
 }
 
@@ -55,7 +49,7 @@ pub(super) fn count_attempts() -> Rule {
 }
 
 pub(super) fn log_attempts(id: EndpointId, path: DeniedPath) -> Rule {
-    let log = Expr::Log(format!("{} {id}", path.name()));
+    let log = Expr::Log(format!("{path} {id}"));
     [ct_has(Ct::State, state::NEW), vec![Expr::WithinLogRate, log]].concat()
 }
 

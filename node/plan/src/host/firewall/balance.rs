@@ -27,8 +27,8 @@ use super::{
     Edit, Edits, Elements, Expr, Family, Field, FilterFeature, Hook, Kind, Layer, Refusal,
     Register, Rule, SandboxFirewall, SeenFirewall, Set, Table, Verdict, invalid,
     render::{
-        DSTNAT, FILTER, FIRST, address, address_field, as_number_field, chain, family, load,
-        match_protocol, number, register_after, rule, set_name,
+        DSTNAT, FILTER, FIRST, address, address_field, as_number_field, chain, family, in_set,
+        load, match_protocol, number, register_after, rule, set_name,
     },
 };
 use crate::{
@@ -255,12 +255,8 @@ fn dnat_rule(of: Family, slots: usize) -> Rule {
     // Match the IP version although the chain only receives packets of that version, because `nft` needs the match to
     // print the following field as an address.
     let mut rule = family(of);
-    rule.extend([
-        load(at, FIRST),
-        Expr::Lookup { set: SetKind::Services(slots).name(of), key: FIRST, into: None },
-        load(at, FIRST),
-        Expr::Random { modulus, into: slot },
-    ]);
+    rule.extend(in_set(load(at, FIRST), &SetKind::Services(slots).name(of)));
+    rule.extend([load(at, FIRST), Expr::Random { modulus, into: slot }]);
     rule.extend(as_number_field(slot));
     rule.extend([
         Expr::Lookup { set: SetKind::Backends.name(of), key: FIRST, into: Some(FIRST) },
@@ -272,8 +268,7 @@ fn dnat_rule(of: Family, slots: usize) -> Rule {
 /// Rejects packets for addresses without a backend, as a closed port would.
 fn reject_rules(of: Family) -> [Rule; 2] {
     let mut unserved = family(of);
-    unserved.push(load(address_field(of), FIRST));
-    unserved.push(Expr::Lookup { set: SetKind::Unserved.name(of), key: FIRST, into: None });
+    unserved.extend(in_set(load(address_field(of), FIRST), &SetKind::Unserved.name(of)));
     let mut tcp = [unserved.clone(), match_protocol(Protocol::Tcp)].concat();
     tcp.push(Expr::Reject(Refusal::Reset));
     unserved.push(Expr::Reject(Refusal::Unreachable));

@@ -18,7 +18,7 @@ use alloc::{collections::BTreeSet, vec, vec::Vec};
 use super::{
     Chain, Edit, Egress, Expr, Field, Hook, HostFirewall, Kind, Meta, Other, Rule, Set, Table,
     Target, Verdict, frames,
-    render::{FILTER, FIRST, chain, link, meta_in_set},
+    render::{FILTER, FIRST, chain, link, meta_in_set, rule},
 };
 use crate::{collect::CollectSmall, records::LinkName, wireguard};
 
@@ -118,8 +118,7 @@ pub(super) fn render(wanted: &HostFirewall, others: &[Other], table: &mut Table)
     let bits = ENGINE_PASS.to_ne_bytes();
     let marked =
         |change| vec![Expr::Meta(Meta::Mark, FIRST), change, Expr::Put(Target::Mark, FIRST)];
-    let of_engine =
-        |meta| [meta_in_set(meta, ENGINE_LINKS_SET), vec![Expr::Verdict(Verdict::Accept)]].concat();
+    let of_engine = |meta| rule(&[meta_in_set(meta, ENGINE_LINKS_SET)], Verdict::Accept);
     let of_ours = |meta| {
         [meta_in_set(meta, OWN_LINKS_SET), marked(Expr::SetBits(FIRST, bits.into()))].concat()
     };

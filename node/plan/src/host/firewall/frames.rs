@@ -22,8 +22,8 @@ use super::{
     Expr, Family, Field, Firewall, Header, Hook, HostFirewall, Kind, Meta, Register, Rule, Set,
     Table, Verdict,
     render::{
-        BRIDGES_SET, FIRST, RAW, address, address_field, as_number_field, chain, equals, family,
-        load_source, match_udp_port, meta_in_set, register_after, rule, set_name,
+        BRIDGES_SET, FIRST, RAW, address, address_field, as_number_field, chain, differs, equals,
+        family, in_set, load_source, match_udp_port, meta_in_set, register_after, rule, set_name,
     },
 };
 use crate::host::links;
@@ -182,10 +182,10 @@ fn drop_local_forgeries(port: u16) -> Rule {
     let (first, _) = SOURCE_PORTS;
     let is_forged = vec![
         Expr::Meta(Meta::SocketUser, FIRST),
-        Expr::Compare { from: FIRST, equal: false, value: vec![u8::MAX; 4] },
+        differs(vec![u8::MAX; 4]),
         Expr::Payload { base: Header::Transport, offset: 0, length: 2, into: FIRST },
         Expr::Mask(FIRST, SOURCE_MASK.to_be_bytes().into()),
-        Expr::Compare { from: FIRST, equal: false, value: first.to_be_bytes().into() },
+        differs(first.to_be_bytes().into()),
     ];
     rule(&[match_udp_port(port), is_forged, match_vni_in(LOCAL_VNIS_SET)], Verdict::Drop)
 }
@@ -194,8 +194,7 @@ fn drop_local_forgeries(port: u16) -> Rule {
 fn inbound_rules(port: u16) -> Vec<Rule> {
     let from_host = |of: Family| {
         let vni = load_vni(register_after(FIRST, address_field(of)));
-        let known = Expr::Lookup { set: hosts_set_name(of), key: FIRST, into: None };
-        let is_known = vec![load_source(of), known];
+        let is_known = in_set(load_source(of), &hosts_set_name(of));
         rule(&[family(of), match_udp_port(port), vni, is_known], Verdict::Accept)
     };
     let others = rule(&[match_udp_port(port), match_vni_in(LOCAL_VNIS_SET)], Verdict::Drop);

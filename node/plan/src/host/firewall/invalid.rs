@@ -12,7 +12,7 @@ use alloc::{string::String, vec, vec::Vec};
 
 use super::{
     Chain, Ct, Expr, Header, Hook, Kind, Protocol, Verdict,
-    render::{FILTER, FIRST, chain, ct_has, equals, match_protocol, rule},
+    render::{FILTER, FIRST, chain, ct_has, match_masked, match_protocol, rule},
     state,
 };
 
@@ -27,11 +27,9 @@ pub(super) fn match_invalid() -> Vec<Expr> {
 
 /// Builds the `resets` chain, which is used on the host and in sandboxes.
 pub(super) fn resets_chain() -> (String, Chain) {
-    let is_reset = vec![
-        Expr::Payload { base: Header::Transport, offset: TCP_FLAGS_OFFSET, length: 1, into: FIRST },
-        Expr::Mask(FIRST, vec![TCP_RST]),
-        equals(vec![TCP_RST]),
-    ];
+    let flags =
+        Expr::Payload { base: Header::Transport, offset: TCP_FLAGS_OFFSET, length: 1, into: FIRST };
+    let is_reset = match_masked(flags, &[TCP_RST], &[TCP_RST]);
     let drop = rule(&[match_invalid(), match_protocol(Protocol::Tcp), is_reset], Verdict::Drop);
     ("resets".into(), chain(Kind::Filter, Hook::Output, FILTER, vec![drop]))
 }

@@ -13,7 +13,7 @@ use alloc::{collections::BTreeSet, vec, vec::Vec};
 
 use super::{
     Expr, Field, Hook, Kind, Meta, Rule, Set, Table, Verdict,
-    render::{FIRST, chain, link, meta_in_set},
+    render::{FIRST, chain, differs, link, meta_in_set, rule},
 };
 use crate::records::LinkName;
 
@@ -40,10 +40,7 @@ pub(super) fn table(ports: &BTreeSet<LinkName>) -> Option<Table> {
 /// Builds the rules that drop bridged frames from or to the ports in `set`. Frames that are bridged as a result of DNAT
 /// to a published port are exempt.
 pub(super) fn drop_bridged(set: &str) -> Vec<Rule> {
-    let rule = |end| {
-        let direct = Expr::Compare { from: FIRST, equal: false, value: vec![PACKET_HOST] };
-        let drop = vec![Expr::Meta(Meta::PacketType, FIRST), direct, Expr::Verdict(Verdict::Drop)];
-        [meta_in_set(end, set), drop].concat()
-    };
-    [Meta::InLink, Meta::OutLink].map(rule).into()
+    let direct = || vec![Expr::Meta(Meta::PacketType, FIRST), differs(vec![PACKET_HOST])];
+    let drop = |end| rule(&[meta_in_set(end, set), direct()], Verdict::Drop);
+    [Meta::InLink, Meta::OutLink].map(drop).into()
 }

@@ -19,7 +19,7 @@ use super::{
     Chain, Ct, Expr, Family, Field, Header, Hook, Kind, Meta, Rule, Verdict,
     render::{
         BRIDGES_SET, DSTNAT, FIRST, SRCNAT, address, chain, equals, family, jump_to_publish, load,
-        match_source_v6, meta_in_set, rule,
+        load_source, meta_in_set, rule,
     },
 };
 
@@ -45,11 +45,10 @@ pub(super) fn chains(by: Ipv6Addr) -> [(String, Chain); 3] {
     };
     let mut back: Rule = comes();
     back.extend([Expr::Ct(Ct::Direction, FIRST), equals(vec![1])]);
-    back.push(load(Field::V6, FIRST));
-    back.push(equals(address(IpAddr::V6(Ipv6Addr::LOCALHOST))));
+    back.extend(match_localhost(load(Field::V6, FIRST)));
     back.extend(rewrite_to(by));
     let mut comes_in: Rule = comes();
-    comes_in.extend(match_source_v6(Ipv6Addr::LOCALHOST));
+    comes_in.extend(match_localhost(load_source(Family::V6)));
     comes_in.extend(rewrite_to(Ipv6Addr::LOCALHOST));
     [
         (REQUEST_CHAIN.into(), Chain { base: None, rules: vec![jump_to_publish()] }),
@@ -61,15 +60,19 @@ pub(super) fn chains(by: Ipv6Addr) -> [(String, Chain); 3] {
 /// Passes requests for `::1` to a chain that stays empty if the kernel rejects the rules for replies, as it may in a
 /// user namespace. A client of `localhost` is then refused and tries IPv4, instead of waiting for its timeout.
 pub(super) fn request_rule() -> Rule {
-    let to_localhost = vec![load(Field::V6, FIRST), equals(Ipv6Addr::LOCALHOST.octets().into())];
+    let to_localhost = match_localhost(load(Field::V6, FIRST));
     rule(&[family(Family::V6), to_localhost], Verdict::Goto(REQUEST_CHAIN.into()))
 }
 
 /// Masquerades the host's requests from `::1` to endpoints.
 pub(super) fn masquerade_rules() -> Vec<Expr> {
     let mut rule = family(Family::V6);
-    rule.extend(match_source_v6(Ipv6Addr::LOCALHOST));
+    rule.extend(match_localhost(load_source(Family::V6)));
     rule.extend(meta_in_set(Meta::OutLink, BRIDGES_SET));
     rule.push(Expr::Masquerade);
     rule
+}
+
+fn match_localhost(loaded: Expr) -> Vec<Expr> {
+    vec![loaded, equals(Ipv6Addr::LOCALHOST.octets().into())]
 }

@@ -29,9 +29,9 @@ use super::{
     Ct, Expr, Family, Field, Header, Hook, Kind, Layer, Meta, Protocol, Refusal, Rule,
     SeenFirewall, Set, Table, Target, Verdict,
     render::{
-        BRIDGES_SET, FILTER, FIRST, RAW, address, address_field, chain, ct_has, encode_link_name,
-        equals, family, jump_to_publish, link, load, masquerade_pairs, match_link, match_protocol,
-        rule, set_name,
+        BRIDGES_SET, FILTER, FIRST, RAW, address, address_field, chain, ct_has, differs,
+        encode_link_name, equals, family, jump_to_publish, link, load, masquerade_pairs,
+        match_link, match_masked, match_protocol, rule, set_name,
     },
     state, status,
 };
@@ -106,7 +106,7 @@ impl Mesh {
 
     /// Matches packets that arrive on none of these links.
     fn match_input_except(links: &[&str]) -> Vec<Expr> {
-        let not = |name| Expr::Compare { from: FIRST, equal: false, value: encode_link_name(name) };
+        let not = |name| differs(encode_link_name(name));
         let mut matches = vec![Expr::Meta(Meta::InLink, FIRST)];
         matches.extend(links.iter().copied().map(not));
         matches
@@ -191,7 +191,7 @@ impl Mesh {
         let flags = Expr::Payload { base: Header::Transport, offset: 13, length: 1, into: FIRST };
         rule.push(flags);
         rule.push(Expr::Mask(FIRST, vec![SYN]));
-        rule.push(Expr::Compare { from: FIRST, equal: false, value: vec![0] });
+        rule.push(differs(vec![0]));
         rule.extend([Expr::RouteSegment(FIRST), Expr::ToNetwork(FIRST), Expr::WriteSegment(FIRST)]);
         rule
     }
@@ -283,9 +283,8 @@ pub(super) fn match_direction(which: u8) -> [Expr; 2] {
 /// `ct direction reply ct mark & KIND == BACK meta mark set ct mark`.
 fn mark_replies() -> Rule {
     let mut rule: Rule = match_direction(1).into();
-    rule.push(Expr::Ct(Ct::Mark, FIRST));
-    rule.push(Expr::Mask(FIRST, mark::KIND.to_ne_bytes().into()));
-    rule.push(equals(mark::BACK.to_ne_bytes().into()));
+    let (kind, back) = (mark::KIND.to_ne_bytes(), mark::BACK.to_ne_bytes());
+    rule.extend(match_masked(Expr::Ct(Ct::Mark, FIRST), &kind, &back));
     rule.extend([Expr::Ct(Ct::Mark, FIRST), Expr::Put(Target::Mark, FIRST)]);
     rule
 }

@@ -7,7 +7,7 @@ use alloc::vec;
 
 use super::{
     Ct, Expr, Family, Hook, HostFirewall, Kind, Meta, Table, Verdict,
-    render::{FIRST, chain, ct_has, family, match_icmp, rule},
+    render::{FIRST, chain, ct_has, differs, family, match_icmp, rule},
     state,
 };
 use crate::host::links::HOST_ACCESS_PREFIX;
@@ -22,7 +22,7 @@ pub(super) fn render(firewall: &HostFirewall, table: &mut Table) {
     if !firewall.own_links.keys().any(|link| link.as_str().starts_with(HOST_ACCESS_PREFIX)) {
         return;
     }
-    let is_other = Expr::Compare { from: FIRST, equal: false, value: HOST_ACCESS_PREFIX.into() };
+    let is_other = differs(HOST_ACCESS_PREFIX.into());
     let mut rules = vec![
         rule(&[vec![Expr::Meta(Meta::InLink, FIRST), is_other]], Verdict::Accept),
         rule(&[ct_has(Ct::State, state::ESTABLISHED | state::RELATED)], Verdict::Accept),

@@ -13,7 +13,9 @@ use core::net::{Ipv6Addr, SocketAddr};
 use super::{
     Backs, Bind, Expr, Family, Field, Front, Rule, Set, Verdict,
     ports::SlotSelector,
-    render::{FIRST, address, address_field, equals, family, link, load, number, protocol},
+    render::{
+        FIRST, address, address_field, differs, equals, family, link, load, match_protocol, number,
+    },
 };
 
 /// Builds the DNAT rule for a port range, such as `udp dport 30000-39999 dnat ip to SLOT map @NAME`. Also returns the
@@ -32,7 +34,7 @@ pub(super) fn rule(
         Bind::Any if front.skips_loopback() => rule.extend(match_non_loopback(of)),
         Bind::Any => {}
     }
-    rule.extend([protocol(FIRST), equals(vec![front.protocol.number()])]);
+    rule.extend(match_protocol(front.protocol));
     let (first, last) = (front.port, front.numbers().last());
     rule.extend([load(Field::Port, FIRST), Expr::Between { from: FIRST, first, last }]);
     let translate = Expr::Dnat { family: of, address: FIRST, port: None };
@@ -57,7 +59,6 @@ pub(super) fn rule(
 /// Matches destinations other than loopback: `ip daddr != 127.0.0.0/8`, or `ip6 daddr != ::1`.
 fn match_non_loopback(of: Family) -> Rule {
     let to = load(address_field(of), FIRST);
-    let differs = |value| Expr::Compare { from: FIRST, equal: false, value };
     match of {
         Family::V4 => vec![to, Expr::Mask(FIRST, vec![255, 0, 0, 0]), differs(vec![127, 0, 0, 0])],
         Family::V6 => vec![to, differs(Ipv6Addr::LOCALHOST.octets().into())],

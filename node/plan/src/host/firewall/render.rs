@@ -24,7 +24,7 @@
 //! precedence.
 
 use alloc::{collections::BTreeMap, format, string::String, vec, vec::Vec};
-use core::net::{IpAddr, Ipv6Addr, SocketAddr};
+use core::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 
@@ -249,9 +249,8 @@ const RESOLVED_STUB: IpNet =
 /// Drops external packets for loopback addresses. DNAT runs before the kernel's own check, so a port
 /// published on 127.0.0.1 would otherwise be open to every neighbour.
 fn guard_loopback() -> Rule {
-    let value = encode_link_name(LOOPBACK_LINK);
     let is_external =
-        vec![Expr::Meta(Meta::InLink, FIRST), Expr::Compare { from: FIRST, equal: false, value }];
+        vec![Expr::Meta(Meta::InLink, FIRST), differs(encode_link_name(LOOPBACK_LINK))];
     let to_loopback = match_subnet(&LOOPBACK, load(Field::V4, FIRST));
     rule(&[is_external, family(Family::V4), to_loopback], Verdict::Drop)
 }
@@ -303,6 +302,10 @@ pub(super) fn protocol(into: Register) -> Expr {
 /// Compares the first register with a value.
 pub(super) fn equals(value: Vec<u8>) -> Expr {
     Expr::Compare { from: FIRST, equal: true, value }
+}
+
+pub(super) fn differs(value: Vec<u8>) -> Expr {
+    Expr::Compare { from: FIRST, equal: false, value }
 }
 
 fn forward_rules(firewall: &HostFirewall) -> Vec<Rule> {
@@ -391,15 +394,21 @@ pub(super) fn register_after(Register(word): Register, field: Field) -> Register
 }
 
 pub(super) fn meta_in_set(meta: Meta, set: &str) -> Vec<Expr> {
-    vec![Expr::Meta(meta, FIRST), Expr::Lookup { set: set.into(), key: FIRST, into: None }]
+    in_set(Expr::Meta(meta, FIRST), set)
+}
+
+/// Matches if the set contains the value that `loaded` reads.
+pub(super) fn in_set(loaded: Expr, set: &str) -> Vec<Expr> {
+    vec![loaded, Expr::Lookup { set: set.into(), key: FIRST, into: None }]
+}
+
+/// Matches if the bits `mask` of what `loaded` reads equal `value`.
+pub(super) fn match_masked(loaded: Expr, mask: &[u8], value: &[u8]) -> Vec<Expr> {
+    vec![loaded, Expr::Mask(FIRST, mask.into()), equals(value.into())]
 }
 
 pub(super) fn ct_has(what: Ct, bits: u32) -> Vec<Expr> {
-    vec![
-        Expr::Ct(what, FIRST),
-        Expr::Mask(FIRST, bits.to_ne_bytes().into()),
-        Expr::Compare { from: FIRST, equal: false, value: vec![0; 4] },
-    ]
+    vec![Expr::Ct(what, FIRST), Expr::Mask(FIRST, bits.to_ne_bytes().into()), differs(vec![0; 4])]
 }
 
 pub(super) fn family(family: Family) -> Vec<Expr> {
@@ -421,15 +430,8 @@ pub(super) fn match_source(subnet: &IpNet) -> Vec<Expr> {
     match_subnet(subnet, load_source(family_of(subnet)))
 }
 
-/// Matches a source address.
-pub(super) fn match_source_v6(address: Ipv6Addr) -> [Expr; 2] {
-    let bytes = address.octets().into();
-    [load_source(Family::V6), equals(bytes)]
-}
-
 pub(super) fn match_subnet(subnet: &IpNet, loaded: Expr) -> Vec<Expr> {
-    let (network, mask) = (address(subnet.network()), address(subnet.netmask()));
-    vec![loaded, Expr::Mask(FIRST, mask), equals(network)]
+    match_masked(loaded, &address(subnet.netmask()), &address(subnet.network()))
 }
 
 pub(super) fn family_of(subnet: &IpNet) -> Family {

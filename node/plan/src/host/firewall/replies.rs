@@ -8,7 +8,7 @@ use alloc::vec;
 use super::{
     Ct, Expr, Family, Hook, HostFirewall, Kind, Meta, Protocol, Refusal, Set, Table, Verdict,
     render::{
-        BRIDGES_SET, FIRST, address, address_field, chain, ct_has, family, load_source,
+        BRIDGES_SET, address, address_field, chain, ct_has, family, in_set, load_source,
         match_protocol, meta_in_set, rule, set_name,
     },
     state,
@@ -25,8 +25,7 @@ pub(super) fn render(firewall: &HostFirewall, table: &mut Table) {
     let rules = [Family::V4, Family::V6].map(|of| {
         let own = firewall.replies_only.iter().filter(|at| of.has(at)).copied().map(address);
         table.sets.insert(set_name(NAME, of), Set::of(&[address_field(of)], own));
-        let listed = Expr::Lookup { set: set_name(NAME, of), key: FIRST, into: None };
-        let from = [load_source(of), listed].into();
+        let from = in_set(load_source(of), &set_name(NAME, of));
         let is_new = ct_has(Ct::State, state::NEW);
         let parts = [is_new, meta_in_set(Meta::InLink, BRIDGES_SET), family(of), from];
         rule(&parts, Verdict::Jump(NAME.into()))

@@ -26,7 +26,7 @@ use super::{
     mesh::match_direction,
     render::{
         BRIDGES_SET, DSTNAT, FILTER, FIRST, address, address_field, chain, ct_has, equals, family,
-        load, match_source, match_subnet, meta_in_set, rule,
+        load, match_masked, match_source, match_subnet, meta_in_set, rule,
     },
     state, status,
 };
@@ -69,11 +69,8 @@ pub(super) fn render(uplinks: &Uplinks, table: &mut Table) {
     let v4 = uplinks.ours.iter().filter(|net| net.addr().is_ipv4());
     arriving.extend(v4.map(|net| mark_published(0, match_destination(net))));
     let errors = mark_published(1, ct_has(Ct::State, state::RELATED));
-    let is_ours = vec![
-        Expr::Meta(Meta::Mark, FIRST),
-        Expr::Mask(FIRST, (!mark::UPLINK_NUMBER).to_ne_bytes().into()),
-        equals(mark::UPLINK.to_ne_bytes().into()),
-    ];
+    let (mask, ours) = ((!mark::UPLINK_NUMBER).to_ne_bytes(), mark::UPLINK.to_ne_bytes());
+    let is_ours = match_masked(Expr::Meta(Meta::Mark, FIRST), &mask, &ours);
     let clear = [is_ours, vec![Expr::Immediate(vec![0; 4], FIRST), Expr::Put(Target::Mark, FIRST)]]
         .concat();
     table.add_regular_chain(MARK_CHAIN, rules);
@@ -85,11 +82,9 @@ pub(super) fn render(uplinks: &Uplinks, table: &mut Table) {
 /// Marks packets of translated connections, unless the routing mesh or the administrator has already marked
 /// them.
 fn mark_published(ct_direction: u8, matches: Vec<Expr>) -> Rule {
-    let mut rule =
-        [ct_has(Ct::Status, status::DNAT), match_direction(ct_direction).into(), matches].concat();
-    rule.extend([Expr::Meta(Meta::Mark, FIRST), equals(vec![0; 4])]);
-    rule.push(Expr::Verdict(Verdict::Jump(MARK_CHAIN.into())));
-    rule
+    let (published, direction) = (ct_has(Ct::Status, status::DNAT), match_direction(ct_direction));
+    let unmarked = vec![Expr::Meta(Meta::Mark, FIRST), equals(vec![0; 4])];
+    rule(&[published, direction.into(), matches, unmarked], Verdict::Jump(MARK_CHAIN.into()))
 }
 
 /// Exempts the requests and replies of clients in a subnet from marking.

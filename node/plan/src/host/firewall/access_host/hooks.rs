@@ -14,7 +14,7 @@ use ipnet::IpNet;
 
 use super::{
     DOCKER_GATEWAY_BRIDGE, HostAccess, HostBridge,
-    ports::{ADDRESSES_SET, in_set, render_addresses},
+    ports::{ADDRESSES_SET, render_addresses},
     rules::{self, EGRESS_CHAIN_PREFIX, HOST_SET, match_untranslated},
 };
 use crate::{
@@ -24,8 +24,8 @@ use crate::{
         expr::RTN_UNICAST,
         frames::match_forged_source,
         render::{
-            FIRST, address, address_field, chain, ct_has, encode_link_name, equals, family, link,
-            load, load_source, match_same_bridge, rule, set_name,
+            FIRST, address, address_field, chain, ct_has, encode_link_name, equals, family, in_set,
+            link, load, load_source, match_same_bridge, rule, set_name,
         },
         state,
     },

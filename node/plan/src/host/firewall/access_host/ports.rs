@@ -16,7 +16,7 @@ use crate::{
         },
         isolation::drop_bridged,
         render::{
-            FIRST, RAW, address, address_field, chain, equals, link, load, load_source,
+            FIRST, RAW, address, address_field, chain, equals, in_set, link, load, load_source,
             meta_in_set, rule, set_name,
         },
     },
@@ -114,8 +114,4 @@ fn match_targets(addresses: &[IpAddr]) -> impl Iterator<Item = Vec<Expr>> {
 /// Whether a set of the `bridge` table has a port, or `None` if the set doesn't exist.
 pub(super) fn is_listed(tables: &Tables, set: &str, port: &LinkName) -> Option<bool> {
     Some(tables.get(&Layer::Bridges)?.sets.get(set)?.elements.contains_key(&link(port)))
-}
-
-pub(super) fn in_set(loaded: Expr, set: &str) -> Vec<Expr> {
-    vec![loaded, Expr::Lookup { set: set.into(), key: FIRST, into: None }]
 }

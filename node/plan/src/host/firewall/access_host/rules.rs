@@ -20,7 +20,7 @@ use core::net::IpAddr;
 use ipnet::IpNet;
 use sha2::{Digest, Sha256};
 
-use super::{HostAccess, ports::in_set};
+use super::HostAccess;
 use crate::{
     access::{Domain, PRIVATE, RESERVED, Rules, Source, Target},
     host::firewall::{
@@ -28,7 +28,8 @@ use crate::{
         access_rules::{DeniedPath, count_attempts, drop_attempts, log_attempts, match_ports},
         mesh::match_direction,
         render::{
-            FIRST, address_field, ct_has, equals, family_of, match_subnet, protocol, rule, set_name,
+            FIRST, address_field, ct_has, family_of, in_set, match_masked, match_protocol,
+            match_subnet, rule, set_name,
         },
         status,
     },
@@ -72,11 +73,7 @@ pub(super) fn render_egress(
             Target::Domain(domain) => {
                 let label = domain_label(sandbox, domain);
                 let labels = Expr::Ct(Ct::Labels, FIRST);
-                rules.push(allow(vec![
-                    labels,
-                    Expr::Mask(FIRST, label.clone()),
-                    equals(label.clone()),
-                ]));
+                rules.push(allow(match_masked(labels, &label, &label)));
                 for of in Family::BOTH {
                     let name = domain_set(sandbox, domain, of);
                     let mut matches = match_destination(of, &name);
@@ -125,7 +122,7 @@ fn reject_attempts(id: EndpointId, lacks_log: bool) -> Vec<firewall::Rule> {
         // On a denied connection, silently drop packets from the server. Rejecting them would reset the server and
         // close the conntrack entry before the container has received its own reset.
         rule(&[match_direction(1).into()], Verdict::Drop),
-        vec![protocol(FIRST), equals(vec![Protocol::Tcp.number()]), Expr::Reject(Refusal::Reset)],
+        [match_protocol(Protocol::Tcp), vec![Expr::Reject(Refusal::Reset)]].concat(),
         vec![Expr::Reject(Refusal::Prohibited)],
     ]);
     reject
@@ -169,11 +166,7 @@ pub(super) fn render_inbound(
 
 /// Matches connections without DNAT.
 pub(super) fn match_untranslated() -> Vec<Expr> {
-    vec![
-        Expr::Ct(Ct::Status, FIRST),
-        Expr::Mask(FIRST, status::DNAT.to_ne_bytes().into()),
-        equals(vec![0; 4]),
-    ]
+    match_masked(Expr::Ct(Ct::Status, FIRST), &status::DNAT.to_ne_bytes(), &[0; 4])
 }
 
 /// Returns the conntrack label bits that mark connections allowed by one domain rule. A marked connection stays allowed

@@ -24,8 +24,8 @@ use crate::{
         Ct, Expr, Field, Header, Layer, Rule, Set, Table, Verdict,
         access_rules::{DeniedPath, drop_attempts, match_ports},
         render::{
-            FIRST, address, address_field, ct_has, equals, family, family_of, load, load_source,
-            match_subnet, protocol, register_after, rule, set_name,
+            FIRST, address, address_field, ct_has, family, family_of, in_set, load, load_source,
+            match_masked, match_protocol, match_subnet, register_after, rule, set_name,
         },
         state,
     },
@@ -96,10 +96,8 @@ pub(super) fn render_chains(layer: Layer, table: &mut Table) {
         let dispatch = Expr::Dispatch { map: set_name(SERVERS_MAP, of), key: FIRST };
         decide.push(vec![Expr::Ct(Ct::ReplySource(of), FIRST), dispatch]);
         for end in [load_source(of), load(address_field(of), FIRST)] {
-            untracked.push(rule(
-                &[match_family(of), vec![end, lookup(RESTRICTED_SET, of)]],
-                Verdict::Drop,
-            ));
+            let is_restricted = in_set(end, &set_name(RESTRICTED_SET, of));
+            untracked.push(rule(&[match_family(of), is_restricted], Verdict::Drop));
         }
     }
     table.add_regular_chain(DECIDE_CHAIN, decide);
@@ -154,8 +152,8 @@ fn match_untracked_reply() -> Vec<Expr> {
     let between = |first, last| Expr::Between { from: FIRST, first, last };
     [
         ct_has(Ct::State, state::NEW),
-        vec![protocol(FIRST), equals(vec![Protocol::Tcp.number()])],
-        vec![field(13, 1), Expr::Mask(FIRST, vec![TCP_SYN]), equals(vec![0])],
+        match_protocol(Protocol::Tcp),
+        match_masked(field(13, 1), &[TCP_SYN], &[0]),
         vec![field(0, 2), between(0, FIRST_EPHEMERAL_PORT - 1)],
         vec![field(2, 2), between(FIRST_EPHEMERAL_PORT, u16::MAX)],
     ]
