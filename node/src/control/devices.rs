@@ -19,6 +19,7 @@ use netnode_plan::{
     devices::{MTU, POLICY_NAME, RANGE, find_network, gateway_address, original_id, to_v6},
     host::planner::State::{Conflict, Error, Pending},
     records::{NetworkId, NetworkRecord},
+    tables::host_nets::overlap,
     wireguard::{self, is_public},
 };
 
@@ -277,11 +278,7 @@ fn check_network(record: &NetworkRecord) -> Result<(), Problem> {
     let range = IpNet::V4(RANGE);
     let remedy = if !record.supports_policies() {
         "use an overlay that is neither routed nor the ingress network".to_owned()
-    } else if record
-        .subnets
-        .iter()
-        .any(|it| it.prefix.contains(&range) || range.contains(&it.prefix))
-    {
+    } else if record.subnets.iter().any(|it| overlap(&it.prefix, &range)) {
         format!("use a subnet outside {range}, from which devices get their addresses")
     } else {
         return Ok(());

@@ -19,12 +19,12 @@ pub(super) async fn show(
     State(control): State<Arc<Control>>,
     Params(LbQuery { endpoint, service }): Params<LbQuery>,
 ) -> Result<Json<Vec<VirtualAddress>>, ApiError> {
-    let networks = endpoint.map(|text| control.endpoints.sandbox_networks(&text)).transpose()?;
+    let sandbox = endpoint.map(|text| control.endpoints.sandbox_of(&text)).transpose()?;
     let only = service.map(|text| control.services.find(&text)).transpose()?.map(|(id, _)| id);
     let all = control.services.all();
     let asked = all.iter().filter(|(id, listed)| {
         only.is_none_or(|only| only == *id)
-            && networks.as_ref().is_none_or(|on| on.contains(&listed.record.network))
+            && sandbox.as_ref().is_none_or(|(_, on)| on.contains(&listed.record.network))
     });
     let asked: Vec<ServiceId> = asked.map(|(id, _)| id).collect();
     let explained = control.endpoints.explain(asked).await?;

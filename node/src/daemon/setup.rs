@@ -148,7 +148,7 @@ pub(crate) async fn create_cluster(
     wireguard: bool,
 ) -> Result<String, Failure> {
     resolved.check_founding()?;
-    print_setting_warnings(resolved);
+    print_warnings(&resolved.warnings);
     let (mut config, uses_v6) = (resolved.settings.to_node_config(), ipv6::is_only_option());
     if uses_v6 {
         config.listen = crate::wireguard::listen_address(resolved);
@@ -282,7 +282,7 @@ pub(crate) async fn join(
     replaces: Option<&str>,
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
-    print_setting_warnings(resolved);
+    print_warnings(&resolved.warnings);
     contacts::reject_tokens(peers)?;
     // Strip a byte order mark, which ends up in the token if the user passes `"$(cat FILE)"` and the file has one.
     let token = token.trim_start_matches(text_input::BOM);
@@ -428,10 +428,6 @@ async fn print_faults(socket: &Path) {
 
 fn clock_offset_direction(off_us: i64) -> &'static str {
     if off_us > 0 { "ahead of" } else { "behind" }
-}
-
-fn print_setting_warnings(resolved: &Resolved) {
-    print_warnings(&resolved.warnings);
 }
 
 fn print_warnings(warnings: &[impl std::fmt::Display]) {

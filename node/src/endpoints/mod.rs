@@ -217,11 +217,6 @@ impl Endpoints {
         self.sandboxes.handles().clone()
     }
 
-    /// Like [`Self::sandbox_of`], but returns only the networks.
-    pub(crate) fn sandbox_networks(&self, text: &str) -> Result<Vec<NetworkId>, UpdateError> {
-        Ok(self.sandbox_of(text)?.1)
-    }
-
     /// Returns the path of an endpoint's sandbox, and that sandbox's networks in DNS lookup order. `text` is
     /// interpreted as in [`Self::resolve`], but may name several endpoints of one sandbox.
     pub(crate) fn sandbox_of(&self, text: &str) -> Result<(String, Vec<NetworkId>), UpdateError> {

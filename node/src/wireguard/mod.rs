@@ -39,7 +39,7 @@ use std::{
     sync::Arc,
 };
 
-use netdb::{CLUSTER_NETWORK, Lifetime, NetDb, NodeId, Stopped, Table};
+use netdb::{NetDb, NodeId, Table};
 use netnode_plan::wireguard::{Addresses, Announcement, Keys, Stage, TABLE};
 use tokio::sync::watch;
 
@@ -53,7 +53,7 @@ pub(crate) use switch::SwitchError;
 
 use crate::{
     Failure,
-    cluster::contacts,
+    cluster::{contacts, tables::cluster_table},
     runtime::tasks,
     settings::{Endpoint, Resolved, Settings},
 };
@@ -123,9 +123,7 @@ impl WireGuard {
         let saved = load(&settings.state_dir)?;
         let (host, keys) =
             (Arc::new(Host::from(settings)), Arc::new(Keys::new(db.cluster(), db.identity())));
-        let cluster = db.network(CLUSTER_NETWORK).await.and_then(|found| found.ok_or(Stopped));
-        let table =
-            cluster.map_err(Failure::new)?.table(TABLE, Lifetime::Cluster).map_err(Failure::new)?;
+        let table = cluster_table(db, TABLE).await.map_err(Failure::new)?;
         let view = rows::start(db, &table, &saved).await?;
         let mut stored = saved.clone();
         if let Some(own) = view.borrow().directory.get(db.id()) {

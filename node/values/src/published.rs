@@ -184,12 +184,9 @@ impl Published {
 
 fn binds_overlap(one: &Bind, other: &Bind) -> bool {
     match (one, other) {
-        (Bind::Any | Bind::Link(_), Bind::Any)
-        | (Bind::Any, Bind::Link(_) | Bind::Address(_))
-        | (Bind::Address(_), Bind::Any | Bind::Link(_))
-        | (Bind::Link(_), Bind::Address(_)) => true,
         (Bind::Link(one), Bind::Link(other)) => one == other,
         (Bind::Address(one), Bind::Address(other)) => ports::binds_overlap(*one, *other),
+        _ => true,
     }
 }
 

@@ -3,7 +3,7 @@
 use alloc::{collections::BTreeSet, format, string::String, vec, vec::Vec};
 use core::{fmt, net::IpAddr, ops::RangeInclusive, str::FromStr};
 
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::Record;
@@ -131,14 +131,7 @@ impl Pool {
     /// The subnet at index `number`, or `None` if the index is outside the pool.
     pub fn subnet(&self, number: u128) -> Option<IpNet> {
         let step = self.base.max_prefix_len() - self.len;
-        let address = bits(self.base.network()).checked_add(number.checked_shl(step.into())?)?;
-        let subnet = match self.base {
-            IpNet::V4(_) => {
-                Ipv4Net::new(u32::try_from(address).ok()?.into(), self.len).ok()?.into()
-            }
-            IpNet::V6(_) => IpNet::from(Ipv6Net::new(address.into(), self.len).ok()?),
-        };
-        self.base.contains(&subnet).then_some(subnet)
+        IpNet::new(address_in(&self.base, number.checked_shl(step.into())?)?, self.len).ok()
     }
 
     /// Returns the indices of the pool's subnets that are best for a new network. They never overlap `taken`, and
