@@ -41,6 +41,8 @@ mod diagnose;
 mod discovery;
 mod dns;
 mod endpoints;
+#[cfg(test)]
+mod fake_kernel;
 mod ipam;
 mod kubernetes;
 mod networks;

@@ -2,9 +2,8 @@
 //! the packet filter, policy routing.
 //!
 //! Drivers describe the wanted state with the types of [`netnode_plan::host::links`]; this trait reads the present state and
-//! changes it. [`Linux`] is the real kernel, [`Fake`] the one for tests.
+//! changes it. [`Linux`] is the real kernel.
 
-mod fake;
 mod linux;
 
 use std::{
@@ -23,7 +22,6 @@ use netnode_plan::{
     records::{Family, LinkName},
 };
 
-pub use fake::Fake;
 pub use linux::{
     ConnectionTracker, DenialLog, DeniedPacket, DnsSockets, DomainSets, EGRESS, ENGINE_RESOLVER,
     Ends, FlowCount, FlowCounter, FlowCounters, Freshness, Hold, Hop, HopLink, HostChanges,

@@ -449,7 +449,7 @@ mod tests {
     };
 
     use super::*;
-    use netnode_kernel::Fake;
+    use crate::fake_kernel::Fake;
 
     const NETWORK: NetworkId = NetworkId([1; 16]);
 

@@ -143,7 +143,7 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-    use netnode_kernel::Fake;
+    use crate::fake_kernel::Fake;
 
     #[tokio::test(start_paused = true)]
     async fn reconciler_runs_on_changes_and_on_the_timer() {

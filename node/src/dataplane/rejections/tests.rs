@@ -1,6 +1,5 @@
 //! Reconciles with a kernel that rejects every rule with a counter, which only network policies use.
 
-use netnode_kernel::Fake;
 use netnode_plan::{
     access::Rules,
     host::{
@@ -14,6 +13,7 @@ use netnode_plan::{
 };
 
 use super::*;
+use crate::fake_kernel::Fake;
 
 const NETWORK: NetworkId = NetworkId([1; 16]);
 const OVERLAY: Netns = Netns::Network(NETWORK);

@@ -5,6 +5,7 @@ use std::{
     io,
 };
 
+use netnode_kernel::{Failure, Kernel, KernelError};
 use netnode_plan::{
     host::{
         firewall::{Edit, Expr, SeenFirewall},
@@ -15,17 +16,15 @@ use netnode_plan::{
     records::{Family, LinkName},
 };
 
-use super::{Failure, Kernel, KernelError};
-
 /// Applies actions to a model of the host.
 #[derive(Clone, Debug)]
-pub struct Fake {
+pub(crate) struct Fake {
     /// The simulated kernel state.
-    pub model: Model,
+    pub(crate) model: Model,
     /// Number of calls of `look`.
-    pub looks: u32,
+    pub(crate) looks: u32,
     /// Simulates a kernel that lacks this nftables expression: any transaction that uses it is rejected.
-    pub unsupported: Option<Expr>,
+    pub(crate) unsupported: Option<Expr>,
 }
 
 impl Default for Fake {
