@@ -22,6 +22,8 @@ pub enum EventsError {
 }
 
 /// A subscription to node and cluster events, created by [`NetDb::events`](crate::NetDb::events).
+// This type must not implement `Stream`: `next()` on a boxed subscription would then return an `Option` in programs
+// that import a `StreamExt`.
 #[derive(Debug)]
 pub struct Events {
     receiver: broadcast::Receiver<NodeEvent>,

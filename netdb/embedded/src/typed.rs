@@ -3,8 +3,15 @@
 //! Values are decoded one at a time, on the caller's task. A value that can't be decoded must never fail a
 //! listing or end a watch.
 
-use std::{fmt, marker::PhantomData, time::Duration};
+use std::{
+    fmt,
+    marker::PhantomData,
+    pin::Pin,
+    task::{Context, Poll},
+    time::Duration,
+};
 
+use futures_util::{Stream, StreamExt};
 use netdb_core::{
     entry::Dot,
     node::Receipt,
@@ -220,7 +227,7 @@ pub struct DecodeError {
     reason: String,
 }
 
-/// A [`Watch`] of a [`TypedTable`]; dropping it closes it.
+/// A [`Watch`] of a [`TypedTable`]; dropping it closes it. It is also a [`Stream`].
 #[derive(Debug)]
 pub struct TypedWatch<T> {
     raw: Watch,
@@ -230,14 +237,25 @@ pub struct TypedWatch<T> {
 impl<T: DeserializeOwned> TypedWatch<T> {
     /// The next event; `None` once the node was stopped. Cancel-safe.
     pub async fn next(&mut self) -> Option<TypedEvent<T>> {
-        let Event { kind, owner_state, .. } = self.raw.next().await?;
+        self.raw.next().await.map(Self::typed)
+    }
+
+    fn typed(Event { kind, owner_state, .. }: Event) -> TypedEvent<T> {
         let row = |entry| TypedRow::new(Row { entry, owner_state });
-        Some(match kind {
+        match kind {
             EventKind::Created { new } => TypedEvent::Created { new: row(new) },
             EventKind::Updated { old, new } => TypedEvent::Updated { old: row(old), new: row(new) },
             EventKind::Deleted { old, reason } => TypedEvent::Deleted { old: row(old), reason },
             EventKind::SnapshotEnd => TypedEvent::SnapshotEnd,
-        })
+        }
+    }
+}
+
+impl<T: DeserializeOwned> Stream for TypedWatch<T> {
+    type Item = TypedEvent<T>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.raw.poll_next_unpin(context).map(|event| event.map(Self::typed))
     }
 }
 

@@ -1,5 +1,11 @@
 //! A watch: the changes of all rows that a filter selects, in order, at the reader's pace.
 
+use std::{
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use futures_util::{Stream, StreamExt};
 use netdb_core::{node::WatchId, view::Event};
 use tokio::sync::mpsc;
 
@@ -21,7 +27,10 @@ pub enum WatchError {
 /// An open watch; dropping it closes it.
 ///
 /// A slow reader never blocks the node. Unread changes to a row are coalesced into the latest state. No
-/// change is delivered twice, and the changes of each row arrive in order.
+/// change is delivered twice, and the changes of each row arrive in order. Changes of different rows can arrive in
+/// any order, even if one node wrote them.
+///
+/// A watch is also a [`Stream`] of the events that [`next`](Self::next) returns.
 #[derive(Debug)]
 pub struct Watch {
     pub(crate) id: WatchId,
@@ -46,8 +55,17 @@ impl Watch {
 
     /// The next event; `None` once the node was stopped. Cancel-safe.
     pub async fn next(&mut self) -> Option<Event> {
-        let event = self.events.recv().await?;
-        self.received += 1;
-        Some(event)
+        StreamExt::next(self).await
+    }
+}
+
+// On a `Box<Watch>`, an imported `StreamExt::next` takes precedence over `Watch::next`, so both must behave the same.
+impl Stream for Watch {
+    type Item = Event;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Event>> {
+        let event = ready!(self.events.poll_recv(context));
+        self.received += u64::from(event.is_some());
+        Poll::Ready(event)
     }
 }
