@@ -96,8 +96,8 @@ pub enum Never {}
 
 /// A handle to a running node. Clones refer to the same node.
 ///
-/// Call [`NetDb::stop`] to shut down gracefully. If the last clone, [`Network`] and [`Table`](crate::Table)
-/// are dropped instead, the node stops without notifying its peers, which treat it as failed.
+/// Call [`NetDb::stop`] to shut down gracefully. If the last clone, [`Network`], [`Table`](crate::Table) and
+/// mirror are dropped instead, the node stops without notifying its peers, which treat it as failed.
 #[derive(Clone, Debug)]
 pub struct NetDb {
     pub(crate) shared: Arc<Shared>,

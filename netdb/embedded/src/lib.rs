@@ -85,6 +85,8 @@ mod init;
 mod insides;
 mod join;
 mod joiners;
+#[cfg(feature = "json")]
+mod mirror;
 mod network;
 mod open;
 mod open_or_join;
@@ -128,6 +130,8 @@ pub use netdb_gossip_core::{
 
 #[doc(no_inline)]
 pub use crate::diagnostics::*;
+#[cfg(feature = "json")]
+pub use crate::mirror::Mirror;
 #[cfg(feature = "json")]
 pub use crate::typed::{DecodeError, TypedEvent, TypedRow, TypedTable, TypedWatch};
 pub use crate::{

@@ -79,7 +79,7 @@ pub enum TtlError {
 /// `Table` handles, where clones count as one handle. Use separate handles for urgent writes and bulk loads.
 #[derive(Clone, Debug)]
 pub struct Table {
-    db: NetDb,
+    pub(crate) db: NetDb,
     network: Name,
     name: Name,
     lifetime: Lifetime,

@@ -22,6 +22,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     db::Stopped,
+    mirror::Mirror,
     table::{RowError, Table, TtlError},
     watch::{Watch, WatchError},
 };
@@ -155,6 +156,15 @@ impl<T: Serialize + DeserializeOwned> TypedTable<T> {
         Ok(TypedWatch { raw: self.raw.watch_prefix(prefix).await?, value_type: PhantomData })
     }
 
+    /// Returns a [`Mirror`] that contains the rows which this node has now, and follows all later changes. To start with
+    /// the peers' rows, call [`Network::wait_synced`](crate::Network::wait_synced) first.
+    pub async fn mirror(&self) -> Result<Mirror<T>, WatchError>
+    where
+        T: Clone + Send + Sync + 'static,
+    {
+        Mirror::start(self.raw.db.clone(), self.watch().await?).await
+    }
+
     fn new(raw: Table) -> Self {
         Self { raw, value_type: PhantomData }
     }
@@ -188,11 +198,7 @@ impl<T: DeserializeOwned> TypedRow<T> {
 
     /// Decodes the value. The result is not cached.
     pub fn value(&self) -> Result<T, DecodeError> {
-        serde_json::from_slice(self.raw.value()).map_err(|error| DecodeError {
-            table: self.raw.entry.row.table.to_string(),
-            key: self.key().to_vec(),
-            reason: reason(&error),
-        })
+        serde_json::from_slice(self.raw.value()).map_err(|error| self.error(reason(&error)))
     }
 
     /// The row's version, for [`TypedTable::compare_and_set`].
@@ -210,12 +216,22 @@ impl<T: DeserializeOwned> TypedRow<T> {
         &self.raw
     }
 
+    pub(crate) fn error(&self, reason: String) -> DecodeError {
+        DecodeError {
+            table: self.raw.entry.row.table.to_string(),
+            key: self.key().to_vec(),
+            reason,
+        }
+    }
+
     fn new(raw: Row) -> Self {
         Self { raw, value_type: PhantomData }
     }
 }
 
-/// A row's value is not JSON of the expected type. The message is a single line of bounded length.
+/// A row's value is not JSON of the expected type, or its key in a [`Mirror`] is not UTF-8.
+///
+/// The message is a single line of bounded length.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "failed to decode row \"{}\" of table {table}: {reason}; check that all writers use a compatible type",
