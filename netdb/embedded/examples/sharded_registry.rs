@@ -43,6 +43,8 @@ pub(crate) async fn serve(db: &NetDb, url: String, mut assign: impl FnMut(Vec<u8
         let is_mine = |shard: &u8| replicas.owner_of([*shard]).as_deref() == Some(name);
         assign((0..64).filter(is_mine).collect());
         tokio::select! {
+            // A fixed order lets a simulated test replay its seed.
+            biased;
             result = replicas.changed() => result?,
             result = flags.changed() => result?,
         }
