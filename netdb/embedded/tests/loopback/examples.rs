@@ -24,6 +24,23 @@ fn the_service_registry_example_prints_its_expected_output() {
     run("service_registry", &["web/1 is gone: Deleted", "web/2 is gone: OwnerFailed"]);
 }
 
+#[cfg(feature = "json")]
+#[test]
+fn a_single_replica_of_the_sharded_registry_sets_its_flag_and_owns_all_shards() {
+    use std::io::{BufRead, BufReader};
+
+    let mut command = Command::new(example("sharded_registry"));
+    command.envs([("NAME", "a"), ("LISTEN", "127.0.0.1:0"), ("PEERS", ""), ("URL", "http://a")]);
+    command.env("SECRET", "an-example-that-is-not-a-real-secret").arg("dark-mode=true");
+    let mut replica = command.stdout(std::process::Stdio::piped()).spawn().unwrap();
+    let output = BufReader::new(replica.stdout.as_mut().unwrap());
+    let lines: Vec<_> = output.lines().map_while(Result::ok).take(2).collect();
+    replica.kill().unwrap();
+    replica.wait().unwrap();
+    let shards = format!("shards {:?}", Vec::from_iter(0..64));
+    assert_eq!(lines, [r#"replicas {"a": "http://a"} flags {"dark-mode": true}"#, &shards]);
+}
+
 #[test]
 fn the_presence_example_prints_its_expected_output() {
     run("presence", &["ben is writing", "ben is singing", "ben is gone"]);

@@ -13,6 +13,8 @@ mod impostor;
 mod kill;
 mod lives;
 mod memory;
+#[cfg(feature = "json")]
+mod mirror;
 mod replicas;
 mod requests;
 mod tables;
