@@ -49,10 +49,8 @@ pub(super) fn breaks(released: &str, current: &BTreeSet<String>) -> Vec<String> 
     let describe = |line: &str| {
         let head = line.split_inclusive('{').next().unwrap_or(line);
         let now = current.iter().find(|now| now.starts_with(head) && !released.contains(*now));
-        let now = now.map_or(
-            "removed, `#[non_exhaustive]`, or with a private or hidden member",
-            String::as_str,
-        );
+        let now =
+            now.map_or("removed, `#[non_exhaustive]`, or with a private member", String::as_str);
         format!("released: {line}\n     now: {now}")
     };
     lines.filter(|line| !current.contains(*line)).map(describe).collect()
@@ -106,6 +104,7 @@ mod tests {
             ("Ping,", "Ping, #[doc(hidden)] Pong,", true),
             ("count: u8", "count: u8, last: u8", true),
             ("Full(u8)", "Full(u8, u8)", true),
+            ("pub struct Config", "#[doc(hidden)] pub struct Config", false),
             ("secret: u8", "secret: u8, pub age: u8", false),
             ("pub nodes: u8", "pub nodes: u8, pub left: u8", false),
             ("Full(u8),", "Full(u8), Gone,", false),
