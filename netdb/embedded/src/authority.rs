@@ -116,11 +116,13 @@ impl NetDb {
 
     /// Returns all admitted nodes, with their names at the time of admission. Unlike
     /// [`members`](Self::members), this includes nodes that never started.
+    #[doc(hidden)]
     pub async fn admitted(&self) -> Result<Vec<(NodeId, Name)>, Stopped> {
         self.call(|driver| driver.node.admitted()).await
     }
 
     /// Returns the members that `node` admitted.
+    #[doc(hidden)]
     pub async fn let_in_by(&self, node: NodeId) -> Result<Vec<NodeId>, Stopped> {
         self.call(move |driver| driver.node.let_in_by(node)).await
     }
@@ -169,22 +171,26 @@ impl NetDb {
     }
 
     /// Members that would ignore an eviction, since they don't [trust](Self::trust_authority) this node's authority.
+    #[doc(hidden)]
     pub async fn not_obeying(&self) -> Result<Vec<NodeId>, Stopped> {
         self.call(|driver| driver.node.not_obeying()).await
     }
 
     /// Other members that report trusting an authority, in a cluster that was created without one.
+    #[doc(hidden)]
     pub async fn obeying_any(&self) -> Result<Vec<NodeId>, Stopped> {
         self.call(|driver| driver.node.obeying_any()).await
     }
 
     /// The nodes that left and can still be evicted, with their names at the time of admission.
+    #[doc(hidden)]
     pub async fn former_members(&self) -> Result<Vec<(NodeId, Name)>, Stopped> {
         self.call(|driver| driver.node.former_members()).await
     }
 
     /// Whether two sides of a partition evicted different nodes. Joins are refused until a node with the
     /// authority key has received both evictions and re-signed them, which happens automatically.
+    #[doc(hidden)]
     pub async fn are_evictions_split(&self) -> Result<bool, Stopped> {
         self.call(|driver| driver.node.are_evictions_split()).await
     }

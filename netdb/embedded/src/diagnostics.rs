@@ -1,7 +1,7 @@
 //! Types that describe the internals of a node, for monitoring and debugging tools.
 //!
-//! They appear in [`Stats`](crate::Stats), in [`Insides`](crate::Insides) and in the result of
-//! [`NetDb::diff`](crate::NetDb::diff). You don't need them to read, write or watch tables.
+//! They appear in [`Stats`](crate::Stats) and in the debugging commands of `netdbctl`.
+//! You don't need them to read, write or watch tables.
 
 pub use netdb_core::{
     node::{

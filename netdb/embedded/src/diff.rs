@@ -118,6 +118,7 @@ impl Ask for Members<'_> {
 impl NetDb {
     /// Compares two members: one network to which both are attached, or all of them. Either may be this
     /// node. Writes of the last second are still in transit and don't count as differences.
+    #[doc(hidden)]
     pub async fn diff(
         &self,
         left: NodeId,

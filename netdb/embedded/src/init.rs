@@ -57,6 +57,7 @@ impl NetDb {
     /// `prepare` writes those files. It runs after the directory is known to belong to no cluster, and before
     /// the cluster state is written. After a crash, either the cluster and the files both exist, or the call
     /// can be repeated.
+    #[doc(hidden)]
     pub async fn init_prepared(
         config: &Config,
         prepare: impl FnOnce() -> io::Result<()> + Send + 'static,
@@ -67,6 +68,7 @@ impl NetDb {
     /// Like [`NetDb::init_prepared`], but lets hosts with an older release join. The cluster uses protocol
     /// `version`, or the nearest existing version, until all members have supported a higher version for ten
     /// minutes.
+    #[doc(hidden)]
     pub async fn init_at(
         version: u8,
         config: &Config,
@@ -84,6 +86,7 @@ impl NetDb {
     }
 
     /// Like [`NetDb::is_member`], but returns the ID of the cluster.
+    #[doc(hidden)]
     pub fn stored_cluster(config: &Config) -> Result<Option<ClusterId>, InitError> {
         let Some(dir) = StateDir::find(&config.state_dir)? else { return Ok(None) };
         Ok(stored_cluster(&dir, &config.node_name()?)?)

@@ -35,6 +35,7 @@ pub struct Queue {
 
 impl NetDb {
     /// The node's internal state.
+    #[doc(hidden)]
     pub async fn insides(&self) -> Result<Insides, Stopped> {
         self.call(|driver| {
             let node = driver.node.insides(driver.now());

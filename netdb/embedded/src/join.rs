@@ -138,6 +138,7 @@ impl NetDb {
 
     /// Like [`NetDb::join`], for a reinstalled host that replaces its former node `old`, given by name, ID or
     /// ID prefix. Also returns the old node's ID. If there is no such member, nothing is written.
+    #[doc(hidden)]
     pub async fn join_replacing(
         config: &Config,
         token: &str,
@@ -156,6 +157,7 @@ impl NetDb {
     /// `prepare` receives the old node's ID and writes the files. It runs after the cluster has admitted this
     /// node, and before the cluster state is written. After a crash, either the membership and the files both
     /// exist, or the join can be repeated.
+    #[doc(hidden)]
     pub async fn join_prepared(
         config: &Config,
         token: &str,

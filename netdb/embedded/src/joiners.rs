@@ -61,6 +61,7 @@ impl JoinerQuestion {
 impl NetDb {
     /// Starts receiving the requests that joining nodes send with [`Joiner::ask`](crate::Joiner::ask).
     /// Replaces any previous receiver.
+    #[doc(hidden)]
     pub async fn serve_joiners(&self) -> Result<JoinerQuestions, Stopped> {
         let (sender, queue) = mpsc::channel(MAX_UNTAKEN);
         self.call(move |driver| driver.joiners = Some(sender)).await?;

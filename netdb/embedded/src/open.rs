@@ -87,6 +87,7 @@ impl State {
 
 impl NetDb {
     /// Reads the node ID from a state directory without starting the node.
+    #[doc(hidden)]
     pub fn stored_id(state_dir: &std::path::Path) -> Result<Option<NodeId>, StateDirError> {
         let Some(dir) = StateDir::find(state_dir)? else { return Ok(None) };
         Ok(identity_file::load(&dir)?.map(|identity| identity.node_id()))

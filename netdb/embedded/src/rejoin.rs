@@ -46,6 +46,7 @@ pub struct Rejoiner {
 impl NetDb {
     /// Prepares to join this node's own cluster again. A token of another cluster is refused with
     /// [`JoinError::AlreadyMember`].
+    #[doc(hidden)]
     pub fn rejoiner(&self, token: &str) -> Result<Rejoiner, JoinError> {
         let token: Token = token.trim().parse()?;
         if token.cluster() != self.cluster() {
@@ -57,6 +58,7 @@ impl NetDb {
     /// Returns the source address of packets that seem to come from this cluster, although this node knows neither
     /// their sender nor their key. If no other member responds, this node's state is probably out of date, and
     /// [`NetDb::rejoiner`] repairs that.
+    #[doc(hidden)]
     pub async fn unknown_sender(&self) -> Result<Option<SocketAddr>, Stopped> {
         self.call(|driver| driver.node.unknown_sender(driver.now())).await
     }
