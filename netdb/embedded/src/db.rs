@@ -98,6 +98,20 @@ pub enum Never {}
 ///
 /// Call [`NetDb::stop`] to shut down gracefully. If the last clone, [`Network`], [`Table`](crate::Table) and
 /// mirror are dropped instead, the node stops without notifying its peers, which treat it as failed.
+///
+/// The main methods are:
+///
+/// - **Start and stop:** [`open_replica`](Self::open_replica), [`open_or_init`](Self::open_or_init),
+///   [`open_or_join`](Self::open_or_join), [`stop`](Self::stop), [`leave`](Self::leave)
+/// - **Use tables:** [`ensure_attached`](Self::ensure_attached), [`networks`](Self::networks), [`rows`](Self::rows),
+///   [`watch`](Self::watch)
+/// - **Identify nodes:** [`id`](Self::id), [`name`](Self::name), [`members`](Self::members),
+///   [`name_of`](Self::name_of), [`events`](Self::events)
+/// - **Monitor the node:** [`info`](Self::info), [`stats`](Self::stats)
+/// - **Send requests to a node:** [`ask`](Self::ask), [`ask_privately`](Self::ask_privately), [`serve`](Self::serve)
+/// - **Control access:** [`token`](Self::token), [`rotate_token`](Self::rotate_token),
+///   [`rotate_keys`](Self::rotate_keys), [`evict`](Self::evict), [`authority`](Self::authority)
+/// - **Change settings:** [`advertise`](Self::advertise), [`reload`](Self::reload)
 #[derive(Clone, Debug)]
 pub struct NetDb {
     pub(crate) shared: Arc<Shared>,
@@ -137,6 +151,7 @@ impl NetDb {
 
     /// Returns this node's secret keys, for applications that sign their own data. Prefix signed messages
     /// with your own domain label. This crate's labels start with `netdb `.
+    #[doc(hidden)]
     pub fn identity(&self) -> &Identity {
         &self.shared.identity
     }
@@ -234,6 +249,7 @@ impl NetDb {
 
     /// Undoes [`NetDb::advertise`]: advertises the source address of packets to `peers`, or else that of the default route,
     /// and detects its changes from now on.
+    #[doc(hidden)]
     pub async fn advertise_towards(&self, peers: Vec<SocketAddr>) -> Result<(), AdvertiseError> {
         let local = self.local_addr();
         let address = detect_address(local, &peers)?;
@@ -242,6 +258,7 @@ impl NetDb {
 
     /// Sends an announcement of this node to the address `at`, in search of a member that is reachable there although
     /// it advertises a different address. A response restores contact with that member.
+    #[doc(hidden)]
     pub async fn search(&self, at: SocketAddr) -> Result<(), Stopped> {
         self.call(move |driver| {
             let now = driver.now();
@@ -266,6 +283,7 @@ impl NetDb {
 
     /// Returns the destination address in use for each member that is not reached at its main advertised
     /// address.
+    #[doc(hidden)]
     pub async fn routes(&self) -> Result<BTreeMap<NodeId, SocketAddr>, Stopped> {
         let routes = |driver: &mut Driver| {
             let gossip = driver.node.gossip();
@@ -280,6 +298,7 @@ impl NetDb {
 
     /// Returns the source address of the last packet from `node`, which may differ from its advertised
     /// address.
+    #[doc(hidden)]
     pub async fn source_of(&self, node: NodeId) -> Result<Option<SocketAddr>, Stopped> {
         self.call(move |driver| driver.node.gossip().source(node)).await
     }
@@ -289,6 +308,7 @@ impl NetDb {
     ///
     /// Returns the other node's address, and whether this node has fenced itself off from the cluster as a
     /// result.
+    #[doc(hidden)]
     pub async fn duplicate(&self) -> Result<Option<(SocketAddr, bool)>, Stopped> {
         self.call(|driver| driver.node.duplicate()).await
     }
@@ -297,6 +317,7 @@ impl NetDb {
     ///
     /// All members reject an evicted node. A member also rejects streams while it is stopping, or before it
     /// learns that this node has joined.
+    #[doc(hidden)]
     pub async fn refused_by(&self) -> Result<BTreeSet<NodeId>, Stopped> {
         self.call(|driver| driver.transport.refused_by()).await
     }
@@ -320,12 +341,14 @@ impl NetDb {
     }
 
     /// Returns the live nodes that did not adopt the newest key in time. The rotation continues without them.
+    #[doc(hidden)]
     pub async fn stragglers(&self) -> Result<Vec<NodeId>, Stopped> {
         self.call(|driver| driver.node.stragglers(driver.now())).await
     }
 
     /// Members that have sent this node a forged row within the last day. Nodes forward only verified rows,
     /// so the sender of a forged row is the forger.
+    #[doc(hidden)]
     pub async fn forgers(&self) -> Result<Vec<NodeId>, Stopped> {
         self.call(|driver| driver.node.forgers(driver.now())).await
     }
@@ -341,12 +364,14 @@ impl NetDb {
     }
 
     /// The members and former members, and whether this node is in the majority.
+    #[doc(hidden)]
     pub async fn roster(&self) -> Result<crate::Roster, Stopped> {
         self.call(|driver| driver.node.roster(driver.now())).await
     }
 
     /// Declares these nodes permanently lost. While they are down, they are treated as if they had left the cluster.
     /// Call this on every node.
+    #[doc(hidden)]
     pub async fn set_lost(&self, nodes: BTreeSet<NodeId>) -> Result<(), Stopped> {
         self.call(move |driver| driver.set_lost(nodes)).await
     }
@@ -364,8 +389,8 @@ impl NetDb {
 
     /// Returns the join token. Anyone who has the token can join the cluster.
     ///
-    /// Returns `None` if the token has not reached this node yet, or while evictions are
-    /// [split](Self::are_evictions_split). After a node has left, waits up to five seconds for the
+    /// Returns `None` if the token has not reached this node yet, or while the evictions from two sides of a
+    /// partition are not merged yet. After a node has left, waits up to five seconds for the
     /// replacement token.
     pub async fn token(&self) -> Result<Option<TokenInfo>, Stopped> {
         let end = Instant::now() + TOKEN_ROTATION_TIMEOUT;
@@ -406,6 +431,7 @@ impl NetDb {
     /// watch. Afterwards the caller has seen every write that was acknowledged before the call.
     ///
     /// This method is not cancel-safe: events are lost if the future is dropped.
+    #[doc(hidden)]
     pub async fn catch_up(&self, watches: &mut [Watch]) -> Result<Vec<crate::Event>, Stopped> {
         let ids: Vec<_> = watches.iter().map(|watch| watch.id).collect();
         let pending =

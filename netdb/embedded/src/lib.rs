@@ -3,6 +3,20 @@
 // The README's example needs the `json` feature, so without that feature the README is left out of doctests.
 #![cfg_attr(any(feature = "json", not(doctest)), doc = include_str!("../README.md"))]
 //!
+//! # The main types
+//!
+//! | Type | Created by | Use it to |
+//! | --- | --- | --- |
+//! | [`NetDb`] | [`NetDb::open_replica`] | start and stop a node, `wait_for_peers`, and check its `health` |
+//! | [`Network`] | [`NetDb::ensure_attached`] | choose which tables the node replicates |
+//! | [`Table`] | [`Network::table`] | read and write rows as bytes |
+//! | [`Watch`] | [`Table::watch`] | receive changes as a stream |
+#![cfg_attr(
+    feature = "json",
+    doc = " | [`TypedTable`] | [`Table::typed`] | read and write serde values |
+ | [`Mirror`] | [`TypedTable::mirror`] | read without `await`, and assign shards |"
+)]
+//!
 //! # Starting a node
 //!
 //! | Call | Use it for |
@@ -27,6 +41,7 @@
 //!
 //! Tables with the same name and different lifetimes are distinct. Every [`EventKind::Deleted`] says why the
 //! row left the view. Rows of failed nodes are hidden until the node returns; a [`Filter`] can include them.
+//! Only `Owner` rows can expire, and watchers can't distinguish an expiry from a deletion.
 //!
 //! # Guarantees
 //!
@@ -36,6 +51,8 @@
 //!   key concurrently, both succeed, and all nodes end up with the same value.
 //! - A [`Watch`] reports each row's changes in order and never twice. A slow watcher never blocks the node:
 //!   it gets the latest state instead of every step.
+//! - There is no order between rows, even from one writer: a small row can overtake a large row that was written
+//!   earlier. Put values that must change together into one row.
 //! - [`Network::wait_synced`] returns when this node holds all rows that its peers hold, or has no
 //!   peers.
 //! - Nothing blocks: handles are cheap to clone, talk to one task over bounded channels, and hold no
@@ -49,7 +66,10 @@
 //! is never deleted: the error names the file and explains how to recover. Restoring an older copy of the
 //! whole directory is safe; using one copy on two machines at the same time is unsafe.
 //!
-//! # Faster encryption
+//! # Performance
+//!
+//! The node runs on your tokio runtime. If you block all its workers for several seconds, peers treat the node as
+//! failed, and hide its `Owner` rows until it responds again. Use `spawn_blocking` for long computations.
 //!
 //! On x86-64, small packets are encrypted four times faster with this setting in your `.cargo/config.toml`:
 //!
@@ -60,7 +80,7 @@
 //!
 //! # Further reading
 //!
-//! `examples/` has a service registry, presence, configuration distribution and a leader hint, each
+//! Besides `sharded_registry`, `examples/` has a watched registry, presence, configuration and a leader hint, each
 //! with several nodes in one process, and `custom_transport`, which drives the core with a transport of
 //! its own. In the source repository, `docs/internals/replication.md` describes the design.
 #![warn(unnameable_types)]
@@ -102,34 +122,26 @@ mod watch;
 
 pub use netdb_core::{
     config::{Config as Settings, InvalidConfig},
-    entry::{Dot, Entry, KeyBytes, Lifetime, MAX_KEY, MAX_VALUE, RowKey, Writer},
+    entry::{Dot, Entry, Lifetime, MAX_KEY, MAX_VALUE, RowKey},
     node::{
         AttachError as AttachRefused, CLUSTER_NETWORK, EvictError, EvictionsInfo, Farewell,
         JoinRejected, KeyInfo, KeysInfo, MAX_NETWORKS, MAX_REQUEST, MAX_REQUESTS, MAX_REQUESTS_TO,
-        MemberInfo, MemberState, NetworkInfo, NoPredecessor, NodeEvent, NodeInfo, Operation,
-        REQUEST_TIMEOUT, Receipt, RequestError, RequestFailure, Roster, RosterEntry, RotateError,
-        RotationStep, StartError, TOKEN_LASTS, TokenInfo, UPGRADE_SETTLE, UpgradeError,
-        VersionsInfo, WatchId, WriteError as WriteRefused,
+        MemberInfo, MemberState, NetworkInfo, NodeEvent, NodeInfo, Operation, REQUEST_TIMEOUT,
+        Receipt, RequestError, RequestFailure, RotateError, RotationStep, StartError, TokenInfo,
+        UpgradeError, VersionsInfo, WriteError as WriteRefused,
     },
     view::{DeleteReason, Event, EventKind, Filter, OwnerState, Row},
 };
 pub use netdb_gossip::{BindError, JoinError as JoinAttemptError};
 pub use netdb_gossip_core::{
-    address::may_name,
     authority::{AuthorityId, ParseAuthorityIdError},
     config::{Config as GossipSettings, ConfigError as InvalidGossipSettings},
-    identity::{
-        ClusterId, Generation, Identity, Name, NameError, NodeId, ParseIdError, PublicIdentity,
-    },
+    identity::{ClusterId, Generation, Name, NameError, NodeId, ParseIdError},
     keyring::{KeyId, ParseKeyIdError},
-    link::MAX_FURTHER,
-    packet::LAST_VERSION,
     time::{Time, Wall},
-    token::{PREFIX as TOKEN_PREFIX, ParseTokenError, TokenId},
+    token::{ParseTokenError, TokenId},
 };
 
-#[doc(no_inline)]
-pub use crate::diagnostics::*;
 #[cfg(feature = "json")]
 pub use crate::mirror::Mirror;
 #[cfg(feature = "json")]
@@ -141,23 +153,43 @@ pub use crate::{
         AdvertiseError, ChangeError, KnownNetworks, MAX_PAGE, NetDb, NetworkRow, Never, StopError,
         Stopped,
     },
-    diff::DiffError,
     disk::{StorageState, StorageStats},
     driver::MAX_WATCHES,
     events::{Events, EventsError},
     info::{Info, Queues, Stats},
     init::InitError,
-    insides::{Insides, Queue},
-    join::{Attempts, JoinError, Joined, Joiner},
-    joiners::{JoinerQuestion, JoinerQuestions},
+    join::{Attempts, JoinError, Joined},
     network::{AttachError, Network, SyncError},
     open::OpenError,
     open_or_join::{OpenOrInitError, OpenOrJoinError},
-    rejoin::{RejoinError, Rejoiner},
     replica::ReplicaError,
     requests::{AskError, MAX_TOPICS, MAX_UNTAKEN, Request, Requests, ServeError},
     state_dir::StateDirError,
     storage::StorageError,
     table::{RowError, Table, TtlError, WriteError},
     watch::{Watch, WatchError},
+};
+
+// Applications don't need these items. Hidden items are still public API, and the `api` lane checks them.
+#[doc(hidden)]
+pub use {
+    crate::{
+        diagnostics::*,
+        diff::DiffError,
+        insides::{Insides, Queue},
+        join::Joiner,
+        joiners::{JoinerQuestion, JoinerQuestions},
+        rejoin::{RejoinError, Rejoiner},
+    },
+    netdb_core::{
+        entry::{KeyBytes, Writer},
+        node::{NoPredecessor, Roster, RosterEntry, TOKEN_LASTS, UPGRADE_SETTLE, WatchId},
+    },
+    netdb_gossip_core::{
+        address::may_name,
+        identity::{Identity, PublicIdentity},
+        link::MAX_FURTHER,
+        packet::LAST_VERSION,
+        token::PREFIX as TOKEN_PREFIX,
+    },
 };

@@ -94,6 +94,9 @@ impl Network {
 
     /// Selects a coordinator for `key` among the [`peers`](Self::peers), by rendezvous hashing. This is a
     /// hint, not a lock: nodes that see different peers may get different answers.
+    ///
+    /// For sharding, use `Mirror::owner_of` instead. This hint can select any attached node, changes without an event
+    /// when a node attaches, and moves keys when a node restarts with a new ID.
     pub async fn leader_hint(&self, key: impl AsRef<[u8]>) -> Result<Option<NodeId>, Stopped> {
         Ok(rendezvous::winner(key.as_ref(), self.peers().await?))
     }
