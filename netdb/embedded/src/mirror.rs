@@ -24,7 +24,7 @@ const MAX_BATCH: usize = 64;
 type Rows<T> = BTreeMap<Vec<u8>, BTreeMap<Option<NodeId>, Result<T, DecodeError>>>;
 
 /// A row with its decoded value, or with `None` if the row is gone.
-type Change<T> = (TypedRow<T>, Option<Result<T, DecodeError>>);
+type DecodedChange<T> = (TypedRow<T>, Option<Result<T, DecodeError>>);
 
 /// A map from strings to values of type `T` that follows a table. Reads need no `await`.
 ///
@@ -141,7 +141,7 @@ async fn follow<T: DeserializeOwned>(events: TypedWatch<T>, sender: watch::Sende
 }
 
 /// Decodes the row of an event. Returns `None` for the end of the snapshot.
-fn decode<T: DeserializeOwned>(event: TypedEvent<T>) -> Option<Change<T>> {
+fn decode<T: DeserializeOwned>(event: TypedEvent<T>) -> Option<DecodedChange<T>> {
     match event {
         TypedEvent::Created { new } | TypedEvent::Updated { new, .. } => {
             let value = match str::from_utf8(new.key()) {
@@ -155,7 +155,7 @@ fn decode<T: DeserializeOwned>(event: TypedEvent<T>) -> Option<Change<T>> {
     }
 }
 
-fn apply<T: DeserializeOwned>(rows: &mut Rows<T>, (row, value): Change<T>) {
+fn apply<T: DeserializeOwned>(rows: &mut Rows<T>, (row, value): DecodedChange<T>) {
     let values = rows.entry(row.key().to_vec()).or_default();
     match value {
         Some(value) => values.insert(row.owner(), value),

@@ -37,7 +37,7 @@ fn a_single_replica_of_the_sharded_registry_sets_its_flag_and_owns_all_shards() 
     let lines: Vec<_> = output.lines().map_while(Result::ok).take(2).collect();
     replica.kill().unwrap();
     replica.wait().unwrap();
-    let shards = format!("shards {:?}", Vec::from_iter(0..64));
+    let shards = format!("shards {:?}", (0..64).collect::<Vec<_>>());
     assert_eq!(lines, [r#"replicas {"a": "http://a"} flags {"dark-mode": true}"#, &shards]);
 }
 
