@@ -198,11 +198,14 @@ impl Driver {
         let due = due.map(|due| self.clock.instant(due));
         let release = self.next_release();
         tokio::select! {
-            command = self.commands.recv() => Input::Command(command),
-            incoming = self.inbox.recv() => Input::Incoming(incoming),
+            // A fixed order lets a simulation replay its seed. The last four branches can't starve, because every
+            // round handles commands, the inbox, timers and queued writes, whichever branch started it.
+            biased;
+            () = sleep_until(self.last_address_check + ADDRESS_CHECK_INTERVAL), if self.address_monitor.is_some() => Input::CheckAddress,
             outcome = self.disk.next_outcome() => Input::TransactionOutcome(outcome),
             watch = self.watches.next_with_capacity() => Input::WatchCapacity(watch),
-            () = sleep_until(self.last_address_check + ADDRESS_CHECK_INTERVAL), if self.address_monitor.is_some() => Input::CheckAddress,
+            command = self.commands.recv() => Input::Command(command),
+            incoming = self.inbox.recv() => Input::Incoming(incoming),
             () = sleep(due) => Input::Due,
             () = release => Input::Due,
         }

@@ -77,8 +77,9 @@ impl Driver {
     async fn next_input(&mut self) -> Input {
         let due = self.node.poll_timeout();
         tokio::select! {
-            incoming = self.inbox.recv() => Input::Incoming(incoming),
+            biased;
             outcome = self.disk.next_outcome() => Input::TransactionOutcome(outcome),
+            incoming = self.inbox.recv() => Input::Incoming(incoming),
             () = super::sleep(due.map(|due| self.clock.instant(due))) => Input::Due,
         }
     }
@@ -93,6 +94,7 @@ impl Driver {
         let mut shutdown = std::pin::pin!(transport.shutdown_without(stopped));
         loop {
             tokio::select! {
+                biased;
                 () = &mut shutdown => return,
                 Some(incoming) = self.inbox.recv() => {
                     self.handle_incoming(incoming);
