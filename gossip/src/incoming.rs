@@ -107,6 +107,7 @@ pub struct Inbox {
 }
 
 /// The sending halves of the channels behind an [`Inbox`].
+#[derive(Clone)]
 pub(crate) struct Channels {
     pub(crate) packets: mpsc::Sender<Packet>,
     pub(crate) streams: mpsc::Sender<Incoming>,

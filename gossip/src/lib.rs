@@ -17,6 +17,9 @@ mod incoming;
 mod join;
 mod limiter;
 mod limits;
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub mod memory;
 mod peers;
 mod record;
 mod shell;

@@ -9,7 +9,10 @@ use std::{
     sync::{Arc, Weak, atomic::AtomicU8},
 };
 
-use netdb_gossip_core::{identity::NodeId, packet::ClusterTag};
+use netdb_gossip_core::{
+    identity::NodeId,
+    packet::{ClusterTag, FIRST_VERSION},
+};
 use tokio::{
     io::BufReader,
     net::{TcpStream, UdpSocket},
@@ -21,7 +24,7 @@ use crate::{
     bind::{dial, disable_nagle},
     handshake::{HandshakeError, Keys, SecureSession, initiate},
     hello::Hello,
-    incoming::Incoming,
+    incoming::{Channels, Incoming},
     limiter::HandshakeLimiter,
     limits::Limits,
     peers::Peers,
@@ -29,6 +32,7 @@ use crate::{
     stats::Counters,
     stop::{Stop, Tasks},
     stream::{StreamControl, StreamReader, StreamTask, StreamWriter},
+    transport::Config,
 };
 
 /// State common to all tasks of a transport.
@@ -49,6 +53,9 @@ pub(crate) struct Shell {
     /// Peers for which the shutdown does not wait.
     pub(crate) abandoned: watch::Sender<BTreeSet<NodeId>>,
     pub(crate) owner: mpsc::WeakSender<Incoming>,
+    /// The network that replaces the sockets of a simulated node.
+    #[cfg(feature = "testing")]
+    pub(crate) memory: Option<crate::memory::Network>,
 }
 
 /// Splits a connection into an encrypted reader and writer.
@@ -62,6 +69,27 @@ pub(crate) fn split_encrypted(
 }
 
 impl Shell {
+    /// Creates the state of a transport that is bound to `config.listen`.
+    pub(crate) fn new(config: Config, udp: Weak<UdpSocket>, channels: &Channels) -> Self {
+        let Config { listen, identity, cluster, limits } = config;
+        Self {
+            tag: ClusterTag::of(cluster),
+            keys: Keys { identity, cluster },
+            local: listen,
+            udp,
+            counters: Arc::new(Counters::default()),
+            peers: Peers::new(limits.clone()),
+            limiter: HandshakeLimiter::new(limits.clone()),
+            min_join_version: AtomicU8::new(FIRST_VERSION),
+            tasks: Tasks::new(),
+            abandoned: watch::Sender::default(),
+            owner: channels.streams.downgrade(),
+            limits,
+            #[cfg(feature = "testing")]
+            memory: None,
+        }
+    }
+
     /// A receiver of the stop signal.
     pub(crate) fn stop(&self) -> Stop {
         self.tasks.stop()
@@ -77,6 +105,10 @@ impl Shell {
         // Box the future, because it is recursive: a stream that ends may call this function again to open another
         // stream.
         let task: std::pin::Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(async move {
+            #[cfg(feature = "testing")]
+            if let Some(network) = &shell.memory {
+                return network.run_stream(&shell, (to, addr), owner).await;
+            }
             shell.open_and_run(to, addr, owner).await;
         });
         if !self.tasks.spawn(task) {

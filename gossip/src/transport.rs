@@ -5,28 +5,19 @@
 use std::{
     collections::BTreeSet,
     net::SocketAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicU8, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
 };
 
-use netdb_gossip_core::{
-    identity::{ClusterId, Identity, NodeId},
-    packet::{ClusterTag, FIRST_VERSION},
-};
+use netdb_gossip_core::identity::{ClusterId, Identity, NodeId};
 
 use crate::{
     accept,
     bind::{self, BindError},
-    handshake::Keys,
     incoming::{Inbox, channels},
-    limiter::HandshakeLimiter,
     limits::Limits,
-    peers::{Peers, SendError},
+    peers::SendError,
     shell::Shell,
-    stats::{Counters, Stats},
-    stop::Tasks,
+    stats::Stats,
     udp,
 };
 
@@ -70,24 +61,11 @@ impl Transport {
     /// # Errors
     /// [`BindError`] names the address and the reason; nothing stays open then.
     pub fn bind(config: Config) -> Result<(Self, Inbox), BindError> {
-        let Config { listen, identity, cluster, limits } = config;
-        let sockets = bind::bind(listen, &limits)?;
+        let sockets = bind::bind(config.listen, &config.limits)?;
         let udp = Arc::new(sockets.udp);
-        let (channels, inbox) = channels(limits.packets, limits.messages);
-        let shell = Arc::new(Shell {
-            tag: ClusterTag::of(cluster),
-            keys: Keys { identity, cluster },
-            local: sockets.local,
-            udp: Arc::downgrade(&udp),
-            counters: Arc::new(Counters::default()),
-            peers: Peers::new(limits.clone()),
-            limiter: HandshakeLimiter::new(limits.clone()),
-            min_join_version: AtomicU8::new(FIRST_VERSION),
-            tasks: Tasks::new(),
-            abandoned: tokio::sync::watch::Sender::default(),
-            owner: channels.streams.downgrade(),
-            limits,
-        });
+        let (channels, inbox) = channels(config.limits.packets, config.limits.messages);
+        let config = Config { listen: sockets.local, ..config };
+        let shell = Arc::new(Shell::new(config, Arc::downgrade(&udp), &channels));
         shell.tasks.spawn(udp::receive(
             udp,
             channels.packets,
@@ -95,7 +73,11 @@ impl Transport {
             shell.stop(),
         ));
         shell.tasks.spawn(accept::accept(Arc::clone(&shell), sockets.tcp, channels.streams));
-        Ok((Self { running: Arc::new(AbortOnDrop(shell)) }, inbox))
+        Ok((Self::new(shell), inbox))
+    }
+
+    pub(crate) fn new(shell: Arc<Shell>) -> Self {
+        Self { running: Arc::new(AbortOnDrop(shell)) }
     }
 
     /// The address that both sockets are bound to.
@@ -106,6 +88,10 @@ impl Transport {
     /// Sends one packet. Never waits: if the socket has no room, the packet is dropped and counted.
     pub fn send_packet(&self, to: SocketAddr, bytes: &[u8]) {
         let shell = &self.running.0;
+        #[cfg(feature = "testing")]
+        if let Some(network) = &shell.memory {
+            return network.send_packet(shell, to, bytes.to_vec());
+        }
         // The socket is gone after a shutdown.
         if let Some(udp) = shell.udp.upgrade() {
             udp::send(&udp, shell.local, to, bytes, &shell.counters);

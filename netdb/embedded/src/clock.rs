@@ -11,15 +11,33 @@ use tokio::time::Instant;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     start: Instant,
+    /// The wall time at `start`, if the wall clock is simulated.
+    #[cfg(feature = "testing")]
+    epoch: Option<Wall>,
 }
 
 impl Clock {
     pub(crate) fn start() -> Self {
-        Self { start: Instant::now() }
+        Self {
+            start: Instant::now(),
+            #[cfg(feature = "testing")]
+            epoch: None,
+        }
+    }
+
+    /// Starts a clock whose wall time begins at `epoch` and follows tokio's time.
+    #[cfg(feature = "testing")]
+    pub(crate) fn simulated(epoch: Wall) -> Self {
+        Self { start: Instant::now(), epoch: Some(epoch) }
     }
 
     pub(crate) fn now(&self) -> Now {
-        Now { mono: Time(micros(self.start.elapsed())), wall: wall() }
+        let mono = Time(micros(self.start.elapsed()));
+        #[cfg(feature = "testing")]
+        if let Some(epoch) = self.epoch {
+            return Now { mono, wall: Wall(epoch.0 + mono.0) };
+        }
+        Now { mono, wall: wall() }
     }
 
     /// Converts a time of the core to a tokio instant.

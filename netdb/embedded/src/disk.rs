@@ -121,6 +121,21 @@ fn merge(earlier: Option<CommitGroup>, later: Option<CommitGroup>) -> Option<Com
     }
 }
 
+/// Runs `work` on a blocking thread. A simulated disk uses a task, because a seed can't replay a thread's timing.
+fn spawn_io<T: Send + 'static>(
+    storage: Storage,
+    work: impl FnOnce(Storage) -> T + Send + 'static,
+) -> JoinHandle<T> {
+    #[cfg(feature = "testing")]
+    if storage.is_simulated() {
+        return tokio::spawn(async {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            work(storage)
+        });
+    }
+    spawn_blocking(|| work(storage))
+}
+
 /// Runs one transaction on a blocking thread. A panic in redb indicates corruption, and must not stop the
 /// node.
 fn run_transaction(mut storage: Storage, group: CommitGroup) -> FinishedTransaction {
@@ -219,7 +234,7 @@ impl Disk {
         if let Some(storage) = self.storage.take()
             && let Some(group) = self.waiting.take()
         {
-            self.running = Some(spawn_blocking(move || run_transaction(storage, group)));
+            self.running = Some(spawn_io(storage, |storage| run_transaction(storage, group)));
         }
     }
 
@@ -273,9 +288,10 @@ impl Disk {
             let behind = self.behind(self.unsaved());
             return (all, Err(self.failure.map_or(behind, |(error, _)| error)));
         }
-        let storage = self.storage.take();
         // Close the file on a blocking thread, because closing it also syncs it to disk.
-        let _ = spawn_blocking(move || drop(storage)).await;
+        if let Some(storage) = self.storage.take() {
+            let _ = spawn_io(storage, drop).await;
+        }
         (all, Ok(()))
     }
 }

@@ -116,6 +116,8 @@ mod requests;
 mod state_dir;
 mod storage;
 mod table;
+#[cfg(feature = "testing")]
+pub mod testing;
 #[cfg(feature = "json")]
 mod typed;
 mod watch;

@@ -8,8 +8,10 @@ use netdb_core::node::{DiskOp, Node, Output, Setup, StartError, stored_peers};
 use netdb_gossip::{BindError, Inbox, Incoming, Limits, Transport};
 use netdb_gossip_core::authority::Authority;
 use netdb_gossip_core::identity::{ClusterId, Identity, NodeId};
+use rand::CryptoRng;
 use tokio::{
     sync::{broadcast, mpsc, watch},
+    task::JoinHandle,
     time::timeout_at,
 };
 
@@ -58,6 +60,14 @@ pub enum OpenError {
     Bind(#[from] BindError),
 }
 
+/// A node's network, clock and randomness. They are passed in, so that no global state can affect a real node.
+pub(crate) struct Platform {
+    pub(crate) transport: Transport,
+    pub(crate) inbox: Inbox,
+    pub(crate) clock: Clock,
+    pub(crate) entropy: Box<dyn CryptoRng + Send + Sync>,
+}
+
 /// The contents of a state directory, and the lock on that directory.
 pub(crate) struct State {
     lock: Option<StateLock>,
@@ -74,6 +84,17 @@ impl State {
         let pairs = batch.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
         let contents = Contents { cluster, pairs };
         Self { lock: None, identity, storage: Storage::discarding(), contents, authority: None }
+    }
+
+    /// The state of a simulated node, and the file that receives its changes.
+    #[cfg(feature = "testing")]
+    pub(crate) fn simulated(
+        identity: Identity,
+        cluster: ClusterId,
+        ops: Vec<DiskOp>,
+    ) -> (Self, crate::storage::SimulatedFile) {
+        let (storage, file) = Storage::simulated(&ops);
+        (Self { storage, ..Self::in_memory(identity, cluster, ops) }, file)
     }
 
     pub(crate) fn with_authority(self, authority: Authority) -> Self {
@@ -106,19 +127,32 @@ impl NetDb {
         config: Config,
         state: State,
         replica: Option<ReplicaState>,
-        mut peers: Vec<SocketAddr>,
+        peers: Vec<SocketAddr>,
     ) -> Result<Self, OpenError> {
+        let (transport, inbox) = Transport::bind(netdb_gossip::Config {
+            listen: config.listen,
+            identity: state.identity.clone(),
+            cluster: state.cluster(),
+            limits: Limits::default(),
+        })?;
+        let entropy = Box::new(entropy::system());
+        let platform = Platform { transport, inbox, clock: Clock::start(), entropy };
+        let (db, _) = Box::pin(Self::start_on(platform, config, state, replica, peers)).await?;
+        Ok(db)
+    }
+
+    /// Like [`NetDb::start`], on a real or simulated platform. Also returns the node's task.
+    pub(crate) async fn start_on(
+        platform: Platform,
+        config: Config,
+        state: State,
+        replica: Option<ReplicaState>,
+        mut peers: Vec<SocketAddr>,
+    ) -> Result<(Self, JoinHandle<()>), OpenError> {
         let name = config.node_name()?;
         let state_dir = config.state_dir.clone();
         let State { lock, identity, storage, contents, authority } = state;
-        let clock = Clock::start();
-        let transport = netdb_gossip::Config {
-            listen: config.listen,
-            identity: identity.clone(),
-            cluster: contents.cluster,
-            limits: Limits::default(),
-        };
-        let (transport, mut inbox) = Transport::bind(transport)?;
+        let Platform { transport, mut inbox, clock, mut entropy } = platform;
         peers.extend(stored_peers(&contents.pairs));
         let addr = initial_address(&config, transport.local_addr(), &peers);
         let address_monitor = AddressMonitor::new(&config, transport.local_addr());
@@ -127,8 +161,8 @@ impl NetDb {
             identity: identity.clone(),
             name: name.clone(),
             addr,
-            seed: entropy::seed(),
-            entropy: Box::new(entropy::system()),
+            seed: entropy.next_u64(),
+            entropy,
             disk: contents.pairs,
         };
         let started = start_core(setup, storage, authority.clone(), &state_dir, clock).await;
@@ -165,11 +199,11 @@ impl NetDb {
             authority,
             replica,
         };
-        tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             Box::pin(Driver::new(parts).run()).await;
             drop(ended_sender);
         });
-        Ok(Self::new(shared))
+        Ok((Self::new(shared), task))
     }
 }
 

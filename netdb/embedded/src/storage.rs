@@ -13,6 +13,9 @@
 //! verifies the checksum of every page, so that damage is found at the start, when an operator is likely to
 //! notice. This module must never delete or replace a file, and never trust one that fails the check.
 
+#[cfg(feature = "testing")]
+mod simulated;
+
 use std::{
     collections::BTreeMap,
     fs,
@@ -26,6 +29,8 @@ use redb::{
     Builder, Database, ReadableDatabase, ReadableTable, TableDefinition, backends::FileBackend,
 };
 
+#[cfg(feature = "testing")]
+pub(crate) use self::simulated::SimulatedFile;
 use crate::{
     config::{Config, is_in_memory},
     state_dir::create_private,
@@ -115,9 +120,20 @@ pub(crate) struct Storage {
     /// `None` after a failure: redb accepts nothing more on a handle that has failed, so the next
     /// transaction reopens the file.
     database: Option<Database>,
+    #[cfg(feature = "testing")]
+    simulated: Option<SimulatedFile>,
 }
 
 impl Storage {
+    fn new(path: &Path, database: Option<Database>) -> Self {
+        Self {
+            path: path.to_owned(),
+            database,
+            #[cfg(feature = "testing")]
+            simulated: None,
+        }
+    }
+
     /// Writes a new store beside its final path and renames it when complete. The caller holds the
     /// directory's lock, and has made sure that an existing file at `path` may be replaced.
     pub(crate) fn create(
@@ -151,22 +167,27 @@ impl Storage {
     pub(crate) fn open(path: &Path) -> Result<(Self, Contents), StorageError> {
         let database = open(path)?;
         let contents = read(path, &database)?;
-        Ok((Self { path: path.to_owned(), database: Some(database) }, contents))
+        Ok((Self::new(path, Some(database)), contents))
     }
 
     /// Creates a store that discards all changes. The core holds the whole state in memory anyway.
     pub(crate) fn discarding() -> Self {
-        Self { path: Config::IN_MEMORY.into(), database: None }
+        Self::new(Path::new(Config::IN_MEMORY), None)
     }
 
     /// Creates a store whose file is opened by the first transaction.
     #[cfg(test)]
     pub(crate) fn closed(path: &Path) -> Self {
-        Self { path: path.to_owned(), database: None }
+        Self::new(path, None)
     }
 
     /// Writes `batch` in one atomic, durable transaction.
     pub(crate) fn apply(&mut self, batch: &Batch) -> Result<(), StorageError> {
+        #[cfg(feature = "testing")]
+        if let Some(file) = &self.simulated {
+            file.lock().extend(batch.clone());
+            return Ok(());
+        }
         let database = match self.database.take() {
             Some(database) => database,
             None if is_in_memory(&self.path) => return Ok(()),

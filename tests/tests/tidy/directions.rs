@@ -49,6 +49,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "netdb-fuzz",
         &[
             "netdb-core",
+            "netdb-embedded",
             "netdb-gossip",
             "netdb-gossip-core",
             "netnode",

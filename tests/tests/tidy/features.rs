@@ -20,6 +20,22 @@ fn dependencies_have_the_same_features_for_xtask_programs_and_tests() {
     none(&offences);
 }
 
+/// `cargo xtask dist` and `cargo install` select these packages instead of the workspace.
+#[test]
+fn the_simulated_cluster_is_in_the_workspace_build_but_not_in_the_shipped_programs() {
+    let for_tests = |packages| -> Vec<String> {
+        let is_for_tests = |line: &String| {
+            let enabled = line.rsplit('[').next().unwrap();
+            enabled.split([',', ']']).any(|feature| ["testing", "test-util"].contains(&feature))
+        };
+        features(packages, "normal").into_iter().filter(is_for_tests).collect()
+    };
+    assert!(for_tests("--workspace").iter().any(|line| line.starts_with("netdb-embedded ")));
+    for package in ["--package=netnode", "--package=netnode-cli", "--package=netnode-cni"] {
+        none(&for_tests(package));
+    }
+}
+
 /// A line for each dependency of these packages, with its features.
 fn features(packages: &str, edges: &str) -> BTreeSet<String> {
     let tree = cargo(&[

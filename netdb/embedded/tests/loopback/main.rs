@@ -17,6 +17,8 @@ mod memory;
 mod mirror;
 mod replicas;
 mod requests;
+#[cfg(feature = "testing")]
+mod simulated;
 mod tables;
 #[cfg(feature = "json")]
 mod typed;

@@ -1,0 +1,269 @@
+//! Tests your program under partitions, packet loss and crashes. Requires the feature `testing`.
+//!
+//! A [`Cluster`] gives you real [`NetDb`] handles. Only the network, the disks, the clock and the randomness of its
+//! nodes are simulated. Time is tokio's paused time, so `sleep` returns as soon as all tasks are idle.
+//!
+//! ```
+//! use netdb::{Lifetime, testing::{Cluster, for_each_seed}};
+//!
+//! for_each_seed(0..3, async |seed| {
+//!     let cluster = Cluster::new(2, seed).await;
+//!     let mut locks = Vec::new();
+//!     for index in 0..2 {
+//!         let shop = cluster.node(index).attach("shop").await.unwrap();
+//!         locks.push(shop.table("locks", Lifetime::Cluster).unwrap());
+//!     }
+//!     cluster.partition(&[0]);
+//!     // `create` is not a lock: it succeeds on both sides.
+//!     locks[0].create("backup", "a").await.unwrap();
+//!     locks[1].create("backup", "b").await.unwrap();
+//!     cluster.heal();
+//!     cluster.converged().await;
+//!     let first = locks[0].get_one("backup").await.unwrap().unwrap();
+//!     let second = locks[1].get_one("backup").await.unwrap().unwrap();
+//!     assert_eq!(first.value(), second.value());
+//! });
+//! ```
+//!
+//! Enable the feature under `[dev-dependencies]`. It changes nothing for a node that you open in any other way.
+//! Signatures are slow in an unoptimised build, so add this to your `Cargo.toml` if your tests write many rows:
+//!
+//! ```toml
+//! [profile.dev.package."*"]
+//! opt-level = 1
+//! ```
+//!
+//! # Replaying a seed
+//!
+//! The same seed gives the same keys, delays, losses and events, as long as your program and `Cargo.lock` are
+//! unchanged. The seed doesn't control these sources of disorder in your own code:
+//!
+//! - `tokio::select!` picks a random ready branch, unless you write `biased;`.
+//! - Tasks that wait on the same `tokio::sync::watch` channel wake in random order. This includes tasks that wait on
+//!   clones of one mirror, or in [`NetDb::stop`] of one node.
+//! - `HashMap` order, threads, `spawn_blocking`, real I/O and the clocks of `std::time` differ between runs. Use
+//!   `tokio::time::Instant` and [`NetDb::cluster_time`] for time.
+//!
+//! # Limitations
+//!
+//! - Nodes behave as if they had a state directory and no authority key. They are admitted directly, so the peer
+//!   discovery of [`NetDb::open_replica`] doesn't run. Calls that join or rejoin a cluster use real sockets.
+//! - Streams carry whole messages without a handshake, and [`NetDb::stats`] counts no connections.
+//! - All clocks agree, disks never fail, and bandwidth is unlimited. A transmission takes 1 to 5 ms.
+//! - Time stands still while any task is busy, so a loop that polls must sleep.
+#![allow(
+    clippy::panic,
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    reason = "a panic is how a test harness fails the test"
+)]
+
+mod convergence;
+
+use std::{
+    env, fmt,
+    net::{Ipv6Addr, SocketAddr},
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+    path::Path,
+    time::Duration,
+};
+
+use chacha20::ChaCha8Rng;
+use netdb_core::node::{DiskOp, Node};
+use netdb_gossip::{Limits, memory::Network};
+use rand::{RngExt, SeedableRng};
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, sleep},
+};
+
+use crate::{
+    ClusterId, Config, DEFAULT_PORT, Identity, LAST_VERSION, Name, NetDb, Settings, Wall,
+    clock::Clock,
+    open::{Platform, State},
+    storage::SimulatedFile,
+};
+
+/// The environment variable that selects one seed.
+const SEED_VARIABLE: &str = "NETDB_SEED";
+/// The wall time at which every cluster starts: 2030-01-01 00:00 UTC.
+const EPOCH: Wall = Wall(1_893_456_000_000_000);
+/// The resolution of tokio's timers.
+const TICK: Duration = Duration::from_millis(1);
+
+/// Runs `test` for each seed, each time in a new runtime with paused time. Call it from a plain `#[test]`.
+///
+/// If the environment variable `NETDB_SEED` is set, only that seed runs.
+///
+/// # Panics
+/// If `test` panics, this function prints the seed and passes the panic on. As usual in tokio, a panic in a spawned
+/// task fails the test only if you check the task's result.
+pub fn for_each_seed(seeds: impl IntoIterator<Item = u64>, mut test: impl AsyncFnMut(u64)) {
+    let mut run = |seed| {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_all().start_paused(true).build();
+        let runtime = runtime.expect("failed to start a tokio runtime");
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| runtime.block_on(test(seed)))) {
+            eprintln!("the test failed with seed {seed}; replay it with {SEED_VARIABLE}={seed}");
+            resume_unwind(panic);
+        }
+    };
+    match env::var(SEED_VARIABLE) {
+        Ok(seed) => run(seed.parse().expect("NETDB_SEED must be an unsigned integer")),
+        Err(_) => seeds.into_iter().for_each(run),
+    }
+}
+
+/// Nodes on a simulated network. They are numbered from 0, and named `node-0`, `node-1` and so on.
+///
+/// Methods panic if an index is out of range. Anyone who knows the seed can derive the nodes' keys.
+pub struct Cluster {
+    seed: u64,
+    id: ClusterId,
+    rng: ChaCha8Rng,
+    clock: Clock,
+    settings: Settings,
+    network: Network,
+    hosts: Vec<Host>,
+}
+
+/// The latest run of a node.
+struct Host {
+    db: NetDb,
+    task: JoinHandle<()>,
+    file: SimulatedFile,
+}
+
+impl Cluster {
+    /// Starts `nodes` nodes with the settings of [`Config::new`], and waits until they have converged.
+    ///
+    /// # Panics
+    /// Panics outside of [`for_each_seed`] or `#[tokio::test(start_paused = true)]`.
+    pub async fn new(nodes: usize, seed: u64) -> Self {
+        Self::with_settings(nodes, seed, Settings::lan()).await
+    }
+
+    /// Like [`Cluster::new`], with your own timings and limits.
+    ///
+    /// # Panics
+    /// Also panics if the settings are invalid, or don't allow that many members.
+    pub async fn with_settings(nodes: usize, seed: u64, settings: Settings) -> Self {
+        settings.validate().unwrap_or_else(|error| panic!("{error}"));
+        let before = Instant::now();
+        sleep(TICK).await;
+        assert!(
+            before.elapsed() == TICK,
+            "a simulated cluster needs paused time; use `for_each_seed` or `#[tokio::test(start_paused = true)]`"
+        );
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let (id, network) = (ClusterId(rng.random()), Network::new(rng.random()));
+        let clock = Clock::simulated(EPOCH);
+        let mut cluster = Self { seed, id, rng, clock, settings, network, hosts: Vec::new() };
+        for index in 0..nodes {
+            let identity = Identity::generate(&mut cluster.rng);
+            let ops = cluster.admit(index, &identity).await;
+            let host = cluster.start(index, identity, ops).await;
+            cluster.hosts.push(host);
+        }
+        cluster.converged().await;
+        cluster
+    }
+
+    /// Returns a handle to the latest run of a node.
+    pub fn node(&self, index: usize) -> NetDb {
+        self.hosts[index].db.clone()
+    }
+
+    /// Drops all traffic between the nodes in `side` and the other nodes. Earlier partitions stay in effect.
+    pub fn partition(&self, side: &[usize]) {
+        self.network.partition(side.iter().map(|index| self.node(*index).local_addr()).collect());
+    }
+
+    /// Ends all partitions. The [loss](Self::set_loss) stays as it is.
+    pub fn heal(&self) {
+        self.network.heal();
+    }
+
+    /// Drops each packet with this probability. Streams retransmit, so they slow down or time out.
+    ///
+    /// # Panics
+    /// Panics unless the probability is between 0 and 1.
+    pub fn set_loss(&self, probability: f64) {
+        assert!((0.0..=1.0).contains(&probability), "the loss must be between 0 and 1");
+        self.network.set_loss(probability);
+    }
+
+    /// Stops a node as a power cut does: peers are not notified, and unacknowledged writes may be lost. For a graceful
+    /// stop, call [`NetDb::stop`] instead.
+    ///
+    /// The node's handles return [`Stopped`](crate::Stopped) from now on. Your own tasks keep running.
+    pub async fn kill(&self, index: usize) {
+        let task = &self.hosts[index].task;
+        task.abort();
+        while !task.is_finished() {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Starts a node again with its ID and its disk, and returns the new handle. A running node is killed first.
+    ///
+    /// # Panics
+    /// Panics if the node has [left](NetDb::leave) the cluster.
+    pub async fn restart(&mut self, index: usize) -> NetDb {
+        self.kill(index).await;
+        let Host { db, file, .. } = &self.hosts[index];
+        let (identity, ops) = (db.identity().clone(), file.read());
+        self.hosts[index] = self.start(index, identity, ops).await;
+        self.node(index)
+    }
+
+    /// Returns the initial state of a node. The first node founds the cluster, and admits the other nodes.
+    async fn admit(&mut self, index: usize, identity: &Identity) -> Vec<DiskOp> {
+        let (keys, name, wall) = (identity.public(), name(index), self.clock.now().wall);
+        let Some(founder) = self.hosts.first() else {
+            return Node::found_at(LAST_VERSION, self.id, &mut self.rng, &keys, &name, wall);
+        };
+        let request = Node::join_request(&name, address(index), wall);
+        let welcome = founder.db.change(move |node, now| node.admit(now, &keys, &request)).await;
+        let welcome = welcome.unwrap_or_else(|error| panic!("failed to admit {name}: {error}"));
+        Node::adopt(&welcome, wall).expect("the founder runs the same release").ops
+    }
+
+    async fn start(&mut self, index: usize, identity: Identity, ops: Vec<DiskOp>) -> Host {
+        let (name, listen, cluster) = (name(index), address(index), self.id);
+        let (state, file) = State::simulated(identity.clone(), cluster, ops);
+        let limits = Limits::default();
+        let (transport, inbox) =
+            self.network.bind(netdb_gossip::Config { listen, identity, cluster, limits });
+        let platform = Platform {
+            transport,
+            inbox,
+            clock: Clock::simulated(self.clock.now().wall),
+            entropy: Box::new(ChaCha8Rng::from_rng(&mut self.rng)),
+        };
+        // This path can't exist, so no call on the node can touch a real file.
+        let state_dir = Path::new(Config::IN_MEMORY).join(name.as_str());
+        let settings = self.settings.clone();
+        let config = Config { listen, settings, ..Config::local(state_dir, name.clone()) };
+        match Box::pin(NetDb::start_on(platform, config, state, None, Vec::new())).await {
+            Ok((db, task)) => Host { db, task, file },
+            Err(error) => panic!("failed to start {name}: {error}"),
+        }
+    }
+}
+
+impl fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Cluster({} nodes, seed {})", self.hosts.len(), self.seed)
+    }
+}
+
+fn name(index: usize) -> Name {
+    Name::new(&format!("node-{index}")).expect("letters, digits and hyphens are valid in a name")
+}
+
+/// The address of a node, from the range that RFC 3849 reserves for documentation.
+fn address(index: usize) -> SocketAddr {
+    let first = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
+    (Ipv6Addr::from_bits(first.to_bits() + index as u128), DEFAULT_PORT).into()
+}

@@ -1,0 +1,76 @@
+//! Decides whether the nodes of a simulated cluster agree. It must never change a node.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use netdb_core::node::Node;
+use tokio::time::{Instant, sleep};
+
+use super::{Cluster, TICK};
+use crate::{MemberState, Name, NetDb, NetworkInfo, NodeId};
+
+/// How much simulated time the nodes get to converge.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(600);
+/// The delay between comparisons.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What one node knows about the cluster.
+struct View {
+    states: BTreeMap<NodeId, MemberState>,
+    networks: BTreeMap<Name, NetworkInfo>,
+}
+
+impl Cluster {
+    /// Waits until the running nodes on each side of the partitions hold the same rows, list each other as alive, and
+    /// have detected that all other nodes are gone. Watches have then received the resulting events.
+    ///
+    /// # Panics
+    /// Panics with the remaining difference after ten simulated minutes.
+    pub async fn converged(&self) {
+        let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
+        while let Some(difference) = self.difference().await {
+            assert!(Instant::now() < deadline, "{self:?} did not converge: {difference}");
+            sleep(POLL_INTERVAL).await;
+        }
+        // Paused time advances only when the tasks that read watches are idle.
+        sleep(TICK).await;
+    }
+
+    async fn difference(&self) -> Option<String> {
+        let mut views = Vec::new();
+        for host in &self.hosts {
+            views.push((&host.db, host.db.call(|driver| View::of(&driver.node)).await.ok()));
+        }
+        for (db, view) in &views {
+            let Some(view) = view else { continue };
+            for (peer, peer_view) in &views {
+                let is_connected = self.network.connects(db.local_addr(), peer.local_addr());
+                let peer_view = peer_view.as_ref().filter(|_| is_connected);
+                if let Some(difference) = view.difference(peer, peer_view) {
+                    return Some(format!("{} {difference}", db.name()));
+                }
+            }
+        }
+        None
+    }
+}
+
+impl View {
+    fn of(node: &Node) -> Self {
+        let networks = node.networks().into_iter().map(|info| (info.name.clone(), info)).collect();
+        Self { states: node.states().collect(), networks }
+    }
+
+    /// Compares this view with that of `peer`, which is `None` if the peer is stopped or unreachable.
+    fn difference(&self, peer: &NetDb, peer_view: Option<&Self>) -> Option<String> {
+        let name = peer.name();
+        match (self.states.get(&peer.id()), peer_view) {
+            (None | Some(MemberState::Failed | MemberState::Left), None) => None,
+            (Some(_), None) => Some(format!("has not detected that {name} is gone")),
+            (Some(MemberState::Alive), Some(other)) => self.networks.values().find_map(|own| {
+                let differs = other.networks.get(&own.name)?.hash != own.hash || !own.synced;
+                differs.then(|| format!("is not in sync with {name} in network {}", own.name))
+            }),
+            (_, Some(_)) => Some(format!("does not list {name} as alive")),
+        }
+    }
+}
