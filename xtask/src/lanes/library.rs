@@ -2,6 +2,8 @@
 //!
 //! The outside program is the example in the library's README, with the dependencies that the README lists.
 
+mod registry;
+
 use std::{fmt::Write as _, fs, path::Path, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
@@ -33,6 +35,7 @@ pub(super) const LANE: Lane = Lane {
         let url = format!("file://{}", root().display());
         let from_git = program(Some(&format!("git = '{url}'")), "")?;
         shell.run(within(&from_git, &mut cargo(["run"])))?;
+        registry::check(shell, &url)?;
         let from_path = program(Some(&format!("path = '{}/netdb'", root().display())), "")?;
         shell.run(within(&from_path, &mut cargo(["run"])))?;
         install(shell, &url)?;
