@@ -26,6 +26,7 @@ use crate::{
     entropy,
     join::{Attempts, JoinError, adopt, find_identity, run_blocking, write_state},
     open::{OpenError, State, check_listen_address, load_state},
+    state_dir::volume,
 };
 
 /// The minimum length of the shared secret, in bytes. It must resist brute force, because one captured packet is enough
@@ -70,6 +71,24 @@ pub enum ReplicaError {
     /// A setting is invalid, or the node could not be started.
     #[error(transparent)]
     Open(#[from] OpenError),
+    /// The process may not create files in the state directory. Nothing changed.
+    #[error("user {user} may not write to {}; create the directory with that owner (for Docker, in the image), or set `fsGroup` in Kubernetes", path.display())]
+    NotWritable {
+        /// The configured state directory.
+        path: PathBuf,
+        /// The user ID of this process.
+        user: u32,
+    },
+    /// The stored state belongs to another user. Its contents are unchanged.
+    #[error("the state in {} belongs to user {owner}, but this process runs as user {user}; run as the owner, or change the owner with `chown -R`", path.display())]
+    OtherOwner {
+        /// The directory that holds the state.
+        path: PathBuf,
+        /// The owner's user ID.
+        owner: u32,
+        /// The user ID of this process.
+        user: u32,
+    },
 }
 
 impl NetDb {
@@ -111,6 +130,11 @@ impl NetDb {
     ///   rows arrive shortly after its members. An empty table doesn't prove that the cluster is new.
     /// - A peer that is down or has a different secret is not an error. [`NetDb::unreached_peers`] reports it.
     ///
+    /// # Volumes
+    ///
+    /// If other users own or can access [`Config::state_dir`], as is usual for a volume, a new replica stores its
+    /// state in the private subdirectory `netdb`. Existing state is made private again at every start.
+    ///
     /// # Replicas without state
     ///
     /// A replica that lost its directory or runs [in memory](Config::IN_MEMORY) starts as a new member, and
@@ -130,7 +154,7 @@ impl NetDb {
     /// fails. To revoke access, start a new cluster with a new secret and empty state directories. If you need
     /// evictions, use [`NetDb::open_or_init`] and [`NetDb::open_or_join`] instead.
     pub async fn open_replica(
-        config: Config,
+        mut config: Config,
         secret: &str,
         peers: &[impl AsRef<str>],
     ) -> Result<Self, ReplicaError> {
@@ -142,6 +166,10 @@ impl NetDb {
         let token = Token::derive(secret.as_bytes());
         let port = Some(config.listen.port()).filter(|port| *port != 0).unwrap_or(DEFAULT_PORT);
         let peers = Peer::parse_list(peers, port)?;
+        if !is_in_memory(&config.state_dir) {
+            let path = config.state_dir;
+            config.state_dir = run_blocking(move || Ok(volume::prepare(&path))).await??;
+        }
         let mut resolved = Vec::new();
         let state = Box::pin(load_or_create(&config, &token, &peers, &mut resolved)).await?;
         if state.cluster() != token.cluster() {

@@ -4,6 +4,8 @@
 //! key that [evicts nodes](crate::authority). This module must never overwrite anything, nor delete a
 //! member's state. An unexpected file causes an error that names the file and explains how to recover.
 
+pub(crate) mod volume;
+
 use std::{
     fs::{self, DirBuilder, File, Metadata, OpenOptions, TryLockError},
     io::{self, ErrorKind, Read},

@@ -2,7 +2,10 @@
 
 use std::{
     collections::BTreeSet,
+    fs::{self, Permissions},
     net::{SocketAddr, TcpListener},
+    os::unix::fs::{PermissionsExt, symlink},
+    path::Path,
     sync::atomic::{AtomicU16, Ordering},
     time::Duration,
 };
@@ -140,7 +143,7 @@ async fn the_only_seed_replica_rejoins_and_refetches_the_rows_after_losing_its_s
     assert_one_cluster(&[&a, &b]).await;
     table(&b).await.upsert("k", "1").await.unwrap();
     a.stop(Farewell::Restarting).await.unwrap();
-    std::fs::remove_dir_all(config(dir.path(), 0).state_dir).unwrap();
+    fs::remove_dir_all(config(dir.path(), 0).state_dir).unwrap();
     let a = open(config(dir.path(), 0), seed, &[seed]).await;
     assert_one_cluster(&[&a, &b]).await;
     until_value(&table(&a).await, "k", Some("1")).await;
@@ -242,4 +245,52 @@ async fn open_replica_reports_invalid_arguments() {
     assert_eq!(db.admitted().await.unwrap().len(), 1);
     db.stop(Farewell::ShuttingDown).await.unwrap();
     assert!(matches!(open(other, &[]).await, Err(ReplicaError::OtherCluster(_))));
+}
+
+fn mode(path: &Path) -> u32 {
+    fs::metadata(path).unwrap().permissions().mode() & 0o777
+}
+
+fn set_mode(path: &Path, mode: u32) {
+    fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+}
+
+#[tokio::test]
+async fn a_replica_keeps_its_id_and_private_files_when_the_modes_on_its_volume_change() {
+    for (initial, subdirectory) in [(0o755, "netdb"), (0o700, "")] {
+        let (volume, [listen]) = (tempfile::tempdir().unwrap(), addresses());
+        let state = volume.path().join(subdirectory);
+        let files = ["identity", "netdb.redb"].map(|file| state.join(file));
+        let run = async || {
+            let db = open(Config::local(volume.path(), name("a")), listen, &[]).await;
+            db.stop(Farewell::Restarting).await.unwrap();
+            assert_eq!([mode(&state), mode(&files[0]), mode(&files[1])], [0o700, 0o600, 0o600]);
+            db.id()
+        };
+        set_mode(volume.path(), initial);
+        let id = run().await;
+        assert_eq!(mode(volume.path()), initial);
+        // Kubernetes sets these modes for `fsGroup`.
+        set_mode(&state, 0o2770);
+        for file in &files {
+            set_mode(file, 0o660);
+        }
+        assert_eq!(run().await, id);
+        set_mode(volume.path(), 0o700);
+        assert_eq!(run().await, id);
+    }
+}
+
+#[tokio::test]
+async fn a_replica_does_not_change_the_mode_of_a_link_target_or_a_regular_file() {
+    let (volume, target) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let file = target.path().join("file");
+    fs::write(&file, "").unwrap();
+    symlink(target.path(), volume.path().join("netdb")).unwrap();
+    set_mode(volume.path(), 0o755);
+    for (state_dir, kept) in [(volume.path(), target.path()), (&file, &file)] {
+        set_mode(kept, 0o755);
+        NetDb::open_replica(Config::local(state_dir, name("a")), SECRET, &[""]).await.unwrap_err();
+        assert_eq!(mode(kept), 0o755);
+    }
 }
