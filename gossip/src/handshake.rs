@@ -88,6 +88,10 @@ pub(crate) enum HandshakeError {
     /// The peer's proof of identity is invalid.
     #[error("the peer failed to prove its identity")]
     Identity,
+    /// The peer has this node's own keys. Either this node has connected to itself, or the peer runs from a copy of
+    /// this node's state directory.
+    #[error("the peer has the identity of this host")]
+    OwnIdentity,
     /// The peer closed the connection after both sides were authenticated, which means that it doesn't accept this node
     /// as a member.
     #[error("the peer rejected this host")]
@@ -258,10 +262,10 @@ async fn read_proof<S: AsyncRead + Unpin>(
     let signed = [SIGNATURE_DOMAIN, &[role], &hash_before, &exchange].concat();
     // Key agreement fails if the peer's key has small order.
     let is_proven = keys.identity.agree(&peer).is_some() && is_signed(sign, &signed, signature);
-    // Reject a peer that has this node's own identity. Either this node has connected to itself, or the peer runs from
-    // a copy of this node's state directory.
-    let is_other = peer != keys.identity.public();
-    if is_proven && is_other { Ok(peer) } else { Err(HandshakeError::Identity) }
+    if !is_proven {
+        return Err(HandshakeError::Identity);
+    }
+    if peer == keys.identity.public() { Err(HandshakeError::OwnIdentity) } else { Ok(peer) }
 }
 
 #[cfg(test)]

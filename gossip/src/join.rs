@@ -124,6 +124,20 @@ pub async fn join(
     request: Vec<u8>,
     timeout: Duration,
 ) -> Result<Vec<u8>, JoinError> {
+    join_other(addr, token, identity, request, timeout).await?.ok_or(JoinError::NotProven(addr))
+}
+
+/// Like [`join`], for an address that may lead back to the caller. Returns `None` if the node there has `identity`.
+///
+/// # Errors
+/// See [`join`].
+pub async fn join_other(
+    addr: SocketAddr,
+    token: &Token,
+    identity: &Identity,
+    request: Vec<u8>,
+    timeout: Duration,
+) -> Result<Option<Vec<u8>>, JoinError> {
     if request.len() > MAX_JOIN_REQUEST {
         return Err(JoinError::RequestTooLarge(request.len()));
     }
@@ -148,7 +162,7 @@ async fn try_join(
     request: &[u8],
     deadline: Instant,
     version: u8,
-) -> Result<Vec<u8>, JoinError> {
+) -> Result<Option<Vec<u8>>, JoinError> {
     let stream = match timeout_at(deadline, TcpStream::connect(addr)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(source)) => {
@@ -174,7 +188,7 @@ async fn exchange(
     request: &[u8],
     deadline: Instant,
     version: u8,
-) -> Result<Vec<u8>, JoinError> {
+) -> Result<Option<Vec<u8>>, JoinError> {
     disable_nagle(&stream);
     let keys = Keys { identity: identity.clone(), cluster: token.cluster() };
     let (tag, mode) = (ClusterTag::of(token.cluster()), Mode::Join(token.id()));
@@ -182,6 +196,7 @@ async fn exchange(
     let psk = token.psk();
     let secured = match initiate(&mut stream, &keys, hello, Some(&psk), None).await {
         Ok(secured) => secured,
+        Err(HandshakeError::OwnIdentity) => return Ok(None),
         Err(error) => return Err(join_error(&error, addr)),
     };
     let (mut reader, mut writer) = split_encrypted(stream, &secured);
@@ -200,7 +215,7 @@ async fn exchange(
     let answer = reader.message(MAX_STREAM_MESSAGE, deadline).await.map_err(broken)?;
     writer.finish(deadline).await;
     match JoinResponse::from_bytes(answer) {
-        Some(JoinResponse::Admitted(bytes)) => Ok(bytes),
+        Some(JoinResponse::Admitted(bytes)) => Ok(Some(bytes)),
         Some(JoinResponse::Refused(JoinRefusal::Known(refusal))) => {
             Err(refusal_error(refusal, addr))
         }
@@ -217,6 +232,7 @@ fn join_error(error: &HandshakeError, addr: SocketAddr) -> JoinError {
         HandshakeError::Refused(refusal) => refusal_error(*refusal, addr),
         HandshakeError::NotOpened
         | HandshakeError::Identity
+        | HandshakeError::OwnIdentity
         | HandshakeError::NotAdmitted
         | HandshakeError::WrongPeer(_) => JoinError::NotProven(addr),
     }

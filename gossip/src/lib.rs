@@ -35,7 +35,7 @@ pub use bind::BindError;
 pub use handshake::Psk;
 pub use hello::{Refusal, STREAM_VERSION};
 pub use incoming::{Inbox, Incoming, JoinRefusal, TokenAnswer};
-pub use join::{JoinError, join};
+pub use join::{JoinError, join, join_other};
 pub use limits::{
     Limits, MAX_DATAGRAM, MAX_JOIN_ANSWER, MAX_JOIN_REQUEST, MAX_REFUSAL_TEXT, MAX_SOURCES,
     MAX_STREAM_MESSAGE,

@@ -149,13 +149,14 @@ impl Discovery {
     async fn merge_with(&self, addr: SocketAddr, own: SocketAddr) -> Result<NodeId, ContactError> {
         let request = Node::join_request(&self.name, own, wall());
         let response =
-            netdb_gossip::join(addr, &self.token, &self.identity, request, CONTACT_TIMEOUT);
+            netdb_gossip::join_other(addr, &self.token, &self.identity, request, CONTACT_TIMEOUT);
         let welcome = response.await.map_err(|error| match error {
             JoinAttemptError::NothingListens(_) => ContactError::NotRunning(addr),
             JoinAttemptError::OtherCluster(_) => ContactError::OtherSecret(addr),
             JoinAttemptError::TokenUnknown => ContactError::NotAReplica(addr),
             other => ContactError::Join(other),
         })?;
+        let Some(welcome) = welcome else { return Ok(self.identity.node_id()) };
         let merged = self.call(move |driver| driver.node.merge(driver.now(), &welcome));
         merged.await??.ok_or(ContactError::NotAReplica(addr))
     }

@@ -294,3 +294,25 @@ async fn a_replica_does_not_change_the_mode_of_a_link_target_or_a_regular_file()
         assert_eq!(mode(kept), 0o755);
     }
 }
+
+#[tokio::test]
+async fn a_replica_does_not_report_a_peer_address_that_leads_back_to_itself() {
+    let [listen, mapped] = addresses();
+    let db = open(in_memory(0), listen, &[mapped]).await;
+    until("a report", async || db.unreached_peers().await.unwrap().len() == 1).await;
+    forward_tcp(mapped, listen).await;
+    until("no report", async || db.unreached_peers().await.unwrap().is_empty()).await;
+}
+
+/// Imitates a port mapping without UDP, until the test ends.
+async fn forward_tcp(from: SocketAddr, to: SocketAddr) {
+    let listener = tokio::net::TcpListener::bind(from).await.unwrap();
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                let mut server = tokio::net::TcpStream::connect(to).await?;
+                tokio::io::copy_bidirectional(&mut client, &mut server).await
+            });
+        }
+    });
+}
