@@ -207,7 +207,7 @@ impl NetDb {
 
     /// The networks to which this node is attached, including the cluster network.
     pub async fn networks(&self) -> Result<Vec<NetworkInfo>, Stopped> {
-        self.call(|driver| driver.node.networks()).await
+        self.call(|driver| driver.networks()).await
     }
 
     /// Cluster time: the local clock plus the median clock offset of the live nodes.

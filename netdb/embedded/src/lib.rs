@@ -88,6 +88,7 @@
 
 mod address;
 mod authority;
+mod catch_up;
 mod clock;
 mod command;
 mod config;
@@ -99,6 +100,7 @@ mod driver;
 mod entropy;
 mod events;
 mod handover;
+mod health;
 mod identity_file;
 mod info;
 mod init;
@@ -158,6 +160,7 @@ pub use crate::{
     disk::{StorageState, StorageStats},
     driver::MAX_WATCHES,
     events::{Events, EventsError},
+    health::{HealthProblem, PeerError},
     info::{Info, Queues, Stats},
     init::InitError,
     join::{Attempts, JoinError, Joined},

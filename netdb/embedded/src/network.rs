@@ -83,7 +83,7 @@ impl Network {
     /// The state of the network on this node; `None` if the node has left it.
     pub async fn info(&self) -> Result<Option<NetworkInfo>, Stopped> {
         let name = self.name.clone();
-        self.db.call(move |driver| driver.node.network(&name)).await
+        self.db.call(move |driver| driver.network(&name)).await
     }
 
     /// The live nodes attached to the network, this one included.

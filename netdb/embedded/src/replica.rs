@@ -22,7 +22,7 @@ use crate::{
     clock::wall,
     config::{Config, DEFAULT_PORT, is_in_memory},
     db::{NetDb, Stopped},
-    driver::ReplicaState,
+    driver::{Driver, ReplicaState},
     entropy,
     join::{Attempts, JoinError, adopt, find_identity, run_blocking, write_state},
     open::{OpenError, State, check_listen_address, load_state},
@@ -128,7 +128,9 @@ impl NetDb {
     /// - Until then, [`wait_synced`](crate::Network::wait_synced) and
     ///   [`leader_hint`](crate::Network::leader_hint) cover only this replica's group, and the other group's
     ///   rows arrive shortly after its members. An empty table doesn't prove that the cluster is new.
-    /// - A peer that is down or has a different secret is not an error. [`NetDb::unreached_peers`] reports it.
+    /// - A replica that reached none of its `peers` reports [`alone`](crate::NetworkInfo::alone) until it holds a
+    ///   peer's rows. Call [`NetDb::wait_for_peers`] before you write defaults.
+    /// - A peer that is down or has a different secret is not an error. [`NetDb::health`] reports it.
     ///
     /// # Volumes
     ///
@@ -143,8 +145,8 @@ impl NetDb {
     /// If names are not reused, that takes a majority and [`give_up_after`](crate::Settings::give_up_after).
     /// Members that left stay listed for [`purge_failed_after`](crate::Settings::purge_failed_after).
     ///
-    /// If all replicas run in memory, a rolling restart must wait until each new replica has the rows. Check for
-    /// a row that you expect, because `wait_synced` also returns on a replica that started alone.
+    /// If all replicas run in memory, a rolling restart must wait until each new replica has the rows. Use
+    /// [`NetDb::wait_for_peers`], because `wait_synced` also returns on a replica that started alone.
     ///
     /// # The secret
     ///
@@ -180,15 +182,20 @@ impl NetDb {
         let (running, stopped) = oneshot::channel();
         let replica = ReplicaState::new(token.clone(), running);
         let db = Box::pin(Self::start(config, state, Some(replica), resolved)).await?;
+        if !peers.is_empty() {
+            // If the node has stopped already, the application's next call reports that.
+            let _ = db.call(Driver::expect_peers).await;
+        }
         tokio::spawn(Discovery::new(&db, token).run(peers, stopped));
         Ok(db)
     }
 
     /// The entries of a [replica's](NetDb::open_replica) peer list for which the latest lookup or contact
-    /// failed, each with the reason. Show them in your health check.
+    /// failed, each with the reason. [`NetDb::health`] includes them with typed causes.
     pub async fn unreached_peers(&self) -> Result<BTreeMap<String, String>, Stopped> {
         let unreached = self.call(|driver| Some(driver.replica.as_ref()?.unreached.clone()));
-        Ok(unreached.await?.unwrap_or_default())
+        let unreached = unreached.await?.into_iter().flatten();
+        Ok(unreached.map(|(peer, error)| (peer, error.to_string())).collect())
     }
 }
 

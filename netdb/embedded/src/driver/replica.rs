@@ -7,12 +7,15 @@ use netdb_gossip_core::{identity::NodeId, token::Token};
 use tokio::sync::oneshot;
 
 use super::Driver;
+use crate::{Name, NetworkInfo, PeerError};
 
 pub(crate) struct ReplicaState {
     /// The token derived from the shared secret. It is accepted in addition to the cluster's join token.
     pub(super) token: Token,
     /// See [`NetDb::unreached_peers`](crate::NetDb::unreached_peers).
-    pub(crate) unreached: BTreeMap<String, String>,
+    pub(crate) unreached: BTreeMap<String, PeerError>,
+    /// Whether the replica started as the only member despite its peer list, and has not caught up with a peer since.
+    awaits_first_peer: bool,
     /// The nodes that the application declared lost.
     lost: BTreeSet<NodeId>,
     /// The failed members that count as replaced, because a live member has the same name.
@@ -24,11 +27,39 @@ pub(crate) struct ReplicaState {
 impl ReplicaState {
     pub(crate) fn new(token: Token, discovery: oneshot::Sender<()>) -> Self {
         let (unreached, lost, replaced) = Default::default();
-        Self { token, unreached, lost, replaced, _discovery: discovery }
+        Self { token, unreached, lost, replaced, awaits_first_peer: false, _discovery: discovery }
     }
 }
 
 impl Driver {
+    /// Makes a replica without other members report that it is alone. The core reports that only if it knows members.
+    pub(crate) fn expect_peers(&mut self) {
+        let Some(replica) = &mut self.replica else { return };
+        let members = self.node.states().filter(|(_, state)| *state != MemberState::Left);
+        replica.awaits_first_peer = members.count() <= 1;
+    }
+
+    pub(crate) fn mark_caught_up(&mut self) {
+        let Some(replica) = &mut self.replica else { return };
+        replica.awaits_first_peer = false;
+    }
+
+    pub(crate) fn awaits_first_peer(&self) -> bool {
+        self.replica.as_ref().is_some_and(|replica| replica.awaits_first_peer)
+    }
+
+    pub(crate) fn network(&self, name: &Name) -> Option<NetworkInfo> {
+        self.node.network(name).map(|info| self.with_alone(info))
+    }
+
+    pub(crate) fn networks(&self) -> Vec<NetworkInfo> {
+        self.node.networks().into_iter().map(|info| self.with_alone(info)).collect()
+    }
+
+    fn with_alone(&self, info: NetworkInfo) -> NetworkInfo {
+        NetworkInfo { alone: info.alone || self.awaits_first_peer(), ..info }
+    }
+
     pub(crate) fn set_lost(&mut self, mut nodes: BTreeSet<NodeId>) {
         if let Some(replica) = &mut self.replica {
             replica.lost.clone_from(&nodes);

@@ -6,13 +6,15 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
+    io::ErrorKind,
+    mem::discriminant,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, Weak},
     time::Duration,
 };
 
-use futures_util::future::{join, join_all};
-use netdb_core::node::{MemberState, Node};
+use futures_util::future::{join_all, join3};
+use netdb_core::node::Node;
 use netdb_gossip_core::{
     identity::{Identity, Name, NodeId},
     token::Token,
@@ -26,10 +28,12 @@ use tokio::{
 use super::peer::Peer;
 use crate::{
     JoinAttemptError,
+    catch_up::CATCH_UP_INTERVAL,
     clock::wall,
     db::{NetDb, Shared, Stopped},
     driver::Driver,
     entropy,
+    health::{PeerError, is_live},
 };
 
 /// The delay after the first attempt to contact a peer. It doubles with each attempt.
@@ -43,44 +47,30 @@ const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an address is assumed to lead to the member that last responded there. The address may be
 /// reassigned, or belong to a load balancer.
 const RESPONDER_TTL: Duration = Duration::from_secs(30);
+/// How long a peer may answer TCP without becoming a live member, before UDP is reported as blocked.
+const UDP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The member that last responded at each address, and when. It may advertise a different address.
-type Responders = BTreeMap<SocketAddr, (NodeId, Instant)>;
+/// The results of earlier contacts with the addresses of one peer list entry.
+#[derive(Default)]
+struct Contacts {
+    /// The member that last responded at each address, and when. It may advertise a different address.
+    responders: BTreeMap<SocketAddr, (NodeId, Instant)>,
+    /// Since when each address has answered TCP although its node is not a live member.
+    tcp_only: BTreeMap<SocketAddr, Instant>,
+}
 
 pub(super) struct Discovery {
     node: Weak<Shared>,
     identity: Identity,
     name: Name,
     token: Token,
-}
-
-/// Why an entry of the peer list was not reached.
-#[derive(Debug, thiserror::Error)]
-enum ContactError {
-    #[error("failed to resolve the name: {0}")]
-    Lookup(#[from] std::io::Error),
-    #[error(
-        "nothing is listening at {0}; check that the replica is running and that the port is correct"
-    )]
-    NotRunning(SocketAddr),
-    #[error("{0} belongs to another cluster; check that all replicas have the same secret")]
-    OtherSecret(SocketAddr),
-    #[error(
-        "{0} does not accept replicas; it is stopping, or was not started with the shared secret"
-    )]
-    NotAReplica(SocketAddr),
-    #[error(transparent)]
-    Join(JoinAttemptError),
-    #[error(transparent)]
-    Rejected(#[from] crate::JoinRejected),
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
+    listen: SocketAddr,
 }
 
 impl Discovery {
     pub(super) fn new(db: &NetDb, token: Token) -> Self {
         let (identity, name) = (db.identity().clone(), db.name().clone());
-        Self { node: Arc::downgrade(&db.shared), identity, name, token }
+        Self { node: Arc::downgrade(&db.shared), identity, name, token, listen: db.local_addr() }
     }
 
     pub(super) async fn run(self, peers: Vec<Peer>, stopped: oneshot::Receiver<()>) {
@@ -90,8 +80,18 @@ impl Discovery {
             // it again.
             biased;
             _ = stopped => {}
-            _ = join(contacts, self.retire_replaced_members()) => {}
+            _ = join3(contacts, self.catch_up(), self.retire_replaced_members()) => {}
         }
+    }
+
+    /// Clears the `alone` flag even if the application never waits for peers.
+    async fn catch_up(&self) -> Result<(), Stopped> {
+        while self.call(|driver| driver.awaits_first_peer()).await? {
+            let since = self.db()?.cluster_time().await?;
+            sleep(CATCH_UP_INTERVAL).await;
+            self.db()?.has_caught_up(1, since).await?;
+        }
+        Ok(())
     }
 
     async fn retire_replaced_members(&self) {
@@ -101,9 +101,9 @@ impl Discovery {
     }
 
     async fn follow(&self, peer: &Peer) -> Result<(), Stopped> {
-        let (mut responders, mut interval) = (Responders::new(), MIN_INTERVAL);
+        let (mut contacts, mut interval) = (Contacts::default(), MIN_INTERVAL);
         loop {
-            let result = self.contact_unknown(peer, &mut responders).await;
+            let result = self.contact_unknown(peer, &mut contacts).await;
             let peer = peer.text.clone();
             self.call(move |driver| report(driver, &peer, result)).await?;
             sleep(interval).await;
@@ -115,69 +115,116 @@ impl Discovery {
     async fn contact_unknown(
         &self,
         peer: &Peer,
-        responders: &mut Responders,
-    ) -> Result<(), ContactError> {
-        let mut addresses = peer.resolve().await?;
-        let (own, members) =
-            self.call(|driver| (driver.node.gossip().me().addr, driver.node.members())).await?;
+        Contacts { responders, tcp_only }: &mut Contacts,
+    ) -> Result<(), PeerError> {
+        let mut addresses =
+            peer.resolve().await.map_err(|error| PeerError::Lookup(error.to_string()))?;
+        let view = self.call(|driver| (driver.node.gossip().me().addr, driver.node.members()));
+        let (own, members) = view.await.map_err(other)?;
         // Prefer addresses of this node's own IP version. A dual-stack name also has addresses of the other version, on
         // which the replicas may not listen.
         let is_own_family = |addr: &SocketAddr| addr.is_ipv4() == own.is_ipv4();
         if addresses.iter().any(is_own_family) {
             addresses.retain(is_own_family);
         }
-        // Don't count a member as live until its name is known, because until then it is only assumed to be alive.
-        let live =
-            members.iter().filter(|info| info.state == MemberState::Alive && info.name.is_some());
+        let live = members.iter().filter(|info| is_live(info));
         let (ids, known): (BTreeSet<_>, BTreeSet<_>) =
             live.map(|info| (info.member.id, info.member.addr)).unzip();
         responders.retain(|_, (node, at)| ids.contains(node) && at.elapsed() < RESPONDER_TTL);
         addresses.retain(|addr| !known.contains(addr) && !responders.contains_key(addr));
+        tcp_only.retain(|addr, _| addresses.contains(addr));
         addresses.shuffle(&mut entropy::system());
         addresses.truncate(MAX_CONTACTS);
+        // Sort the sample, so that the reported error doesn't change at random.
+        addresses.sort_unstable();
         let responses = join_all(addresses.iter().map(|addr| self.merge_with(*addr, own))).await;
         let mut result = Ok(());
         for (addr, response) in addresses.into_iter().zip(responses) {
+            let since = tcp_only.remove(&addr).unwrap_or_else(Instant::now);
             match response {
-                Ok(node) => drop(responders.insert(addr, (node, Instant::now()))),
+                Ok(node) if ids.contains(&node) => {
+                    responders.insert(addr, (node, Instant::now()));
+                }
+                Ok(node) => {
+                    tcp_only.insert(addr, since);
+                    if since.elapsed() >= UDP_TIMEOUT {
+                        let known = members.iter().find(|info| info.member.id == node);
+                        let advertised = known.map_or(addr, |info| info.member.addr);
+                        result = Err(PeerError::NoUdp { addr, advertised });
+                    }
+                }
                 Err(error) => result = Err(error),
             }
+        }
+        if let Err(PeerError::NotRunning(addr) | PeerError::NoUdp { addr, .. }) = result
+            && !can_receive(self.listen.ip(), addr.ip().to_canonical())
+        {
+            return Err(PeerError::ListenAddress(self.listen));
         }
         result
     }
 
-    async fn merge_with(&self, addr: SocketAddr, own: SocketAddr) -> Result<NodeId, ContactError> {
+    async fn merge_with(&self, addr: SocketAddr, own: SocketAddr) -> Result<NodeId, PeerError> {
         let request = Node::join_request(&self.name, own, wall());
         let response =
             netdb_gossip::join_other(addr, &self.token, &self.identity, request, CONTACT_TIMEOUT);
         let welcome = response.await.map_err(|error| match error {
-            JoinAttemptError::NothingListens(_) => ContactError::NotRunning(addr),
-            JoinAttemptError::OtherCluster(_) => ContactError::OtherSecret(addr),
-            JoinAttemptError::TokenUnknown => ContactError::NotAReplica(addr),
-            other => ContactError::Join(other),
+            JoinAttemptError::NothingListens(_) => PeerError::NotRunning(addr),
+            JoinAttemptError::OtherCluster(_) => PeerError::OtherSecret(addr),
+            JoinAttemptError::TokenUnknown | JoinAttemptError::NotNetnode(_) => {
+                PeerError::NotAReplica(addr)
+            }
+            JoinAttemptError::NotReached(_) => PeerError::Unreachable(addr, ErrorKind::TimedOut),
+            JoinAttemptError::Connect { source, .. } => PeerError::Unreachable(addr, source.kind()),
+            error => other(error),
         })?;
         let Some(welcome) = welcome else { return Ok(self.identity.node_id()) };
         let merged = self.call(move |driver| driver.node.merge(driver.now(), &welcome));
-        merged.await??.ok_or(ContactError::NotAReplica(addr))
+        merged.await.map_err(other)?.map_err(other)?.ok_or(PeerError::NotAReplica(addr))
     }
 
     async fn call<T: Send + 'static>(
         &self,
         call: impl FnOnce(&mut Driver) -> T + Send + 'static,
     ) -> Result<T, Stopped> {
-        NetDb { shared: self.node.upgrade().ok_or(Stopped)? }.call(call).await
+        self.db()?.call(call).await
+    }
+
+    fn db(&self) -> Result<NetDb, Stopped> {
+        Ok(NetDb { shared: self.node.upgrade().ok_or(Stopped)? })
     }
 }
 
-/// Records the result of an attempt to contact `peer`. Only the first of consecutive failures is logged.
-fn report(driver: &mut Driver, peer: &str, result: Result<(), ContactError>) {
+/// Whether a socket that is bound to `own` can receive packets from the host `peer`.
+fn can_receive(own: IpAddr, peer: IpAddr) -> bool {
+    peer.is_loopback() || (!own.is_loopback() && (own.is_ipv6() || peer.is_ipv4()))
+}
+
+fn other(error: impl std::error::Error) -> PeerError {
+    PeerError::Other(error.to_string())
+}
+
+/// Records the result of an attempt to contact `peer`. Consecutive failures of one kind are logged only once.
+fn report(driver: &mut Driver, peer: &str, result: Result<(), PeerError>) {
     let Some(replica) = &mut driver.replica else { return };
-    match result {
-        Ok(()) => drop(replica.unreached.remove(peer)),
-        Err(error) => {
-            if replica.unreached.insert(peer.to_owned(), error.to_string()).is_none() {
-                tracing::warn!(peer, %error, "failed to reach a peer; retrying");
-            }
+    let previous = replica.unreached.remove(peer);
+    if let Err(error) = result {
+        if previous.as_ref().map(discriminant) != Some(discriminant(&error)) {
+            tracing::warn!(peer, %error, "failed to reach a peer; retrying");
         }
+        replica.unreached.insert(peer.to_owned(), error);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_listening_address_is_blamed_only_if_the_peer_cannot_reach_it() {
+        let can = |own: &str, peer: &str| can_receive(own.parse().unwrap(), peer.parse().unwrap());
+        assert!(!can("0.0.0.0", "fd00::2") && !can("127.0.0.1", "10.0.0.2"));
+        assert!(can("0.0.0.0", "10.0.0.2") && can("::", "10.0.0.2") && can("::", "fd00::2"));
+        assert!(can("127.0.0.1", "127.0.0.2"));
     }
 }

@@ -11,10 +11,13 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use netdb::{AuthorityError, Config, Farewell, Lifetime, MemberState, NetDb, ReplicaError, Table};
+use netdb::{
+    AuthorityError, Config, Farewell, HealthProblem, Lifetime, MemberState, NetDb, PeerError,
+    ReplicaError, Table,
+};
 
 use crate::{
-    cluster::{config, name, soon, until, until_value},
+    cluster::{Cluster, config, name, soon, until, until_value},
     memory::in_memory,
 };
 
@@ -315,4 +318,104 @@ async fn forward_tcp(from: SocketAddr, to: SocketAddr) {
             });
         }
     });
+}
+
+#[tokio::test]
+async fn a_replica_that_reached_no_peer_is_alone_until_it_holds_the_rows_of_a_peer() {
+    for waits in [true, false] {
+        let [first, second, mapped] = addresses();
+        let old = open(in_memory(0), first, &[]).await;
+        table(&old).await.upsert("limit", "chosen").await.unwrap();
+        assert_eq!(old.health().await.unwrap(), []);
+        let new = open(in_memory(1), second, &[mapped]).await;
+        let shop = new.ensure_attached("shop").await.unwrap();
+        soon("the sync", shop.wait_synced()).await.unwrap();
+        assert!(new.networks().await.unwrap().iter().all(|info| info.alone));
+        let unreached = HealthProblem::Peer(mapped.to_string(), PeerError::NotRunning(mapped));
+        until_health(&new, &[HealthProblem::Alone, unreached]).await;
+
+        forward_tcp(mapped, first).await;
+        let has_peer = async || !shop.info().await.unwrap().unwrap().alone;
+        if waits {
+            soon("a peer", new.wait_for_peers(1)).await.unwrap();
+            assert!(has_peer().await);
+        }
+        until("a peer", has_peer).await;
+        table(&new).await.create("limit", "default").await.unwrap_err();
+        until_health(&new, &[]).await;
+    }
+}
+
+async fn until_health(db: &NetDb, expected: &[HealthProblem]) {
+    until("the expected health", async || db.health().await.unwrap() == expected).await;
+}
+
+#[tokio::test]
+async fn health_reports_a_peer_that_answers_only_tcp_until_udp_works() {
+    let (listen, mapped) = (addresses::<2>(), addresses::<2>());
+    let mut nodes = Vec::new();
+    for i in 0..2 {
+        forward_tcp(mapped[i], listen[i]).await;
+        let config = Config { advertise: Some(mapped[i]), ..in_memory(i) };
+        nodes.push(open(config, listen[i], &mapped).await);
+    }
+    for (db, addr) in [(&nodes[0], mapped[1]), (&nodes[1], mapped[0])] {
+        let cause = PeerError::NoUdp { addr, advertised: addr };
+        let problem = HealthProblem::Peer(addr.to_string(), cause);
+        until("a report", async || db.health().await.unwrap().contains(&problem)).await;
+    }
+    for db in &nodes {
+        db.advertise(db.local_addr()).await.unwrap();
+    }
+    until_health(&nodes[0], &[]).await;
+}
+
+#[tokio::test]
+async fn a_node_that_is_not_a_replica_waits_for_peers_during_writes_and_reports_their_loss() {
+    let mut cluster = Cluster::start(1).await;
+    let db = cluster.nodes[0].clone();
+    soon("no peers", db.wait_for_peers(0)).await.unwrap();
+    until_health(&db, &[]).await;
+    assert!(db.networks().await.unwrap().iter().all(|info| !info.alone));
+    cluster.add().await;
+    let (peer, _attached) = (&cluster.nodes[1], table(&db).await);
+    let rows = table(peer).await;
+    let writes = async {
+        for count in 0..u64::MAX {
+            rows.upsert("count", count.to_string()).await.unwrap();
+        }
+    };
+    tokio::select! {
+        waited = soon("a peer", db.wait_for_peers(1)) => waited.unwrap(),
+        _ = db.wait_for_peers(2) => panic!("there is only one peer"),
+        () = writes => {}
+    }
+    peer.stop(Farewell::ShuttingDown).await.unwrap();
+    until_health(&db, &[HealthProblem::Alone, HealthProblem::MemberDown(peer.name().clone())])
+        .await;
+    db.stop(Farewell::ShuttingDown).await.unwrap();
+    db.wait_for_peers(1).await.unwrap_err();
+}
+
+#[tokio::test]
+async fn health_reports_two_replicas_with_the_same_name() {
+    let peers = addresses::<2>();
+    for db in &join_all(peers.map(|listen| open(in_memory(0), listen, &peers))).await {
+        until_health(db, &[HealthProblem::Conflict]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_replica_explains_why_it_cannot_use_a_volume() {
+    let volume = tempfile::tempdir().unwrap();
+    let open = || NetDb::open_replica(Config::local(volume.path(), name("a")), SECRET, &[""]);
+    set_mode(volume.path(), 0o555);
+    // Root can write to any directory, and only root can change an owner.
+    if nix::unistd::geteuid().is_root() {
+        open().await.unwrap().stop(Farewell::Restarting).await.unwrap();
+        std::os::unix::fs::chown(volume.path().join("netdb"), Some(1000), None).unwrap();
+        assert!(matches!(open().await, Err(ReplicaError::OtherOwner { owner: 1000, .. })));
+    } else {
+        assert!(matches!(open().await, Err(ReplicaError::NotWritable { .. })));
+    }
 }

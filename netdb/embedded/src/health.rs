@@ -1,0 +1,118 @@
+//! Lists the problems of a running node, for an application's health check.
+//!
+//! A health check reads only local state, and must never wait for a peer.
+
+use std::net::SocketAddr;
+
+use crate::{
+    MemberInfo, MemberState, Name, NetDb, Stopped, StorageError, StorageState, driver::Driver,
+};
+
+/// A problem that [`NetDb::health`] found.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum HealthProblem {
+    /// The node has lost all other members, or is a replica that has not caught up with any peer yet.
+    #[error("this node is not in sync with any peer, so its tables may be incomplete")]
+    Alone,
+    /// This entry of a replica's peer list was not reached.
+    #[error("peer {0}: {1}")]
+    Peer(String, PeerError),
+    /// This member has failed or was shut down, and no live member has its name.
+    #[error("member {0} is down or unreachable")]
+    MemberDown(Name),
+    /// This network's rows are still being fetched.
+    #[error("network {0} is not in sync yet; if this persists, check that TCP is allowed")]
+    NotSynced(Name),
+    /// Another live member has this node's name or advertised address.
+    #[error("another member has this node's name or address; set `name` or `advertise`")]
+    Conflict,
+    /// The node at this address has the same keys as this node.
+    #[error("the node at {0} has this node's identity; don't run copies of a state directory")]
+    Duplicate(SocketAddr),
+    /// Changes can't be written to disk. The node keeps retrying.
+    #[error(transparent)]
+    Storage(StorageError),
+}
+
+/// Why an entry of a replica's peer list was not reached. The replica keeps retrying.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum PeerError {
+    /// The lookup failed with this message from the resolver.
+    #[error("{0}; check that the peer is running, and in Kubernetes use a headless service's name")]
+    Lookup(String),
+    /// The TCP port is closed.
+    #[error(
+        "nothing is listening at {0}; check that the replica is running and that the port is correct"
+    )]
+    NotRunning(SocketAddr),
+    /// The TCP connection timed out, or there is no route.
+    #[error("failed to connect to {0} ({1}); check that the host is up and allows TCP and UDP")]
+    Unreachable(SocketAddr, std::io::ErrorKind),
+    /// The peer accepts this replica over TCP, but doesn't become a live member.
+    #[error(
+        "{addr} answers TCP, but not UDP at its advertised address {advertised}; allow or publish the UDP \
+         port on both replicas, and set `advertise` behind a port mapping"
+    )]
+    NoUdp {
+        /// The address from the peer list.
+        addr: SocketAddr,
+        /// The address at which the peer expects packets.
+        advertised: SocketAddr,
+    },
+    /// This replica listens at this loopback or IPv4 address, but the peer is remote or has only IPv6.
+    #[error("this replica listens at {0}, which the peer can't reach; set `listen` to [::]:{port}", port = .0.port())]
+    ListenAddress(SocketAddr),
+    /// The peer has a different secret.
+    #[error("{0} belongs to another cluster; check that all replicas have the same secret")]
+    OtherSecret(SocketAddr),
+    /// The program at this address is not a running replica.
+    #[error(
+        "{0} does not accept replicas; it is stopping, or was not started with the shared secret"
+    )]
+    NotAReplica(SocketAddr),
+    /// Any other failure, with its message.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl NetDb {
+    /// Lists this node's current problems. The list is empty if the node is healthy.
+    ///
+    /// Log the problems or show them on a status page. Don't fail a liveness or readiness probe for every problem,
+    /// because one stopped replica is reported by all others, and the first replica of a cluster is always alone.
+    pub async fn health(&self) -> Result<Vec<HealthProblem>, Stopped> {
+        self.call(|driver| problems(driver)).await
+    }
+}
+
+fn problems(driver: &Driver) -> Vec<HealthProblem> {
+    let (node, mut problems) = (&driver.node, Vec::new());
+    if node.is_isolated() || driver.awaits_first_peer() {
+        problems.push(HealthProblem::Alone);
+    }
+    let unreached = driver.replica.iter().flat_map(|replica| replica.unreached.clone());
+    problems.extend(unreached.map(|(peer, error)| HealthProblem::Peer(peer, error)));
+    let members = node.members();
+    for info in &members {
+        let is_replaced = || members.iter().any(|other| is_live(other) && other.name == info.name);
+        if info.state == MemberState::Failed && !is_replaced() {
+            problems.extend(info.name.clone().map(HealthProblem::MemberDown));
+        } else if info.conflict && info.member.id == node.gossip().me().id {
+            problems.push(HealthProblem::Conflict);
+        }
+    }
+    let behind = node.networks().into_iter().filter(|info| !info.synced);
+    problems.extend(behind.map(|info| HealthProblem::NotSynced(info.name)));
+    problems.extend(node.duplicate().map(|(addr, _)| HealthProblem::Duplicate(addr)));
+    if let StorageState::Failing { error, .. } = driver.disk.state() {
+        problems.push(HealthProblem::Storage(error));
+    }
+    problems
+}
+
+/// Whether a member is known to be alive. Until its name has arrived, it is only assumed to be alive.
+pub(crate) fn is_live(info: &MemberInfo) -> bool {
+    info.state == MemberState::Alive && info.name.is_some()
+}
