@@ -109,7 +109,9 @@ pub enum StateDirError {
 }
 
 fn describe_lock_holder(pid: Option<u32>) -> String {
-    pid.map_or_else(|| "another process".to_owned(), |pid| format!("process {pid}"))
+    let Some(pid) = pid else { return "another process".to_owned() };
+    let place = if pid == std::process::id() { ", possibly in another container" } else { "" };
+    format!("process {pid}{place}")
 }
 
 fn parent(path: &Path) -> String {
@@ -332,6 +334,7 @@ mod tests {
         let refused = dir.lock().unwrap_err();
         let pid = Some(std::process::id());
         assert_eq!(refused, StateDirError::Locked { path: dir.path().to_owned(), pid });
+        assert!(refused.to_string().contains("another container"), "{refused}");
         // Keep a duplicate of the descriptor open, as a forked child process does before it calls `exec`.
         let _inherited = lock.file.try_clone().unwrap();
         drop(lock);
