@@ -72,8 +72,37 @@ pub struct Scenario {
     pub run: fn(&mut World) -> Outcome,
 }
 
-/// The minimum number of hosts, because scripts refer to some hosts by index.
-pub const FEWEST: usize = 4;
+/// The minimum number of hosts. Some scenarios need more: see [`check_size`].
+pub const FEWEST: usize = 2;
+/// The cluster sizes at which a single failure leaves at most one pair of hosts.
+pub const SMALL_SIZES: [usize; 2] = [2, 3];
+
+/// The scenarios that need more than [`FEWEST`] hosts, each with its minimum and the reason.
+const MINIMUMS: [(Scenario, usize, &str); 9] = [
+    (blind::CUT, 3, "a third host must relay around the cut"),
+    (bystanders::SCENARIO, 3, "two hosts must stay healthy while another fails"),
+    (long_absence::MINORITY, 3, "only a majority can expire a host"),
+    (obstruction::SCENARIO, 3, "it has an honest, a malicious and a former member"),
+    (spot::WEEKS, 4, "spot instances join three permanent hosts"),
+    (spot::YEAR, 4, "spot instances join three permanent hosts"),
+    (routers::IDLE, 4, "it measures hosts behind NAT beside three public hosts"),
+    (large::SCENARIO, 4, "it is the large-cluster variant of `churn`"),
+    (vast::SCENARIO, 4, "it is the large-cluster variant of `create`"),
+];
+
+/// Checks that a built-in scenario can run with `nodes` hosts.
+///
+/// # Errors
+/// A message that says how many hosts the scenario needs, and why.
+pub fn check_size(scenario: &Scenario, nodes: usize) -> Result<(), String> {
+    let name = scenario.name;
+    match MINIMUMS.iter().find(|(listed, fewest, _)| listed.name == name && nodes < *fewest) {
+        Some((_, fewest, reason)) => {
+            Err(format!("scenario {name} needs at least {fewest} hosts, because {reason}"))
+        }
+        None => Ok(()),
+    }
+}
 
 /// All scenarios, in the order in which they are listed.
 pub fn all() -> Vec<Scenario> {
@@ -159,6 +188,13 @@ fn start_attached(world: &mut World) -> Outcome {
     world.start()?;
     world.attach_all("net")?;
     world.settle(Duration::from_secs(30)).map(drop)
+}
+
+/// Whether a random fault may stop `host`. Two hosts stay up so that replication continues, except in a small cluster,
+/// where a host is often alone.
+fn may_stop(world: &World, host: usize) -> bool {
+    let survivors = if SMALL_SIZES.contains(&world.hosts().len()) { 1 } else { 2 };
+    world.is_running(host) && world.running().len() > survivors
 }
 
 /// Returns a 100-byte value that is unique to `n`.

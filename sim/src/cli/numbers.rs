@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn invalid_numbers_are_rejected_instead_of_clamped() {
         assert_eq!(hosts("25"), Ok(25));
-        assert_eq!(hosts("3").unwrap_err(), "scenarios need at least 4 hosts");
+        assert_eq!(hosts("1").unwrap_err(), "scenarios need at least 2 hosts");
         assert!(hosts("999999999").is_err() && hosts("-1").is_err() && hosts("many").is_err());
         assert_eq!(one_or_more("1"), Ok(1_u64));
         assert!(one_or_more::<u64>("0").is_err() && one_or_more::<usize>("1.5").is_err());

@@ -166,6 +166,7 @@ fn execute(
     let scenario =
         scenario::named(&which.scenario).ok_or_else(|| unknown_scenario(&which.scenario))?;
     let nodes = which.nodes.unwrap_or(scenario.nodes);
+    scenario::check_size(&scenario, nodes).map_err(|what| report_error(&what))?;
     let reader = reader(nodes).map_err(|what| report_error(&what))?;
     pages::enable_huge_pages(nodes);
     let settings = which.network.options(which.seed, nodes);

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 use clap::{Args, ValueEnum};
 use netdb_sim::{
     figures::Figures,
-    scenario::Scenario,
+    scenario::{self, Scenario},
     seed,
     suite::standard::{self, Run},
     world::RARE_STATES,
@@ -93,7 +93,7 @@ impl OfSuites {
 enum Suite {
     /// Performance targets, compared with other systems; fails if a target is missed
     Anchors,
-    /// Churn over sizes and losses, and each other scenario once
+    /// Churn over sizes and losses, and each other scenario with its own size, two and three hosts
     Standard,
 }
 
@@ -127,7 +127,10 @@ pub(super) fn main(options: &Options) -> ExitCode {
             let Some(scenarios) = named(&options.scenario) else {
                 return unknown_scenario(&options.scenario);
             };
-            sweep(options, &jobs(options, &scenarios))
+            match jobs(options, &scenarios) {
+                Ok(jobs) => sweep(options, &jobs),
+                Err(what) => report_error(&what),
+            }
         }
     }
 }
@@ -138,7 +141,8 @@ fn suite_job(options: &Options, run: &Run) -> Job {
     Job { scenario, nodes, seed, network, twice: options.twice }
 }
 
-fn jobs(options: &Options, scenarios: &[Scenario]) -> Vec<Job> {
+/// Lists the runs of a sweep. Too few hosts are an error for a single scenario, and are skipped among several.
+fn jobs(options: &Options, scenarios: &[Scenario]) -> Result<Vec<Job>, String> {
     let one = [options.network.loss];
     let losses = if options.losses.is_empty() { &one[..] } else { &options.losses };
     let networks: Vec<Network> =
@@ -146,7 +150,15 @@ fn jobs(options: &Options, scenarios: &[Scenario]) -> Vec<Job> {
     let mut jobs = Vec::new();
     for scenario in scenarios {
         let own = [scenario.nodes];
-        let sizes = if options.nodes.is_empty() { &own[..] } else { &options.nodes };
+        let requested = if options.nodes.is_empty() { &own[..] } else { &options.nodes };
+        let mut sizes = Vec::new();
+        for &nodes in requested {
+            match scenario::check_size(scenario, nodes) {
+                Ok(()) => sizes.push(nodes),
+                Err(what) if scenarios.len() == 1 => return Err(what),
+                Err(what) => out::error(format_args!("skipped with {nodes} hosts: {what}")),
+            }
+        }
         for (nodes, network) in
             sizes.iter().flat_map(|nodes| networks.iter().map(move |of| (*nodes, of)))
         {
@@ -161,7 +173,7 @@ fn jobs(options: &Options, scenarios: &[Scenario]) -> Vec<Job> {
             }));
         }
     }
-    jobs
+    Ok(jobs)
 }
 
 /// The results of all runs with one scenario, size and loss.

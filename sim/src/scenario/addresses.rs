@@ -109,7 +109,7 @@ fn step(world: &mut World, host: usize) -> Outcome {
             world.take_number(host, Requested::Exact(n.into()))
         }
         56..80 => world.release_number(host).map(drop),
-        80..84 if world.is_running(host) && world.running().len() > 2 => {
+        80..84 if super::may_stop(world, host) => {
             let how = if world.draws.chance(MILLION / 2) { Stop::Kill } else { Stop::PowerOff };
             world.stop(host, how)
         }

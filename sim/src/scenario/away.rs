@@ -36,7 +36,7 @@ const ADDRESSES_PER_HOST: u128 = 6;
 fn run(world: &mut World) -> Outcome {
     addresses::start(world, ADDRESSES_PER_HOST)?;
     for _ in 0..ROUNDS {
-        let away = pick_minority(world);
+        let away = pick_absent_hosts(world);
         for host in &away {
             if world.draws.chance(MILLION / 2) {
                 world.copy_disk(*host);
@@ -92,11 +92,11 @@ fn run_roomy(world: &mut World) -> Outcome {
     world.settle(Duration::from_mins(20)).map(drop)
 }
 
-/// Picks one or two random hosts, always a minority.
-fn pick_minority(world: &mut World) -> Vec<usize> {
+/// Picks one or two random hosts, but never all hosts.
+fn pick_absent_hosts(world: &mut World) -> Vec<usize> {
     let mut hosts: Vec<usize> = (0..world.hosts().len()).collect();
     world.draws.shuffle(&mut hosts);
-    hosts.truncate(world.draws.index(2) + 1);
+    hosts.truncate((world.draws.index(2) + 1).min(hosts.len() - 1));
     hosts
 }
 

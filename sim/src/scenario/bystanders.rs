@@ -26,10 +26,11 @@ const DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn run(world: &mut World) -> Outcome {
     start_attached(world)?;
-    let healthy = world.hosts().len() / 2;
+    let healthy = world.hosts().len().div_ceil(2);
+    let faulty = world.hosts().len() - healthy;
     let end = world.now() + RUN_TIME;
     while world.now() < end {
-        let (host, other) = (healthy + world.draws.index(healthy), world.draws.index(healthy));
+        let (host, other) = (healthy + world.draws.index(faulty), world.draws.index(healthy));
         inject_fault(world, host, other)?;
         check_false_positives(world, healthy)?;
     }
@@ -58,7 +59,7 @@ fn stop_and_restart(world: &mut World, host: usize, how: Stop, span: Duration) -
     world.await_until("failure detection", DETECTION_TIMEOUT, |world| {
         let id = world.host(host)?.id;
         let up = |(node, state)| node == id && state != MemberState::Failed;
-        let mut healthy = 0..world.hosts().len() / 2;
+        let mut healthy = 0..world.hosts().len().div_ceil(2);
         let observer =
             healthy.find(|o| world.node(*o).is_some_and(|node| node.states().any(up)))?;
         Some(format!("n{observer} takes n{host} for alive"))

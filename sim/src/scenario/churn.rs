@@ -253,7 +253,7 @@ fn rolling_restart(world: &mut World) -> Outcome {
     world.draws.shuffle(&mut hosts);
     for host in hosts.into_iter().take(ROLLING_RESTARTS) {
         // A scheduled action may have stopped the host meanwhile.
-        if world.is_running(host) && world.running().len() > 2 {
+        if super::may_stop(world, host) {
             world.stop(host, Stop::Terminate)?;
             world.run_for_between(100_000, 2_000_000)?;
             world.restart(host, Disk::Kept)?;
@@ -292,8 +292,7 @@ fn write_random_rows(world: &mut World, host: usize) -> Outcome {
 }
 
 fn kill(world: &mut World, host: usize) -> Outcome {
-    // Keeps at least two nodes up, so that replication continues.
-    if !world.is_running(host) || world.running().len() <= 2 {
+    if !super::may_stop(world, host) {
         return Ok(());
     }
     let how = match world.draws.below(8) {

@@ -52,9 +52,7 @@ fn run(world: &mut World) -> Outcome {
     for host in world.running() {
         world.put(host, &table, "endpoint", &value(host))?;
     }
-    let mut others: Vec<usize> = (1..world.hosts().len()).collect();
-    world.draws.shuffle(&mut others);
-    let liars = others.split_off(others.len() - 1 - world.draws.index(2));
+    let (liars, mut others) = pick_liars(world);
     for liar in &liars {
         let until = world.now() + WHOLE_RUN;
         world.mark_disturbed(*liar, until);
@@ -86,6 +84,14 @@ fn run(world: &mut World) -> Outcome {
         world.stop(*liar, Stop::PowerOff)?;
     }
     world.settle(SETTLE_TIMEOUT).map(drop)
+}
+
+/// Splits all hosts except the founder into one or two malicious hosts, and the honest hosts.
+pub(super) fn pick_liars(world: &mut World) -> (Vec<usize>, Vec<usize>) {
+    let mut others: Vec<usize> = (1..world.hosts().len()).collect();
+    world.draws.shuffle(&mut others);
+    let count = if others.len() > 2 { 1 + world.draws.index(2) } else { 1 };
+    (others.split_off(others.len() - count), others)
 }
 
 /// Describes where a remaining node's view of the evicted and honest nodes is still wrong.
@@ -138,7 +144,7 @@ pub(super) fn run_attacks(
 ) -> Outcome {
     for _ in 0..STEPS {
         let liar = world.draws.pick(liars).copied().unwrap_or(1);
-        let other = world.draws.pick(others).copied().unwrap_or(1);
+        let other = world.draws.pick(others).copied().unwrap_or(FOUNDER);
         match world.draws.below(12) {
             0 => world.heal(),
             1 => {
@@ -148,6 +154,8 @@ pub(super) fn run_attacks(
                 side.push(liar);
                 world.partition(&[side]);
             }
+            // The founder must stay up, because the scenarios act through it.
+            2 | 3 if other == FOUNDER => {}
             2 => {
                 let span = world.draws.between(100, 10_000);
                 world.pause(other, Duration::from_millis(span));

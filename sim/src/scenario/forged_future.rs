@@ -63,7 +63,7 @@ fn run(world: &mut World, keys: usize) -> Outcome {
     world.run_for(CLOCK_ERROR + Duration::from_secs(10))?;
     world.settle(Duration::from_mins(1))?;
     for n in 0..keys {
-        world.timed_put(2, &table, &format!("service-{n}"), "after")?;
+        world.timed_put(2 % world.hosts().len(), &table, &format!("service-{n}"), "after")?;
     }
     world.await_timed("an update seen by all afterwards", Duration::from_secs(10))
 }

@@ -101,7 +101,7 @@ fn run(world: &mut World) -> Outcome {
     world.add_check(Box::new(NoForgeryVisible));
     let mut honest: Vec<usize> = (1..world.hosts().len()).collect();
     world.draws.shuffle(&mut honest);
-    let liars = honest.split_off(honest.len() - world.hosts().len() / 4);
+    let liars = honest.split_off(honest.len() - (world.hosts().len() / 4).max(1));
     let table = Table::owner(NETWORK, "endpoints");
     let mut cast = Participants { table, liars, honest: BTreeMap::new(), seen: Vec::new() };
     for host in honest.into_iter().chain([0]) {

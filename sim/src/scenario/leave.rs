@@ -1,11 +1,11 @@
-//! One node leaves the cluster and another detaches from a network: their rows disappear immediately.
+//! A node detaches from a network, shuts down, and leaves the cluster. Each time, its rows disappear immediately.
 
 use std::time::Duration;
 
 use super::{Scenario, untuned, value};
 use crate::{
     broken::Outcome,
-    world::{Stop, Table, World},
+    world::{Disk, Stop, Table, World},
 };
 
 pub(super) const SCENARIO: Scenario = Scenario {
@@ -25,15 +25,23 @@ fn run(world: &mut World) -> Outcome {
         world.put(host, &shared, &format!("service-{host}"), &value(host))?;
     }
     world.settle(Duration::from_secs(30))?;
-    for (host, how) in [(1, Stop::Leave), (2, Stop::ShutDown)] {
-        let row = world.row_of(host, &own, "endpoint")?;
+    let host = 1;
+    let row = world.row_of(host, &own, "endpoint")?;
+    world.detach(host, "net")?;
+    world.time_gone_everywhere(&own, &row)?;
+    world.await_timed("detached, rows gone on all", Duration::from_secs(10))?;
+    for how in [Stop::ShutDown, Stop::Leave] {
+        if !world.is_running(host) {
+            world.restart(host, Disk::Kept)?;
+            world.await_ready(host)?;
+        }
+        world.try_attach(host, "net")?;
+        world.put(host, &own, "endpoint", &value(host))?;
+        world.settle(Duration::from_secs(30))?;
         world.stop(host, how)?;
         world.time_gone_everywhere(&own, &row)?;
         world.await_timed("left, rows gone on all", Duration::from_secs(10))?;
         world.settle(Duration::from_secs(30))?;
     }
-    let row = world.row_of(3, &own, "endpoint")?;
-    world.detach(3, "net")?;
-    world.time_gone_everywhere(&own, &row)?;
-    world.await_timed("detached, rows gone on all", Duration::from_secs(10))
+    Ok(())
 }

@@ -25,7 +25,7 @@ const DELETED_PREFIX: &str = "short-lived";
 fn run(world: &mut World) -> Outcome {
     let table = Table::cluster("net", "jobs");
     start_attached(world)?;
-    for host in 0..3 {
+    for host in 0..world.hosts().len().min(3) {
         for n in 0..10 {
             let name = format!("{DELETED_PREFIX}-{host}-{n}");
             world.attach(host, &name)?;

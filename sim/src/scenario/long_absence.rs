@@ -80,7 +80,8 @@ fn run_minority(world: &mut World) -> Outcome {
 
 fn run_moved_address(world: &mut World) -> Outcome {
     addresses::start(world, ADDRESSES_PER_HOST)?;
-    for (old, new, is_down) in [(0, 1, false), (2, 3, true)] {
+    let hosts = world.hosts().len();
+    for (old, new, is_down) in [(0, 1, false), (2 % hosts, 3 % hosts, true)] {
         world.take_number(old, Requested::Any)?;
         world.run_for(Duration::from_secs(6))?;
         let given = world.host(old).and_then(|host| host.given.first().copied());

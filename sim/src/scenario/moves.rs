@@ -109,7 +109,7 @@ fn run(world: &mut World) -> Outcome {
 fn step(world: &mut World, hosts: &mut Hosts, host: usize) -> Outcome {
     match world.draws.below(100) {
         0..60 => hosts.take_over(world, host)?,
-        60..64 if world.is_running(host) && world.running().len() > 2 => {
+        60..64 if super::may_stop(world, host) => {
             let how = if world.draws.chance(MILLION / 2) { Stop::Kill } else { Stop::Terminate };
             world.stop(host, how)?;
         }

@@ -110,7 +110,7 @@ fn run_phase(world: &mut World, hosts: &mut Hosts, span: Duration, storm: bool) 
 
 fn inject_fault(world: &mut World, hosts: &mut Hosts, host: usize) -> Outcome {
     match world.draws.below(6) {
-        0 if world.is_running(host) && world.running().len() > 2 => {
+        0 if super::may_stop(world, host) => {
             let how = if world.draws.chance(MILLION / 2) { Stop::Kill } else { Stop::Terminate };
             world.stop(host, how)?;
         }

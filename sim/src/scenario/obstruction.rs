@@ -56,9 +56,7 @@ struct FormerMember {
 fn run(world: &mut World) -> Outcome {
     let loss = world.fabric.topology.link.loss;
     super::start_attached(world)?;
-    let mut others: Vec<usize> = (1..world.hosts().len()).collect();
-    world.draws.shuffle(&mut others);
-    let liars = others.split_off(others.len() - 1 - world.draws.index(2));
+    let (liars, mut others) = super::evictions::pick_liars(world);
     let Some(former) = others.pop() else { return Ok(()) };
     for liar in &liars {
         let until = world.now() + WHOLE_RUN;

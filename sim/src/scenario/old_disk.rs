@@ -29,10 +29,11 @@ fn run(world: &mut World) -> Outcome {
     }
     world.settle(Duration::from_secs(30))?;
     world.copy_disk(1);
+    let other = 2 % world.hosts().len();
     for n in 0..ROWS / 2 {
         world.delete(1, &shared, &format!("service-{n}"))?;
         world.put(1, &shared, &format!("service-{}", n + ROWS), &value(n))?;
-        world.put(2, &shared, &format!("service-{}", n + ROWS / 2), "replaced")?;
+        world.put(other, &shared, &format!("service-{}", n + ROWS / 2), "replaced")?;
     }
     world.settle(Duration::from_secs(30))?;
     world.stop(1, Stop::Kill)?;

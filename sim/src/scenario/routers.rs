@@ -84,7 +84,7 @@ fn run(world: &mut World) -> Outcome {
 fn draw_sites(world: &mut World) -> (Vec<Edge>, Vec<usize>) {
     let (hosts, draws) = (world.hosts().len(), &mut world.draws);
     let dialable = [Edge::Public, Edge::Public, Edge::Forwarded];
-    let open = 1 + draws.index(3.min(hosts - 2));
+    let open = 1 + draws.index((hosts - 2).clamp(1, 3));
     let mut edges: Vec<Edge> = (0..open).filter_map(|_| draws.pick(&dialable).copied()).collect();
     let mut places: Vec<usize> = (0..open).collect();
     for _ in open..hosts {

@@ -27,13 +27,14 @@ const MAX_BACKLOG: usize = 5;
 fn run(world: &mut World) -> Outcome {
     start_attached(world)?;
     let table = Table::owner("net", "endpoints");
-    let third = world.hosts().len() / 3;
-    let slow = third..2 * third;
+    let third = (world.hosts().len() / 3).max(1);
+    let victims = world.hosts().len() - third..world.hosts().len();
+    let slow = victims.start - third..victims.start;
     let each = ROUND_TIME / u32::try_from(world.hosts().len()).unwrap_or(u32::MAX);
     for host in slow.clone() {
         world.slow_down(host, each);
     }
-    for victim in 2 * third..3 * third {
+    for victim in victims {
         world.stop(victim, Stop::Kill)?;
         for n in 0..10 {
             world.put(0, &table, &format!("{victim}-{n}"), &value(n))?;

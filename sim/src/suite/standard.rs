@@ -1,9 +1,11 @@
 //! The simulator suite that every code change must pass. It runs the `churn` scenario with several cluster sizes and
 //! loss rates, the randomised scenarios `containers`, `forgeries` and `routers` with several seeds, and every other
-//! scenario once.
+//! scenario once. Each scenario also runs with two and three hosts, unless it needs more.
+
+use std::collections::BTreeSet;
 
 use crate::{
-    scenario::{self, Scenario},
+    scenario::{self, SMALL_SIZES, Scenario},
     seed,
 };
 
@@ -36,31 +38,35 @@ pub struct Run {
     pub seed: u64,
 }
 
-/// Lists the runs of the suite. The `churn` scenario runs with `seeds` seeds starting at `first`, cycling through all
-/// cluster sizes and loss rates. The `RANDOM` scenarios run with a fraction of those seeds, and every other scenario
-/// runs once. Scenarios other than `churn` are skipped if they have more than `largest` nodes.
+/// Lists the runs of the suite. The `churn` scenario runs with `seeds` seeds starting at `first`, and with half as many
+/// in small clusters. The `RANDOM` scenarios run with a fraction of those seeds, and every other scenario runs once per
+/// size. Runs of scenarios other than `churn` are skipped if they have more than `largest` nodes.
 pub fn runs(first: u64, seeds: u64, largest: usize) -> Vec<Run> {
-    let mixes: Vec<(usize, u32)> =
-        SIZES.iter().flat_map(|nodes| LOSSES.map(|loss| (*nodes, loss))).collect();
-    let churn = scenario::named(CHURN).into_iter().flat_map(|scenario| {
-        let turns = seed::seeds(first, seeds).zip(mixes.iter().cycle());
-        turns.map(move |(seed, (nodes, loss))| Run { scenario, nodes: *nodes, loss: *loss, seed })
-    });
-    let others = scenario::all()
-        .into_iter()
-        .filter(|scenario| scenario.name != CHURN && scenario.nodes <= largest);
-    let others = others.flat_map(|scenario| {
+    let mut runs = churn_runs(first, seeds, &SIZES);
+    runs.extend(churn_runs(first, seeds / 2, &SMALL_SIZES));
+    for scenario in scenario::all().into_iter().filter(|scenario| scenario.name != CHURN) {
         let count = if RANDOM.contains(&scenario.name) { seeds / CHURN_FOR_EACH } else { 1 };
-        let own = seed::seeds(first, count.max(1));
-        own.map(move |seed| Run { scenario, nodes: scenario.nodes, loss: 0, seed })
-    });
-    churn.chain(others).collect()
+        let mut sizes = BTreeSet::from(SMALL_SIZES);
+        sizes.insert(scenario.nodes);
+        sizes.retain(|&nodes| nodes <= largest && scenario::check_size(&scenario, nodes).is_ok());
+        for nodes in sizes {
+            let own = seed::seeds(first, count.max(1));
+            runs.extend(own.map(|seed| Run { scenario, nodes, loss: 0, seed }));
+        }
+    }
+    runs
+}
+
+/// Lists one run of `churn` per seed, cycling through the cluster sizes and loss rates.
+fn churn_runs(first: u64, seeds: u64, sizes: &[usize]) -> Vec<Run> {
+    let Some(scenario) = scenario::named(CHURN) else { return Vec::new() };
+    let mixes = sizes.iter().flat_map(|nodes| LOSSES.map(|loss| (*nodes, loss)));
+    let turns = seed::seeds(first, seeds).zip(mixes.cycle());
+    turns.map(|(seed, (nodes, loss))| Run { scenario, nodes, loss, seed }).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
 
     #[test]
@@ -69,12 +75,19 @@ mod tests {
         let churn: Vec<_> = all.iter().filter(|run| run.scenario.name == CHURN).collect();
         let seeds: BTreeSet<_> = churn.iter().map(|run| run.seed).collect();
         let mixes: BTreeSet<_> = churn.iter().map(|run| (run.nodes, run.loss)).collect();
-        assert_eq!((churn.len(), seeds.len(), mixes.len()), (36, 36, 9));
+        assert_eq!((churn.len(), seeds.len(), mixes.len()), (54, 36, 15));
         let names: BTreeSet<_> = all.iter().map(|run| run.scenario.name).collect();
         assert_eq!(names.len(), scenario::all().len());
         let random = all.iter().filter(|run| RANDOM.contains(&run.scenario.name));
-        assert_eq!(random.count(), 6);
-        assert_eq!(all.len(), 36 + scenario::all().len() - 1 + RANDOM.len());
+        assert_eq!(random.count(), 18);
+        for scenario in scenario::all() {
+            let own = all.iter().filter(|run| run.scenario.name == scenario.name);
+            let sizes: BTreeSet<_> = own.map(|run| run.nodes).collect();
+            for nodes in [2, 3, scenario.nodes] {
+                let is_possible = scenario::check_size(&scenario, nodes).is_ok();
+                assert_eq!(sizes.contains(&nodes), is_possible, "{} with {nodes}", scenario.name);
+            }
+        }
     }
 
     #[test]
