@@ -252,6 +252,45 @@ fn a_node_detects_a_clone_of_itself_running_at_another_address() {
     net.until(5 * SECOND, "told", |net| net.count(1, |event| *event == seen) > 0);
 }
 
+/// Two running nodes in a cluster of `count`, whose other nodes are down.
+fn pair(count: usize) -> Net {
+    let mut net = lan(count, 1);
+    net.nodes.iter_mut().skip(2).for_each(|node| node.up = false);
+    net.run(30 * SECOND);
+    net
+}
+
+#[test]
+fn the_only_running_peer_is_declared_down_after_one_suspicion_timeout() {
+    for count in [2, 3] {
+        let mut net = pair(count);
+        net.nodes[1].up = false;
+        net.until(2 * SECOND, "suspected", |net| net.agree(&[0], &[1], MemberState::Suspect));
+        net.until(2 * SECOND, "down", |net| net.agree(&[0], &[1], MemberState::Down));
+        assert_eq!(net.nodes[0].gossip.local_health(), 0);
+    }
+}
+
+#[test]
+fn short_pauses_and_packet_loss_are_no_worse_for_two_nodes_than_for_three() {
+    let [three, pairs @ ..] = [lan(3, 1), pair(2), pair(3)].map(|mut net| {
+        net.loss_percent = 30;
+        net.run(900 * SECOND);
+        let suspicions =
+            net.count(0, |event| matches!(event, MemberEvent::Suspected(m) if m.id == id(1)));
+        net.loss_percent = 10;
+        for _ in 0..20 {
+            net.run(10 * SECOND);
+            net.pause(1);
+            net.run(2 * SECOND);
+            net.wake(1);
+        }
+        assert_eq!(net.count(0, |event| matches!(event, MemberEvent::Down(m) if m.id == id(1))), 0);
+        suspicions
+    });
+    assert!(pairs.iter().all(|pair| *pair <= three), "suspicions: {pairs:?} against {three}");
+}
+
 #[test]
 fn a_nodes_local_health_score_worsens_while_it_is_isolated_and_recovers_afterwards() {
     let mut net = lan(10, 11);

@@ -212,7 +212,7 @@ fn frames_to_a_dead_peer_are_reported_lost_after_retransmissions_with_backoff() 
     // The expected time is the sum of the retransmission timeouts: 5 + 5 + 10 + 20 + 40 + 80 + 160 + 320 ms.
     assert_eq!(took, 640 * MS);
     let sent = net.packets - before;
-    assert!((8..=12).contains(&sent), "{sent} packets, pings among them");
+    assert!((8..=16).contains(&sent), "{sent} packets, pings among them");
     assert_eq!(net.nodes[0].lost[0], (id(1), 99, frame(99)));
     assert_eq!(net.nodes[0].late, [(id(1), 99)], "told once, while it was still repeated");
     assert!(!net.nodes[0].gossip.is_responsive(id(1)));

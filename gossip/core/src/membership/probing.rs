@@ -1,8 +1,8 @@
 //! The SWIM failure detector: chooses probe targets and decides when to suspect them.
 //!
 //! A probe sends up to three pings, one probe timeout apart, and requests indirect pings with the last two.
-//! Any packet from the target completes the probe. After three timeouts the target is suspected. If no other
-//! node was heard either, this node first worsens its own health score and probes again.
+//! Any packet from the target completes the probe. After three timeouts the target is suspected. If there are
+//! other peers and none was heard either, this node first worsens its own health score and probes again.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::time::Duration;
@@ -20,6 +20,8 @@ use crate::{identity::NodeId, time::Time};
 const MAX_PROBES: usize = 8;
 /// Number of ping timeouts after which a probe fails.
 const PROBE_ATTEMPTS: u8 = 3;
+/// How many times more often an unanswered ping to the only peer is repeated. The deadlines stay the same.
+const ONLY_PEER_RETRY_FACTOR: u8 = 3;
 
 #[derive(Debug)]
 struct Probe {
@@ -118,23 +120,29 @@ impl Membership {
         }
         probe.timeouts += 1;
         let (timeouts, heard_others) = (probe.timeouts, probe.heard_others);
-        if timeouts >= PROBE_ATTEMPTS {
+        let factor = self.retry_factor();
+        if timeouts > (PROBE_ATTEMPTS - 1) * factor {
             self.probes.running.remove(&id);
             return self.handle_probe_failure(now, target, heard_others);
         }
         self.ping(target, number);
         self.request_indirect_pings(target, number, timeouts == 1);
         let timeout = self.health.scale_timeout(self.config.probe_timeout);
-        self.timers.set(now + timeout, Timer::ProbeStep(id));
+        self.timers.set(now + timeout / u32::from(factor), Timer::ProbeStep(id));
+    }
+
+    /// No node can relay pings to the only peer, so more direct pings must make up for packet loss.
+    pub(super) fn retry_factor(&self) -> u8 {
+        if self.view.active_count() > 1 { 1 } else { ONLY_PEER_RETRY_FACTOR }
     }
 
     /// Suspects the target of a failed probe, or retries once if the fault may be local.
     fn handle_probe_failure(&mut self, now: Time, target: Member, heard_others: bool) {
         self.stats.probes_failed += 1;
-        if !heard_others {
+        // Silence is evidence of a local fault only if another peer could have been heard.
+        if !heard_others && self.view.active_count() > 1 {
             self.health.worsen();
-            let others = self.view.active_count() > 1;
-            if others && self.probes.failed_once.insert(target.id) {
+            if self.probes.failed_once.insert(target.id) {
                 return self.start_probe(now, target);
             }
         }

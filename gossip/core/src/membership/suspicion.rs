@@ -132,7 +132,8 @@ impl Membership {
         {
             self.ping_through(relay, member, number);
         }
-        self.timers.set(now + self.config.probe_timeout * 2, Timer::RemindSuspect(id));
+        let interval = self.config.probe_timeout * 2 / u32::from(self.retry_factor());
+        self.timers.set(now + interval, Timer::RemindSuspect(id));
     }
 
     pub(super) fn expire_suspicion(&mut self, now: Time, id: NodeId, late: bool) {
