@@ -149,6 +149,7 @@ impl Node {
     pub fn handle_stream_failed(&mut self, now: Now, to: NodeId) {
         self.repair.abandon_pulls(&mut self.env, now, to);
         self.requests.fail_requests(&mut self.env, to);
+        self.keys.end_exchange(to);
     }
 
     /// Handles the completion of a commit.

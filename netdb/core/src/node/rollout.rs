@@ -106,6 +106,7 @@ impl Node {
         mut keyring: Keyring,
         admitted: Batch,
     ) {
+        self.keys.end_exchange(from);
         if self.members.has_other_authority(from) {
             return;
         }

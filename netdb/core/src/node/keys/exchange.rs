@@ -33,6 +33,9 @@ const MAX_CONTACT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 pub(crate) const MAX_USELESS_EXCHANGES: u32 = 8;
 /// The time window for counting keyring exchanges in which neither side turned out to lack a key.
 const EXCHANGE_WINDOW: Duration = Duration::from_secs(5 * 60);
+/// How long an unanswered exchange suppresses further exchanges for the same node's packets. A stalled stream then
+/// recovers or fails before [`MAX_USELESS_EXCHANGES`] is reached.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// If a packet with an unknown key arrives from an unknown address, the sender may be a failed member that has moved.
 /// This is how long this node tries to reach the failed members at that address.
 const ADDRESS_TRIAL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -41,6 +44,8 @@ const ADDRESS_TRIAL_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Debug, Default)]
 pub(super) struct Exchanges {
     requested_at: Option<Time>,
+    /// The node whose packet triggered the latest exchange, and the deadline for its reply.
+    awaited: Option<(NodeId, Time)>,
     /// When this node last contacted failed nodes that lack the current key.
     contacted_at: Option<Time>,
     /// The number of keyring exchanges in the current rate limit window in which neither side lacked a key, and the
@@ -70,6 +75,9 @@ impl Keys {
                 return;
             }
         }
+        if self.exchanges.awaited.is_some_and(|(node, due)| known == Some(node) && now.mono < due) {
+            return;
+        }
         let (count, since) = self.exchanges.useless_in_window;
         if count == 0 || now.mono >= since + EXCHANGE_WINDOW {
             self.exchanges.useless_in_window = (0, now.mono);
@@ -78,7 +86,10 @@ impl Keys {
             return;
         }
         if let Some(node) = known {
-            self.exchanges.useless_in_window.0 += u32::from(self.exchange_keyrings(cx, now, node));
+            if self.exchange_keyrings(cx, now, node) {
+                self.exchanges.useless_in_window.0 += 1;
+                self.exchanges.awaited = Some((node, now.mono + REPLY_TIMEOUT));
+            }
         } else {
             self.exchanges.useless_in_window.0 += 1;
             cx.env.trial_address = Some((from, now.mono + ADDRESS_TRIAL_TIMEOUT));
@@ -186,6 +197,11 @@ impl Keys {
             self.exchange_keyrings(cx, now, node);
         }
         cx.env.timers.set(now.mono + every, Timer::Keys);
+    }
+
+    /// Records that a node's keyring has arrived, or that its stream has failed.
+    pub(crate) fn end_exchange(&mut self, node: NodeId) {
+        self.exchanges.awaited.take_if(|(awaited, _)| *awaited == node);
     }
 
     /// Stops counting one keyring exchange towards the rate limit [`MAX_USELESS_EXCHANGES`], because one side really

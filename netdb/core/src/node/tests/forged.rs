@@ -150,6 +150,17 @@ fn packets_with_unknown_keys_trigger_a_limited_number_of_key_exchanges() {
 }
 
 #[test]
+fn a_stalled_stream_does_not_use_up_the_limit_of_key_exchanges() {
+    let mut net = Net::new(2);
+    net.stream_delay = Duration::from_secs(30);
+    for _ in 0..30 {
+        announce(&mut net, 0, 1, Generation(1), Keyring::generate(&mut entropy(6)));
+        net.run(Duration::from_secs(1));
+    }
+    assert_eq!(net.node(0).stats().unproven_ignored, 0);
+}
+
+#[test]
 fn only_admitted_nodes_receive_a_rotated_key() {
     let mut net = Net::with(4, |config| config.key_retire_after = Duration::from_secs(1));
     let out = net.id(3);
