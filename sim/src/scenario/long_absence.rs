@@ -90,6 +90,11 @@ fn run_moved_address(world: &mut World) -> Outcome {
             world.stop(old, Stop::PowerOff)?;
         }
         world.move_number(n, old, new)?;
+        if is_down && hosts == 2 {
+            // No third host can tell the old host about the move, so the two hosts must meet before the partition.
+            world.restart(old, Disk::Kept)?;
+            world.settle(Duration::from_mins(1))?;
+        }
         world.run_for_between(0, 15_000_000)?;
         world.partition(&[vec![new]]);
         let others: Vec<usize> = (0..world.hosts().len()).filter(|host| *host != new).collect();
