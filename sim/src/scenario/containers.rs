@@ -15,7 +15,7 @@ use std::{
 
 use netdb_core::{
     entry::Lifetime,
-    node::{CLUSTER_NETWORK, Node, Operation, Write},
+    node::{CLUSTER_NETWORK, Operation, Write},
     view::Event,
 };
 use netdb_gossip_core::identity::NodeId;
@@ -27,7 +27,7 @@ use netnode_plan::{
     },
 };
 
-use self::daemon::{Daemon, How, INNER, NETWORKS, SIDE};
+use self::daemon::{Contact, Daemon, How, INNER, NETWORKS, SIDE};
 use super::Scenario;
 use crate::{
     broken::Outcome,
@@ -239,9 +239,9 @@ impl Hosts {
             self.daemons.get_mut(host).into_iter().for_each(|daemon| daemon.handle(&event));
         }
         for (host, daemon) in self.daemons.iter_mut().enumerate() {
-            let is_isolated = world.node(host).is_none_or(Node::is_isolated);
+            let contact = world.node(host).map_or(Contact::Isolated, Contact::of);
             daemon
-                .reconcile(is_isolated)
+                .reconcile(contact)
                 .map_err(|what| world.broken(laws::NAME, format!("n{host}: {what}")))?;
             if world.is_running(host) {
                 daemon.publish_rows(world)?;

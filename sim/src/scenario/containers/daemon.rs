@@ -10,7 +10,7 @@ use std::{
 use ipnet::IpNet;
 use netdb_core::{
     entry::Lifetime,
-    node::{Operation, Write},
+    node::{MemberState, Node, Operation, Write},
     view::Event,
 };
 use netdb_gossip_core::identity::{Name, NodeId};
@@ -39,6 +39,8 @@ use crate::{broken::Outcome, packets::WIRE, world::World};
 /// The number of polls after start-up without contact to any other node, after which the daemon treats all other nodes
 /// as failed.
 const ISOLATED_POLLS: u32 = 10;
+/// The number of polls that other nodes get to send their rows. As in the daemon, it is twice `ISOLATED_POLLS`.
+const ROWS_POLLS: u32 = 2 * ISOLATED_POLLS;
 /// The maximum number of reconciliation rounds for the kernel to match the plan.
 const ROUNDS: usize = 5;
 
@@ -100,6 +102,35 @@ pub(super) struct How {
     pub(super) gw_priority: i32,
 }
 
+/// Which of the other hosts a host can reach.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Contact {
+    Isolated,
+    Partial,
+    Full,
+}
+
+impl Contact {
+    pub(super) fn of(node: &Node) -> Self {
+        if node.is_isolated() {
+            Self::Isolated
+        } else if node.states().any(|(_, state)| state == MemberState::Failed) {
+            Self::Partial
+        } else {
+            Self::Full
+        }
+    }
+}
+
+/// The stages of `node/src/endpoints/start.rs`, each with the number of polls spent in it.
+#[derive(Clone, Copy)]
+enum Startup {
+    Isolated(u32),
+    /// Waiting for the rows of the hosts that were reachable when the stage began.
+    Receiving(u32, Contact),
+    Complete,
+}
+
 /// The daemon of one host.
 pub(super) struct Daemon {
     node: NodeId,
@@ -116,8 +147,7 @@ pub(super) struct Daemon {
     complete: bool,
     /// All addresses that local endpoints have ever had.
     used_addresses: BTreeSet<(NetworkId, IpAddr)>,
-    /// The number of polls since start-up without contact to another node; `None` after first contact.
-    isolated_polls: Option<u32>,
+    startup: Startup,
 }
 
 impl Daemon {
@@ -142,7 +172,7 @@ impl Daemon {
             published_rows,
             complete: false,
             used_addresses: BTreeSet::new(),
-            isolated_polls: Some(0),
+            startup: Startup::Isolated(0),
         }
     }
 
@@ -152,7 +182,7 @@ impl Daemon {
         self.planner = planner(self.number, self.node, &self.locals, &self.catalog);
         self.planner.handle_entrances(entrances);
         self.planner.handle_remembered(self.previous_backends());
-        self.isolated_polls = Some(0);
+        self.startup = Startup::Isolated(0);
         (self.services, self.complete) = (Services::default(), false);
         self.published_rows.clear();
     }
@@ -234,7 +264,7 @@ impl Daemon {
     }
 
     /// Computes a plan and applies it to the kernel.
-    pub(super) fn reconcile(&mut self, is_isolated: bool) -> Result<(), String> {
+    pub(super) fn reconcile(&mut self, contact: Contact) -> Result<(), String> {
         let is_needed = mesh::open(&self.services).next().is_some();
         let host = u8::try_from(self.number).unwrap_or(0);
         let part = Self::endpoint(INGRESS_NETWORK, host);
@@ -245,20 +275,7 @@ impl Daemon {
             self.locals.insert(part, local);
         }
         self.add_egress_links();
-        match self.isolated_polls {
-            Some(looks) if is_isolated => {
-                self.isolated_polls = Some(looks + 1);
-                if looks == ISOLATED_POLLS {
-                    self.planner.handle_alone();
-                }
-            }
-            Some(_) => {
-                self.isolated_polls = None;
-                self.planner.handle_met();
-                self.planner.handle_heard();
-            }
-            None => {}
-        }
+        self.advance_startup(contact);
         if *self.planner.locals().as_ref() != self.locals {
             self.planner.handle_locals(Arc::new(self.locals.clone()));
         }
@@ -288,6 +305,33 @@ impl Daemon {
             last = refused.last();
         }
         Err(format!("its kernel is never as it should be: {last:?}"))
+    }
+
+    /// Reports the progress of start-up to the planner, in the same order as the daemon.
+    fn advance_startup(&mut self, contact: Contact) {
+        self.startup = match self.startup {
+            Startup::Isolated(polls) if contact == Contact::Isolated => {
+                if polls == ISOLATED_POLLS {
+                    self.planner.handle_alone();
+                }
+                Startup::Isolated(polls + 1)
+            }
+            Startup::Isolated(_) => {
+                self.planner.handle_first_rows();
+                Startup::Receiving(0, contact)
+            }
+            Startup::Receiving(ROWS_POLLS, Contact::Full) => {
+                self.planner.handle_heard();
+                self.planner.handle_met();
+                Startup::Complete
+            }
+            Startup::Receiving(ROWS_POLLS, _) => {
+                self.planner.handle_heard();
+                Startup::Receiving(0, contact)
+            }
+            Startup::Receiving(polls, reached) => Startup::Receiving(polls + 1, reached),
+            Startup::Complete => Startup::Complete,
+        };
     }
 
     /// The rows that this host should publish.

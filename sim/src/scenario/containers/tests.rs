@@ -5,7 +5,7 @@ use netnode_plan::host::{firewall::SeenFirewall, links::Netns as Namespace};
 
 use super::{
     Hosts,
-    daemon::{Daemon, How},
+    daemon::{Contact, Daemon, How},
     laws::{self, broken},
 };
 
@@ -20,7 +20,7 @@ fn hosts() -> Hosts {
     for (place, network) in [(1, RED), (2, BLUE), (0, BLUE)] {
         daemon.join(network, place, &hosts.workloads[usize::from(place)].sandbox, PLAIN);
     }
-    daemon.reconcile(false).unwrap();
+    daemon.reconcile(Contact::Full).unwrap();
     hosts
 }
 
@@ -28,7 +28,7 @@ fn hosts() -> Hosts {
 fn the_checker_detects_a_container_without_a_default_route() {
     let mut hosts = hosts();
     hosts.daemons[0].leave(BLUE, 0);
-    hosts.daemons[0].reconcile(false).unwrap();
+    hosts.daemons[0].reconcile(Contact::Full).unwrap();
     assert_eq!(broken(&hosts), None);
     let sandbox = Namespace::Sandbox("c1".into());
     for link in hosts.daemons[0].kernel.seen.get_mut(&sandbox).unwrap().values_mut() {
@@ -54,7 +54,7 @@ fn connectivity_invariants_hold_after_a_daemon_restart_during_network_changes() 
     daemon.join(BLUE, 1, "c1", PLAIN);
     daemon.leave(RED, 1);
     daemon.restart();
-    daemon.reconcile(false).unwrap();
+    daemon.reconcile(Contact::Full).unwrap();
     assert_eq!(broken(&hosts), None);
 }
 
@@ -70,12 +70,12 @@ fn the_checker_detects_unenforced_policies() {
         let mut hosts = hosts();
         let daemon = &mut hosts.daemons[0];
         daemon.join(RED, 2, "c2", PLAIN);
-        daemon.reconcile(false).unwrap();
+        daemon.reconcile(Contact::Full).unwrap();
         let policy = &mut daemon.locals.get_mut(&Daemon::endpoint(RED, 1)).unwrap().policy;
         (policy.allow, policy.egress) = (allow, egress);
         let what = broken(&hosts).unwrap();
         assert!(what.contains(symptom), "{what}");
-        hosts.daemons[0].reconcile(false).unwrap();
+        hosts.daemons[0].reconcile(Contact::Full).unwrap();
         assert_eq!(broken(&hosts), None);
     }
 }
