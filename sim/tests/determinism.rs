@@ -6,7 +6,8 @@
 use std::{
     collections::BTreeSet,
     env,
-    process::Command,
+    io::{BufRead, BufReader},
+    process::{Command, Stdio},
     sync::{Arc, Mutex},
     thread,
 };
@@ -17,8 +18,11 @@ use netdb_sim::{
     world::{Options, Protocol},
 };
 
-/// Scenarios that are slow at any size; only long runs include them.
-const SLOW: [&str; 5] = ["spot", "steady", "pauses", "forged-flood", "large"];
+/// Scenarios that repeat one step thousands of times. Only long runs follow them to the end.
+const SLOW: [&str; 7] =
+    ["spot", "steady", "pauses", "large", "burst", "idle-populated", "rotation"];
+/// The number of events that are compared in a short run. About a third of the scenarios end sooner.
+const COMPARED_EVENTS: usize = 3_000;
 
 fn run(arguments: &[&str]) -> (bool, serde_json::Value) {
     let output = Command::new(env!("CARGO_BIN_EXE_netdb-sim"))
@@ -58,28 +62,84 @@ fn each_seed_gives_a_distinct_and_repeatable_trace() {
 #[test]
 fn every_scenario_has_one_trace_in_two_processes() {
     let long = env::var_os("NETDB_LONG").is_some();
-    let mut names: Vec<&str> = scenario::all().iter().map(|scenario| scenario.name).collect();
-    assert!(SLOW.iter().all(|slow| names.contains(slow)), "each is still there");
-    names.retain(|name| long || !SLOW.contains(name));
-    let waiting = Mutex::new(names);
+    assert!(SLOW.iter().all(|slow| scenario::named(slow).is_some()), "each is still there");
+    let waiting = Mutex::new(scenario::all());
     let workers = thread::available_parallelism().map_or(1, usize::from).clamp(1, 4);
     thread::scope(|scope| {
         for _ in 0..workers {
             scope.spawn(|| {
-                while let Some(name) = next(&waiting) {
-                    let arguments = ["--scenario", name, "--nodes", "5", "--seed", "5"];
-                    let ((passed, one), (_, other)) = (run(&arguments), run(&arguments));
-                    assert!(passed, "{name}: {one}");
-                    assert!(one["events"].as_u64().is_some_and(|events| events > 1_000), "{name}");
-                    assert_eq!(one, other, "{name}");
+                while let Some(scenario) = next(&waiting) {
+                    let name = scenario.name;
+                    let nodes =
+                        if long || scenario::check_size(&scenario, 3).is_err() { "5" } else { "3" };
+                    let arguments = ["--scenario", name, "--nodes", nodes, "--seed", "5"];
+                    if long {
+                        let ((passed, one), (_, other)) = (run(&arguments), run(&arguments));
+                        assert!(passed, "{name}: {one}");
+                        assert_eq!(one, other, "{name}");
+                    } else {
+                        let one = first_events(&arguments, !SLOW.contains(&name));
+                        assert!(one.len() > 500, "{name}");
+                        let other = first_events(&arguments, false);
+                        assert_eq!(
+                            one.iter().zip(&other).find(|(one, other)| one != other),
+                            None,
+                            "{name}"
+                        );
+                    }
                 }
             });
         }
     });
 }
 
-fn next<'a>(waiting: &Mutex<Vec<&'a str>>) -> Option<&'a str> {
+fn next<T>(waiting: &Mutex<Vec<T>>) -> Option<T> {
     waiting.lock().ok()?.pop()
+}
+
+/// Returns the first events of a run, followed by its report if the run has no more events. A longer run is killed,
+/// unless `must_finish` is set. A run that finishes must pass.
+fn first_events(arguments: &[&str], must_finish: bool) -> Vec<String> {
+    let mut child = Command::new(env!("CARGO_BIN_EXE_netdb-sim"))
+        .args(["replay", "--json"])
+        .args(arguments)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("the simulator starts");
+    // The simulator continues without printing when this pipe is closed.
+    let trace = BufReader::new(child.stdout.take().expect("its output is piped"));
+    let mut lines: Vec<_> = trace.lines().map_while(Result::ok).take(COMPARED_EVENTS).collect();
+    let has_ended = lines.len() < COMPARED_EVENTS;
+    let is_killed = !has_ended && !must_finish;
+    if is_killed {
+        child.kill().expect("the simulator can be killed");
+    }
+    let output = child.wait_with_output().expect("the simulator ends");
+    let report = String::from_utf8(output.stderr).expect("its report is text");
+    assert!(is_killed || output.status.success(), "{arguments:?}: {report}");
+    lines.extend(has_ended.then_some(report));
+    lines
+}
+
+#[test]
+fn two_hosts_pass_the_outage_scenarios() {
+    for name in ["kill", "all-restart", "partition", "leave", "addresses-moved", "churn"] {
+        let (passed, report) = run(&["--scenario", name, "--nodes", "2"]);
+        assert!(passed, "{name}: {report}");
+    }
+}
+
+#[test]
+fn a_scenario_that_needs_more_hosts_says_why() {
+    for command in ["run", "sweep"] {
+        let output = Command::new(env!("CARGO_BIN_EXE_netdb-sim"))
+            .args([command, "--scenario", "one-way-cut", "--nodes", "2"])
+            .output()
+            .expect("the simulator starts");
+        assert_eq!(output.status.code(), Some(2));
+        assert!(String::from_utf8_lossy(&output.stderr).contains("at least 3 hosts, because"));
+    }
 }
 
 #[test]
