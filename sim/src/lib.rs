@@ -6,6 +6,8 @@
 //!
 //! Programs that build on the cores can use this crate in their own tests. Unoptimized builds run
 //! several times slower: `[profile.dev.package."*"]` with `opt-level = 1` in your `Cargo.toml` helps.
+//! [`report::run`] runs a [`scenario::Scenario`] of your own, as `examples/scenario.rs` shows. You can also drive a
+//! world directly:
 //!
 //! ```
 //! use std::time::Duration;

@@ -4,6 +4,16 @@
 mod application;
 #[path = "../examples/rumour.rs"]
 mod rumour;
+#[path = "../examples/scenario.rs"]
+mod scenario;
+
+#[test]
+fn the_scenario_example_passes_and_draws_a_timeline() {
+    let (report, page) = scenario::run(1);
+    assert_eq!(report.broken, None);
+    assert!(page.contains("<svg"));
+    scenario::main().unwrap();
+}
 
 #[test]
 fn the_application_example_completes_all_jobs() {
