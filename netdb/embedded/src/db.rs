@@ -107,7 +107,8 @@ pub enum Never {}
 ///   [`watch`](Self::watch)
 /// - **Identify nodes:** [`id`](Self::id), [`name`](Self::name), [`members`](Self::members),
 ///   [`name_of`](Self::name_of), [`events`](Self::events)
-/// - **Monitor the node:** [`info`](Self::info), [`stats`](Self::stats)
+/// - **Monitor the node:** [`health`](Self::health), [`wait_for_peers`](Self::wait_for_peers), [`info`](Self::info),
+///   [`stats`](Self::stats)
 /// - **Send requests to a node:** [`ask`](Self::ask), [`ask_privately`](Self::ask_privately), [`serve`](Self::serve)
 /// - **Control access:** [`token`](Self::token), [`rotate_token`](Self::rotate_token),
 ///   [`rotate_keys`](Self::rotate_keys), [`evict`](Self::evict), [`authority`](Self::authority)
