@@ -24,6 +24,7 @@ pub mod devices;
 pub mod exposure;
 pub mod host;
 pub mod learned;
+mod multi_map;
 pub mod numbers;
 pub mod records;
 pub mod tables;

@@ -2,30 +2,33 @@
 //! incremental updates for the allocator.
 
 use alloc::{
+    boxed::Box,
     collections::{BTreeMap, BTreeSet},
     vec::Vec,
 };
 
 use netdb_gossip_core::identity::NodeId;
 
-use crate::numbers::spaces::SpaceId;
+use crate::{multi_map::MultiMap, numbers::spaces::SpaceId};
 
 /// For each allocation space, the numbers whose use has changed, each with the node that now uses it. `None` means that
 /// no row uses the number any more.
 pub type Changes = BTreeMap<SpaceId, Vec<(u128, Option<NodeId>)>>;
 
+type Number = (SpaceId, u128);
+
 /// The numbers in use, and the rows that use them, which have keys of type `K`.
 #[derive(Clone, Debug)]
 pub struct UsedNumbers<K> {
-    rows: BTreeMap<K, (NodeId, BTreeSet<(SpaceId, u128)>)>,
+    rows: BTreeMap<K, (NodeId, Box<[Number]>)>,
     /// The keys of the rows that use each number. A number has several rows if partitioned nodes both allocated it, or
     /// if two subnets overlap.
-    users: BTreeMap<(SpaceId, u128), BTreeSet<K>>,
+    users: MultiMap<Number, K>,
 }
 
 impl<K> Default for UsedNumbers<K> {
     fn default() -> Self {
-        Self { rows: BTreeMap::new(), users: BTreeMap::new() }
+        Self { rows: BTreeMap::new(), users: MultiMap::default() }
     }
 }
 
@@ -38,23 +41,24 @@ impl<K: Copy + Ord> UsedNumbers<K> {
         row: Option<(NodeId, BTreeSet<(SpaceId, u128)>)>,
         changes: &mut Changes,
     ) {
-        let before = self.rows.get(&key).map(|(_, numbers)| numbers.clone()).unwrap_or_default();
+        let mut before = BTreeSet::new();
+        before.extend(
+            self.rows.get(&key).into_iter().flat_map(|(_, numbers)| numbers.iter().copied()),
+        );
         let now = row.as_ref().map(|(_, numbers)| numbers.clone()).unwrap_or_default();
         let affected: Vec<_> = before.union(&now).map(|slot| (*slot, self.user(*slot))).collect();
         match row {
-            Some(row) => drop(self.rows.insert(key, row)),
+            Some((node, numbers)) => {
+                drop(self.rows.insert(key, (node, numbers.into_iter().collect())))
+            }
             None => drop(self.rows.remove(&key)),
         }
         for ((space, number), user) in affected {
             let slot = (space, number);
-            let users = self.users.entry(slot).or_default();
             if now.contains(&slot) {
-                users.insert(key);
+                self.users.insert(slot, key);
             } else {
-                users.remove(&key);
-            }
-            if users.is_empty() {
-                self.users.remove(&slot);
+                self.users.remove(&slot, &key);
             }
             let user_now = self.user(slot);
             if user_now != user {
@@ -64,7 +68,7 @@ impl<K: Copy + Ord> UsedNumbers<K> {
     }
 
     fn user(&self, slot: (SpaceId, u128)) -> Option<NodeId> {
-        let key = self.users.get(&slot)?.last()?;
+        let key = self.users.get(&slot).last()?;
         self.rows.get(key).map(|(node, _)| *node)
     }
 }

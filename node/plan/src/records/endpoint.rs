@@ -9,7 +9,8 @@ use netdb_gossip_core::identity::{Name, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Backend, MAX_MTU, MAX_WEIGHT, MIN_MTU, Mac, NetworkId, PeerError, Record, peer::check_tunnels,
+    Backend, EndpointId, MAX_MTU, MAX_WEIGHT, MIN_MTU, Mac, NetworkId, PeerError, Record,
+    peer::check_tunnels,
 };
 
 /// Maximum number of aliases in an endpoint's row.
@@ -50,11 +51,12 @@ pub struct EndpointRecord {
 /// Selects the winner among several nodes' rows for one endpoint: the highest move count, then the highest
 /// node ID.
 pub(crate) fn latest<T>(
-    rows: &BTreeMap<NodeId, T>,
+    rows: &BTreeMap<(EndpointId, NodeId), T>,
+    id: EndpointId,
     moves: impl Fn(&T) -> u32,
 ) -> Option<(NodeId, &T)> {
-    let latest = rows.iter().max_by_key(|(node, row)| (moves(row), **node));
-    latest.map(|(node, row)| (*node, row))
+    let rows = rows.range((id, NodeId([0; 16]))..).take_while(|((of, _), _)| *of == id);
+    rows.map(|((_, node), row)| (*node, row)).max_by_key(|(node, row)| (moves(row), *node))
 }
 
 /// The reason why an endpoint is invalid.

@@ -16,6 +16,7 @@ use netnode_values::CONTAINER_NAMES_LABEL;
 use super::Family;
 use crate::{
     collect::CollectSmall,
+    multi_map::MultiMap,
     records::{
         Alias, AliasesRecord, EndpointId, EndpointRecord, ServiceId, ServiceMode, ServiceRecord,
         latest,
@@ -103,7 +104,7 @@ struct NameEntry {
 /// The names of one network, all in lower case, since DNS ignores case (RFC 4343).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Zone {
-    endpoints: BTreeMap<EndpointId, BTreeMap<NodeId, Arc<EndpointNames>>>,
+    endpoints: BTreeMap<(EndpointId, NodeId), Arc<EndpointNames>>,
     /// The aliases that are stored in separate rows from their endpoint, keyed by endpoint, node and part number. They
     /// apply only while the endpoint's current row comes from the same node.
     alias_parts: BTreeMap<(EndpointId, NodeId, u8), Arc<AliasesRecord>>,
@@ -111,9 +112,9 @@ pub struct Zone {
     names: BTreeMap<String, NameEntry>,
     /// Services by alias, oldest first. The first service with backends owns the alias, unless it is also a
     /// service name.
-    aliases: BTreeMap<String, BTreeSet<(u64, ServiceId)>>,
+    aliases: MultiMap<String, (u64, ServiceId)>,
     /// Reverse index from an address to the endpoints and services that claim it.
-    holders: BTreeMap<IpAddr, BTreeSet<Holder>>,
+    holders: MultiMap<IpAddr, Holder>,
 }
 
 /// An endpoint or service with an address.
@@ -132,15 +133,12 @@ impl Zone {
         row: Option<(&EndpointRecord, OwnerStatus)>,
     ) {
         let before = self.current_row(id).cloned();
-        let rows = self.endpoints.entry(id).or_default();
         match row {
             Some((record, standing)) => {
-                rows.insert(node, Arc::new(EndpointNames::new(node, record, standing)));
+                self.endpoints
+                    .insert((id, node), Arc::new(EndpointNames::new(node, record, standing)));
             }
-            None => drop(rows.remove(&node)),
-        }
-        if rows.is_empty() {
-            self.endpoints.remove(&id);
+            None => drop(self.endpoints.remove(&(id, node))),
         }
         let after = self.current_row(id).cloned();
         if before == after {
@@ -186,11 +184,7 @@ impl Zone {
                 });
             }
             for alias in before.aliases().map(str::to_ascii_lowercase) {
-                let services = self.aliases.entry(alias.clone()).or_default();
-                services.remove(&(before.created_us, id));
-                if services.is_empty() {
-                    self.aliases.remove(&alias);
-                }
+                self.aliases.remove(&alias, &(before.created_us, id));
             }
             self.drop_holder(Holder::Service(id), &before.vips);
         }
@@ -201,10 +195,10 @@ impl Zone {
             entry.services.insert((record.created_us, id), Arc::clone(&record));
         }
         for alias in record.aliases().map(str::to_ascii_lowercase) {
-            self.aliases.entry(alias).or_default().insert((record.created_us, id));
+            self.aliases.insert(alias, (record.created_us, id));
         }
         for vip in &record.vips {
-            self.holders.entry(*vip).or_default().insert(Holder::Service(id));
+            self.holders.insert(*vip, Holder::Service(id));
         }
         self.services.insert(id, record);
     }
@@ -212,7 +206,7 @@ impl Zone {
     /// Returns an endpoint's current row. An endpoint that is moving has a row from each node, and the row of its
     /// latest move wins, as it does for the overlay's forwarding entries.
     fn current_row(&self, id: EndpointId) -> Option<&Arc<EndpointNames>> {
-        latest(self.endpoints.get(&id)?, |held| held.moves).map(|(_, held)| held)
+        latest(&self.endpoints, id, |held| held.moves).map(|(_, held)| held)
     }
 
     fn names_of(&self, id: EndpointId, held: &EndpointNames) -> BTreeSet<(String, MatchKind)> {
@@ -226,7 +220,7 @@ impl Zone {
             entry.endpoints.insert((id, role), Arc::clone(held));
         }
         for address in &held.addresses {
-            self.holders.entry(*address).or_default().insert(Holder::Endpoint(id));
+            self.holders.insert(*address, Holder::Endpoint(id));
         }
     }
 
@@ -248,12 +242,7 @@ impl Zone {
 
     fn drop_holder(&mut self, holder: Holder, addresses: &[IpAddr]) {
         for address in addresses {
-            if let Some(holders) = self.holders.get_mut(address) {
-                holders.remove(&holder);
-                if holders.is_empty() {
-                    self.holders.remove(address);
-                }
-            }
+            self.holders.remove(address, &holder);
         }
     }
 
@@ -297,7 +286,7 @@ impl Zone {
             Some(service) => (TASKS_PREFIX, service),
             None => ("", name),
         };
-        let claimants = self.aliases.get(alias)?;
+        let claimants = Some(self.aliases.get(alias)).filter(|it| !it.is_empty())?;
         // A name from `CONTAINER_NAMES_LABEL` is not redirected, but its `tasks.` name is.
         let mut holders = self.names.get(alias).into_iter().flat_map(|it| it.services.values());
         if holders.any(|it| backends.is_empty() || is_named(it, alias)) {
@@ -316,7 +305,7 @@ impl Zone {
     /// Whether several services have this alias, as Compose projects on a shared network do.
     pub(super) fn is_shared_alias(&self, name: &str) -> bool {
         let alias = name.strip_prefix(TASKS_PREFIX).unwrap_or(name);
-        self.aliases.get(alias).is_some_and(|claimants| claimants.len() > 1)
+        self.aliases.get(alias).len() > 1
     }
 
     /// Whether a service has backends, whatever their state.
@@ -336,7 +325,7 @@ impl Zone {
                 .is_none_or(|other_held| rank(*other, other_held) < rank(id, held)),
             Holder::Endpoint(_) | Holder::Service(_) => true,
         };
-        self.holders.get(address).is_none_or(|holders| holders.iter().all(first))
+        self.holders.get(address).iter().all(first)
     }
 
     /// Lists the services and endpoints that match a name, with their contributions to [`Zone::addresses`].
@@ -367,7 +356,7 @@ impl Zone {
 
     /// Adds the names of an address on this network to `out`.
     pub(super) fn pointers(&self, address: IpAddr, out: &mut Vec<String>) {
-        for holder in self.holders.get(&address).into_iter().flatten() {
+        for holder in self.holders.get(&address) {
             match holder {
                 Holder::Service(id) => {
                     out.extend(self.services.get(id).map(|service| to_lowercase(&service.name)));
@@ -403,7 +392,7 @@ impl Zone {
 
     /// Whether there is a service of this name, or backends of it.
     pub(super) fn has_service(&self, name: &str) -> bool {
-        self.aliases.contains_key(name)
+        !self.aliases.get(name).is_empty()
             || self
                 .names
                 .get(name)

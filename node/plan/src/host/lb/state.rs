@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     collect::CollectSmall,
+    multi_map::MultiMap,
     records::{
         Backend, EndpointId, EndpointRecord, Family, NetworkId, ServiceId, ServiceMode, latest,
     },
@@ -46,13 +47,13 @@ struct VipService {
 
 #[derive(Clone, Debug, Default)]
 struct Network {
-    endpoints: BTreeMap<EndpointId, BTreeMap<NodeId, EndpointRow>>,
+    endpoints: BTreeMap<(EndpointId, NodeId), EndpointRow>,
     /// The endpoints that claim each address. More than one indicates a conflict.
-    claimants: BTreeMap<IpAddr, BTreeSet<EndpointId>>,
+    claimants: MultiMap<IpAddr, EndpointId>,
     /// The backends of each service.
-    backends_by_service: BTreeMap<Name, BTreeSet<EndpointId>>,
+    backends_by_service: MultiMap<Name, EndpointId>,
     /// Services by name. If two services share a name, both keep working.
-    services_by_name: BTreeMap<Name, BTreeSet<ServiceId>>,
+    services_by_name: MultiMap<Name, ServiceId>,
     balance: Balance,
     /// Remote backends recovered from the kernel at startup.
     remembered: Remembered,
@@ -117,13 +118,11 @@ impl Balances {
     ) {
         let on = self.networks.entry(network).or_default();
         let before = on.clone_current_row(id);
-        let rows = on.endpoints.entry(id).or_default();
         match row {
-            Some((record, state)) => drop(rows.insert(node, EndpointRow::new(record, state))),
-            None => drop(rows.remove(&node)),
-        }
-        if rows.is_empty() {
-            on.endpoints.remove(&id);
+            Some((record, state)) => {
+                drop(on.endpoints.insert((id, node), EndpointRow::new(record, state)))
+            }
+            None => drop(on.endpoints.remove(&(id, node))),
         }
         let after = on.clone_current_row(id);
         if before == after {
@@ -137,16 +136,11 @@ impl Balances {
             Some(of.as_ref()?.1.backend.as_ref()?.service.clone())
         };
         let (before, after) = (name(&before), name(&after));
-        if let Some(name) = &before
-            && let Some(ids) = on.backends_by_service.get_mut(name)
-        {
-            ids.remove(&id);
-            if ids.is_empty() {
-                on.backends_by_service.remove(name);
-            }
+        if let Some(name) = &before {
+            on.backends_by_service.remove(name, &id);
         }
         if let Some(name) = &after {
-            on.backends_by_service.entry(name.clone()).or_default().insert(id);
+            on.backends_by_service.insert(name.clone(), id);
         }
         let concerned = [before, after].into_iter().flatten().chain(rival_services);
         for name in concerned.collect_small::<BTreeSet<Name>>() {
@@ -157,7 +151,9 @@ impl Balances {
 
     fn drop_if_empty(&mut self, network: NetworkId) {
         let is_empty = |on: &Network| {
-            on.endpoints.is_empty() && on.services_by_name.is_empty() && on.remembered.is_empty()
+            on.endpoints.is_empty()
+                && on.services_by_name.keys().next().is_none()
+                && on.remembered.is_empty()
         };
         if self.networks.get(&network).is_some_and(is_empty) {
             self.networks.remove(&network);
@@ -174,17 +170,12 @@ impl Balances {
         for (id, old) in changes.iter().filter_map(|(id, old, _)| Some((id, old.as_ref()?))) {
             let Some(on) = self.networks.get_mut(&old.network) else { continue };
             old.vips.iter().for_each(|vip| on.balance.put(*vip, None));
-            if let Some(ids) = on.services_by_name.get_mut(&old.name) {
-                ids.remove(id);
-                if ids.is_empty() {
-                    on.services_by_name.remove(&old.name);
-                }
-            }
+            on.services_by_name.remove(&old.name, id);
         }
         let new = || changes.iter().filter_map(|(id, _, new)| Some((id, new.as_ref()?)));
         for (id, new) in new() {
             let on = self.networks.entry(new.network).or_default();
-            on.services_by_name.entry(new.name.clone()).or_default().insert(*id);
+            on.services_by_name.insert(new.name.clone(), *id);
         }
         for (_, new) in new() {
             self.rebalance(new.network, &new.name);
@@ -272,7 +263,7 @@ impl Balances {
 
     /// Recomputes the backends of the services with this name.
     fn rebalance(&mut self, network: NetworkId, name: &Name) {
-        let ids = self.networks.get(&network).and_then(|on| on.services_by_name.get(name));
+        let ids = self.networks.get(&network).map(|on| on.services_by_name.get(name));
         let fronts: Vec<VipService> =
             ids.into_iter().flatten().filter_map(|id| self.vip_service(*id)).collect();
         let Some(on) = self.networks.get_mut(&network) else { return };
@@ -316,7 +307,7 @@ impl EndpointRow {
 impl Network {
     /// The authoritative row of an endpoint, from the node that it last moved to.
     fn current_row(&self, id: EndpointId) -> Option<(NodeId, &EndpointRow)> {
-        latest(self.endpoints.get(&id)?, |member| member.moves)
+        latest(&self.endpoints, id, |member| member.moves)
     }
 
     fn clone_current_row(&self, id: EndpointId) -> Option<(NodeId, EndpointRow)> {
@@ -327,19 +318,14 @@ impl Network {
     /// their backends claims an address whose claimants changed.
     fn update_claims(&mut self, id: EndpointId, before: &[IpAddr], after: &[IpAddr]) -> Vec<Name> {
         for address in before {
-            if let Some(claimants) = self.claimants.get_mut(address) {
-                claimants.remove(&id);
-                if claimants.is_empty() {
-                    self.claimants.remove(address);
-                }
-            }
+            self.claimants.remove(address, &id);
         }
         for address in after {
             self.remembered.discard(*address);
-            self.claimants.entry(*address).or_default().insert(id);
+            self.claimants.insert(*address, id);
         }
-        let others = before.iter().chain(after).filter_map(|address| self.claimants.get(address));
-        let others = others.flatten().filter(|other| **other != id);
+        let others = before.iter().chain(after).flat_map(|address| self.claimants.get(address));
+        let others = others.filter(|other| **other != id);
         let service = |other: &EndpointId| {
             Some(self.current_row(*other)?.1.backend.as_ref()?.service.clone())
         };
@@ -359,7 +345,7 @@ impl Network {
         };
         let rank_here = rank(place, member);
         let is_first = |address: &&IpAddr| {
-            let claimants = self.claimants.get(*address).into_iter().flatten();
+            let claimants = self.claimants.get(*address).iter();
             let mut others = claimants.filter(|other| **other != place.1);
             others.all(|other| {
                 self.current_row(*other)
@@ -374,7 +360,7 @@ impl Network {
         &self,
         service: &Name,
     ) -> impl Iterator<Item = (EndpointId, NodeId, &EndpointRow, &Backend)> {
-        self.backends_by_service.get(service).into_iter().flatten().filter_map(|id| {
+        self.backends_by_service.get(service).iter().filter_map(|id| {
             let (node, member) = self.current_row(*id)?;
             Some((*id, node, member, member.backend.as_ref()?))
         })
