@@ -29,6 +29,11 @@ impl<K, V> CowMap<K, V> {
         self.chunks.is_empty()
     }
 
+    /// Removes all entries.
+    pub fn clear(&mut self) {
+        self.chunks.clear();
+    }
+
     /// The number of entries.
     pub fn len(&self) -> usize {
         self.chunks.iter().map(|chunk| chunk.len()).sum()

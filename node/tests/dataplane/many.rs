@@ -46,7 +46,7 @@ fn endpoints_elsewhere(test: &str, count: u32) {
         let [_, _, high, low] = number.to_be_bytes();
         let mac = Mac([2, 0, 1, 0, high, low]);
         vxlan.fdb_remote.insert(mac, Ipv4Addr::new(192, 0, 2, 2).into());
-        vxlan.fdb_local.insert(mac);
+        vxlan.fdb_local.insert(mac, ());
         vxlan.neighbours.insert(Ipv4Addr::from(0x0a01_0100 + number).into(), mac);
     }
     let kernel = &mut lab.hosts[0].kernel;
@@ -67,7 +67,8 @@ fn endpoints_elsewhere(test: &str, count: u32) {
     let looked = started.elapsed();
     let links = Arc::make_mut(&mut wanted).links.get_mut(&Netns::Network(net.id)).unwrap();
     let vxlan = links.get_mut(&link("vxlan0")).unwrap();
-    let (address, _) = vxlan.neighbours.pop_last().unwrap();
+    let address = *vxlan.neighbours.keys().last().unwrap();
+    vxlan.neighbours.remove(&address);
     let started = Instant::now();
     assert_eq!(comparer.follow(kernel, &wanted).unwrap().steps, 1);
     let changed = started.elapsed();

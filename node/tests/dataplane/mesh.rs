@@ -60,7 +60,7 @@ impl Site {
         let kind = Kind::Veth { peer_at: end.clone(), peer: link("end0") };
         let mut made = Link::new(mark, kind, 1450);
         made.addresses.insert("10.9.0.1/24".parse().unwrap());
-        made.neighbours = policy(&[]).neighbours();
+        made.neighbours.extend(policy(&[]).neighbours());
         let mut wanted = Desired::default();
         wanted.links.insert(Netns::Host, [(link("mesh0"), made)].into());
         let other = Link::new(mark, Kind::VethEnd, 1450);

@@ -9,7 +9,7 @@
 //! on the overlay's bridge is the host's own endpoint, the *router*. Its neighbour entries map each remote
 //! address to the router of that address's host, so hosts need no subnets of their own.
 
-use alloc::{collections::BTreeMap, format};
+use alloc::format;
 use core::net::IpAddr;
 
 use ipnet::IpNet;
@@ -22,6 +22,7 @@ use super::{
 };
 use crate::{
     collect::CollectSmall,
+    cow_map::CowMap,
     records::{EndpointId, Family, LinkName, Mac, NetworkId, NetworkRecord},
 };
 
@@ -41,7 +42,7 @@ pub fn add_router(
     desired: &mut Desired,
     network: &Network<'_>,
     endpoints: &[&Endpoint],
-    next_hops: &BTreeMap<IpAddr, Mac>,
+    next_hops: &CowMap<IpAddr, Mac>,
     heard: bool,
 ) {
     let Some(name) = router_name(network.id) else { return };

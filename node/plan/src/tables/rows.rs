@@ -321,6 +321,11 @@ impl Rows {
         self.endpoints.get(&holder).map(|owned| (&*owned.record, owned.state))
     }
 
+    /// One entry of [`Self::endpoints`].
+    pub fn endpoint_row(&self, holder: Holder) -> Option<Row<'_, EndpointRecord>> {
+        self.endpoints.get(&holder).map(|owned| owned.row(holder.0))
+    }
+
     /// All aliases in one node's rows for an endpoint, or `None` while a row is missing.
     pub fn aliases(&self, holder: Holder) -> Option<Aliases> {
         let parts: Vec<_> = self.alias_parts(holder).map(|(_, record)| record).collect();
@@ -336,11 +341,6 @@ impl Rows {
     /// An endpoint's identity and its own policy rules, if it has any.
     pub fn labels(&self, holder: Holder) -> Option<&PolicyLabels> {
         self.labels.get(&holder).map(|owned| &*owned.record)
-    }
-
-    /// The identities and policy rules of all endpoints that have any.
-    pub fn all_labels(&self) -> impl Iterator<Item = (Holder, &PolicyLabels)> {
-        self.labels.iter().map(|(holder, owned)| (*holder, &*owned.record))
     }
 
     /// The endpoints for which a node has any rows. IDs may repeat.

@@ -78,7 +78,7 @@ fn a_bridge_network_gets_gateway_addresses_nat_and_ports_without_mac_learning() 
     let port = &host[&port_name(EndpointId([3; 16])).unwrap()];
     // Hairpin mode lets an endpoint reach itself through its published port.
     assert_eq!(port.port_of, Some((name, Port { hairpin: true, ..Port::STATIC })));
-    assert!(port.fdb_local.contains(&Mac([2, 0, 0, 0, 0, 3])));
+    assert!(port.fdb_local.contains_key(&Mac([2, 0, 0, 0, 0, 3])));
     let end = &wanted[&Netns::Sandbox("/run/2".into())][&LinkName::new("eth0").unwrap()];
     let routes: Vec<_> = end.routes.iter().map(|route| route.via.unwrap().to_string()).collect();
     // The endpoint has no IPv6 address, so it gets no IPv6 route.

@@ -267,11 +267,11 @@ pub struct Link {
     /// The desired sysctl values of the link.
     pub settings: BTreeMap<Setting, u32>,
     /// VXLAN forwarding entries, from a MAC address to the tunnel address of its host.
-    pub fdb_remote: BTreeMap<Mac, IpAddr>,
+    pub fdb_remote: CowMap<Mac, IpAddr>,
     /// Bridge forwarding entries: MAC addresses behind this port.
-    pub fdb_local: BTreeSet<Mac>,
+    pub fdb_local: CowMap<Mac, ()>,
     /// Neighbour entries.
-    pub neighbours: BTreeMap<IpAddr, Mac>,
+    pub neighbours: CowMap<IpAddr, Mac>,
     /// Whether the forwarding and neighbour entries are still incomplete. If so, unlisted entries in the
     /// kernel are kept.
     pub partial: bool,
@@ -300,9 +300,9 @@ impl Link {
             routes: BTreeSet::new(),
             table_routes: BTreeSet::new(),
             settings: BTreeMap::new(),
-            fdb_remote: BTreeMap::new(),
-            fdb_local: BTreeSet::new(),
-            neighbours: BTreeMap::new(),
+            fdb_remote: CowMap::new(),
+            fdb_local: CowMap::new(),
+            neighbours: CowMap::new(),
             partial: false,
             handed_over: false,
             stays_down: false,

@@ -76,7 +76,7 @@ impl Plug<'_> {
     pub fn ends(&self) -> (Link, Link) {
         let (mut port, end) = self.interface.veth_pair(self.network, self.mtu, self.v6);
         port.port_of = Some((self.bridge.clone(), self.port));
-        port.fdb_local.insert(self.interface.mac);
+        port.fdb_local.insert(self.interface.mac, ());
         (port.with(Setting::DisableV6, 1), end)
     }
 }

@@ -55,6 +55,10 @@ pub struct Settled {
     pub macs: BTreeMap<Mac, Holder>,
     /// All conflicts between live endpoints, sorted.
     pub clashes: Vec<Clash>,
+    /// The IDs of all endpoints.
+    pub ids: BTreeSet<EndpointId>,
+    /// The rows that share an ID or an address with another row, even if that row's node has failed.
+    pub contested: BTreeSet<Holder>,
 }
 
 /// The IP and MAC addresses that endpoints have lost in conflicts. An endpoint must stop using a lost address (RFC
@@ -94,6 +98,7 @@ pub fn settle(rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>) -> Settled {
             places.insert(*id, (*owner, row));
             continue;
         };
+        settled.contested.extend([(*owner, *id), (other, *id)]);
         let wins = (row.record.moves, *owner) > (there.record.moves, other);
         let (winner, loser) = if wins { (*owner, other) } else { (other, *owner) };
         if row.record.moves == there.record.moves && row.live && there.live {
@@ -108,13 +113,20 @@ pub fn settle(rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>) -> Settled {
         let place = (*owner, *id);
         for net in &row.record.addresses {
             let claim = Claim::Address(net.addr());
-            let clash = resolve_claim(rows, &mut settled.addresses, net.addr(), place);
+            let clash = resolve_claim(
+                rows,
+                (&mut settled.addresses, &mut settled.contested),
+                net.addr(),
+                place,
+            );
             settled.clashes.extend(clash.map(|(winner, loser)| Clash { claim, winner, loser }));
         }
         let claim = Claim::Mac(row.record.mac);
-        let clash = resolve_claim(rows, &mut settled.macs, row.record.mac, place);
+        let clash =
+            resolve_claim(rows, (&mut settled.macs, &mut settled.contested), row.record.mac, place);
         settled.clashes.extend(clash.map(|(winner, loser)| Clash { claim, winner, loser }));
     }
+    settled.ids = places.into_keys().collect();
     settled.clashes.sort();
     settled
 }
@@ -144,7 +156,7 @@ pub(super) fn rank(place: Holder, row: &Row<'_, EndpointRecord>) -> Precedence {
 /// the loser if both are on live nodes, so that the conflict can be reported.
 fn resolve_claim<K: Ord>(
     rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>,
-    holders: &mut BTreeMap<K, Holder>,
+    (holders, contested): (&mut BTreeMap<K, Holder>, &mut BTreeSet<Holder>),
     what: K,
     place: Holder,
 ) -> Option<(Holder, Holder)> {
@@ -152,6 +164,7 @@ fn resolve_claim<K: Ord>(
         holders.insert(what, place);
         return None;
     };
+    contested.extend([holder, place]);
     let rank = |place: Holder| rows.get(&place).map(|row| rank(place, row));
     let live = |place: Holder| rows.get(&place).is_some_and(|row| row.live);
     let (winner, loser) =

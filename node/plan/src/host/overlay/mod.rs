@@ -6,6 +6,7 @@
 //! is down.
 
 mod clash;
+mod remote;
 mod rivals;
 #[cfg(test)]
 mod tests;
@@ -21,6 +22,7 @@ use core::net::IpAddr;
 use netdb_gossip_core::identity::NodeId;
 
 pub use clash::{Claim, Clash, Lost, Settled, moved_away, settle, without_lost};
+pub use remote::RemoteEndpoints;
 pub use rivals::{Rival, namesakes, unnamed_host, winners};
 
 pub use crate::host::links::VXLAN;
@@ -38,7 +40,7 @@ use crate::{
         tunnels::Tunnels,
     },
     records::{
-        EndpointId, EndpointRecord, LinkName, MIN_MTU, MIN_MTU_V6, Mac, NetworkId, NetworkRecord,
+        EndpointId, EndpointRecord, LinkName, MIN_MTU, MIN_MTU_V6, NetworkId, NetworkRecord,
         PeerRecord,
     },
     tables::Row,
@@ -101,8 +103,8 @@ pub struct Outcome {
     pub clashes: Vec<Clash>,
     /// Addresses that local endpoints have lost in conflicts.
     pub lost: Lost,
-    /// On a routed network, the MAC address of the host that routes each remote address.
-    pub next_hops: BTreeMap<IpAddr, Mac>,
+    /// The state that lets a remote row change without a new plan of the network.
+    pub remote: RemoteEndpoints,
     /// Faults of the whole network or of single endpoints.
     pub faults: Vec<Fault>,
 }
@@ -166,11 +168,11 @@ pub fn desired(network: &Network<'_>) -> Outcome {
         .with(Setting::DisableV6, u32::from(!network.record.has_v6()));
     tunnel.port_of = Some((bridge.clone(), Port::STATIC));
     tunnel.partial = !network.heard;
-    let settled = settle(&network.endpoints);
-    add_remote_entries(network, &settled, &mut tunnel, &mut outcome);
+    outcome.remote = RemoteEndpoints::new(network);
+    add_remote_entries(network, &mut tunnel, &mut outcome);
     links.insert(vxlan, tunnel);
-    outcome.lost = settled.lost(network.node, &network.endpoints);
-    outcome.clashes = settled.clashes;
+    outcome.lost = outcome.remote.settled.lost(network.node, &network.endpoints);
+    outcome.clashes.clone_from(&outcome.remote.settled.clashes);
     outcome.wanted.links.insert(place, links);
     let tunnels = [port].into();
     let sealed = encrypted.then_some(port).into_iter().collect_small();
@@ -301,40 +303,14 @@ fn min_mtu(record: &NetworkRecord) -> u32 {
 
 /// Adds forwarding and neighbour entries for the endpoints on other nodes. Also adds entries for those nodes' bridges,
 /// which receive path test packets.
-fn add_remote_entries(
-    network: &Network<'_>,
-    settled: &Settled,
-    link: &mut Link,
-    outcome: &mut Outcome,
-) {
+fn add_remote_entries(network: &Network<'_>, link: &mut Link, outcome: &mut Outcome) {
     link.fdb_remote.extend(network.other_hosts().map(|(row, at)| (mac_of(row.owner), at)));
-    let is_routed = network.record.is_routed();
-    let routers = network.endpoints.values().filter(|row| is_routed && row.record.netns == HOST);
-    let routers: BTreeMap<NodeId, Mac> = routers.map(|row| (row.owner, row.record.mac)).collect();
-    for (address, (owner, id)) in settled.addresses.iter().map(|(to, holder)| (*to, *holder)) {
-        let Some(row) = network.endpoints.get(&(owner, id)) else { continue };
-        if owner == network.node {
-            continue;
-        }
-        let Some(tunnel) = network.tunnels.to(owner, &row.record.tunnels) else {
+    for (holder, row) in network.endpoints.iter().filter(|(_, row)| row.owner != network.node) {
+        if let Some(tunnel) = network.tunnels.to(row.owner, &row.record.tunnels) {
+            outcome.remote.add_entries(link, *holder, row.record, tunnel);
+        } else {
             let (name, local) = (format!("{}", row.record.name), network.tunnels.local);
-            let fault = Fault::NoTunnel { name, local };
-            if !outcome.faults.contains(&fault) {
-                outcome.faults.push(fault);
-            }
-            continue;
-        };
-        if is_routed {
-            outcome.next_hops.extend(routers.get(&owner).map(|router| (address, *router)));
-            if row.record.netns != HOST {
-                continue;
-            }
-        }
-        link.neighbours.insert(address, row.record.mac);
-        // Add forwarding entries only if this endpoint owns its MAC address, which it may have lost in a conflict.
-        if settled.macs.get(&row.record.mac) == Some(&(owner, id)) {
-            link.fdb_remote.insert(row.record.mac, tunnel);
-            link.fdb_local.insert(row.record.mac);
+            outcome.faults.push(Fault::NoTunnel { name, local });
         }
     }
 }

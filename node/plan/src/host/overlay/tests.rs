@@ -196,7 +196,7 @@ fn duplicate_mac_address_gets_only_one_fdb_entry() {
         same.mac = mine.3.mac;
         let outcome = desired(&network(&record, &[mine.clone(), (owner, 2, live, same)]));
         let links = &outcome.wanted.links[&Netns::Network(NetworkId([9; 16]))];
-        let ports = links.values().filter(|link| link.fdb_local.contains(&mine.3.mac));
+        let ports = links.values().filter(|link| link.fdb_local.contains_key(&mine.3.mac));
         assert_eq!(ports.count(), 1, "{owner} {live}");
         let (winner, loser, claim) = ((owner, id(2)), (ME, id(1)), Claim::Mac(mine.3.mac));
         let clash = live.then_some(Clash { claim, winner, loser });

@@ -36,7 +36,16 @@ impl Planner {
             RowChange::Endpoint(network, holder, row) => {
                 (network, holder, row.as_ref().map(|row| &*row.record))
             }
-            RowChange::Labels(network, holder, _) => (network, holder, None),
+            RowChange::Labels(network, holder, row) => {
+                if holder.0 != self.host.node
+                    && row.as_ref().is_some_and(|it| it.record.allow.is_some())
+                {
+                    self.remote_ingress.insert(*network, *holder);
+                } else {
+                    self.remote_ingress.remove(network, holder);
+                }
+                (network, holder, None)
+            }
             _ => return,
         };
         let old = self.tables.of(*network).and_then(|rows| rows.endpoint(*holder));
@@ -103,12 +112,12 @@ impl Planner {
         if !is_restricted {
             members = CowMap::new();
         } else if was_tracking.is_none() {
-            members.extend(self.identities(network, |_| true));
+            members.extend(self.identities(network, None));
         } else if let Some(outdated) = self.outdated.addresses.get(&network) {
             for address in outdated {
                 members.remove(address);
             }
-            members.extend(self.identities(network, |address| outdated.contains(&address)));
+            members.extend(self.identities(network, Some(outdated)));
         }
         OverlayAccess {
             binds_addresses: is_restricted || self.has_remote_ingress_rules(network),
@@ -123,9 +132,8 @@ impl Planner {
     /// Whether containers on other hosts may have ingress rules on this network. Those rules identify clients by source
     /// address, so they rely on this host's containers not spoofing addresses.
     fn has_remote_ingress_rules(&self, network: NetworkId) -> bool {
-        let mut labels = self.tables.of(network).into_iter().flat_map(Rows::all_labels);
         self.catalog.rules(network).any(|rule| rule.direction == Direction::Ingress)
-            || labels.any(|((node, _), labels)| node != self.host.node && labels.allow.is_some())
+            || !self.remote_ingress.get(&network).is_empty()
     }
 
     fn overlay_port(&self, id: EndpointId, local: &Local, lost: &Lost) -> Option<OverlayPort> {
@@ -142,14 +150,15 @@ impl Planner {
         Some(OverlayPort { name: port_name(id)?, mac: local.mac, addresses, mode })
     }
 
-    /// The network policy identity of each address on `network` that `is_selected` accepts. If several endpoints claim
+    /// The network policy identity of each address on `network`, or of `only` some. If several endpoints claim
     /// an address, it gets the identity of the endpoint that wins the conflict.
     fn identities(
         &self,
         network: NetworkId,
-        is_selected: impl Fn(IpAddr) -> bool,
+        only: Option<&BTreeSet<IpAddr>>,
     ) -> Vec<(IpAddr, Identity)> {
         let (node, rows) = (self.host.node, self.tables.of(network));
+        let is_selected = |address| only.is_none_or(|only| only.contains(&address));
         let has_selected =
             |addresses: &[IpNet]| addresses.iter().any(|net| is_selected(net.addr()));
         let own = self
@@ -159,7 +168,15 @@ impl Planner {
         let own: Vec<_> = own.map(|(id, local)| (*id, local.record(&[], 0))).collect();
         let own =
             own.iter().map(|(id, record)| ((node, *id), Row { owner: node, live: true, record }));
-        let remote = rows.into_iter().flat_map(Rows::endpoints);
+        let holders: Vec<_> = match only
+            .zip(self.networks.get(&network).map(|it| &it.remote.settled))
+        {
+            Some((only, all)) => {
+                only.iter().filter_map(|at| all.addresses.get(at)).chain(&all.contested).collect()
+            }
+            None => rows.into_iter().flat_map(Rows::records).map(|(holder, _)| holder).collect(),
+        };
+        let remote = holders.into_iter().filter_map(|it| Some((*it, rows?.endpoint_row(*it)?)));
         let remote =
             remote.filter(|(_, row)| row.owner != node && has_selected(&row.record.addresses));
         let mut claims: BTreeMap<IpAddr, BTreeMap<_, _>> = BTreeMap::new();

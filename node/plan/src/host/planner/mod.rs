@@ -75,8 +75,9 @@ use crate::{
         policy::{Fit, HostSetup},
         tunnels::Tunnels,
     },
+    multi_map::MultiMap,
     records::{EndpointId, LinkName, NetworkId, ServiceId},
-    tables::{RowChange, Tables, catalog::Catalog, services::Services},
+    tables::{Holder, RowChange, Tables, catalog::Catalog, services::Services},
 };
 
 /// Maximum number of changed endpoints that are checked for conflicts one by one. If more change in one update,
@@ -177,6 +178,8 @@ pub struct Planner {
     egress_errors: BTreeMap<String, String>,
     host_access: HostAccessPlan,
     overlay_access: BTreeMap<NetworkId, OverlayAccess>,
+    /// The remote endpoints that have ingress rules of their own.
+    remote_ingress: MultiMap<NetworkId, Holder>,
     networks: BTreeMap<NetworkId, NetworkPlan>,
     containers: Containers,
     outdated: Outdated,
@@ -209,6 +212,7 @@ impl Planner {
             egress_errors,
             host_access: HostAccessPlan::default(),
             overlay_access: BTreeMap::new(),
+            remote_ingress: MultiMap::default(),
             networks: BTreeMap::new(),
             containers: Containers::default(),
             outdated: Outdated { all: true, ..Outdated::default() },
@@ -260,14 +264,17 @@ impl Planner {
             let serves = [before, row].into_iter().flatten().any(|(row, _)| row.backend.is_some());
             matters = place.0 != self.host.node || serves;
         }
-        let network = match &change {
-            RowChange::Endpoint(network, (node, _), _) if *node != self.host.node => Some(*network),
+        let outdated = match &change {
+            RowChange::Endpoint(network, holder, row) if holder.0 != self.host.node => {
+                let new = row.as_ref().map(|row| &*row.record);
+                self.update_remote(*network, *holder, new).is_none().then_some(*network)
+            }
             RowChange::Peer(network, ..) => Some(*network),
             _ => None,
         };
+        self.outdated.networks.extend(outdated);
         self.mark_members(&change);
         let changed = self.tables.handle(change);
-        self.outdated.networks.extend(network.filter(|_| changed));
         self.stale |= changed && matters;
         changed
     }

@@ -1,8 +1,8 @@
 //! Plans each network with a local endpoint: the state that its endpoints share, and their conflicts with
 //! remote endpoints.
 //!
-//! Planning reads all rows of the network, so the result is cached until a row or a conflicting local
-//! endpoint changes.
+//! Planning reads all rows of the network, so the result is cached. An overlay's plan is updated in
+//! place for a remote endpoint without conflicts, and a local endpoint without conflicts doesn't affect it.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +11,6 @@ use alloc::{
     sync::Arc,
     vec::Vec,
 };
-use core::net::IpAddr;
 
 use netdb_gossip_core::identity::{Name, NodeId};
 
@@ -27,7 +26,9 @@ use crate::{
         paths::{Path, PathParams},
         routed,
     },
-    records::{Driver, EndpointId, EndpointRecord, Mac, NetworkId, NetworkRecord, Parent},
+    records::{
+        Driver, EndpointId, EndpointRecord, LinkName, Mac, NetworkId, NetworkRecord, Parent,
+    },
     tables::{Holder, Row, Rows},
 };
 
@@ -43,7 +44,7 @@ pub(super) struct NetworkPlan {
     /// Whether netnode creates links for the network's endpoints.
     has_links: bool,
     pub(super) lost: Lost,
-    next_hops: BTreeMap<IpAddr, Mac>,
+    pub(super) remote: overlay::RemoteEndpoints,
     /// Faults of individual endpoints.
     faults: BTreeMap<EndpointId, State>,
     /// A fault that affects all endpoints of the network.
@@ -84,6 +85,32 @@ impl Planner {
         }
     }
 
+    /// Applies the new row of a remote endpoint to an overlay's plan, before the row is stored. Returns `None` if the
+    /// whole network must be planned again.
+    pub(super) fn update_remote(
+        &mut self,
+        network: NetworkId,
+        holder: Holder,
+        new: Option<&EndpointRecord>,
+    ) -> Option<()> {
+        let rows =
+            self.tables.of(network).filter(|_| !self.outdated.networks.contains(&network))?;
+        let records = [rows.endpoint(holder).map(|(old, _)| old), new];
+        // The host's firewall lists the tunnel addresses of all rows, so an address must not appear or disappear here.
+        let tunnels = &rows.peer(holder.0)?.tunnels;
+        let is_independent = records.iter().flatten().all(|row| {
+            row.tunnels == *tunnels
+                && self.locals_on(network).all(|(id, local)| {
+                    id != holder.1 && !shares_claim(local, &row.name, row.mac, &row.addresses)
+                })
+        });
+        let plan = self.networks.get_mut(&network).filter(|_| is_independent)?;
+        let link = plan
+            .desired
+            .link_mut(&Netns::Network(network), &LinkName::new(overlay::VXLAN).ok()?)?;
+        plan.remote.replace(link, holder, records, self.host.tunnels.to(holder.0, tunnels)?)
+    }
+
     /// Adds the plans of all networks to that of the host.
     pub(super) fn add_networks(&self, plan: &mut Plan) {
         for (id, network) in &self.networks {
@@ -92,7 +119,13 @@ impl Planner {
             if let Some(bridge) = self.bridge_inputs(*id) {
                 let endpoints = self.containers.on_bridge(*id);
                 if bridge.record.is_routed() {
-                    routed::add_router(wanted, &bridge, &endpoints, &network.next_hops, self.heard);
+                    routed::add_router(
+                        wanted,
+                        &bridge,
+                        &endpoints,
+                        &network.remote.next_hops,
+                        self.heard,
+                    );
                 } else {
                     wanted.absorb(&bridge::desired(&bridge, &endpoints));
                 }
@@ -117,17 +150,13 @@ impl Planner {
     /// Whether a local endpoint conflicts with any other endpoint, local or remote. If not, adding or
     /// removing it leaves the network's plan unchanged.
     pub(super) fn has_conflict(&self, locals: &Locals, id: EndpointId, local: &Local) -> bool {
-        let claims = |name: &Name, mac: Mac, addresses: &[ipnet::IpNet]| {
-            mac == local.mac
-                || name.as_str().eq_ignore_ascii_case(local.name.as_str())
-                || addresses.iter().any(|net| local.has_address(net.addr()))
-        };
         let mut here = locals.iter().filter(|(of, it)| **of != id && it.network == local.network);
         let rows = self.tables.of(local.network).into_iter().flat_map(Rows::records);
         let mut elsewhere = rows.filter(|((node, _), _)| *node != self.host.node);
-        here.any(|(_, other)| claims(&other.name, other.mac, &other.addresses))
-            || elsewhere
-                .any(|((_, of), row)| *of == id || claims(&row.name, row.mac, &row.addresses))
+        here.any(|(_, other)| shares_claim(local, &other.name, other.mac, &other.addresses))
+            || elsewhere.any(|((_, of), row)| {
+                *of == id || shares_claim(local, &row.name, row.mac, &row.addresses)
+            })
     }
 
     fn plan_network(&self, id: NetworkId) -> NetworkPlan {
@@ -211,7 +240,7 @@ impl Planner {
         let outcome = overlay::desired(&network);
         self.record_conflicts(&outcome.clashes, &network.endpoints, plan);
         (plan.desired, plan.mtu, plan.lost) = (outcome.wanted, Some(outcome.mtu), outcome.lost);
-        plan.next_hops = outcome.next_hops;
+        plan.remote = outcome.remote;
         plan.has_links = !outcome.faults.contains(&overlay::Fault::NoVni);
         if !plan.has_links {
             plan.fault = Some(State::Pending(overlay::Fault::NoVni.to_string()));
@@ -299,6 +328,12 @@ impl Planner {
         let rows = self.tables.of(network).into_iter().flat_map(Rows::records);
         overlay::moved_away(rows, self.host.node, &own)
     }
+}
+
+fn shares_claim(local: &Local, name: &Name, mac: Mac, addresses: &[ipnet::IpNet]) -> bool {
+    mac == local.mac
+        || name.as_str().eq_ignore_ascii_case(local.name.as_str())
+        || addresses.iter().any(|net| local.has_address(net.addr()))
 }
 
 /// Removes the VXLAN tunnel of a network whose VNI belongs to an older network. Containers keep their interfaces, and

@@ -16,6 +16,7 @@ use ipnet::IpNet;
 
 use super::{Action, LinkChange, announce, container, fresh::initial_state};
 use crate::{
+    cow_map::CowMap,
     host::links::{
         Kind, LOOPBACK, Link, Links, Mark, Netns, REPLY_TABLE, Route, Seen, SeenLink, Setting,
         Wanted,
@@ -307,12 +308,8 @@ fn entry_changes(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
             _ => {}
         }
     }
-    if same_bridge {
-        let new = link.fdb_local.difference(&there.fdb_local);
-        changes.extend(new.copied().map(LinkChange::PutFdbLocal));
-    } else {
-        changes.extend(link.fdb_local.iter().copied().map(LinkChange::PutFdbLocal));
-    }
+    let new = link.fdb_local.keys().filter(|mac| !same_bridge || !there.fdb_local.contains(mac));
+    changes.extend(new.copied().map(LinkChange::PutFdbLocal));
     for (address, wanted, seen) in merge_join(&link.neighbours, &there.neighbours) {
         let lost = address.is_ipv6() && !kept_v6;
         match (wanted, seen) {
@@ -325,7 +322,7 @@ fn entry_changes(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
     }
     if !link.partial {
         changes.append(&mut stale);
-        let gone = there.fdb_local.difference(&link.fdb_local);
+        let gone = there.fdb_local.iter().filter(|mac| !link.fdb_local.contains_key(mac));
         changes.extend(gone.copied().map(LinkChange::RemoveFdbLocal));
     }
     changes
@@ -365,7 +362,7 @@ fn route_changes(link: &Link, there: &SeenLink, changes: &mut Vec<LinkChange>) {
 
 /// Iterates over the union of two maps' keys in order, with the value from each map.
 fn merge_join<'a, K: Ord, A, B>(
-    one: &'a BTreeMap<K, A>,
+    one: &'a CowMap<K, A>,
     other: &'a BTreeMap<K, B>,
 ) -> impl Iterator<Item = (&'a K, Option<&'a A>, Option<&'a B>)> {
     let (mut one, mut other) = (one.iter().peekable(), other.iter().peekable());

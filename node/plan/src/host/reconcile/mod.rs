@@ -5,6 +5,7 @@ mod action;
 mod announce;
 mod container;
 mod diff;
+mod entries;
 mod filters;
 mod fresh;
 mod model;

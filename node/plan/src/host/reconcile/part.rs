@@ -3,7 +3,7 @@
 
 use alloc::collections::{BTreeMap, BTreeSet};
 
-use super::{Plan, plan};
+use super::{Plan, entries::ChangedEntries, plan};
 use crate::{
     host::links::{Kind, LOOPBACK, Links, Mark, Netns, Seen, SeenLink, Wanted},
     records::LinkName,
@@ -16,6 +16,7 @@ pub struct Part {
     wanted: Wanted,
     names: BTreeMap<Netns, BTreeSet<LinkName>>,
     marks: BTreeSet<Mark>,
+    entries: BTreeMap<(Netns, LinkName), ChangedEntries>,
 }
 
 impl Part {
@@ -40,13 +41,19 @@ impl Part {
         for names in names.values_mut() {
             names.extend(LinkName::new(LOOPBACK));
         }
+        let mut entries = BTreeMap::new();
         let of = |(at, names): (&Netns, &BTreeSet<LinkName>)| {
             let links = now.get(at)?;
-            let links =
-                names.iter().filter_map(|name| Some((name.clone(), links.get(name)?.clone())));
+            let links = names.iter().filter_map(|name| {
+                let mut link = links.get(name)?.clone();
+                let was = before.get(at).and_then(|links| links.get(name));
+                let changed = was.and_then(|was| ChangedEntries::narrow(at, was, &mut link));
+                entries.extend(changed.map(|it| ((at.clone(), name.clone()), it)));
+                Some((name.clone(), link))
+            });
             Some((at.clone(), links.collect()))
         };
-        Self { wanted: names.iter().filter_map(of).collect(), names, marks }
+        Self { wanted: names.iter().filter_map(of).collect(), names, marks, entries }
     }
 
     /// Returns the same actions as a full comparison, provided that all other links are already in the
@@ -55,7 +62,12 @@ impl Part {
         let of = |(at, names): (&Netns, &BTreeSet<LinkName>)| {
             let links = seen.get(at)?;
             if !matches!(at, Netns::Sandbox(_)) {
-                return Some((at.clone(), select_links(links, names)));
+                let links = names.iter().filter_map(|name| {
+                    let (link, changed) =
+                        (links.get(name)?, self.entries.get(&(at.clone(), name.clone())));
+                    Some((name.clone(), changed.map_or_else(|| link.clone(), |it| it.select(link))))
+                });
+                return Some((at.clone(), links.collect()));
             }
             // In a sandbox, compare only the links of the affected endpoints and the links that netnode doesn't manage.
             // Skip netnode's other links, which a container runtime may have moved into the sandbox since it was last
@@ -95,11 +107,4 @@ fn changed_links(
         }
     }
     (names, marks)
-}
-
-fn select_links<T: Clone>(
-    links: &BTreeMap<LinkName, T>,
-    names: &BTreeSet<LinkName>,
-) -> BTreeMap<LinkName, T> {
-    names.iter().filter_map(|name| Some((name.clone(), links.get(name)?.clone()))).collect()
 }

@@ -37,12 +37,12 @@ fn wanted() -> Wanted {
         Link::new(mark, Kind::Vxlan { vni: 9, port: 4789, local, low_ports: false }, 1450);
     vxlan.port_of = Some((name("br0"), Port::STATIC));
     vxlan.fdb_remote.insert(mac(9), "192.0.2.9".parse().unwrap());
-    vxlan.fdb_local.insert(mac(9));
+    vxlan.fdb_local.insert(mac(9), ());
     vxlan.neighbours.insert("10.0.0.9".parse().unwrap(), mac(9));
     let mark = Mark::endpoint(NETWORK, EndpointId([3; 16]));
     let mut port = Link::new(mark, Kind::Veth { peer_at: sandbox(), peer: name("eth0") }, 1450);
     port.port_of = Some((name("br0"), Port::STATIC));
-    port.fdb_local.insert(mac(3));
+    port.fdb_local.insert(mac(3), ());
     let mut end = Link::new(mark, Kind::VethEnd, 1450).with(Setting::DisableV6, 1);
     end.mac = Some(mac(3));
     end.addresses.insert("10.0.0.3/24".parse().unwrap());

@@ -77,7 +77,8 @@ fn claiming(network: NetworkId, n: u8, [called, address, mac]: [u8; 3]) -> Local
 fn catalog_with(web_vni: Option<u32>, has_gateway: bool) -> Arc<Catalog> {
     let mut lan = network("lan", Driver::Macvlan, "10.9.0.0/24", None);
     lan.options.parent = Some(Parent::new("eth0.41").unwrap());
-    let sealed = network("sealed", Driver::Overlay, "10.0.1.0/24", Some(5001));
+    let mut sealed = network("sealed", Driver::Overlay, "10.0.1.0/24", Some(5001));
+    sealed.options.labels.insert(crate::records::ROUTED_LABEL.into(), format!("{has_gateway}"));
     let shared = [
         (WEB, network("web", Driver::Overlay, "10.0.0.0/24", web_vni)),
         (SEALED, NetworkRecord { created_us: 0, ..sealed }),
@@ -87,12 +88,24 @@ fn catalog_with(web_vni: Option<u32>, has_gateway: bool) -> Arc<Catalog> {
     Arc::new(Catalog::new(shared, has_gateway.then_some((HOSTED, own))))
 }
 
+/// Without their hosts' rows, changes to remote endpoints would always cause a full plan.
+fn add_peers(planner: &mut Planner) {
+    for (network, node) in
+        [WEB, SEALED].into_iter().flat_map(|on| (2..5).map(move |node| (on, node)))
+    {
+        Step::Peer { network, node, mtu: Some(1400) }.happen(planner);
+    }
+}
+
 impl Input {
     fn happen(self, planner: &mut Planner) {
         match self {
             Self::Other(step) => step.happen(planner),
             Self::Row { network, n, claims, moves, is_there } => {
-                let local = Local { moves, ..claiming(network, n, claims) };
+                let mut local = Local { moves, ..claiming(network, n, claims) };
+                if n > 6 {
+                    local.netns = HOST.into();
+                }
                 let record = Arc::new(local.record(&["192.0.2.2".parse().unwrap()], 1400));
                 let row = is_there.then_some(OwnedRow { state: OwnerState::Alive, record });
                 planner.handle_change(RowChange::Endpoint(network, (NodeId([2; 16]), id(n)), row));
@@ -183,6 +196,7 @@ proptest! {
         planner.heard = false;
         Input::FiltersBridges(false).happen(&mut planner);
         planner.handle_catalog(catalog_with(Some(5000), true));
+        add_peers(&mut planner);
         for (input, plans) in inputs {
             input.happen(&mut planner);
             if plans {
@@ -190,6 +204,9 @@ proptest! {
                 (from_nothing.networks, from_nothing.containers) = Default::default();
                 from_nothing.outdated.all = true;
                 prop_assert_eq!(planner.plan(&Busy::new()), from_nothing.plan(&Busy::new()));
+                for (network, full) in planner.networks.values().zip(from_nothing.networks.values()) {
+                    prop_assert_eq!(&network.remote.next_hops, &full.remote.next_hops);
+                }
             }
         }
     }
@@ -210,4 +227,25 @@ fn adding_an_endpoint_reuses_the_plans_of_other_endpoints() {
     assert_eq!(links.count(), 5, "two veth pairs, and the gateway's bridge");
     let filters = now.firewalls.changes_since(&before.firewalls);
     assert_eq!(filters.len(), 3, "those of the container, its network and the host");
+}
+
+#[test]
+fn a_remote_endpoint_changes_only_its_own_entries() {
+    let mut planner = planner();
+    add_peers(&mut planner);
+    planner.handle_locals(Arc::new([(id(1), local(WEB, 1))].into()));
+    let mut put = |n, is_there: bool| {
+        let row = is_there.then_some((n, 0, OwnerState::Alive));
+        Step::Endpoint { network: WEB, node: 2, n, row }.happen(&mut planner);
+        planner.plan(&Busy::new()).desired.links[&Netns::Network(WEB)]
+            [&links::VXLAN.parse().unwrap()]
+            .clone()
+    };
+    let mut before = put(2, true);
+    for (n, is_there) in (3..150).map(|n| (n, true)).chain([(70, false)]) {
+        let now = put(n, is_there);
+        assert_eq!(now.neighbours.changes_since(&before.neighbours).len(), 1);
+        assert_eq!(now.fdb_remote.changes_since(&before.fdb_remote).len(), 1);
+        before = now;
+    }
 }
