@@ -96,8 +96,7 @@ pub struct ParseAuthorityIdError;
 impl core::str::FromStr for AuthorityId {
     type Err = ParseAuthorityIdError;
     fn from_str(text: &str) -> Result<Self, ParseAuthorityIdError> {
-        let bytes = data_encoding::HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok();
-        bytes.and_then(|bytes| bytes.try_into().ok()).map(Self).ok_or(ParseAuthorityIdError)
+        crate::identity::parse_hex(text).map(Self).ok_or(ParseAuthorityIdError)
     }
 }
 

@@ -61,6 +61,11 @@ impl Generation {
 #[error("expected 32 hexadecimal digits")]
 pub struct ParseIdError;
 
+/// Parses exactly `N` bytes from hexadecimal digits in either case.
+pub(crate) fn parse_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
+    data_encoding::HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok()?.try_into().ok()
+}
+
 macro_rules! hex_id {
     ($name:ident) => {
         impl $name {
@@ -82,10 +87,7 @@ macro_rules! hex_id {
         impl FromStr for $name {
             type Err = ParseIdError;
             fn from_str(text: &str) -> Result<Self, ParseIdError> {
-                let bytes = data_encoding::HEXLOWER_PERMISSIVE
-                    .decode(text.as_bytes())
-                    .map_err(|_| ParseIdError)?;
-                Ok(Self(bytes.try_into().map_err(|_| ParseIdError)?))
+                parse_hex(text).map(Self).ok_or(ParseIdError)
             }
         }
     };
@@ -115,9 +117,7 @@ impl PublicIdentity {
     /// The ID that these keys hash to.
     pub fn node_id(&self) -> NodeId {
         let digest = Sha256::new().chain_update(self.sign).chain_update(self.exchange).finalize();
-        let mut id = [0; 16];
-        id.iter_mut().zip(digest).for_each(|(to, from)| *to = from);
-        NodeId(id)
+        NodeId(digest.first_chunk().copied().unwrap_or_default())
     }
 }
 

@@ -450,9 +450,8 @@ impl Links {
     pub(crate) fn forget(&mut self, id: NodeId) {
         self.fail(id);
         self.routes.forget(id);
-        if let Some(mut peer) = self.peers.remove(&id) {
+        if let Some(peer) = self.peers.remove(&id) {
             self.non_members -= usize::from(!peer.member);
-            peer.forget_messages();
             self.first_number = self.first_number.max(peer.next_number);
             self.ready.remove(&id);
             if let Some(at) = peer.indexed_deadline {

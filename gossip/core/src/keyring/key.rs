@@ -35,10 +35,7 @@ pub struct ParseKeyIdError;
 impl core::str::FromStr for KeyId {
     type Err = ParseKeyIdError;
     fn from_str(text: &str) -> Result<Self, ParseKeyIdError> {
-        let bytes = data_encoding::HEXLOWER_PERMISSIVE
-            .decode(text.as_bytes())
-            .map_err(|_| ParseKeyIdError)?;
-        Ok(Self(bytes.try_into().map_err(|_| ParseKeyIdError)?))
+        crate::identity::parse_hex(text).map(Self).ok_or(ParseKeyIdError)
     }
 }
 
@@ -65,8 +62,7 @@ impl Key {
             .chain_update(epoch.to_be_bytes())
             .chain_update(*secret)
             .finalize();
-        let mut id = [0; 8];
-        id.iter_mut().zip(digest).for_each(|(to, from)| *to = from);
+        let id = digest.first_chunk().copied().unwrap_or_default();
         Self { id: KeyId(id), epoch, secret }
     }
 

@@ -82,8 +82,7 @@ pub(crate) struct Ack {
 impl Ack {
     /// Decodes an ack frame. Returns `None` if the frame is malformed.
     pub(crate) fn decode(mut body: &[u8]) -> Option<Self> {
-        let (&generation_byte, rest) = body.split_first()?;
-        body = rest;
+        let generation_byte = *body.split_off_first()?;
         let largest = varint::take(&mut body)?;
         let low = varint::take(&mut body)?;
         let high = varint::take(&mut body)?;

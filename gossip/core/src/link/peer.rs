@@ -67,7 +67,7 @@ pub(crate) struct OverdueFrames {
     pub(crate) lost: Vec<Item>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Peer {
     /// The secret shared with the peer, from which the key of their packets is derived.
     pub(crate) pair: Option<PairwiseKeys>,
@@ -105,29 +105,7 @@ pub(crate) struct Peer {
 
 impl Peer {
     pub(crate) fn new(config: &Config, next_number: u64, member: bool) -> Self {
-        Self {
-            pair: None,
-            proven: false,
-            generation: None,
-            replay_window: ReplayWindow::new(),
-            received: Received::default(),
-            ack: AckSchedule::default(),
-            source: None,
-            last_heard: Time::default(),
-            unanswered_since: None,
-            needs_route_probe: false,
-            member,
-            next_number,
-            traffic: None,
-            window: MIN_WINDOW.min(config.window),
-            rtt: Rtt::default(),
-            backoff: 0,
-            loss: 0,
-            late_acks: LateAcks::default(),
-            clock: Clock::default(),
-            counted_offset: None,
-            indexed_deadline: None,
-        }
+        Self { member, next_number, window: MIN_WINDOW.min(config.window), ..Self::default() }
     }
 
     /// Records the time and source of a packet that passed the replay window.
@@ -195,13 +173,6 @@ impl Peer {
             messages.pop_front();
         }
         !full
-    }
-
-    pub(crate) fn forget_messages(&mut self) {
-        if let Some(traffic) = &mut self.traffic {
-            traffic.messages.clear();
-        }
-        self.free_if_empty();
     }
 
     /// Returns a snapshot of the link's state.

@@ -169,9 +169,7 @@ fn carries_digest(message: &Message) -> bool {
 }
 
 fn take_byte(from: &mut &[u8]) -> Option<u8> {
-    let (byte, rest) = from.split_first()?;
-    *from = rest;
-    Some(*byte)
+    from.split_off_first().copied()
 }
 
 fn take_array<const N: usize>(from: &mut &[u8]) -> Option<[u8; N]> {

@@ -44,9 +44,7 @@ impl ClusterTag {
     pub fn of(cluster: ClusterId) -> Self {
         let digest =
             Sha256::new().chain_update(b"netdb cluster tag").chain_update(cluster.0).finalize();
-        let mut tag = [0; 4];
-        tag.iter_mut().zip(digest).for_each(|(to, from)| *to = from);
-        Self(tag)
+        Self(digest.first_chunk().copied().unwrap_or_default())
     }
 }
 

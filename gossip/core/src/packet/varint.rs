@@ -30,8 +30,7 @@ pub fn put(mut value: u64, to: &mut Vec<u8>) {
 pub fn take(from: &mut &[u8]) -> Option<u64> {
     let mut value = 0u64;
     for shift in (0..u64::BITS).step_by(7) {
-        let (byte, rest) = from.split_first()?;
-        *from = rest;
+        let byte = from.split_off_first()?;
         let bits = u64::from(byte & 0x7f);
         if bits > u64::MAX >> shift {
             return None;
