@@ -197,19 +197,6 @@ pub async fn compare<A: Ask + Sync>(asked: &A, scope: &Scope) -> Result<Diff, Di
     Ok(diff)
 }
 
-/// Sends a query to one of the two compared nodes. The query is about a single network if a name is given.
-async fn ask<A: Ask + Sync>(
-    asked: &A,
-    side: Side,
-    name: Option<&Name>,
-    question: Question,
-) -> Result<Answer, DiffError<A::Error>> {
-    match (asked.ask(side, question).await.map_err(DiffError::Unanswered)?, name) {
-        (Answer::NotAttached, Some(name)) => Err(DiffError::NotAttached(side, name.clone())),
-        (answer, _) => Ok(answer),
-    }
-}
-
 async fn fetch_networks<A: Ask + Sync>(
     asked: &A,
     side: Side,
@@ -219,7 +206,8 @@ async fn fetch_networks<A: Ask + Sync>(
     for _ in 0..MAX_PAGES {
         let after = all.last_key_value().map(|(name, _): (&Name, _)| name.clone());
         let (only, cutoff) = (scope.only.clone(), scope.settled_before);
-        match ask(asked, side, None, Question::Networks { only, cutoff, after }).await? {
+        let question = Question::Networks { only, cutoff, after };
+        match asked.ask(side, question).await.map_err(DiffError::Unanswered)? {
             Answer::Networks { networks, more } if networks.len() <= MAX_LISTED => {
                 all.extend(networks.into_iter().map(|sum| (sum.network.clone(), sum)));
                 if !more {
@@ -238,7 +226,7 @@ async fn diff_network<A: Ask + Sync>(
     left: NetworkSum,
     right: NetworkSum,
 ) -> Result<NetworkDiff, DiffError<A::Error>> {
-    let name = left.network.clone();
+    let comparison = Comparison { asked, scope, name: left.network.clone() };
     let settled =
         (left.settled_held, left.settled_received) == (right.settled_held, right.settled_received);
     let same = settled && (left.held, left.received) == (right.held, right.received);
@@ -248,10 +236,10 @@ async fn diff_network<A: Ask + Sync>(
     if same {
         return Ok(diff);
     }
-    diff.writers = diff_writers(asked, scope, &name).await?;
-    let (places, more) = find_differing_rows(asked, &name, &diff.writers).await?;
+    diff.writers = comparison.diff_writers().await?;
+    let (places, more) = comparison.find_differing_rows(&diff.writers).await?;
     diff.more = more;
-    diff.rows = diff_rows(asked, scope, &name, &diff.writers, places).await?;
+    diff.rows = comparison.diff_rows(&diff.writers, places).await?;
     let row = |row: &RowDiff| {
         if row.on_its_way { Verdict::OnItsWay } else { Verdict::Different }
     };
@@ -269,23 +257,129 @@ async fn diff_network<A: Ask + Sync>(
     Ok(diff)
 }
 
-/// The writers in which the two sides differ.
-async fn diff_writers<A: Ask + Sync>(
-    asked: &A,
-    scope: &Scope,
-    name: &Name,
-) -> Result<Vec<WriterDiff>, DiffError<A::Error>> {
-    let left = fetch_writers(asked, Side::Left, scope, name).await?;
-    let right = fetch_writers(asked, Side::Right, scope, name).await?;
-    let all: BTreeSet<Writer> = left.keys().chain(right.keys()).copied().collect();
-    let differing = |writer: Writer| {
-        let (left, right) = (left.get(&writer).copied(), right.get(&writer).copied());
-        let verdict = writer_verdict(left.as_ref(), right.as_ref());
-        let held = |sum: Option<WriterSum>| sum.map_or((0, 0), |sum| (sum.rows, sum.hash));
-        let differs = verdict > Verdict::Equal || held(left) != held(right);
-        differs.then_some(WriterDiff { left, right, verdict })
-    };
-    Ok(all.into_iter().filter_map(differing).collect())
+/// The result of asking the two nodes through `A`.
+type Fetched<T, A> = Result<T, DiffError<<A as Ask>::Error>>;
+
+/// The comparison of one network.
+struct Comparison<'a, A> {
+    asked: &'a A,
+    scope: &'a Scope,
+    name: Name,
+}
+
+impl<A: Ask + Sync> Comparison<'_, A> {
+    async fn ask(&self, side: Side, question: Question) -> Fetched<Answer, A> {
+        match self.asked.ask(side, question).await.map_err(DiffError::Unanswered)? {
+            Answer::NotAttached => Err(DiffError::NotAttached(side, self.name.clone())),
+            answer => Ok(answer),
+        }
+    }
+
+    /// The writers in which the two sides differ.
+    async fn diff_writers(&self) -> Fetched<Vec<WriterDiff>, A> {
+        let left = self.fetch_writers(Side::Left).await?;
+        let right = self.fetch_writers(Side::Right).await?;
+        let all: BTreeSet<Writer> = left.keys().chain(right.keys()).copied().collect();
+        let differing = |writer: Writer| {
+            let (left, right) = (left.get(&writer).copied(), right.get(&writer).copied());
+            let verdict = writer_verdict(left.as_ref(), right.as_ref());
+            let held = |sum: Option<WriterSum>| sum.map_or((0, 0), |sum| (sum.rows, sum.hash));
+            let differs = verdict > Verdict::Equal || held(left) != held(right);
+            differs.then_some(WriterDiff { left, right, verdict })
+        };
+        Ok(all.into_iter().filter_map(differing).collect())
+    }
+
+    async fn fetch_writers(&self, side: Side) -> Fetched<BTreeMap<Writer, WriterSum>, A> {
+        let mut all = BTreeMap::new();
+        for _ in 0..MAX_PAGES {
+            let after = all.last_key_value().map(|(writer, _): (&Writer, _)| *writer);
+            let (network, cutoff) = (self.name.clone(), self.scope.settled_before);
+            match self.ask(side, Question::Writers { network, cutoff, after }).await? {
+                Answer::Writers { writers, more } if writers.len() <= MAX_LISTED => {
+                    all.extend(writers.into_iter().map(|sum| (sum.writer, sum)));
+                    if !more {
+                        return Ok(all);
+                    }
+                }
+                _ => break,
+            }
+        }
+        Err(DiffError::Nonsense(side))
+    }
+
+    /// The key hashes of the differing rows, and whether there may be more.
+    async fn find_differing_rows(&self, writers: &[WriterDiff]) -> Fetched<(Vec<u64>, bool), A> {
+        let last = |sum: Option<WriterSum>| sum.map_or(0, |sum| sum.last);
+        let whole = writers
+            .iter()
+            .filter_map(|diff| Some((diff.writer()?, 0, last(diff.left).max(last(diff.right)))));
+        let mut open: BTreeSet<(Writer, u64, u64)> = whole.filter(|range| range.2 > 0).collect();
+        let mut places = BTreeSet::new();
+        for _ in 0..MAX_ROUNDS {
+            if open.is_empty() || places.len() >= MAX_ROWS {
+                break;
+            }
+            let mut ranges = Vec::new();
+            while ranges.len() < MAX_RANGES
+                && let Some((writer, after, through)) = open.pop_first()
+            {
+                ranges.push(Want { writer, after, through });
+            }
+            let left = self.fetch_ranges(Side::Left, &ranges).await?;
+            let right = self.fetch_ranges(Side::Right, &ranges).await?;
+            for ((left, right), range) in left.iter().zip(&right).zip(ranges) {
+                match (left, right) {
+                    (Rows::List(left), Rows::List(right)) => {
+                        let only = |rows: &[HeldRow], others: &[HeldRow]| -> Vec<u64> {
+                            let alone = rows.iter().filter(|row| !others.contains(row));
+                            alone.map(|row| row.row().place()).collect()
+                        };
+                        places.extend(only(left, right));
+                        places.extend(only(right, left));
+                    }
+                    (Rows::Sum(..), Rows::Sum(..)) if left == right => {}
+                    _ => open.extend(split_range(range)),
+                }
+            }
+        }
+        let more = !open.is_empty() || places.len() > MAX_ROWS;
+        Ok((places.into_iter().take(MAX_ROWS).collect(), more))
+    }
+
+    async fn fetch_ranges(&self, side: Side, ranges: &[Want]) -> Fetched<Vec<Rows>, A> {
+        let question = Question::Held { network: self.name.clone(), ranges: ranges.to_vec() };
+        match self.ask(side, question).await? {
+            Answer::Held(rows) if rows.len() == ranges.len() => Ok(rows),
+            _ => Err(DiffError::Nonsense(side)),
+        }
+    }
+
+    /// Fetches the rows with these key hashes from both nodes, omitting rows that have converged in the meantime.
+    async fn diff_rows(
+        &self,
+        writers: &[WriterDiff],
+        places: Vec<u64>,
+    ) -> Fetched<Vec<RowDiff>, A> {
+        let mut rows = Vec::new();
+        for places in places.chunks(MAX_PLACES) {
+            let left = self.fetch_rows(Side::Left, places).await?;
+            let right = self.fetch_rows(Side::Right, places).await?;
+            for (left, right) in left.iter().zip(&right) {
+                rows.extend(row(self.scope, writers, left.as_ref(), right.as_ref()));
+            }
+        }
+        rows.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
+        Ok(rows)
+    }
+
+    async fn fetch_rows(&self, side: Side, places: &[u64]) -> Fetched<Vec<Option<HeldRow>>, A> {
+        let question = Question::Standing { network: self.name.clone(), places: places.to_vec() };
+        match self.ask(side, question).await? {
+            Answer::Standing(rows) if rows.len() == places.len() => Ok(rows),
+            _ => Err(DiffError::Nonsense(side)),
+        }
+    }
 }
 
 /// The verdict on the received writes of one writer.
@@ -301,72 +395,6 @@ fn writer_verdict(left: Option<&WriterSum>, right: Option<&WriterSum>) -> Verdic
     }
 }
 
-async fn fetch_writers<A: Ask + Sync>(
-    asked: &A,
-    side: Side,
-    scope: &Scope,
-    name: &Name,
-) -> Result<BTreeMap<Writer, WriterSum>, DiffError<A::Error>> {
-    let mut all = BTreeMap::new();
-    for _ in 0..MAX_PAGES {
-        let after = all.last_key_value().map(|(writer, _): (&Writer, _)| *writer);
-        let (network, cutoff) = (name.clone(), scope.settled_before);
-        match ask(asked, side, Some(name), Question::Writers { network, cutoff, after }).await? {
-            Answer::Writers { writers, more } if writers.len() <= MAX_LISTED => {
-                all.extend(writers.into_iter().map(|sum| (sum.writer, sum)));
-                if !more {
-                    return Ok(all);
-                }
-            }
-            _ => break,
-        }
-    }
-    Err(DiffError::Nonsense(side))
-}
-
-/// The key hashes of the differing rows, and whether there may be more.
-async fn find_differing_rows<A: Ask + Sync>(
-    asked: &A,
-    name: &Name,
-    writers: &[WriterDiff],
-) -> Result<(Vec<u64>, bool), DiffError<A::Error>> {
-    let last = |sum: Option<WriterSum>| sum.map_or(0, |sum| sum.last);
-    let whole = writers
-        .iter()
-        .filter_map(|diff| Some((diff.writer()?, 0, last(diff.left).max(last(diff.right)))));
-    let mut open: BTreeSet<(Writer, u64, u64)> = whole.filter(|range| range.2 > 0).collect();
-    let mut places = BTreeSet::new();
-    for _ in 0..MAX_ROUNDS {
-        if open.is_empty() || places.len() >= MAX_ROWS {
-            break;
-        }
-        let mut ranges = Vec::new();
-        while ranges.len() < MAX_RANGES
-            && let Some((writer, after, through)) = open.pop_first()
-        {
-            ranges.push(Want { writer, after, through });
-        }
-        let left = fetch_ranges(asked, Side::Left, name, &ranges).await?;
-        let right = fetch_ranges(asked, Side::Right, name, &ranges).await?;
-        for ((left, right), range) in left.iter().zip(&right).zip(ranges) {
-            match (left, right) {
-                (Rows::List(left), Rows::List(right)) => {
-                    let only = |rows: &[HeldRow], others: &[HeldRow]| -> Vec<u64> {
-                        let alone = rows.iter().filter(|row| !others.contains(row));
-                        alone.map(|row| row.row().place()).collect()
-                    };
-                    places.extend(only(left, right));
-                    places.extend(only(right, left));
-                }
-                (Rows::Sum(..), Rows::Sum(..)) if left == right => {}
-                _ => open.extend(split_range(range)),
-            }
-        }
-    }
-    let more = !open.is_empty() || places.len() > MAX_ROWS;
-    Ok((places.into_iter().take(MAX_ROWS).collect(), more))
-}
-
 /// Splits a range of sequence numbers into smaller ranges. Returns nothing if the range contains only one number.
 fn split_range(Want { writer, after, through }: Want) -> impl Iterator<Item = (Writer, u64, u64)> {
     let width = through.saturating_sub(after);
@@ -378,56 +406,9 @@ fn split_range(Want { writer, after, through }: Want) -> impl Iterator<Item = (W
     })
 }
 
-async fn fetch_ranges<A: Ask + Sync>(
-    asked: &A,
-    side: Side,
-    name: &Name,
-    ranges: &[Want],
-) -> Result<Vec<Rows>, DiffError<A::Error>> {
-    let question = Question::Held { network: name.clone(), ranges: ranges.to_vec() };
-    match ask(asked, side, Some(name), question).await? {
-        Answer::Held(rows) if rows.len() == ranges.len() => Ok(rows),
-        _ => Err(DiffError::Nonsense(side)),
-    }
-}
-
-/// Fetches the rows with these key hashes from both nodes, omitting rows that have converged in the meantime.
-async fn diff_rows<A: Ask + Sync>(
-    asked: &A,
-    scope: &Scope,
-    name: &Name,
-    writers: &[WriterDiff],
-    places: Vec<u64>,
-) -> Result<Vec<RowDiff>, DiffError<A::Error>> {
-    let mut rows = Vec::new();
-    for places in places.chunks(MAX_PLACES) {
-        let left = fetch_rows(asked, Side::Left, name, places).await?;
-        let right = fetch_rows(asked, Side::Right, name, places).await?;
-        let both = left.into_iter().zip(right);
-        rows.extend(
-            both.filter_map(|(left, right)| row(scope, writers, left.as_ref(), right.as_ref())),
-        );
-    }
-    rows.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
-    Ok(rows)
-}
-
 /// The sort order of the reported rows.
 fn sort_key(diff: &RowDiff) -> Option<(&Name, &[u8])> {
     diff.row().map(|row| (&row.table, &*row.key))
-}
-
-async fn fetch_rows<A: Ask + Sync>(
-    asked: &A,
-    side: Side,
-    name: &Name,
-    places: &[u64],
-) -> Result<Vec<Option<HeldRow>>, DiffError<A::Error>> {
-    let question = Question::Standing { network: name.clone(), places: places.to_vec() };
-    match ask(asked, side, Some(name), question).await? {
-        Answer::Standing(rows) if rows.len() == places.len() => Ok(rows),
-        _ => Err(DiffError::Nonsense(side)),
-    }
 }
 
 fn row(
