@@ -29,7 +29,7 @@ struct PendingChange {
 }
 
 /// The queue of one watcher.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Watcher {
     filter: Filter,
     rows: BTreeMap<(Arc<Name>, RowKey), PendingChange>,
@@ -65,13 +65,7 @@ impl Watchers {
         filter: Filter,
         snapshot: impl Iterator<Item = (Arc<Name>, Arc<Entry>, OwnerState)>,
     ) -> WatchId {
-        let mut watcher = Watcher {
-            filter,
-            rows: BTreeMap::new(),
-            queue: BTreeMap::new(),
-            next: 0,
-            snapshot_end: None,
-        };
+        let mut watcher = Watcher { filter, ..Watcher::default() };
         for (network, entry, state) in snapshot {
             let after = Some((entry, state));
             let reason = DeleteReason::Deleted;

@@ -341,9 +341,7 @@ impl Node {
     ) -> Result<Vec<u8>, Refusal> {
         let (joiner, request) = self.admit_joiner(now, identity, request)?;
         let mut admitted = self.store.batch_with_version(BatchBuilder::new(MAX_VALUE));
-        let row = RowKey::shared(records::ADMITTED, &joiner.0);
-        let network = self.store.cluster_network();
-        if let Some(entry) = network.and_then(|network| network.replica.get(&row)) {
+        if let Some(entry) = self.store.shared_row(records::ADMITTED, &joiner.0) {
             admitted.add(entry, Duration::ZERO);
         }
         Ok(self.encode_welcome(now, joiner, &request, admitted.finish(), Vec::new()))
@@ -480,9 +478,7 @@ impl Node {
 
     fn introduce(&mut self, now: Now, to: (Option<NodeId>, SocketAddr), asks: bool) {
         self.store.sign_pending(&mut self.env);
-        let row = RowKey::shared(records::ADMITTED, &self.env.id.0);
-        let Some(network) = self.store.cluster_network() else { return };
-        let Some(entry) = network.replica.get(&row) else { return };
+        let Some(entry) = self.store.shared_row(records::ADMITTED, &self.env.id.0) else { return };
         let mut batch = BatchBuilder::new(self.env.gossip.max_frame());
         batch.add(entry, Duration::ZERO);
         let body = codec::encode(&batch.finish());
@@ -500,14 +496,9 @@ impl Node {
     ) {
         let cluster = self.env.cluster_name.clone();
         let batch: Option<Batch> = codec::decode(body).ok();
-        let rows = batch
-            .and_then(|batch| self.unpack(now, None, &cluster, batch))
-            .map(|checked| checked.rows);
-        let row = rows
-            .into_iter()
-            .flatten()
-            .next()
-            .filter(|row| self.members.is_newcomer(&self.env, from, &row.entry));
+        let checked = batch.and_then(|batch| self.unpack(now, None, &cluster, batch));
+        let first = checked.and_then(|checked| checked.rows.into_iter().next());
+        let row = first.filter(|row| self.members.is_newcomer(&self.env, from, &row.entry));
         self.handle_rows(now, from, &cluster, row.into_iter().collect());
         let Some(record) = self.members.admission(from) else { return };
         self.env.gossip.meet(now, &record.identity);

@@ -54,10 +54,7 @@ impl Conflicts {
     }
 
     pub(crate) fn confirm_conflicts(&mut self, env: &mut Env, members: &Membership, now: Now) {
-        let claims = core::mem::take(&mut self.claims);
-        let (due, later): (Vec<Claim>, Vec<Claim>) =
-            claims.into_iter().partition(|claim| claim.due <= now.mono);
-        self.claims = later;
+        let due: Vec<Claim> = self.claims.extract_if(.., |claim| claim.due <= now.mono).collect();
         if let Some(next) = self.claims.iter().map(|claim| claim.due).min() {
             env.timers.set(next, Timer::Claims);
         }

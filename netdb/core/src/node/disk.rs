@@ -264,9 +264,7 @@ impl Disk {
 }
 
 fn peer_key(node: NodeId) -> Vec<u8> {
-    let mut key = alloc::vec![kind::PEER];
-    key.extend(node.0);
-    key
+    [&[kind::PEER], node.0.as_slice()].concat()
 }
 
 /// Decodes a disk record as a peer. Returns `None` for other or malformed records.
@@ -306,9 +304,7 @@ fn manifest_key(network: &Name, manifest: &Manifest) -> Vec<u8> {
 }
 
 fn writer_key(kind: u8, network: &Name, writer: &Writer) -> Vec<u8> {
-    let mut key = alloc::vec![kind];
-    key.extend(codec::encode(&(network, writer)));
-    key
+    [&[kind], codec::encode(&(network, writer)).as_slice()].concat()
 }
 
 fn damaged(what: &'static str) -> impl Fn(codec::Malformed) -> StartError {

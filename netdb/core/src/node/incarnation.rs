@@ -18,6 +18,7 @@ use netdb_gossip_core::{
 
 use super::{
     Output,
+    context::Context,
     env::{Env, Phase},
     membership::Membership,
     store::Store,
@@ -70,23 +71,17 @@ impl Incarnation {
     /// Checks a peer's digest for writes under this node's ID that this node never made.
     pub(crate) fn check_own_progress(
         &mut self,
-        env: &mut Env,
-        store: &mut Store,
+        cx: &mut Context<'_>,
         now: Now,
         name: &Name,
         theirs: &[Reached],
     ) {
         // Skip this check if rows are signed, because a peer can forge its summary of received writes (digest). This
         // node then fetches the claimed writes and verifies their signature instead.
-        let me = Some(env.id).filter(|_| !store.is_signing());
+        let me = Some(cx.env.id).filter(|_| !cx.store.is_signing());
         for reached in theirs.iter().filter(|reached| Some(reached.writer.node) == me) {
-            self.check_own_dot(
-                env,
-                store,
-                now,
-                name,
-                &Dot { writer: reached.writer, sequence: reached.contiguous },
-            );
+            let dot = Dot { writer: reached.writer, sequence: reached.contiguous };
+            self.check_own_dot(cx, now, name, &dot);
         }
     }
 
@@ -203,14 +198,8 @@ impl Incarnation {
     /// Starts a new generation if a peer has a write under this node's ID that this node never made. That
     /// happens after the disk was restored from a backup or copied; the new generation keeps the two
     /// histories apart.
-    pub(crate) fn check_own_dot(
-        &mut self,
-        env: &mut Env,
-        store: &mut Store,
-        now: Now,
-        name: &Name,
-        dot: &Dot,
-    ) {
+    pub(crate) fn check_own_dot(&mut self, cx: &mut Context<'_>, now: Now, name: &Name, dot: &Dot) {
+        let Context { env, store, .. } = cx;
         let Some(network) = store.get(name) else { return };
         let mine = network.writer(env.id, env.gossip.me().generation, dot.writer.lifetime);
         let foreign = dot.writer > mine

@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{
     config::Config,
-    entry::{Lifetime, RowKey},
+    entry::Lifetime,
     records::{self, ADDRESSES, AddressesRecord, NodeRecord, NodeStatus, SELF_KEY},
     replica::Change,
 };
@@ -119,8 +119,7 @@ impl Node {
         // Close all streams. They use this node's old address, and TCP would take minutes to detect that they are dead.
         let others =
             self.members.presences().iter().map(|(node, _)| *node).filter(|node| *node != me.id);
-        let cuts: Vec<Output> = others.map(|peer| Output::Disconnect { peer }).collect();
-        self.env.outputs.extend(cuts);
+        self.env.outputs.extend(others.map(|peer| Output::Disconnect { peer }));
         self.env
             .emit(NodeEvent::Member { node: me.id, state: self.members.presences().state(me.id) });
     }
@@ -254,8 +253,7 @@ impl Node {
     /// this node proceeds alone.
     pub(super) fn end_boot_wait(&mut self, now: Now) {
         if self.repair.is_boot_over(now) {
-            let names = self.store.names();
-            for name in names {
+            for name in self.store.names() {
                 self.mark_synced_if_alone(now, &name);
             }
         }
@@ -264,9 +262,7 @@ impl Node {
     /// Publishes this node's additional addresses, such as those in a private network. A node without additional
     /// addresses publishes no row, which matches the behaviour of older releases.
     fn publish_extra_addresses(&mut self, now: Now) {
-        let own = RowKey::within(ADDRESSES.into(), Lifetime::Owner, SELF_KEY, self.env.id);
-        let cluster = self.store.cluster_network();
-        let standing = cluster.and_then(|cluster| cluster.replica.get(&own)).is_some();
+        let standing = self.store.row_of_node(ADDRESSES, self.env.id).is_some();
         let record = AddressesRecord { further: self.further.clone() };
         let value = (!record.further.is_empty()).then(|| records::encode(&record));
         if standing || value.is_some() {

@@ -89,14 +89,6 @@ impl Node {
         }
     }
 
-    /// When an absent node returns, drops the rows of that node that were accepted without a signature during its
-    /// absence. The node then writes its rows again.
-    fn purge_unsigned_rows(&mut self, now: Now, node: NodeId) {
-        if self.store.clear_unsigned_owner(node) {
-            self.purge_presence(now, node);
-        }
-    }
-
     /// Drops the rows of nodes that have failed and are not members, because a newly joined node would never accept
     /// those rows.
     fn drop_non_members(&mut self, now: Now) {
@@ -180,8 +172,9 @@ impl Node {
     }
 
     fn update_liveness(&mut self, now: Now, member: Member, seen: Seen) {
-        if seen != Seen::Down {
-            self.purge_unsigned_rows(now, member.id);
+        // When an absent node returns, drop the rows that were accepted without its signature. It writes them again.
+        if seen != Seen::Down && self.store.clear_unsigned_owner(member.id) {
+            self.purge_presence(now, member.id);
         }
         let known = self.members.presences().get(member.id);
         // Require a minimum downtime. When a partition heals, gossip from the other side can make nodes on this side
@@ -224,7 +217,7 @@ impl Node {
                 );
             }
             if attached && after == MemberState::Alive {
-                self.repair.retry_audits_of(&mut self.env, &self.store, now, name, node);
+                self.repair.retry_audits_of(cx!(self), now, name, node);
                 self.expect_replacement(now, name, node);
             }
         }
@@ -252,11 +245,8 @@ impl Node {
     /// Drops all `Owner` rows of a node, in the cluster network last, since its rows there say where it
     /// is attached.
     fn drop_all_rows_of(&mut self, now: Now, node: NodeId, reason: DeleteReason) {
-        let (cluster, others): (Vec<_>, Vec<_>) = self
-            .store
-            .iter()
-            .map(|network| Arc::clone(&network.name))
-            .partition(|name| name.as_str() == CLUSTER_NETWORK);
+        let (cluster, others): (Vec<_>, Vec<_>) =
+            self.store.names().into_iter().partition(|name| name.as_str() == CLUSTER_NETWORK);
         for name in others.iter().chain(&cluster) {
             self.drop_rows(now, name, node, None, reason);
         }
@@ -363,7 +353,7 @@ impl Node {
             return;
         }
         if let Some((current, _)) = self.members.current_writer(&name, node) {
-            self.repair.reactivate_writer(&mut self.env, &mut self.store, now, &name, &current);
+            self.repair.reactivate_writer(cx!(self), now, &name, &current);
         }
         let after = self.members.node_state(&name, node);
         self.store.notify_owner_state(

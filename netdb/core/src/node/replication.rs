@@ -9,7 +9,7 @@ use alloc::{
 use netdb_gossip_core::{
     identity::{Name, NodeId},
     relay::Span,
-    time::{Now, micros},
+    time::Now,
 };
 
 use super::{
@@ -17,7 +17,7 @@ use super::{
     context::{Channel, cx},
     outbox,
     repair::{self, ChunkSummary, GoneVerdict, PullState, is_later_write, passes_audit},
-    store::{PROPAGATION_TIME, SyncState, VerifiedBatch},
+    store::{SyncState, VerifiedBatch},
 };
 use crate::{
     clock::Clock,
@@ -122,13 +122,7 @@ impl Node {
             let message = Message::Received { network: name.clone(), cutoff, parts: found.answer };
             cx!(self).send(now, from, &message);
         }
-        self.incarnation.check_own_progress(
-            &mut self.env,
-            &mut self.store,
-            now,
-            name,
-            &found.theirs,
-        );
+        self.incarnation.check_own_progress(cx!(self), now, name, &found.theirs);
         self.repair.pull_missing(cx!(self), now, from, name, &found.theirs, silent);
     }
 
@@ -145,13 +139,7 @@ impl Node {
         let own = self.env.keys;
         for manifest in checked.manifests.iter().filter(|manifest| manifest.keys == own) {
             let dot = Dot { writer: manifest.statement.writer, sequence: manifest.through() };
-            self.incarnation.check_own_dot(
-                &mut self.env,
-                &mut self.store,
-                now,
-                &checked.network,
-                &dot,
-            );
+            self.incarnation.check_own_dot(cx!(self), now, &checked.network, &dot);
         }
         Some(checked)
     }
@@ -184,17 +172,10 @@ impl Node {
                 continue;
             }
             if from != dot.writer.node
-                && repair::has_just_failed(
-                    &self.env,
-                    &self.members,
-                    &self.store,
-                    now,
-                    &name,
-                    &dot.writer,
-                )
+                && repair::has_just_failed(cx!(self), now, &name, &dot.writer)
                 && *as_signed
                     .entry(dot.writer)
-                    .or_insert_with(|| passes_audit(&network.replica, &dot.writer))
+                    .or_insert_with(|| passes_audit(&self.store, &name, &dot.writer))
             {
                 continue;
             }
@@ -219,7 +200,7 @@ impl Node {
             self.repair.pull(cx!(self), now, from, &name, PullWhat::Dots(held_back));
         }
         for writer in to_audit {
-            self.repair.audit_soon(&mut self.env, &self.store, now, &name, writer);
+            self.repair.audit_soon(cx!(self), now, &name, writer);
         }
         for (witness, held) in unconfirmed {
             repair::confirm_deletions(cx!(self), now, witness, &name, held);
@@ -237,14 +218,7 @@ impl Node {
         for writer in writers.iter().filter(|writer| writer.lifetime == Lifetime::Owner) {
             if self.members.is_finished(&name, writer)
                 && !repair::is_protected(&self.members, &self.store, &name, writer.node)
-                && !repair::has_just_failed(
-                    &self.env,
-                    &self.members,
-                    &self.store,
-                    now,
-                    &name,
-                    writer,
-                )
+                && !repair::has_just_failed(cx!(self), now, &name, writer)
             {
                 let this = |known: &Writer| known == writer;
                 self.drop_writers(now, &name, writer.node, this, DeleteReason::OwnerLeft);
@@ -253,9 +227,9 @@ impl Node {
     }
 
     /// Writes one of this node's rows again after a peer has wrongly reported it as deleted, so that the row gets a new
-    /// write ID. This happens at most once per [`PROPAGATION_TIME`].
+    /// write ID. This happens at most once per `PROPAGATION_TIME`.
     fn rewrite_row(&mut self, now: Now, name: &Arc<Name>, dot: &Dot) {
-        let settled = self.env.cluster_time(now).0.saturating_sub(micros(PROPAGATION_TIME));
+        let settled = self.settled_before(now);
         let Some(network) = self.store.get(name) else { return };
         let standing = network
             .replica
@@ -411,9 +385,7 @@ impl Node {
         }
         let summary =
             ChunkSummary { complete, manifests, skipped, has_new_writes, purged, synced, is_last };
-        if expected
-            && let Some(pull) =
-                self.repair.record_chunk(&mut self.env, &self.store, now, &name, id, summary)
+        if expected && let Some(pull) = self.repair.record_chunk(cx!(self), now, &name, id, summary)
         {
             self.finish_pull(now, &name, &pull);
         }

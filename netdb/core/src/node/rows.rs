@@ -11,7 +11,7 @@ use netdb_gossip_core::{
 
 use super::{
     AttachError, CLUSTER_NETWORK, NetworkInfo, Node, Operation, Receipt, WatchId, Write,
-    WriteError, env::Phase, outbox::QueuedWrite, store::MergeOutcome, timers::Timer,
+    WriteError, context::cx, env::Phase, outbox::QueuedWrite, store::MergeOutcome, timers::Timer,
 };
 use crate::{
     clock::{Clock, STAMP_HORIZON},
@@ -71,12 +71,12 @@ impl Node {
 
     /// The networks that this node is attached to.
     pub fn networks(&self) -> Vec<NetworkInfo> {
-        self.store.describe_all(&self.members)
+        self.store.iter().map(|network| self.store.describe(&self.members, network)).collect()
     }
 
     /// Describes a network, if this node is attached to it.
     pub fn network(&self, name: &Name) -> Option<NetworkInfo> {
-        self.store.describe_one(&self.members, name)
+        self.store.get(name).map(|network| self.store.describe(&self.members, network))
     }
 
     /// For each active writer of a network, the sequence number up to which all writes were received.
@@ -288,7 +288,7 @@ impl Node {
         // Check for writes under this node's ID that it never made, but only while the cluster doesn't sign its rows.
         // Afterwards only signed writes are checked, because any member can forge an unsigned row.
         if entry.dot.writer.node == self.env.id && !self.store.is_signing() {
-            self.incarnation.check_own_dot(&mut self.env, &mut self.store, now, name, &entry.dot);
+            self.incarnation.check_own_dot(cx!(self), now, name, &entry.dot);
         }
         match self.store.merge(&mut self.env, &self.members, now, name, entry, age) {
             MergeOutcome::Rejected => false,

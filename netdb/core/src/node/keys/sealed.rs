@@ -10,7 +10,6 @@ use netdb_gossip_core::{
 };
 
 use crate::{
-    entry::RowKey,
     node::{context::Context, env::Env, membership::Membership, store::Store},
     records::{self, KeyRecord},
 };
@@ -70,8 +69,7 @@ pub(super) fn eviction_depth(env: &Env, members: &Membership, store: &Store, id:
     {
         return depth;
     }
-    let row = RowKey::shared(records::KEYS, &id.0);
-    let entry = store.cluster_network().and_then(|n| n.replica.get(&row));
+    let entry = store.shared_row(records::KEYS, &id.0);
     let value = entry.and_then(|entry| entry.value.as_deref());
     let decoded = value.map(records::decode_with::<KeyRecord, u64>);
     decoded.and_then(Result::ok).and_then(|(_, depth)| depth).unwrap_or(0)
@@ -89,9 +87,7 @@ pub(crate) fn newest_key(env: &Env, store: &Store) -> Option<(KeyId, KeyRecord)>
 /// creation.
 fn unseal(env: &Env, store: &Store, id: KeyId) -> Option<(Key, u64)> {
     let row = records::sealed_key_row(id, env.id);
-    let cluster = store.cluster_network()?;
-    let row = RowKey::shared(records::SEALED_KEYS, &row);
-    let sealed = cluster.replica.get(&row)?.value.clone()?;
+    let sealed = store.shared_row(records::SEALED_KEYS, &row)?.value.clone()?;
     let secret = open_sealed(&env.identity, SEAL_CONTEXT, &sealed).ok()?;
     let (key, depth): (Key, _) = codec::decode_prefix(&secret).ok()?;
     let depth = if depth.is_empty() { 0 } else { codec::decode(depth).ok()? };

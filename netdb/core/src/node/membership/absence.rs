@@ -19,7 +19,6 @@ use super::Membership;
 use crate::{
     clock::{Clock, MAX_AHEAD},
     config::GIVE_UP_AFTER,
-    entry::{Lifetime, RowKey},
     node::{
         MemberState,
         env::{Env, Phase},
@@ -268,9 +267,7 @@ impl Membership {
     /// The `give_up_after` setting that `node` has published, according to the local tables. This is how long the node
     /// may be down before it is declared dead.
     pub(crate) fn lease_of(&self, env: &Env, store: &Store, node: NodeId) -> Option<Duration> {
-        let row = RowKey::within(records::LEASES.into(), Lifetime::Owner, records::SELF_KEY, node);
-        let cluster = store.cluster_network();
-        let value = cluster.and_then(|cluster| cluster.replica.get(&row)?.value.as_ref());
+        let value = store.row_of_node(records::LEASES, node).and_then(|row| row.value.as_ref());
         match value.and_then(|value| records::decode(value).ok()) {
             Some(LeaseRecord { give_up_after }) => give_up_after,
             None if self.has_record(node) => Some(GIVE_UP_AFTER),

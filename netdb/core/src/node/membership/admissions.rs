@@ -95,9 +95,7 @@ impl Membership {
 
     /// Whether a node's admission has ended. False for an unknown node, which may be admitted.
     pub(crate) fn is_dismissed(&self, store: &Store, node: NodeId) -> bool {
-        let row = RowKey::shared(records::ADMITTED, &node.0);
-        let network = store.cluster_network();
-        let is_known = || network.is_some_and(|network| network.replica.get(&row).is_some());
+        let is_known = || store.shared_row(records::ADMITTED, &node.0).is_some();
         !self.admits(node) && (self.evictions.is_out(node) || is_known())
     }
 
@@ -106,9 +104,7 @@ impl Membership {
         if self.admits(node) {
             return false;
         }
-        let row = RowKey::shared(records::ADMITTED, &node.0);
-        let network = store.cluster_network();
-        let value = network.and_then(|network| network.replica.get(&row)?.value.as_ref());
+        let value = store.shared_row(records::ADMITTED, &node.0).and_then(|row| row.value.as_ref());
         self.evictions.is_out(node)
             || value.is_some_and(|value| {
                 self.classify_admission(env, node, value) == AdmissionStatus::Left

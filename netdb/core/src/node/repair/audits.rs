@@ -16,7 +16,7 @@ use netdb_gossip_core::{
 use super::Repair;
 use crate::{
     entry::{Lifetime, Writer},
-    node::{context::Context, env::Env, store::Store, timers::Timer},
+    node::{context::Context, store::Store, timers::Timer},
     presence::Presence,
     replica::Replica,
 };
@@ -46,31 +46,29 @@ impl Repair {
     /// those rows were changed on the basis of another node's unverified claim.
     pub(crate) fn audit_soon(
         &mut self,
-        env: &mut Env,
-        store: &Store,
+        cx: &mut Context<'_>,
         now: Now,
         name: &Arc<Name>,
         writer: Writer,
     ) {
-        let Some((network, state)) = store.get(name).zip(self.networks.get_mut(name)) else {
+        let Some((network, state)) = cx.store.get(name).zip(self.networks.get_mut(name)) else {
             return;
         };
-        if writer.lifetime == Lifetime::Cluster || writer.node == env.id {
+        if writer.lifetime == Lifetime::Cluster || writer.node == cx.env.id {
             return;
         }
         if matches!(audit(&network.replica, &writer), Outcome::Passed | Outcome::Obsolete) {
             state.audits.remove(&writer);
         } else {
             state.audits.insert(writer, (now.mono, INITIAL_BACKOFF));
-            env.timers.set(now.mono, Timer::Audit(Arc::clone(name)));
+            cx.env.timers.set(now.mono, Timer::Audit(Arc::clone(name)));
         }
     }
 
     /// Retries the pending audits of a node that has become reachable again.
     pub(crate) fn retry_audits_of(
         &mut self,
-        env: &mut Env,
-        store: &Store,
+        cx: &mut Context<'_>,
         now: Now,
         name: &Arc<Name>,
         node: NodeId,
@@ -79,7 +77,7 @@ impl Repair {
         let audits = self.networks.get(name).into_iter().flat_map(|n| n.audits.range(first..));
         let open = audits.map(|(writer, _)| *writer).take_while(|writer| writer.node == node);
         for writer in open.collect::<Vec<_>>() {
-            self.audit_soon(env, store, now, name, writer);
+            self.audit_soon(cx, now, name, writer);
         }
     }
 
@@ -138,6 +136,6 @@ fn audit(replica: &Replica, writer: &Writer) -> Outcome {
 }
 
 /// Whether the local rows of `writer` match the latest inventory hash that the writer is known to have signed.
-pub(crate) fn passes_audit(replica: &Replica, writer: &Writer) -> bool {
-    matches!(audit(replica, writer), Outcome::Passed)
+pub(crate) fn passes_audit(store: &Store, name: &Name, writer: &Writer) -> bool {
+    store.get(name).is_some_and(|it| matches!(audit(&it.replica, writer), Outcome::Passed))
 }

@@ -23,7 +23,6 @@ use crate::{
         CLUSTER_NETWORK,
         context::Context,
         env::Env,
-        membership::Membership,
         store::{PROPAGATION_TIME, Store, SyncState},
         timers::Timer,
     },
@@ -106,10 +105,7 @@ impl Repair {
         if self.fetch_all_if_empty(cx, now, name, peer) {
             return;
         }
-        let items: Vec<Compare> = names
-            .iter()
-            .filter_map(|n| compare_item(cx.env, cx.members, cx.store, now, n))
-            .collect();
+        let items: Vec<Compare> = names.iter().filter_map(|n| compare_item(cx, now, n)).collect();
         cx.env.stats.compares += 1;
         cx.send(now, peer, &Message::Compare(items));
     }
@@ -135,8 +131,7 @@ impl Repair {
     /// Schedules comparisons with a node that has returned from a partition, and so may have writes that this
     /// node lacks.
     pub(crate) fn compare_after_partition(&mut self, cx: &mut Context<'_>, now: Now, node: NodeId) {
-        let names = cx.store.names();
-        for name in names {
+        for name in cx.store.names() {
             if cx.members.is_attached(&name, node) {
                 if let Some(network) = self.networks.get_mut(&name) {
                     network.returned_peers.push(node);
@@ -278,14 +273,13 @@ impl Repair {
     pub(crate) fn refetch_purged_rows(&mut self, cx: &mut Context<'_>, now: Now, member: Member) {
         let Member { id: node, generation, .. } = member;
         let writer = Writer { node, lifetime: Lifetime::Owner, generation, attachment: 1 };
-        let names = cx.store.names();
-        for name in names {
+        for name in cx.store.names() {
             let current = match name.as_str() {
                 CLUSTER_NETWORK => Some(writer),
                 _ => cx.members.current_writer(&name, node).map(|(current, _)| current),
             };
             if let Some(current) = current.filter(|c| c.generation == generation) {
-                self.reactivate_writer(cx.env, cx.store, now, &name, &current);
+                self.reactivate_writer(cx, now, &name, &current);
             }
         }
     }
@@ -294,35 +288,28 @@ impl Repair {
     /// dropped, after a long failure or while its network attachment was unknown, they are fetched again.
     pub(crate) fn reactivate_writer(
         &mut self,
-        env: &mut Env,
-        store: &mut Store,
+        cx: &mut Context<'_>,
         now: Now,
         name: &Name,
         current: &Writer,
     ) {
-        let Some(network) = store.get_mut(name) else { return };
+        let Some(network) = cx.store.get_mut(name) else { return };
         let digest = network.replica.digest_mut();
         let dropped = digest.is_abandoned(current);
         digest.revive(current);
         if dropped {
-            self.compare_soon(env, now, name);
+            self.compare_soon(cx.env, now, name);
         }
     }
 }
 
-fn compare_item(
-    env: &Env,
-    members: &Membership,
-    store: &Store,
-    now: Now,
-    name: &Name,
-) -> Option<Compare> {
-    let network = store.get(name)?;
+fn compare_item(cx: &Context<'_>, now: Now, name: &Name) -> Option<Compare> {
+    let network = cx.store.get(name)?;
     let replica = &network.replica;
     // Comparisons normally ignore recent writes. Include them if the replica isn't in sync yet, because the replica may
     // lack recent writes too.
-    let settled = env.cluster_time(now).0.saturating_sub(micros(PROPAGATION_TIME));
-    let cutoff = if store.is_in_sync(members, network) { settled } else { u64::MAX };
+    let settled = cx.env.cluster_time(now).0.saturating_sub(micros(PROPAGATION_TIME));
+    let cutoff = if cx.store.is_in_sync(cx.members, network) { settled } else { u64::MAX };
     let as_of = replica.recent().as_of(cutoff, replica.digest(), replica.hash());
     let (received, held) = (as_of.received, as_of.held);
     Some(Compare { network: name.clone(), cutoff, received, held })

@@ -16,7 +16,7 @@ use netdb_gossip_core::{
 use super::Repair;
 use crate::{
     entry::{Dot, Entry, Lifetime, Writer},
-    node::{MemberState, context::Context, env::Env, membership::Membership, store::Store},
+    node::{MemberState, context::Context, membership::Membership, store::Store},
     view::OwnerState,
     wire::{Holding, Message, Part, PartContent},
 };
@@ -111,13 +111,12 @@ pub(crate) fn is_protected(members: &Membership, store: &Store, name: &Name, nod
 /// Whether `writer` signs its rows and is the current writer of a member that failed less than [`FAILED_OWNER_GRACE`]
 /// ago.
 pub(crate) fn has_just_failed(
-    env: &Env,
-    members: &Membership,
-    store: &Store,
+    cx: &mut Context<'_>,
     now: Now,
     name: &Name,
     writer: &Writer,
 ) -> bool {
+    let Context { env, members, store } = cx;
     let limit = FAILED_OWNER_GRACE.min(env.config.purge_failed_after / 2);
     let failed = members.presences().get(writer.node).filter(|p| p.state() == MemberState::Failed);
     let digest = store.get(name).map(|network| network.replica.digest());

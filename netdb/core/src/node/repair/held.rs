@@ -12,13 +12,7 @@ use super::Repair;
 use crate::{
     clock::Clock,
     entry::{Dot, Entry},
-    node::{
-        context::Context,
-        env::Env,
-        membership::Membership,
-        outbox,
-        store::{PROPAGATION_TIME, Store},
-    },
+    node::{context::Context, outbox, store::PROPAGATION_TIME},
     replica::Replica,
     sync::{self, narrow},
     wire::{Content, Gone, Holding, Message, Part, PartContent, PullWhat, Unpacked},
@@ -73,15 +67,8 @@ impl Repair {
             cx.send(now, from, &Message::Same(same));
             return;
         }
-        let Repairs { gone, forgotten, wanted, mut tombstones } = plan_repairs(
-            cx.env,
-            cx.members,
-            cx.store,
-            now,
-            name,
-            replica,
-            (found.theirs, by_content),
-        );
+        let Repairs { gone, forgotten, wanted, mut tombstones } =
+            plan_repairs(cx, now, name, replica, (found.theirs, by_content));
         tombstones.truncate(MAX_TOMBSTONES_PAST_GAP);
         let hop = Hop { to: from, rest: None };
         outbox::send_to_hops(cx, now, name, &tombstones, &[hop]);
@@ -102,14 +89,13 @@ impl Repair {
 
 /// Decides what to do about rows that only the peer holds.
 fn plan_repairs(
-    env: &Env,
-    members: &Membership,
-    store: &Store,
+    cx: &Context<'_>,
     now: Now,
     name: &Name,
     replica: &Replica,
     (theirs, by_content): (Vec<Content>, bool),
 ) -> Repairs {
+    let Context { env, members, store } = cx;
     let settled_before = env.cluster_time(now).0.saturating_sub(micros(PROPAGATION_TIME));
     let (mut gone, mut forgotten) = (Vec::new(), Vec::new());
     let (mut wanted, mut tombstones) = (Vec::new(), Vec::new());

@@ -60,7 +60,7 @@ pub(crate) struct PullOutcome {
 }
 
 /// A running pull.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(crate) struct PullState {
     id: u64,
@@ -151,8 +151,8 @@ impl Repair {
         // Send the request on a stream if the peer may be unable to open a stream for its response. That can happen if
         // the peer is not known to be a member, or if the last pull timed out because a firewall blocks incoming
         // connections.
-        let network = self.networks.get_mut(name);
-        let timed_out = network.is_some_and(|network| mem::take(&mut network.pull_timed_out));
+        let Some(network) = self.networks.get_mut(name) else { return };
+        let timed_out = mem::take(&mut network.pull_timed_out);
         let sent = if cx.members.admits(peer) && !timed_out {
             cx.send(now, peer, &message)
         } else {
@@ -165,29 +165,14 @@ impl Repair {
             network.sweep_refusals(now.mono);
         }
         let deadline = now.mono + PULL_TIMEOUT;
-        if let Some(network) = self.networks.get_mut(name) {
-            network.pull = Some(PullState {
-                id,
-                from: peer,
-                deadline,
-                all,
-                copy: None,
-                complete: BTreeMap::new(),
-                manifests: BTreeMap::new(),
-                skipped: BTreeSet::new(),
-                has_new_writes: false,
-                purged: false,
-                peer_unsynced: false,
-            });
-            cx.env.timers.set(deadline, Timer::Pull(Arc::clone(&network.name)));
-        }
+        network.pull = Some(PullState { id, from: peer, deadline, all, ..PullState::default() });
+        cx.env.timers.set(deadline, Timer::Pull(Arc::clone(&network.name)));
     }
 
     /// Adds a merged chunk to the running pull. Returns the pull if this chunk has completed it.
     pub(crate) fn record_chunk(
         &mut self,
-        env: &mut Env,
-        store: &Store,
+        cx: &mut Context<'_>,
         now: Now,
         name: &Name,
         id: u64,
@@ -200,7 +185,7 @@ impl Repair {
         // When fetching a whole replica of unsigned rows, take each writer's last sequence number only from the first
         // chunk. If the first chunk is sent again, it may claim later writes to rows that the transfer has already
         // passed, and those writes would be missed.
-        if !pull.all || store.is_signing() || pull.complete.is_empty() {
+        if !pull.all || cx.store.is_signing() || pull.complete.is_empty() {
             for Reached { writer, contiguous } in complete {
                 let reached = pull.complete.entry(writer).or_default();
                 *reached = contiguous.max(*reached);
@@ -218,7 +203,7 @@ impl Repair {
         pull.purged |= purged;
         pull.peer_unsynced |= !synced;
         if pull.complete.len().max(pull.manifests.len()).max(pull.skipped.len()) > MAX_WRITERS {
-            self.drop_pull(env, now, name, id);
+            self.drop_pull(cx.env, now, name, id);
             return None;
         }
         state.pull.take_if(|_| is_last)
@@ -332,7 +317,7 @@ impl Repair {
         if writer.lifetime == Lifetime::Cluster {
             cx.store.mark_unsaved(name, *writer);
         } else if has_advanced && signed.is_some() {
-            self.audit_soon(cx.env, cx.store, now, name, *writer);
+            self.audit_soon(cx, now, name, *writer);
         } else if has_advanced {
             cx.store.record_unsigned_writer(writer);
         }

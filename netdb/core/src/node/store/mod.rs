@@ -245,10 +245,8 @@ impl Store {
             self.notify_change(env, members, &name, &change, DeleteReason::Detached);
         }
         if let Some(network) = self.networks.remove(&name) {
-            for (writer, _) in network.replica.digest().writers() {
-                env.disk.remove_writer(&name, writer);
-            }
-            for (writer, _) in network.replica.digest().retired() {
+            let digest = network.replica.digest();
+            for (writer, _) in digest.writers().chain(digest.retired()) {
                 env.disk.remove_writer(&name, writer);
             }
         }

@@ -179,8 +179,12 @@ impl CachedNodes {
         self.0.as_ref().filter(|(of, _)| *of == changes).map(|(_, nodes)| Arc::clone(nodes))
     }
 
-    pub(super) fn set(&mut self, changes: u64, nodes: &Arc<[NodeId]>) {
-        self.0 = Some((changes, Arc::clone(nodes)));
+    pub(super) fn get_or_update(
+        &mut self,
+        changes: u64,
+        list: impl FnOnce() -> Arc<[NodeId]>,
+    ) -> Arc<[NodeId]> {
+        self.get(changes).unwrap_or_else(|| Arc::clone(&self.0.insert((changes, list())).1))
     }
 
     pub(super) fn forget(&mut self) {

@@ -1,6 +1,6 @@
 //! The live peers of each network, and whether the local replica is in sync with them.
 
-use alloc::{sync::Arc, vec::Vec};
+use alloc::sync::Arc;
 
 use netdb_gossip_core::identity::{Name, NodeId};
 
@@ -46,17 +46,7 @@ impl Store {
         None
     }
 
-    /// See [`Node::networks`](crate::node::Node::networks).
-    pub(crate) fn describe_all(&self, members: &Membership) -> Vec<NetworkInfo> {
-        self.networks.values().map(|network| self.describe(members, network)).collect()
-    }
-
-    /// See [`Node::network`](crate::node::Node::network).
-    pub(crate) fn describe_one(&self, members: &Membership, name: &Name) -> Option<NetworkInfo> {
-        self.networks.get(name).map(|network| self.describe(members, network))
-    }
-
-    fn describe(&self, members: &Membership, network: &Network) -> NetworkInfo {
+    pub(crate) fn describe(&self, members: &Membership, network: &Network) -> NetworkInfo {
         let count = || {
             let attached = members.attached_among(&network.name, members.presences().up());
             attached.filter(|peer| *peer != self.id).count()
@@ -113,30 +103,17 @@ impl Store {
 
     /// The live peers of an attached network, sorted by ID. This node is excluded.
     pub(crate) fn targets(&mut self, members: &Membership, name: &Name) -> Arc<[NodeId]> {
-        let changes = members.presences().changes();
-        if let Some(known) = self.networks.get(name).and_then(|n| n.peers.get(changes)) {
-            return known;
-        }
-        let peers: Arc<[NodeId]> =
-            members.peers(name).into_iter().filter(|node| *node != self.id).collect();
-        if let Some(network) = self.networks.get_mut(name) {
-            network.peers.set(changes, &peers);
-        }
-        peers
+        let list = || members.peers(name).into_iter().filter(|node| *node != self.id).collect();
+        let Some(network) = self.networks.get_mut(name) else { return list() };
+        network.peers.get_or_update(members.presences().changes(), list)
     }
 
     /// Like [`Self::targets`], without suspected peers.
     pub(crate) fn alive_targets(&mut self, members: &Membership, name: &Name) -> Arc<[NodeId]> {
-        let changes = members.presences().changes();
-        if let Some(known) = self.networks.get(name).and_then(|n| n.alive.get(changes)) {
-            return known;
-        }
-        let alive = members.attached_among(name, members.presences().alive());
-        let alive: Arc<[NodeId]> = alive.filter(|node| *node != self.id).collect();
-        if let Some(network) = self.networks.get_mut(name) {
-            network.alive.set(changes, &alive);
-        }
-        alive
+        let alive = || members.attached_among(name, members.presences().alive());
+        let list = || alive().filter(|node| *node != self.id).collect();
+        let Some(network) = self.networks.get_mut(name) else { return list() };
+        network.alive.get_or_update(members.presences().changes(), list)
     }
 
     /// Clears a network's cached list of peers after a node has attached or detached.

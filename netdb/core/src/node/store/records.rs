@@ -11,7 +11,7 @@ use netdb_gossip_core::{
 
 use super::Store;
 use crate::{
-    entry::{Entry, KeyBytes, Lifetime, RowKey},
+    entry::{Entry, Lifetime, RowKey},
     records::{self, AdmittedRecord, KeyRecord, ProtocolRecord, VersionsRecord},
     replica::Change,
     wire::{Batch, BatchBuilder},
@@ -21,6 +21,17 @@ use crate::{
 const MAX_ADMISSION_BATCH_BYTES: usize = 512 * 1024;
 
 impl Store {
+    /// Returns a cluster-lifetime row of an internal table, which may be a tombstone.
+    pub(crate) fn shared_row(&self, table: &str, key: &[u8]) -> Option<&Arc<Entry>> {
+        self.cluster_network()?.replica.get(&RowKey::shared(table, key))
+    }
+
+    /// Returns the row in which `node` describes itself in an internal table, which may be a tombstone.
+    pub(crate) fn row_of_node(&self, table: &str, node: NodeId) -> Option<&Arc<Entry>> {
+        let row = RowKey::within(table.into(), Lifetime::Owner, records::SELF_KEY, node);
+        self.cluster_network()?.replica.get(&row)
+    }
+
     /// The stored rows of the cluster network, as changes.
     pub(crate) fn cluster_rows_as_changes(&self) -> Vec<Change> {
         let Some(cluster) = self.cluster_network() else { return Vec::new() };
@@ -29,8 +40,7 @@ impl Store {
     }
 
     pub(crate) fn row_timestamp(&self, table: &str, node: NodeId) -> Option<u64> {
-        let cluster = self.cluster_network()?;
-        Some(cluster.replica.get(&RowKey::shared(table, &node.0))?.at)
+        Some(self.shared_row(table, &node.0)?.at)
     }
 
     /// The names under which current and former members were admitted.
@@ -54,12 +64,7 @@ impl Store {
     /// The live rows of an internal table.
     pub(crate) fn record_rows(&self, table: &str) -> Vec<Arc<Entry>> {
         let Some(cluster) = self.cluster_network() else { return Vec::new() };
-        let start = RowKey {
-            table: table.into(),
-            lifetime: Lifetime::Owner,
-            key: KeyBytes::default(),
-            owner: NodeId::default(),
-        };
+        let start = RowKey::within(table.into(), Lifetime::Owner, &[], NodeId::default());
         let rows = cluster.replica.rows_from(Bound::Included(&start));
         rows.take_while(|e| &*e.row.table == table).filter(|e| !e.is_tombstone()).cloned().collect()
     }
@@ -83,9 +88,7 @@ impl Store {
 
     /// Whether a node has published that it supports `version`.
     pub(crate) fn is_supported_by(&self, node: NodeId, version: u8) -> bool {
-        let row =
-            RowKey::within(records::VERSIONS.into(), Lifetime::Owner, records::SELF_KEY, node);
-        let entry = self.cluster_network().and_then(|n| n.replica.get(&row));
+        let entry = self.row_of_node(records::VERSIONS, node);
         let record = entry.and_then(|entry| records::decode::<VersionsRecord>(entry.value()).ok());
         record.is_some_and(|record| record.newest >= version)
     }

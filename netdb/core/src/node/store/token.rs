@@ -11,7 +11,6 @@ use serde::de::DeserializeOwned;
 
 use super::Store;
 use crate::{
-    entry::RowKey,
     node::{TokenAnswer, env::Env, membership::Membership},
     records::{self, CURRENT_TOKEN, TOKEN_TERMS, TOKENS, TokenRecord, TokenTermRecord},
 };
@@ -64,8 +63,7 @@ impl Store {
 
     /// Returns the timestamp and the decoded record of the row in `table` that describes the current join token.
     pub(crate) fn current_record<T: DeserializeOwned>(&self, table: &str) -> Option<(u64, T)> {
-        let cluster = self.cluster_network()?;
-        let entry = cluster.replica.get(&RowKey::shared(table, CURRENT_TOKEN))?;
+        let entry = self.shared_row(table, CURRENT_TOKEN)?;
         Some((entry.at, records::decode(entry.value.as_ref()?).ok()?))
     }
 }
