@@ -39,19 +39,12 @@ fn parse_v4(labels: &str) -> Option<Ipv4Addr> {
 }
 
 fn parse_v6(labels: &str) -> Option<Ipv6Addr> {
-    let mut bits = 0_u128;
-    let mut count = 0_u32;
-    for label in labels.split('.') {
-        let mut letters = label.chars();
-        let (Some(letter), None) = (letters.next(), letters.next()) else { return None };
-        let nibble = u128::from(letter.to_digit(16)?);
-        if count == 32 {
-            return None;
-        }
-        bits |= nibble << (4 * count);
-        count += 1;
+    let is_nibble = |label: &str| matches!(label.as_bytes(), [digit] if digit.is_ascii_hexdigit());
+    let digits: String = labels.rsplit('.').collect();
+    if digits.len() != 32 || !labels.split('.').all(is_nibble) {
+        return None;
     }
-    (count == 32).then(|| Ipv6Addr::from_bits(bits))
+    u128::from_str_radix(&digits, 16).ok().map(Ipv6Addr::from_bits)
 }
 
 #[cfg(test)]
