@@ -268,37 +268,19 @@ pub(super) const METRICS: &[Metric] = &[
     labelled(
         ("dns_events_total", Kind::Counter),
         &["event"],
-        |s| {
-            s.plane
-                .dns
-                .named()
-                .map(|(event, count)| (vec![event.to_owned()], count.into()))
-                .collect()
-        },
+        |s| by_label(s.plane.dns.named()),
         "DNS queries from this host's containers and to upstream resolvers, by outcome",
     ),
     labelled(
         ("path_faults", Kind::Gauge),
         &["cause"],
-        |s| {
-            s.plane
-                .path_faults
-                .iter()
-                .map(|(cause, count)| (vec![cause.name().into()], (*count).into()))
-                .collect()
-        },
+        |s| by_label(s.plane.path_faults.map(|(cause, count)| (cause.name(), count))),
         "Hosts to or from which container traffic is being lost; run `netdbctl doctor` for the cause",
     ),
     labelled(
         ("endpoints", Kind::Gauge),
         &["state"],
-        |s| {
-            s.plane
-                .endpoints
-                .iter()
-                .map(|(name, count)| (vec![(*name).into()], (*count).into()))
-                .collect()
-        },
+        |s| by_label(s.plane.endpoints),
         "Endpoints on this host by state; run `netdbctl endpoint ls` for details",
     ),
     gauge(
@@ -342,7 +324,14 @@ fn members(snapshot: &Snapshot) -> Vec<LabelledValue> {
         ("left", MemberState::Left),
     ];
     let count = |state| snapshot.members.iter().filter(|info| info.state == state).count();
-    states.into_iter().map(|(name, state)| (vec![name.to_owned()], count(state).into())).collect()
+    by_label(states.map(|(name, state)| (name, count(state))))
+}
+
+/// Returns the values of a metric that has one label.
+fn by_label<'a, V: Into<MetricValue>>(
+    values: impl IntoIterator<Item = (&'a str, V)>,
+) -> Vec<LabelledValue> {
+    values.into_iter().map(|(label, value)| (vec![label.to_owned()], value.into())).collect()
 }
 
 fn max_round_trip(snapshot: &Snapshot) -> MetricValue {
@@ -351,12 +340,11 @@ fn max_round_trip(snapshot: &Snapshot) -> MetricValue {
 }
 
 fn drops(snapshot: &Snapshot) -> Vec<LabelledValue> {
-    let drops = snapshot.stats.gossip.drops;
-    drops.iter().map(|(reason, count)| (vec![reason.name().to_owned()], count.into())).collect()
+    by_label(snapshot.stats.gossip.drops.iter().map(|(reason, count)| (reason.name(), count)))
 }
 
 fn by_kind(tallies: &Tallies, of: impl Fn(Tally) -> u64) -> Vec<LabelledValue> {
-    tallies.iter().map(|(kind, tally)| (vec![kind.name().to_owned()], of(tally).into())).collect()
+    by_label(tallies.iter().map(|(kind, tally)| (kind.name(), of(tally))))
 }
 
 fn rotation(snapshot: &Snapshot) -> Vec<LabelledValue> {
@@ -366,8 +354,7 @@ fn rotation(snapshot: &Snapshot) -> Vec<LabelledValue> {
         RotationStep::Using { .. } => "using",
         RotationStep::Removing { .. } => "removing",
     };
-    let steps = ["idle", "installing", "using", "removing"];
-    steps.into_iter().map(|step| (vec![step.to_owned()], (step == now).into())).collect()
+    by_label(["idle", "installing", "using", "removing"].map(|step| (step, step == now)))
 }
 
 fn pending_node_count(rotation: &RotationStep) -> usize {
