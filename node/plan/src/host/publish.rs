@@ -1,6 +1,6 @@
 //! Resolves and stores the port mappings from the host to an endpoint.
 
-use core::net::{IpAddr, SocketAddrV4, SocketAddrV6};
+use core::net::SocketAddr;
 
 use ipnet::IpNet;
 pub use netnode_values::{
@@ -34,19 +34,14 @@ pub fn lead_to(port: &Published, addresses: &[IpNet]) -> Option<(Front, Backs)> 
             front.bind = Bind::Any;
         }
     }
-    let of = |address: &IpNet| address.addr();
-    let v4 = addresses.iter().map(of).find_map(|address| match address {
-        IpAddr::V4(address) if v4 => Some((address, port.to)),
-        _ => None,
-    });
-    let v6 = addresses.iter().map(of).find_map(|address| match address {
-        IpAddr::V6(address) if v6 => Some((address, port.to)),
-        _ => None,
-    });
-    let v4 = v4.map(|(address, port)| SocketAddrV4::new(address, port));
-    let v6 = v6.map(|(address, port)| SocketAddrV6::new(address, port, 0, 0));
-    let backs =
-        Backs { v4: v4.into_iter().collect(), v6: v6.into_iter().collect(), hash_seed: None };
+    let mut backs = Backs::default();
+    for address in addresses {
+        match SocketAddr::new(address.addr(), port.to) {
+            SocketAddr::V4(to) if v4 && backs.v4.is_empty() => backs.v4.push(to),
+            SocketAddr::V6(to) if v6 && backs.v6.is_empty() => backs.v6.push(to),
+            _ => {}
+        }
+    }
     (backs != Backs::default()).then_some((front, backs))
 }
 

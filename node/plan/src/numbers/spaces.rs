@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use crate::{
     numbers::ring::{Space, SpaceError},
-    records::{MAX_VNI, NetworkId, Pool, Subnet, number_in},
+    records::{MAX_VNI, NetworkId, NetworkRecord, Pool, Subnet, number_in},
 };
 use core::net::IpAddr;
 
@@ -102,6 +102,13 @@ pub struct NoRoom(pub IpNet);
 pub fn check_room(subnet: &Subnet) -> Result<(), NoRoom> {
     let room = addresses(subnet).map_or(0, |space| space.dynamic());
     if room > 0 { Ok(()) } else { Err(NoRoom(subnet.range.unwrap_or(subnet.prefix))) }
+}
+
+impl NetworkRecord {
+    /// Returns the subnets of network `id`, each with the ID of its address space.
+    pub fn spaces(&self, id: NetworkId) -> impl Iterator<Item = (SpaceId, &Subnet)> {
+        (0..).map(move |index| SpaceId::Subnet(id, index)).zip(&self.subnets)
+    }
 }
 
 impl Pool {

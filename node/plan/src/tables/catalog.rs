@@ -7,7 +7,7 @@
 //! on every host.
 
 use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
-use core::{fmt, net::IpAddr};
+use core::net::IpAddr;
 
 use ipnet::IpNet;
 use netdb_gossip_core::identity::Name;
@@ -23,25 +23,18 @@ use crate::{
 };
 
 /// A resource that only one network can hold.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
 pub enum Claim {
     /// The network's name.
+    #[strum(to_string = "the name {0}")]
     Name(Name),
     /// The VXLAN network identifier, by which hosts tell the packets of networks apart.
+    #[strum(to_string = "VNI {0}")]
     Vni(u32),
     /// The subnet of a macvlan network. All macvlans are assumed to share one physical LAN, because the name of a
     /// parent interface doesn't show which LAN it is on.
+    #[strum(to_string = "addresses in {0}")]
     Subnet(IpNet),
-}
-
-impl fmt::Display for Claim {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Name(name) => write!(f, "the name {name}"),
-            Self::Vni(vni) => write!(f, "VNI {vni}"),
-            Self::Subnet(subnet) => write!(f, "addresses in {subnet}"),
-        }
-    }
 }
 
 impl claims::Claim for Claim {
@@ -85,12 +78,9 @@ impl Listed {
         id: NetworkId,
         addresses: impl IntoIterator<Item = IpAddr>,
     ) -> BTreeSet<(SpaceId, u128)> {
-        let subnets: Vec<_> = (0..).zip(&self.record.subnets).collect();
         let number_of = |address| {
-            let all = subnets.iter().map(move |(place, subnet)| {
-                Some((SpaceId::Subnet(id, *place), number_in(&subnet.prefix, address)?))
-            });
-            all.flatten()
+            let subnets = self.record.spaces(id);
+            subnets.filter_map(move |(space, it)| Some((space, number_in(&it.prefix, address)?)))
         };
         addresses.into_iter().flat_map(number_of).collect_small()
     }

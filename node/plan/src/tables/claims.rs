@@ -41,7 +41,7 @@ pub struct Conflict<C, I> {
 
 /// An index of all claims. A claimant has an age of type `A` and an ID of type `I`. Clones share unchanged
 /// data.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Claims<C: Claim, A, I> {
     /// The claims for each key, oldest claimant first.
     by_key: CowMap<C::Key, Vec<ClaimEntry<C, A, I>>>,
@@ -59,12 +59,6 @@ struct ClaimEntry<C, A, I> {
 impl<C: Claim, A, I> Default for Claims<C, A, I> {
     fn default() -> Self {
         Self { by_key: CowMap::default() }
-    }
-}
-
-impl<C: Claim, A, I> Clone for Claims<C, A, I> {
-    fn clone(&self) -> Self {
-        Self { by_key: self.by_key.clone() }
     }
 }
 
@@ -114,10 +108,7 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
         &self,
         claim: &C,
     ) -> impl Iterator<Item = I> + use<'_, C, A, I> {
-        self.by_key
-            .get(&claim.place())
-            .into_iter()
-            .flat_map(|entries| entries.iter().map(|entry| entry.id))
+        self.by_key.get(&claim.place()).into_iter().flatten().map(|entry| entry.id)
     }
 
     /// The conflicts that claimant `id` would have with these claims.

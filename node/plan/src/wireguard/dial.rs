@@ -34,7 +34,7 @@ pub(super) struct Dial {
 }
 
 /// One pass over the other host's candidate endpoints.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Attempt {
     /// The remaining endpoints, in reverse order.
     remaining: Vec<SocketAddr>,
@@ -143,14 +143,12 @@ impl Dial {
         let probed_router = pair.router().filter(|_| passes_turn && pair.dials_first(self.round));
         let next_step_at =
             if probed_router.is_some() { now + pair.options.handshake_timeout } else { now };
-        let (is_outdated, is_refused) = (false, false);
         self.attempt = Some(Attempt {
             remaining,
             next_step_at,
             passes_turn,
-            is_outdated,
             probed_router,
-            is_refused,
+            ..Attempt::default()
         });
         DialStep { probe: probed_router, ..self.step(now, pair) }
     }

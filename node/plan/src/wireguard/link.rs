@@ -34,13 +34,14 @@ const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 const MAX_LOSS_REPORTS: u32 = 4;
 
 /// The state of a direct path.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum State {
     /// The path is in use and works.
     Up,
     /// The path is in use, but nothing arrives.
     Silent,
     /// The path is not in use, and traffic goes through a relay.
+    #[default]
     Relayed,
 }
 
@@ -61,7 +62,7 @@ struct PingCheck {
     is_disputed: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Link {
     pub(super) state: State,
     pub(super) dial: Dial,
@@ -96,23 +97,11 @@ impl Link {
     pub(super) fn new(now: Time, is_used: bool) -> Self {
         Self {
             state: if is_used { State::Up } else { State::Relayed },
-            dial: Dial::default(),
-            upgrade: Upgrade::default(),
-            observed: None,
-            endpoint: None,
-            pinged_endpoint: None,
-            confirmed_endpoint: None,
-            working_endpoint: None,
-            byte_counters: (0, 0),
-            unanswered_since: None,
-            check: None,
             // Report the path as lost, because the other host may still be using a direct path from before this host
             // restarted.
             loss_report: (!is_used).then_some((now, 0)),
             idle_deadline: now + IDLE_TIMEOUT,
-            is_closing: false,
-            reset: None,
-            outbox: Vec::new(),
+            ..Self::default()
         }
     }
 

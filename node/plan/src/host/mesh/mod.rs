@@ -438,13 +438,10 @@ fn weights_to_slots(
 /// Returns the number that identifies a node in packet marks: the last 24 bits of its address on the ingress network.
 /// The number is unique, and doesn't change while connections may still be marked with it.
 fn node_number(endpoint: &EndpointRecord) -> u32 {
-    let last = |octets: &[u8]| match octets.last_chunk() {
-        Some([high, middle, low]) => u32::from_be_bytes([0, *high, *middle, *low]),
-        None => 0,
+    let [high, middle, low] = match endpoint.addresses.first().map(IpNet::addr) {
+        Some(IpAddr::V4(address)) => address.octets().last_chunk().copied().unwrap_or_default(),
+        Some(IpAddr::V6(address)) => address.octets().last_chunk().copied().unwrap_or_default(),
+        None => return 0,
     };
-    match endpoint.addresses.first().map(IpNet::addr) {
-        Some(IpAddr::V4(address)) => last(&address.octets()),
-        Some(IpAddr::V6(address)) => last(&address.octets()),
-        None => 0,
-    }
+    u32::from_be_bytes([0, high, middle, low])
 }

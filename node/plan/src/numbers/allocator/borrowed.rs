@@ -73,8 +73,12 @@ impl<Q, T> Allocator<Q, T> {
             Some(ring) => ring.is_gone(*user) && ring.holder_of(*number) == Some(self.me),
             None => self.is_removed(*id),
         };
-        let over: Vec<_> =
-            self.loans.iter().filter(is_over).map(|l| loan_output(l, false)).collect();
+        let over: Vec<_> = self
+            .loans
+            .iter()
+            .filter(is_over)
+            .map(|loan| annotation(BORROWED, loan, None))
+            .collect();
         self.outputs.extend(over);
         self.prune_inheritances();
     }
@@ -90,18 +94,20 @@ impl<Q, T> Allocator<Q, T> {
         let mut loans = open.ring.borrowed().map(|number| (id, number, self.me)).peekable();
         self.spaces_with_loans.extend(loans.peek().map(|_| id));
         let missing = loans.filter(|loan| !self.loans.contains(loan));
-        self.outputs.extend(missing.map(|loan| loan_output(&loan, true)));
+        self.outputs.extend(missing.map(|loan| annotation(BORROWED, &loan, Some(Vec::new()))));
     }
 }
 
 pub(super) const MAX_NODE_ID: NodeId = NodeId([u8::MAX; 16]);
 
-fn loan_output<Q, T>(loan: &Loan, in_use: bool) -> Output<Q, T> {
-    Output::Annotate { table: BORROWED, key: encode_loan_key(loan), value: in_use.then(Vec::new) }
-}
-
-pub(super) fn encode_loan_key((id, number, user): &Loan) -> Vec<u8> {
-    [ring::key(&id.to_bytes(), *number).as_slice(), &user.0].concat()
+/// Writes the row of a loan in `table`, or deletes it if `value` is `None`.
+pub(super) fn annotation<Q, T>(
+    table: &'static str,
+    (id, number, user): &Loan,
+    value: Option<Vec<u8>>,
+) -> Output<Q, T> {
+    let key = [ring::key(&id.to_bytes(), *number).as_slice(), &user.0].concat();
+    Output::Annotate { table, key, value }
 }
 
 pub(super) fn decode_loan(entry: &Entry) -> Option<Loan> {

@@ -10,8 +10,8 @@ use netdb_core::entry::Entry;
 use netdb_gossip_core::identity::NodeId;
 
 use super::{
-    Allocator, Output,
-    borrowed::{Loan, MAX_NODE_ID, decode_loan, encode_loan_key},
+    Allocator,
+    borrowed::{Loan, MAX_NODE_ID, annotation, decode_loan},
 };
 use crate::numbers::{
     ring::{Row, State},
@@ -63,11 +63,7 @@ impl<Q, T> Allocator<Q, T> {
         let key = (id, start, from);
         if self.inheritances.get(&key).is_none_or(|known| known.end < row.end) {
             let value = Some(row.end.to_be_bytes().to_vec());
-            self.outputs.push_back(Output::Annotate {
-                table: INHERITED,
-                key: encode_loan_key(&key),
-                value,
-            });
+            self.outputs.push_back(annotation(INHERITED, &key, value));
         }
     }
 
@@ -88,11 +84,7 @@ impl<Q, T> Allocator<Q, T> {
                 }
             };
             if is_expired {
-                expired.push(Output::Annotate {
-                    table: INHERITED,
-                    key: encode_loan_key(key),
-                    value: None,
-                });
+                expired.push(annotation(INHERITED, key, None));
             }
         }
         self.outputs.extend(expired);

@@ -21,7 +21,7 @@ const MAX_DETECTION_DELAY: Duration = Duration::from_secs(15);
 /// A range is small if it is no longer than a fair share divided by this value.
 const SMALL_RANGE_DIVISOR: u128 = 4;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Members {
     me: NodeId,
     /// All other admitted nodes. The value is `None` for an absent node.
@@ -38,15 +38,7 @@ pub(super) struct Members {
 
 impl Members {
     pub(super) fn new(me: NodeId) -> Self {
-        Self {
-            me,
-            alive_since: BTreeMap::new(),
-            absent_count: 0,
-            left: BTreeSet::new(),
-            returning: BTreeSet::new(),
-            departing: BTreeSet::new(),
-            roster: Arc::default(),
-        }
+        Self { me, ..Self::default() }
     }
 
     /// Replaces the admitted nodes. A node that stays alive keeps its timestamp.

@@ -5,9 +5,7 @@ use core::ops::Range;
 
 use netdb_gossip_core::identity::NodeId;
 
-use super::{
-    Figures, Inherited, Report, Requested, Ring, Row, State, TakeoverError, Usage, takeover,
-};
+use super::{Inherited, Report, Requested, Ring, Row, State, TakeoverError, Usage, takeover};
 
 impl Ring {
     /// Whether this node's rows are recent enough for it to change ranges.
@@ -86,7 +84,7 @@ impl Ring {
     /// Ranges by holder and numbers in use by node, in this node's view.
     pub fn usage(&self) -> Usage {
         let (ranges, space) = (self.ledger.ranges(), self.ledger.space());
-        let mut usage = Usage { total: self.figures(), ..Usage::default() };
+        let mut usage = Usage { total: self.ledger.figures(), ..Usage::default() };
         for (start, row) in ranges.iter() {
             let Some(span) = ranges.span(start) else { continue };
             let share = usage.holders.entry(row.holder).or_default();
@@ -106,11 +104,6 @@ impl Ring {
         let users = self.ledger.numbers().users_in(self.ledger.space().window(), me);
         let used = users.filter(|user| *user == me).count();
         Report { used: u128::try_from(used).unwrap_or(u128::MAX), free: self.free() }
-    }
-
-    /// Totals for the space, in this node's view.
-    pub fn figures(&self) -> Figures {
-        self.ledger.figures()
     }
 
     /// Returns how many numbers of the dynamic allocation range are in use, and how many it has in total.

@@ -68,14 +68,7 @@ impl Ranges {
     /// next row starts, whichever comes first.
     pub(super) fn span(&self, start: u128) -> Option<Range<u128>> {
         let row = self.rows.get(&start)?;
-        Some(
-            start
-                ..self
-                    .rows
-                    .range(start + 1..)
-                    .next()
-                    .map_or(row.end, |(next, _)| row.end.min(*next)),
-        )
+        Some(start..self.next(start).map_or(row.end, |next| row.end.min(next)))
     }
 
     pub(super) fn spans<'a>(

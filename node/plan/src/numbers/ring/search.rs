@@ -45,7 +45,7 @@ pub(super) struct Search {
 }
 
 /// One pass over the holders, which ends when numbers are found, all holders were asked, or the deadline passes.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Round {
     deadline: Time,
     /// Minimum length of a useful run of free numbers.
@@ -401,11 +401,8 @@ impl Round {
             min_len: 1,
             scan_start: window.start + u128::from(hash) % (window.end - window.start),
             concurrency: 1,
-            asked: BTreeMap::new(),
-            silent: BTreeSet::new(),
-            asked_for_quarantined: BTreeSet::new(),
             retry_at: now + PROMISE_TIMEOUT,
-            prefetch_budget: None,
+            ..Self::default()
         }
     }
 
