@@ -59,13 +59,7 @@ impl Ipam {
         for ids in ids.chunks(MAX_ASKED) {
             let known = self.map_rings(ids.to_vec(), Ring::usage).await?;
             let responses = collect_reports(&self.db, &alive, ids).await;
-            alive.retain(|node| {
-                let answered = responses.contains_key(node);
-                if !answered {
-                    census.silent.push(*node);
-                }
-                answered
-            });
+            census.silent.extend(alive.extract_if(.., |node| !responses.contains_key(node)));
             for (index, (id, known)) in ids.iter().zip(known).enumerate() {
                 let Some(known) = known else { continue };
                 let report = |of: &Vec<Option<Report>>| of.get(index).copied().flatten();

@@ -81,11 +81,7 @@ async fn track(db: &NetDb, table: &Table, rows: &mut Watch, sender: &watch::Send
         if db.set_lost(lost.keys().copied().collect()).await.is_err() {
             return;
         }
-        sender.send_if_modified(|current| {
-            let is_changed = *current != lost;
-            *current = lost;
-            is_changed
-        });
+        sender.send_if_modified(|current| std::mem::replace(current, lost) != *current);
         if rows.next().await.is_none() {
             return;
         }

@@ -130,7 +130,13 @@ impl Ipam {
         space: Space,
     ) -> Result<(), Stopped> {
         let (name, (created, on_disk)) = (name.to_string(), oneshot::channel());
-        self.send(move |task| task.create_space(id, name, space, created)).await?;
+        self.send(move |task| {
+            // If the space is already open, dropping `created` ends the wait.
+            if task.allocator.open(task.now(), id, name, space, Role::Creator) {
+                task.pending_creations.insert(id, created);
+            }
+        })
+        .await?;
         // Ignore the result. The channel closes without a message if the space was closed in the meantime, or was
         // already open.
         let _ = timeout(CREATE_SPACE_TIMEOUT, on_disk).await;
@@ -139,7 +145,11 @@ impl Ipam {
 
     /// Closes an allocation space on this node. With `erase`, also deletes the rows of its ranges.
     pub(crate) async fn close(&self, id: SpaceId, erase: bool) -> Result<(), Stopped> {
-        self.send(move |task| task.close(id, erase)).await
+        self.send(move |task| {
+            task.pending_creations.remove(&id);
+            task.allocator.close(id, erase);
+        })
+        .await
     }
 
     /// Allocates an address, subnet or VNI, and returns its number in the space. It stays reserved for the
@@ -168,7 +178,11 @@ impl Ipam {
     ) -> Result<u128, AllocateError> {
         let (reply, response) = oneshot::channel();
         self.send(move |task| {
-            task.take(id, task.allocator.ring(id).map_or(Requested::Any, wanted), reply);
+            let wanted = task.allocator.ring(id).map_or(Requested::Any, wanted);
+            if let Err(reply) = task.allocator.take(task.now(), id, wanted, reply) {
+                // The caller may have been cancelled.
+                let _ = reply.send(Err(AllocateError::UnknownSpace));
+            }
         })
         .await?;
         // If the reply channel closes, either the node has stopped, or the subnet or pool was closed while the request

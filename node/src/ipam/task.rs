@@ -16,8 +16,8 @@ use netdb::{
 use netnode_api::doctor::Cause;
 use netnode_plan::{
     numbers::{
-        allocator::{Allocator, BORROWED, INHERITED, Output, RANGES, ROSTER_PERIOD, Role},
-        ring::{Config, Requested, Space, Time},
+        allocator::{Allocator, BORROWED, INHERITED, Output, RANGES, ROSTER_PERIOD},
+        ring::{Config, Time},
         spaces::SpaceId,
         usage::percent,
     },
@@ -79,7 +79,7 @@ pub(super) struct Task {
     effects: Effects,
     started: Instant,
     /// Callers that wait until a new space is on disk.
-    pending_creations: BTreeMap<SpaceId, oneshot::Sender<()>>,
+    pub(super) pending_creations: BTreeMap<SpaceId, oneshot::Sender<()>>,
 }
 
 impl Task {
@@ -277,32 +277,6 @@ impl Task {
         };
         self.status.send_if_modified(|current| mem::replace(current, now) != now);
         Ok(())
-    }
-
-    /// Creates a space. `created` is notified once the space is persisted, or is dropped if the space was
-    /// already open.
-    pub(super) fn create_space(
-        &mut self,
-        id: SpaceId,
-        called: String,
-        space: Space,
-        created: oneshot::Sender<()>,
-    ) {
-        if self.allocator.open(self.now(), id, called, space, Role::Creator) {
-            self.pending_creations.insert(id, created);
-        }
-    }
-
-    pub(super) fn close(&mut self, id: SpaceId, erase: bool) {
-        self.pending_creations.remove(&id);
-        self.allocator.close(id, erase);
-    }
-
-    pub(super) fn take(&mut self, id: SpaceId, wanted: Requested, taker: AllocationReply) {
-        if let Err(taker) = self.allocator.take(self.now(), id, wanted, taker) {
-            // The caller may have been cancelled.
-            let _ = taker.send(Err(AllocateError::UnknownSpace));
-        }
     }
 }
 
