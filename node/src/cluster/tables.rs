@@ -1,13 +1,20 @@
 //! Access to cluster-wide tables, for the components that use them directly.
 
 use netdb::{
-    CLUSTER_NETWORK, Lifetime, NetDb, NodeId, Row, Stopped, Table, WriteError, WriteRefused,
+    CLUSTER_NETWORK, Filter, Lifetime, Name, NetDb, NodeId, Row, Stopped, Table, WriteError,
+    WriteRefused,
 };
 
 /// Opens a persistent table of the whole cluster. `name` must be a valid table name.
 pub(crate) async fn cluster_table(db: &NetDb, name: &'static str) -> Result<Table, Stopped> {
     let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
     network.table(name, Lifetime::Cluster).map_err(|_| Stopped)
+}
+
+/// Selects the rows whose keys begin with `prefix` in a table of the cluster network. `table` must be a valid name.
+pub(crate) fn cluster_filter(table: &'static str, lifetime: Lifetime, prefix: &str) -> Filter {
+    let (network, table) = (Name::new(CLUSTER_NETWORK).ok(), Name::new(table).ok());
+    Filter { network, table, lifetime: Some(lifetime), prefix: prefix.into(), ..Filter::default() }
 }
 
 /// Reads a table that maps node IDs to text.

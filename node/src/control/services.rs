@@ -43,7 +43,7 @@ use crate::{
     cluster::{compat, locks::row_locks::LockError, members::host_list},
     diagnose::doctor::docker,
     endpoints,
-    services::{self, ChangeError, NewService, ServiceUpdate, VipError},
+    services::{self, ChangeError, ServiceUpdate, VipError},
 };
 
 pub(super) async fn list(
@@ -66,9 +66,10 @@ pub(super) async fn create(
     State(control): State<Arc<Control>>,
     JsonBody(wanted): JsonBody<CreateService>,
 ) -> Result<Json<Service>, ApiError> {
+    let network = wanted.network.clone();
     let wanted = parse_create(wanted)?;
     let name = wanted.name.clone();
-    let created = control.services.create(wanted).await;
+    let created = control.services.create(&network, wanted).await;
     if let Err(ChangeError::Exists { id, .. }) = &created
         && let Some(other) = control.services.all().get(*id).filter(|it| it.record.name != name)
     {
@@ -161,12 +162,14 @@ fn with_range_conflict(mut service: Service, hosts: Option<&str>) -> Service {
     service
 }
 
-fn parse_create(wanted: CreateService) -> Result<NewService, ApiError> {
+fn parse_create(wanted: CreateService) -> Result<ServiceRecord, ApiError> {
     let mode = wanted.mode.map(|mode| parse("mode", &mode)).transpose()?;
     let external = parse_external_traffic(wanted.external_traffic.as_deref())?;
-    Ok(NewService {
+    Ok(ServiceRecord {
         name: parse_dns_name(&wanted.name)?,
-        network: wanted.network,
+        // `Services::create` sets the network and the time.
+        network: NetworkId::default(),
+        created_us: 0,
         mode: mode.unwrap_or(ServiceMode::Vip),
         vips: parse_all("vips", &wanted.vips)?,
         ports: wanted.ports.iter().map(parse_port).collect::<Result<_, _>>()?,

@@ -145,7 +145,7 @@ impl Networks {
             for subnet in &record.subnets {
                 spaces::addresses(subnet)?;
             }
-            local.insert(id, record.clone())?;
+            local.set(id, Some(record.clone()))?;
             Ok(Some(record))
         };
         Ok(self.change_local(id, create).await??.ok_or(Stopped)?)
@@ -236,29 +236,17 @@ impl Networks {
     /// In a small cluster, waits briefly until every running host owns a range of the new network's addresses, so that
     /// the other hosts can start containers even if this host loses power.
     async fn wait_for_shares(&self, id: NetworkId, record: &NetworkRecord) -> Result<(), Stopped> {
-        let alive = self
-            .db
-            .members()
-            .await?
-            .iter()
-            .filter(|it| it.state == netdb::MemberState::Alive)
-            .count();
-        let spaces: Vec<_> =
-            (0..).zip(&record.subnets).map(|(index, _)| SpaceId::Subnet(id, index)).collect();
+        let members = self.db.members().await?;
+        let alive = members.iter().filter(|it| it.state == netdb::MemberState::Alive).count();
+        let spaces: Vec<_> = record.spaces(id).map(|(space, _)| space).collect();
         let deadline = Instant::now() + SHARE_TIMEOUT;
         while alive <= MAX_AWAITED_HOSTS && self.ipam.is_trusted() && Instant::now() < deadline {
             let is_shared = move |ring: &netnode_plan::numbers::ring::Ring| {
                 let usage = ring.usage();
                 usage.holders.len() >= alive || usage.total.size < alive as u128
             };
-            if self
-                .ipam
-                .map_rings(spaces.clone(), is_shared)
-                .await?
-                .into_iter()
-                .flatten()
-                .all(|it| it)
-            {
+            let shared = self.ipam.map_rings(spaces.clone(), is_shared).await?;
+            if shared.into_iter().flatten().all(|it| it) {
                 break;
             }
             tokio::time::sleep(SHARE_POLL_INTERVAL).await;

@@ -43,33 +43,20 @@ impl LocalNetworks {
         &self.networks
     }
 
-    pub(super) fn insert(
+    /// Stores a network, or removes it if `record` is `None`. Nothing changes if the file can't be saved.
+    pub(super) fn set(
         &mut self,
         id: NetworkId,
-        record: NetworkRecord,
+        record: Option<NetworkRecord>,
     ) -> Result<(), StateFileError> {
-        self.save(id, Some(&record))?;
-        self.networks.insert(id, record);
-        Ok(())
-    }
-
-    /// Removes a network and returns its record.
-    pub(super) fn remove(
-        &mut self,
-        id: NetworkId,
-    ) -> Result<Option<NetworkRecord>, StateFileError> {
-        if self.networks.contains_key(&id) {
-            self.save(id, None)?;
+        if record.is_none() && !self.networks.contains_key(&id) {
+            return Ok(());
         }
-        Ok(self.networks.remove(&id))
-    }
-
-    /// Saves all networks, with network `id` replaced by `record`, or omitted if that is `None`.
-    fn save(&self, id: NetworkId, record: Option<&NetworkRecord>) -> Result<(), StateFileError> {
-        let others = self.networks.iter().filter(|(other, _)| **other != id);
-        let others = others.map(|(other, record)| (*other, record.clone()));
-        let networks = others.chain(record.map(|record| (id, record.clone()))).collect();
-        self.file.save(&Content { networks })
+        let others = self.networks.clone().into_iter().filter(|(other, _)| *other != id);
+        let content = Content { networks: others.chain(record.map(|it| (id, it))).collect() };
+        self.file.save(&content)?;
+        self.networks = content.networks.into_iter().collect();
+        Ok(())
     }
 }
 
@@ -94,10 +81,11 @@ mod tests {
         };
         let id = NetworkId([1; 16]);
         let load = || LocalNetworks::load(folder.path()).unwrap();
-        load().insert(id, record.clone()).unwrap();
-        assert_eq!(load().all(), &BTreeMap::from([(id, record.clone())]));
-        assert_eq!(load().remove(id).unwrap(), Some(record));
-        assert_eq!(load().remove(id).unwrap(), None);
+        load().set(id, Some(record.clone())).unwrap();
+        assert_eq!(load().all(), &BTreeMap::from([(id, record)]));
+        load().set(id, None).unwrap();
+        assert_eq!(load().all(), &BTreeMap::new());
+        load().set(id, None).unwrap();
         assert_eq!(load().all(), &BTreeMap::new());
     }
 }

@@ -44,6 +44,7 @@ use netnode_plan::{
     tables::{
         catalog::{Catalog, Claim, FindError, Listed, Overlap, Scope, claimed_numbers},
         host_nets::{HostNets, OwnLan, overlap},
+        own_networks::free_subnet,
     },
 };
 use tokio::sync::{Mutex, watch};
@@ -250,7 +251,7 @@ impl Networks {
     pub(crate) async fn remove(&self, text: &str) -> Result<NetworkId, NetworkError> {
         let (id, listed) = self.find(text)?;
         if listed.scope == Scope::Local {
-            self.change_local(id, move |local| local.remove(id).map(|_| None)).await??;
+            self.change_local(id, move |local| local.set(id, None).map(|()| None)).await??;
             return Ok(id);
         }
         match self.table.delete(id.0).await {
@@ -263,8 +264,8 @@ impl Networks {
         wait_until_visible(&self.tables.catalog, |catalog| catalog.get(id).is_none()).await;
         self.names.forget_name(&listed.record.name, id.0).await?;
         self.forget_numbers(id, claimed_numbers(&listed.record)).await?;
-        for (index, _) in (0..).zip(&listed.record.subnets) {
-            self.ipam.close(SpaceId::Subnet(id, index), true).await?;
+        for (space, _) in listed.record.spaces(id) {
+            self.ipam.close(space, true).await?;
         }
         self.remove_orphaned_rules().await?;
         Ok(id)
@@ -292,12 +293,7 @@ impl Networks {
         let mut gateways =
             record.subnets.iter().filter_map(|it| it.gateway).filter(std::net::IpAddr::is_ipv4);
         Ok(gateways.any(|at| host.lans().any(|lan| lan.contains(&at)))
-            && netnode_plan::tables::own_networks::free_subnet(
-                &self.local_pools.v4,
-                &host,
-                &self.catalog(),
-            )
-            .is_some())
+            && free_subnet(&self.local_pools.v4, &host, &self.catalog()).is_some())
     }
 
     /// Changes a host-local network on disk and then in the catalog. Returns the new record, or `None` after

@@ -27,10 +27,10 @@ pub(super) fn list(
     networks.sort_by(|(a, one), (b, other)| (&one.record.name, a).cmp(&(&other.record.name, b)));
     let mut all = Vec::new();
     for (network, listed) in networks {
-        for (index, subnet) in (0..).zip(&listed.record.subnets) {
+        for (id, subnet) in listed.record.spaces(network) {
             let (name, subnet) = (listed.record.name.clone(), subnet.prefix);
             let what = SpaceName::Subnet { network, name, subnet };
-            all.push(NamedSpace { id: SpaceId::Subnet(network, index), what });
+            all.push(NamedSpace { id, what });
         }
     }
     if only.is_none() {

@@ -10,11 +10,9 @@ use std::{
 };
 
 use futures_util::{FutureExt, future::select_all};
-use netdb::{
-    CLUSTER_NETWORK, Event, Filter, Lifetime, Name, NetDb, NodeId, OwnerState, Stopped, Watch,
-};
+use netdb::{Event, Filter, Lifetime, Name, NetDb, NodeId, OwnerState, Stopped, Watch};
 use netnode_plan::{
-    numbers::spaces::{self, SpaceId},
+    numbers::spaces,
     records::{
         ENDPOINT_ALIASES, ENDPOINT_POLICIES, ENDPOINTS, INGRESS_HOSTS, INGRESS_PORTS, MESH,
         NETWORKS, NetworkId, NetworkRecord, PEERS, POLICY_RULES, Pools, SERVICES,
@@ -34,7 +32,7 @@ use tokio::{
 };
 
 use crate::{
-    cluster::StartError,
+    cluster::{StartError, tables::cluster_filter},
     ipam::{Ipam, Role, SpaceName},
     runtime::{fallbacks::INVALID_ROW, tasks, watchdog::Heartbeat},
 };
@@ -84,9 +82,7 @@ impl Tables {
     ) -> Result<Self, StartError> {
         let mut watches = Vec::new();
         for table in CLUSTER_TABLES {
-            let (network, table) = (Some(Name::new(CLUSTER_NETWORK)?), Some(Name::new(table)?));
-            let lifetime = Some(Lifetime::Cluster);
-            watches.push(db.watch(Filter { network, table, lifetime, ..Filter::default() }).await?);
+            watches.push(db.watch(cluster_filter(table, Lifetime::Cluster, "")).await?);
         }
         for table in NETWORK_TABLES {
             let (table, lifetime) = (Some(Name::new(table)?), Some(Lifetime::Owner));
@@ -245,8 +241,8 @@ impl Reader {
             match output {
                 Output::Open(id, listed) => self.open(id, &listed).await?,
                 Output::Close(id, Listed { record, .. }) => {
-                    for (index, _) in (0..).zip(&record.subnets) {
-                        self.ipam.close(SpaceId::Subnet(id, index), false).await?;
+                    for (space, _) in record.spaces(id) {
+                        self.ipam.close(space, false).await?;
                     }
                     self.removed.insert_name(id, record.name);
                 }
@@ -279,13 +275,11 @@ impl Reader {
             Scope::Cluster => Role::Member,
             Scope::Local => Role::Owner,
         };
-        for (index, subnet) in (0..).zip(&listed.record.subnets) {
+        for (id, subnet) in listed.record.spaces(network) {
             let name = listed.record.name.clone();
             let what = SpaceName::Subnet { network, name, subnet: subnet.prefix };
             match spaces::addresses(subnet) {
-                Ok(space) => {
-                    self.ipam.open(SpaceId::Subnet(network, index), &what, space, role).await?;
-                }
+                Ok(space) => self.ipam.open(id, &what, space, role).await?,
                 Err(error) => tracing::warn!(%network, subnet = %subnet.prefix, "{error}"),
             }
         }

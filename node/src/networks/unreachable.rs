@@ -3,16 +3,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use netdb::{CLUSTER_NETWORK, Dot, Filter, Lifetime, MemberState, Name, NodeId};
+use netdb::{Dot, Filter, Lifetime, MemberState, Name, NodeId};
 use netnode_plan::{
-    numbers::{ring::Ring, spaces::SpaceId},
+    numbers::ring::Ring,
     records::{ATTACHMENTS, NetworkId},
     tables::catalog::{Listed, Scope},
 };
 
 use super::Networks;
 use crate::{
-    cluster::{network_lists, tables::cluster_table},
+    cluster::{
+        network_lists,
+        tables::{cluster_filter, cluster_table},
+    },
     networks::scopes::{self, JoinScopeError},
 };
 
@@ -64,17 +67,10 @@ impl Networks {
     /// Returns each node that owns a row under `key`, including failed nodes, with the ID of that write.
     async fn row_owners(
         &self,
-        table: &str,
+        table: &'static str,
         key: &str,
     ) -> Result<BTreeMap<NodeId, Dot>, JoinScopeError> {
-        let filter = Filter {
-            network: Some(Name::new(CLUSTER_NETWORK)?),
-            table: Some(Name::new(table)?),
-            lifetime: Some(Lifetime::Owner),
-            prefix: key.as_bytes().to_vec(),
-            include_failed: true,
-            ..Filter::default()
-        };
+        let filter = Filter { include_failed: true, ..cluster_filter(table, Lifetime::Owner, key) };
         let rows = self.db.rows(filter).await?.into_iter();
         Ok(rows.map(|(_, row)| (row.entry.row.owner, row.entry.dot)).collect())
     }
@@ -85,7 +81,7 @@ impl Networks {
         id: NetworkId,
         listed: &Listed,
     ) -> Result<BTreeSet<NodeId>, JoinScopeError> {
-        let spaces = (0..).zip(&listed.record.subnets).map(|(index, _)| SpaceId::Subnet(id, index));
+        let spaces = listed.record.spaces(id).map(|(space, _)| space);
         let known = self.ipam.map_rings(spaces.collect(), Ring::usage).await?;
         Ok(known.into_iter().flatten().flat_map(|usage| usage.holders.into_keys()).collect())
     }

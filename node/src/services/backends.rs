@@ -3,9 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use netdb::{
-    CLUSTER_NETWORK, Filter, Lifetime, Name, NetDb, NodeId, OwnerState, Requests, Stopped,
-};
+use netdb::{Lifetime, Name, NetDb, NodeId, OwnerState, Requests, Stopped};
 use netnode_plan::{
     records::{ATTACHMENTS, NetworkId, ServiceRecord},
     tables::{
@@ -17,7 +15,10 @@ use netnode_plan::{
 
 use super::Services;
 use crate::{
-    cluster::rpc::{self, Reply},
+    cluster::{
+        rpc::{self, Reply},
+        tables::cluster_filter,
+    },
     networks::tables::Tables,
 };
 
@@ -41,19 +42,6 @@ struct NetworkBackends {
 pub(crate) struct Backends(BTreeMap<NetworkId, NetworkBackends>);
 
 impl Backends {
-    /// Reads the backends from the local rows, for one network or for all replicated networks.
-    async fn from_local_rows(
-        db: &NetDb,
-        tables: &Tables,
-        only: Option<NetworkId>,
-    ) -> Result<Self, Stopped> {
-        let mut found = Self::default();
-        for (network, all) in local_backends(db, tables, only).await? {
-            found.put(network, true, all);
-        }
-        Ok(found)
-    }
-
     /// Returns the backends of a service, or `None` if no node reported them.
     pub(crate) fn of(&self, network: NetworkId, service: &Name) -> Option<&[Serving]> {
         Some(self.0.get(&network)?.services.get(service).map_or(&[], Vec::as_slice))
@@ -94,9 +82,18 @@ pub(super) async fn serve(db: NetDb, tables: Tables, requests: &mut Requests) {
 }
 
 impl Services {
+    /// Returns the backends on the networks whose rows this host has, or on `only` that network.
+    async fn known_backends(&self, only: Option<NetworkId>) -> Result<Backends, Stopped> {
+        let mut found = Backends::default();
+        for (network, all) in local_backends(&self.db, self.networks.tables(), only).await? {
+            found.put(network, true, all);
+        }
+        Ok(found)
+    }
+
     /// Counts the services on this host's networks that have no ready backend.
     pub(crate) async fn count_unavailable(&self) -> Result<usize, Stopped> {
-        let found = Backends::from_local_rows(&self.db, self.networks.tables(), None).await?;
+        let found = self.known_backends(None).await?;
         let tally = |record: &ServiceRecord| found.tally(record.network, &record.name);
         let all = self.all();
         let tallies = all.iter().filter_map(|(_, listed)| tally(&listed.record));
@@ -108,12 +105,7 @@ impl Services {
         &self,
         only: Option<(NetworkId, &Name)>,
     ) -> Result<Backends, Stopped> {
-        let mut found = Backends::from_local_rows(
-            &self.db,
-            self.networks.tables(),
-            only.map(|(network, _)| network),
-        )
-        .await?;
+        let mut found = self.known_backends(only.map(|(network, _)| network)).await?;
         let all = self.all();
         let networks: BTreeSet<NetworkId> = match only {
             Some((network, _)) => [network].into(),
@@ -178,14 +170,7 @@ async fn request_backends(
 /// The other live nodes in the scope of a network.
 async fn attached_nodes(db: &NetDb, network: NetworkId) -> Result<Vec<NodeId>, Stopped> {
     let key = network.to_string();
-    let filter = Filter {
-        network: Name::new(CLUSTER_NETWORK).ok(),
-        table: Name::new(ATTACHMENTS).ok(),
-        lifetime: Some(Lifetime::Owner),
-        prefix: key.clone().into_bytes(),
-        ..Filter::default()
-    };
-    let rows = db.rows(filter).await?;
+    let rows = db.rows(cluster_filter(ATTACHMENTS, Lifetime::Owner, &key)).await?;
     let here = rows.iter().map(|(_, row)| row).filter(|row| {
         row.owner_state == OwnerState::Alive && &*row.entry.row.key == key.as_bytes()
     });

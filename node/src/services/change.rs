@@ -38,25 +38,6 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of attempts at an update that conflicts with another host's update.
 const MAX_TRIES: u32 = 5;
 
-/// A request to create a service.
-#[derive(Clone, Debug)]
-pub(crate) struct NewService {
-    pub(crate) name: Name,
-    /// The network's name, ID or ID prefix.
-    pub(crate) network: String,
-    pub(crate) mode: ServiceMode,
-    /// The requested virtual IPs, at most one per IP version. Missing addresses are allocated automatically.
-    pub(crate) vips: Vec<IpAddr>,
-    pub(crate) ports: Vec<PublishedPort>,
-    pub(crate) labels: BTreeMap<String, String>,
-    /// Whether clients use a backend on their own node whenever such a backend is ready.
-    pub(crate) prefers_local: bool,
-    pub(crate) external: ExternalTraffic,
-    /// If set, only nodes with this label open the service's ports.
-    pub(crate) publish_on: Option<String>,
-    pub(crate) health_port: Option<u16>,
-}
-
 /// A request to update a service.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ServiceUpdate {
@@ -132,11 +113,15 @@ pub(crate) enum ChangeError {
 
 impl Services {
     /// Claims the name, allocates the virtual IPs and writes the service's row.
+    ///
+    /// `network` is a name, ID or ID prefix, which determines the record's network. Virtual IPs that `wanted` lacks
+    /// are allocated automatically.
     pub(crate) async fn create(
         &self,
-        wanted: NewService,
+        network: &str,
+        wanted: ServiceRecord,
     ) -> Result<(ServiceId, Listed), ChangeError> {
-        let (network, listed) = self.networks.find(&wanted.network)?;
+        let (network, listed) = self.networks.find(network)?;
         if listed.scope == Scope::Local {
             return Err(ChangeError::Local(listed.record.name));
         }
@@ -152,19 +137,8 @@ impl Services {
             return Err(ChangeError::Exists { name: wanted.name, id: holder });
         }
         let (name, named) = (wanted.name.clone(), wanted.vips.clone());
-        let record = ServiceRecord {
-            name: wanted.name,
-            network,
-            mode: wanted.mode,
-            vips: Vec::new(),
-            ports: wanted.ports,
-            labels: wanted.labels,
-            prefers_local: wanted.prefers_local,
-            external: wanted.external,
-            publish_on: wanted.publish_on,
-            health_port: wanted.health_port,
-            created_us: self.db.cluster_time().await?.0,
-        };
+        let created_us = self.db.cluster_time().await?.0;
+        let record = ServiceRecord { network, vips: Vec::new(), created_us, ..wanted };
         let created = self.write((id, None), record, &named, &listed.record).await;
         if created.is_err() {
             self.names.forget_name(&name, id.0).await?;

@@ -25,7 +25,7 @@ use netnode_plan::{
 use tokio::sync::{Mutex, watch};
 
 pub(crate) use backends::Backends;
-pub(crate) use change::{ChangeError, NewService, ServiceUpdate};
+pub(crate) use change::{ChangeError, ServiceUpdate};
 pub(crate) use vips::VipError;
 
 use crate::{

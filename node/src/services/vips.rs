@@ -122,14 +122,13 @@ impl Services {
         // If a subnet's free addresses belong to a host that is restarting, try that subnet last, because allocating
         // from it means waiting.
         let (mut ready, mut waiting) = (Vec::new(), Vec::new());
-        for (index, subnet) in (0..).zip(&record.subnets) {
+        for (space, subnet) in record.spaces(network) {
             let prefix = subnet.prefix;
             if prefix.addr().is_ipv6() != v6
                 || requested.is_some_and(|requested| !prefix.contains(&requested))
             {
                 continue;
             }
-            let space = SpaceId::Subnet(network, index);
             let requested = requested
                 .and_then(|requested| number_in(&prefix, requested))
                 .map_or(Requested::Any, Requested::Exact);

@@ -21,9 +21,7 @@ pub(crate) mod text;
 
 use std::{collections::BTreeSet, pin::pin, time::Duration};
 
-use netdb::{
-    CLUSTER_NETWORK, Filter, Lifetime, MemberState, Name, NetDb, NodeId, Stopped, VersionsInfo,
-};
+use netdb::{CLUSTER_NETWORK, Lifetime, MemberState, Name, NetDb, NodeId, Stopped, VersionsInfo};
 use netnode_plan::{
     host::mesh,
     records::{FEATURES, Feature},
@@ -31,6 +29,7 @@ use netnode_plan::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
+use super::tables::cluster_filter;
 use crate::{
     cluster::members::{host_list, host_name},
     runtime::timers::Retry,
@@ -146,9 +145,7 @@ async fn supporters(
     feature: Feature,
     lifetime: Lifetime,
 ) -> Result<BTreeSet<Vec<u8>>, Stopped> {
-    let (network, table) = (Name::new(CLUSTER_NETWORK).ok(), Name::new(FEATURES).ok());
-    let rows =
-        db.rows(Filter { network, table, lifetime: Some(lifetime), ..Filter::default() }).await?;
+    let rows = db.rows(cluster_filter(FEATURES, lifetime, "")).await?;
     let entries = rows.iter().map(|(_, row)| &row.entry);
     let entries =
         entries.filter(|entry| entry.value.as_deref().is_some_and(|row| feature.is_in(row)));
