@@ -124,7 +124,8 @@ impl Projects {
             .iter()
             .find(|it| it.host_id == id && it.record.project == of.project)?;
         let OnHost { host_id, host, is_self, is_expired, .. } = user.clone();
-        let record = Instance { rank, has_copy: true, original: None, ..of.clone() };
+        // `original` stays set. The host clears it, and thereby stores the rank, which must outlast the copy's expiry.
+        let record = Instance { rank, has_copy: true, ..of.clone() };
         let is_lost = !copy.is_expired
             && !self.allows_copies(of)
             && rank < self.ranking(of).first()?.record.rank;
@@ -241,6 +242,9 @@ mod tests {
             all.restore_originals();
             assert_eq!(all.is_copy(&db("n", 0)), is_copy, "{case}");
             assert_eq!(all.copies().count(), usize::from(is_copy), "{case}");
+            // The Docker plugin writes a row only if it differs from the listed record.
+            let wanted = Instance { has_copy: true, ..db("n", 1) };
+            assert!(all.instances.iter().all(|it| it.record != wanted), "{case}");
         }
     }
 
