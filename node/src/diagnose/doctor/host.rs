@@ -1,7 +1,7 @@
-//! Checks the host itself: connection tracking, the disk, advertised addresses, and routes that a network
+//! Checks the host itself: kernel tables, the disk, advertised addresses, and routes that a network
 //! shadows.
 
-use std::{net::IpAddr, path::Path};
+use std::{fs, net::IpAddr, path::Path};
 
 use ipnet::IpNet;
 use netdb::{Info, StorageState};
@@ -25,6 +25,8 @@ const MIN_FREE_BYTES: u64 = 256 << 20;
 /// Conntrack usage thresholds in percent, for a warning and a fault. Entries expire constantly, so an
 /// overflowing table is rarely seen at 100 %.
 const CONNTRACK_THRESHOLDS: (u64, u64) = (90, 99);
+/// The size of a neighbour table in which each container of a full bridge can have 64 peers.
+const AMPLE_NEIGHBOURS: u32 = 65_536;
 /// Routes with a shorter prefix are treated as default routes, which VPNs often install in this form.
 const MIN_ROUTE_PREFIX_LEN: u8 = 7;
 
@@ -39,6 +41,7 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Vec<Finding> {
     let has_docker = endpoints.list().iter().any(|it| it.local.handed_over);
     let look = move || {
         let mut findings = Vec::from_iter(check_conntrack());
+        findings.extend(check_neighbours(Path::new("/proc")));
         findings.extend(check_disk(&state_dir));
         match host_nets() {
             Ok(nets) => {
@@ -92,6 +95,26 @@ fn conntrack_finding(count: u64, max: u64) -> Option<Finding> {
     let command = format!("sysctl -w net.netfilter.nf_conntrack_max={}", max * 2);
     let finding = Finding { is_fault, ..fault(Cause::Conntrack, what) };
     (percent >= nearly).then(|| with_command(finding, Place::Here, command))
+}
+
+/// Reports a neighbour table that has overflowed, until its limit is raised. The number of entries proves nothing,
+/// because it includes netnode's permanent entries, which are exempt from the limit.
+fn check_neighbours(procfs: &Path) -> impl Iterator<Item = Finding> {
+    [("ipv4", "arp"), ("ipv6", "ndisc")].into_iter().filter_map(|(version, table)| {
+        let read = |file: String| fs::read_to_string(procfs.join(file)).ok();
+        let limit: u32 = read(format!("sys/net/{version}/neigh/default/gc_thresh3"))?.trim().parse().ok()?;
+        let counters = read(format!("net/stat/{table}_cache"))?;
+        let mut rows = counters.lines().map(str::split_whitespace);
+        let column = rows.next()?.position(|name| name == "table_fulls")?;
+        let overflows: u64 = rows.filter_map(|mut row| u64::from_str_radix(row.nth(column)?, 16).ok()).sum();
+        let what = format!(
+            "the kernel's neighbour table ({limit} entries), which all containers share, has overflowed {overflows} \
+             time(s) since boot. Each overflow drops a packet"
+        );
+        let command = format!("sysctl -w net.{version}.neigh.default.gc_thresh3={AMPLE_NEIGHBOURS}");
+        let finding = with_command(warning(Cause::Kernel, what), Place::Here, command);
+        (overflows > 0 && limit < AMPLE_NEIGHBOURS).then_some(finding)
+    })
 }
 
 /// Reports a state directory that is nearly full, or unwritable, as after the kernel has remounted a failing disk
@@ -200,6 +223,23 @@ mod tests {
         nets.routes.push(net("10.244.2.0/24"));
         let finding = shadowed_routes(&nets, &record, true).pop().unwrap();
         assert!(finding.is_fault && finding.told().contains("ip route delete 10.244.2.0/24"));
+    }
+
+    #[test]
+    fn an_overflow_of_a_neighbour_table_is_reported_until_its_limit_is_raised() {
+        let procfs = tempfile::tempdir().unwrap();
+        let write = |file, text| {
+            let path = procfs.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+            check_neighbours(procfs.path()).map(|it| it.told()).collect::<String>()
+        };
+        let (limit, counters) = ("sys/net/ipv6/neigh/default/gc_thresh3", "net/stat/ndisc_cache");
+        assert_eq!(write(limit, "1024\n"), "");
+        assert_eq!(write(counters, "entries  table_fulls\n00002710 00000000\n"), "");
+        let text = write(counters, "entries  table_fulls\n00002710 0000000a\n00002710 00000002\n");
+        assert!(text.contains("12 time(s)") && text.contains("net.ipv6.neigh"), "{text}");
+        assert_eq!(write(limit, "65536\n"), "");
     }
 
     #[test]
