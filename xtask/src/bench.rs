@@ -13,6 +13,7 @@ mod dns;
 mod docs;
 mod engines;
 mod figure;
+mod idle;
 mod lines;
 pub(crate) mod netns;
 mod policies;
@@ -23,6 +24,7 @@ mod simulated;
 mod stages;
 mod table;
 mod testbed;
+mod unit;
 mod watchers;
 
 use std::process::ExitCode;
@@ -46,6 +48,7 @@ Examples:
   cargo xtask bench dns --rounds 0 --changes 200
   cargo xtask bench docs --only cluster,dns
   cargo xtask bench engines
+  cargo xtask bench idle
   cargo xtask bench policies
   cargo xtask bench release
   cargo xtask bench services";
@@ -87,6 +90,9 @@ enum Benchmark {
     /// Measure how soon new Docker containers are resolvable and reachable, compared with Swarm
     #[command(after_help = EXAMPLES)]
     Engines(engines::Options),
+    /// Measure small clusters: idle costs compared with Swarm and Serf, external names, the loss of a host
+    #[command(after_help = EXAMPLES)]
+    Idle(idle::Options),
     /// Measure network policies: the cost of a connection and of rule updates, compared with no rules
     #[command(after_help = EXAMPLES)]
     Policies(policies::Options),
@@ -107,6 +113,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         Some(Benchmark::Dns(options)) => dns::run(options),
         Some(Benchmark::Docs(options)) => docs::run(options),
         Some(Benchmark::Engines(options)) => engines::run(options, engines::measure),
+        Some(Benchmark::Idle(options)) => idle::run(options),
         Some(Benchmark::Policies(options)) => policies::run(options),
         Some(Benchmark::Release(options)) => release::run(options),
         Some(Benchmark::Services(options)) => services::run(options),
@@ -118,6 +125,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
             println!("{:<10} {}", "dns", dns::ABOUT);
             println!("{:<10} {}", "docs", docs::ABOUT);
             println!("{:<10} {}", "engines", engines::ABOUT);
+            println!("{:<10} {}", "idle", idle::ABOUT);
             println!("{:<10} {}", "policies", policies::ABOUT);
             println!("{:<10} {}", "release", release::ABOUT);
             println!("{:<10} {}", "services", services::ABOUT);

@@ -17,7 +17,13 @@ pub(crate) fn cpu(pid: u32) -> Result<Duration> {
 /// The resident memory in bytes.
 pub(crate) fn resident(pid: u32) -> Result<u64> {
     let status = read(pid, "status")?;
-    resident_in(&status).with_context(|| format!("reading the memory of {pid}"))
+    memory_in(&status, "VmRSS:").with_context(|| format!("reading the memory of {pid}"))
+}
+
+/// The anonymous memory in bytes: the part of the resident memory that no file backs.
+pub(crate) fn anonymous(pid: u32) -> Result<u64> {
+    let status = read(pid, "status")?;
+    memory_in(&status, "RssAnon:").with_context(|| format!("reading the memory of {pid}"))
 }
 
 /// The number of open file descriptors.
@@ -67,8 +73,8 @@ fn ticks_in(stat: &str) -> Option<u64> {
     Some(user + system)
 }
 
-fn resident_in(status: &str) -> Option<u64> {
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+fn memory_in(status: &str, label: &str) -> Option<u64> {
+    let line = status.lines().find_map(|line| line.strip_prefix(label))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kib * 1024)
 }
@@ -90,8 +96,8 @@ mod tests {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194560 1 0 0 0 30 12 0 0 20 0 4 0 99 1 2 3";
         assert_eq!(ticks_in(stat), Some(42));
         assert_eq!(ticks_in("7"), None);
-        assert_eq!(resident_in("Name:\tx\nVmRSS:\t    1024 kB\n"), Some(1 << 20));
-        assert_eq!(resident_in("Name:\tx\n"), None);
+        assert_eq!(memory_in("Name:\tx\nVmRSS:\t    1024 kB\n", "VmRSS:"), Some(1 << 20));
+        assert_eq!(memory_in("Name:\tx\n", "VmRSS:"), None);
         let expected = Scheduled { ran: Duration::from_nanos(5), waited: Duration::from_nanos(7) };
         assert_eq!(scheduled_in("5 7 9\n"), Some(expected));
         assert_eq!(scheduled_in(""), None);
@@ -101,6 +107,7 @@ mod tests {
     fn resource_usage_of_the_current_process_is_readable() {
         let own = std::process::id();
         assert!(resident(own).unwrap() > 0 && descriptors(own).unwrap() > 2);
+        assert!(anonymous(own).unwrap() > 0);
         assert!(cpu(own).is_ok() && scheduled(own).is_ok());
         assert!(cpu(u32::MAX).is_err());
     }

@@ -60,6 +60,8 @@ const CLIENTS: [Tool; 14] = [
 const SERVERS: [Tool; 2] = [("prometheus", "prometheus"), ("caddy", "caddy")];
 /// The DNS benchmark's load generator, and the DNS server that netnode is compared with.
 const DNS_BENCHMARK: [Tool; 2] = [("dnsperf", "dnsperf"), ("unbound", "unbound")];
+/// The peer and the system call counter of `bench idle`.
+const IDLE_BENCHMARK: [Tool; 2] = [("serf", "serf"), ("strace", "strace")];
 /// The browser and its driver for testing the dashboard. Ubuntu has no package for them.
 const BROWSER: [Tool; 2] = [("chromium", "chromium"), ("chromedriver", "chromium-driver")];
 /// The tools and files of the demo.
@@ -282,6 +284,7 @@ pub(crate) fn benchmarks(shell: &Shell) {
     if may_start_services() {
         try_install(shell, &ENGINES);
         try_install(shell, &DNS_BENCHMARK);
+        try_install(shell, &IDLE_BENCHMARK);
     }
 }
 

@@ -6,7 +6,7 @@
 pub(super) mod connections;
 mod crowd;
 mod delays;
-mod swarm;
+pub(super) mod swarm;
 pub(super) mod wire;
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};

@@ -15,7 +15,10 @@ use anyhow::{Context, Result};
 use clap::{Args, builder::PossibleValuesParser};
 
 use self::{results::Figures, tables::AllFigures};
-use super::programs::{Programs, build_shell};
+use super::{
+    programs::{Programs, build_shell},
+    unit,
+};
 use crate::{
     shell::{cargo, root, target_dir, xtask_path},
     tools,
@@ -107,8 +110,8 @@ fn measure((name, line, parse): Benchmark, programs: &Programs) -> Result<Figure
         script => Command::new(root().join(script)),
     };
     command.args(words.map(|word| if word == "DIR" { programs.directory() } else { word.into() }));
-    // Limit malloc arenas as the packaged systemd service does, so that the results match a real installation.
-    command.env("MALLOC_ARENA_MAX", "2");
+    // Use the environment of the packaged systemd service, so that the results match a real installation.
+    command.envs(unit::environment(unit::PACKAGED.as_ref())?);
     let output = target_dir().join(format!("bench-docs-{name}.txt"));
     let status = build_shell().run(command.stdout(File::create(&output)?));
     // Some benchmarks exit with an error when they miss a performance target. Use their results anyway, as long as no

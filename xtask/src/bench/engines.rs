@@ -44,7 +44,7 @@ const PING_INTERVAL: Duration = Duration::from_millis(1);
 /// The resolver of the hosts, for names that no engine knows.
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 254);
 /// The longest DNS message without EDNS.
-const MAX_MESSAGE: usize = 512;
+pub(super) const MAX_MESSAGE: usize = 512;
 
 #[derive(Args)]
 pub(crate) struct Options {
@@ -138,11 +138,7 @@ async fn join_by_swarm(one: &Machine, other: &Machine) -> Result<()> {
 
 /// Starts an upstream resolver for the engines that responds to every query with NXDOMAIN.
 fn serve_nxdomain(host: &Host) -> Result<()> {
-    let at = format!("{RESOLVER}/24");
-    let mut add = host.command("ip");
-    add.args(["addr", "add", &at, "dev", "eth0"]);
-    Shell::new("bench", Instant::now() + LIMIT, false).aside().run(&mut add)?;
-    let socket = inside(&host.namespace, || UdpSocket::bind((RESOLVER, 53)))??;
+    let socket = bind_resolver(host)?;
     thread::spawn(move || {
         let mut message = [0; MAX_MESSAGE];
         while let Ok((length, from)) = socket.recv_from(&mut message) {
@@ -154,6 +150,24 @@ fn serve_nxdomain(host: &Host) -> Result<()> {
         }
     });
     Ok(())
+}
+
+/// Gives a host the address of the engines' upstream resolver, and opens the resolver's socket there.
+pub(super) fn bind_resolver(host: &Host) -> Result<UdpSocket> {
+    let at = format!("{RESOLVER}/24");
+    let mut add = host.command("ip");
+    add.args(["addr", "add", &at, "dev", "eth0"]);
+    Shell::new("bench", Instant::now() + LIMIT, false).aside().run(&mut add)?;
+    Ok(inside(&host.namespace, || UdpSocket::bind((RESOLVER, 53)))??)
+}
+
+/// The path of a container's network namespace, as seen from outside its host.
+pub(super) async fn sandbox_of(on: &Machine, container: &str) -> Result<PathBuf> {
+    let key =
+        on.docker(&["inspect", "--format", "{{.NetworkSettings.SandboxKey}}", container]).await?;
+    let init = on.host.init.context("the host has an init")?;
+    let key = key.trim_start_matches("/var");
+    Ok(format!("/proc/{init}/root{key}").into())
 }
 
 /// A container from whose network namespace new containers are resolved and pinged.
@@ -173,11 +187,7 @@ struct ContainerTimes {
 impl Watcher {
     async fn start(on: &Machine, network: &'static str) -> Result<Self> {
         on.container(WATCHER, &["--network", network], &[]).await?;
-        let key = on.docker(&["inspect", "--format", "{{.NetworkSettings.SandboxKey}}", WATCHER]);
-        let key = key.await?;
-        let init = on.host.init.context("the host has an init")?;
-        let key = key.trim_start_matches("/var");
-        Ok(Self { network, sandbox: format!("/proc/{init}/root{key}").into() })
+        Ok(Self { network, sandbox: sandbox_of(on, WATCHER).await? })
     }
 
     /// Starts the container `name` on the host `on`, and stops it again. Returns how long it took to become resolvable,

@@ -39,7 +39,7 @@ struct Engine {
 }
 
 /// Two hosts, and an overlay network with a container on each.
-pub(super) struct Swarm {
+pub(crate) struct Swarm {
     first: Engine,
     second: Engine,
 }
@@ -57,7 +57,7 @@ pub(super) fn missing() -> Option<&'static str> {
 }
 
 impl Swarm {
-    pub(super) async fn start(first: &Host, second: &Host) -> Result<Self> {
+    pub(crate) async fn start(first: &Host, second: &Host) -> Result<Self> {
         let swarm = Self { first: Engine::start(first)?, second: Engine::start(second)? };
         let Self { first: manager, second: worker } = &swarm;
         manager.answers().await?;
