@@ -151,8 +151,10 @@ impl Cluster {
         settings.validate().unwrap_or_else(|error| panic!("{error}"));
         let before = Instant::now();
         sleep(TICK).await;
+        // Only a paused clock advances by exactly the requested time.
+        let is_paused = before.elapsed() == TICK;
         assert!(
-            before.elapsed() == TICK,
+            is_paused,
             "a simulated cluster needs paused time; use `for_each_seed` or `#[tokio::test(start_paused = true)]`"
         );
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
