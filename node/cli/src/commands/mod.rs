@@ -38,6 +38,7 @@ use std::{io::Write, time::Duration};
 
 use netnode_api::{
     client::{Client, ClientError},
+    diff::DiffQuery,
     node::Who,
     rows::RowState,
     why::WhyRequest,
@@ -74,8 +75,7 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
         Command::Join { json } => keys::join(client, io, json.json).await,
         Command::Leave { yes, json } => node::leave(client, io, yes, json.json).await,
         Command::Diff { left, right, network, wide, json } => {
-            let query = netnode_api::diff::DiffQuery { left, right, network };
-            diff::diff(client, io, &query, wide, json.json).await
+            diff::diff(client, io, &DiffQuery { left, right, network }, wide, json.json).await
         }
         Command::Find { what, format } => hosts::find(client, io, &what, format).await,
         Command::Events { since, count, no_follow, follow, json } => {
@@ -96,9 +96,8 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
             debug::debug(client, io, network.as_deref(), wide, json.json).await
         }
         Command::Top { interval, once, json } => {
-            let view =
-                top::Options { interval: Duration::from_secs(interval), once, json: json.json };
-            top::top(client, io, view).await
+            let interval = Duration::from_secs(interval);
+            top::top(client, io, top::Options { interval, once, json: json.json }).await
         }
         Command::Config { command: Config::Show { said, format } } => {
             config::show(client, io, said, format).await
