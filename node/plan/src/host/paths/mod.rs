@@ -6,7 +6,7 @@
 //! over gossip which packets arrived, which reveals the failing direction.
 //!
 //! New paths are tested promptly, in sequence. After that, one path is tested per [`PERIOD`], so the cost per
-//! host does not grow with the cluster.
+//! host does not grow with the cluster. Most routine tests are *brief*: they send one small packet.
 
 mod loss;
 mod packet;
@@ -42,6 +42,8 @@ const MAX_ROUNDS: u32 = 3;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The interval between routine tests. Each interval tests one working path and one faulty path.
 pub const PERIOD: Duration = Duration::from_secs(10);
+/// The number of brief tests of a working path between two tests with all packet sizes.
+const BRIEF_TESTS: u32 = 29;
 /// The number of other paths that are tested early when a path fails, because they may have the same fault.
 const EXPEDITED_PATHS: usize = 4;
 /// Maximum number of path tests run by other hosts for which this host remembers the packets that it received.
@@ -120,6 +122,8 @@ struct PathState {
     /// last test ended.
     due: Time,
     running: Option<RunningTest>,
+    /// The number of brief tests that may still run before all packet sizes are tested again.
+    brief_tests_left: u32,
     /// The faults found by the last test. They are reported only after a second test confirms them.
     unconfirmed_faults: Troubles,
     fault: Option<Fault>,
@@ -248,6 +252,7 @@ impl Paths {
                         params: *params,
                         due: now,
                         running: None,
+                        brief_tests_left: 0,
                         unconfirmed_faults: Troubles::default(),
                         fault: None,
                     };
@@ -301,10 +306,10 @@ impl Paths {
     fn advance_test(&mut self, now: Time, path: Path, nonce: u64) {
         let Some(tested) = self.tested.get_mut(&path) else { return };
         let params = tested.params;
-        let sizes = tested.packet_sizes();
+        let sizes = tested.next_packet_sizes();
         let running = tested.running.get_or_insert_with(|| RunningTest {
             nonce,
-            sizes,
+            sizes: Vec::new(),
             rounds: 0,
             echoes: Arrived::default(),
             report_requested: false,
@@ -312,6 +317,7 @@ impl Paths {
         });
         if running.rounds < MAX_ROUNDS {
             running.rounds += 1;
+            running.sizes = sizes;
             let (nonce, sizes) = (running.nonce, running.sizes.clone());
             self.send_packets(params.network, path.node, nonce, &sizes, false);
             self.schedule_step(path, now + ECHO_TIMEOUT);
@@ -371,9 +377,13 @@ impl Paths {
     }
 
     fn test_soon(&mut self, now: Time, path: Path) {
-        if self.tested.get(&path).is_none_or(|tested| tested.running.is_some()) {
+        let Some(tested) = self.tested.get_mut(&path) else { return };
+        // Replace a brief test that is running, because it can't find every fault.
+        tested.running.take_if(|running| running.sizes.len() == 1);
+        if tested.running.is_some() {
             return;
         }
+        tested.brief_tests_left = 0;
         let at = self.next_expedited_test.max(now);
         self.next_expedited_test = at + TEST_SPACING;
         self.schedule_step(path, at);
@@ -569,9 +579,17 @@ impl Arrived {
 }
 
 impl PathState {
-    /// The packet sizes to test: two small packets, one of them without checksum offload, and one of the full
-    /// MTU. Intermediate sizes are added if large packets were lost.
-    fn packet_sizes(&self) -> Vec<u16> {
+    /// Chooses the packet sizes for the next round. A brief test becomes a full test if its packet is lost.
+    ///
+    /// A full test has two small packets, one of them without checksum offload, and one of the full MTU.
+    /// Intermediate sizes are added if large packets were lost.
+    fn next_packet_sizes(&mut self) -> Vec<u16> {
+        let is_working = self.fault.is_none() && self.unconfirmed_faults.is_none();
+        if is_working && self.running.is_none() && self.brief_tests_left > 0 {
+            self.brief_tests_left -= 1;
+            return [packet::MIN_SIZE + 1].into();
+        }
+        self.brief_tests_left = BRIEF_TESTS;
         let PathParams { mtu, overhead, .. } = self.params;
         let had = self.fault.as_ref().is_some_and(|fault| fault.troubles.has_mtu_fault());
         let between = COMMON_MTUS.iter().filter(|_| had || self.unconfirmed_faults.has_mtu_fault());

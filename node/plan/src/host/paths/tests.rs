@@ -173,6 +173,50 @@ fn broken_path_is_detected_within_one_test_period() {
     assert_eq!(net.found(0), [(1, Troubles { from: None, to: Some(Trouble::Silent) })]);
 }
 
+const NARROW: Underlay = |_, _, size| if size > 1400 { Fate::Lost } else { Fate::Arrives };
+
+#[test]
+fn routine_tests_send_one_small_packet_but_eventually_find_a_small_mtu() {
+    let mut net = Net::new(2, |_, _, _| Fate::Arrives);
+    net.run(PERIOD / 2);
+    net.sent.fill((0, 0));
+    net.underlay = NARROW;
+    net.run(PERIOD * BRIEF_TESTS);
+    let packets_and_echoes = 2 * usize::try_from(BRIEF_TESTS).unwrap();
+    assert_eq!(net.sent, [(packets_and_echoes, 0); 2]);
+    net.run(PERIOD);
+    assert!(net.found(0)[0].1.has_mtu_fault());
+}
+
+#[test]
+fn all_sizes_are_tested_after_a_loss_a_change_or_a_request() {
+    let triggers: [fn(&mut Paths, Time, Packet); 3] = [
+        |_, _, _lost| {},
+        |host, now, echo| {
+            host.test_all(now);
+            host.handle_packet(now, NETWORK, echo, true);
+        },
+        |host, now, echo| {
+            host.handle_packet(now, NETWORK, echo, true);
+            let params = PathParams { mtu: MTU - 1, ..host.tested[&path(1)].params };
+            host.handle_paths(now, &[(path(1), params)].into());
+        },
+    ];
+    for trigger in triggers {
+        let mut net = Net::new(2, |_, _, _| Fate::Arrives);
+        net.run(PERIOD / 2);
+        net.underlay = NARROW;
+        let host = &mut net.hosts[0];
+        net.now = host.poll_timeout().unwrap();
+        host.handle_timeout(net.now, 7);
+        assert_eq!(core::iter::from_fn(|| host.poll_output()).count(), 1);
+        let echo = Packet { is_back: true, from: id(1), nonce: 7, size: packet::MIN_SIZE + 1 };
+        trigger(host, net.now, echo);
+        net.run(PERIOD / 2);
+        assert!(net.found(0)[0].1.has_mtu_fault());
+    }
+}
+
 #[test]
 fn peer_that_does_not_support_path_tests_is_not_reported() {
     let mut net = Net::new(2, |_, _, _| Fate::Arrives);
