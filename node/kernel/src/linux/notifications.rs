@@ -16,16 +16,11 @@ use std::{
 };
 
 use netnode_plan::host::links::Netns;
-use nix::{
-    errno::Errno,
-    sys::{
-        epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout},
-        socket::{
-            self, AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind,
-            recv,
-        },
-    },
+use nix::sys::{
+    epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout},
+    socket::{self, AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType, bind},
 };
+use rustix::{io::Errno, net::RecvFlags};
 use tokio::{
     io::unix::AsyncFd,
     time::{Instant, sleep_until},
@@ -38,7 +33,7 @@ use super::{
     policy,
     removals::Removals,
     request_receive_buffer,
-    socket::{Socket, split},
+    socket::{Socket, read_datagram, split},
 };
 
 /// `NFNLGRP_NFTABLES` as a bit.
@@ -49,8 +44,6 @@ const RULE_GROUPS: u32 = 1 << (8 - 1) | 1 << (19 - 1);
 const LINK_AND_ADDRESS_GROUPS: u32 = 1 | 1 << (5 - 1) | 1 << (9 - 1);
 /// `RTNLGRP_IPV4_ROUTE` and `RTNLGRP_IPV6_ROUTE`.
 const ROUTE_GROUPS: u32 = 1 << (7 - 1) | 1 << (11 - 1);
-/// The read buffer size in bytes. Longer notifications are truncated, which is harmless.
-const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// Receive buffer size in bytes. On overflow, the kernel reports that it dropped notifications.
 const SOCKET_BUFFER_BYTES: usize = 1024 * 1024;
 /// Interval between checks for terminated sandboxes.
@@ -388,12 +381,12 @@ impl Subscription {
     }
 
     fn drain_with(&self, mut take: impl FnMut(Option<&[u8]>)) {
-        let mut buffer = vec![0; READ_BUFFER_BYTES];
+        let mut buffer = Vec::new();
         loop {
-            match recv(self.fd.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
-                Ok(length) => take(buffer.get(..length)),
+            match read_datagram(&self.fd, &mut buffer, RecvFlags::empty()) {
+                Ok(datagram) => take(Some(datagram)),
                 // The kernel reports an overflow once, and then resumes delivery.
-                Err(Errno::ENOBUFS) => take(None),
+                Err(Errno::NOBUFS) => take(None),
                 Err(_) => return,
             }
         }

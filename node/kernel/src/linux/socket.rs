@@ -18,9 +18,13 @@ use nix::{
     errno::Errno,
     libc,
     sys::{
-        socket::{MsgFlags, NetlinkAddr, bind, getsockopt, recv, send, setsockopt, sockopt},
+        socket::{MsgFlags, NetlinkAddr, bind, getsockopt, send, setsockopt, sockopt},
         time::TimeVal,
     },
+};
+use rustix::{
+    buffer::spare_capacity,
+    net::{RecvFlags, recv},
 };
 use socket2::{Domain, Protocol, Type};
 
@@ -292,18 +296,17 @@ impl Socket {
         max_bytes: usize,
         mut take: impl FnMut(&NetlinkHeader, &[u8]),
     ) -> io::Result<()> {
-        let (mut buffer, mut read) = (vec![0; READ_BUFFER_BYTES], 0);
+        let (mut buffer, mut read) = (Vec::new(), 0);
         while read < max_bytes {
-            let length = match recv(self.fd.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) {
-                Err(Errno::EAGAIN) => break,
-                length => length?,
+            let mut rest = match read_datagram(&self.fd, &mut buffer, RecvFlags::DONTWAIT) {
+                Err(rustix::io::Errno::AGAIN) => break,
+                datagram => datagram?,
             };
-            let mut rest = buffer.get(..length).unwrap_or_default();
+            read += rest.len();
             while let Some((header, message, after)) = split(rest) {
                 take(&header, message);
                 rest = after;
             }
-            read += length;
         }
         Ok(())
     }
@@ -402,10 +405,9 @@ impl Socket {
         &self,
         mut take: impl FnMut(&NetlinkHeader, &[u8]) -> ControlFlow<io::Result<()>>,
     ) -> io::Result<()> {
-        let mut buffer = vec![0; READ_BUFFER_BYTES];
+        let mut buffer = Vec::new();
         loop {
-            let length = recv(self.fd.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
-            let mut rest = buffer.get(..length).unwrap_or_default();
+            let mut rest = read_datagram(&self.fd, &mut buffer, RecvFlags::empty())?;
             while let Some((header, message, after)) = split(rest) {
                 rest = after;
                 if let ControlFlow::Break(end) = take(&header, message) {
@@ -424,6 +426,18 @@ enum ResponsePart<'a> {
     Inconsistent,
     /// The response is complete.
     End,
+}
+
+/// Receives one datagram into `buffer`. The buffer is not zeroed, because that costs more than most requests.
+pub(super) fn read_datagram<'a>(
+    fd: &OwnedFd,
+    buffer: &'a mut Vec<u8>,
+    flags: RecvFlags,
+) -> rustix::io::Result<&'a [u8]> {
+    buffer.clear();
+    buffer.reserve(READ_BUFFER_BYTES);
+    recv(fd, spare_capacity(buffer), flags)?;
+    Ok(buffer)
 }
 
 /// The size of these messages in bytes, with their headers and padding.
