@@ -10,8 +10,13 @@ use netnode_plan::host::{links::Implied, reconcile::LinkChange};
 use socket2::{Domain, Type};
 
 use super::{
-    LOOPBACK, dns_sockets::DnsSockets, filter, identity::Namespace, namespace::inside,
-    socket::Socket, write::change,
+    LOOPBACK,
+    dns_sockets::DnsSockets,
+    filter,
+    identity::Namespace,
+    namespace::{inside, visit},
+    socket::Socket,
+    write::change,
 };
 
 /// The address of Docker's embedded resolver in a container.
@@ -36,12 +41,14 @@ pub fn open_dns_sockets(netns: &Namespace, at: SocketAddr) -> io::Result<DnsSock
 /// Starts to connect to a resolver from a sandbox, over TCP if `stream` is set and otherwise over UDP. At
 /// [`ENGINE_RESOLVER`], this reaches Docker's embedded resolver, and traffic is rejected if there is none.
 ///
+/// The calling thread briefly enters the sandbox, so call this only on a thread for blocking work.
+///
 /// # Errors
 /// The namespace can't be entered, or has no route to the resolver.
 pub fn connect_to_resolver(netns: &Namespace, to: SocketAddr, stream: bool) -> io::Result<OwnedFd> {
     let kind = if stream { Type::STREAM } else { Type::DGRAM };
     let open = || socket2::Socket::new(Domain::for_address(to), kind.nonblocking(), None);
-    let socket = inside(&netns.file, open)??;
+    let socket = visit(&netns.file, open)??;
     if to == ENGINE_RESOLVER {
         socket.set_mark(filter::ENGINE_MARK)?;
     }
