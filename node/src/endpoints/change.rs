@@ -199,7 +199,8 @@ impl Endpoints {
                 let netns = hold.name().to_owned();
                 // Call `existing` for its side effect: it finds the container's process and watches it, so that the
                 // endpoint is withdrawn as soon as that process exits.
-                self.sandboxes.existing(Some([netns.clone()].into())).await?;
+                let selected = netns.clone();
+                self.sandboxes.existing(move |path| path == selected).await?;
                 let namespace = self.sandboxes.identity_of(&netns).await;
                 let interface = match interface {
                     Some(interface) => interface,

@@ -16,7 +16,7 @@ use netnode_plan::{
     },
     records::{NetworkId, PEER_KEY, PEERS},
 };
-use tokio::time::{sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{DetachError, Endpoints, resolv_conf::restore_unless_shared, sandboxes::SandboxError};
 use crate::{
@@ -30,8 +30,10 @@ const DETACH: Fallback = Fallback::note(
     "their names and addresses may stay in use",
 );
 
-/// Interval between checks for ended sandboxes when no notification arrives.
+/// Interval between checks of the sandboxes whose end the kernel does not report.
 const SANDBOX_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks of all sandboxes when no notification arrives.
+const FULL_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum delay between a change of the mount table and the resulting check for deleted network namespaces. The actual
 /// delay grows with the number of endpoints, as does the cost of that check.
 const MOUNT_DELAY: Duration = Duration::from_millis(50);
@@ -41,17 +43,28 @@ impl Endpoints {
     /// Withdraws endpoints of ended sandboxes, until the node stops.
     pub(super) async fn follow_sandboxes(self) {
         let mut ends = Ends::new(self.sandboxes.handles());
+        // These sandboxes existed at the last check, and no notification has arrived since.
+        let mut existing = BTreeSet::<String>::new();
+        let mut full_check_at = Instant::now();
         while !self.planning.is_stopped() {
-            self.clean_up_ended().await;
+            if ends.is_err() || full_check_at <= Instant::now() {
+                full_check_at = Instant::now() + FULL_CHECK_INTERVAL;
+                existing.clear();
+            }
+            existing.retain(|path| self.sandboxes.handles().is_watched(path));
+            self.clean_up_except(&mut existing).await;
             let Ok(notifications) = &mut ends else {
                 sleep(SANDBOX_POLL_INTERVAL).await;
                 continue;
             };
             let count = u32::try_from(self.planning.locals().len()).unwrap_or(u32::MAX);
-            let delay = MOUNT_DELAY.max(MOUNT_DELAY_PER_ENDPOINT * count);
+            let delay =
+                (MOUNT_DELAY_PER_ENDPOINT * count).clamp(MOUNT_DELAY, SANDBOX_POLL_INTERVAL / 2);
             let poll = next_poll(SANDBOX_POLL_INTERVAL);
-            if let Ok(Err(error)) = timeout_at(poll, notifications.next(delay)).await {
-                ends = Err(error);
+            match timeout_at(poll, notifications.next(delay)).await {
+                Ok(Ok(())) => existing.clear(),
+                Ok(Err(error)) => ends = Err(error),
+                Err(_) => {}
             }
         }
     }
@@ -72,13 +85,22 @@ impl Endpoints {
 
     /// Withdraws the endpoints of all sandboxes that have ended, and releases the sandboxes that are not needed any more.
     pub(super) async fn clean_up_ended(&self) {
+        self.clean_up_except(&mut BTreeSet::new()).await;
+    }
+
+    /// Like [`Self::clean_up_ended`], but assumes that the sandboxes in `existing` have not ended. Adds the other
+    /// sandboxes that still exist.
+    async fn clean_up_except(&self, existing: &mut BTreeSet<String>) {
         if self.sandboxes.handles().is_empty() && self.planning.locals().is_empty() {
             return;
         }
         // Scan without the lock, so that attaches need not wait while every sandbox is checked.
-        let Ok(existing) = self.sandboxes.existing(None).await else { return };
+        let skipped = existing.clone();
+        let scan = self.sandboxes.existing(move |path| !skipped.contains(path));
+        let Ok(found) = scan.await else { return };
+        existing.extend(found);
         self.withdraw_ended(|local| !existing.contains(&local.netns)).await;
-        self.sandboxes.release_unused(&existing);
+        self.sandboxes.release_unused(existing);
     }
 
     /// Checks the sandbox of each endpoint that matches `is_suspect`. If a sandbox no longer exists, removes all of its
@@ -96,7 +118,9 @@ impl Endpoints {
         if suspects.is_empty() {
             return *count;
         }
-        let Ok(existing) = self.sandboxes.existing(Some(suspects.clone())).await else {
+        let selected = suspects.clone();
+        let Ok(existing) = self.sandboxes.existing(move |path| selected.contains(path)).await
+        else {
             return *count;
         };
         let gone = &suspects - &existing;

@@ -315,7 +315,7 @@ impl RowPublisher {
         let _changing = self.gate.exclusive().await;
         // The rows may have changed while this task waited for the lock.
         let differing = self.differing_rows().await?;
-        let existing = sandboxes.existing(None).await?;
+        let existing = sandboxes.existing(|_| true).await?;
         for row in differing.intersection(&persistent) {
             let Err(error) = self.repair_row(*row, &existing).await else { continue };
             if let RowError::Stopped(stopped) = error {

@@ -147,14 +147,13 @@ impl SandboxHandles {
         foreign.map(Result::unwrap_or_default).unwrap_or_default()
     }
 
-    /// Returns the sandboxes that still exist. `only` restricts the check to the given paths.
+    /// Returns the sandboxes that pass `is_selected` and still exist.
     pub(super) async fn existing(
         &self,
-        only: Option<BTreeSet<String>>,
+        is_selected: impl Fn(&str) -> bool + Send + 'static,
     ) -> Result<BTreeSet<String>, Stopped> {
         let sandboxes = self.sandboxes.clone();
-        let scan =
-            move || sandboxes.look(|path| only.as_ref().is_none_or(|only| only.contains(path)));
+        let scan = move || sandboxes.look(is_selected);
         let there = task::spawn_blocking(scan).await.map_err(|_| Stopped)?;
         Ok(there.into_iter().chain([HOST.to_owned()]).collect())
     }

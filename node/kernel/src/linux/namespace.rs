@@ -105,6 +105,14 @@ impl Namespaces {
         }
     }
 
+    /// Identifies a namespace. This needs no system call for a sandbox that is held open.
+    pub(super) fn id(&self, place: &Netns) -> io::Result<NamespaceId> {
+        match (place, &self.sandboxes) {
+            (Netns::Sandbox(path), Some(sandboxes)) => Ok(sandboxes.find(path)?.id()),
+            _ => Ok(NamespaceId::of(&self.open(place)?.metadata()?)),
+        }
+    }
+
     /// Opens the namespace that is bind-mounted at `path`. Rejects an ordinary file immediately, because the error
     /// would otherwise appear only on entering the namespace.
     fn open_bound(&self, path: &Path) -> io::Result<File> {

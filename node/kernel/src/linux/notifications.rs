@@ -8,10 +8,7 @@ use std::{
     collections::BTreeMap,
     fs::File,
     io,
-    os::{
-        fd::{AsRawFd, OwnedFd, RawFd},
-        unix::fs::MetadataExt,
-    },
+    os::fd::{AsRawFd, OwnedFd, RawFd},
     time::Duration,
 };
 
@@ -28,6 +25,7 @@ use tokio::{
 
 use super::{
     filter,
+    identity::NamespaceId,
     links::RawLink,
     namespace::{Namespaces, inside},
     policy,
@@ -69,8 +67,8 @@ struct Subscription {
 #[derive(Debug)]
 struct WatchedNamespace {
     token: u64,
-    /// The namespace's inode, which is not reused while these sockets are open.
-    namespace: u64,
+    /// The namespace's ID, which is not reused while these sockets are open.
+    namespace: NamespaceId,
     subscription: Option<Subscription>,
     /// The socket for ruleset edits. It stays open, because closing it blocks until the kernel has freed the
     /// old rules, which takes much longer than the edit.
@@ -160,7 +158,7 @@ impl Watches {
     }
 
     fn open(&mut self, netns: &File) -> Option<WatchedNamespace> {
-        let namespace = netns.metadata().ok()?.ino();
+        let namespace = NamespaceId::of(&netns.metadata().ok()?);
         let socket = inside(netns, Socket::netfilter).flatten().ok()?;
         let token = self.next;
         self.next += 1;
@@ -195,10 +193,7 @@ impl Watches {
     /// Closes the sockets in sandboxes that have ended.
     pub(super) fn close_terminated(&mut self, namespaces: &Namespaces) {
         self.last_cleanup = Instant::now();
-        self.watched.retain(|at, watched| {
-            let netns = namespaces.open(at);
-            netns.is_ok_and(|netns| watched.is_in_namespace(&netns))
-        });
+        self.watched.retain(|at, watched| namespaces.id(at).ok() == Some(watched.namespace));
     }
 
     /// Waits until one of our tables or routing rules changes, or one of our host links loses an address or
@@ -326,7 +321,7 @@ impl AsRawFd for Subscription {
 
 impl WatchedNamespace {
     fn is_in_namespace(&self, netns: &File) -> bool {
-        netns.metadata().is_ok_and(|file| file.ino() == self.namespace)
+        netns.metadata().is_ok_and(|file| NamespaceId::of(&file) == self.namespace)
     }
 }
 

@@ -13,6 +13,7 @@ use std::{
     fs::File,
     io,
     os::fd::OwnedFd,
+    path::Path,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
@@ -54,6 +55,8 @@ struct OpenSandbox {
     /// The number of live [`Hold`]s.
     hold_count: usize,
     opened_at: Instant,
+    /// Whether the path is a symbolic link, which can break without a notification.
+    is_symlink: bool,
     /// A process in the sandbox, if the sandbox terminates with its last process.
     process: Option<WatchedProcess>,
 }
@@ -62,7 +65,7 @@ struct OpenSandbox {
 #[derive(Debug)]
 struct WatchedProcess {
     process: Process,
-    _pidfd: Option<OwnedFd>,
+    pidfd: Option<OwnedFd>,
 }
 
 /// A guard that keeps a sandbox's namespace open until dropped.
@@ -113,7 +116,9 @@ impl Sandboxes {
         }
         let process = pid_in(path).map(|pid| self.watch_process(Process::new(pid)));
         let (namespace, opened_at) = (Arc::new(namespace), Instant::now());
-        all.insert(path.to_owned(), OpenSandbox { namespace, hold_count: 1, opened_at, process });
+        let is_symlink = Path::new(path).is_symlink();
+        let open = OpenSandbox { namespace, hold_count: 1, opened_at, is_symlink, process };
+        all.insert(path.to_owned(), open);
         Ok(hold(path))
     }
 
@@ -132,6 +137,14 @@ impl Sandboxes {
     /// Whether no sandbox is registered.
     pub fn is_empty(&self) -> bool {
         self.lock_registry().is_empty()
+    }
+
+    /// Whether [`Ends`] will report the termination of a sandbox. Otherwise it has to be polled.
+    pub fn is_watched(&self, path: &str) -> bool {
+        self.lock_registry().get(path).is_some_and(|held| match &held.process {
+            Some(process) => process.pidfd.is_some(),
+            None => !held.is_symlink && !is_dockers_mount(path),
+        })
     }
 
     /// Returns the paths of the sandboxes that pass `is_selected` and have not terminated. This may examine every
@@ -200,7 +213,7 @@ impl Sandboxes {
             self.0.exits.add(&end, once).ok()?;
             Some(end)
         };
-        WatchedProcess { process, _pidfd: end() }
+        WatchedProcess { process, pidfd: end() }
     }
 
     /// Locks the map. Poisoning is harmless, because each update is a single step.
@@ -300,6 +313,25 @@ pub fn is_dockers_mount(path: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_sandboxes_whose_end_is_reported_are_exempt_from_polling() {
+        let sandboxes = Sandboxes::new().unwrap();
+        let own = Process::new(std::process::id().try_into().unwrap());
+        let opened_at = Instant::now();
+        for (path, is_symlink, process, is_watched) in [
+            ("/run/netns/mounted", false, None, true),
+            ("/run/netns/symlink", true, None, false),
+            ("/run/docker/netns/0b1c2d3e4f5a", false, None, false),
+            ("/proc/7/ns/net", true, Some(sandboxes.watch_process(own)), true),
+            ("/proc/8/ns/net", true, Some(WatchedProcess { process: own, pidfd: None }), false),
+        ] {
+            let namespace = Arc::new(Namespace::open(HOST).unwrap());
+            let open = OpenSandbox { namespace, hold_count: 1, opened_at, is_symlink, process };
+            sandboxes.lock_registry().insert(path.to_owned(), open);
+            assert_eq!(sandboxes.is_watched(path), is_watched, "{path}");
+        }
+    }
 
     #[test]
     fn docker_netns_paths_are_recognized() {
