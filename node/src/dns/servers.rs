@@ -56,6 +56,8 @@ const REDIRECT_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long the DNS sockets inherited from the previous netnode process are kept open while no known sandbox claims
 /// them. They keep queries from Docker's resolver, and clients don't wait any longer.
 const SAVED_SOCKETS_TTL: Duration = Duration::from_secs(5);
+/// Interval between checks of a redirect that no other program can change.
+const OWNED_CHECK_INTERVAL: Duration = Duration::from_mins(5);
 
 /// Maximum number of sandboxes whose sockets are opened concurrently. Each blocks a thread in the kernel.
 const MAX_CONCURRENT_OPENS: usize = 4;
@@ -98,6 +100,8 @@ struct Server {
     task: AbortHandle,
     /// Duplicates of the listening sockets, and of the netlink socket that owns the port 53 redirect.
     files: Vec<OwnedFd>,
+    /// When the redirect was last checked. `None` if it has no owner, and must therefore be checked every time.
+    checked_at: Option<Instant>,
     /// Whether firewall rules block the container's access to Docker's embedded resolver. `None` until it is first set,
     /// because such rules may be left from before netnode restarted.
     is_guarded: Option<bool>,
@@ -108,7 +112,13 @@ struct Server {
 
 impl Server {
     /// Whether queries still reach the server.
-    fn is_serving(&self, at: SocketAddr) -> bool {
+    fn is_serving(&mut self, at: SocketAddr) -> bool {
+        if let Some(checked_at) = &mut self.checked_at {
+            if checked_at.elapsed() < OWNED_CHECK_INTERVAL {
+                return !self.task.is_finished();
+            }
+            *checked_at = Instant::now();
+        }
         let redirect = self.files.get(2).and_then(|file| file.try_clone().ok());
         !self.task.is_finished() && redirect.is_none_or(|redirect| is_dns_redirected(redirect, at))
     }
@@ -302,7 +312,7 @@ impl Servers {
         at: SocketAddr,
     ) -> io::Result<Option<PendingServer>> {
         let namespace = self.open_sandboxes.find(path)?;
-        if let Some(server) = self.running.get(path) {
+        if let Some(server) = self.running.get_mut(path) {
             if server.namespace.id() == namespace.id() && server.is_serving(at) {
                 SERVE.clear(path);
                 server.names.set_networks(networks.to_vec());
@@ -331,6 +341,7 @@ impl Servers {
                 socket_opener(netns, self.store.policies.subscribe(&path)),
                 sockets.precede_engine(at).then_some(ENGINE_RESOLVER),
             );
+        let checked_at = sockets.is_redirect_owned(at).then(Instant::now);
         let DnsSockets { udp, tcp, redirect, rejection } = sockets;
         REDIRECT.clear(&path);
         REDIRECT_NESTED.clear(&path);
@@ -358,6 +369,7 @@ impl Servers {
             names,
             task: task.abort_handle(),
             files,
+            checked_at,
             is_guarded: None,
             podman_resolvers: None,
         };

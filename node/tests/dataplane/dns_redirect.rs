@@ -2,13 +2,14 @@
 
 use std::{
     collections::BTreeSet,
+    fs,
     net::{SocketAddr, UdpSocket},
     os::fd::AsRawFd,
     thread,
 };
 
 use netdb_tests::wait::WAIT_TIMEOUT;
-use netnode::kernel::{Namespace, open_dns_sockets};
+use netnode::kernel::{Namespace, connect_to_resolver, open_dns_sockets};
 use nix::sys::socket::{
     AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, getsockname, socket,
 };
@@ -50,8 +51,26 @@ fn the_dns_redirect_is_not_removed_when_unrelated_netlink_sockets_close() {
         client.send_to(b"query", server).unwrap();
         sockets.udp.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         sockets.udp.recv(&mut [0; 8]).expect("the query is redirected");
+        assert!(sockets.is_redirect_owned(server), "the redirect needs no polling");
         // The race shows only on a busy machine, so also check directly for its cause: a reused netlink port ID.
         let id = getsockname::<NetlinkAddr>(sockets.redirect.unwrap().as_raw_fd()).unwrap().pid();
         assert!(id != std::process::id() && port_ids.insert(id), "port ID {id} is reused");
     }
+}
+
+#[test]
+fn a_thread_returns_to_its_namespace_after_connecting_to_a_resolver() {
+    let test = "a_thread_returns_to_its_namespace_after_connecting_to_a_resolver";
+    let Some(lab) = Lab::new(test, 1) else { return };
+    let sandbox = lab.namespace("c");
+    let namespace = Namespace::open(sandbox.to_str().unwrap()).unwrap();
+    let server: SocketAddr = "127.0.0.12:53".parse().unwrap();
+    let sockets = open_dns_sockets(&namespace, server).unwrap();
+    let current = || fs::read_link("/proc/thread-self/ns/net").unwrap();
+    let before = current();
+    let client = UdpSocket::from(connect_to_resolver(&namespace, server, false).unwrap());
+    assert_eq!(current(), before);
+    client.send(b"query").unwrap();
+    sockets.udp.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    sockets.udp.recv(&mut [0; 8]).expect("the client is in the sandbox");
 }

@@ -39,6 +39,12 @@ impl DnsSockets {
         [self.udp.as_fd(), self.tcp.as_fd()].into_iter().chain(redirect).collect()
     }
 
+    /// Whether the kernel prevents other programs from changing the redirect of `at`.
+    pub fn is_redirect_owned(&self, at: SocketAddr) -> bool {
+        let redirect = self.redirect.as_ref().and_then(|file| file.try_clone().ok());
+        redirect.is_some_and(|redirect| filter::is_redirect_owned(&mut redirect.into(), at))
+    }
+
     /// Whether these sockets intercept queries to Docker's embedded resolver, which is then reachable through
     /// [`connect_to_resolver`](super::connect_to_resolver).
     pub fn precede_engine(&self, at: SocketAddr) -> bool {

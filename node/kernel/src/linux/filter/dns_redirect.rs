@@ -112,6 +112,18 @@ pub(in super::super) fn is_redirected(socket: &mut Socket, at: SocketAddr) -> bo
         && [name, NAT_CHAIN].iter().any(|chain| has_chain(socket, family(at), table, chain))
 }
 
+/// Whether a socket owns the redirect table, so that no other program can change it.
+pub(in super::super) fn is_redirect_owned(socket: &mut Socket, at: SocketAddr) -> bool {
+    let table = table_name(socket, at);
+    has_owner(socket, at, table)
+}
+
+fn has_owner(socket: &mut Socket, at: SocketAddr, name: &str) -> bool {
+    read_table(socket, family(at), name).is_ok_and(|found| {
+        body(&found).and_then(|it| it.number(table::FLAGS)).unwrap_or(0) & table::OWNER != 0
+    })
+}
+
 /// The name of the table that [`redirect`] has created in the socket's namespace.
 pub(super) fn table_name(socket: &mut Socket, at: SocketAddr) -> &'static str {
     if has_table(socket, family(at), HOST_TABLE) { HOST_TABLE } else { TABLE }
@@ -170,10 +182,8 @@ fn install(socket: &mut Socket, at: SocketAddr, port: u16, method: Method) -> io
         _ => add_rewrites(&mut transaction, at, port),
     }
     transaction.commit(socket).map_err(|error| {
-        let has_other_owner = error.kind() == ErrorKind::PermissionDenied
-            && read_table(socket, family, method.table).is_ok_and(|found| {
-                body(&found).and_then(|it| it.number(table::FLAGS)).unwrap_or(0) & table::OWNER != 0
-            });
+        let has_other_owner =
+            error.kind() == ErrorKind::PermissionDenied && has_owner(socket, at, method.table);
         if has_other_owner { ErrorKind::ResourceBusy.into() } else { error }
     })?;
     if method.uses_nat {

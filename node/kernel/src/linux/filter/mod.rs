@@ -52,7 +52,8 @@ use netnode_plan::host::firewall::{
 };
 
 pub(super) use self::dns_redirect::{
-    ENGINE, ENGINE_MARK, has_owned_host_table, is_redirected, redirect, remove_unowned,
+    ENGINE, ENGINE_MARK, has_owned_host_table, is_redirect_owned, is_redirected, redirect,
+    remove_unowned,
 };
 pub(super) use self::engine_guard::guard_engine;
 pub(super) use self::moved_resolver::follow_moved_resolver;
