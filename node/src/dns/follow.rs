@@ -10,6 +10,7 @@ use std::{
 
 use netdb::{CLUSTER_NETWORK, NetDb, NodeId, Stopped};
 use netnode_api::doctor::Cause;
+use netnode_kernel::HostnameChanges;
 use netnode_plan::{
     host::{
         dns::{OwnerStatus, lookup_order},
@@ -66,6 +67,7 @@ pub(super) struct UpdateTask {
     pub(super) local_state: watch::Receiver<Arc<EndpointsSnapshot>>,
     pub(super) store: Arc<NameStore>,
     pub(super) servers: Servers,
+    pub(super) hostname_changes: HostnameChanges,
     pub(super) hostnames: Hostnames,
     pub(super) podman: podman::Watcher,
     pub(super) last: LastInputs,
@@ -244,10 +246,12 @@ impl UpdateTask {
         }
     }
 
-    /// Rereads the sandboxes' host names and the names on Podman's networks, which can change without a notification.
+    /// Rereads the sandboxes' host names if they may have changed, and the names on Podman's networks.
     async fn check_names(&mut self) {
-        let named = self.hostnames.read(&self.sandboxes, &self.last.locals).await;
-        self.store.set_hostnames(self.sandboxes.keys(), named);
+        if self.hostname_changes.take_changed() {
+            let named = self.hostnames.read(&self.sandboxes, &self.last.locals).await;
+            self.store.set_hostnames(self.sandboxes.keys(), named);
+        }
         self.update_podman_networks().await;
     }
 

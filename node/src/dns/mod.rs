@@ -146,6 +146,7 @@ impl Dns {
                 Worker::start().map_err(StartError::Worker)?,
                 status_tx,
             ),
+            hostname_changes: netnode_kernel::HostnameChanges::default(),
             hostnames: Hostnames(endpoints.sandboxes()),
             podman: podman::Watcher::default(),
             last: LastInputs::default(),

@@ -6,10 +6,15 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File},
+    os::fd::AsFd,
     thread,
+    time::{Duration, Instant},
 };
 
-use nix::sched::{CloneFlags, setns};
+use nix::{
+    poll::{PollFd, PollFlags, PollTimeout, poll},
+    sched::{CloneFlags, setns},
+};
 
 use super::{identity::NamespaceId, sandboxes::Sandboxes};
 
@@ -17,6 +22,26 @@ use super::{identity::NamespaceId, sandboxes::Sandboxes};
 const HOST_UTS: &str = "/proc/1/ns/uts";
 /// Contains the host name of the reading thread's UTS namespace.
 const HOSTNAME_PATH: &str = "/proc/sys/kernel/hostname";
+/// How long host names stay valid without a notification. A process can enter another UTS namespace unnoticed.
+const MAX_AGE: Duration = Duration::from_mins(1);
+
+/// Detects changes of host names. Polling one file reports the changes in all UTS namespaces.
+#[derive(Debug, Default)]
+pub struct HostnameChanges(Option<(File, Instant)>);
+
+impl HostnameChanges {
+    /// Whether a host name may have changed since the last call.
+    pub fn take_changed(&mut self) -> bool {
+        if let Some((file, opened_at)) = &self.0
+            && opened_at.elapsed() < MAX_AGE
+        {
+            let changes = PollFd::new(file.as_fd(), PollFlags::POLLPRI);
+            return poll(&mut [changes], PollTimeout::ZERO) != Ok(0);
+        }
+        self.0 = File::open(HOSTNAME_PATH).ok().map(|file| (file, Instant::now()));
+        true
+    }
+}
 
 impl Sandboxes {
     /// Returns the host name of each given sandbox that was attached by PID and has its own name.

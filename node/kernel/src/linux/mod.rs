@@ -90,6 +90,7 @@ pub use hops::{
     Hop, HopLink, Neighbour, flows_in, forwarded_hop, host_link, link_in, neighbour, next_hop,
     reply_hop, traffic_control_drops,
 };
+pub use hostnames::HostnameChanges;
 pub use identity::{Namespace, NamespaceId};
 pub use listen::{
     ENGINE_RESOLVER, connect_to_resolver, end_dns_redirect, end_host_dns_redirect, guard_engine,
