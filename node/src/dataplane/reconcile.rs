@@ -24,7 +24,7 @@ use super::{
 const MAX_ROUNDS: usize = 3;
 /// Maximum number of sandboxes per periodic scan. A scan delays changes by about 1 ms per sandbox on a busy
 /// machine.
-const SANDBOXES_PER_SCAN: usize = 32;
+const SANDBOXES_PER_SCAN: usize = 10;
 
 /// The outcome of a reconciliation.
 #[derive(Debug, Default)]

@@ -20,6 +20,8 @@ pub use crate::runtime::watchdog::Heartbeat;
 const IDLE_TO_SCAN_RATIO: u32 = 100;
 /// Upper bound on the pause that results from [`IDLE_TO_SCAN_RATIO`].
 const MAX_PAUSE: Duration = Duration::from_mins(1);
+/// Periodic scans become more frequent if they would otherwise take longer than this to cover all sandboxes.
+const MAX_ROUND_TIME: Duration = Duration::from_mins(2);
 /// The base delay for exponential backoff after a reconciliation that did not converge. The cause is often temporary:
 /// for example, a VNI stays in use briefly after its namespace is deleted.
 pub const RETRY: Duration = Duration::from_millis(50);
@@ -91,7 +93,7 @@ pub async fn run<K: Kernel + 'static>(
                 .elapsed()
                 .saturating_mul(IDLE_TO_SCAN_RATIO)
                 .min(MAX_PAUSE)
-                .max(period / turns);
+                .max(period.min(MAX_ROUND_TIME / turns));
         }
         let pause = if comparison.report.as_ref().is_ok_and(Report::is_settled) {
             retry = RETRY;
