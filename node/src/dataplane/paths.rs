@@ -85,7 +85,7 @@ impl PathTestClient {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TestTargets {
     /// The paths to other hosts.
-    pub(crate) paths_to_test: BTreeMap<Path, PathParams>,
+    pub(crate) paths_to_test: Arc<BTreeMap<Path, PathParams>>,
     /// The overlays that this host is on. Peers may send test packets over any of them.
     pub(crate) networks: BTreeSet<NetworkId>,
     /// The traffic that firewalls must accept for plain and for encrypted overlays, in that order.
@@ -293,7 +293,8 @@ impl PathTester {
         }
         OPEN.check(result);
         self.last_open_attempt = Instant::now();
-        paths_to_test.retain(|_, params| self.open.contains_key(&params.network));
+        Arc::make_mut(&mut paths_to_test)
+            .retain(|_, params| self.open.contains_key(&params.network));
         self.paths.handle_paths(self.now(), &paths_to_test);
         self.losses.handle_paths(&paths_to_test);
     }

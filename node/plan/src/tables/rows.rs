@@ -354,8 +354,8 @@ impl Rows {
     }
 
     /// A node's tunnel parameters, if it is attached to the network.
-    pub fn peer(&self, node: NodeId) -> Option<&PeerRecord> {
-        self.peers.get(&node).map(|owned| &*owned.record)
+    pub fn peer(&self, node: NodeId) -> Option<Row<'_, PeerRecord>> {
+        self.peers.get(&node).map(|owned| owned.row(node))
     }
 
     /// The addresses of a node's host, if this is the network of the routing mesh.

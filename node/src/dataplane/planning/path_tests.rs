@@ -84,20 +84,24 @@ impl PathTests {
         });
         let host = planner.host();
         let mut desired = TestTargets {
-            paths_to_test: plan.path_params.clone(),
+            paths_to_test: Arc::clone(&plan.path_params),
             networks: networks.collect(),
             openings: [openings(host, false), openings(host, true)],
             source: Some(host.tunnels.local),
         };
         let revived: BTreeSet<_> = planner.tables().revived().map(|(_, node)| node).collect();
-        desired.paths_to_test.retain(|path, params| {
-            let has_keys = !path.encrypted || !missing_keys.contains(&params.tunnel);
-            has_keys && !revived.contains(&path.node)
-        });
+        // While the paths are shared with the plan, comparing them takes constant time.
+        if !revived.is_empty() || !missing_keys.is_empty() {
+            Arc::make_mut(&mut desired.paths_to_test).retain(|path, params| {
+                let has_keys = !path.encrypted || !missing_keys.contains(&params.tunnel);
+                has_keys && !revived.contains(&path.node)
+            });
+        }
         self.desired.send_if_modified(|current| {
-            if !settled {
+            if !settled && *current != desired {
                 desired.networks.retain(|network| current.networks.contains(network));
-                desired.paths_to_test.retain(|path, _| current.paths_to_test.contains_key(path));
+                Arc::make_mut(&mut desired.paths_to_test)
+                    .retain(|path, _| current.paths_to_test.contains_key(path));
             }
             let is_new = *current != desired;
             *current = desired;

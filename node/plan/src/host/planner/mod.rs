@@ -150,7 +150,7 @@ pub struct Plan {
     /// The IPsec peers of each encrypted overlay.
     pub sealed: BTreeMap<NetworkId, ipsec::Peers>,
     /// The parameters for testing the tunnel to each other host.
-    pub path_params: BTreeMap<Path, PathParams>,
+    pub path_params: Arc<BTreeMap<Path, PathParams>>,
     /// The routing rules and packet marks that netnode needs to coexist with the `ip rule` entries of other software.
     pub fit: Arc<Fit>,
 }
@@ -269,7 +269,12 @@ impl Planner {
                 let new = row.as_ref().map(|row| &*row.record);
                 self.update_remote(*network, *holder, new).is_none().then_some(*network)
             }
-            RowChange::Peer(network, ..) => Some(*network),
+            // A network's plan doesn't depend on whether a live host is suspected or restarting.
+            RowChange::Peer(network, node, row) => {
+                let old = self.tables.of(*network).and_then(|rows| rows.peer(*node));
+                let new = row.as_ref().map(|row| (&*row.record, row.state != OwnerState::Failed));
+                (old.map(|row| (row.record, row.live)) != new).then_some(*network)
+            }
             _ => None,
         };
         self.outdated.networks.extend(outdated);

@@ -51,7 +51,7 @@ pub(super) struct NetworkPlan {
     fault: Option<State>,
     rivals: BTreeMap<EndpointId, Vec<Rival>>,
     moved: BTreeMap<EndpointId, NodeId>,
-    path_params: Vec<(Path, PathParams)>,
+    path_params: Arc<BTreeMap<Path, PathParams>>,
     sealed: Option<ipsec::Peers>,
 }
 
@@ -97,7 +97,7 @@ impl Planner {
             self.tables.of(network).filter(|_| !self.outdated.networks.contains(&network))?;
         let records = [rows.endpoint(holder).map(|(old, _)| old), new];
         // The host's firewall lists the tunnel addresses of all rows, so an address must not appear or disappear here.
-        let tunnels = &rows.peer(holder.0)?.tunnels;
+        let tunnels = &rows.peer(holder.0)?.record.tunnels;
         let is_independent = records.iter().flatten().all(|row| {
             row.tunnels == *tunnels
                 && self.locals_on(network).all(|(id, local)| {
@@ -140,8 +140,12 @@ impl Planner {
             plan.moved.extend(&network.moved);
             // If this host shares several networks with another host, test the tunnel to that host only on the first
             // network.
-            for (path, params) in &network.path_params {
-                plan.path_params.entry(*path).or_insert(*params);
+            if plan.path_params.is_empty() {
+                plan.path_params = Arc::clone(&network.path_params);
+            } else {
+                for (path, params) in &*network.path_params {
+                    Arc::make_mut(&mut plan.path_params).entry(*path).or_insert(*params);
+                }
             }
             plan.sealed.extend(network.sealed.clone().map(|peers| (*id, peers)));
         }
@@ -249,7 +253,7 @@ impl Planner {
             plan.fault = Some(State::Conflict(displaced.to_string()));
             return remove_tunnel(id, &mut plan.desired);
         }
-        plan.path_params = network.path_params(outcome.mtu).collect();
+        plan.path_params = Arc::new(network.path_params(outcome.mtu).collect());
         if record.options.encrypted {
             plan.sealed = Some(ipsec::peers(self.host.node, &self.host.tunnels, network.peers));
         }

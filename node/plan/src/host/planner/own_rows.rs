@@ -57,7 +57,7 @@ impl Planner {
             let stale = rows.endpoints_of(me).filter(|id| !is_here(id));
             differing.extend(stale.map(|id| OwnRow::Endpoint(network, id)));
             let peer = used.contains(&network).then_some(&wanted);
-            if rows.peer(me) != peer {
+            if rows.peer(me).map(|row| row.record) != peer {
                 differing.insert(OwnRow::Peer(network));
             }
             if ingress == Some(network)

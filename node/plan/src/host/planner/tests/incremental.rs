@@ -249,3 +249,21 @@ fn a_remote_endpoint_changes_only_its_own_entries() {
         before = now;
     }
 }
+
+#[test]
+fn paths_are_planned_again_when_a_host_fails_but_not_when_it_is_suspected() {
+    let mut planner = planner();
+    planner.handle_locals(Arc::new([(id(1), local(WEB, 1))].into()));
+    let states = [OwnerState::Alive, OwnerState::Suspect, OwnerState::Failed];
+    let [alive, suspected, failed] = states.map(|state| {
+        let record = Arc::new(PeerRecord { tunnels: vec![[192, 0, 2, 2].into()], mtu: 1400 });
+        planner.handle_change(RowChange::Peer(
+            WEB,
+            NodeId([2; 16]),
+            Some(OwnedRow { state, record }),
+        ));
+        Arc::clone(&planner.plan(&Busy::new()).path_params)
+    });
+    assert!(Arc::ptr_eq(&alive, &suspected));
+    assert_eq!((alive.len(), failed.len()), (1, 0));
+}
