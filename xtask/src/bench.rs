@@ -19,6 +19,7 @@ pub(crate) mod netns;
 mod policies;
 mod programs;
 mod release;
+mod scale;
 mod services;
 mod simulated;
 mod stages;
@@ -51,6 +52,7 @@ Examples:
   cargo xtask bench idle
   cargo xtask bench policies
   cargo xtask bench release
+  cargo xtask bench scale
   cargo xtask bench services";
 
 #[derive(Args)]
@@ -99,6 +101,9 @@ enum Benchmark {
     /// Compare the working tree with the latest release
     #[command(after_help = EXAMPLES)]
     Release(release::Options),
+    /// Measure one host in a generated network of up to 10,000 endpoints on 500 hosts
+    #[command(after_help = EXAMPLES)]
+    Scale(scale::Options),
     /// Measure load balancing: rule updates, connections to a virtual IP, time until a new backend is used
     #[command(after_help = EXAMPLES)]
     Services(services::Options),
@@ -116,6 +121,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         Some(Benchmark::Idle(options)) => idle::run(options),
         Some(Benchmark::Policies(options)) => policies::run(options),
         Some(Benchmark::Release(options)) => release::run(options),
+        Some(Benchmark::Scale(options)) => scale::run(options),
         Some(Benchmark::Services(options)) => services::run(options),
         None => {
             println!("{:<10} {}", "cluster", cluster::ABOUT);
@@ -128,6 +134,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
             println!("{:<10} {}", "idle", idle::ABOUT);
             println!("{:<10} {}", "policies", policies::ABOUT);
             println!("{:<10} {}", "release", release::ABOUT);
+            println!("{:<10} {}", "scale", scale::ABOUT);
             println!("{:<10} {}", "services", services::ABOUT);
             Ok(ExitCode::SUCCESS)
         }

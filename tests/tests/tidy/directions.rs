@@ -58,7 +58,17 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "netnode-plan",
         ],
     ),
-    ("xtask", &["netdb-tests", "netnode-api"]),
+    (
+        "xtask",
+        &[
+            "netdb-core",
+            "netdb-gossip",
+            "netdb-gossip-core",
+            "netdb-tests",
+            "netnode-api",
+            "netnode-plan",
+        ],
+    ),
 ];
 
 /// The sans-IO crates, which use no sockets, threads, clocks or sources of randomness.

@@ -35,7 +35,7 @@ const PAGES: [&str; 3] =
 /// the directory with the release builds of the programs.
 type Benchmark = (&'static str, &'static str, fn(&str) -> Result<Figures>);
 
-const BENCHMARKS: [Benchmark; 14] = [
+const BENCHMARKS: [Benchmark; 15] = [
     (
         "cluster",
         "xtask bench cluster --json --loss 0 --only-real --only idle,create,burst --programs DIR",
@@ -51,6 +51,7 @@ const BENCHMARKS: [Benchmark; 14] = [
     ("idle", "xtask bench idle --json --programs DIR", results::lines),
     ("discovery", "xtask bench discovery --json --programs DIR", results::lines),
     ("services", "xtask bench services --json --programs DIR", results::lines),
+    ("scale", "xtask bench scale --json --programs DIR", results::lines),
     ("policies", "xtask bench policies --json --programs DIR", results::lines),
     ("dns", "xtask bench dns --json --programs DIR", results::dns),
     ("dashboard", "tests/dashboard-bench DIR", results::text),
