@@ -30,7 +30,7 @@ use netnode_plan::{
     cow_map::CowMap,
     host::{
         desired::Desired,
-        links::{Attached, Netns, Wanted},
+        links::{Attached, Interface, Netns, Wanted},
         overlay::{self, Outcome},
         tunnels::Tunnels,
     },
@@ -249,7 +249,7 @@ impl Net {
                 },
             )
         });
-        overlay::desired_with_endpoints(&overlay::Network {
+        desired_with_endpoints(&overlay::Network {
             id: self.id,
             record: &self.record,
             node: host.node,
@@ -274,7 +274,7 @@ pub(crate) fn wanted(lab: &Lab, host: usize, nets: &[&Net], left: &[&Path]) -> W
     }
     for net in nets {
         let outcome = net.desired(lab, host);
-        assert_eq!((outcome.clashes, outcome.faults), (vec![], vec![]));
+        assert_eq!((outcome.remote.settled.clashes, outcome.faults), (vec![], vec![]));
         for (place, links) in &outcome.wanted.links {
             wanted.update(place.clone(), |there| there.insert_all(links));
         }
@@ -306,4 +306,21 @@ pub(crate) fn settle_one<W: Clone + Into<Desired>>(kernel: &mut impl Kernel, wan
         assert!(Instant::now() < deadline, "{report:?}");
         thread::sleep(RETRY);
     }
+}
+
+/// The desired state of a network together with the interfaces of its local endpoints.
+fn desired_with_endpoints(network: &overlay::Network<'_>) -> Outcome {
+    let mut outcome = overlay::desired(network);
+    if outcome.faults.contains(&overlay::Fault::NoVni) {
+        return outcome;
+    }
+    for (id, attached) in &network.attached {
+        let Some(row) = network.endpoints.get(&(network.node, *id)) else { continue };
+        let (mac, addresses) = (row.record.mac, row.record.addresses.clone());
+        let interface = Interface { id: *id, attached: attached.clone(), mac, addresses };
+        let links =
+            overlay::plug((network.id, network.record), outcome.mtu, interface, &outcome.lost);
+        outcome.wanted.absorb(&links);
+    }
+    outcome
 }

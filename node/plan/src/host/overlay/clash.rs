@@ -91,6 +91,7 @@ impl Settled {
 /// the same result.
 pub fn settle(rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>) -> Settled {
     let mut settled = Settled::default();
+    let Settled { addresses, macs, clashes, contested, .. } = &mut settled;
     // First decide which node owns each endpoint, and then which endpoint owns each address.
     let mut places: BTreeMap<EndpointId, (NodeId, &Row<'_, EndpointRecord>)> = BTreeMap::new();
     for ((owner, id), row) in rows {
@@ -98,12 +99,12 @@ pub fn settle(rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>) -> Settled {
             places.insert(*id, (*owner, row));
             continue;
         };
-        settled.contested.extend([(*owner, *id), (other, *id)]);
+        contested.extend([(*owner, *id), (other, *id)]);
         let wins = (row.record.moves, *owner) > (there.record.moves, other);
         let (winner, loser) = if wins { (*owner, other) } else { (other, *owner) };
         if row.record.moves == there.record.moves && row.live && there.live {
             let (winner, loser) = ((winner, *id), (loser, *id));
-            settled.clashes.push(Clash { claim: Claim::Endpoint, winner, loser });
+            clashes.push(Clash { claim: Claim::Endpoint, winner, loser });
         }
         if wins {
             places.insert(*id, (*owner, row));
@@ -113,18 +114,12 @@ pub fn settle(rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>) -> Settled {
         let place = (*owner, *id);
         for net in &row.record.addresses {
             let claim = Claim::Address(net.addr());
-            let clash = resolve_claim(
-                rows,
-                (&mut settled.addresses, &mut settled.contested),
-                net.addr(),
-                place,
-            );
-            settled.clashes.extend(clash.map(|(winner, loser)| Clash { claim, winner, loser }));
+            let clash = resolve_claim(rows, addresses, contested, net.addr(), place);
+            clashes.extend(clash.map(|(winner, loser)| Clash { claim, winner, loser }));
         }
         let claim = Claim::Mac(row.record.mac);
-        let clash =
-            resolve_claim(rows, (&mut settled.macs, &mut settled.contested), row.record.mac, place);
-        settled.clashes.extend(clash.map(|(winner, loser)| Clash { claim, winner, loser }));
+        let clash = resolve_claim(rows, macs, contested, row.record.mac, place);
+        clashes.extend(clash.map(|(winner, loser)| Clash { claim, winner, loser }));
     }
     settled.ids = places.into_keys().collect();
     settled.clashes.sort();
@@ -156,7 +151,8 @@ pub(super) fn rank(place: Holder, row: &Row<'_, EndpointRecord>) -> Precedence {
 /// the loser if both are on live nodes, so that the conflict can be reported.
 fn resolve_claim<K: Ord>(
     rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>,
-    (holders, contested): (&mut BTreeMap<K, Holder>, &mut BTreeSet<Holder>),
+    holders: &mut BTreeMap<K, Holder>,
+    contested: &mut BTreeSet<Holder>,
     what: K,
     place: Holder,
 ) -> Option<(Holder, Holder)> {

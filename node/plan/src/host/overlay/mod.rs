@@ -99,8 +99,6 @@ pub struct Outcome {
     pub wanted: Desired,
     /// The network's MTU on this node, in bytes.
     pub mtu: u32,
-    /// Conflicts between endpoints or nodes.
-    pub clashes: Vec<Clash>,
     /// Addresses that local endpoints have lost in conflicts.
     pub lost: Lost,
     /// The state that lets a remote row change without a new plan of the network.
@@ -172,7 +170,6 @@ pub fn desired(network: &Network<'_>) -> Outcome {
     add_remote_entries(network, &mut tunnel, &mut outcome);
     links.insert(vxlan, tunnel);
     outcome.lost = outcome.remote.settled.lost(network.node, &network.endpoints);
-    outcome.clashes.clone_from(&outcome.remote.settled.clashes);
     outcome.wanted.links.insert(place, links);
     let tunnels = [port].into();
     let sealed = encrypted.then_some(port).into_iter().collect_small();
@@ -181,22 +178,6 @@ pub fn desired(network: &Network<'_>) -> Outcome {
     let firewall =
         HostFirewall { own_links, tunnels, frames, lacks_hosts, sealed, ..HostFirewall::default() };
     outcome.wanted.add_host_firewall(firewall);
-    outcome
-}
-
-/// Like [`desired`], but includes the links of all attached endpoints.
-pub fn desired_with_endpoints(network: &Network<'_>) -> Outcome {
-    let mut outcome = desired(network);
-    if outcome.faults.contains(&Fault::NoVni) {
-        return outcome;
-    }
-    for (id, attached) in &network.attached {
-        let Some(row) = network.endpoints.get(&(network.node, *id)) else { continue };
-        let (mac, addresses) = (row.record.mac, row.record.addresses.clone());
-        let interface = Interface { id: *id, attached: attached.clone(), mac, addresses };
-        let links = plug((network.id, network.record), outcome.mtu, interface, &outcome.lost);
-        outcome.wanted.absorb(&links);
-    }
     outcome
 }
 

@@ -1,12 +1,12 @@
 //! Describes endpoint conflicts to users: the other endpoint, its host, and the remedy.
 
 use alloc::{
+    borrow::ToOwned,
     collections::BTreeMap,
     format,
     string::{String, ToString},
     vec::Vec,
 };
-use core::cmp::Ordering;
 
 use netdb_gossip_core::identity::{Name, NodeId};
 
@@ -88,15 +88,18 @@ pub fn namesakes(
     node: NodeId,
     rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>,
 ) -> BTreeMap<EndpointId, Rival> {
-    let mut own: BTreeMap<CaselessName<'_>, Vec<(Holder, &Row<'_, EndpointRecord>)>> =
-        BTreeMap::new();
+    let mut own: BTreeMap<String, Vec<_>> = BTreeMap::new();
     for (place, row) in rows.iter().filter(|((owner, _), _)| *owner == node) {
-        own.entry(CaselessName(row.record.name.as_str())).or_default().push((*place, row));
+        own.entry(row.record.name.as_str().to_ascii_lowercase()).or_default().push((*place, row));
     }
     let mut found = BTreeMap::new();
+    // DNS ignores case (RFC 4343). One buffer serves all rows, because a network may have many.
+    let mut lowercase = String::new();
     for (place, row) in rows.iter().filter(|(_, row)| row.live) {
         let (there, name) = (rank(*place, row), &row.record.name);
-        for (at, here) in own.get(&CaselessName(name.as_str())).into_iter().flatten() {
+        name.as_str().clone_into(&mut lowercase);
+        lowercase.make_ascii_lowercase();
+        for (at, here) in own.get(&lowercase).into_iter().flatten() {
             // An endpoint that is moving has a row on its old node and on its new node, and must not conflict with
             // itself.
             let is_other = at.1 != place.1 && !is_replica(here.record, row.record);
@@ -118,33 +121,3 @@ fn is_replica(one: &EndpointRecord, other: &EndpointRecord) -> bool {
         one.service.as_str().eq_ignore_ascii_case(other.service.as_str())
     })
 }
-
-/// A name that compares case-insensitively, as in DNS (RFC 4343).
-#[derive(Clone, Copy, Debug)]
-struct CaselessName<'a>(&'a str);
-
-impl CaselessName<'_> {
-    fn lowercase_bytes(self) -> impl Iterator<Item = u8> {
-        self.0.bytes().map(|byte| byte.to_ascii_lowercase())
-    }
-}
-
-impl Ord for CaselessName<'_> {
-    fn cmp(&self, other: &Self) -> Ordering {
-        self.lowercase_bytes().cmp(other.lowercase_bytes())
-    }
-}
-
-impl PartialOrd for CaselessName<'_> {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for CaselessName<'_> {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl Eq for CaselessName<'_> {}

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use netdb_gossip_core::identity::Name;
 use proptest::prelude::*;
 
-use super::{desired_with_endpoints as desired, *};
+use super::*;
 use crate::records::{Backend, Driver, Mac, NetworkOptions, Subnet};
 use crate::{
     host::{
@@ -114,7 +114,7 @@ fn remote_endpoints_get_fdb_entries_and_local_endpoints_get_links() {
     let end = &sandbox[&LinkName::new("eth0").unwrap()];
     assert_eq!((end.mac, end.mtu), (Some(Mac([2, 0, 0, 0, 0, 1])), 1450));
     assert_eq!(end.settings[&Setting::AcceptRa], 0);
-    assert_eq!((outcome.clashes, outcome.faults), (vec![], vec![]));
+    assert_eq!((outcome.remote.settled.clashes, outcome.faults), (vec![], vec![]));
 }
 
 #[test]
@@ -149,12 +149,12 @@ fn fdb_entry_follows_a_moved_endpoint() {
         let tunnels: Vec<_> = vxlan(&outcome).fdb_remote.values().collect();
         // The entry points to the new node even if that node fails before the old node has deleted its row.
         assert_eq!(tunnels, [&"192.0.2.3".parse::<IpAddr>().unwrap()]);
-        assert_eq!(outcome.clashes, []);
+        assert_eq!(outcome.remote.settled.clashes, []);
     }
     let same = [mine, old, (THIRD, 2, true, endpoint(2, "192.0.2.3", 4))];
     let outcome = desired(&network(&record, &same));
     let (winner, loser) = ((THIRD, id(2)), (OTHER, id(2)));
-    assert_eq!(outcome.clashes, [Clash { claim: Claim::Endpoint, winner, loser }]);
+    assert_eq!(outcome.remote.settled.clashes, [Clash { claim: Claim::Endpoint, winner, loser }]);
 }
 
 #[test]
@@ -183,7 +183,11 @@ fn an_endpoint_on_a_live_node_wins_an_address_conflict_with_one_on_a_failed_node
         let rows = [mine.clone(), first, (THIRD, 3, true, given_again.clone())];
         let outcome = desired(&network(&record, &rows));
         assert!(vxlan(&outcome).neighbours.values().all(|mac| *mac == given_again.mac));
-        assert_eq!(outcome.clashes.len(), clashes, "one for each family, if both are alive");
+        assert_eq!(
+            outcome.remote.settled.clashes.len(),
+            clashes,
+            "one for each family, if both are alive"
+        );
     }
 }
 
@@ -200,7 +204,7 @@ fn duplicate_mac_address_gets_only_one_fdb_entry() {
         assert_eq!(ports.count(), 1, "{owner} {live}");
         let (winner, loser, claim) = ((owner, id(2)), (ME, id(1)), Claim::Mac(mine.3.mac));
         let clash = live.then_some(Clash { claim, winner, loser });
-        assert_eq!(outcome.clashes, Vec::from_iter(clash));
+        assert_eq!(outcome.remote.settled.clashes, Vec::from_iter(clash));
     }
 }
 
@@ -328,13 +332,15 @@ fn address_conflict_message_names_the_winner_and_its_host() {
         EndpointRecord { name: Name::new("web-1").unwrap(), mac: Mac([2; 6]), ..young.clone() };
     let rows = [(ME, 2, true, young), (OTHER, 3, true, old)];
     let network = network(&record, &rows);
-    let lost = winners(ME, &desired(&network).clashes, &network.endpoints);
+    let lost = winners(ME, &desired(&network).remote.settled.clashes, &network.endpoints);
     let told = lost[&id(2)].describe("host h2");
     assert!(
         told.starts_with("10.0.0.2 is already in use by the older endpoint web-1 on host h2"),
         "{told}"
     );
-    assert!(winners(OTHER, &desired(&network).clashes, &network.endpoints).is_empty());
+    assert!(
+        winners(OTHER, &desired(&network).remote.settled.clashes, &network.endpoints).is_empty()
+    );
 }
 
 proptest! {
@@ -412,4 +418,20 @@ proptest! {
             }
         }
     }
+}
+
+/// The desired state of a network together with the interfaces of its local endpoints.
+fn desired(network: &Network<'_>) -> Outcome {
+    let mut outcome = super::desired(network);
+    if outcome.faults.contains(&Fault::NoVni) {
+        return outcome;
+    }
+    for (id, attached) in &network.attached {
+        let Some(row) = network.endpoints.get(&(network.node, *id)) else { continue };
+        let (mac, addresses) = (row.record.mac, row.record.addresses.clone());
+        let interface = Interface { id: *id, attached: attached.clone(), mac, addresses };
+        let links = plug((network.id, network.record), outcome.mtu, interface, &outcome.lost);
+        outcome.wanted.absorb(&links);
+    }
+    outcome
 }

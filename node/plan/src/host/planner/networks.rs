@@ -242,7 +242,7 @@ impl Planner {
             heard: self.heard,
         };
         let outcome = overlay::desired(&network);
-        self.record_conflicts(&outcome.clashes, &network.endpoints, plan);
+        self.record_conflicts(&outcome.remote.settled.clashes, &network.endpoints, plan);
         (plan.desired, plan.mtu, plan.lost) = (outcome.wanted, Some(outcome.mtu), outcome.lost);
         plan.remote = outcome.remote;
         plan.has_links = !outcome.faults.contains(&overlay::Fault::NoVni);
