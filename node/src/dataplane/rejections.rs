@@ -95,7 +95,8 @@ impl Rejections {
             let Some(at @ (Netns::Host | Netns::Sandbox(_))) = rejected_in(failure) else {
                 continue;
             };
-            let features = FilterFeature::ALL.map(|it| (it, describe(it, &failure.error))).into();
+            let features =
+                FilterFeature::ALL.iter().map(|&it| (it, describe(it, &failure.error))).collect();
             let before = self.namespaces.insert(at.clone(), Frozen { features, retried: None });
             has_changed |= before.is_none_or(|it| it.features.len() < FilterFeature::ALL.len());
         }

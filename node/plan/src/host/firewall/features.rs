@@ -11,8 +11,10 @@ use alloc::{collections::BTreeSet, string::String, vec::Vec};
 
 use super::{Chain, Expr, Field, Table, Tables, USER, Verdict};
 
-/// A group of rules that can be installed without the other groups.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+/// A group of rules that can be installed without the other groups. The groups that protect containers come first.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::VariantArray,
+)]
 pub enum FilterFeature {
     /// Ingress and egress rules.
     #[strum(to_string = "network policies")]
@@ -56,22 +58,8 @@ pub enum FilterFeature {
 }
 
 impl FilterFeature {
-    /// All features, starting with those that protect containers.
-    pub const ALL: [Self; 13] = [
-        Self::Policies,
-        Self::Encryption,
-        Self::WireGuard,
-        Self::Isolation,
-        Self::PublishedPorts,
-        Self::Mesh,
-        Self::Localhost,
-        Self::Uplinks,
-        Self::Balancing,
-        Self::HalfClosed,
-        Self::Limits,
-        Self::GatewayDns,
-        Self::NestedDns,
-    ];
+    /// All features.
+    pub const ALL: &[Self] = <Self as strum::VariantArray>::VARIANTS;
 
     /// Determines from a chain's name which feature the chain belongs to.
     fn of_chain(name: &str) -> Option<Self> {

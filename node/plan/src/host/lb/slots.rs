@@ -38,11 +38,10 @@ fn largest_remainder<T: Copy + Ord>(weights: &[(T, usize)]) -> BTreeMap<T, usize
         given += whole;
     }
     by_remainder.sort_by(|(one, at), (other, there)| other.cmp(one).then(at.cmp(there)));
-    let mut left = rest.saturating_sub(given);
+    let left = rest.saturating_sub(given);
     for (_, at) in by_remainder.iter().take(left) {
         if let Some(count) = counts.get_mut(at) {
             *count += 1;
-            left = left.saturating_sub(1);
         }
     }
     counts

@@ -208,14 +208,12 @@ impl Balances {
     }
 
     fn change_remembered(&mut self, change: impl Fn(&mut Remembered)) {
-        let some = self.networks.iter_mut().filter(|(_, on)| !on.remembered.is_empty());
-        let some: Vec<NetworkId> = some
-            .map(|(network, on)| {
-                change(&mut on.remembered);
-                *network
-            })
-            .collect();
-        for network in some {
+        let mut changed = Vec::new();
+        for (network, on) in self.networks.iter_mut().filter(|(_, on)| !on.remembered.is_empty()) {
+            change(&mut on.remembered);
+            changed.push(*network);
+        }
+        for network in changed {
             self.rebalance_all(network);
         }
     }

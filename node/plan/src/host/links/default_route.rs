@@ -26,12 +26,8 @@ impl Route {
 
     /// The default route over a gateway.
     pub fn default_over(gateway: IpAddr) -> Option<Self> {
-        let nowhere = match gateway {
-            IpAddr::V4(_) => IpAddr::from([0; 4]),
-            IpAddr::V6(_) => IpAddr::from([0; 16]),
-        };
         // A prefix length of 0 is valid in both families.
-        Some(Self::new(IpNet::new(nowhere, 0).ok()?, Some(gateway)))
+        Some(Self::new(IpNet::new(gateway, 0).ok()?.trunc(), Some(gateway)))
     }
 }
 

@@ -76,19 +76,13 @@ impl Packet {
         let size = self.size.max(MIN_SIZE);
         let udp_len = size.saturating_sub(20).to_be_bytes();
         let [high, low] = size.to_be_bytes();
-        let mut ip = [0x45, 0, high, low, 0, 0, 0, 0, 1, IPPROTO_UDP, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-        for (into, byte) in ip.iter_mut().skip(12).zip(SOURCE_IP.iter().chain(&DESTINATION_IP)) {
-            *into = *byte;
-        }
-        let checksum = checksum(&ip);
-        for (into, byte) in ip.iter_mut().skip(10).zip(checksum) {
-            *into = byte;
-        }
+        let start = [0x45, 0, high, low, 0, 0, 0, 0, 1, IPPROTO_UDP];
+        let ip_header = |sum: [u8; 2]| [&start[..], &sum, &SOURCE_IP, &DESTINATION_IP].concat();
         let mut frame = Vec::with_capacity(ETHERNET_LEN + usize::from(size));
         frame.extend(mac_of(to).0);
         frame.extend(mac_of(self.from).0);
         frame.extend(ETH_P_IP);
-        frame.extend(ip);
+        frame.extend(ip_header(checksum(&ip_header([0; 2]))));
         frame.extend([PORT, PORT, udp_len, pseudo_header_sum(udp_len).to_be_bytes()].concat());
         frame.extend(MAGIC);
         frame.push(u8::from(self.is_back));
@@ -135,11 +129,7 @@ fn finish_checksum(frame: &mut [u8]) {
 
 /// The one's complement sum of the UDP pseudo-header.
 fn pseudo_header_sum(udp_len: [u8; 2]) -> u16 {
-    sum(
-        &[SOURCE_IP, DESTINATION_IP, [0, IPPROTO_UDP, 0, 0], [udp_len[0], udp_len[1], 0, 0]]
-            .concat(),
-        0,
-    )
+    sum(&[&SOURCE_IP[..], &DESTINATION_IP, &[0, IPPROTO_UDP], &udp_len].concat(), 0)
 }
 
 #[cfg(test)]

@@ -94,10 +94,6 @@ impl Trouble {
             None => Some(Self::Silent),
         }
     }
-
-    fn is_same_kind(self, other: Self) -> bool {
-        self == other || matches!((self, other), (Self::Narrow(_), Self::Narrow(_)))
-    }
 }
 
 impl Troubles {
@@ -119,7 +115,7 @@ impl Troubles {
     /// Whether `self` and `other` have the same kind of fault in each direction, ignoring the measured packet sizes.
     pub(super) fn are_same_kind(self, other: Self) -> bool {
         let alike = |one: Option<Trouble>, other: Option<Trouble>| match (one, other) {
-            (Some(one), Some(other)) => one.is_same_kind(other),
+            (Some(Trouble::Narrow(_)), Some(Trouble::Narrow(_))) => true,
             (one, other) => one == other,
         };
         alike(self.from, other.from) && alike(self.to, other.to)

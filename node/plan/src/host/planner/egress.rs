@@ -194,24 +194,14 @@ impl<'a> EgressInterfaces<'a> {
         let mut exits = Self { locals, by_sandbox: BTreeMap::new(), containers: BTreeMap::new() };
         for (id, local) in locals.iter().filter(|(_, local)| local.netns != HOST) {
             exits.containers.entry(&local.netns).or_default().push((*id, local));
-            let (secondary, endpoint) = (None, *id);
-            let exit = match &local.egress_link {
-                Some(out) => EgressInterface {
-                    endpoint,
-                    network: out.network,
-                    addresses: out.usable_addresses().collect(),
-                    secondary,
-                },
+            let (network, addresses) = match &local.egress_link {
+                Some(out) => (out.network, out.usable_addresses().collect()),
                 None if local.default_route && has_host_gateway(local, catalog) => {
-                    EgressInterface {
-                        endpoint,
-                        network: local.network,
-                        addresses: local.addresses.clone(),
-                        secondary,
-                    }
+                    (local.network, local.addresses.clone())
                 }
                 None => continue,
             };
+            let exit = EgressInterface { endpoint: *id, network, addresses, secondary: None };
             exits.by_sandbox.insert(&local.netns, exit);
         }
         for (path, exit) in &mut exits.by_sandbox {

@@ -35,10 +35,8 @@ pub fn shares(
     catalog: &Catalog,
     locals: &Locals,
 ) -> BTreeMap<ServiceId, MeshRecord> {
-    mesh::shares(
-        services,
-        &local_backends(catalog, &EgressInterfaces::new(&locals_with_ports(locals), catalog)),
-    )
+    let locals = locals_with_ports(locals);
+    mesh::shares(services, &local_backends(catalog, &EgressInterfaces::new(&locals, catalog)))
 }
 
 /// The rows that advertise the local backends of each service with mesh ports.
@@ -48,11 +46,9 @@ pub fn mesh_rows(
     locals: &Locals,
     entrances: &IngressPorts,
 ) -> mesh::Rows {
-    mesh::rows(
-        services,
-        &local_backends(catalog, &EgressInterfaces::new(&locals_with_ports(locals), catalog)),
-        entrances,
-    )
+    let locals = locals_with_ports(locals);
+    let exits = EgressInterfaces::new(&locals, catalog);
+    mesh::rows(services, &local_backends(catalog, &exits), entrances)
 }
 
 /// The local endpoints that are service backends.

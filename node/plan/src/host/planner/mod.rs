@@ -194,30 +194,27 @@ impl Planner {
         // A host without endpoints has no stale kernel entries, so it need not wait for the rows of other nodes.
         let heard = locals.is_empty();
         let balances = Balances::new(host.node);
-        let (tables, catalog, services) = (Tables::default(), Arc::default(), Arc::default());
-        let (left, cut_off, egress_errors) = (BTreeSet::new(), BTreeSet::new(), BTreeMap::new());
-        let (plan, stale) = (Plan::default(), true);
         Self {
             host,
             setup: Arc::default(),
             locals,
-            tables,
-            catalog,
-            services,
+            tables: Tables::default(),
+            catalog: Arc::default(),
+            services: Arc::default(),
             balances,
             forwards: Forwards::new(),
             heard,
-            left,
-            cut_off,
-            egress_errors,
+            left: BTreeSet::new(),
+            cut_off: BTreeSet::new(),
+            egress_errors: BTreeMap::new(),
             host_access: HostAccessPlan::default(),
             overlay_access: BTreeMap::new(),
             remote_ingress: MultiMap::default(),
             networks: BTreeMap::new(),
             containers: Containers::default(),
             outdated: Outdated { all: true, ..Outdated::default() },
-            plan,
-            stale,
+            plan: Plan::default(),
+            stale: true,
         }
     }
 

@@ -63,11 +63,9 @@ pub(super) fn plan(kept: &[LinkStates<'_>], changes: &[Action]) -> Vec<Action> {
         kept.iter().filter(|(_, _, link, there)| link.kind == Kind::Bridge && there.mark.is_some());
     let bridges: BTreeMap<_, _> =
         bridges.map(|(at, name, link, _)| ((*at, *name), &link.neighbours)).collect_small();
-    let ports = kept.iter().filter_map(|(at, _, link, _)| match (&link.kind, &link.port_of) {
-        (Kind::Veth { peer_at, peer }, Some((bridge, port))) => {
-            Some(((peer_at, peer), (*at, bridge, port, *bridges.get(&(*at, bridge))?)))
-        }
-        _ => None,
+    let ports = kept.iter().filter_map(|(at, _, link, _)| {
+        let (bridge, port) = link.port_of.as_ref()?;
+        Some((link.veth_peer()?, (*at, bridge, port, *bridges.get(&(*at, bridge))?)))
     });
     let ports: BTreeMap<_, _> = ports.collect();
     let mut push_change = |at: &Netns, name: &LinkName, change| {
@@ -129,11 +127,7 @@ fn new_addresses(link: &Link, changes: &[&LinkChange]) -> Vec<Neighbour> {
         LinkChange::Setting(..) => link.handed_over,
         _ => false,
     });
-    let is_new = |net: &&IpNet| {
-        all || changes
-            .iter()
-            .any(|change| matches!(change, LinkChange::AddAddress(new) if new == *net))
-    };
+    let is_new = |net: &&IpNet| all || changes.contains(&&LinkChange::AddAddress(**net));
     link.addresses.iter().filter(is_new).map(|net| (net.addr(), mac)).collect()
 }
 

@@ -18,8 +18,7 @@ use super::{Action, LinkChange, announce, container, fresh::initial_state};
 use crate::{
     cow_map::CowMap,
     host::links::{
-        Kind, LOOPBACK, Link, Links, Mark, Netns, REPLY_TABLE, Route, Seen, SeenLink, Setting,
-        Wanted,
+        Kind, LOOPBACK, Link, Mark, Netns, REPLY_TABLE, Route, Seen, SeenLink, Setting, Wanted,
     },
     records::LinkName,
 };
@@ -69,13 +68,9 @@ pub fn plan(wanted: &Wanted, seen: &Seen) -> Plan {
             plan.actions.push(Action::AddNamespace(*network));
         }
     }
-    let mut links: Vec<(&Netns, &LinkName, &Link)> = wanted
-        .iter()
-        .flat_map(|(place, links)| links.iter().map(move |(name, link)| (place, name, link)))
-        .filter(|(place, name, link)| match &link.kind {
-            Kind::Veth { peer_at, peer } => !blocked(place, name) && !blocked(peer_at, peer),
-            _ => !blocked(place, name),
-        })
+    let mut links: Vec<(&Netns, &LinkName, &Link)> = all_links(wanted)
+        .filter(|(place, name, _)| !blocked(place, name))
+        .filter(|(.., link)| link.veth_peer().is_none_or(|(at, peer)| !blocked(at, peer)))
         .filter(|(place, name, link)| !comparison.is_moved_by_runtime((place, name), link))
         .collect();
     // Order matters: creating one end of a veth pair also creates its peer, and a stacked link needs its parent first.
@@ -114,6 +109,10 @@ pub fn plan(wanted: &Wanted, seen: &Seen) -> Plan {
     plan
 }
 
+fn all_links(wanted: &Wanted) -> impl Iterator<Item = (&Netns, &LinkName, &Link)> {
+    wanted.iter().flat_map(|(at, links)| links.iter().map(move |(name, link)| (at, name, link)))
+}
+
 fn find_obstacles(wanted: &Wanted, seen: &Seen) -> Vec<Obstacle> {
     let mut found = Vec::new();
     for (at, links) in wanted {
@@ -148,18 +147,12 @@ type LinkRef<'a> = (&'a Netns, &'a LinkName);
 
 impl<'a> Comparison<'a> {
     fn new(wanted: &'a Wanted, seen: &'a Seen) -> Self {
-        let all = wanted
-            .iter()
-            .flat_map(|(at, links)| links.iter().map(move |(name, link)| ((at, name), link)));
-        let veth_creators = all.filter_map(|(made, link)| Some((link.veth_peer()?, made)));
-        let handed_over = wanted.values().flat_map(Links::values);
-        let handed_over = handed_over.filter(|link| link.handed_over).map(|link| link.mark);
-        Self {
-            wanted,
-            seen,
-            veth_creators: veth_creators.collect(),
-            handed_over: handed_over.collect(),
+        let (mut veth_creators, mut handed_over) = (BTreeMap::new(), BTreeSet::new());
+        for (at, name, link) in all_links(wanted) {
+            veth_creators.extend(link.veth_peer().map(|peer| (peer, (at, name))));
+            handed_over.extend(link.handed_over.then_some(link.mark));
         }
+        Self { wanted, seen, veth_creators, handed_over }
     }
 
     /// Whether a container runtime has moved the link to another namespace.

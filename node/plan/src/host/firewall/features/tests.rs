@@ -120,10 +120,10 @@ fn chains(there: &SeenFirewall, of: Option<FilterFeature>) -> Vec<(&String, &Cha
 fn a_feature_whose_update_the_kernel_rejects_keeps_its_old_rules_while_others_are_updated() {
     let old = apply(&firewall(1), &SeenFirewall::default());
     let new = apply(&firewall(2), &old);
-    for frozen in FilterFeature::ALL {
+    for &frozen in FilterFeature::ALL {
         let mixed = apply(&with_frozen(firewall(2), &[frozen]), &old);
         assert_ne!(chains(&old, Some(frozen)), [], "{frozen}");
-        for feature in FilterFeature::ALL.map(Some).into_iter().chain([None]) {
+        for feature in FilterFeature::ALL.iter().copied().map(Some).chain([None]) {
             let expected = if feature == Some(frozen) { &old } else { &new };
             assert_eq!(chains(&mixed, feature), chains(expected, feature), "{frozen}");
         }
@@ -144,7 +144,7 @@ fn installed_policy_sets_are_kept_if_the_kernel_rejects_the_removal_of_all_polic
 
 #[test]
 fn a_feature_whose_rules_the_kernel_never_accepted_installs_no_rules() {
-    let wanted = with_frozen(firewall(1), &FilterFeature::ALL);
+    let wanted = with_frozen(firewall(1), FilterFeature::ALL);
     let there = apply(&wanted, &SeenFirewall::default());
     assert!(there.ours.keys().eq([&Layer::Packets]));
     let names: Vec<&String> = there.ours[&Layer::Packets].chains.keys().collect();
