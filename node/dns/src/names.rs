@@ -5,29 +5,7 @@ pub(crate) mod fake;
 
 use std::net::{IpAddr, SocketAddr};
 
-/// The address family of a query.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Family {
-    /// IPv4, a record of type A.
-    V4,
-    /// IPv6, a record of type AAAA.
-    V6,
-}
-
-/// The result of looking up a name in the tables.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// Matching records were written, in response order.
-    Found,
-    /// The name exists, but without matching records.
-    NoData,
-    /// The name belongs to our domain and does not exist in either family.
-    NoName,
-    /// The name may exist, but the tables of one of the client's networks are not in sync yet. The client has to retry.
-    Unsure,
-    /// The name is not in our domain: forward the query.
-    NotOurs,
-}
+pub use netnode_values::{Family, Verdict};
 
 /// Whether netnode's own answer for a container is final. It is not while the container's networks are unknown, because
 /// the container engine's resolver may know the same name on a network that takes precedence.

@@ -17,11 +17,11 @@ use netnode_docker::{Inventory, Resolution};
 use netnode_kernel::ENGINE_RESOLVER;
 use netnode_plan::{
     host::{
-        dns::{self, Hostname, SearchList, Searches, Seat, View, Zone, Zones},
+        dns::{Hostname, SearchList, Searches, Seat, View, Zone, Zones},
         links::HOST,
         planner::Locals,
     },
-    records::{self, NetworkId},
+    records::NetworkId,
     tables::catalog::Catalog,
 };
 use netnode_runtime::lock;
@@ -387,10 +387,6 @@ impl SandboxNames {
 
 impl Names for SandboxNames {
     fn addresses(&self, name: &str, family: Family, out: &mut Vec<IpAddr>) -> Verdict {
-        let family = match family {
-            Family::V4 => records::Family::V4,
-            Family::V6 => records::Family::V6,
-        };
         let order = self.order.fetch_add(1, Ordering::Relaxed);
         let found =
             self.with_scope(Some(name), |scope| match (scope.resolve(name), scope.hostname) {
@@ -403,19 +399,19 @@ impl Names for SandboxNames {
                 }
             });
         let data = self.store.read();
-        let podman = data.podman_container(&self.path).filter(|_| found == dns::Verdict::NotOurs);
+        let podman = data.podman_container(&self.path).filter(|_| found == Verdict::NotOurs);
         let found = match podman.and_then(|it| it.addresses(name)) {
-            Some(all) if all.is_empty() => dns::Verdict::NoName,
+            Some(all) if all.is_empty() => Verdict::NoName,
             Some(all) => docker::write_rotated(&all, family, order, out),
             None => found,
         };
         if data.search_domains.is_empty() {
-            return convert_verdict(found);
+            return found;
         }
         let list = SearchList { own: &self.settings.domain, others: &data.search_domains };
         let now_ms = u64::try_from(self.created_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         let mut searches = lock(&self.searches);
-        convert_verdict(searches.handle(now_ms, list, (name, family), found))
+        searches.handle(now_ms, list, (name, family), found)
     }
 
     fn pointers(&self, address: IpAddr, out: &mut Vec<String>) -> Verdict {
@@ -425,7 +421,7 @@ impl Names for SandboxNames {
             out.extend_from_slice(names);
             return Verdict::Found;
         }
-        convert_verdict(self.with_scope(None, |scope| scope.view.pointers(address, out)))
+        self.with_scope(None, |scope| scope.view.pointers(address, out))
     }
 
     fn ttl(&self) -> u32 {
@@ -467,16 +463,6 @@ impl Names for SandboxNames {
         self.with_scope(Some(name), |scope| {
             scope.container.is_some_and(|it| it.prefers_engine(&scope.view, name, addresses))
         })
-    }
-}
-
-fn convert_verdict(verdict: dns::Verdict) -> Verdict {
-    match verdict {
-        dns::Verdict::Found => Verdict::Found,
-        dns::Verdict::NoData => Verdict::NoData,
-        dns::Verdict::NoName => Verdict::NoName,
-        dns::Verdict::Unsure => Verdict::Unsure,
-        dns::Verdict::NotOurs => Verdict::NotOurs,
     }
 }
 

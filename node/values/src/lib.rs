@@ -1,4 +1,4 @@
-//! The drivers, modes, states and ports that the control API and the planner share.
+//! The drivers, modes, states and ports that the control API, the DNS server and the planner share.
 //!
 //! The API carries the text form of a value (`Display` and `FromStr`), whereas rows and state files use its serde form.
 //! Variants must therefore never be renamed or reordered.
@@ -8,16 +8,20 @@
 extern crate alloc;
 
 mod driver;
+mod family;
 mod link_name;
 pub mod ports;
 pub mod published;
 mod service;
+mod verdict;
 
 use alloc::{format, string::String};
 
 pub use driver::{Driver, Scope};
+pub use family::Family;
 pub use link_name::{LinkName, LinkNameError};
 pub use service::{BackendState, ExternalTraffic, Health, Protocol, PublishMode, ServiceMode};
+pub use verdict::Verdict;
 
 /// The label of a service whose names resolve as on Docker's bridge: to the containers that have them, even if those are
 /// unhealthy. The value lists the names, with commas. They exist even without a container, so that a lookup is never

@@ -21,8 +21,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("netnode-plan", &["netdb-core", "netdb-gossip-core", "netnode-fix", "netnode-values"]),
     ("netdb-sim", &["netdb-core", "netdb-gossip-core", "netnode-plan"]),
     ("netnode-kernel", &["netnode-plan"]),
-    // The DNS server needs no workspace crate, because its caller supplies all names.
-    ("netnode-dns", &[]),
+    // The DNS server needs no tables, because its caller supplies all names.
+    ("netnode-dns", &["netnode-values"]),
     ("netnode-api", &["netnode-fix", "netnode-values"]),
     ("netnode-version", &[]),
     ("netnode-cli", &["netnode-api", "netnode-version"]),

@@ -26,7 +26,6 @@
 mod aliases;
 mod backend;
 mod endpoint;
-mod family;
 mod features;
 mod id;
 mod mac;
@@ -57,7 +56,6 @@ pub(crate) use endpoint::latest;
 pub use endpoint::{
     EndpointError, EndpointRecord, MAX_ADDRESSES, MAX_ALIASES, MAX_SANDBOX, host_endpoint_name,
 };
-pub use family::Family;
 pub use features::{FEATURES, Feature};
 pub use id::{EndpointId, NetworkId, ParseIdError, ServiceId};
 pub use mac::{Mac, ParseMacError};
@@ -67,7 +65,7 @@ pub use mesh::{
 };
 pub use netdb_core::records::{ABSENT, ATTACHMENTS};
 pub use netnode_values::{
-    BackendState, Driver, ExternalTraffic, Health, Protocol, PublishMode, ServiceMode,
+    BackendState, Driver, ExternalTraffic, Family, Health, Protocol, PublishMode, ServiceMode,
     ports::{MAX_RANGE, MAX_SHIFTED, PortRange, RangeError},
 };
 pub use netnode_values::{LinkName, LinkNameError};

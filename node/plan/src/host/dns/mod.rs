@@ -28,10 +28,11 @@ mod zones;
 use crate::records::Family;
 pub use check::{DnsNameError, check};
 pub use hostname::Hostname;
+pub use netnode_values::Verdict;
 pub use order::lookup_order;
 pub use search::{SearchList, Searches};
 pub use shadowed::{Shadowed, shadowed};
-pub use view::{Seat, Verdict, View};
+pub use view::{Seat, View};
 pub use zone::{OwnerStatus, Part, Zone};
 pub use zones::Zones;
 

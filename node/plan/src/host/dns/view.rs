@@ -4,23 +4,9 @@ use alloc::{format, string::String, vec::Vec};
 use core::{net::IpAddr, slice};
 
 use ipnet::IpNet;
+use netnode_values::Verdict;
 
 use super::{Family, Part, Zone, zone::TASKS_PREFIX};
-
-/// The outcome of a lookup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// The name has records of the requested type.
-    Found,
-    /// The name exists, but currently has no records of the requested type.
-    NoData,
-    /// The name is in our domain, but doesn't exist.
-    NoName,
-    /// The name may exist, because the sandbox's networks are still synchronising.
-    Unsure,
-    /// The name is external, and is left to the upstream resolvers.
-    NotOurs,
-}
 
 /// The DNS data of one network that a sandbox is attached to.
 #[derive(Clone, Copy, Debug)]
