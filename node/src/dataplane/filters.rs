@@ -116,23 +116,17 @@ impl FilterCache {
         wanted: &firewall::Wanted,
         before: &firewall::Wanted,
     ) -> Option<Vec<FilterUpdate>> {
-        let mut changed = Vec::new();
+        let mut steps = Vec::new();
         for (at, was, rules) in wanted.differences(before) {
             let (_, firewall) = was.zip(rules).filter(|_| *at != Netns::Host)?;
             // If no rules are desired and none are cached, nothing has to be read.
-            if self
-                .applied
-                .get(at)
-                .map_or(!firewall.is_empty(), |applied| applied.rules != *firewall)
-            {
-                changed.push((at, firewall));
+            let applied = self.applied.get(at);
+            if applied.map_or(!firewall.is_empty(), |applied| applied.rules != *firewall) {
+                steps.push(applied?.build_update(at, firewall)?);
             }
         }
-        let changed = changed.into_iter();
-        let steps: Option<Vec<FilterUpdate>> = changed
-            .map(|(at, firewall)| self.applied.get(at)?.build_update(at, firewall))
-            .collect();
-        steps.map(|steps| steps.into_iter().filter(|step| !step.actions.is_empty()).collect())
+        steps.retain(|step| !step.actions.is_empty());
+        Some(steps)
     }
 
     /// Plans the removal of conntrack entries that contradict the host's desired rules. If rules were

@@ -225,7 +225,7 @@ impl PathTester {
                     let answer = answer.ok();
                     self.paths.handle_answer(self.now(), path, answer.as_deref());
                 }
-                () = async { match next { Some(next) => sleep_until(next).await, None => std::future::pending().await } } => {
+                () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => {
                     if self.lacks_socket() {
                         self.open_sockets().await;
                     }
@@ -457,7 +457,5 @@ async fn diagnose_local_end(targets: TestTargets, path: Path, is_missing: bool) 
 
 /// Returns a random number, or zero if `getrandom` fails, in which case the node cannot work anyway.
 fn random() -> u64 {
-    let mut bytes = [0; 8];
-    let _ = getrandom::fill(&mut bytes);
-    u64::from_ne_bytes(bytes)
+    getrandom::u64().unwrap_or_default()
 }

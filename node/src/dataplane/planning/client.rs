@@ -105,21 +105,14 @@ impl PlanningClient {
     /// Waits until the kernel matches the current plan. After a timeout, reconciliation continues in the
     /// background.
     pub(crate) async fn wait_reconciled(&self) {
-        let _ = timeout(
-            self.attach_timeout,
-            self.snapshot.clone().wait_for(|snapshot| snapshot.settled),
-        )
-        .await;
+        let _ = timeout(self.attach_timeout, self.watch().wait_for(|it| it.settled)).await;
     }
 
     /// Waits until an endpoint is ready or has failed.
     pub(crate) async fn wait_endpoint(&self, id: EndpointId) {
         let mut snapshot = self.snapshot.clone();
         let done = snapshot.wait_for(|snapshot| {
-            matches!(
-                snapshot.states.get(&id),
-                Some(State::Ready | State::Error(_) | State::Conflict(_))
-            )
+            snapshot.states.get(&id).is_some_and(|state| !matches!(state, State::Pending(_)))
         });
         // After a timeout, the setup continues in the background.
         let _ = timeout(self.attach_timeout, done).await;

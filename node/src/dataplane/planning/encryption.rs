@@ -45,11 +45,7 @@ impl IpsecClient {
                 settled: settled && planner.is_heard(),
             })
         };
-        self.desired.send_if_modified(|current| {
-            let is_new = *current != desired;
-            *current = desired;
-            is_new
-        });
+        self.desired.send_if_modified(|current| std::mem::replace(current, desired) != *current);
     }
 
     /// Returns the states of endpoints on encrypted overlays for which IPsec has failed, or keys with a live

@@ -377,20 +377,13 @@ fn bind_sockets(front: &Front, [v4, v6]: [bool; 2]) -> io::Result<Vec<Socket>> {
         socket.bind(&SocketAddr::new(address, front.port).into())?;
         Ok(socket)
     });
-    let bound: Vec<io::Result<Socket>> = bound.collect();
     // Fail only if the port is in use or its specific address is missing. Other errors may just mean that the kernel
     // lacks IPv4 or IPv6 support.
-    let in_use = |error: &io::Error| error.kind() == io::ErrorKind::AddrInUse;
-    if bound.iter().any(|socket| socket.as_ref().is_err_and(in_use)) {
-        return Err(io::ErrorKind::AddrInUse.into());
-    }
-    let is_absent = |error: &io::Error| error.kind() == io::ErrorKind::AddrNotAvailable;
-    if matches!(front.bind, Bind::Address(_))
-        && bound.iter().any(|s| s.as_ref().is_err_and(is_absent))
-    {
-        return Err(io::ErrorKind::AddrNotAvailable.into());
-    }
-    Ok(bound.into_iter().flatten().collect())
+    let is_fatal = |error: &io::Error| match error.kind() {
+        io::ErrorKind::AddrNotAvailable => matches!(front.bind, Bind::Address(_)),
+        kind => kind == io::ErrorKind::AddrInUse,
+    };
+    bound.filter(|socket| socket.as_ref().err().is_none_or(is_fatal)).collect()
 }
 
 #[cfg(test)]

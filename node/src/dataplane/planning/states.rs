@@ -107,12 +107,10 @@ impl Planning {
         }
         let states = Arc::new(BTreeMap::from_iter(states));
         let settled = comparison.report.as_ref().is_ok_and(Report::is_at_its_end);
-        let filter_error = comparison.report.as_ref().ok().and_then(Report::filter_error);
+        let report = comparison.report.as_ref().ok();
+        let filter_error = report.and_then(Report::filter_error);
         let (flushes, before) = (comparison.flushes, Arc::clone(&self.snapshot.borrow().rejected));
-        let rejected = comparison
-            .report
-            .as_ref()
-            .map_or_else(|_| Arc::clone(&before), |it| it.rejected.clone().into());
+        let rejected = report.map_or_else(|| Arc::clone(&before), |it| it.rejected.clone().into());
         for ((at, _), why) in rejected.iter().filter(|(key, _)| !before.contains_key(key)) {
             tracing::warn!(%at, "{why}");
         }
@@ -120,16 +118,13 @@ impl Planning {
             self.planner.handle_settled();
         }
         let left = self.planner.left().clone();
-        self.snapshot.send_modify(|snapshot| {
-            *snapshot = Arc::new(EndpointsSnapshot {
-                states,
-                settled,
-                filter_error,
-                rejected,
-                flushes,
-                left,
-                ..EndpointsSnapshot::clone(snapshot)
-            });
+        self.update_snapshot(|snapshot| {
+            snapshot.states = states;
+            snapshot.settled = settled;
+            snapshot.filter_error = filter_error;
+            snapshot.rejected = rejected;
+            snapshot.flushes = flushes;
+            snapshot.left = left;
         });
     }
 }

@@ -46,7 +46,7 @@ impl Planning {
         loop {
             let waits_for_ports = self.waits_for_ports();
             let tables = &mut self.tables;
-            let running = tokio::select! {
+            tokio::select! {
                 count = self.commands.recv_many(&mut commands, MAX_COMMANDS) => {
                     // A caller that has waited for path tests must find their results in the next snapshot.
                     if self.paths.faults.borrow_and_update().has_changed() {
@@ -55,42 +55,30 @@ impl Planning {
                         let _ = self.log_conflicts().await;
                     }
                     self.handle_commands(mem::take(&mut commands));
-                    (count > 0).then_some(())
+                    if count == 0 { return }
                 }
                 never = heartbeat.respond() => match never {},
-                changed = tables.rows.changed() => changed.ok().map(|()| self.follow_tables()),
-                changed = tables.services.changed() => changed.ok().map(|()| self.follow_tables()),
-                changed = tables.catalog.changed() => changed.ok().map(|()| self.follow_tables()),
+                changed = tables.rows.changed() => if changed.is_ok() { self.follow_tables() } else { return },
+                changed = tables.services.changed() => if changed.is_ok() { self.follow_tables() } else { return },
+                changed = tables.catalog.changed() => if changed.is_ok() { self.follow_tables() } else { return },
                 Some(report) = self.reconciler.reports.recv() => {
                     self.reconciler.last = Some(report);
                     self.publish_ingress_ports();
                     self.publish_states();
-                    Some(())
                 }
-                Ok(()) = self.ipsec.progress.changed() => {
-                    self.publish_states();
-                    Some(())
-                }
-                Ok(()) = self.drivers.changed() => {
-                    self.publish_states();
-                    Some(())
-                }
+                Ok(()) = self.ipsec.progress.changed() => self.publish_states(),
+                Ok(()) = self.drivers.changed() => self.publish_states(),
                 () = self.docker_gateway.changed() => {
                     if self.docker_gateway.update(&mut self.planner) {
                         self.replan();
                     }
-                    Some(())
                 }
                 _ = port_retry.tick(), if waits_for_ports => {
                     if self.retry_ports() { self.replan() } else { self.hold_ports(false) }
-                    Some(())
                 }
-                Ok(()) = self.paths.faults.changed() => {
-                    self.follow_path_faults();
-                    Some(())
-                }
-            };
-            if running.is_none() || self.log_conflicts().await.is_err() {
+                Ok(()) = self.paths.faults.changed() => self.follow_path_faults(),
+            }
+            if self.log_conflicts().await.is_err() {
                 return;
             }
         }
@@ -164,15 +152,10 @@ impl Planning {
             hosted: plan.ports.given.clone(),
             process_ports: self.ports.host_processes.without_docker_ports(),
             mesh: plan.mesh.clone(),
-            states: Arc::clone(&before.states),
-            entrances: before.entrances.clone(),
             settled: before.settled && !is_new,
             paths: self.paths.summary(&self.planner),
             desired: Arc::clone(&plan.desired),
-            filter_error: before.filter_error.clone(),
-            flushes: before.flushes,
-            rejected: Arc::clone(&before.rejected),
-            forwarding: Arc::clone(&before.forwarding),
+            ..EndpointsSnapshot::clone(&before)
         };
         self.snapshot.send_replace(Arc::new(next));
     }
