@@ -57,7 +57,7 @@ impl Joining {
 /// Derives and applies the policies of containers.
 #[derive(Debug, Default)]
 pub(crate) struct Policies {
-    deploy_labels: DeployLabels,
+    pub(crate) deploy_labels: DeployLabels,
 }
 
 impl Policies {
@@ -119,17 +119,6 @@ impl Policies {
 
     pub(crate) async fn label_policy(&self, env: &Env, id: &str, labels: &Labels) -> LabelPolicy {
         LabelPolicy::new(labels, &self.misplaced_labels(env, id, labels).await, env.check_rules)
-    }
-
-    /// Returns a note for each netnode label that the container's Compose file has only under `deploy.labels`, where it
-    /// has no effect.
-    pub(crate) async fn misplaced_notes(&self, id: &str, labels: &Labels) -> Vec<Note> {
-        self.deploy_labels.notes(id, labels).await
-    }
-
-    /// Forgets a container that was removed.
-    pub(crate) fn forget(&self, id: &str) {
-        self.deploy_labels.forget(id);
     }
 
     /// Records on disk that a container has rules. When Docker next starts, it restarts containers before its API can

@@ -74,7 +74,7 @@ impl Plugin {
                 .record_err("failed to update the container's load-balancing weight", weighed)
                 .and(synced);
         }
-        notes.extend(policies.misplaced_notes(id, labels).await);
+        notes.extend(policies.deploy_labels.notes(id, labels).await);
         if let Some(first) = endpoints.first_mut() {
             first.notes.extend(notes);
         }
@@ -94,7 +94,7 @@ impl Plugin {
         let env = &self.env;
         let Some(container) = if_found(env.engine.container(id).await)? else {
             env.inventory.put(id, None);
-            self.policies.forget(id);
+            self.policies.deploy_labels.forget(id);
             return Ok(None);
         };
         let now = SystemTime::now();

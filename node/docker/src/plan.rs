@@ -87,7 +87,7 @@ impl Step {
 /// Plans one round of steps. Applying them can make more steps necessary.
 pub(crate) fn steps(snapshot: &Snapshot<'_>) -> Vec<Step> {
     let mut steps = Vec::new();
-    let in_cluster = |id: &str| snapshot.cluster.iter().any(|network| network.id == id);
+    let in_cluster = |id: &str| snapshot.cluster.iter().find(|network| network.id == id);
     for (id, known) in &snapshot.stored.networks {
         let Some(in_docker) = snapshot.engine.iter().find(|in_docker| in_docker.id == *id) else {
             if known.listed {
@@ -95,34 +95,26 @@ pub(crate) fn steps(snapshot: &Snapshot<'_>) -> Vec<Step> {
             }
             continue;
         };
-        match &known.network {
-            None => steps.push(Step::Settle { id: id.clone() }),
-            Some(network) if !in_cluster(network) => steps.push(Step::Remove { id: id.clone() }),
-            Some(_) if is_duplicate(snapshot, known, in_docker) => {
-                steps.push(Step::Remove { id: id.clone() });
-            }
-            Some(network)
-                if known.followed
-                    && known.has_project()
-                    && !snapshot.projects.takes_part(network) =>
-            {
-                steps.push(Step::Remove { id: id.clone() });
-            }
-            Some(network) => {
-                let is_own =
-                    |claim: &Claim| claim.network == *network && claim.node == snapshot.own;
-                if !known.followed && !snapshot.claims.iter().any(is_own) {
-                    let spec = portable_spec(in_docker.spec.clone());
-                    steps.push(Step::Claim { network: network.clone(), spec });
-                }
-                if snapshot
-                    .cluster
-                    .iter()
-                    .any(|it| it.id == *network && it.older_namesake().is_some())
-                {
-                    steps.push(Step::Merge { id: id.clone() });
-                }
-            }
+        let Some(network) = &known.network else {
+            steps.push(Step::Settle { id: id.clone() });
+            continue;
+        };
+        let has_left_project =
+            known.followed && known.has_project() && !snapshot.projects.takes_part(network);
+        if in_cluster(network).is_none()
+            || is_duplicate(snapshot, known, in_docker)
+            || has_left_project
+        {
+            steps.push(Step::Remove { id: id.clone() });
+            continue;
+        }
+        let is_own = |claim: &Claim| claim.network == *network && claim.node == snapshot.own;
+        if !known.followed && !snapshot.claims.iter().any(is_own) {
+            let spec = portable_spec(in_docker.spec.clone());
+            steps.push(Step::Claim { network: network.clone(), spec });
+        }
+        if in_cluster(network).is_some_and(|it| it.older_namesake().is_some()) {
+            steps.push(Step::Merge { id: id.clone() });
         }
     }
     steps.extend(snapshot.cluster.iter().filter_map(|network| create_or_drop(snapshot, network)));

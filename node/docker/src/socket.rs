@@ -75,11 +75,7 @@ impl PluginSocket {
         let _ = fs::remove_file(&temporary);
         let listener = UnixListener::bind(&temporary)?;
         let metadata = fs::symlink_metadata(&temporary)?;
-        let renamed = fs::rename(&temporary, path);
-        if renamed.is_err() {
-            let _ = fs::remove_file(&temporary);
-        }
-        renamed?;
+        fs::rename(&temporary, path).inspect_err(|_| drop(fs::remove_file(&temporary)))?;
         let file = SocketFile { path: path.to_owned(), metadata };
         Ok(Self { file, listener, file_checks: ticks(FILE_CHECK_INTERVAL) })
     }

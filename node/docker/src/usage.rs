@@ -113,10 +113,7 @@ pub(crate) fn unused_label_notes(
         let (label, value) = labels.find(|(label, _)| *label != names::DISCOVER_LABEL)?;
         let mut networks = container.network_settings.networks.values();
         let is_ignored = names::is_one_off(&container.labels) && intended_label(label).is_none();
-        if !container.is_running() || is_ignored {
-            return None;
-        }
-        if networks.any(|on| ours(&on.network_id)) {
+        if !container.is_running() || is_ignored || networks.any(|on| ours(&on.network_id)) {
             return None;
         }
         let why = match container.namespace_owner_name(containers) {

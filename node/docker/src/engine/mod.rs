@@ -89,19 +89,19 @@ impl Engine {
         if let Some(known) = lock(&self.dns).clone() {
             return Ok(known);
         }
-        let Version { version } = self.call(Method::GET, "/version", None).await?;
+        let Version { version } = self.get("/version").await?;
         let read =
             spawn_blocking(move || DnsSettings::of_engine(&version)).await.map_err(broken)?;
         Ok(lock(&self.dns).insert(read).clone())
     }
 
     pub(crate) async fn networks(&self) -> Result<Vec<EngineNetwork>, EngineError> {
-        self.call(Method::GET, "/networks", None).await
+        self.get("/networks").await
     }
 
     /// A network with its endpoints.
     pub(crate) async fn network(&self, id: &str) -> Result<EngineNetwork, EngineError> {
-        self.call(Method::GET, &format!("/networks/{id}"), None).await
+        self.get(&format!("/networks/{id}")).await
     }
 
     /// Creates a network and returns its Docker ID.
@@ -124,8 +124,8 @@ impl Engine {
             id: String,
         }
         let body = serde_json::to_vec(&Create { driver, check_duplicate: true, spec })?;
-        let created: Created = self.call(Method::POST, "/networks/create", Some(body)).await?;
-        Ok(created.id)
+        let response = self.exchange(Method::POST, "/networks/create", Some(body)).await?;
+        Ok(serde_json::from_slice::<Created>(&response)?.id)
     }
 
     pub(crate) async fn connect(
@@ -177,8 +177,7 @@ impl Engine {
     }
 
     async fn containers_with(&self, wanted: &Value) -> Result<Vec<ContainerSummary>, EngineError> {
-        self.call(Method::GET, &format!("/containers/json?all=1&{}", filters_query(wanted)), None)
-            .await
+        self.get(&format!("/containers/json?all=1&{}", filters_query(wanted))).await
     }
 
     /// Returns the `kill` events in a past time range. Docker retains only a few hundred events.
@@ -198,7 +197,7 @@ impl Engine {
 
     /// Inspects a container. If the container is starting, Docker responds only after the start.
     pub(crate) async fn container(&self, id: &str) -> Result<Container, EngineError> {
-        self.call(Method::GET, &format!("/containers/{id}/json"), None).await
+        self.get(&format!("/containers/{id}/json")).await
     }
 
     /// Subscribes to container and network events.
@@ -218,13 +217,8 @@ impl Engine {
         self.is_up.store(false, Ordering::Relaxed);
     }
 
-    async fn call<T: DeserializeOwned>(
-        &self,
-        method: Method,
-        path: &str,
-        body: Option<Vec<u8>>,
-    ) -> Result<T, EngineError> {
-        Ok(serde_json::from_slice(&self.exchange(method, path, body).await?)?)
+    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, EngineError> {
+        Ok(serde_json::from_slice(&self.exchange(Method::GET, path, None).await?)?)
     }
 
     async fn exchange(
@@ -274,17 +268,11 @@ impl Events {
                 return Ok(serde_json::from_slice(&line)?);
             }
             if self.read.len() > MAX_EVENT_BYTES {
-                return Err(EngineError::Broken(
-                    "an event exceeds the size limit of 1 MiB".to_owned(),
-                ));
+                return Err(broken("an event exceeds the size limit of 1 MiB"));
             }
-            match self.body.frame().await {
-                Some(frame) => {
-                    if let Some(data) = frame.map_err(broken)?.data_ref() {
-                        self.read.extend_from_slice(data);
-                    }
-                }
-                None => return Err(EngineError::Broken("the event stream ended".to_owned())),
+            let frame = self.body.frame().await.ok_or_else(|| broken("the event stream ended"))?;
+            if let Some(data) = frame.map_err(broken)?.data_ref() {
+                self.read.extend_from_slice(data);
             }
         }
     }

@@ -218,8 +218,12 @@ impl Index {
     /// Finds the container that owns any of these endpoint keys, and returns a resolver for the DNS names that it can
     /// see. Returns `None` until that container has been inspected.
     pub fn resolver<'k>(&self, mut keys: impl Iterator<Item = &'k str>) -> Option<Resolver<'_>> {
-        let container = keys.find_map(|key| self.containers.get(self.by_endpoint.get(key)?))?;
+        let container = keys.find_map(|key| self.container_of(key))?;
         Some(Resolver { index: self, container })
+    }
+
+    fn container_of(&self, key: &str) -> Option<&Arc<LocalContainer>> {
+        self.containers.get(self.by_endpoint.get(key)?)
     }
 
     /// Whether Docker has finished starting or connecting the container of an endpoint.
@@ -229,38 +233,27 @@ impl Index {
 
     /// The ways in which an endpoint's container can get around policy rules, each with the container's name.
     pub fn bypasses(&self, key: &str) -> Vec<(&str, &str)> {
-        let container = self.by_endpoint.get(key).and_then(|id| self.containers.get(id));
-        container
-            .into_iter()
-            .flat_map(|it| it.bypasses.iter().map(|how| (&*it.name, &**how)))
-            .collect()
+        let Some(container) = self.container_of(key) else { return Vec::new() };
+        container.bypasses.iter().map(|how| (&*container.name, &**how)).collect()
     }
 
     /// The ways to reach an endpoint's container that don't go through netnode. Returns the ports that Docker publishes
     /// for it, and its Docker-managed networks, each with whether it has external connectivity.
     pub fn other_paths(&self, key: &str) -> (&[BoundRange], Vec<(&str, bool)>) {
-        let Some(container) = self.by_endpoint.get(key).and_then(|id| self.containers.get(id))
-        else {
-            return Default::default();
-        };
+        let Some(container) = self.container_of(key) else { return Default::default() };
         let networks = container.networks.iter().filter(|it| it.endpoint_key.is_none());
         (&container.bound_ports, networks.map(|it| (&*it.network_name, !it.is_internal)).collect())
     }
 
     /// The ports that Docker publishes for service containers, including stopped containers.
     pub fn ports(&self) -> Vec<DockerPort> {
-        let any = self
-            .created
-            .values()
-            .map(|service| DockerPort { service: service.clone(), port: None });
-        let known = self.containers.values().map(Arc::as_ref).flat_map(
-            |LocalContainer { service, ports, .. }| {
-                ports.iter().filter_map(|port| {
-                    Some(DockerPort { service: service.clone()?, port: Some(port.clone()) })
-                })
-            },
-        );
-        any.chain(known).collect()
+        let any = self.created.values().map(|service| (service, None));
+        let known = self.containers.values().flat_map(|it| {
+            it.ports.iter().filter_map(|port| Some((it.service.as_ref()?, Some(port.clone()))))
+        });
+        any.chain(known)
+            .map(|(service, port)| DockerPort { service: service.clone(), port })
+            .collect()
     }
 
     /// The ports of containers that have never started, each with the container's name and service.
