@@ -31,22 +31,15 @@ impl LineBuffer {
     /// Takes the next complete line, without its terminator.
     pub(super) fn next(&mut self) -> Result<Option<Vec<u8>>, TooLong> {
         let found = self.bytes.iter().skip(self.searched).position(|byte| *byte == b'\n');
-        match found {
-            Some(offset) => {
-                let mut line: Vec<u8> = self.bytes.drain(..=self.searched + offset).collect();
-                line.pop();
-                if line.last() == Some(&b'\r') {
-                    line.pop();
-                }
-                self.searched = 0;
-                if line.len() > MAX_LINE { Err(TooLong) } else { Ok(Some(line)) }
-            }
-            None if self.bytes.len() > MAX_LINE => Err(TooLong),
-            None => {
-                self.searched = self.bytes.len();
-                Ok(None)
-            }
-        }
+        let Some(offset) = found else {
+            self.searched = self.bytes.len();
+            return if self.bytes.len() > MAX_LINE { Err(TooLong) } else { Ok(None) };
+        };
+        let mut line: Vec<u8> = self.bytes.drain(..=self.searched + offset).collect();
+        line.pop();
+        line.pop_if(|last| *last == b'\r');
+        self.searched = 0;
+        if line.len() > MAX_LINE { Err(TooLong) } else { Ok(Some(line)) }
     }
 
     /// Takes the unterminated last line after the body has ended.
@@ -76,17 +69,12 @@ impl Lines {
             if let Some(line) = self.buffer.next().map_err(too_long)? {
                 return Ok(Some(line));
             }
-            match self.body.frame().await {
-                Some(Ok(frame)) => {
-                    if let Some(data) = frame.data_ref() {
-                        self.buffer.push(data);
-                    }
-                }
-                Some(Err(error)) => return Err(ClientError::broken(error)),
-                None => {
-                    let rest = self.buffer.take_remainder();
-                    return Ok((!rest.is_empty()).then_some(rest));
-                }
+            let Some(frame) = self.body.frame().await else {
+                let rest = self.buffer.take_remainder();
+                return Ok((!rest.is_empty()).then_some(rest));
+            };
+            if let Some(data) = frame.map_err(ClientError::broken)?.data_ref() {
+                self.buffer.push(data);
             }
         }
     }

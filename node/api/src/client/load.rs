@@ -66,10 +66,7 @@ impl Loader {
             self.flush().await;
         }
         drop(self.body);
-        match self.outcome.await {
-            Ok(outcome) => outcome,
-            Err(error) => Err(ClientError::broken(error)),
-        }
+        self.outcome.await.map_err(ClientError::broken)?
     }
 
     async fn flush(&mut self) -> bool {

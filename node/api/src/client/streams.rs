@@ -71,13 +71,9 @@ impl WatchStream {
         if self.ended {
             return Ok(None);
         }
-        match next_event(&mut self.lines).await? {
-            WatchEvent::End => {
-                self.ended = true;
-                Ok(None)
-            }
-            event => Ok(Some(event)),
-        }
+        let event = next_event(&mut self.lines).await?;
+        self.ended = matches!(event, WatchEvent::End);
+        Ok((!self.ended).then_some(event))
     }
 }
 

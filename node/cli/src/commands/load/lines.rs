@@ -89,16 +89,14 @@ impl<'a> Lines<'a> {
         from: RowFormat,
         default_lifetime: Option<Lifetime>,
     ) -> Self {
-        let (columns, origin) = (None, None);
-        let (number, continuations) = (0, 0);
         Self {
             input: LineReader::new(input),
             from,
             source,
-            number,
-            continuations,
-            columns,
-            origin,
+            number: 0,
+            continuations: 0,
+            columns: None,
+            origin: None,
             default_lifetime,
             keyless: Occurrences::default(),
             extra_cells: Occurrences::default(),
@@ -238,17 +236,15 @@ impl<'a> Lines<'a> {
                  lifetime, or `--lifetime {other}` to change it"
             ));
         }
-        match &self.origin {
-            Some(first) if *first != origin => {
-                Err("the file contains rows from more than one table; dump each table separately \
+        if self.origin.as_ref().is_some_and(|first| *first != origin) {
+            return Err(
+                "the file contains rows from more than one table; dump each table separately \
                     with `--network`, `--table` and `--lifetime`"
-                    .to_owned())
-            }
-            _ => {
-                self.origin = Some(origin);
-                Ok(())
-            }
+                    .to_owned(),
+            );
         }
+        self.origin = Some(origin);
+        Ok(())
     }
 }
 
