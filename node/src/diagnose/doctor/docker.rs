@@ -48,19 +48,17 @@ pub(super) async fn findings(inputs: &Inputs<'_>) -> Vec<Finding> {
     // An error means that the node is stopping, which ends the diagnosis anyway.
     let notes = local_service_notes(inputs).await.unwrap_or_default();
     let compared = compare_networks(context).await;
-    let convert = |Note { what, is_fault }| Finding { is_fault, ..fault(Cause::Container, what) };
+    let convert = |cause, Note { what, is_fault }| Finding { is_fault, ..fault(cause, what) };
     let mut all =
         Vec::from_iter(compared.as_ref().err().and_then(|it| unreachable_engine(context, it)));
-    all.extend(notes.into_iter().chain(docker.notes.all()).map(convert));
+    all.extend(notes.into_iter().chain(docker.notes.all()).map(|it| convert(Cause::Container, it)));
     all.extend(blocked_containers(context, &docker.inventory));
     all.extend(policy_bypasses(context, &docker.inventory));
     all.sort_by_key(|it| !it.is_fault);
     let rest = "more not shown; run `netdbctl service ls` and `netdbctl ps` to see all warnings";
     limit(&mut all, MAX_FINDINGS, |more| warning(Cause::Container, format!("{more} {rest}")));
     let (differences, others) = compared.unwrap_or_default();
-    let others = others
-        .into_iter()
-        .map(|Note { what, is_fault }| Finding { is_fault, ..fault(Cause::Network, what) });
+    let others = others.into_iter().map(|it| convert(Cause::Network, it));
     differences.into_iter().map(mismatch_finding).chain(others).chain(all).collect()
 }
 

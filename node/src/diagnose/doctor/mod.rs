@@ -202,11 +202,10 @@ fn sort_findings(found: Vec<ReportedFinding>) -> Vec<Finding> {
 }
 
 pub(crate) fn fault(cause: Cause, what: impl Into<String>) -> Finding {
-    let (what, is_fault) = (what.into(), true);
     Finding {
         cause,
-        is_fault,
-        what,
+        is_fault: true,
+        what: what.into(),
         command: None,
         place: None,
         is_safe: false,

@@ -3,7 +3,6 @@
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-use ipnet::IpNet;
 use netdb::{MemberInfo, MemberState, Name, NodeId, Stopped};
 use netnode_api::{
     endpoints::{Endpoint, EndpointState},
@@ -207,11 +206,7 @@ impl Container {
     }
 
     pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.endpoint
-            .addresses
-            .iter()
-            .filter_map(|text| text.parse().ok())
-            .map(|net: IpNet| net.addr())
+        self.endpoint.addresses().map(|net| net.addr())
     }
 
     pub(super) fn has_address(&self, address: IpAddr) -> bool {

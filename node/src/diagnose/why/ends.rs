@@ -37,9 +37,7 @@ pub(super) async fn check(checks: &Checks<'_>, server: &Container, of: &Checked)
 pub(super) fn check_server(namespace: &Namespace, local: &Local, probed: Probed) -> Option<Fault> {
     let Probed { connection, client_mac, has_failed } = probed;
     let (client, server) = (connection.client, connection.server);
-    if client.is_ipv4() != server.is_ipv4()
-        || local.addresses.iter().all(|it| it.addr() != server.ip())
-    {
+    if client.is_ipv4() != server.is_ipv4() || !local.has_address(server.ip()) {
         return None;
     }
     let end = || inside::check_endpoint(namespace, (local, Role::Server), connection, client_mac);
