@@ -139,41 +139,34 @@ impl Bandwidth {
 
 /// A request to update an endpoint on this host without detaching it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub struct ChangeEndpoint {
     /// The new name of the endpoint.
-    #[serde(default)]
     pub name: Option<String>,
     /// Replaces all aliases of the endpoint. Up to 1,024 aliases of up to 253 characters each are allowed.
-    #[serde(default)]
     pub aliases: Option<Vec<String>>,
     /// The service to add the endpoint to as a backend. An empty string removes the endpoint from its service.
-    #[serde(default)]
     pub service: Option<String>,
     /// The name of the backend within its service. Defaults to the endpoint name.
-    #[serde(default)]
     pub task: Option<String>,
     /// The load-balancing weight, from 0 to 256. Defaults to 1. A backend with weight 0 receives no new connections.
-    #[serde(default)]
     pub weight: Option<u16>,
     /// The new caller-defined ID of the endpoint.
-    #[serde(default)]
     pub key: Option<String>,
     /// The path of the container's network namespace, for an endpoint attached with `hand_over`. The request returns
     /// when the interface is up in that namespace, or after 10 seconds. Use `host` when the runtime moves the interface
     /// back; the endpoint keeps its addresses until it is detached.
-    #[serde(default)]
     pub netns: Option<String>,
     /// Replaces the endpoint's network policy identity and rules. The request returns when this host enforces them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<EndpointPolicy>,
     /// Reject the request if `policy` can't be enforced. Set this only while the container is starting, when an error
     /// from this request still prevents the container from running.
-    #[serde(default, skip_serializing_if = "crate::is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub require_enforcement: bool,
     /// For an endpoint attached with `hand_over`, prepares the container before the runtime moves the interface into
     /// it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub prepare: Option<PrepareContainer>,
 }
 
@@ -319,17 +312,14 @@ impl Backend {
 
 /// A request to change the health or state of a backend.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub struct ChangeBackend {
     /// The new health: `healthy` or `unhealthy`. An unhealthy backend receives no new connections.
-    #[serde(default)]
     pub health: Option<String>,
     /// The new state: `ready`, `draining` (existing connections can finish) or `disabled` (existing connections are
     /// dropped).
-    #[serde(default)]
     pub state: Option<String>,
     /// How long a draining backend keeps its connections before it is disabled, in seconds. Defaults to 300.
-    #[serde(default)]
     pub grace_s: Option<u64>,
 }
 

@@ -91,13 +91,11 @@ pub struct AllFound {
 
 /// Selects events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub struct EventsQuery {
     /// Include stored events from up to this many seconds ago. By default, only new events are sent.
-    #[serde(default)]
     pub since_s: u64,
     /// Close the stream after sending past events instead of waiting for new ones.
-    #[serde(default)]
     pub once: bool,
 }
 

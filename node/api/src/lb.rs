@@ -7,14 +7,12 @@ use crate::{node::Who, rows::RowState};
 
 /// Selects the virtual IPs to report on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub struct LbQuery {
     /// The name, ID or ID prefix of an endpoint on this host. Only services on the networks of that endpoint's
     /// container are included.
-    #[serde(default)]
     pub endpoint: Option<String>,
     /// Include only the service with this name, ID or ID prefix.
-    #[serde(default)]
     pub service: Option<String>,
 }
 

@@ -93,15 +93,13 @@ impl CreateNetwork {
 
 /// Query parameters for removing a network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub struct RemoveNetwork {
     /// Remove the network even if unreachable hosts may have endpoints on it. Those endpoints lose connectivity.
-    #[serde(default)]
     pub force: bool,
     /// Remove the network even if WireGuard devices have access to it. The devices regain access through a network
     /// whose `netnode.replaces` label has the same value as on this network. If this network has no such label, the
     /// value must be this network's ID.
-    #[serde(default)]
     pub keep_devices: bool,
 }
 

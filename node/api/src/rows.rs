@@ -111,31 +111,23 @@ pub struct Row {
 
 /// Selects rows. By default, all visible rows in all attached gossip scopes are selected.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub struct RowQuery {
     /// Select only rows in this gossip scope or network.
-    #[serde(default)]
     pub network: Option<String>,
     /// Select only tables with this name.
-    #[serde(default)]
     pub table: Option<String>,
     /// Select only tables with this lifetime.
-    #[serde(default)]
     pub lifetime: Option<Lifetime>,
     /// Select only keys that start with this prefix, in the format specified by `encoding`.
-    #[serde(default)]
     pub prefix: Option<String>,
     /// Select only this key, in the format specified by `encoding`. Cannot be combined with `prefix`.
-    #[serde(default)]
     pub key: Option<String>,
     /// The encoding of `prefix` or `key`. Defaults to `text`.
-    #[serde(default)]
     pub encoding: Encoding,
     /// Select only rows owned by the host with this name or ID.
-    #[serde(default)]
     pub owner: Option<String>,
     /// Include rows owned by failed hosts.
-    #[serde(default)]
     pub failed: bool,
 }
 

@@ -51,38 +51,28 @@ pub struct CreateService {
 
 /// A request to update a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub struct UpdateService {
     /// How the service name resolves: to a virtual IP (`vip`) or to the addresses of the backends (`dnsrr`).
-    #[serde(default)]
     pub mode: Option<String>,
     /// The new virtual IPs of the service, at most one per address family.
-    #[serde(default)]
     pub vips: Vec<String>,
     /// Additional ports to publish on the hosts.
-    #[serde(default)]
     pub publish: Vec<PublishedPort>,
     /// The target ports to stop publishing. To unpublish a range, specify its first port.
-    #[serde(default)]
     pub unpublish: Vec<TargetPort>,
     /// The labels to add or replace.
-    #[serde(default)]
     pub label: BTreeMap<String, String>,
     /// The names of the labels to remove.
-    #[serde(default)]
     pub unlabel: Vec<String>,
     /// Whether to send clients to a backend on their own host when one is ready.
-    #[serde(default)]
     pub prefer_local: Option<bool>,
     /// Which backends receive traffic from `ingress` ports: all backends (`cluster`), or only the backends on the host
     /// that received the traffic (`local`).
-    #[serde(default)]
     pub external_traffic: Option<String>,
     /// Publish `ingress` ports only on hosts with this label. An empty string selects all hosts.
-    #[serde(default)]
     pub publish_on: Option<String>,
     /// The TCP port on which each host answers HTTP health checks for the service, or 0 to disable them.
-    #[serde(default)]
     pub health_port: Option<u16>,
 }
 
