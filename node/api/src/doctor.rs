@@ -5,6 +5,7 @@ pub use netnode_fix::{
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use strum::VariantArray;
 
 /// The command that applies all safe fixes.
 pub const FIX: &str = "netdbctl doctor --fix";
@@ -102,7 +103,7 @@ pub enum Place {
 )]
 #[serde(rename_all = "kebab-case")]
 // The text form.
-#[derive(strum::IntoStaticStr)]
+#[derive(strum::IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "lowercase")]
 pub enum Cause {
     /// The kernel's connection tracking table is full.
@@ -152,28 +153,7 @@ pub enum Cause {
 
 impl Cause {
     /// All causes.
-    pub const ALL: [Self; 20] = [
-        Self::Conntrack,
-        Self::Address,
-        Self::Copy,
-        Self::Setting,
-        Self::Firewall,
-        Self::WireGuard,
-        Self::Blocked,
-        Self::CutOff,
-        Self::Mtu,
-        Self::Checksums,
-        Self::Routes,
-        Self::Network,
-        Self::Endpoint,
-        Self::Port,
-        Self::Container,
-        Self::Disk,
-        Self::Clock,
-        Self::Keys,
-        Self::Down,
-        Self::Kernel,
-    ];
+    pub const ALL: [Self; 20] = *Self::VARIANTS.as_array().expect("the length is outdated");
 
     /// The cause's identifier in `doctor` output.
     pub fn name(self) -> &'static str {

@@ -38,7 +38,6 @@ pub(crate) const KNOWN_LABELS: [&str; 7] = [
 
 /// The maximum lengths of a netnode name and of a DNS label.
 const MAX_NAME: usize = 64;
-const MAX_LABEL: usize = 63;
 /// The maximum length of the value of a service's label.
 const MAX_LABEL_VALUE: usize = 256;
 /// The number of characters kept when an invalid name is replaced by a prefix and a hash.
@@ -279,12 +278,7 @@ pub(crate) fn hash(text: &str) -> u64 {
 
 /// Whether `text` is valid both as a DNS name and as a netnode name.
 pub(crate) fn is_valid_name(text: &str) -> bool {
-    let begins_well = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_');
-    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-    begins_well
-        && text.len() <= MAX_NAME
-        && text.chars().all(allowed)
-        && text.split('.').all(|label| (1..=MAX_LABEL).contains(&label.len()))
+    text.len() <= MAX_NAME && check_alias(text).is_ok()
 }
 
 #[cfg(test)]

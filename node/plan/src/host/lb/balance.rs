@@ -64,21 +64,13 @@ impl Spread {
 }
 
 /// The virtual addresses of a network, with their backends.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct Balance {
     spreads: CowMap<IpAddr, Spread>,
     /// For each address family and number of backend slots, how many virtual addresses have that number of slots. An
     /// address without backends has 0 slots.
     tiers: BTreeMap<(Family, usize), usize>,
 }
-
-impl PartialEq for Balance {
-    fn eq(&self, other: &Self) -> bool {
-        self.tiers == other.tiers && self.moved(other).is_empty()
-    }
-}
-
-impl Eq for Balance {}
 
 impl fmt::Debug for Balance {
     /// Prints only the count, because there may be thousands of addresses.
