@@ -100,13 +100,8 @@ impl Failure {
         let color = terminal.err_color;
         let message = escape_lines(&self.to_string());
         writeln!(to, "netdbctl: {} {message}", Tone::Bad.paint("error:", color))?;
-        match self.hint() {
-            Some(hint) => {
-                let hint = escape_lines(&hint);
-                writeln!(to, "  {} {hint}", Tone::Heading.paint("hint:", color))
-            }
-            None => Ok(()),
-        }
+        let Some(hint) = self.hint() else { return Ok(()) };
+        writeln!(to, "  {} {}", Tone::Heading.paint("hint:", color), escape_lines(&hint))
     }
 }
 

@@ -142,9 +142,7 @@ fn print_plan(
     compose: &str,
     is_dry_run: bool,
 ) -> Result<(), Failure> {
-    for warning in &plan.warnings {
-        writeln!(io.err, "warning: {}", text::escape_controls(warning))?;
-    }
+    super::warn(io, &plan.warnings)?;
     if plan.networks.is_empty() {
         return print(io, &format!("Project {} has no bridge network to replace.", plan.project));
     }

@@ -56,21 +56,18 @@ fn print_records(io: &mut Io<'_>, answer: &DnsAnswer) -> Result<(), Failure> {
 }
 
 fn print_trace(io: &mut Io<'_>, answer: &DnsAnswer) -> Result<(), Failure> {
-    let mut facts = vec![("status", answer.status.clone())];
-    let has_no_resolvers = answer.resolvers.is_empty();
-    facts.push(match (answer.ours, has_no_resolvers) {
-        (true, _) => ("answered by", "netnode".to_owned()),
+    let resolvers = answer.resolvers.join(", ");
+    let source = match (answer.ours, answer.resolvers.is_empty()) {
+        (true, _) => "netnode".to_owned(),
         // The daemon reports SERVFAIL both when the upstream resolvers time out and when they return an error, so this
         // message covers both cases.
-        (false, false) if answer.status == "SERVFAIL" => (
-            "answered by",
-            format!("none (no usable response from {})", answer.resolvers.join(", ")),
-        ),
-        (false, false) => ("answered by", answer.resolvers.join(", ")),
-        (false, true) => {
-            ("answered by", "none (internal networks have no upstream resolver)".to_owned())
+        (false, false) if answer.status == "SERVFAIL" => {
+            format!("none (no usable response from {resolvers})")
         }
-    });
+        (false, false) => resolvers,
+        (false, true) => "none (internal networks have no upstream resolver)".to_owned(),
+    };
+    let mut facts = vec![("status", answer.status.clone()), ("answered by", source)];
     facts.extend(answer.networks.iter().map(|on| ("network", describe_network(on))));
     print_fields(io, 12, &facts)?;
     if !answer.parts.is_empty() {

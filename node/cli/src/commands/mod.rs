@@ -150,7 +150,7 @@ async fn table(command: Table, client: &Client, io: &mut Io<'_>) -> Result<(), F
         Table::Update(args) => write::write(client, io, args, Operation::Update).await,
         Table::Upsert(args) => write::write(client, io, args, Operation::Upsert).await,
         Table::Delete { place, lifetime, json } => {
-            write::delete(client, io, &place, lifetime, json.json).await
+            write::send(client, io, &place, lifetime, Operation::Delete, None, json.json).await
         }
         Table::Load { network, table, input, file, from, lifetime, create, keep_going, json } => {
             let file = file.or(input).filter(|path| path.as_os_str() != "-");

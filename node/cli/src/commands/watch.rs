@@ -64,43 +64,35 @@ pub(super) async fn watch(
 }
 
 fn format_event(event: &WatchEvent, raw: bool, terminal: Terminal) -> String {
-    let color = terminal.color;
     let of = |row: &Row| {
         let (table, key) = (text::escaped(&row.table), key(row, raw || terminal.width.is_none()));
         format!("{} {table} {key} ({})", row.network, owner(row))
     };
-    match event {
-        WatchEvent::Created { row } => {
-            let text = format!("+ {} = {}", of(row), value(row, raw));
-            Tone::Good.paint(&text, color)
-        }
+    let (tone, text) = match event {
+        WatchEvent::Created { row } => (Tone::Good, format!("+ {} = {}", of(row), value(row, raw))),
         WatchEvent::Updated { row, old } if old.dot == row.dot => {
-            let text = format!("~ {} owner is {}", of(row), row.state.as_str());
-            Tone::Warning.paint(&text, color)
+            (Tone::Warning, format!("~ {} owner is {}", of(row), row.state.as_str()))
         }
         // The daemon doesn't decode the previous value.
         WatchEvent::Updated { row, .. } if row.decoded.is_some() && !raw => {
-            Tone::Warning.paint(&format!("~ {} = {}", of(row), value(row, raw)), color)
+            (Tone::Warning, format!("~ {} = {}", of(row), value(row, raw)))
         }
         WatchEvent::Updated { row, old } => {
             let was = text::payload(&old.value);
-            let text = format!("~ {} = {} (was {was})", of(row), value(row, raw));
-            Tone::Warning.paint(&text, color)
+            (Tone::Warning, format!("~ {} = {} (was {was})", of(row), value(row, raw)))
         }
         WatchEvent::Deleted { row, reason } => {
-            let text = format!("- {} {}", of(row), reason.as_str());
-            Tone::Bad.paint(&text, color)
+            (Tone::Bad, format!("- {} {}", of(row), reason.as_str()))
         }
         WatchEvent::Snapshot => {
             // Scripts wait for this exact line in piped output, so it must not change.
             let released = "= everything that was there has been told";
-            Tone::Dimmed.paint(
-                terminal.wording(released, "= end of existing rows; watching for changes"),
-                color,
-            )
+            let text = terminal.wording(released, "= end of existing rows; watching for changes");
+            (Tone::Dimmed, text.to_owned())
         }
         WatchEvent::End => {
-            Tone::Dimmed.paint(terminal.wording("= netnode stops", "= netnode is stopping"), color)
+            (Tone::Dimmed, terminal.wording("= netnode stops", "= netnode is stopping").to_owned())
         }
-    }
+    };
+    tone.paint(&text, terminal.color)
 }

@@ -29,47 +29,32 @@ pub(super) async fn write(
         "-" => Payload(read_value(io.input)?),
         text => bytes(text, place.hex, "value")?,
     };
-    let request = request(&place, lifetime, operation, Some(value))?;
-    send(client, io, &request, json.json).await
+    send(client, io, &place, lifetime, operation, Some(value), json.json).await
 }
 
-pub(super) async fn delete(
+/// Sends a write or a deletion, and prints its receipt.
+pub(super) async fn send(
     client: &Client,
     io: &mut Io<'_>,
     place: &RowArgs,
     lifetime: LifetimeArg,
-    json: bool,
-) -> Result<(), Failure> {
-    send(client, io, &request(place, lifetime, Operation::Delete, None)?, json).await
-}
-
-fn request(
-    place: &RowArgs,
-    lifetime: LifetimeArg,
     operation: Operation,
     value: Option<Payload>,
-) -> Result<Request, Failure> {
-    Ok(Request {
+    json: bool,
+) -> Result<(), Failure> {
+    let request = Request {
         network: place.network.clone(),
         table: place.table.clone(),
         lifetime: lifetime.into(),
         operation,
         key: bytes(&place.key, place.hex, "key")?,
         value,
-    })
-}
-
-async fn send(
-    client: &Client,
-    io: &mut Io<'_>,
-    request: &Request,
-    json: bool,
-) -> Result<(), Failure> {
-    let receipt = client.write(request).await?;
+    };
+    let receipt = client.write(&request).await?;
     if json {
         return print_json(io, &receipt);
     }
-    let done = match request.operation {
+    let done = match operation {
         Operation::Create => "created",
         Operation::Update => "updated",
         Operation::Upsert => "written",
