@@ -49,7 +49,7 @@ impl<K: Copy + Ord> UsedNumbers<K> {
         let affected: Vec<_> = before.union(&now).map(|slot| (*slot, self.user(*slot))).collect();
         match row {
             Some((node, numbers)) => {
-                drop(self.rows.insert(key, (node, numbers.into_iter().collect())))
+                self.rows.insert(key, (node, numbers.into_iter().collect()));
             }
             None => drop(self.rows.remove(&key)),
         }

@@ -120,7 +120,7 @@ impl Balances {
         let before = on.clone_current_row(id);
         match row {
             Some((record, state)) => {
-                drop(on.endpoints.insert((id, node), EndpointRow::new(record, state)))
+                on.endpoints.insert((id, node), EndpointRow::new(record, state));
             }
             None => drop(on.endpoints.remove(&(id, node))),
         }
