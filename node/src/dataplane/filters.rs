@@ -146,7 +146,7 @@ impl FilterCache {
             self.flush = Some(now);
             return None;
         };
-        Some(Action::FlushConntrack { at: Netns::Host, flush })
+        Some(Action::FlushConntrack { at: Netns::Host, flush: flush.into() })
     }
 
     /// Notices when another program has removed the host's rules.

@@ -74,9 +74,12 @@ pub enum Action {
         /// The namespace whose entries are flushed.
         at: Netns,
         /// Decides which entries stay.
-        flush: ConntrackFlush,
+        flush: Box<ConntrackFlush>,
     },
 }
+
+// Joining a network takes three actions for each remote endpoint, so large fields must be boxed.
+const _: () = assert!(size_of::<Action>() <= 160);
 
 impl Action {
     /// The path of the sandbox in which this step changes a link.
