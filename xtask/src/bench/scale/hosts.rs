@@ -7,7 +7,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     net::{Ipv4Addr, SocketAddr},
-    sync::{Arc, LazyLock},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
@@ -41,6 +44,10 @@ const TIMER_RESOLUTION: Duration = Duration::from_millis(2);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The capacity of the queue from all sockets. Their readers wait while it is full.
 const MAX_INPUTS: usize = 1024;
+
+/// The hosts' monotonic time. It slows down while the CPU is short, because hosts with late timers detect no failures.
+static CLOCK_US: AtomicU64 = AtomicU64::new(0);
+const MAX_TIMER_DELAY: Duration = Duration::from_millis(20);
 
 type Input = (SocketAddr, Incoming);
 
@@ -98,10 +105,19 @@ impl Generator {
         let generator = Arc::new(Mutex::new(generator));
         let weak = Arc::downgrade(&generator);
         tokio::spawn(async move {
+            let mut last_step = Instant::now();
             while let Some(generator) = weak.upgrade() {
                 let mut inputs = Vec::new();
-                let _ = timeout(TIMER_RESOLUTION, queue.recv_many(&mut inputs, MAX_INPUTS)).await;
-                generator.lock().await.step(inputs);
+                let is_due =
+                    generator.lock().await.timers.first().is_some_and(|it| it.0 <= now().mono);
+                if is_due && queue.is_empty() {
+                    tokio::task::yield_now().await;
+                } else {
+                    let _ =
+                        timeout(TIMER_RESOLUTION, queue.recv_many(&mut inputs, MAX_INPUTS)).await;
+                }
+                let elapsed = std::mem::replace(&mut last_step, Instant::now()).elapsed();
+                generator.lock().await.step(elapsed, inputs);
             }
         });
         Ok(generator)
@@ -233,7 +249,9 @@ impl Generator {
         Ok(())
     }
 
-    fn step(&mut self, inputs: Vec<Input>) {
+    fn step(&mut self, elapsed: Duration, inputs: Vec<Input>) {
+        let limit = self.timers.first().map_or(now().mono, |(due, _)| *due) + MAX_TIMER_DELAY;
+        CLOCK_US.fetch_max((now().mono + elapsed).min(limit).0, Ordering::Relaxed);
         for (to, incoming) in inputs {
             match incoming {
                 Incoming::Packet { from, bytes } => self.deliver(from, to, bytes),
@@ -245,15 +263,15 @@ impl Generator {
             }
         }
         self.drain();
-        let began = now().mono;
-        if self.hub.poll_timeout().is_some_and(|due| due <= began) {
+        let began = Instant::now();
+        if self.hub.poll_timeout().is_some_and(|due| due <= now().mono) {
             self.hub.handle_timeout(now());
             self.drain();
         }
         // The daemon's packets must not wait for the timers of all hosts.
         while let Some(&(due, at)) = self.timers.first()
-            && due <= began
-            && now().mono < began + TIMER_RESOLUTION
+            && due <= now().mono
+            && began.elapsed() < TIMER_RESOLUTION
         {
             self.timers.pop_first();
             if let Some(host) = self.hosts.get_mut(&at) {
@@ -356,7 +374,6 @@ fn start_node(identity: &Identity, name: Name, addr: SocketAddr, welcome: &[u8])
 }
 
 pub(super) fn now() -> Now {
-    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Now { mono: Time(micros(START.elapsed())), wall: Wall(micros(wall)) }
+    Now { mono: Time(CLOCK_US.load(Ordering::Relaxed)), wall: Wall(micros(wall)) }
 }

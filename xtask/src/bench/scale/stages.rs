@@ -18,7 +18,7 @@ use netdb_tests::{
     hosts::Host,
     namespaces::Namespaces,
     node::{LAN_PROFILE, Node},
-    wait::until,
+    wait::until_in,
 };
 use netnode_api::networks::CreateNetwork;
 use tokio::{sync::Mutex, time::sleep};
@@ -78,13 +78,18 @@ impl Run {
         node.terminate().await?;
         populate(&mut *generator.lock().await, &model)?;
         progress("the rows are generated");
+        // The packaged service sets this variable too.
+        node.set("MALLOC_ARENA_MAX", "2");
         node.start().await?;
         Ok(Self { cluster, figures: Vec::new(), generator, model, sandboxes: Vec::new() })
     }
 
     pub(super) async fn measure(&mut self, namespaces: &Namespaces) -> Result<()> {
         let hosts = self.model.hosts;
-        self.node()?.wait_alive(usize::try_from(hosts)? + 2).await?;
+        let members = usize::try_from(hosts)? + 2;
+        until("the daemon knows all hosts", async || self.node()?.wait_alive(members).await)
+            .await?;
+        progress("the daemon knows all hosts");
         let last = format!("s{}", self.model.services - 1);
         until("the services have arrived", async || {
             Ok(self.node()?.client().service(&last).await?)
@@ -312,6 +317,10 @@ fn populate(generator: &mut Generator, model: &Model) -> Result<()> {
         generator.write(model.host_of(*endpoint), &model.endpoint_row(*endpoint)?)?;
     }
     Ok(())
+}
+
+async fn until<T>(what: &str, probe: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    until_in(Duration::from_mins(2), what, probe).await
 }
 
 fn micros(time: Duration) -> f64 {
