@@ -221,18 +221,17 @@ fn plan_policy_routing(
 /// Orders actions as additions, ruleset updates, then removals, so that no rule forwards to a missing target.
 /// The actions are moved out of `steps`, because one action may hold 100,000 elements.
 fn order_actions(
-    links: Vec<Action>,
+    mut links: Vec<Action>,
     steps: &mut [FilterUpdate],
 ) -> impl Iterator<Item = Action> + use<> {
-    let (removals, mut additions): (Vec<Action>, Vec<Action>) =
-        links.into_iter().partition(Action::is_removal);
+    let removals: Vec<Action> = links.extract_if(.., |it| it.is_removal()).collect();
     let (policies, rule_updates): (Vec<Action>, Vec<Action>) = steps
         .iter_mut()
         .flat_map(|step| std::mem::take(&mut step.actions))
         .partition(|action| matches!(action, Action::Filter { at: Netns::Network(_), .. }));
-    let first = additions.iter().position(access_overlay::opens_path).unwrap_or(additions.len());
-    additions.splice(first..first, policies);
-    additions.into_iter().chain(rule_updates).chain(removals)
+    let first = links.iter().position(access_overlay::opens_path).unwrap_or(links.len());
+    links.splice(first..first, policies);
+    links.into_iter().chain(rule_updates).chain(removals)
 }
 
 /// An incremental version of [`reconcile`], which caches the kernel's state between calls instead of

@@ -289,25 +289,28 @@ impl OpenNamespace {
         writer: &mut settings::Writer,
     ) -> Vec<(&'a Action, io::Error)> {
         let mut failed = self.write_sysctls(run, writer);
-        let (mut requests, mut requested) = (Vec::new(), Vec::new());
-        for action in run {
-            match self.request(action) {
-                Ok(Some(request)) => {
-                    requests.push(request);
-                    requested.push(action);
+        for batch in run.chunks(MAX_BATCH) {
+            let (mut requests, mut requested) = (Vec::new(), Vec::new());
+            for action in batch {
+                match self.request(action) {
+                    Ok(Some(request)) => {
+                        requests.push(request);
+                        requested.push(action);
+                    }
+                    Ok(None) => {}
+                    Err(error) => failed.push((action, error)),
                 }
-                Ok(None) => {}
-                Err(error) => failed.push((action, error)),
             }
-        }
-        for now in requested.chunks(MAX_BATCH) {
-            match self.socket.batch(requests.drain(..now.len()).collect()) {
+            if requests.is_empty() {
+                continue;
+            }
+            match self.socket.batch(requests) {
                 Ok(errors) => {
-                    let named = |(place, error)| Some((*now.get::<usize>(place)?, error));
+                    let named = |(place, error)| Some((*requested.get::<usize>(place)?, error));
                     failed.extend(errors.into_iter().filter_map(named));
                 }
                 Err(error) => {
-                    failed.extend(now.iter().map(|action| (*action, clone_error(&error))));
+                    failed.extend(requested.iter().map(|action| (*action, clone_error(&error))));
                 }
             }
         }
