@@ -35,7 +35,7 @@ use crate::{
 };
 
 const BURST: usize = 1_000;
-const RESTARTED_ENDPOINTS: u32 = 20;
+const RESTARTED_ENDPOINTS: u32 = 15;
 /// The interval at which the daemon's CPU time is read.
 const WINDOW: Duration = Duration::from_millis(100);
 const IDLE_WINDOWS: u32 = 50;
@@ -96,11 +96,16 @@ impl Run {
         })
         .await?;
         self.wait_quiet().await?;
-        let paths_tested = Instant::now() + PATH_TEST_SPACING * hosts + Duration::from_secs(3);
         self.join(namespaces).await?;
-        tokio::time::sleep_until(paths_tested.into()).await;
+        sleep(PATH_TEST_SPACING * hosts + Duration::from_secs(2)).await;
         let idle = self.idle().await?;
-        self.single_changes(idle).await?;
+        // Each distinct number of backends has a rule. All services have ten backends, so these changes alter the rules.
+        self.single_changes("remote start or stop that alters rules, CPU", idle).await?;
+        // While another service has nine backends, the same changes alter only set elements.
+        let other = hosts * ENDPOINTS_PER_HOST - 1;
+        self.change_and_check(other, Operation::Delete).await?;
+        self.single_changes(CHANGE_CPU, idle).await?;
+        self.change_and_check(other, Operation::Upsert).await?;
         self.restart().await?;
         self.lose("one host lost", 0..1).await?;
         let first_survivor = 1 + hosts.div_ceil(10);
@@ -145,10 +150,9 @@ impl Run {
         percentile(&shares, 50).context("there are no samples")
     }
 
-    async fn single_changes(&mut self, idle: f64) -> Result<()> {
+    async fn single_changes(&mut self, what: &str, idle: f64) -> Result<()> {
         let (mut samples, mut asker) = (Vec::new(), self.asker()?);
-        let hosts = self.model.hosts;
-        for endpoint in (0..RESTARTED_ENDPOINTS).map(|round| round * hosts + round % 5) {
+        for endpoint in 0..RESTARTED_ENDPOINTS {
             for operation in [Operation::Delete, Operation::Upsert] {
                 let push = self.change(endpoint, operation).await?;
                 let (began, before) = (Instant::now(), self.precise_cpu()?);
@@ -158,12 +162,15 @@ impl Run {
                 samples.push(micros(used) - idle * micros(began.elapsed()));
                 until("DNS has the change", async || self.model.check_name(&mut asker, endpoint))
                     .await?;
-                if samples.len() == 1 {
-                    self.check().await?;
-                }
             }
         }
-        self.record(CHANGE_CPU, Unit::Microseconds, samples);
+        self.record(what, Unit::Microseconds, samples);
+        self.check().await.map(drop)
+    }
+
+    async fn change_and_check(&mut self, endpoint: u32, operation: Operation) -> Result<()> {
+        let push = self.change(endpoint, operation).await?;
+        self.send(endpoint, push).await;
         self.check().await.map(drop)
     }
 
