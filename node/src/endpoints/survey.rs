@@ -51,6 +51,9 @@ pub(super) async fn watch_host(
                 Err(EventsError::Stopped(_)) => return,
                 Ok(NodeEvent::Member { .. }) | Err(EventsError::Missed(_)) => {
                     sleep(DEBOUNCE).await;
+                    // Discard the queued events, because this survey covers them too.
+                    let Ok(later) = db.events().await else { return };
+                    events = later;
                 }
                 Ok(_) => continue,
             },
