@@ -38,7 +38,7 @@ const BURST: usize = 1_000;
 const RESTARTED_ENDPOINTS: u32 = 15;
 /// The interval at which the daemon's CPU time is read.
 const WINDOW: Duration = Duration::from_millis(100);
-const IDLE_WINDOWS: u32 = 50;
+const IDLE_TIME: Duration = Duration::from_secs(5);
 /// The daemon tests its path to each new host, one after the other at this interval.
 const PATH_TEST_SPACING: Duration = Duration::from_millis(50);
 
@@ -98,13 +98,13 @@ impl Run {
         self.wait_quiet().await?;
         self.join(namespaces).await?;
         sleep(PATH_TEST_SPACING * hosts + Duration::from_secs(2)).await;
-        let idle = self.idle().await?;
+        self.idle().await?;
         // Each distinct number of backends has a rule. All services have ten backends, so these changes alter the rules.
-        self.single_changes("remote start or stop that alters rules, CPU", idle).await?;
+        self.single_changes("remote start or stop that alters rules, CPU").await?;
         // While another service has nine backends, the same changes alter only set elements.
         let other = hosts * ENDPOINTS_PER_HOST - 1;
         self.change_and_check(other, Operation::Delete).await?;
-        self.single_changes(CHANGE_CPU, idle).await?;
+        self.single_changes(CHANGE_CPU).await?;
         self.change_and_check(other, Operation::Upsert).await?;
         self.restart().await?;
         self.lose("one host lost", 0..1).await?;
@@ -136,30 +136,25 @@ impl Run {
         self.check().await.map(drop)
     }
 
-    /// Returns the median share of a core that the idle daemon uses.
-    async fn idle(&mut self) -> Result<f64> {
-        let mut shares = Vec::new();
-        for _ in 0..IDLE_WINDOWS {
-            let (began, before) = (Instant::now(), self.precise_cpu()?);
-            sleep(WINDOW).await;
-            shares
-                .push(self.precise_cpu()?.saturating_sub(before).div_duration_f64(began.elapsed()));
-        }
-        let mean = shares.iter().sum::<f64>() / f64::from(IDLE_WINDOWS);
-        self.record("idle, CPU", Unit::Millionths, vec![mean * 1e6]);
-        percentile(&shares, 50).context("there are no samples")
+    async fn idle(&mut self) -> Result<()> {
+        let before = self.cpu()?;
+        sleep(IDLE_TIME).await;
+        let share = self.cpu()?.saturating_sub(before).div_duration_f64(IDLE_TIME);
+        self.record("idle, CPU", Unit::Millionths, vec![share * 1e6]);
+        Ok(())
     }
 
-    async fn single_changes(&mut self, what: &str, idle: f64) -> Result<()> {
+    /// Each sample includes the idle CPU time of at least one [`WINDOW`].
+    async fn single_changes(&mut self, what: &str) -> Result<()> {
         let (mut samples, mut asker) = (Vec::new(), self.asker()?);
         for endpoint in 0..RESTARTED_ENDPOINTS {
             for operation in [Operation::Delete, Operation::Upsert] {
                 let push = self.change(endpoint, operation).await?;
-                let (began, before) = (Instant::now(), self.precise_cpu()?);
+                let before = self.precise_cpu()?;
                 self.send(endpoint, push).await;
                 self.wait_quiet().await?;
                 let used = self.precise_cpu()?.saturating_sub(before);
-                samples.push(micros(used) - idle * micros(began.elapsed()));
+                samples.push(micros(used));
                 until("DNS has the change", async || self.model.check_name(&mut asker, endpoint))
                     .await?;
             }
