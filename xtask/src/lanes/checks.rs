@@ -26,7 +26,7 @@ pub(super) const FORMAT: Lane = Lane {
 pub(super) const SNIPPETS: Lane = Lane {
     name: "snippets",
     size: Size::Ci,
-    about: "shellcheck, ruff and mypy accept the code in the tables guide, and two shell scripts",
+    about: "shellcheck, ruff and mypy accept the code in the tables guide, and three scripts",
     limit: Duration::from_mins(5),
     run: |shell| {
         let bin = tools::linters(shell)?;
@@ -37,9 +37,10 @@ pub(super) const SNIPPETS: Lane = Lane {
         shell.run(Command::new("shellcheck").arg("--shell=bash").arg(&bash))?;
         let scripts = ["node/package/postinst", "tests/vm/patch-kernel"];
         shell.run(Command::new("shellcheck").args(scripts.map(|script| root().join(script))))?;
-        shell.run(Command::new(bin.join("ruff")).args(["check", "--no-cache"]).arg(&python))?;
+        let python = [python, root().join("netdb/embedded/benches/chitchat/compare")];
+        shell.run(Command::new(bin.join("ruff")).args(["check", "--no-cache"]).args(&python))?;
         let options = ["--strict", "--python-version=3.10", "--cache-dir=/dev/null"];
-        shell.run(Command::new(bin.join("mypy")).args(options).arg(&python))?;
+        shell.run(Command::new(bin.join("mypy")).args(options).args(&python))?;
         Ok(Verdict::Passed)
     },
 };
