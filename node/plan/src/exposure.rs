@@ -19,6 +19,7 @@ use crate::{
         ANY_SUBJECT, Group, Identity, NONE, Ports, Rule, Rules, Source, Target, Workload, entries,
         normalise,
     },
+    collect::CollectSmall,
     host::{firewall::Bind, publish::Published},
     records::{Direction, NetworkId, PolicyLabels, Protocol},
     tables::catalog::Catalog,
@@ -149,7 +150,7 @@ impl Overlay {
         let ingress =
             rules.iter().filter(|it| it.direction == Direction::Ingress).map(|it| &*it.rule);
         let own = Rules::parse(ingress.chain(labels.allow.as_deref()));
-        let stored = rules.iter().map(|it| it.direction).collect();
+        let stored = rules.iter().map(|it| it.direction).collect_small();
         let workload = Workload::new(identity, Some(labels), id, catalog);
         let (network, labels) = (record.name.to_string(), labels.clone());
         Some(Self { id, network, subject, labels, workload, own, stored })
@@ -279,7 +280,7 @@ impl Container {
         let starts = ranges.flat_map(|Ports { protocol, first, last }| {
             [first, last.saturating_add(1)].map(|port| Some((protocol, port)))
         });
-        starts.chain([None]).collect()
+        starts.chain([None]).collect_small()
     }
 
     fn open_port(&self, published: &Published, port: (Protocol, u16)) -> (&'static str, String) {

@@ -18,7 +18,6 @@
 extern crate alloc;
 
 pub mod access;
-mod collect;
 pub mod cow_map;
 pub mod devices;
 pub mod exposure;
@@ -31,3 +30,4 @@ pub mod tables;
 pub mod wireguard;
 
 pub use netdb_core::rendezvous;
+pub use netnode_values::collect;

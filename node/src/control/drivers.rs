@@ -16,7 +16,9 @@ use netnode_api::{
     error::{Code, Problem},
     networks::Network,
 };
-use netnode_plan::{host::planner, records::LinkName, tables::catalog::Catalog};
+use netnode_plan::{
+    collect::CollectSmall, host::planner, records::LinkName, tables::catalog::Catalog,
+};
 use tokio::{sync::watch, time::timeout};
 
 use super::{
@@ -115,7 +117,7 @@ impl DriverStream {
         let catalog = self.catalog.borrow_and_update().clone();
         let ours = catalog.iter().filter(|(_, on)| on.record.program() == Some(&self.driver));
         let networks: BTreeMap<String, Network> =
-            ours.map(|(id, listed)| (id.to_string(), network(id, listed))).collect();
+            ours.map(|(id, listed)| (id.to_string(), network(id, listed))).collect_small();
         let all = endpoints::all(&self.control).into_iter().filter(|endpoint| {
             // An endpoint is waiting if the container runtime has not yet moved its interface into the container's
             // network namespace.
@@ -128,7 +130,7 @@ impl DriverStream {
         let ready =
             |it| Endpoint { state: EndpointState::Ready, works: true, degraded: Vec::new(), ..it };
         let endpoints: BTreeMap<String, Endpoint> =
-            all.map(|it| (it.id.clone(), ready(it))).collect();
+            all.map(|it| (it.id.clone(), ready(it))).collect_small();
         let mut events = Vec::new();
         for (id, endpoint) in &self.endpoints {
             if !endpoints.contains_key(id) {

@@ -7,6 +7,7 @@ use netnode_api::{
     error::{Code, Problem},
     node::Who,
 };
+use netnode_plan::collect::CollectSmall;
 
 /// A snapshot of the members' names.
 #[derive(Debug, Default)]
@@ -48,7 +49,7 @@ impl Names {
             let is_up = !matches!(info.state, MemberState::Failed | MemberState::Left);
             (info.member.id, HostName { name, is_up, generation: info.member.generation })
         };
-        Self(members.iter().map(known).collect())
+        Self(members.iter().map(known).collect_small())
     }
 
     pub(super) fn of(&self, node: NodeId) -> Option<&str> {

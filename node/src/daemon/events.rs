@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use netdb::{EventsError, KeyInfo, MemberState, Name, NetDb, NodeEvent, NodeId};
+use netnode_plan::collect::CollectSmall;
 
 /// Logs events until the node stops.
 pub(super) async fn log(db: NetDb) {
@@ -27,7 +28,7 @@ pub(super) async fn log(db: NetDb) {
                     && let Ok(members) = db.members().await
                 {
                     let members = members.into_iter();
-                    names = members.filter_map(|m| Some((m.member.id, m.name?))).collect();
+                    names = members.filter_map(|m| Some((m.member.id, m.name?))).collect_small();
                 }
                 log_event(&event, &names);
             }

@@ -14,8 +14,11 @@ use std::{
 use netdb::{AskError, Generation, MemberState, NetDb, NodeId, Request, Requests, ServeError};
 use netnode_api::doctor::Cause;
 use netnode_kernel::{Xfrm, is_roots_port};
-use netnode_plan::host::ipsec::{
-    self, Answer, Association, History, IpsecChange, Members, Question, Seen, Wanted,
+use netnode_plan::{
+    collect::CollectSmall,
+    host::ipsec::{
+        self, Answer, Association, History, IpsecChange, Members, Question, Seen, Wanted,
+    },
 };
 use tokio::{
     sync::watch,
@@ -197,7 +200,8 @@ impl KeyExchange {
     async fn refresh_members(&mut self, wanted: Option<&Wanted>) {
         // An error means that the node is stopping.
         let Ok(all) = self.db.members().await else { return };
-        self.members = all.iter().map(|info| (info.member.id, info.member.addr.ip())).collect();
+        self.members =
+            all.iter().map(|info| (info.member.id, info.member.addr.ip())).collect_small();
         self.members.extend(wanted.iter().flat_map(|wanted| &wanted.tunnels.routes));
         let up = all
             .iter()

@@ -26,7 +26,9 @@ use std::{
 use netdb::{NetDb, Stopped};
 use netnode_api::doctor::Cause;
 use netnode_kernel::SeenWireGuard;
-use netnode_plan::{devices::find_network, host::planner::State, records::NetworkId};
+use netnode_plan::{
+    collect::CollectSmall, devices::find_network, host::planner::State, records::NetworkId,
+};
 use tokio::{
     sync::{Mutex, Notify, watch},
     task::spawn_blocking,
@@ -194,7 +196,7 @@ impl Devices {
         is_whole: bool,
     ) -> Result<(), DeviceError> {
         let removals = devices.iter().flat_map(|it| it.removals(&is_selected, is_whole));
-        let removals: BTreeSet<_> = removals.collect();
+        let removals: BTreeSet<_> = removals.collect_small();
         let recorded = removals.clone();
         let removed = self.with_gateways(move |all| {
             all.restrict(|registry| {

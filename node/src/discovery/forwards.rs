@@ -12,6 +12,7 @@ use std::{
 use netdb::Stopped;
 use netnode_docker::discovery::{Departures, Forward, Listing};
 use netnode_plan::{
+    collect::CollectSmall,
     host::{
         lb::{Kept, Spread},
         planner::{Forwards, Locals},
@@ -64,11 +65,11 @@ impl Forwarder {
             let departures = self.departures.entry(id.clone()).or_default();
             for Forward { network, address, to, kept } in departures.update(before, view, now) {
                 let Some(endpoint) = endpoint_of(id, &network, listing, &locals) else { continue };
-                let weights = to.into_iter().map(|at| (at, 1)).collect();
+                let weights = to.into_iter().map(|at| (at, 1)).collect_small();
                 let spread = Spread::new(
                     None,
                     &weights,
-                    kept.into_iter().map(|at| (at, Kept::All)).collect(),
+                    kept.into_iter().map(|at| (at, Kept::All)).collect_small(),
                 );
                 forwards.entry(endpoint).or_default().insert(address, spread);
             }

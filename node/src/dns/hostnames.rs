@@ -6,7 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::IpNet;
 use netnode_api::endpoints::check_alias;
 use netnode_kernel::Sandboxes as OpenSandboxes;
-use netnode_plan::host::{dns::Hostname, planner::Locals};
+use netnode_plan::{
+    collect::CollectSmall,
+    host::{dns::Hostname, planner::Locals},
+};
 use tokio::task;
 
 use super::servers::Sandboxes;
@@ -37,6 +40,6 @@ impl Hostnames {
             let addresses = local.addresses.iter().map(IpNet::addr).collect();
             is_first.then(|| (local.netns.clone(), Hostname { name: name.clone(), addresses }))
         });
-        named.collect()
+        named.collect_small()
     }
 }

@@ -9,6 +9,7 @@ use std::{
 use netnode_api::policies::{ChangedRules, Policy};
 use netnode_plan::{
     access::{ANY_SUBJECT, Group, Identity, NONE, Rule, Source, Workload, entries, normalise},
+    collect::CollectSmall,
     exposure::{self, detached_port},
     records::{Direction, EndpointId, NetworkId, StoredRule},
     tables::catalog::Catalog,
@@ -125,7 +126,7 @@ impl Overview {
                 workload: member.workload(catalog),
             }));
         }
-        let groups = members.iter().flat_map(|it| &it.workload.identity.0).cloned().collect();
+        let groups = members.iter().flat_map(|it| &it.workload.identity.0).cloned().collect_small();
         NetworkView { all: self, catalog, id, members, groups }
     }
 
@@ -148,7 +149,7 @@ impl NetworkView<'_> {
             found.insert(key, self.select(ANY_SUBJECT));
         }
         let stored: BTreeSet<_> =
-            self.catalog.rules(self.id).map(|it| (&it.subject, it.direction)).collect();
+            self.catalog.rules(self.id).map(|it| (&it.subject, it.direction)).collect_small();
         for (subject, direction) in stored {
             let key = (subject.clone(), direction, "command", self.stored(subject, direction));
             found.insert(key, self.select(subject));
@@ -347,7 +348,7 @@ impl NetworkView<'_> {
             let future = Workload::new(identity, None, self.id, self.catalog);
             return [(subject.to_owned(), count(&future))].into();
         }
-        selected.iter().map(|it| (it.member.name.to_string(), count(&it.workload))).collect()
+        selected.iter().map(|it| (it.member.name.to_string(), count(&it.workload))).collect_small()
     }
 
     /// Reports a rule whose subject or client matches nothing.

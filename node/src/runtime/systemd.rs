@@ -13,6 +13,7 @@ use std::{
 };
 
 use netnode_api::doctor::Cause;
+use netnode_plan::collect::CollectSmall;
 use netnode_runtime::lock;
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 use sd_notify::NotifyState;
@@ -89,7 +90,7 @@ pub(crate) fn take_fds(is_wanted: impl Fn(&str) -> bool) -> SavedSockets {
         Mutex::new(all)
     });
     let mut all = lock(&INHERITED);
-    all.extract_if(.., |name, _| is_wanted(name)).collect()
+    all.extract_if(.., |name, _| is_wanted(name)).collect_small()
 }
 
 fn inherited_fds(mut take: impl FnMut(String, OwnedFd)) -> io::Result<()> {

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use netnode_plan::records::{MAX_LABEL, MAX_LABELS};
+use netnode_plan::{
+    collect::CollectSmall,
+    records::{MAX_LABEL, MAX_LABELS},
+};
 
 use super::text::SettingValue;
 
@@ -17,7 +20,7 @@ impl SettingValue for Labels {
         let all: BTreeMap<String, String> = words
             .map(|word| word.split_once('=').unwrap_or((word, "")))
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
-            .collect();
+            .collect_small();
         let fits = |(name, value): (&String, &String)| {
             !name.is_empty() && name.len() <= MAX_LABEL && value.len() <= MAX_LABEL
         };

@@ -7,6 +7,7 @@
 
 extern crate alloc;
 
+pub mod collect;
 mod driver;
 mod family;
 mod link_name;

@@ -6,6 +6,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
+use netnode_api::values::collect::CollectSmall;
 use serde_json::{Map, Value, json};
 
 use super::{Container, LocalNetwork, View};
@@ -108,7 +109,7 @@ pub fn details(container: &Container) -> Value {
 
 fn labels(container: &Container) -> BTreeMap<&str, &str> {
     let own = container.description.labels.iter().map(|(key, value)| (&**key, &**value));
-    own.chain([(HOST_LABEL, &*container.host)]).collect()
+    own.chain([(HOST_LABEL, &*container.host)]).collect_small()
 }
 
 fn networks(container: &Container) -> Map<String, Value> {

@@ -11,6 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use netnode_plan::collect::CollectSmall;
 use nix::{
     poll::{PollFd, PollFlags, PollTimeout, poll},
     sched::{CloneFlags, setns},
@@ -61,7 +62,7 @@ impl Sandboxes {
                 // A new UTS namespace inherits the host's name, so ignore a name that is equal to it.
                 Some((sandbox, hostname())).filter(|(_, name)| *name != own)
             };
-            sandboxes.into_iter().filter_map(read).collect()
+            sandboxes.into_iter().filter_map(read).collect_small()
         };
         // Use a temporary thread, because it remains in the last namespace that it entered.
         thread::scope(|scope| {

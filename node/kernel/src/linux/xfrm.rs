@@ -19,6 +19,7 @@ use netlink_packet_xfrm::{
     policy, state,
 };
 use netnode_plan::{
+    collect::CollectSmall,
     host::{
         firewall::{Protocol, SOURCE_MASK, SOURCE_PORTS},
         ipsec::{Association, IpsecChange, Key, MIN_SPI, Made, Policy, REQUEST_ID, Seen, Senders},
@@ -72,10 +73,10 @@ impl Xfrm {
         Ok(Seen {
             associations: associations
                 .filter_map(|body| association(&state::ModifyMessage::parse(body).ok()?))
-                .collect(),
+                .collect_small(),
             policies: policies
                 .filter_map(|body| policy(&policy::ModifyMessage::parse(body).ok()?))
-                .collect(),
+                .collect_small(),
         })
     }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use netdb::{NetDb, ServeError};
 use netnode_plan::{
+    collect::CollectSmall,
     host::{
         ipsec::Wanted,
         planner::{Planner, State},
@@ -41,7 +42,11 @@ impl IpsecClient {
             DesiredEncryption::Tunnels(Wanted {
                 port: host.sealed_port,
                 tunnels: host.tunnels.clone(),
-                peers: sealed.values().flatten().map(|(claim, live)| (*claim, *live)).collect(),
+                peers: sealed
+                    .values()
+                    .flatten()
+                    .map(|(claim, live)| (*claim, *live))
+                    .collect_small(),
                 settled: settled && planner.is_heard(),
             })
         };

@@ -20,6 +20,7 @@ use std::{
 use netdb::Name;
 use netnode_kernel::{missing_sctp, server_ports};
 use netnode_plan::{
+    collect::CollectSmall,
     host::{
         firewall::{Backs, Bind, Front, Protocol},
         planner::{Busy, Hindrance},
@@ -144,7 +145,10 @@ impl Planning {
     pub(super) fn probe_ports(&self) -> Busy {
         let tried = self.planner.ports_to_try();
         self.ports.held.release(&tried);
-        tried.into_iter().filter_map(|port| Some((port.clone(), port_obstacle(&port)?))).collect()
+        tried
+            .into_iter()
+            .filter_map(|port| Some((port.clone(), port_obstacle(&port)?)))
+            .collect_small()
     }
 
     /// Whether any port must be polled, because a host process may release it or bind it again.
@@ -187,7 +191,7 @@ impl Planning {
             // processes do not use.
             let open = host.published.iter().filter(|(front, _)| !host.is_entrance(front));
             let left = self.ports.host_processes.all().iter().chain(&self.ports.docker_candidates);
-            let left: BTreeSet<_> = left.map(|port| port_key(&port.front)).collect();
+            let left: BTreeSet<_> = left.map(|port| port_key(&port.front)).collect_small();
             self.ports.held.reserve(open.filter(|(front, _)| !left.contains(&port_key(front))));
         }
     }
@@ -304,7 +308,7 @@ impl HeldPorts {
     pub(super) fn reserve<'a>(&self, wanted: impl Iterator<Item = (&'a Front, &'a Backs)>) {
         let wanted = wanted.filter(|(front, _)| has_socket(front));
         let wanted: BTreeMap<&Front, [bool; 2]> =
-            wanted.map(|(front, backs)| (front, ip_versions(backs))).collect();
+            wanted.map(|(front, backs)| (front, ip_versions(backs))).collect_small();
         let PortSockets { sockets, runtime_ports, is_incomplete } = &mut *lock(&self.0);
         *is_incomplete = false;
         // Release first, because a port may now be needed on different addresses.

@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use netnode_api::doctor::{Cause, Finding};
 use netnode_kernel::{Sandboxes, host_nets, next_hop};
 use netnode_plan::{
+    collect::CollectSmall,
     host::{links::HOST, planner::Local, publish::Published},
     records::Protocol,
 };
@@ -54,7 +55,7 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Vec<Finding> {
         all.map(|(it, is_dockers)| {
             ((it.front.protocol, it.to), Front { port: it.front.port, is_dockers })
         })
-        .collect()
+        .collect_small()
     };
     let (mut ready, sandboxes) = (context.ready_endpoints(), context.endpoints.sandboxes());
     // A container has one endpoint for each of its networks. Check all of its ports at the routed endpoint, except for

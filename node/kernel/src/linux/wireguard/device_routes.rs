@@ -18,6 +18,7 @@ use netlink_packet_route::{
     rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage},
 };
 use netnode_plan::{
+    collect::CollectSmall,
     devices::{MTU, RANGE, TUNNEL_LINK, V6_PREFIX, to_v6},
     host::links::Route,
     records::NetworkId,
@@ -151,7 +152,7 @@ impl Router {
             }
             source.zip(table)
         });
-        Ok(rules.collect())
+        Ok(rules.collect_small())
     }
 }
 
@@ -159,7 +160,7 @@ fn device_rules(devices: &BTreeMap<Ipv4Addr, NetworkId>) -> BTreeSet<(IpAddr, u3
     devices
         .iter()
         .flat_map(|(at, gateway)| in_both_families(*at).map(|at| (at, table_of(*gateway))))
-        .collect()
+        .collect_small()
 }
 
 /// Derives the number of a device gateway's routing table from the gateway's ID. The top bit is set, so that the number

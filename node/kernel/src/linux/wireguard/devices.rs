@@ -17,6 +17,7 @@ use netlink_packet_wireguard::{
     WireguardAttribute as Attribute, WireguardPeerAttribute as PeerAttribute, WireguardPeerFlags,
 };
 use netnode_plan::{
+    collect::CollectSmall,
     devices::{MTU, TUNNEL_LINK, gateway_address, to_v6},
     host::links::{HOST, Netns},
     records::NetworkId,
@@ -71,7 +72,7 @@ impl DeviceGateways {
         }
         // Update the peers first, so that a removed device loses access even if a later step fails.
         set_peers(&mut link, &seen.unwrap_or_default(), &setup.peers)?;
-        let devices: BTreeMap<Ipv4Addr, NetworkId> = setup.peers.values().copied().collect();
+        let devices: BTreeMap<Ipv4Addr, NetworkId> = setup.peers.values().copied().collect_small();
         router.remove_other_rules(&devices)?;
         // Setting the key and port again is harmless, because the kernel keeps existing WireGuard sessions if both are
         // unchanged.
