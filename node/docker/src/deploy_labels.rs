@@ -11,10 +11,10 @@ use std::{
     time::Duration,
 };
 
-use netnode_runtime::lock;
+use netnode_runtime::{lock, tasks::spawn_blocking};
 use nix::fcntl::OFlag;
 use saphyr_parser::{Event, Parser};
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 
 use crate::{
     names::{KNOWN_LABELS, Labels, compose_service},

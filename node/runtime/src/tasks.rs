@@ -8,6 +8,8 @@
 //! | [`job`] | short work that nothing waits for | `doctor` reports it |
 //!
 //! A task's name is a noun phrase for messages. Like the log, the supervisor belongs to the process.
+//!
+//! All functions box their work, because tokio generates several kilobytes of code for each type of task.
 
 #[cfg(debug_assertions)]
 mod injection;
@@ -15,6 +17,7 @@ mod injection;
 mod tests;
 
 use std::{
+    any::Any,
     collections::BTreeMap,
     future::pending,
     panic::{AssertUnwindSafe, resume_unwind},
@@ -25,7 +28,7 @@ use std::{
 use futures_util::{FutureExt, future::BoxFuture};
 use tokio::{
     sync::watch,
-    task::{JoinError, JoinHandle, spawn_blocking},
+    task::{JoinError, JoinHandle},
     time::{Instant, sleep, sleep_until},
 };
 
@@ -62,9 +65,7 @@ pub fn essential(name: &'static str, task: impl Future + Send + 'static) {
 
 /// Spawns a task whose panic stops the daemon.
 pub fn exit_on_panic(name: &'static str, task: impl Future + Send + 'static) -> JoinHandle<()> {
-    tokio::spawn(
-        catch_panic(name, task.map(drop).boxed()).map(|result| result.unwrap_or_else(exit)),
-    )
+    supervise(name, task.map(drop).boxed(), |_, failure| exit(failure))
 }
 
 /// Spawns `run`, and calls it again with backoff whenever it panics. `state` survives the restarts.
@@ -73,7 +74,7 @@ pub fn restartable<S: Send + 'static, T: 'static>(
     mut state: S,
     run: impl Fn(&mut S) -> BoxFuture<'_, T> + Send + 'static,
 ) -> JoinHandle<()> {
-    tokio::spawn(async move {
+    let restarts = async move {
         let mut retry = Retry::with_backoff(MIN_RESTART_DELAY, MAX_RESTART_DELAY);
         while retry.next().await {
             let (started, task) = (Instant::now(), run(&mut state).map(drop).boxed());
@@ -83,7 +84,8 @@ pub fn restartable<S: Send + 'static, T: 'static>(
                 retry.reset_backoff();
             }
         }
-    })
+    };
+    tokio::spawn(restarts.boxed())
 }
 
 /// Spawns a [`restartable`] task that gets a new clone of `handles` each time it starts.
@@ -114,8 +116,19 @@ pub fn periodic<S: Send + 'static>(
 
 /// Spawns short work in the background.
 pub fn job(name: &'static str, task: impl Future + Send + 'static) -> JoinHandle<()> {
-    let task = catch_panic(name, task.map(drop).boxed());
-    tokio::spawn(task.map(move |result| result.unwrap_or_else(|failure| report(name, failure))))
+    supervise(name, task.map(drop).boxed(), report)
+}
+
+/// Starts blocking work at once, as tokio's function of the same name does.
+pub fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> impl Future<Output = Result<T, JoinError>> {
+    let work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(|| Box::new(work()));
+    let task = tokio::task::spawn_blocking(work);
+    async {
+        let Ok(result) = task.await?.downcast() else { unreachable!("the work returns a T") };
+        Ok(*result)
+    }
 }
 
 /// Runs blocking work for a task, and passes its panic on to that task.
@@ -146,6 +159,15 @@ pub fn recent_panics() -> Vec<String> {
     let mut panics = lock(&PANICS);
     panics.retain(|_, (time, _)| time.elapsed() < RECOVERY_TIME);
     panics.values().map(|(_, message)| message.clone()).collect()
+}
+
+fn supervise(
+    name: &'static str,
+    task: BoxFuture<'static, ()>,
+    on_panic: fn(&'static str, String),
+) -> JoinHandle<()> {
+    let task = catch_panic(name, task);
+    tokio::spawn(task.map(move |result| result.unwrap_or_else(|failure| on_panic(name, failure))))
 }
 
 async fn catch_panic(name: &'static str, task: BoxFuture<'_, ()>) -> Result<(), String> {

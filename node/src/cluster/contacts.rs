@@ -14,8 +14,9 @@ use std::{
 use netdb::{DEFAULT_PORT, NetDb, TOKEN_PREFIX};
 use netnode_api::doctor::Cause;
 use netnode_plan::wireguard::is_inside;
+use netnode_runtime::tasks::spawn_blocking;
 use serde::{Deserialize, Serialize};
-use tokio::{sync::Mutex, task::spawn_blocking};
+use tokio::sync::Mutex;
 
 use crate::{
     EXIT_USAGE, Failure,

@@ -15,7 +15,8 @@ use netnode_plan::host::{
     ipsec::IpsecChange,
     links::{HOST, Links, Netns},
 };
-use tokio::{task, time::timeout};
+use netnode_runtime::tasks::spawn_blocking;
+use tokio::time::timeout;
 
 use crate::{
     Failure,
@@ -114,7 +115,7 @@ async fn clean_stopped_host(
             removed.map_err(|error| format!("failed to remove the WireGuard interface: {error}")),
         )
     };
-    let swept = task::spawn_blocking(sweep).await;
+    let swept = spawn_blocking(sweep).await;
     let swept = swept.unwrap_or_else(|error| Err(error.to_string()));
     for file in files {
         let removed = remove_file(&state_dir.join(file));

@@ -11,8 +11,8 @@ use std::{
 };
 
 use netdb::{Config, NetDb, OpenError, StorageError};
+use netnode_runtime::tasks::spawn_blocking;
 use rustix::fs::{FallocateFlags, fallocate};
-use tokio::task::spawn_blocking;
 
 use crate::runtime::{state_file::remove_file, tasks};
 

@@ -16,6 +16,7 @@ use std::{iter, path::Path, pin::pin, sync::Arc, time::Duration};
 use futures_util::future::OptionFuture;
 use netdb::{Farewell, MemberState, NetDb, OpenError, StopError};
 use netnode_api::{doctor::Cause, node::Left};
+use netnode_runtime::tasks::spawn_blocking;
 use tokio::{
     net::TcpListener,
     signal::unix::{Signal, SignalKind, signal},
@@ -217,7 +218,7 @@ async fn start_components(
 ) -> Result<Context, Failure> {
     // Ignore errors, because leftover temporary nftables tables affect no traffic, and a daemon without privileges
     // can't remove them.
-    let _ = tokio::task::spawn_blocking(netnode_kernel::remove_temporary_tables).await;
+    let _ = spawn_blocking(netnode_kernel::remove_temporary_tables).await;
     let wireguard = WireGuard::start(db, settings).await?;
     let state_dir = &settings.state_dir;
     let founding = setup::load_founder_pools(settings)?;

@@ -20,11 +20,8 @@ use netnode_plan::{
         self, Answer, Association, History, IpsecChange, Members, Question, Seen, Wanted,
     },
 };
-use tokio::{
-    sync::watch,
-    task::{self, JoinSet},
-    time::sleep,
-};
+use netnode_runtime::tasks::spawn_blocking;
+use tokio::{sync::watch, task::JoinSet, time::sleep};
 
 use crate::{
     cluster::clock::local_time_s,
@@ -389,7 +386,7 @@ async fn refuse(request: Request) {
 async fn with_xfrm<T: Send + 'static>(
     work: impl FnOnce(Xfrm) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    let done = task::spawn_blocking(|| work(Xfrm::new()?)).await;
+    let done = spawn_blocking(|| work(Xfrm::new()?)).await;
     done.unwrap_or_else(|_| {
         Err(io::Error::other("the task that reads the kernel's IPsec state failed"))
     })

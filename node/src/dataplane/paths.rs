@@ -18,9 +18,10 @@ use netnode_plan::{
     numbers::ring::Time,
     records::NetworkId,
 };
+use netnode_runtime::tasks::spawn_blocking;
 use tokio::{
     sync::{mpsc, oneshot, watch},
-    task::{AbortHandle, JoinSet, spawn_blocking},
+    task::{AbortHandle, JoinSet},
     time::{Instant, sleep, sleep_until, timeout},
 };
 

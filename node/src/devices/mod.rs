@@ -29,10 +29,8 @@ use netnode_kernel::SeenWireGuard;
 use netnode_plan::{
     collect::CollectSmall, devices::find_network, host::planner::State, records::NetworkId,
 };
-use tokio::{
-    sync::{Mutex, Notify, watch},
-    task::spawn_blocking,
-};
+use netnode_runtime::tasks::spawn_blocking;
+use tokio::sync::{Mutex, Notify, watch};
 
 use self::{gateways::Gateways, maintain::Startup, registry::next_epoch, rows::DeviceTables};
 pub(crate) use self::{

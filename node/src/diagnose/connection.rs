@@ -11,7 +11,7 @@ use netnode_plan::{
     host::{links::HOST, planner::Local},
     records::{Mac, Protocol},
 };
-use tokio::task::spawn_blocking;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::{
     Fault,

@@ -20,7 +20,7 @@ use netnode_plan::{
     records::{LinkName, Protocol, PublishedPort},
     tables::host_nets::HostNets,
 };
-use tokio::task::spawn_blocking;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::{Context, Fault, Reason, inside::Connection, list, probe::has_address};
 use crate::settings::DEFAULT_DNS;

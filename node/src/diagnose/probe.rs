@@ -20,12 +20,12 @@ use netnode_plan::{
     records::Protocol,
     tables::catalog::Catalog,
 };
+use netnode_runtime::tasks::spawn_blocking;
 use serde::{Deserialize, Serialize};
 use socket2::{Socket, Type};
 use tokio::{
     io::Interest,
     net::{TcpSocket, TcpStream, UdpSocket},
-    task::spawn_blocking,
     time::{Instant, sleep, timeout},
 };
 

@@ -7,7 +7,7 @@ use netnode_kernel::{
     Hop, Neighbour, default_routes, host_nets, neighbour, next_hop, traffic_control_drops,
 };
 use netnode_plan::wireguard::is_inside;
-use tokio::task::spawn_blocking;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::{Fault, Reason, probe};
 use crate::cluster::members::{host_list, host_name};

@@ -16,7 +16,7 @@ use netnode_plan::{
     },
     records::LinkName,
 };
-use tokio::task::spawn_blocking;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::{
     Fault, Reason,

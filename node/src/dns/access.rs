@@ -20,10 +20,9 @@ use netnode_plan::{
     records::Family,
     tables::catalog::Catalog,
 };
-use netnode_runtime::lock;
+use netnode_runtime::{lock, tasks::spawn_blocking};
 use tokio::{
     sync::{Mutex as AsyncMutex, watch},
-    task,
     time::sleep,
 };
 
@@ -153,9 +152,9 @@ impl SandboxPolicy {
         loop {
             let mut sets = Arc::clone(&self.sets).lock_owned().await;
             let (name, addresses) = (set.clone(), addresses.clone());
-            let added = task::spawn_blocking(move || sets.admit(&name, &addresses, ttl)).await?;
+            let added = spawn_blocking(move || sets.admit(&name, &addresses, ttl)).await?;
             let Err(error) = added else { return Ok(()) };
-            if !task::spawn_blocking(|| supports(Capability::Domains)).await? {
+            if !spawn_blocking(|| supports(Capability::Domains)).await? {
                 // This kernel doesn't support the nftables sets for domain rules, so stop retrying. Report success,
                 // because a different rule may still allow these addresses.
                 return Ok(());

@@ -10,7 +10,7 @@ use netnode_plan::{
     collect::CollectSmall,
     host::{dns::Hostname, planner::Locals},
 };
-use tokio::task;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::servers::Sandboxes;
 
@@ -31,8 +31,7 @@ impl Hostnames {
             return BTreeMap::new();
         }
         let (held, paths) = (self.0.clone(), paths.into_iter().cloned().collect());
-        let mut found =
-            task::spawn_blocking(move || held.hostnames(paths)).await.unwrap_or_default();
+        let mut found = spawn_blocking(move || held.hostnames(paths)).await.unwrap_or_default();
         found.retain(|_, name| name != "localhost" && check_alias(name).is_ok());
         let named = locals.values().filter_map(|local| {
             let name = found.get(&local.netns)?;

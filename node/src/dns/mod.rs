@@ -37,9 +37,9 @@ use netnode_dns::{Forwarder, Stats, resolv_conf};
 use netnode_docker::Inventory;
 use netnode_kernel::Sandboxes;
 use netnode_plan::records::NetworkId;
+use netnode_runtime::tasks::spawn_blocking;
 use tokio::{
     sync::{mpsc, oneshot, watch},
-    task,
     time::timeout,
 };
 
@@ -170,8 +170,7 @@ impl Dns {
         if at.port() != DEFAULT_DNS.port() {
             return Err(NoResolvConf::Port(at));
         }
-        let host =
-            task::spawn_blocking(upstreams::read_host_resolv_conf).await.map_err(|_| Stopped)?;
+        let host = spawn_blocking(upstreams::read_host_resolv_conf).await.map_err(|_| Stopped)?;
         self.store.set_search_domains(resolv_conf::search_domains(&host));
         Ok(resolv_conf::of_sandbox(&host, at.ip(), &self.settings.domain))
     }

@@ -22,10 +22,11 @@ use netnode_kernel::{
     open_dns_sockets, redirect_podman, reuse_dns_sockets,
 };
 use netnode_plan::{collect::CollectSmall, host::links::HOST, records::NetworkId};
+use netnode_runtime::tasks::spawn_blocking;
 use tokio::{
     runtime::Handle,
     sync::watch,
-    task::{self, AbortHandle},
+    task::AbortHandle,
     time::{Instant, timeout_at},
 };
 
@@ -127,7 +128,7 @@ impl Server {
     async fn remove_rules(&mut self, at: SocketAddr) -> io::Result<()> {
         self.set_guarded(false).await?;
         let Some(redirect) = self.files.get(2).map(OwnedFd::try_clone) else { return Ok(()) };
-        task::spawn_blocking(move || end_dns_redirect(redirect?, at)).await?
+        spawn_blocking(move || end_dns_redirect(redirect?, at)).await?
     }
 
     /// Takes over the queries for these addresses of Podman's resolver.
@@ -137,7 +138,7 @@ impl Server {
         {
             let port = UdpSocket::from(udp.try_clone()?).local_addr()?.port();
             let (redirect, wanted) = (redirect.try_clone()?, resolvers.clone());
-            task::spawn_blocking(move || redirect_podman(redirect, (at, port), &wanted)).await??;
+            spawn_blocking(move || redirect_podman(redirect, (at, port), &wanted)).await??;
             self.podman_resolvers = Some(resolvers);
         }
         Ok(())
@@ -151,7 +152,7 @@ impl Server {
             let port = UdpSocket::from(udp.try_clone()?).local_addr()?.port();
             let redirect = redirect.first().map(OwnedFd::try_clone).transpose()?;
             let (netns, port) = (Arc::clone(&self.namespace), is_guarded.then_some(port));
-            task::spawn_blocking(move || guard_engine(&netns, redirect, port)).await??;
+            spawn_blocking(move || guard_engine(&netns, redirect, port)).await??;
             self.is_guarded = Some(is_guarded);
         }
         Ok(())
@@ -386,8 +387,7 @@ impl Servers {
             return;
         }
         let settings = Arc::clone(&self.settings);
-        let saved =
-            task::spawn_blocking(move || handover::save(&settings.handover_file, &sockets)).await;
+        let saved = spawn_blocking(move || handover::save(&settings.handover_file, &sockets)).await;
         if let Err(error) = saved.map_err(io::Error::other).flatten() {
             tracing::info!(%error, "container DNS is unavailable until netnode starts again");
         }
@@ -417,8 +417,7 @@ impl PendingServer {
         saved: Option<Vec<OwnedFd>>,
     ) -> (Self, io::Result<OpenedSockets>) {
         let netns = Arc::clone(&self.namespace);
-        let opened =
-            task::spawn_blocking(move || open(&netns, at, &fd_store_name(netns.id()), saved));
+        let opened = spawn_blocking(move || open(&netns, at, &fd_store_name(netns.id()), saved));
         (self, opened.await.map_err(io::Error::other).flatten())
     }
 }

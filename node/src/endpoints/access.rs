@@ -16,7 +16,8 @@ use netnode_plan::{
     },
     records::{EndpointId, NetworkRecord},
 };
-use tokio::{task::spawn_blocking, time::timeout};
+use netnode_runtime::tasks::spawn_blocking;
+use tokio::time::timeout;
 
 use super::{AttachError, Endpoints};
 use crate::{cluster::compat::Unsupported, dataplane::planning::EndpointsSnapshot};

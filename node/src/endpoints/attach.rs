@@ -28,7 +28,7 @@ use netnode_plan::{
         catalog::{Listed, Scope},
     },
 };
-use tokio::task;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::{
     AddressError, AttachError, Endpoint, Endpoints, UnusableNetwork,
@@ -242,7 +242,7 @@ impl Endpoints {
     async fn check_ipsec(&self) -> Result<(), AttachError> {
         let underlay = Family::of(self.db.info().await?.node.member.addr.ip());
         let is_supported =
-            task::spawn_blocking(move || has_ipsec(underlay)).await.map_err(|_| Stopped)?;
+            spawn_blocking(move || has_ipsec(underlay)).await.map_err(|_| Stopped)?;
         // If the check failed, for example for lack of privileges, assume that IPsec is supported. A later step of the
         // attach reports missing privileges.
         if is_supported.unwrap_or(true) { Ok(()) } else { Err(UnusableNetwork::NoIpsec.into()) }

@@ -14,7 +14,7 @@ use netnode_plan::{
     records::{Aliases, Backend, EndpointId, LinkName, PolicyLabels},
     tables::claims::FindError,
 };
-use tokio::task;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::{
     AttachError, BackendUpdate, Endpoint, Endpoints, UpdateError, backends::drain_deadline,
@@ -236,7 +236,7 @@ async fn interface_at(
         let found = found.map(|link| link.name);
         Ok((namespace_suffices || found.is_some()).then_some(found))
     };
-    task::spawn_blocking(find).await?
+    spawn_blocking(find).await?
 }
 
 fn apply(local: &mut Local, wanted: Changes) -> Result<(), UpdateError> {

@@ -18,8 +18,9 @@ use netnode_plan::{
     records::{Direction, EndpointId, NetworkId},
     tables::Rows,
 };
+use netnode_runtime::tasks::spawn_blocking;
 use serde::{Deserialize, Serialize};
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::time::sleep;
 
 use crate::{
     dataplane::planning::{NAMESPACES_DIR, PlanningClient},

@@ -16,7 +16,8 @@ use netnode_plan::{
     },
     records::LinkName,
 };
-use tokio::{sync::Mutex, task::spawn_blocking, time::timeout};
+use netnode_runtime::tasks::spawn_blocking;
+use tokio::{sync::Mutex, time::timeout};
 
 use crate::dataplane::planning::{Command, EndpointsSnapshot, Forwarding, PlanningClient};
 

@@ -23,11 +23,12 @@ use netnode_plan::{
     host::planner::{Local, ResolvConf},
     records::EndpointId,
 };
+use netnode_runtime::tasks::spawn_blocking;
 use nix::{
     fcntl::{self, OFlag},
     sys::stat::Mode,
 };
-use tokio::{task, time::timeout};
+use tokio::time::timeout;
 
 use crate::{dataplane::planning::PlanningClient, runtime::fallbacks::Fallback};
 
@@ -239,7 +240,7 @@ async fn run_blocking<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce() -> Result<T, Fault> + Send + 'static,
 ) -> Result<T, ResolvConfError> {
-    let done = match timeout(FILE_TIMEOUT, task::spawn_blocking(work)).await {
+    let done = match timeout(FILE_TIMEOUT, spawn_blocking(work)).await {
         Ok(Ok(done)) => done,
         Ok(Err(lost)) => Err(io::Error::other(lost).into()),
         Err(_) => Err(Fault::TimedOut),

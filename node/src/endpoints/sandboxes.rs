@@ -18,10 +18,8 @@ use netnode_plan::{
     },
     records::{Driver, EndpointId, LinkName, LinkNameError, NetworkId},
 };
-use tokio::{
-    sync::{Mutex, MutexGuard, broadcast},
-    task,
-};
+use netnode_runtime::tasks::spawn_blocking;
+use tokio::sync::{Mutex, MutexGuard, broadcast};
 
 use super::{AttachError, attach::AttachRequest, change::HAND_OVER_TIMEOUT};
 use crate::{cluster::StartError, dataplane::planning::PlanningClient};
@@ -100,7 +98,7 @@ impl SandboxHandles {
     /// namespace needs none.
     pub(super) async fn identity_of(&self, sandbox: &str) -> Option<Identity> {
         let there = self.sandboxes.find(sandbox).ok().filter(|_| sandbox != HOST)?;
-        task::spawn_blocking(move || there.identity()).await.ok()?
+        spawn_blocking(move || there.identity()).await.ok()?
     }
 
     /// Returns the requested interface name, or else the first free `ethN`. The default is `nnN` on the host
@@ -143,7 +141,7 @@ impl SandboxHandles {
     /// Lists the interfaces in a sandbox that netnode does not manage.
     pub(super) async fn foreign_interfaces(&self, sandbox: &str) -> BTreeSet<LinkName> {
         let there = self.sandboxes.find(sandbox);
-        let foreign = task::spawn_blocking(move || foreign_links(&*there?)).await;
+        let foreign = spawn_blocking(move || foreign_links(&*there?)).await;
         // If the sandbox has ended in the meantime, the endpoint's state reports that.
         foreign.map(Result::unwrap_or_default).unwrap_or_default()
     }
@@ -155,7 +153,7 @@ impl SandboxHandles {
     ) -> Result<BTreeSet<String>, Stopped> {
         let sandboxes = self.sandboxes.clone();
         let scan = move || sandboxes.look(is_selected);
-        let there = task::spawn_blocking(scan).await.map_err(|_| Stopped)?;
+        let there = spawn_blocking(scan).await.map_err(|_| Stopped)?;
         Ok(there.into_iter().chain([HOST.to_owned()]).collect())
     }
 
@@ -211,7 +209,7 @@ impl SandboxHandles {
 pub(super) async fn reopen(locals: Arc<Locals>) -> Result<Sandboxes, StartError> {
     let sandboxes = Sandboxes::new().map_err(StartError::Sandboxes)?;
     let held = sandboxes.clone();
-    task::spawn_blocking(move || reopen_matching(&held, &locals)).await.map_err(|_| Stopped)?;
+    spawn_blocking(move || reopen_matching(&held, &locals)).await.map_err(|_| Stopped)?;
     Ok(sandboxes)
 }
 

@@ -9,7 +9,8 @@ use netnode_plan::{
     host::planner::{Local, Locals},
     records::NetworkId,
 };
-use tokio::{sync::watch, task, time::sleep};
+use netnode_runtime::tasks::spawn_blocking;
+use tokio::{sync::watch, time::sleep};
 
 use super::{
     Endpoints,
@@ -260,7 +261,7 @@ impl Endpoints {
 /// Logs a warning for each missing kernel feature. If the check lacks privileges, attaches report the
 /// features instead.
 async fn warn_missing_features() {
-    if let Ok(Ok(missing)) = task::spawn_blocking(missing_features).await {
+    if let Ok(Ok(missing)) = spawn_blocking(missing_features).await {
         for feature in missing {
             tracing::warn!("{feature}");
         }

@@ -10,9 +10,9 @@ use netdb::{EventsError, Member, NetDb, NodeEvent, NodeId};
 use netnode_api::doctor::Cause;
 use netnode_kernel::HostChanges;
 use netnode_plan::collect::CollectSmall;
+use netnode_runtime::tasks::spawn_blocking;
 use tokio::{
     sync::watch,
-    task,
     time::{Instant, sleep, sleep_until},
 };
 
@@ -96,7 +96,7 @@ pub(super) async fn survey(
     let route_to = |member: &Member| routes.get(&member.id).copied();
     let others: Vec<IpAddr> =
         others.map(|info| route_to(&info.member).unwrap_or(info.member.addr.ip())).collect();
-    let result = task::spawn_blocking(move || Survey::read(own, &others)).await.ok()?;
+    let result = spawn_blocking(move || Survey::read(own, &others)).await.ok()?;
     let survey = Survey { routes, further: rows.further_addresses(), ..READ.check(result)? };
     planning.request(|reply| Command::Survey { survey: survey.clone(), reply }).await.ok()?;
     Some(survey)

@@ -10,9 +10,9 @@ use netnode_plan::{
     records::{ROUTES_KEY, RoutesRecord, decode, encode},
     tables::host_nets::HostNets,
 };
+use netnode_runtime::tasks::spawn_blocking;
 use tokio::{
     sync::watch,
-    task,
     time::{sleep, timeout},
 };
 
@@ -86,7 +86,7 @@ fn apply_event(published: &mut BTreeMap<NodeId, RoutesRecord>, event: &Event) {
 /// Reads this host's routes. The result has no routes if the kernel cannot be read.
 pub(super) async fn read_host(db: &NetDb) -> Result<HostNets, Stopped> {
     let tunnel: IpAddr = db.info().await?.node.member.addr.ip();
-    let result = timeout(READ_TIMEOUT, task::spawn_blocking(host_nets)).await;
+    let result = timeout(READ_TIMEOUT, spawn_blocking(host_nets)).await;
     let host = match result {
         Ok(Ok(read)) => READ.check(read),
         Ok(Err(_)) => return Err(Stopped),
@@ -100,7 +100,7 @@ pub(super) async fn read_host(db: &NetDb) -> Result<HostNets, Stopped> {
 /// netnode networks.
 pub(super) async fn read_with_swarm(db: &NetDb) -> Result<HostNets, Stopped> {
     let mut host = read_host(db).await?;
-    if let Ok(Ok(nets)) = timeout(READ_TIMEOUT, task::spawn_blocking(swarm_nets)).await {
+    if let Ok(Ok(nets)) = timeout(READ_TIMEOUT, spawn_blocking(swarm_nets)).await {
         host.routes.extend(nets);
     }
     Ok(host)

@@ -14,8 +14,9 @@ use futures_util::future::join_all;
 use netdb::{Attempts, JoinError, Joiner, JoinerQuestion, JoinerQuestions, NodeId, Rejoiner};
 use netnode_kernel::{Uplinks, uplinks};
 use netnode_plan::wireguard::{Announcement, DEFAULT_PORT, Directory, Keys, Stage, is_public};
+use netnode_runtime::tasks::spawn_blocking;
 use serde::{Deserialize, Serialize};
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 
 use super::{
     Host, WireGuard,

@@ -10,9 +10,9 @@ use std::{
 
 use netnode_kernel::{LinkSetup, SentCounter, WireGuardLink, request_receive_buffer};
 use netnode_plan::wireguard::{Addresses, Device, DeviceChange, Key, LINK, MESSAGE_PORT};
-use netnode_runtime::lock;
+use netnode_runtime::{lock, tasks::spawn_blocking};
 use socket2::{Domain, SockRef, Socket, Type};
-use tokio::{net::UdpSocket, task::spawn_blocking};
+use tokio::net::UdpSocket;
 
 use super::host::Obstacle;
 

@@ -41,6 +41,7 @@ use std::{
 
 use netdb::{NetDb, NodeId, Table};
 use netnode_plan::wireguard::{Addresses, Announcement, Keys, Stage, TABLE};
+use netnode_runtime::tasks::spawn_blocking;
 use tokio::sync::watch;
 
 pub(crate) use host::{Host, is_udp_port_free};
@@ -212,7 +213,7 @@ impl WireGuard {
     /// Guesses the name or address at which this host is reachable from outside the cluster, even if WireGuard is off.
     pub(crate) async fn external_host(&self) -> Option<String> {
         let (host, outside) = (Arc::clone(&self.host), *self.outside.borrow());
-        let uplink = tokio::task::spawn_blocking(move || host.uplink(outside)).await.ok()?;
+        let uplink = spawn_blocking(move || host.uplink(outside)).await.ok()?;
         let mut own = self.status().own.clone();
         self.host.fill_announcement(&uplink, &mut own);
         Some(Endpoint::split(&own.outside()?)?.0.to_owned())

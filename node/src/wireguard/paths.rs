@@ -15,7 +15,8 @@ use netnode_plan::{
         SENT_PERIOD, Stage, TICK,
     },
 };
-use tokio::{sync::watch, task::spawn_blocking, time::Instant};
+use netnode_runtime::tasks::spawn_blocking;
+use tokio::{sync::watch, time::Instant};
 
 use super::{
     host::{Host, Obstacle, Uplink},

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use netdb::{MemberInfo, MemberState, Requests, Stopped, WriteError};
 use netnode_plan::wireguard::{PeerPath, SINCE_VERSION, SWITCH_KEY, Stage};
-use tokio::task::spawn_blocking;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::{WireGuard, host::Obstacle};
 use crate::cluster::{

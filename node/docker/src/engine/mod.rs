@@ -21,11 +21,11 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Full};
 use hyper::{Method, Response, StatusCode, body::Incoming};
 use netnode_api::http;
-use netnode_runtime::lock;
+use netnode_runtime::{lock, tasks::spawn_blocking};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
-use tokio::{net::UnixStream, task::spawn_blocking, time::timeout};
+use tokio::{net::UnixStream, time::timeout};
 
 pub use dns::DnsSettings;
 pub(crate) use objects::{

@@ -19,7 +19,7 @@ use netnode_plan::{
     },
     records::NetworkId,
 };
-use tokio::task;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::store::QuarantinedAddress;
 
@@ -40,7 +40,7 @@ pub(super) async fn start(
     let mut planner = Planner::new(host, Arc::clone(locals));
     let Some(mut kernel) = kernel else { return Ok((planner, None, false)) };
     let (locals, quarantined) = (Arc::clone(locals), quarantined.to_vec());
-    let reading = task::spawn_blocking(move || {
+    let reading = spawn_blocking(move || {
         let found = read_backends(&mut kernel, &locals, &quarantined);
         let host = kernel.firewall(&Netns::Host);
         (kernel, found, bridge_tracking(), host.is_ok_and(|host| firewall::has_entrances(&host)))

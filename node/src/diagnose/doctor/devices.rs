@@ -9,7 +9,7 @@ use netdb::NodeId;
 use netnode_api::doctor::{Cause, Finding};
 use netnode_kernel::Freshness;
 use netnode_plan::host::firewall::Opening;
-use tokio::task::spawn_blocking;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::{Inputs, fault, firewall::blocked_ports_for, network_fault, warning};
 use crate::devices::{Listed, Tunnel, TunnelStatus};

@@ -18,7 +18,8 @@ use netnode_plan::{
     host::firewall::testing::{Outcome, PacketKind, Peer},
     records::Protocol,
 };
-use tokio::{task::spawn_blocking, time::sleep};
+use netnode_runtime::tasks::spawn_blocking;
+use tokio::time::sleep;
 
 use super::{fault, outcomes::Outcomes, sample::Sample};
 use crate::diagnose::{

@@ -20,8 +20,8 @@ use netnode_plan::{
     },
     wireguard::is_inside,
 };
+use netnode_runtime::tasks::spawn_blocking;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 
 use super::{
     Inputs, ReportedFinding,

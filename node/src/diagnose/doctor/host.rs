@@ -12,7 +12,7 @@ use netnode_plan::{
     records::NetworkRecord,
     tables::host_nets::{HostNets, overlap},
 };
-use tokio::task::spawn_blocking;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::{Inputs, fault, network_fault, warning, with_command};
 use crate::{

@@ -9,7 +9,7 @@ use netnode_plan::{
     host::firewall::FilterFeature,
     records::{Driver, GATEWAY, INGRESS, NetworkRecord},
 };
-use tokio::task::spawn_blocking;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::warning;
 use crate::{diagnose::Context, endpoints::Endpoints};

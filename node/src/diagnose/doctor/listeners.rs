@@ -10,7 +10,7 @@ use netnode_plan::{
     host::{links::HOST, planner::Local, publish::Published},
     records::Protocol,
 };
-use tokio::task::spawn_blocking;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::{Inputs, fault};
 use crate::diagnose::{Reason, ports, probe::is_port_open};

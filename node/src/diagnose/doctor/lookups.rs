@@ -9,7 +9,7 @@ use futures_util::{
 use netnode_api::doctor::{Cause, Finding};
 use netnode_kernel::{Hop, default_routes};
 use netnode_plan::host::{lb::Idle, planner::Local};
-use tokio::task::spawn_blocking;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::{fault, resolvers::ADVICE, sample::Sample};
 use crate::{

@@ -25,7 +25,7 @@ use netnode_plan::{
     },
     records::Protocol,
 };
-use tokio::task::spawn_blocking;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::fault;
 use crate::diagnose::{Context, Fault, advice::DOCKER_RESTART_WARNING, ports, probe::is_port_open};

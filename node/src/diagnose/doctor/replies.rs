@@ -13,7 +13,7 @@ use netnode_plan::host::{
     planner::{EgressLink, Local},
     publish::Published,
 };
-use tokio::task::spawn_blocking;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::warning;
 use crate::diagnose::{Context, ports};

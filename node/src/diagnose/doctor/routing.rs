@@ -6,7 +6,7 @@ use netnode_plan::{
     host::policy::{Fit, ForeignRule},
     records::{Family, MAX_HOST_ADDRESSES},
 };
-use tokio::task::spawn_blocking;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::{warning, with_command};
 use crate::{diagnose::list, endpoints::Endpoints};

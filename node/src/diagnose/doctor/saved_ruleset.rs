@@ -3,7 +3,8 @@
 use std::{fs, process::Command, time::Duration};
 
 use netnode_api::doctor::{Cause, Finding};
-use tokio::{task::spawn_blocking, time::timeout};
+use netnode_runtime::tasks::spawn_blocking;
+use tokio::time::timeout;
 
 use super::fault;
 use crate::diagnose::advice::DOCKER_RESTART_WARNING;

@@ -12,7 +12,7 @@ use netnode_plan::{
     },
     wireguard::{Announcement, DEFAULT_PORT, Detour, MESSAGE_PORT, PeerPath, Stage},
 };
-use tokio::task::spawn_blocking;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::{
     Inputs, fault,

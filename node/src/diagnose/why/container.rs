@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use netdb::{Stopped, may_name};
 use netnode_api::why::Step;
 use netnode_plan::records::ServiceRecord;
-use tokio::task::spawn_blocking;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::{
     ambiguity, backends,

@@ -49,6 +49,7 @@ use netnode_api::{
     why::{Explanation, OUTSIDE, Step, WhyRequest},
 };
 use netnode_plan::records::Protocol;
+use netnode_runtime::tasks::spawn_blocking;
 use serde_json::{Value, json};
 
 pub(crate) use self::remote::serve;
@@ -142,7 +143,7 @@ async fn run_probe(context: &Context, from: NodeId, query: RemoteCheck) -> Optio
                     ports::listeners(&namespace, protocol).filter(|it| it.len() <= MAX_LISTENERS)
                 ),
             };
-            tokio::task::spawn_blocking(check).await.ok()?
+            spawn_blocking(check).await.ok()?
         }
         RemoteCheck::Backend { endpoint, port } => {
             let address = local(&endpoint)?.egress_link?.addresses.iter().map(IpNet::addr).min()?;

@@ -12,7 +12,7 @@ use netnode_api::why::Step;
 use netnode_dns::resolv_conf;
 use netnode_kernel::ProcessRoot;
 use netnode_plan::host::planner::Local;
-use tokio::task::spawn_blocking;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::{
     cluster::{Cluster, Container, service_has_name, service_names},

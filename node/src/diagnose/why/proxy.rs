@@ -5,7 +5,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use netnode_api::why::Step;
 use netnode_kernel::environment_in;
-use tokio::task::spawn_blocking;
+use netnode_runtime::tasks::spawn_blocking;
 
 use super::source::Source;
 

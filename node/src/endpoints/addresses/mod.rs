@@ -26,7 +26,8 @@ use netnode_plan::{
     records::{EndpointId, LinkName, Mac, NetworkId, address_in, number_in},
     tables::catalog::Listed,
 };
-use tokio::{sync::watch, task};
+use netnode_runtime::tasks::spawn_blocking;
+use tokio::sync::watch;
 
 use conflicts::Reports;
 
@@ -328,7 +329,7 @@ async fn probe_lan(
     addresses: Vec<IpAddr>,
 ) -> Result<BTreeMap<IpAddr, Mac>, AddressError> {
     let on = parent.clone();
-    let probed = task::spawn_blocking(move || holders(&on, &addresses)).await;
+    let probed = spawn_blocking(move || holders(&on, &addresses)).await;
     match probed.unwrap_or_else(|lost| Err(io::Error::other(lost))) {
         Ok(held) => Ok(held),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),

@@ -19,10 +19,10 @@ use netnode_api::{
     hosts::{Action, HostEvent, Kind, Repeated},
     node::Who,
 };
-use netnode_runtime::lock;
+use netnode_runtime::{lock, tasks::spawn_blocking};
 use nix::unistd::{Uid, User};
 use serde::{Deserialize, Serialize};
-use tokio::{net::UnixStream, sync::Notify, task, time::sleep};
+use tokio::{net::UnixStream, sync::Notify, time::sleep};
 
 pub(crate) use self::file::FILE;
 use self::file::JournalFile;
@@ -78,7 +78,7 @@ impl Caller {
     /// The user's name and program, such as `root (netdbctl)`.
     async fn describe(self) -> String {
         // The lookup may block on a directory service.
-        let user = task::spawn_blocking(move || User::from_uid(self.uid).ok().flatten());
+        let user = spawn_blocking(move || User::from_uid(self.uid).ok().flatten());
         let user = match user.await {
             Ok(Some(user)) => user.name,
             _ => format!("uid {}", self.uid),
@@ -183,7 +183,7 @@ impl Journal {
             let mut file = lock(&this.file);
             file.as_mut().map_or(Ok(()), |file| file.save(&this))
         };
-        let saved = task::spawn_blocking(save).await.unwrap_or_else(|error| Err(error.into()));
+        let saved = spawn_blocking(save).await.unwrap_or_else(|error| Err(error.into()));
         SAVE.check(saved).is_some()
     }
 
