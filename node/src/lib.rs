@@ -183,7 +183,7 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
         Action::Config(Config::Manual) => Ok(write!(out, "{}", generated::manual())?),
         Action::Cleanup => block_on(daemon::clean_up(&resolved()?.settings)),
         Action::Metrics => Ok(out.write_all(metrics::page().as_bytes())?),
-        Action::Openapi => Ok(out.write_all(control::openapi().as_bytes())?),
+        Action::Openapi => Ok(out.write_all(control::OPENAPI.as_bytes())?),
         Action::Completions { shell } => generated::completions(shell, out),
         Action::Man { dir } => generated::man(&dir, out),
         Action::Init { protocol, wireguard } => {

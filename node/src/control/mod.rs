@@ -73,7 +73,7 @@ use crate::{
     observe::journal::{CALLER, Journal},
     runtime::tasks,
 };
-pub(crate) use openapi::text as openapi;
+pub(crate) use openapi::OPENAPI;
 use problem::ApiError;
 use serve::stopped;
 pub(crate) use serve::{DockerApiSocket, Server};

@@ -6,58 +6,72 @@ mod signature;
 use std::sync::Arc;
 
 use axum::{
+    extract::{Request, State},
     handler::Handler,
+    response::Response,
     routing::{self, MethodFilter, MethodRouter},
 };
+use futures_util::future::BoxFuture;
 use netnode_api::operations::{self as op, Method, Operation};
-use schemars::JsonSchema;
 
 use self::signature::{Input, Output, Signature};
-use super::openapi::{Body, Format, SchemaFn};
+#[cfg(test)]
+use super::openapi::generator::{Described, Description};
 use super::{
     Control, admin, dashboard, debug, devices, diff, dns, drivers, endpoints, events, evict, find,
     findings, hosts, ipam, lb, load, metrics, networks, openapi, policies, rejoin, removal, rows,
     scopes, services, traffic, upgrade, watch, why, wireguard,
 };
 
+/// A handler without its types, so that axum's routing code is generated only once.
+type AnyHandler = dyn Fn(Request, Arc<Control>) -> BoxFuture<'static, Response> + Send + Sync;
+
+/// Only the test that generates the `OpenAPI` description needs the schemas of an operation.
+#[cfg(not(test))]
+trait Described {}
+#[cfg(not(test))]
+impl<T> Described for T {}
+
 /// One operation of the API with its handler.
 pub(super) struct Route {
-    pub(super) method: &'static str,
+    pub(super) method: Method,
     pub(super) path: &'static str,
-    pub(super) name: &'static str,
-    pub(super) summary: &'static str,
-    pub(super) query: SchemaFn,
-    pub(super) body: Option<Body>,
-    pub(super) response: Option<Body>,
     pub(super) handler: MethodRouter<Arc<Control>>,
+    #[cfg(test)]
+    pub(super) description: Description,
 }
 
 impl Route {
     /// Compiles only if the handler takes and returns the types that the operation declares.
-    fn new<Q: JsonSchema, B: Format, R: Format, H, T: 'static, Arguments, Returned>(
+    fn new<Q, B, R, H, T: 'static, Arguments, Returned>(
         operation: &Operation<Q, B, R>,
         handler: H,
     ) -> Self
     where
-        H: Handler<T, Arc<Control>> + Signature<Arguments, Returned, Request: Input<Q, B>>,
+        Operation<Q, B, R>: Described,
+        H: Handler<T, Arc<Control>, Future = BoxFuture<'static, Response>>,
+        H: Signature<Arguments, Returned, Request: Input<Q, B>>,
         Returned: Future<Output: Output<R>>,
     {
-        let Operation { method, path, name, summary, .. } = *operation;
-        let (method, filter) = name_and_filter(method);
-        let handler = routing::on(filter, handler);
-        // Inline the query's schema instead of referring to it, so that each field becomes a query parameter.
-        let query = Q::json_schema;
-        Self { method, path, name, summary, query, body: B::BODY, response: R::BODY, handler }
+        let handler = Arc::new(move |request, control| handler.clone().call(request, control));
+        Self {
+            method: operation.method,
+            path: operation.path,
+            handler: method_router(operation.method, handler),
+            #[cfg(test)]
+            description: operation.description(),
+        }
     }
 }
 
-fn name_and_filter(method: Method) -> (&'static str, MethodFilter) {
-    match method {
-        Method::Get => ("get", MethodFilter::GET),
-        Method::Put => ("put", MethodFilter::PUT),
-        Method::Post => ("post", MethodFilter::POST),
-        Method::Delete => ("delete", MethodFilter::DELETE),
-    }
+fn method_router(method: Method, handler: Arc<AnyHandler>) -> MethodRouter<Arc<Control>> {
+    let filter = match method {
+        Method::Get => MethodFilter::GET,
+        Method::Put => MethodFilter::PUT,
+        Method::Post => MethodFilter::POST,
+        Method::Delete => MethodFilter::DELETE,
+    };
+    routing::on(filter, move |State(control), request: Request| handler(request, control))
 }
 
 /// All operations of the API.

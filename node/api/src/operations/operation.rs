@@ -19,7 +19,7 @@ pub struct Operation<Query, Body, Reply> {
 }
 
 /// The HTTP methods that the API uses.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Method {
     Get,
     Put,

@@ -31,6 +31,7 @@ use netnode_api::{
     dashboard::{Dashboard, OpenDashboard},
     error::{Code, Problem},
     hosts::{Action, Kind},
+    operations::Method,
     paths,
 };
 use serde::Deserialize;
@@ -118,7 +119,7 @@ pub(super) async fn open(
 fn router(control: Arc<Control>, secret: &str) -> Router {
     let readable = routes::routes()
         .into_iter()
-        .filter(|route| route.method == "get" && !EXCLUDED_ROUTES.contains(&route.path));
+        .filter(|route| route.method == Method::Get && !EXCLUDED_ROUTES.contains(&route.path));
     let expected: Arc<str> = format!("Bearer {secret}").into();
     let survey = Arc::new(Mutex::new(Survey::default()));
     // These two routes serve only the dashboard page. They are not part of the public API, and may change together with
