@@ -99,12 +99,13 @@ impl PathTests {
             });
         }
         self.desired.send_if_modified(|current| {
-            if !settled && *current != desired {
+            let mut is_new = *current != desired;
+            if is_new && !settled {
                 desired.networks.retain(|network| current.networks.contains(network));
                 Arc::make_mut(&mut desired.paths_to_test)
                     .retain(|path, _| current.paths_to_test.contains_key(path));
+                is_new = *current != desired;
             }
-            let is_new = *current != desired;
             *current = desired;
             is_new
         });

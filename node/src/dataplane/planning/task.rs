@@ -155,7 +155,12 @@ impl Planning {
             settled: before.settled && !is_new,
             paths: self.paths.summary(&self.planner),
             desired: Arc::clone(&plan.desired),
-            ..EndpointsSnapshot::clone(&before)
+            states: Arc::clone(&before.states),
+            filter_error: before.filter_error.clone(),
+            rejected: Arc::clone(&before.rejected),
+            flushes: before.flushes,
+            entrances: before.entrances.clone(),
+            forwarding: Arc::clone(&before.forwarding),
         };
         self.snapshot.send_replace(Arc::new(next));
     }
