@@ -435,7 +435,7 @@ impl Planner {
         self.plan_host_ports(busy, &exits, &mut plan);
         self.plan_mesh_ports(busy, &exits, &mut plan);
         self.plan_egress(&exits, &mut plan);
-        self.update_networks();
+        self.update_networks(&mut plan);
         self.update_containers(&plan);
         let mut wanted = self.containers.desired.clone();
         for sandbox in &self.left {

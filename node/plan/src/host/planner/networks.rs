@@ -16,6 +16,7 @@ use netdb_gossip_core::identity::{Name, NodeId};
 
 use super::{Local, Locals, Plan, Planner, State};
 use crate::{
+    collect::CollectSmall,
     host::{
         bridge,
         desired::Desired,
@@ -51,7 +52,7 @@ pub(super) struct NetworkPlan {
     fault: Option<State>,
     rivals: BTreeMap<EndpointId, Vec<Rival>>,
     moved: BTreeMap<EndpointId, NodeId>,
-    path_params: Arc<BTreeMap<Path, PathParams>>,
+    path_params: Vec<(Path, PathParams)>,
     sealed: Option<ipsec::Peers>,
 }
 
@@ -63,10 +64,12 @@ impl NetworkPlan {
 }
 
 impl Planner {
-    /// Plans new and outdated networks, and marks the affected containers as outdated.
-    pub(super) fn update_networks(&mut self) {
+    /// Plans new and outdated networks, and marks the affected containers as outdated. Adds the paths to test to
+    /// `plan`, which shares them with the previous plan unless they have changed.
+    pub(super) fn update_networks(&mut self, plan: &mut Plan) {
         let mut used = BTreeSet::new();
         used.extend(self.locals.values().flat_map(Local::networks));
+        let mut paths_changed = !self.networks.keys().eq(&used);
         self.networks.retain(|network, _| used.contains(network));
         for network in used {
             let is_outdated = self.outdated.all || self.outdated.networks.contains(&network);
@@ -81,7 +84,15 @@ impl Planner {
             for (id, _) in before.lost.symmetric_difference(&now.lost) {
                 self.outdated.mark_container_of(*id, &self.locals);
             }
+            paths_changed |= before.path_params != now.path_params;
             self.networks.insert(network, now);
+        }
+        if paths_changed {
+            // The tunnel to a host is tested only on the first network that is shared with it, so insert that one last.
+            let paths = self.networks.values().rev().flat_map(|network| &network.path_params);
+            plan.path_params = Arc::new(paths.copied().collect_small());
+        } else {
+            plan.path_params = Arc::clone(&self.plan.path_params);
         }
     }
 
@@ -138,15 +149,6 @@ impl Planner {
             }
             plan.rivals.extend(network.rivals.clone());
             plan.moved.extend(&network.moved);
-            // If this host shares several networks with another host, test the tunnel to that host only on the first
-            // network.
-            if plan.path_params.is_empty() {
-                plan.path_params = Arc::clone(&network.path_params);
-            } else {
-                for (path, params) in &*network.path_params {
-                    Arc::make_mut(&mut plan.path_params).entry(*path).or_insert(*params);
-                }
-            }
             plan.sealed.extend(network.sealed.clone().map(|peers| (*id, peers)));
         }
     }
@@ -253,7 +255,7 @@ impl Planner {
             plan.fault = Some(State::Conflict(displaced.to_string()));
             return remove_tunnel(id, &mut plan.desired);
         }
-        plan.path_params = Arc::new(network.path_params(outcome.mtu).collect());
+        plan.path_params = network.path_params(outcome.mtu).collect();
         if record.options.encrypted {
             plan.sealed = Some(ipsec::peers(self.host.node, &self.host.tunnels, network.peers));
         }

@@ -267,3 +267,18 @@ fn paths_are_planned_again_when_a_host_fails_but_not_when_it_is_suspected() {
     assert!(Arc::ptr_eq(&alive, &suspected));
     assert_eq!((alive.len(), failed.len()), (1, 0));
 }
+
+#[test]
+fn plans_share_the_paths_of_several_overlays_until_the_host_leaves_one() {
+    let mut planner = planner();
+    planner.handle_locals(Arc::new([(id(1), local(WEB, 1)), (id(3), local(SEALED, 3))].into()));
+    for network in [WEB, SEALED] {
+        let record = Arc::new(PeerRecord { tunnels: vec![[192, 0, 2, 2].into()], mtu: 1400 });
+        let row = OwnedRow { state: OwnerState::Alive, record };
+        planner.handle_change(RowChange::Peer(network, NodeId([2; 16]), Some(row)));
+    }
+    let first = Arc::clone(&planner.plan(&Busy::new()).path_params);
+    assert!(Arc::ptr_eq(&first, &planner.plan(&Busy::new()).path_params));
+    planner.handle_locals(Arc::new([(id(1), local(WEB, 1))].into()));
+    assert_eq!((first.len(), planner.plan(&Busy::new()).path_params.len()), (2, 1));
+}
