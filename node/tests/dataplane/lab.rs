@@ -274,7 +274,7 @@ pub(crate) fn wanted(lab: &Lab, host: usize, nets: &[&Net], left: &[&Path]) -> W
     }
     for net in nets {
         let outcome = net.desired(lab, host);
-        assert_eq!((outcome.remote.settled.clashes, outcome.faults), (vec![], vec![]));
+        assert_eq!(outcome.remote.settled.clashes, []);
         for (place, links) in &outcome.wanted.links {
             wanted.update(place.clone(), |there| there.insert_all(links));
         }
@@ -311,7 +311,7 @@ pub(crate) fn settle_one<W: Clone + Into<Desired>>(kernel: &mut impl Kernel, wan
 /// The desired state of a network together with the interfaces of its local endpoints.
 fn desired_with_endpoints(network: &overlay::Network<'_>) -> Outcome {
     let mut outcome = overlay::desired(network);
-    if outcome.faults.contains(&overlay::Fault::NoVni) {
+    if network.record.options.vni.is_none() {
         return outcome;
     }
     for (id, attached) in &network.attached {

@@ -86,7 +86,7 @@ impl Site {
 
     fn desired(&self, host: usize) -> Desired {
         let outcome = self.net.desired(&self.lab, host);
-        assert!(outcome.faults.is_empty() && outcome.remote.settled.clashes.is_empty());
+        assert!(outcome.remote.settled.clashes.is_empty());
         let mut wanted = outcome.wanted;
         let made = wanted.links.get_mut(&Netns::Host).unwrap().get_mut(&link("mesh0")).unwrap();
         let others: Vec<u8> = (1..=3).filter(|node| usize::from(*node) != host + 1).collect();

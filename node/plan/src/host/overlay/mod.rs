@@ -13,8 +13,6 @@ mod tests;
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
-    format,
-    string::String,
     vec::Vec,
 };
 use core::net::IpAddr;
@@ -103,26 +101,6 @@ pub struct Outcome {
     pub lost: Lost,
     /// The state that lets a remote row change without a new plan of the network.
     pub remote: RemoteEndpoints,
-    /// Faults of the whole network or of single endpoints.
-    pub faults: Vec<Fault>,
-}
-
-/// Why a network or an endpoint doesn't work.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
-    /// No VNI has been allocated yet.
-    #[error("no VNI has been allocated to the network yet")]
-    NoVni,
-    /// An endpoint's node has no tunnel address of this node's IP version.
-    #[error(
-        "endpoint {name} is unreachable: its host has no tunnel address of the same IP version as {local}"
-    )]
-    NoTunnel {
-        /// The name of the unreachable endpoint.
-        name: String,
-        /// This node's tunnel address.
-        local: IpAddr,
-    },
 }
 
 /// The inner MTU in bytes that a node advertises: the underlay MTU minus the VXLAN overhead.
@@ -134,14 +112,14 @@ fn vxlan_overhead(local: IpAddr) -> u32 {
     if local.is_ipv4() { OVERHEAD_V4 } else { OVERHEAD_V6 }
 }
 
-/// The desired state of a network, without the links of its endpoints: see [`plug`].
+/// The desired state of a network, without the links of its endpoints: see [`plug`]. It is empty until the network has
+/// a VNI.
 pub fn desired(network: &Network<'_>) -> Outcome {
     let mut outcome = Outcome { mtu: mtu(network), ..Outcome::default() };
     let place = Netns::Network(network.id);
     let (Some(vni), Ok(bridge), Ok(vxlan)) =
         (network.record.options.vni, LinkName::new(BRIDGE), LinkName::new(VXLAN))
     else {
-        outcome.faults.push(Fault::NoVni);
         return outcome;
     };
     if network.attached.is_empty() {
@@ -289,9 +267,6 @@ fn add_remote_entries(network: &Network<'_>, link: &mut Link, outcome: &mut Outc
     for (holder, row) in network.endpoints.iter().filter(|(_, row)| row.owner != network.node) {
         if let Some(tunnel) = network.tunnels.to(row.owner, &row.record.tunnels) {
             outcome.remote.add_entries(link, *holder, row.record, tunnel);
-        } else {
-            let (name, local) = (format!("{}", row.record.name), network.tunnels.local);
-            outcome.faults.push(Fault::NoTunnel { name, local });
         }
     }
 }

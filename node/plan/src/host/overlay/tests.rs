@@ -114,7 +114,7 @@ fn remote_endpoints_get_fdb_entries_and_local_endpoints_get_links() {
     let end = &sandbox[&LinkName::new("eth0").unwrap()];
     assert_eq!((end.mac, end.mtu), (Some(Mac([2, 0, 0, 0, 0, 1])), 1450));
     assert_eq!(end.settings[&Setting::AcceptRa], 0);
-    assert_eq!((outcome.remote.settled.clashes, outcome.faults), (vec![], vec![]));
+    assert_eq!(outcome.remote.settled.clashes, []);
 }
 
 #[test]
@@ -227,17 +227,16 @@ fn overlay_mtu_is_the_minimum_across_all_hosts() {
 }
 
 #[test]
-fn an_overlay_reports_a_fault_if_it_has_no_vni_or_a_peer_has_no_usable_tunnel_address() {
+fn an_overlay_needs_a_vni_and_skips_peers_without_a_usable_tunnel_address() {
     let mut record = record();
     let rows = [
         (ME, 1, true, endpoint(1, "192.0.2.1", 0)),
         (OTHER, 2, true, endpoint(2, "2001:db8::2", 0)),
     ];
     let outcome = desired(&network(&record, &rows));
-    assert!(outcome.faults[0].to_string().contains("endpoint e2 is unreachable"));
     assert!(vxlan(&outcome).fdb_remote.is_empty());
     record.options.vni = None;
-    assert_eq!(desired(&network(&record, &rows)).faults, [Fault::NoVni]);
+    assert_eq!(desired(&network(&record, &rows)).wanted, Desired::default());
 }
 
 #[test]
@@ -423,7 +422,7 @@ proptest! {
 /// The desired state of a network together with the interfaces of its local endpoints.
 fn desired(network: &Network<'_>) -> Outcome {
     let mut outcome = super::desired(network);
-    if outcome.faults.contains(&Fault::NoVni) {
+    if network.record.options.vni.is_none() {
         return outcome;
     }
     for (id, attached) in &network.attached {

@@ -247,9 +247,10 @@ impl Planner {
         self.record_conflicts(&outcome.remote.settled.clashes, &network.endpoints, plan);
         (plan.desired, plan.mtu, plan.lost) = (outcome.wanted, Some(outcome.mtu), outcome.lost);
         plan.remote = outcome.remote;
-        plan.has_links = !outcome.faults.contains(&overlay::Fault::NoVni);
+        plan.has_links = record.options.vni.is_some();
         if !plan.has_links {
-            plan.fault = Some(State::Pending(overlay::Fault::NoVni.to_string()));
+            plan.fault =
+                Some(State::Pending("no VNI has been allocated to the network yet".into()));
         }
         if let Some(displaced) = self.catalog.displaced(id) {
             plan.fault = Some(State::Conflict(displaced.to_string()));
