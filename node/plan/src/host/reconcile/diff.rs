@@ -301,8 +301,15 @@ fn entry_changes(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
             _ => {}
         }
     }
-    let new = link.fdb_local.keys().filter(|mac| !same_bridge || !there.fdb_local.contains(mac));
-    changes.extend(new.copied().map(LinkChange::PutFdbLocal));
+    let mut stale_local = Vec::new();
+    let seen_local = there.fdb_local.iter().map(|mac| (mac, ()));
+    for (mac, wanted, seen) in merge_join(&link.fdb_local, seen_local) {
+        if wanted.is_none() {
+            stale_local.push(LinkChange::RemoveFdbLocal(*mac));
+        } else if seen.is_none() || !same_bridge {
+            changes.push(LinkChange::PutFdbLocal(*mac));
+        }
+    }
     for (address, wanted, seen) in merge_join(&link.neighbours, &there.neighbours) {
         let lost = address.is_ipv6() && !kept_v6;
         match (wanted, seen) {
@@ -315,8 +322,7 @@ fn entry_changes(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
     }
     if !link.partial {
         changes.append(&mut stale);
-        let gone = there.fdb_local.iter().filter(|mac| !link.fdb_local.contains_key(mac));
-        changes.extend(gone.copied().map(LinkChange::RemoveFdbLocal));
+        changes.append(&mut stale_local);
     }
     changes
 }
@@ -354,11 +360,11 @@ fn route_changes(link: &Link, there: &SeenLink, changes: &mut Vec<LinkChange>) {
 }
 
 /// Iterates over the union of two maps' keys in order, with the value from each map.
-fn merge_join<'a, K: Ord, A, B>(
+fn merge_join<'a, K: Ord, A, B: Copy>(
     one: &'a CowMap<K, A>,
-    other: &'a BTreeMap<K, B>,
-) -> impl Iterator<Item = (&'a K, Option<&'a A>, Option<&'a B>)> {
-    let (mut one, mut other) = (one.iter().peekable(), other.iter().peekable());
+    other: impl IntoIterator<Item = (&'a K, B)>,
+) -> impl Iterator<Item = (&'a K, Option<&'a A>, Option<B>)> {
+    let (mut one, mut other) = (one.iter().peekable(), other.into_iter().peekable());
     iter::from_fn(move || {
         let order = match (one.peek(), other.peek()) {
             (Some((here, _)), Some((there, _))) => here.cmp(there),
