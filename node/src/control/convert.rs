@@ -9,6 +9,7 @@ use netdb::{
 use netnode_api::{Payload, keys, node, rows};
 
 use super::{Control, describe, names::Names};
+use crate::observe::journal::is_docker_request;
 
 /// The table of join tokens. Its values are secret, so API responses omit them.
 const SECRET_TABLE: &str = "_tokens";
@@ -24,13 +25,15 @@ pub(super) struct RowConverter<'a> {
 impl RowConverter<'_> {
     pub(super) fn row(&self, network: &str, entry: &Entry, state: OwnerState) -> rows::Row {
         let owner = (entry.row.lifetime == Lifetime::Owner).then_some(entry.row.owner);
+        let describe = || describe::fields(self.control, self.names, network, entry);
         rows::Row {
             network: network.to_owned(),
             table: entry.row.table.to_string(),
             lifetime: lifetime_to_api(entry.row.lifetime),
             key: Payload::from(&*entry.row.key),
             value: value_to_api(network, entry),
-            decoded: describe::fields(self.control, self.names, network, entry),
+            // The Docker plugin decodes the values itself.
+            decoded: if is_docker_request() { None } else { describe() },
             owner: owner.map(|owner| owner.to_string()),
             owner_name: owner.and_then(|owner| self.names.of(owner).map(ToOwned::to_owned)),
             dot: dot_to_api(entry.dot),
