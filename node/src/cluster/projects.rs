@@ -2,18 +2,14 @@
 
 use netdb::{NetDb, NodeId, Stopped};
 use netnode_api::compose::{HostRow, OnHost, Projects};
-use netnode_plan::records::Feature;
 use serde::de::DeserializeOwned;
 
-use super::{compat::hosts_without, tables::cluster_table};
+use super::tables::cluster_table;
 
+/// Leaves `outdated_hosts` empty, because only `netdbctl` needs it.
 pub(crate) async fn read(db: &NetDb) -> Result<Projects, Stopped> {
-    let outdated = hosts_without(db, Feature::ComposeProjects).await?;
-    let mut all = Projects {
-        participants: records(db).await?,
-        instances: records(db).await?,
-        outdated_hosts: outdated.iter().map(|(_, name)| name.to_string()).collect(),
-    };
+    let (participants, instances) = (records(db).await?, records(db).await?);
+    let mut all = Projects { participants, instances, outdated_hosts: Vec::new() };
     all.restore_originals();
     Ok(all)
 }

@@ -16,7 +16,7 @@ use netnode_api::{
     networks::{CreateNetwork, Network, NetworkConflict, NetworkDetail, Resource},
 };
 use netnode_plan::{
-    records::{Driver, INGRESS, NetworkId},
+    records::{Driver, Feature, INGRESS, NetworkId},
     tables::{
         catalog::{Catalog, FindError, Listed},
         external,
@@ -31,7 +31,11 @@ use super::{
     drivers, endpoints, ipam,
     problem::{ApiError, JsonBody, invalid, starting_problem, write_problem},
 };
-use crate::networks::{NetworkError, api::network, scopes::JoinScopeError};
+use crate::{
+    cluster::{compat::hosts_without, projects},
+    networks::{NetworkError, api::network, scopes::JoinScopeError},
+    observe::journal::is_docker_request,
+};
 
 pub(super) async fn list(
     State(control): State<Arc<Control>>,
@@ -49,7 +53,12 @@ pub(super) async fn list(
 pub(super) async fn projects(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Projects>, ApiError> {
-    Ok(Json(crate::cluster::projects::read(&control.db).await?))
+    let mut all = projects::read(&control.db).await?;
+    if !is_docker_request() {
+        let outdated = hosts_without(&control.db, Feature::ComposeProjects).await?;
+        all.outdated_hosts = outdated.iter().map(|(_, name)| name.to_string()).collect();
+    }
+    Ok(Json(all))
 }
 
 pub(super) async fn create(
