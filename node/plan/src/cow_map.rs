@@ -106,6 +106,8 @@ impl<K: Clone + Ord, V> CowMap<K, V> {
                 chunk.insert(index, (key, value));
                 if chunk.len() > MAX_CHUNK {
                     let upper = chunk.split_off(MAX_CHUNK / 2);
+                    // Keys often arrive in order, and then the lower half never grows again.
+                    chunk.shrink_to_fit();
                     self.chunks.insert(at + 1, Arc::new(upper));
                 }
             }
@@ -324,6 +326,13 @@ mod tests {
     use super::*;
 
     type Model = BTreeMap<u16, Arc<u8>>;
+
+    #[test]
+    fn a_map_that_is_filled_in_order_has_little_spare_capacity() {
+        let map: CowMap<u16, ()> = (0..1000).map(|key| (key, ())).collect();
+        let capacity: usize = map.chunks.iter().map(|chunk| chunk.capacity()).sum();
+        assert!(capacity <= map.len() + MAX_CHUNK, "{capacity}");
+    }
 
     proptest! {
         #[test]
