@@ -91,13 +91,14 @@ fn compare(
         let seen = view.seen();
         // Install firewall rules before creating the links that they protect.
         let filters = read_host_firewall(kernel, &wanted.firewalls, seen)?;
-        report.pending = plan_filters(&wanted.firewalls, &filters, seen);
+        let host_rules = plan_filters(&wanted.firewalls, &filters, seen);
         filter_cache.observe_host(&filters, &wanted.firewalls);
-        let rules_were_missing = !report.pending.is_empty();
+        let rules_were_missing = !host_rules.is_empty();
         let plan = view.plan(&wanted.links);
         report.obstacles = plan.obstacles;
         let mut steps = filter_cache.plan(kernel, &wanted.firewalls, &view)?;
-        report.pending.extend(order_actions(plan.actions, &mut steps));
+        report.pending = order_actions(plan.actions, &mut steps);
+        report.pending.splice(..0, host_rules);
         report.pending.extend(plan_policy_routing(kernel, wanted, seen)?);
         let flush = filter_cache.plan_flush(&wanted.firewalls, rules_were_missing);
         report.pending.extend(flush.clone());
@@ -125,6 +126,8 @@ fn compare(
             break;
         }
         let known = report.failures.is_empty() && view.record_if_partial(&report.pending, wanted);
+        // Free the applied actions before reading the kernel, because both can take megabytes.
+        report.pending = Vec::new();
         if !known {
             view = KernelView::read_all(kernel, wanted)?;
         }
@@ -220,10 +223,7 @@ fn plan_policy_routing(
 
 /// Orders actions as additions, ruleset updates, then removals, so that no rule forwards to a missing target.
 /// The actions are moved out of `steps`, because one action may hold 100,000 elements.
-fn order_actions(
-    mut links: Vec<Action>,
-    steps: &mut [FilterUpdate],
-) -> impl Iterator<Item = Action> + use<> {
+fn order_actions(mut links: Vec<Action>, steps: &mut [FilterUpdate]) -> Vec<Action> {
     let removals: Vec<Action> = links.extract_if(.., |it| it.is_removal()).collect();
     let (policies, rule_updates): (Vec<Action>, Vec<Action>) = steps
         .iter_mut()
@@ -231,7 +231,8 @@ fn order_actions(
         .partition(|action| matches!(action, Action::Filter { at: Netns::Network(_), .. }));
     let first = links.iter().position(access_overlay::opens_path).unwrap_or(links.len());
     links.splice(first..first, policies);
-    links.into_iter().chain(rule_updates).chain(removals)
+    links.extend(rule_updates.into_iter().chain(removals));
+    links
 }
 
 /// An incremental version of [`reconcile`], which caches the kernel's state between calls instead of
@@ -401,7 +402,7 @@ impl Comparer {
         entries: Vec<Action>,
         mut steps: Vec<FilterUpdate>,
     ) -> Option<Report> {
-        let actions: Vec<Action> = order_actions(entries, &mut steps).collect();
+        let actions = order_actions(entries, &mut steps);
         let failures = kernel.act(&actions);
         self.filter_cache.record_applied(steps, &failures);
         if !failures.is_empty() || !settled.view.record(&actions, wanted) {
