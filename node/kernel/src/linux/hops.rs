@@ -99,15 +99,13 @@ pub fn neighbour(
     address: IpAddr,
 ) -> Option<Neighbour> {
     let all = query::neighbours(&mut route_socket(namespace)?, AddressFamily::Unspec).ok()?;
-    all.into_iter().find_map(|found| {
-        let (ip, mac) = read::neighbour_addresses(&found);
-        (found.header.ifindex == interface && ip == Some(address)).then_some(
-            match (found.header.state, mac) {
-                (NeighbourState::Failed | NeighbourState::Incomplete, _) => Neighbour::Silent,
-                (NeighbourState::Permanent, Some(mac)) => Neighbour::Static(mac),
-                _ => Neighbour::Resolved,
-            },
-        )
+    let (header, _, mac) = all
+        .into_iter()
+        .find(|(header, ip, _)| header.ifindex == interface && *ip == Some(address))?;
+    Some(match (header.state, mac) {
+        (NeighbourState::Failed | NeighbourState::Incomplete, _) => Neighbour::Silent,
+        (NeighbourState::Permanent, Some(mac)) => Neighbour::Static(mac),
+        _ => Neighbour::Resolved,
     })
 }
 

@@ -34,9 +34,7 @@ use nix::{
 use super::{
     LOOPBACK,
     index::IndexCache,
-    query,
-    read::neighbour_addresses,
-    settings,
+    query, settings,
     socket::{Request, Socket},
     write::{self, Placement, family_of},
 };
@@ -146,8 +144,7 @@ fn probe_request(index: u32, address: IpAddr) -> Request {
 /// Returns the probed addresses that were resolved, ignoring unsolicited entries such as routers.
 fn resolved_neighbours(socket: &mut Socket, asked: &[IpAddr]) -> io::Result<BTreeMap<IpAddr, Mac>> {
     let all = query::neighbours(socket, AddressFamily::Unspec)?;
-    let answered = all.into_iter().filter_map(|found| {
-        let (address, mac) = neighbour_addresses(&found);
+    let answered = all.into_iter().filter_map(|(_, address, mac)| {
         let address = address.filter(|address| asked.contains(address))?;
         Some((address, mac.filter(|mac| mac.is_an_interfaces())?))
     });

@@ -12,7 +12,7 @@ use netlink_packet_route::{
 };
 use netnode_plan::records::Family;
 
-use super::{socket::Socket, write};
+use super::{read, socket::Socket, write};
 
 pub(super) fn addresses(socket: &mut Socket) -> io::Result<Vec<AddressMessage>> {
     let request = Message::GetAddress(AddressMessage::default());
@@ -38,11 +38,13 @@ pub(super) fn rules(socket: &mut Socket, family: AddressFamily) -> io::Result<Ve
 pub(super) fn neighbours(
     socket: &mut Socket,
     family: AddressFamily,
-) -> io::Result<Vec<NeighbourMessage>> {
+) -> io::Result<Vec<read::NeighbourEntry>> {
     let mut filter = NeighbourMessage::default();
     filter.header.family = family;
-    let request = Message::GetNeighbour(filter);
-    socket.dump_as(&request, |it| if let Message::NewNeighbour(it) = it { Some(it) } else { None })
+    socket.dump_as(&Message::GetNeighbour(filter), |it| match it {
+        Message::NewNeighbour(it) => Some(read::neighbour_entry(it)),
+        _ => None,
+    })
 }
 
 /// Reads the link that has the name or index in `which`. Returns `None` if the response can't be decoded.

@@ -17,7 +17,8 @@ use netlink_packet_route::{
         LinkAttribute, LinkInfo, LinkMessage, MacVlanMode, State,
     },
     neighbour::{
-        NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+        NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourHeader, NeighbourMessage,
+        NeighbourState,
     },
     route::{
         RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteProtocol,
@@ -408,16 +409,19 @@ fn read_neighbour_entries(
 ) -> io::Result<()> {
     for family in [AddressFamily::Unspec, AddressFamily::Bridge] {
         for found in query::neighbours(socket, family)? {
-            if let Some(link) = own_link_mut(links, names, found.header.ifindex) {
-                record_neighbour_entry(&found, link);
+            if let Some(link) = own_link_mut(links, names, found.0.ifindex) {
+                record_neighbour_entry(found, link);
             }
         }
     }
     Ok(())
 }
 
-/// Extracts the IP and MAC addresses from a neighbour or forwarding entry.
-pub(super) fn neighbour_addresses(found: &NeighbourMessage) -> (Option<IpAddr>, Option<Mac>) {
+/// The header, IP address and MAC address of a neighbour or forwarding entry.
+pub(super) type NeighbourEntry = (NeighbourHeader, Option<IpAddr>, Option<Mac>);
+
+/// Drops the attributes that netnode doesn't need, because a dump may have tens of thousands of entries.
+pub(super) fn neighbour_entry(found: NeighbourMessage) -> NeighbourEntry {
     let (mut ip_address, mut hardware) = (None, None);
     for attribute in &found.attributes {
         match attribute {
@@ -435,12 +439,10 @@ pub(super) fn neighbour_addresses(found: &NeighbourMessage) -> (Option<IpAddr>, 
             _ => {}
         }
     }
-    (ip_address, hardware)
+    (found.header, ip_address, hardware)
 }
 
-fn record_neighbour_entry(found: &NeighbourMessage, link: &mut SeenLink) {
-    let (ip_address, hardware) = neighbour_addresses(found);
-    let header = &found.header;
+fn record_neighbour_entry((header, ip_address, hardware): NeighbourEntry, link: &mut SeenLink) {
     let ours = header.flags.contains(NeighbourFlags::ExtLearned);
     match (header.family, ip_address, hardware) {
         (AddressFamily::Bridge, Some(to), Some(mac))
