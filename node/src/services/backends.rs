@@ -145,7 +145,7 @@ async fn local_backends(
         let serving =
             rows.filter(|((node, _), record, _)| record.backend.is_some() && !gone.contains(node));
         let serving = serving.filter_map(|((node, id), record, state)| {
-            Serving::new(id, node, state, record.clone())
+            Serving::new(id, node, state, record.as_ref().clone())
         });
         (network, backends::settle(serving))
     };

@@ -312,8 +312,8 @@ impl Rows {
     }
 
     /// Like [`Self::records`], with the liveness of each owner.
-    pub fn with_states(&self) -> impl Iterator<Item = (Holder, &EndpointRecord, OwnerState)> {
-        self.endpoints.iter().map(|(holder, owned)| (*holder, &*owned.record, owned.state))
+    pub fn with_states(&self) -> impl Iterator<Item = (Holder, &Arc<EndpointRecord>, OwnerState)> {
+        self.endpoints.iter().map(|(holder, owned)| (*holder, &owned.record, owned.state))
     }
 
     /// One node's record for an endpoint, and the liveness of that node.

@@ -3,7 +3,7 @@
 //! The rows of such endpoints are treated as if the node were only suspected, which makes their backends a last resort.
 //! The node's other rows on the network are then treated in the same way.
 
-use alloc::{collections::BTreeSet, vec::Vec};
+use alloc::{collections::BTreeSet, sync::Arc, vec::Vec};
 
 use netdb_core::view::OwnerState;
 
@@ -18,7 +18,7 @@ pub type Answering = BTreeSet<(NetworkId, Holder)>;
 ///
 /// An endpoint of a failed node is skipped if an endpoint on a running node has taken over its ID, name or address,
 /// because the replacement would answer the probe.
-pub fn candidates(rows: &Rows) -> Vec<(Holder, &EndpointRecord, OwnerState)> {
+pub fn candidates(rows: &Rows) -> Vec<(Holder, &Arc<EndpointRecord>, OwnerState)> {
     let mut all: Vec<_> =
         rows.with_states().filter(|(.., state)| *state != OwnerState::Alive).collect();
     if all.is_empty() {

@@ -2,6 +2,7 @@
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     vec::Vec,
 };
 use core::net::IpAddr;
@@ -21,20 +22,13 @@ use crate::{
         Backend, EndpointId, EndpointRecord, Family, NetworkId, ServiceId, ServiceMode, latest,
     },
     tables::{
-        Holder, precedence,
+        Holder, OwnedRow, precedence,
         services::{Claim, Listed, Services},
     },
 };
 
 /// An endpoint, as the row of one node describes it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct EndpointRow {
-    name: Name,
-    addresses: Vec<IpAddr>,
-    moves: u32,
-    state: OwnerState,
-    backend: Option<Backend>,
-}
+type EndpointRow = OwnedRow<EndpointRecord>;
 
 /// A service with virtual addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,28 +108,22 @@ impl Balances {
         network: NetworkId,
         node: NodeId,
         id: EndpointId,
-        row: Option<(&EndpointRecord, OwnerState)>,
+        row: Option<(&Arc<EndpointRecord>, OwnerState)>,
     ) {
         let on = self.networks.entry(network).or_default();
         let before = on.clone_current_row(id);
-        match row {
-            Some((record, state)) => {
-                on.endpoints.insert((id, node), EndpointRow::new(record, state));
-            }
-            None => drop(on.endpoints.remove(&(id, node))),
-        }
+        match row.map(|(record, state)| OwnedRow { state, record: Arc::clone(record) }) {
+            Some(row) => on.endpoints.insert((id, node), row),
+            None => on.endpoints.remove(&(id, node)),
+        };
         let after = on.clone_current_row(id);
         if before == after {
             return self.drop_if_empty(network);
         }
-        let addresses = |of: &Option<(NodeId, EndpointRow)>| {
-            of.as_ref().map(|(_, member)| member.addresses.clone()).unwrap_or_default()
-        };
-        let rival_services = on.update_claims(id, &addresses(&before), &addresses(&after));
-        let name = |of: &Option<(NodeId, EndpointRow)>| {
-            Some(of.as_ref()?.1.backend.as_ref()?.service.clone())
-        };
-        let (before, after) = (name(&before), name(&after));
+        let records = [&before, &after].map(|row| row.as_ref().map(|(_, it)| &*it.record));
+        let [old, new] = records.map(|record| record.map_or(&[][..], |it| &it.addresses));
+        let rival_services = on.update_claims(id, old, new);
+        let [before, after] = records.map(|it| Some(it?.backend.as_ref()?.service.clone()));
         if let Some(name) = &before {
             on.backends_by_service.remove(name, &id);
         }
@@ -230,7 +218,7 @@ impl Balances {
                 let idle = choice.idle_reason(node, member.state, backend);
                 Share {
                     id,
-                    endpoint: member.name.clone(),
+                    endpoint: member.record.name.clone(),
                     node,
                     state: member.state,
                     backend: backend.clone(),
@@ -251,9 +239,8 @@ impl Balances {
     }
 
     fn rebalance_all(&mut self, network: NetworkId) {
-        let names =
-            self.networks.get(&network).map(|on| on.services_by_name.keys().cloned().collect());
-        let names: Vec<Name> = names.unwrap_or_default();
+        let Some(on) = self.networks.get(&network) else { return };
+        let names: Vec<Name> = on.services_by_name.keys().cloned().collect();
         for name in &names {
             self.rebalance(network, name);
         }
@@ -290,22 +277,10 @@ fn vip_service(listed: &Listed) -> Option<VipService> {
     balanced.then_some(VipService { network, name, vips, prefers_local: record.prefers_local })
 }
 
-impl EndpointRow {
-    fn new(record: &EndpointRecord, state: OwnerState) -> Self {
-        Self {
-            name: record.name.clone(),
-            addresses: record.addresses.iter().map(IpNet::addr).collect(),
-            moves: record.moves,
-            state,
-            backend: record.backend.clone(),
-        }
-    }
-}
-
 impl Network {
     /// The authoritative row of an endpoint, from the node that it last moved to.
     fn current_row(&self, id: EndpointId) -> Option<(NodeId, &EndpointRow)> {
-        latest(&self.endpoints, id, |member| member.moves)
+        latest(&self.endpoints, id, |member| member.record.moves)
     }
 
     fn clone_current_row(&self, id: EndpointId) -> Option<(NodeId, EndpointRow)> {
@@ -314,18 +289,18 @@ impl Network {
 
     /// Updates the index of which endpoints claim which addresses. Returns the services to rebalance, because one of
     /// their backends claims an address whose claimants changed.
-    fn update_claims(&mut self, id: EndpointId, before: &[IpAddr], after: &[IpAddr]) -> Vec<Name> {
+    fn update_claims(&mut self, id: EndpointId, before: &[IpNet], after: &[IpNet]) -> Vec<Name> {
         for address in before {
-            self.claimants.remove(address, &id);
+            self.claimants.remove(&address.addr(), &id);
         }
         for address in after {
-            self.remembered.discard(*address);
-            self.claimants.insert(*address, id);
+            self.remembered.discard(address.addr());
+            self.claimants.insert(address.addr(), id);
         }
-        let others = before.iter().chain(after).flat_map(|address| self.claimants.get(address));
+        let others = before.iter().chain(after).flat_map(|net| self.claimants.get(&net.addr()));
         let others = others.filter(|other| **other != id);
         let service = |other: &EndpointId| {
-            Some(self.current_row(*other)?.1.backend.as_ref()?.service.clone())
+            Some(self.current_row(*other)?.1.record.backend.as_ref()?.service.clone())
         };
         others.filter_map(service).collect()
     }
@@ -339,19 +314,19 @@ impl Network {
         family: Family,
     ) -> Option<IpAddr> {
         let rank = |place: Holder, member: &EndpointRow| {
-            precedence(place, member.state != OwnerState::Failed, member.moves)
+            precedence(place, member.state != OwnerState::Failed, member.record.moves)
         };
         let rank_here = rank(place, member);
-        let is_first = |address: &&IpAddr| {
-            let claimants = self.claimants.get(*address).iter();
+        let is_first = |address: &IpAddr| {
+            let claimants = self.claimants.get(address).iter();
             let mut others = claimants.filter(|other| **other != place.1);
             others.all(|other| {
                 self.current_row(*other)
                     .is_none_or(|(node, there)| rank((node, *other), there) < rank_here)
             })
         };
-        let mut own = member.addresses.iter().filter(|address| Family::of(**address) == family);
-        own.find(is_first).copied()
+        let own = member.record.addresses.iter().map(IpNet::addr);
+        own.filter(|address| Family::of(*address) == family).find(is_first)
     }
 
     fn backends(
@@ -360,7 +335,7 @@ impl Network {
     ) -> impl Iterator<Item = (EndpointId, NodeId, &EndpointRow, &Backend)> {
         self.backends_by_service.get(service).iter().filter_map(|id| {
             let (node, member) = self.current_row(*id)?;
-            Some((*id, node, member, member.backend.as_ref()?))
+            Some((*id, node, member, member.record.backend.as_ref()?))
         })
     }
 

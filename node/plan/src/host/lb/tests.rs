@@ -3,7 +3,9 @@
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
-    format, vec,
+    format,
+    sync::Arc,
+    vec,
     vec::Vec,
 };
 use core::net::IpAddr;
@@ -74,7 +76,7 @@ fn ready(number: u8) -> EndpointRecord {
 fn removing_all_services_and_endpoints_leaves_no_load_balancer_state() {
     for services_go_first in [false, true] {
         let (mut all, id) = (balances(&[], false), EndpointId([2; 16]));
-        all.put_endpoint(NETWORK, HERE, id, Some((&ready(2), OwnerState::Alive)));
+        all.put_endpoint(NETWORK, HERE, id, Some((&Arc::new(ready(2)), OwnerState::Alive)));
         if services_go_first {
             all.put_services(&Services::default());
         }
@@ -89,7 +91,8 @@ fn balances(rows: &[(u8, &EndpointRecord, OwnerState)], local: bool) -> Balances
     balances.put_services(&Services::new([service(1, local)]));
     for (node, record, state) in rows {
         let id = EndpointId([record.mac.0[5]; 16]);
-        balances.put_endpoint(NETWORK, NodeId([*node; 16]), id, Some((record, *state)));
+        let record = Arc::new((*record).clone());
+        balances.put_endpoint(NETWORK, NodeId([*node; 16]), id, Some((&record, *state)));
     }
     balances
 }
@@ -121,6 +124,7 @@ fn backend_that_loses_an_address_conflict_gets_no_traffic() {
     let stranger = EndpointRecord { addresses: two.addresses.clone(), ..endpoint(3, None, 0) };
     let mut all = balances(&[(1, &one, OwnerState::Alive), (2, &two, OwnerState::Alive)], false);
     assert_eq!(served(&all), [1, 2]);
+    let stranger = Arc::new(stranger);
     let mut put = |state: Option<OwnerState>| {
         let row = state.map(|state| (&stranger, state));
         all.put_endpoint(NETWORK, NodeId([3; 16]), EndpointId([3; 16]), row);
@@ -209,7 +213,7 @@ proptest! {
         all.remember(NETWORK, Remembered::new(slots, [], &(1..5).flat_map(addresses).collect()));
         let mut put = |number: u8, node: u8, state| {
             let (node, id) = (NodeId([node; 16]), EndpointId([number; 16]));
-            all.put_endpoint(NETWORK, node, id, Some((&ready(number), state)));
+            all.put_endpoint(NETWORK, node, id, Some((&Arc::new(ready(number)), state)));
         };
         for number in &own {
             put(*number, 0, OwnerState::Alive);
@@ -245,7 +249,7 @@ proptest! {
 fn a_recovered_backend_whose_address_was_reused_leaves_the_service() {
     let (mut all, vip) = (balances(&[], false), service(1, false).1.vips[0]);
     all.remember(NETWORK, Remembered::new([(vip, [10, 0, 0, 5].into())], [], &BTreeSet::new()));
-    let stranger = Some((&endpoint(5, None, 0), OwnerState::Alive));
+    let stranger = Some((&Arc::new(endpoint(5, None, 0)), OwnerState::Alive));
     all.put_endpoint(NETWORK, NodeId([2; 16]), EndpointId([5; 16]), stranger);
     all.forget_serving();
     assert!(served(&all).is_empty());
@@ -365,7 +369,7 @@ proptest! {
     ) {
         let states =
             [OwnerState::Alive, OwnerState::Suspect, OwnerState::Restarting, OwnerState::Failed];
-        let mut rows: BTreeMap<(u8, u8), (EndpointRecord, OwnerState)> = BTreeMap::new();
+        let mut rows: BTreeMap<(u8, u8), (Arc<EndpointRecord>, OwnerState)> = BTreeMap::new();
         let mut services: BTreeSet<u8> = [1].into();
         let mut all = Balances::new(HERE);
         all.put_services(&Services::new([service(1, false)]));
@@ -392,7 +396,7 @@ proptest! {
                     record.addresses = endpoint(4, None, 0).addresses;
                 }
                 let state = states[usize::from(how) % 4];
-                let row = (how > 0).then_some((record, state));
+                let row = (how > 0).then_some((Arc::new(record), state));
                 let id = EndpointId([number; 16]);
                 let told = row.as_ref().map(|(record, state)| (record, *state));
                 all.put_endpoint(NETWORK, NodeId([node; 16]), id, told);

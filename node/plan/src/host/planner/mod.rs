@@ -252,12 +252,13 @@ impl Planner {
     pub fn handle_change(&mut self, change: RowChange) -> bool {
         let mut matters = !matches!(change, RowChange::Aliases(..));
         if let RowChange::Endpoint(network, place, row) = &change {
-            let row = row.as_ref().map(|held| (&*held.record, held.state));
-            let seen = row.map(|(record, state)| (record, seen_as(&self.cut_off, place.0, state)));
+            let state = |state| seen_as(&self.cut_off, place.0, state);
+            let seen = row.as_ref().map(|held| (&held.record, state(held.state)));
             self.balances.put_endpoint(*network, place.0, place.1, seen);
             // Local endpoints are planned from local state, and not from the rows that this host publishes. A change to
             // such a row therefore needs a new plan only if the endpoint is a service backend.
             let before = self.tables.of(*network).and_then(|rows| rows.endpoint(*place));
+            let row = row.as_ref().map(|held| (&*held.record, held.state));
             let serves = [before, row].into_iter().flatten().any(|(row, _)| row.backend.is_some());
             matters = place.0 != self.host.node || serves;
         }
@@ -291,10 +292,10 @@ impl Planner {
             return;
         }
         for (network, rows) in self.tables.iter() {
-            for (place, _) in rows.records().filter(|((node, _), _)| changed.contains(node)) {
-                let row = rows.endpoint(*place);
-                let seen = row.map(|(row, state)| (row, seen_as(&self.cut_off, place.0, state)));
-                self.balances.put_endpoint(network, place.0, place.1, seen);
+            let affected = rows.with_states().filter(|((node, _), ..)| changed.contains(node));
+            for ((node, id), record, state) in affected {
+                let seen = (record, seen_as(&self.cut_off, node, state));
+                self.balances.put_endpoint(network, node, id, Some(seen));
             }
         }
         self.stale = true;
