@@ -3,7 +3,7 @@
 #![allow(missing_docs, reason = "criterion makes functions")]
 #![allow(clippy::unwrap_used, reason = "a bench that can't be set up has failed")]
 
-use std::{hint::black_box, net::Ipv4Addr};
+use std::{hint::black_box, net::Ipv4Addr, sync::Arc};
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use netdb_gossip_core::identity::{Name, NodeId};
@@ -61,7 +61,7 @@ fn service(number: u32) -> ServiceRecord {
 fn look(c: &mut Criterion) {
     let mut zone = Zone::default();
     for number in 0..ENDPOINTS {
-        let row = Some((&endpoint(number), OwnerStatus::Up));
+        let row = Some((&Arc::new(endpoint(number)), OwnerStatus::Up));
         zone.put_endpoint(NodeId([1; 16]), EndpointId(wide(number)), row);
     }
     for number in 0..SERVICES {
@@ -92,7 +92,7 @@ fn look(c: &mut Criterion) {
     group.finish();
     c.bench_function("an endpoint comes and goes", |bencher| {
         let mut zone = zone.clone();
-        let (id, record) = (EndpointId(wide(ENDPOINTS)), endpoint(ENDPOINTS));
+        let (id, record) = (EndpointId(wide(ENDPOINTS)), Arc::new(endpoint(ENDPOINTS)));
         bencher.iter(|| {
             zone.put_endpoint(NodeId([1; 16]), id, Some((&record, OwnerStatus::Up)));
             zone.put_endpoint(NodeId([1; 16]), id, None);

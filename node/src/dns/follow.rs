@@ -184,7 +184,7 @@ impl UpdateTask {
         match change {
             RowChange::Endpoint(network, (node, id), row) if node != self.db.id() => {
                 let state = |state| seen_as(&self.last.cut_off, node, state).into();
-                let row = row.as_ref().map(|held| (&*held.record, state(held.state)));
+                let row = row.as_ref().map(|held| (&held.record, state(held.state)));
                 self.store.update_zones(|names| names.put_endpoint(network, node, id, row));
             }
             RowChange::Aliases(network, of @ ((node, _), _), row) if node != self.db.id() => {
@@ -261,7 +261,7 @@ impl UpdateTask {
         for (id, was, is) in locals.differences(before) {
             paths.extend(was.iter().chain(&is).map(|local| local.netns.clone()));
             if let Some(local) = is {
-                let record = local.record(&[], 0);
+                let record = Arc::new(local.record(&[], 0));
                 let row = Some((&record, OwnerStatus::Up));
                 self.update_local_aliases(local.network, *id, &local.aliases);
                 self.store.update_zones(|names| names.put_endpoint(local.network, node, *id, row));

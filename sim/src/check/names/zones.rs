@@ -26,7 +26,7 @@ impl NodeZones {
         match change(event) {
             Some(RowChange::Service(id, record)) => self.0.put_service(id, record.as_ref()),
             Some(RowChange::Endpoint(network, (node, id), row)) => {
-                let row = row.as_ref().map(|held| (&*held.record, held.state.into()));
+                let row = row.as_ref().map(|held| (&held.record, held.state.into()));
                 self.0.put_endpoint(network, node, id, row);
             }
             _ => {}
@@ -81,7 +81,7 @@ impl Rows {
             zone.put_service(*id, Some(record));
         }
         for Endpoint { node, id, state, record, .. } in &self.endpoints {
-            zone.put_endpoint(*node, *id, Some((record, (*state).into())));
+            zone.put_endpoint(*node, *id, Some((&record.clone().into(), (*state).into())));
         }
         zone
     }

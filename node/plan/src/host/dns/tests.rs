@@ -53,7 +53,7 @@ fn service(mode: ServiceMode, vips: &[&str], created_us: u64) -> ServiceRecord {
 }
 
 fn put(zone: &mut Zone, node: NodeId, id: u8, record: &EndpointRecord, standing: OwnerStatus) {
-    zone.put_endpoint(node, EndpointId([id; 16]), Some((record, standing)));
+    zone.put_endpoint(node, EndpointId([id; 16]), Some((&record.clone().into(), standing)));
 }
 
 struct Site {
@@ -149,7 +149,7 @@ fn only_the_older_endpoint_resolves_in_an_address_conflict() {
     let (old, young) = (EndpointId::new([9; 8], 5), EndpointId::new([1; 8], 6));
     for (node, id, called) in [(A, old, "old"), (B, young, "young")] {
         let record = endpoint(called, &["10.0.0.2/24"]);
-        site.zone.put_endpoint(node, id, Some((&record, OwnerStatus::Up)));
+        site.zone.put_endpoint(node, id, Some((&record.into(), OwnerStatus::Up)));
     }
     assert_eq!(site.v4("old"), ["10.0.0.2"]);
     assert_eq!(site.verdict("young"), Verdict::NoData);
@@ -384,6 +384,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 fn take(zone: &mut Zone, step: &Step) {
     match step {
         Step::Endpoint(node, id, row) => {
+            let row = row.clone().map(|(record, standing)| (record.into(), standing));
             let row = row.as_ref().map(|(record, standing)| (record, *standing));
             zone.put_endpoint(*node, EndpointId([*id; 16]), row);
         }

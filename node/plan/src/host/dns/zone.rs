@@ -18,8 +18,8 @@ use crate::{
     collect::CollectSmall,
     multi_map::MultiMap,
     records::{
-        Alias, AliasesRecord, EndpointId, EndpointRecord, ServiceId, ServiceMode, ServiceRecord,
-        latest,
+        Alias, AliasesRecord, Backend, EndpointId, EndpointRecord, ServiceId, ServiceMode,
+        ServiceRecord, latest,
     },
     tables::precedence,
 };
@@ -71,16 +71,11 @@ pub enum Part {
     },
 }
 
-/// The fields of an endpoint row that DNS needs.
+/// An endpoint's row, whose record is shared with the tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct EndpointNames {
     node: NodeId,
-    name: Name,
-    aliases: Vec<Name>,
-    addresses: Vec<IpAddr>,
-    /// For a backend: the service name, the task name, and whether it accepts new connections.
-    serves: Option<(Name, Name, bool)>,
-    moves: u32,
+    record: Arc<EndpointRecord>,
     standing: OwnerStatus,
 }
 
@@ -130,13 +125,13 @@ impl Zone {
         &mut self,
         node: NodeId,
         id: EndpointId,
-        row: Option<(&EndpointRecord, OwnerStatus)>,
+        row: Option<(&Arc<EndpointRecord>, OwnerStatus)>,
     ) {
         let before = self.current_row(id).cloned();
         match row {
             Some((record, standing)) => {
-                self.endpoints
-                    .insert((id, node), Arc::new(EndpointNames::new(node, record, standing)));
+                let held = EndpointNames { node, record: Arc::clone(record), standing };
+                self.endpoints.insert((id, node), Arc::new(held));
             }
             None => drop(self.endpoints.remove(&(id, node))),
         }
@@ -186,7 +181,9 @@ impl Zone {
             for alias in before.aliases().map(str::to_ascii_lowercase) {
                 self.aliases.remove(&alias, &(before.created_us, id));
             }
-            self.drop_holder(Holder::Service(id), &before.vips);
+            for vip in &before.vips {
+                self.holders.remove(vip, &Holder::Service(id));
+            }
         }
         let Some(record) = row else { return };
         let record = Arc::new(record.clone());
@@ -206,7 +203,7 @@ impl Zone {
     /// Returns an endpoint's current row. An endpoint that is moving has a row from each node, and the row of its
     /// latest move wins, as it does for the overlay's forwarding entries.
     fn current_row(&self, id: EndpointId) -> Option<&Arc<EndpointNames>> {
-        latest(&self.endpoints, id, |held| held.moves).map(|(_, held)| held)
+        latest(&self.endpoints, id, |held| held.record.moves).map(|(_, held)| held)
     }
 
     fn names_of(&self, id: EndpointId, held: &EndpointNames) -> BTreeSet<(String, MatchKind)> {
@@ -219,8 +216,8 @@ impl Zone {
             let entry = self.names.entry(name).or_default();
             entry.endpoints.insert((id, role), Arc::clone(held));
         }
-        for address in &held.addresses {
-            self.holders.insert(*address, Holder::Endpoint(id));
+        for address in held.addresses() {
+            self.holders.insert(address, Holder::Endpoint(id));
         }
     }
 
@@ -228,7 +225,9 @@ impl Zone {
         for (name, role) in self.names_of(id, held) {
             self.shrink_entry(&name, |entry| drop(entry.endpoints.remove(&(id, role))));
         }
-        self.drop_holder(Holder::Endpoint(id), &held.addresses);
+        for address in held.addresses() {
+            self.holders.remove(&address, &Holder::Endpoint(id));
+        }
     }
 
     fn shrink_entry(&mut self, name: &str, shrink: impl FnOnce(&mut NameEntry)) {
@@ -237,12 +236,6 @@ impl Zone {
             if *entry == NameEntry::default() {
                 self.names.remove(name);
             }
-        }
-    }
-
-    fn drop_holder(&mut self, holder: Holder, addresses: &[IpAddr]) {
-        for address in addresses {
-            self.holders.remove(address, &holder);
         }
     }
 
@@ -272,9 +265,8 @@ impl Zone {
                 OwnerStatus::Failed => continue,
             };
             if held.is_in_response(*role, any_ready, is_lenient) {
-                let own =
-                    held.addresses.iter().filter(|address| self.owns_address(*id, held, address));
-                out.extend(own.filter(|address| family.has(address)));
+                let asked = held.addresses().filter(|address| family.has(address));
+                out.extend(asked.filter(|address| self.owns_address(*id, held, address)));
             }
         }
         true
@@ -317,7 +309,7 @@ impl Zone {
     /// resolving the loser's name to it would send clients to the wrong endpoint.
     fn owns_address(&self, id: EndpointId, held: &EndpointNames, address: &IpAddr) -> bool {
         let rank = |id: EndpointId, held: &EndpointNames| {
-            precedence((held.node, id), held.standing != OwnerStatus::Failed, held.moves)
+            precedence((held.node, id), held.standing != OwnerStatus::Failed, held.record.moves)
         };
         let first = |holder: &Holder| match holder {
             Holder::Endpoint(other) if *other != id => self
@@ -342,9 +334,9 @@ impl Zone {
         };
         let endpoint =
             |((_, role), held): (&(EndpointId, MatchKind), &Arc<EndpointNames>)| Part::Endpoint {
-                name: held.name.clone(),
+                name: held.record.name.clone(),
                 node: held.node,
-                addresses: held.addresses.clone(),
+                addresses: held.addresses().collect(),
                 standing: held.standing,
                 serves: *role == MatchKind::ServiceName,
                 told: vip_service.is_none()
@@ -365,7 +357,7 @@ impl Zone {
                     let held =
                         self.current_row(*id).filter(|held| held.standing != OwnerStatus::Failed);
                     let held = held.filter(|held| self.owns_address(*id, held, &address));
-                    out.extend(held.map(|held| to_lowercase(&held.name)));
+                    out.extend(held.map(|held| to_lowercase(&held.record.name)));
                 }
             }
         }
@@ -443,25 +435,13 @@ fn is_named(service: &ServiceRecord, name: &str) -> bool {
 }
 
 impl EndpointNames {
-    fn new(node: NodeId, record: &EndpointRecord, standing: OwnerStatus) -> Self {
-        let serves = record
-            .backend
-            .as_ref()
-            .map(|backend| (backend.service.clone(), backend.task.clone(), backend.takes_new()));
-        Self {
-            node,
-            name: record.name.clone(),
-            aliases: record.aliases.clone(),
-            addresses: record.addresses.iter().map(IpNet::addr).collect(),
-            serves,
-            moves: record.moves,
-            standing,
-        }
+    fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.record.addresses.iter().map(IpNet::addr)
     }
 
     /// Whether the endpoint accepts new connections. Always true unless it is a backend.
     fn is_ready(&self) -> bool {
-        self.serves.as_ref().is_none_or(|(.., takes_new)| *takes_new)
+        self.record.backend.as_ref().is_none_or(Backend::takes_new)
     }
 
     /// Whether responses include this endpoint. A backend that is not ready resolves only by its own names, unless
@@ -472,21 +452,18 @@ impl EndpointNames {
 
     /// All names of the endpoint, including the additional `aliases`.
     fn names<'a>(&self, aliases: impl Iterator<Item = &'a Alias>) -> BTreeSet<(String, MatchKind)> {
+        let EndpointRecord { name, backend, .. } = &*self.record;
         // Drop the endpoint's name or alias if it equals the name of its service. An endpoint's own names resolve even
         // while it is not ready, but the service name must resolve only to ready backends.
-        let is_services = |name: &String| {
-            self.serves.as_ref().is_some_and(|(service, ..)| *name == to_lowercase(service))
-        };
-        let own = [&self.name].into_iter().chain(&self.aliases).map(to_lowercase);
+        let is_services =
+            |name: &String| backend.as_ref().is_some_and(|it| *name == to_lowercase(&it.service));
+        let own = [name].into_iter().chain(&self.record.aliases).map(to_lowercase);
         let own = own.chain(aliases.map(|alias| alias.as_str().to_ascii_lowercase()));
         let own = own.filter(|name| !is_services(name));
         let mut names: BTreeSet<_> = own.map(|name| (name, MatchKind::OwnName)).collect_small();
-        if let Some((service, task, _)) = &self.serves {
+        if let Some(Backend { service, task, .. }) = backend {
             names.extend(service_names(service).map(|name| (name, MatchKind::ServiceName)));
-            names.insert((
-                format!("{}.{}", to_lowercase(task), to_lowercase(service)),
-                MatchKind::OwnName,
-            ));
+            names.insert((format!("{task}.{service}").to_ascii_lowercase(), MatchKind::OwnName));
         }
         names
     }

@@ -25,7 +25,7 @@ impl Zones {
         network: NetworkId,
         node: NodeId,
         id: EndpointId,
-        row: Option<(&EndpointRecord, OwnerStatus)>,
+        row: Option<(&Arc<EndpointRecord>, OwnerStatus)>,
     ) {
         // Don't create a zone for a deletion, which may arrive after the network's zone was dropped.
         if row.is_some() || self.zones.contains_key(&network) {
