@@ -26,6 +26,7 @@ pub mod learned;
 mod multi_map;
 pub mod numbers;
 pub mod records;
+mod small_map;
 pub mod tables;
 pub mod wireguard;
 

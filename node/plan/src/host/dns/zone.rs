@@ -21,6 +21,7 @@ use crate::{
         Alias, AliasesRecord, Backend, EndpointId, EndpointRecord, ServiceId, ServiceMode,
         ServiceRecord, latest,
     },
+    small_map::SmallMap,
     tables::precedence,
 };
 
@@ -91,9 +92,9 @@ enum MatchKind {
 /// The endpoints and services that match one name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct NameEntry {
-    endpoints: BTreeMap<(EndpointId, MatchKind), Arc<EndpointNames>>,
+    endpoints: SmallMap<(EndpointId, MatchKind), Arc<EndpointNames>>,
     /// Services with this name, oldest first. The oldest owns the name.
-    services: BTreeMap<(u64, ServiceId), Arc<ServiceRecord>>,
+    services: SmallMap<(u64, ServiceId), Arc<ServiceRecord>>,
 }
 
 /// The names of one network, all in lower case, since DNS ignores case (RFC 4343).
@@ -174,9 +175,7 @@ impl Zone {
     pub fn put_service(&mut self, id: ServiceId, row: Option<&ServiceRecord>) {
         if let Some(before) = self.services.remove(&id) {
             for name in indexed_names(&before) {
-                self.shrink_entry(&name, |entry| {
-                    entry.services.remove(&(before.created_us, id));
-                });
+                self.shrink_entry(&name, |entry| entry.services.put((before.created_us, id), None));
             }
             for alias in before.aliases().map(str::to_ascii_lowercase) {
                 self.aliases.remove(&alias, &(before.created_us, id));
@@ -189,7 +188,7 @@ impl Zone {
         let record = Arc::new(record.clone());
         for name in indexed_names(&record) {
             let entry = self.names.entry(name).or_default();
-            entry.services.insert((record.created_us, id), Arc::clone(&record));
+            entry.services.put((record.created_us, id), Some(Arc::clone(&record)));
         }
         for alias in record.aliases().map(str::to_ascii_lowercase) {
             self.aliases.insert(alias, (record.created_us, id));
@@ -214,7 +213,7 @@ impl Zone {
     fn index_endpoint(&mut self, id: EndpointId, held: &Arc<EndpointNames>) {
         for (name, role) in self.names_of(id, held) {
             let entry = self.names.entry(name).or_default();
-            entry.endpoints.insert((id, role), Arc::clone(held));
+            entry.endpoints.put((id, role), Some(Arc::clone(held)));
         }
         for address in held.addresses() {
             self.holders.insert(address, Holder::Endpoint(id));
@@ -223,7 +222,7 @@ impl Zone {
 
     fn unindex_endpoint(&mut self, id: EndpointId, held: &EndpointNames) {
         for (name, role) in self.names_of(id, held) {
-            self.shrink_entry(&name, |entry| drop(entry.endpoints.remove(&(id, role))));
+            self.shrink_entry(&name, |entry| entry.endpoints.put((id, role), None));
         }
         for address in held.addresses() {
             self.holders.remove(&address, &Holder::Endpoint(id));
@@ -258,7 +257,7 @@ impl Zone {
             return true;
         }
         let (any_ready, is_lenient) = (entry.any_ready(), entry.includes_unready(name));
-        for ((id, role), held) in &entry.endpoints {
+        for ((id, role), held) in entry.endpoints.iter() {
             let out = match held.standing {
                 OwnerStatus::Up => &mut *up,
                 OwnerStatus::Suspected => &mut *late,
@@ -398,7 +397,7 @@ impl NameEntry {
     }
 
     fn has_backends(&self) -> bool {
-        self.endpoints.keys().any(|(_, role)| *role == MatchKind::ServiceName)
+        self.endpoints.iter().any(|((_, role), _)| *role == MatchKind::ServiceName)
     }
 
     /// Whether any matching endpoint accepts new connections.
