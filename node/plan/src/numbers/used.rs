@@ -41,20 +41,15 @@ impl<K: Copy + Ord> UsedNumbers<K> {
         row: Option<(NodeId, BTreeSet<(SpaceId, u128)>)>,
         changes: &mut Changes,
     ) {
-        let mut before = BTreeSet::new();
-        before.extend(
-            self.rows.get(&key).into_iter().flat_map(|(_, numbers)| numbers.iter().copied()),
-        );
-        let now = row.as_ref().map(|(_, numbers)| numbers.clone()).unwrap_or_default();
-        let affected: Vec<_> = before.union(&now).map(|slot| (*slot, self.user(*slot))).collect();
-        match row {
-            Some((node, numbers)) => {
-                self.rows.insert(key, (node, numbers.into_iter().collect()));
-            }
-            None => drop(self.rows.remove(&key)),
-        }
-        for ((space, number), user) in affected {
-            let slot = (space, number);
+        let (node, now) = row.map(|(node, now)| (Some(node), now)).unwrap_or_default();
+        let mut all = now.clone();
+        all.extend(self.rows.get(&key).into_iter().flat_map(|(_, before)| before));
+        let affected: Vec<_> = all.into_iter().map(|slot| (slot, self.user(slot))).collect();
+        match node {
+            Some(node) => self.rows.insert(key, (node, now.iter().copied().collect())),
+            None => self.rows.remove(&key),
+        };
+        for (slot @ (space, number), user) in affected {
             if now.contains(&slot) {
                 self.users.insert(slot, key);
             } else {
