@@ -69,6 +69,14 @@ fn state_written_by_release_9c27499b_loads_completely() {
     );
 }
 
+#[test]
+fn state_written_by_release_6393c241_loads_completely() {
+    opens_whole(
+        "state_written_by_release_6393c241_loads_completely",
+        include_bytes!("state-6393c241.tar.gz"),
+    );
+}
+
 fn opens_whole(test: &str, state: &[u8]) {
     if let Err(why) = set_apart() {
         return left_out(test, &why);
@@ -128,7 +136,11 @@ async fn is_whole(node: &Node, said_by_old: &Path) {
                 .notes
                 .retain(|it| it != "web matches no running container or service on the network");
         }
-        assert_eq!(policies, said::<Policy>(said_by_old, "policies.json"));
+        let mut before = said::<Policy>(said_by_old, "policies.json");
+        for policy in &mut before {
+            policy.status.clear();
+        }
+        assert_eq!(policies, before);
     }
     until("it has the changed key alone", async || {
         let keys = node.client().keys().await?;
