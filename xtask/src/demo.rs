@@ -34,7 +34,7 @@ use netdb_tests::{
 
 use tokio::task::block_in_place;
 
-use crate::{bench::netns, interrupt::unless_interrupted, shell::Shell, tools};
+use crate::{interrupt::unless_interrupted, netns, shell::Shell, tools};
 use report::Report;
 use stage::Stage;
 

@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// The time limit of the build: longer than any first build.
-pub(crate) const BUILD_LIMIT: Duration = Duration::from_hours(1);
+pub const BUILD_LIMIT: Duration = Duration::from_hours(1);
 /// The oldest supported glibc: that of Debian 11 and Ubuntu 20.04. The dependency in `node/Cargo.toml` has the
 /// same version.
 const GLIBC: &str = "2.31";
@@ -130,12 +130,12 @@ pub(crate) fn stage(shell: &Shell, arch: Arch, dev: bool) -> Result<Binaries> {
 }
 
 /// Builds the release programs for this machine's architecture.
-pub(crate) fn build(shell: &Shell) -> Result<Binaries> {
+pub fn build(shell: &Shell) -> Result<Binaries> {
     build_for(shell, Arch::NATIVE, false)
 }
 
 /// The directory in which [`build`] leaves the programs.
-pub(crate) fn build_directory() -> PathBuf {
+pub fn build_directory() -> PathBuf {
     target_dir().join(Arch::NATIVE.rust_target()).join(PROFILE)
 }
 

@@ -7,23 +7,28 @@ use serde::{Deserialize, Serialize};
 /// The unit of a figure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Unit {
+pub enum Unit {
+    /// A duration.
     Microseconds,
     /// Gigabits per second.
     Gigabits,
+    /// A ratio of two figures.
     Share,
     /// Bytes, shown in MB.
     Bytes,
     /// Bytes, shown in MiB.
     BinaryBytes,
+    /// Traffic.
     BytesPerSecond,
+    /// A rate of events.
     PerSecond,
     /// Millionths of one core.
     Millionths,
 }
 
 impl Unit {
-    pub(crate) fn show(self, value: f64) -> String {
+    /// Formats a value of this unit.
+    pub fn show(self, value: f64) -> String {
         match self {
             Self::Microseconds => match value.abs() {
                 1e6.. => format!("{:.2} s", value / 1e6),
@@ -44,17 +49,18 @@ impl Unit {
     }
 }
 
-pub(crate) fn show_time(time: Duration) -> String {
+/// Formats a duration.
+pub fn show_time(time: Duration) -> String {
     Unit::Microseconds.show(time.as_secs_f64() * 1e6)
 }
 
 /// The label for a met or missed target.
-pub(crate) fn verdict(is_held: bool) -> &'static str {
+pub fn verdict(is_held: bool) -> &'static str {
     if is_held { "held" } else { "MISSED" }
 }
 
 /// Returns the given percentile of the samples by the nearest-rank method, or `None` if there are no samples.
-pub(crate) fn percentile<T: Copy + PartialOrd>(samples: &[T], percent: usize) -> Option<T> {
+pub fn percentile<T: Copy + PartialOrd>(samples: &[T], percent: usize) -> Option<T> {
     let mut sorted = samples.to_vec();
     // NaN has no order, and goes last.
     let is_nan = |sample: &T| sample.partial_cmp(sample).is_none();
@@ -63,7 +69,7 @@ pub(crate) fn percentile<T: Copy + PartialOrd>(samples: &[T], percent: usize) ->
 }
 
 /// A table, each line with its line break. A column whose name starts with `>` is aligned right.
-pub(crate) fn table<const N: usize>(
+pub fn table<const N: usize>(
     head: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {

@@ -10,7 +10,7 @@ const INTERRUPTED: u8 = 130;
 
 /// Runs `work` until it completes or until Ctrl-C or SIGTERM arrives. On an interruption, calls `tell` and returns the
 /// exit code 130.
-pub(crate) fn unless_interrupted(
+pub fn unless_interrupted(
     work: impl Future<Output = Result<ExitCode>>,
     tell: impl FnOnce(),
 ) -> Result<ExitCode> {

@@ -15,7 +15,7 @@ mod record;
 mod simulator;
 mod suites;
 mod twin;
-pub(crate) mod upgrade;
+pub mod upgrade;
 mod vm;
 
 use std::{

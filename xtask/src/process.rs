@@ -8,26 +8,26 @@ use anyhow::{Context, Result};
 const TICKS_PER_SECOND: u64 = 100;
 
 /// The CPU time of a process since its start, user and system, in steps of 10 ms.
-pub(crate) fn cpu(pid: u32) -> Result<Duration> {
+pub fn cpu(pid: u32) -> Result<Duration> {
     let stat = read(pid, "stat")?;
     let ticks = ticks_in(&stat).with_context(|| format!("reading the CPU time of {pid}"))?;
     Ok(Duration::from_millis(ticks * 1_000 / TICKS_PER_SECOND))
 }
 
 /// The resident memory in bytes.
-pub(crate) fn resident(pid: u32) -> Result<u64> {
+pub fn resident(pid: u32) -> Result<u64> {
     let status = read(pid, "status")?;
     memory_in(&status, "VmRSS:").with_context(|| format!("reading the memory of {pid}"))
 }
 
 /// The anonymous memory in bytes: the part of the resident memory that no file backs.
-pub(crate) fn anonymous(pid: u32) -> Result<u64> {
+pub fn anonymous(pid: u32) -> Result<u64> {
     let status = read(pid, "status")?;
     memory_in(&status, "RssAnon:").with_context(|| format!("reading the memory of {pid}"))
 }
 
 /// The number of open file descriptors.
-pub(crate) fn descriptors(pid: u32) -> Result<usize> {
+pub fn descriptors(pid: u32) -> Result<usize> {
     let open = fs::read_dir(format!("/proc/{pid}/fd"))
         .with_context(|| format!("looking for the descriptors of {pid}"))?;
     Ok(open.count())
@@ -35,13 +35,15 @@ pub(crate) fn descriptors(pid: u32) -> Result<usize> {
 
 /// The CPU time of a process's threads, and the time that they waited for a core.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Scheduled {
-    pub(crate) ran: Duration,
-    pub(crate) waited: Duration,
+pub struct Scheduled {
+    /// The time on a core.
+    pub ran: Duration,
+    /// The time in the run queue.
+    pub waited: Duration,
 }
 
 /// Sums the scheduler statistics of a process's current threads.
-pub(crate) fn scheduled(pid: u32) -> Result<Scheduled> {
+pub fn scheduled(pid: u32) -> Result<Scheduled> {
     let threads = fs::read_dir(format!("/proc/{pid}/task"))
         .with_context(|| format!("looking for the threads of {pid}"))?;
     let mut sum = Scheduled::default();
@@ -56,7 +58,7 @@ pub(crate) fn scheduled(pid: u32) -> Result<Scheduled> {
 }
 
 /// The load average of the last minute.
-pub(crate) fn load() -> Option<f64> {
+pub fn load() -> Option<f64> {
     fs::read_to_string("/proc/loadavg").ok()?.split(' ').next()?.parse().ok()
 }
 

@@ -20,7 +20,8 @@ use nix::{
     unistd::Pid,
 };
 
-pub(crate) struct Shell {
+/// Runs commands until a deadline.
+pub struct Shell {
     deadline: Instant,
     long: bool,
     aside: bool,
@@ -29,7 +30,7 @@ pub(crate) struct Shell {
 
 impl Shell {
     /// A shell for one lane; its commands are ended at the deadline.
-    pub(crate) fn new(lane: &str, deadline: Instant, long: bool) -> Self {
+    pub fn new(lane: &str, deadline: Instant, long: bool) -> Self {
         let skips = target_dir().join(format!("skips-{lane}.txt"));
         // Remove the file of an earlier run, if any.
         let _ = fs::remove_file(&skips);
@@ -37,22 +38,23 @@ impl Shell {
     }
 
     /// Echoes commands to standard error instead, which keeps standard output free for results.
-    pub(crate) fn aside(self) -> Self {
+    #[must_use]
+    pub fn aside(self) -> Self {
         Self { aside: true, ..self }
     }
 
     /// Returns the lines, of the form `test: reason`, that this lane's skipped tests have written to `$NETDB_SKIPS`.
-    pub(crate) fn skips(&self) -> Vec<String> {
+    pub fn skips(&self) -> Vec<String> {
         fs::read_to_string(&self.skips).unwrap_or_default().lines().map(str::to_owned).collect()
     }
 
     /// Whether this is a long run, as before a release.
-    pub(crate) fn long(&self) -> bool {
+    pub fn long(&self) -> bool {
         self.long
     }
 
     /// Runs a command from the root of the tree; fails unless the command succeeds.
-    pub(crate) fn run(&self, command: &mut Command) -> Result<()> {
+    pub fn run(&self, command: &mut Command) -> Result<()> {
         let line = shown(command);
         if self.aside {
             eprintln!("$ {line}");
@@ -81,12 +83,12 @@ impl Shell {
     }
 
     /// Builds the programs of a cluster, and nothing else.
-    pub(crate) fn build_nodes(&self) -> Result<Binaries> {
+    pub fn build_nodes(&self) -> Result<Binaries> {
         self.build(&["--bin=netnode", "--bin=netdbctl", "--bin=netnode-cni"])
     }
 
     /// Builds all programs, examples and tests.
-    pub(crate) fn build_all(&self) -> Result<Binaries> {
+    pub fn build_all(&self) -> Result<Binaries> {
         self.build(&["--bins", "--examples", "--tests"])
     }
 
@@ -100,21 +102,21 @@ impl Shell {
 
 /// The path of the xtask executable, for re-executing it. If a rebuild has replaced the file since xtask started, the
 /// path refers to the new file.
-pub(crate) fn xtask_path() -> Result<PathBuf> {
+pub fn xtask_path() -> Result<PathBuf> {
     let path = env::current_exe().context("finding this program")?;
     let former = path.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map(PathBuf::from);
     Ok(former.unwrap_or(path))
 }
 
 /// A command for the same Cargo that runs xtask, so that a toolchain chosen with `+name` is kept.
-pub(crate) fn cargo<const N: usize>(args: [&str; N]) -> Command {
+pub fn cargo<const N: usize>(args: [&str; N]) -> Command {
     let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.args(args);
     command
 }
 
 /// The standard output of a command. If the command fails, the error contains its standard error.
-pub(crate) fn output(command: &mut Command) -> Result<String> {
+pub fn output(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("running {command:?}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{command:?} failed ({}): {stderr}", output.status);
@@ -122,7 +124,7 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
 }
 
 /// Whether a command runs and succeeds.
-pub(crate) fn works(command: &mut Command) -> bool {
+pub fn works(command: &mut Command) -> bool {
     command
         .current_dir(root())
         .stdin(Stdio::null())
@@ -133,13 +135,13 @@ pub(crate) fn works(command: &mut Command) -> bool {
 }
 
 /// The root of the tree that this program was built from.
-pub(crate) fn root() -> &'static Path {
+pub fn root() -> &'static Path {
     let xtask = Path::new(env!("CARGO_MANIFEST_DIR"));
     xtask.parent().unwrap_or(xtask)
 }
 
 /// Cargo's target directory: the only place in the tree for generated files.
-pub(crate) fn target_dir() -> PathBuf {
+pub fn target_dir() -> PathBuf {
     root().join(env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
@@ -154,7 +156,7 @@ fn shown(command: &Command) -> String {
 }
 
 /// Kills a process and all its descendants.
-pub(crate) fn kill_process_tree(pid: u32) {
+pub fn kill_process_tree(pid: u32) {
     for pid in with_descendants(pid, &parents()) {
         if let Ok(pid) = i32::try_from(pid) {
             // The process may have exited already.

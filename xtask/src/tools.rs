@@ -4,7 +4,7 @@
 //! A missing client of the data plane must never fail a lane: the tests that need it report that they
 //! were skipped.
 
-pub(crate) mod conda;
+pub mod conda;
 pub(crate) mod debian_root;
 
 use std::{
@@ -278,7 +278,7 @@ pub(crate) fn machine(shell: &Shell) {
 }
 
 /// Installs the tools for all benchmarks, if possible. Each benchmark reports missing tools.
-pub(crate) fn benchmarks(shell: &Shell) {
+pub fn benchmarks(shell: &Shell) {
     try_install(shell, &CLIENTS);
     try_install(shell, &MACHINE);
     if may_start_services() {

@@ -58,8 +58,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "netnode-plan",
         ],
     ),
+    ("xtask", &["netdb-tests", "netnode-api"]),
+    ("netdb-microbench", &[]),
     (
-        "xtask",
+        "xtask-bench",
         &[
             "netdb-core",
             "netdb-gossip",
@@ -67,6 +69,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "netdb-tests",
             "netnode-api",
             "netnode-plan",
+            "xtask",
         ],
     ),
 ];

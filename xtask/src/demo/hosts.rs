@@ -27,8 +27,8 @@ use tokio::{runtime::Builder, task::block_in_place, time::sleep};
 
 use super::{balance, engines, names, report::Report};
 use crate::{
-    bench::netns,
     interrupt::unless_interrupted,
+    netns,
     shell::{Shell, target_dir, xtask_path},
 };
 

@@ -20,7 +20,7 @@ use crate::{
 /// The tests that need released programs.
 const TESTS: &str = "binary(upgrade) - test(/^stored::/)";
 /// The commit of the latest release.
-pub(crate) const LATEST_RELEASE: &str = "6393c241";
+pub const LATEST_RELEASE: &str = "6393c241";
 /// The commit of each release, latest first, and whether the cluster first switches to that release's highest
 /// protocol version.
 const RUNS: [(&str, bool); 6] = [
@@ -85,7 +85,7 @@ fn lacking(commit: &str, why: &anyhow::Error) -> String {
 }
 
 /// Unpacks the archive of a release, if it exists. Returns the directory of the programs.
-pub(crate) fn unpack(shell: &Shell, commit: &str) -> Result<Option<PathBuf>> {
+pub fn unpack(shell: &Shell, commit: &str) -> Result<Option<PathBuf>> {
     let packed = root().join(RELEASES_DIR).join(commit).join("binaries-x86_64.tar.xz");
     if !cfg!(target_arch = "x86_64") || !packed.is_file() {
         return Ok(None);

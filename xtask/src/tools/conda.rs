@@ -8,7 +8,7 @@ use netdb_tests::engines;
 use crate::shell::Shell;
 
 /// The reverse proxies and the Prometheus server of the guides.
-pub(crate) const PROXIES: Environment = Environment {
+pub const PROXIES: Environment = Environment {
     variable: engines::PROXIES,
     prefix: "/var/tmp/netdb-proxies",
     packages: &["caddy", "prometheus", "traefik"],
@@ -55,7 +55,8 @@ pub(crate) const RUST_AARCH64: Environment = Environment {
     programs: &["rustc"],
 };
 
-pub(crate) struct Environment {
+/// A set of programs from conda-forge.
+pub struct Environment {
     /// The environment variable that names an existing folder with the programs.
     variable: &'static str,
     /// The installation directory, which all checkouts of the repository on this machine share.
@@ -67,7 +68,7 @@ pub(crate) struct Environment {
 impl Environment {
     /// Returns the directory with this environment's programs. If the override variable is set, that is the directory
     /// it names. Otherwise the programs are installed on the first call.
-    pub(crate) fn folder(&self, shell: &Shell) -> Result<PathBuf> {
+    pub fn folder(&self, shell: &Shell) -> Result<PathBuf> {
         let Self { variable, prefix, packages, programs } = *self;
         if let Some(named) = env::var_os(variable) {
             return Ok(named.into());
