@@ -11,6 +11,7 @@ mod newest;
 mod nextest;
 pub(crate) mod package;
 pub(crate) mod prebuild;
+mod quick;
 mod record;
 mod simulator;
 mod suites;
@@ -47,6 +48,7 @@ const ALL: &[Lane] = &[
     checks::SNIPPETS,
     checks::DENY,
     library::CRATES,
+    suites::BUILD_ALL,
     suites::DATAPLANE,
     suites::END_TO_END,
     suites::ENGINES,

@@ -6,7 +6,7 @@ use std::{env, num::NonZero, process::Command, thread};
 use anyhow::Result;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 
-use super::Verdict;
+use super::{Verdict, quick};
 use crate::{
     shell::{Shell, cargo},
     tools,
@@ -18,7 +18,8 @@ const SLOTS_PER_CORE: usize = 3;
 /// The maximum number of cores to use for tests. It is capped because all tests share the kernel's neighbour table, and
 /// keep their files in the same memory.
 const MAX_CORES: usize = 8;
-/// The number of cases of each property test in a long run; the default of proptest is 256.
+/// The number of cases of each property test in a quick run and in a long run. `.ci/run` sets 256.
+const QUICK_PROPERTY_CASES: &str = "32";
 const LONG_PROPERTY_CASES: &str = "4096";
 /// A tmpfs for the temporary files of tests, and the free space that it must have.
 const MEMORY_DIRECTORY: &str = "/dev/shm";
@@ -30,10 +31,24 @@ pub(super) fn run(shell: &Shell, filter: &str) -> Result<Verdict> {
     Ok(Verdict::Passed)
 }
 
+/// Like [`run`], but builds only the targets of the quick lanes.
+pub(super) fn run_quick(shell: &Shell, filter: &str) -> Result<Verdict> {
+    let mut nextest = without_build(shell, filter)?;
+    if !shell.long() && env::var_os("PROPTEST_CASES").is_none() {
+        nextest.env("PROPTEST_CASES", QUICK_PROPERTY_CASES);
+    }
+    shell.run(nextest.args(quick::build(shell)?))?;
+    Ok(Verdict::Passed)
+}
+
 /// Builds everything, and returns the command that runs these tests.
 pub(super) fn command(shell: &Shell, filter: &str) -> Result<Command> {
-    tools::cargo_nextest(shell)?;
     shell.build_all()?;
+    without_build(shell, filter)
+}
+
+fn without_build(shell: &Shell, filter: &str) -> Result<Command> {
+    tools::cargo_nextest(shell)?;
     let slots =
         thread::available_parallelism().map_or(2, NonZero::get).min(MAX_CORES) * SLOTS_PER_CORE;
     let mut nextest =

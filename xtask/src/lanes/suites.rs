@@ -5,7 +5,7 @@ use std::{env, time::Duration};
 use anyhow::Result;
 use netdb_tests::engines::{Debian, ORCHESTRATORS, PROXIES, SERVERS};
 
-use super::{Lane, Size, Verdict, nextest};
+use super::{Lane, Size, Verdict, nextest, quick};
 use crate::{
     shell::{Shell, cargo},
     tools,
@@ -47,9 +47,9 @@ const LONG_ENGINE_TESTS: &str =
 pub(super) const BUILD: Lane = Lane {
     name: "build",
     size: Size::Quick,
-    about: "the programs, examples and tests that the other lanes run",
+    about: "the programs, examples and tests that the quick lanes run",
     limit: Duration::from_mins(45),
-    run: |shell| shell.build_all().map(|_| Verdict::Passed),
+    run: |shell| quick::build(shell).map(|_| Verdict::Passed),
 };
 
 pub(super) const TIDY: Lane = Lane {
@@ -57,7 +57,7 @@ pub(super) const TIDY: Lane = Lane {
     size: Size::Quick,
     about: "the rules of the tree: sizes, words, links, directions of dependencies",
     limit: LIMIT,
-    run: |shell| nextest::run(shell, "binary(tidy)"),
+    run: |shell| nextest::run_quick(shell, "binary(tidy)"),
 };
 
 pub(super) const UNIT: Lane = Lane {
@@ -65,7 +65,7 @@ pub(super) const UNIT: Lane = Lane {
     size: Size::Quick,
     about: "unit and property tests of every crate, and the simulator's scenarios",
     limit: LIMIT,
-    run: |shell| nextest::run(shell, &format!("!{OTHER_BINARIES} - {MUTATION_TEST}")),
+    run: |shell| nextest::run_quick(shell, &format!("!{OTHER_BINARIES} - {MUTATION_TEST}")),
 };
 
 pub(super) const DOCTEST: Lane = Lane {
@@ -84,7 +84,7 @@ pub(super) const DAEMON: Lane = Lane {
     size: Size::Quick,
     about: "the daemon and the embedded library on the loopback",
     limit: LIMIT,
-    run: |shell| nextest::run(shell, "binary(daemon) | binary(loopback)"),
+    run: |shell| nextest::run_quick(shell, "binary(daemon) | binary(loopback)"),
 };
 
 pub(super) const SAMPLE: Lane = Lane {
@@ -96,8 +96,16 @@ pub(super) const SAMPLE: Lane = Lane {
         if let Err(why) = tools::namespaces(shell) {
             return Ok(Verdict::Skipped(format!("{why:#}")));
         }
-        nextest::run(shell, &format!("binary(dataplane) & {}", starting_with(SAMPLE_TESTS)))
+        nextest::run_quick(shell, &format!("binary(dataplane) & {}", starting_with(SAMPLE_TESTS)))
     },
+};
+
+pub(super) const BUILD_ALL: Lane = Lane {
+    name: "build-all",
+    size: Size::Ci,
+    about: "the remaining programs, examples and tests build, and the unit tests of the benchmarks pass",
+    limit: BUILD.limit,
+    run: |shell| nextest::run(shell, "package(xtask-bench)"),
 };
 
 pub(super) const DATAPLANE: Lane = Lane {
