@@ -15,6 +15,7 @@ mod quick;
 mod record;
 mod simulator;
 mod suites;
+mod times;
 mod twin;
 pub mod upgrade;
 mod vm;
@@ -29,7 +30,7 @@ use anyhow::{Result, bail, ensure};
 use clap::Args;
 use netdb_tests::skips::LEFT_TO_VM;
 
-use self::{prebuild::Prebuild, record::Record};
+use self::{prebuild::Prebuild, record::Record, times::CpuTimes};
 use crate::{
     api, fuzz,
     shell::{Shell, root, target_dir},
@@ -129,6 +130,7 @@ struct Row {
     lane: &'static str,
     result: &'static str,
     took: Duration,
+    cpu: CpuTimes,
     notes: Vec<String>,
 }
 
@@ -158,10 +160,19 @@ pub(crate) fn run(size: Size, options: &Options) -> Result<ExitCode> {
         let earlier = record.as_ref().filter(|_| options.resume).and_then(|it| it.get(lane.name));
         if let Some((took, mut notes)) = earlier {
             notes.insert(0, "in an earlier run on this commit".to_owned());
-            rows.push(Row { lane: lane.name, result: PASSED, took, notes });
+            rows.push(Row {
+                lane: lane.name,
+                result: PASSED,
+                took,
+                cpu: CpuTimes::default(),
+                notes,
+            });
             continue;
         }
         let row = one(lane, options.long);
+        if let Err(error) = times::append(&target_dir().join(times::FILE), &row) {
+            println!("The time of this lane could not be added to {}: {error}", times::FILE);
+        }
         if let Some(record) = &mut record {
             record.put(lane.name, (row.result == PASSED).then(|| (row.took, row.notes.clone())))?;
         }
@@ -207,11 +218,11 @@ pub(crate) fn refuse_unknown<'a>(
 
 fn one(lane: &Lane, long: bool) -> Row {
     println!("\n=== {}: {} ===", lane.name, lane.about);
-    let started = Instant::now();
+    let (started, cpu_before) = (Instant::now(), CpuTimes::now());
     let limit = if long { lane.limit * LONG_FACTOR } else { lane.limit };
     let shell = Shell::new(lane.name, started + limit, long);
     let verdict = (lane.run)(&shell);
-    let took = started.elapsed();
+    let (took, cpu) = (started.elapsed(), CpuTimes::now().since(cpu_before));
     let mut notes = notes(&shell.skips());
     let result = match verdict {
         Ok(Verdict::Passed) => PASSED,
@@ -228,7 +239,7 @@ fn one(lane: &Lane, long: bool) -> Row {
     for note in &notes {
         println!("    {note}");
     }
-    Row { lane: lane.name, result, took, notes }
+    Row { lane: lane.name, result, took, cpu, notes }
 }
 
 /// One note for each reason why tests were skipped, from lines of the form `test: reason`.
@@ -248,13 +259,18 @@ fn notes(skips: &[String]) -> Vec<String> {
 }
 
 fn table(rows: &[Row]) {
-    println!("\n{:<10} {:<8} {:>9}  note", "lane", "result", "seconds");
+    println!(
+        "\n{:<10} {:<8} {:>9} {:>6} {:>8}  note",
+        "lane", "result", "seconds", "cpu", "stalled"
+    );
     for row in rows {
         println!(
-            "{:<10} {:<8} {:>9.1}  {}",
+            "{:<10} {:<8} {:>9.1} {:>6} {:>8}  {}",
             row.lane,
             row.result,
             row.took.as_secs_f64(),
+            row.cpu.busy.as_secs(),
+            row.cpu.stalled.as_secs(),
             row.notes.join("; ")
         );
     }
