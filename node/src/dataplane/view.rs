@@ -21,6 +21,8 @@ pub(super) struct KernelView {
     changed_links: Option<Part>,
     /// The namespaces whose desired links or ruleset changed. Valid only while `changed_links` is set.
     changed: BTreeSet<Netns>,
+    /// The sandboxes that were dropped from the cache, because a container runtime has moved a link into them.
+    outdated: BTreeSet<String>,
 }
 
 impl KernelView {
@@ -47,16 +49,17 @@ impl KernelView {
         matches!(at, Netns::Sandbox(path) if last_read.contains(path))
     }
 
-    /// Rereads the host's namespace, netnode's namespaces and `sandboxes`. Other sandboxes keep their cached
-    /// state.
+    /// Rereads the host's namespace, netnode's namespaces, `sandboxes` and the outdated sandboxes. Other sandboxes keep
+    /// their cached state.
     ///
     /// # Errors
     /// The kernel can't be read.
     pub(super) fn read_partial(
         &mut self,
         kernel: &mut impl Kernel,
-        sandboxes: BTreeSet<String>,
+        mut sandboxes: BTreeSet<String>,
     ) -> Result<(), KernelError> {
+        sandboxes.append(&mut self.outdated);
         let read = kernel.look(&sandboxes)?;
         let known = |at: &Netns| matches!(at, Netns::Sandbox(path) if !sandboxes.contains(path));
         self.model.seen.retain(|at, _| known(at));
@@ -155,6 +158,7 @@ impl KernelView {
     /// Switches to a new desired state, and drops the sandboxes that it doesn't contain. If the kernel is
     /// known to match `before`, only the difference is planned.
     pub(super) fn set_desired(&mut self, wanted: &Desired, before: Option<&Desired>) {
+        self.drop_outdated(&wanted.links, before.map_or(&Wanted::new(), |it| &it.links));
         let stays = |at: &Netns| !matches!(at, Netns::Sandbox(_)) || wanted.links.contains_key(at);
         self.changed_links = before.map(|before| Part::new(&before.links, &wanted.links));
         let Some(before) = before else { return self.model.seen.retain(|at, _| stays(at)) };
@@ -163,6 +167,21 @@ impl KernelView {
         self.changed = links.chain(filters.into_iter().map(|(at, ..)| at)).cloned().collect();
         for at in self.changed.iter().filter(|at| !stays(at)) {
             self.model.seen.remove(at);
+        }
+    }
+
+    /// Drops each changed sandbox whose cached state lacks a handed-over link, so that it is read again. A plan ignores
+    /// such a link, which would stay unconfigured until the periodic scan reaches its sandbox.
+    fn drop_outdated(&mut self, wanted: &Wanted, before: &Wanted) {
+        self.outdated.clear();
+        for (at, _, links) in wanted.differences(before) {
+            let (Some(path), Some(links)) = (at.sandbox_path(), links) else { continue };
+            let Some(seen) = self.model.seen.get(at) else { continue };
+            let mut moved = links.iter().filter(|(_, link)| link.handed_over);
+            if moved.any(|(name, link)| seen.get(name).and_then(|it| it.mark) != Some(link.mark)) {
+                self.model.seen.remove(at);
+                self.outdated.insert(path.to_owned());
+            }
         }
     }
 
@@ -178,6 +197,67 @@ impl KernelView {
         match &self.changed_links {
             Some(changed_links) => changed_links.plan(&self.model.seen),
             None => plan(wanted, &self.model.seen),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use netnode_plan::{
+        host::links::{Link, Mark, SeenLink},
+        records::{EndpointId, LinkName, NetworkId},
+    };
+
+    use super::*;
+    use crate::{
+        dataplane::reconcile::{Comparer, reconcile},
+        fake_kernel::Fake,
+    };
+
+    fn sandbox(number: u8) -> Netns {
+        Netns::Sandbox(format!("/run/{number:02}"))
+    }
+
+    fn eth(number: u8) -> LinkName {
+        LinkName::new(&format!("eth{number}")).unwrap()
+    }
+
+    fn add_endpoint(wanted: &mut Desired, number: u8, at: Netns) {
+        let network = NetworkId([1; 16]);
+        let mark = Mark::endpoint(network, EndpointId([number; 16]));
+        let port = Link::new(mark, Kind::Veth { peer_at: at.clone(), peer: eth(number) }, 1450);
+        wanted.add_link(Netns::Network(network), eth(number), port);
+        let end = Link { handed_over: true, ..Link::new(mark, Kind::VethEnd, 1450) };
+        wanted.add_link(at, eth(number), end);
+    }
+
+    #[test]
+    fn a_link_that_a_runtime_moves_into_a_known_sandbox_is_configured_at_once() {
+        for is_periodic in [false, true] {
+            let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
+            let mut wanted = Desired::default();
+            // The first periodic scan doesn't reach the last of these sandboxes.
+            for number in 1..=40 {
+                let links = [(LinkName::new("lo").unwrap(), SeenLink::default())].into();
+                kernel.model.seen.insert(sandbox(number), links);
+                add_endpoint(&mut wanted, number, sandbox(number));
+            }
+            let mut waiting = wanted.clone();
+            add_endpoint(&mut waiting, 41, Netns::Host);
+            assert!(comparer.compare(&mut kernel, &waiting.into()).unwrap().is_settled());
+
+            let seen = &mut kernel.model.seen;
+            let link = seen.get_mut(&Netns::Host).unwrap().remove(&eth(41)).unwrap();
+            seen.get_mut(&sandbox(40)).unwrap().insert(eth(41), SeenLink { mtu: 1300, ..link });
+            add_endpoint(&mut wanted, 41, sandbox(40));
+            let report = if is_periodic {
+                comparer.patrol(&mut kernel, &wanted.clone().into())
+            } else {
+                comparer.follow(&mut kernel, &wanted.clone().into())
+            };
+            assert!(report.unwrap().obstacles.is_empty());
+            assert_eq!(kernel.model.seen[&sandbox(40)][&eth(41)].mtu, 1450);
+            assert_eq!(reconcile(&mut kernel, &wanted).unwrap().steps, 0);
         }
     }
 }
