@@ -42,7 +42,33 @@ impl Flow {
             let is_balanced = balances.iter().any(|balance| balance.get(front).is_some());
             return self.is_established() || !is_balanced;
         }
+        // An unanswered attempt is not a connection. Its entry would send every retry from the same source port to the
+        // failed backend.
         (is_tcp || !gone.contains(&front))
-            && balances.iter().all(|balance| balance.keeps(front, to, is_tcp))
+            && balances.iter().all(|balance| balance.keeps(front, to, is_tcp && self.is_answered))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::collections::BTreeMap;
+
+    use super::*;
+    use crate::host::lb::{Kept, Spread};
+
+    #[test]
+    fn a_failed_backend_keeps_its_connections_but_not_unanswered_attempts() {
+        let [client, front, to] = [1_u8, 2, 3].map(|last| SocketAddr::from(([10, 0, 0, last], 80)));
+        let is_kept = |kept: Kept, is_answered: bool| {
+            let mut balance = Balance::default();
+            let spread = Spread::new(None, &BTreeMap::new(), [(to.ip(), kept)].into());
+            balance.put(front.ip(), Some(spread));
+            let (protocol, from) = (Protocol::Tcp.number(), client.ip());
+            let flow = Flow { protocol, from, front, to, back: from, is_answered };
+            flow.is_kept_by(&[balance], &BTreeSet::new())
+        };
+        assert!(is_kept(Kept::All, false));
+        assert!(is_kept(Kept::Connections, true));
+        assert!(!is_kept(Kept::Connections, false));
     }
 }

@@ -141,7 +141,7 @@ impl ConntrackFlush {
                 let mut now = self.backends_for(flow);
                 is_tcp || !(is_own(flow.front.ip()) && now.any(|l| l.is_ipv4() == to.is_ipv4()))
             }
-            Some(Kept::Connections) => is_tcp,
+            Some(Kept::Connections) => is_tcp && flow.is_answered,
             None if self.previous_endpoints.contains_key(&to.ip()) => false,
             // This node has had no row of the other node since it restarted, so that node may only be absent.
             None => is_tcp && self.remote_subnets.iter().any(|it| it.contains(&to.ip())),
@@ -255,6 +255,7 @@ mod tests {
         assert!(keeps(&ends, &tcp(ONE)) && keeps(&ends, &udp(ONE)));
         let passed = host(&[("10.1.0.2", Kept::Connections), ("10.1.0.3", Kept::All)], TWO);
         let ends = passed.ends_of(&silent).unwrap();
+        assert!(!keeps(&ends, &Flow { is_answered: false, ..tcp(ONE) }));
         assert!(keeps(&ends, &tcp(ONE)) && !keeps(&ends, &udp(ONE)));
         // The port has passed to another service's backend, so the old backend keeps TCP connections but loses UDP
         // flows.
