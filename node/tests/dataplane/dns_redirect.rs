@@ -9,7 +9,7 @@ use std::{
 };
 
 use netdb_tests::wait::WAIT_TIMEOUT;
-use netnode::kernel::{Namespace, connect_to_resolver, open_dns_sockets};
+use netnode::kernel::{Kernel, Namespace, connect_to_resolver, open_dns_sockets};
 use nix::sys::socket::{
     AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, getsockname, socket,
 };
@@ -73,4 +73,16 @@ fn a_thread_returns_to_its_namespace_after_connecting_to_a_resolver() {
     client.send(b"query").unwrap();
     sockets.udp.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     sockets.udp.recv(&mut [0; 8]).expect("the client is in the sandbox");
+}
+
+#[test]
+fn a_thread_returns_to_its_namespace_after_reading_a_sandbox() {
+    let test = "a_thread_returns_to_its_namespace_after_reading_a_sandbox";
+    let Some(mut lab) = Lab::new(test, 1) else { return };
+    let sandbox = lab.namespace("c");
+    let current = || fs::read_link("/proc/thread-self/ns/net").unwrap();
+    let before = current();
+    let links = lab.hosts[0].kernel.look_into(sandbox.to_str().unwrap()).unwrap();
+    assert!(links.is_some());
+    assert_eq!(current(), before);
 }

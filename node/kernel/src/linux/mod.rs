@@ -177,7 +177,7 @@ impl Linux {
         parent_name: ParentLookup<'_>,
     ) -> io::Result<BTreeMap<LinkName, SeenLink>> {
         let place = self.namespaces.open(&Netns::Sandbox(path.to_owned()))?;
-        read::read_links(&place, Some(parent_name))
+        namespace::visit(&place, || read::read_links(&place, Some(parent_name)))?
     }
 
     /// Treats an arbitrary namespace as the host's. Sandboxes are opened by path on each use.

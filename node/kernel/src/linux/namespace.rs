@@ -184,17 +184,18 @@ pub(super) fn inside<T: Send>(namespace: &File, work: impl FnOnce() -> T + Send)
 }
 
 /// Like [`inside`], but moves the calling thread into the namespace and back, which is much cheaper than a new thread.
-/// The caller must not be the main thread or an async worker, and `work` must not panic or start a thread.
+/// The caller must not be the daemon's main thread or an async worker, and `work` must start threads only through
+/// [`inside`].
 pub(super) fn visit<T>(namespace: &File, work: impl FnOnce() -> T) -> io::Result<T> {
     let original = File::open(THREAD_NETNS)?;
     // Before leaving, check that the thread is permitted to return.
     setns(&original, CloneFlags::CLONE_NEWNET)?;
     setns(namespace, CloneFlags::CLONE_NEWNET)?;
-    let result = work();
+    let result = panic::catch_unwind(panic::AssertUnwindSafe(work));
     if let Err(error) = setns(&original, CloneFlags::CLONE_NEWNET) {
         // After a panic, the thread would be reused, and would do the host's work in a container.
         tracing::error!(%error, "stopping because a thread cannot leave a container's network namespace");
         process::abort();
     }
-    Ok(result)
+    Ok(result.unwrap_or_else(|panicked| panic::resume_unwind(panicked)))
 }
