@@ -303,14 +303,11 @@ impl Comparer {
             return self.compare(kernel, wanted);
         };
         let after = self.scan_cursor.take();
-        let rest = wanted.links.keys().filter(|place| Some(*place) > after.as_ref());
-        let batch: Vec<&Netns> =
-            rest.filter(|place| is_sandbox(place)).take(SANDBOXES_PER_SCAN).collect();
+        let mut rest =
+            wanted.links.keys().filter(|at| is_sandbox(at) && Some(*at) > after.as_ref());
+        let batch: Vec<&Netns> = rest.by_ref().take(SANDBOXES_PER_SCAN).collect();
         // Wrap around after the last sandbox.
-        self.scan_cursor = batch
-            .last()
-            .filter(|_| batch.len() == SANDBOXES_PER_SCAN)
-            .map(|place| (*place).clone());
+        self.scan_cursor = rest.next().and(batch.last()).map(|place| (*place).clone());
         // Also scan the sandboxes that were missing, because they may have reappeared.
         let missing = wanted.links.keys().filter(|place| !view.seen().contains_key(place));
         let paths = batch.into_iter().chain(missing).filter_map(Netns::sandbox_path);

@@ -232,6 +232,25 @@ mod tests {
     }
 
     #[test]
+    fn each_periodic_scan_repairs_a_host_whose_sandboxes_exactly_fill_one_scan() {
+        let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
+        let mut wanted = Desired::default();
+        for number in 1..=10 {
+            let links = [(LinkName::new("lo").unwrap(), SeenLink::default())].into();
+            kernel.model.seen.insert(sandbox(number), links);
+            add_endpoint(&mut wanted, number, sandbox(number));
+        }
+        let wanted = wanted.into();
+        assert!(comparer.compare(&mut kernel, &wanted).unwrap().is_settled());
+        assert_eq!(Comparer::turns(&wanted), 1);
+        for _ in 0..2 {
+            kernel.model.seen.get_mut(&sandbox(1)).unwrap().get_mut(&eth(1)).unwrap().mtu = 1300;
+            comparer.patrol(&mut kernel, &wanted).unwrap();
+            assert_eq!(kernel.model.seen[&sandbox(1)][&eth(1)].mtu, 1450);
+        }
+    }
+
+    #[test]
     fn a_link_that_a_runtime_moves_into_a_known_sandbox_is_configured_at_once() {
         for is_periodic in [false, true] {
             let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
