@@ -143,7 +143,7 @@ fn in_the_faces(file: &File) -> bool {
 fn source_files_contain_no_banned_words() {
     let mut offences = Vec::new();
     for file in files(&["rs", "md", "toml", "sh", "yml"]) {
-        for ban in BANS {
+        for ban in BANS.iter().filter(|ban| file.text.contains(ban.word.trim())) {
             for (number, line) in ban.scope.of(&file).lines().enumerate() {
                 if holds(line, ban) {
                     offences.push(format!(
