@@ -22,7 +22,6 @@ use crate::{
     engine::Spec,
     env::Env,
     error::{Result, if_found, ignore_not_found, retry_while_exists},
-    keys::endpoint_key,
     merge,
     networks::{
         MANAGED_LABEL, PROVISIONAL_PREFIX, canonical_subnet, definition, find_by_subnet,
@@ -147,8 +146,8 @@ impl Registry {
         Ok(network.id)
     }
 
-    /// Registers the Docker networks that have endpoints in netnode, but were lost with the state file. At the next
-    /// boot, Docker starts their containers before its API could describe the networks.
+    /// Registers the Docker networks that have running containers, but were lost with the state file or are newer than a
+    /// restored backup. At the next boot, Docker starts their containers before its API could describe the networks.
     pub(crate) async fn restore_lost(&self, env: &Env) -> Result<()> {
         let all = env.engine.networks().await?;
         for lost in
@@ -156,13 +155,9 @@ impl Registry {
         {
             env.local_node().await?;
             let found = if_found(env.engine.network(&lost.id).await)?.unwrap_or_default();
-            for attached in found.containers.values() {
-                if if_found(env.node.endpoint(&endpoint_key(&attached.endpoint_id)).await)?
-                    .is_some()
-                {
-                    self.register(env, &lost.id).await?;
-                    env.containers_changed.notify_one();
-                }
+            if !found.containers.is_empty() {
+                self.register(env, &lost.id).await?;
+                env.containers_changed.notify_one();
             }
         }
         Ok(())

@@ -315,6 +315,32 @@ async fn a_damaged_plugin_state_is_reported_and_detaches_no_container() {
 }
 
 #[tokio::test]
+async fn a_container_that_is_newer_than_a_restored_backup_starts_with_the_engine() {
+    let test = "a_container_that_is_newer_than_a_restored_backup_starts_with_the_engine";
+    let Some(mut engines) = Engines::start(test, 1).await.unwrap() else { return };
+    let (node, machine) = (&mut engines.cluster.nodes[0], &mut engines.machines[0]);
+    let create = [&CREATE[..], &["netnode", "--subnet", "10.77.0.0/24", "web"]].concat();
+    let network = machine.docker(&create).await.unwrap();
+    machine.container("new", &["--network=web", "--restart=always"], &[]).await.unwrap();
+    wait_endpoints(node, &["new"]).await;
+    node.terminate().await.unwrap();
+    // The backup has neither Docker's network nor the endpoint.
+    for file in ["docker.json", "endpoints.json"] {
+        fs::remove_file(node.state_dir().join(file)).unwrap();
+    }
+    node.start().await.unwrap();
+    until("netnode has recorded Docker's network", async || {
+        ensure!(fs::read_to_string(node.state_dir().join("docker.json"))?.contains(network.trim()));
+        Ok(())
+    })
+    .await
+    .unwrap();
+    machine.end("dockerd", Signal::SIGKILL).await.unwrap();
+    machine.start_docker(&[]).await.unwrap();
+    wait_ping(machine, "new", "new").await;
+}
+
+#[tokio::test]
 async fn neighbours_learn_the_new_mac_address_of_a_restarted_container() {
     let test = "neighbours_learn_the_new_mac_address_of_a_restarted_container";
     let Some(engines) = Engines::start(test, 1).await.unwrap() else { return };
