@@ -87,7 +87,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     let shell = Shell::new("dist", Instant::now() + BUILD_LIMIT, false);
     if !options.dev {
         println!(
-            "Building the release programs: about 15 minutes on two cores the first time. \
+            "Building the release programs: 15 to 25 minutes on two cores the first time. \
              `--dev` packs the development build instead."
         );
     }
