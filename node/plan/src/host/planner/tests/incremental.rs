@@ -202,6 +202,7 @@ proptest! {
             if plans {
                 let mut from_nothing = planner.clone();
                 (from_nothing.networks, from_nothing.containers) = Default::default();
+                from_nothing.plan.path_params = Arc::default();
                 from_nothing.outdated.all = true;
                 prop_assert_eq!(planner.plan(&Busy::new()), from_nothing.plan(&Busy::new()));
                 for (network, full) in planner.networks.values().zip(from_nothing.networks.values()) {
