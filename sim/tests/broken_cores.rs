@@ -213,11 +213,7 @@ fn copy(directory: &str) -> PathBuf {
     let (from, to) = (root(), Path::new(env!("CARGO_TARGET_TMPDIR")).join(directory));
     for room in ROOMS {
         let (here, there) = (from.join(room), to.join(PLACE).join(room));
-        // Copy `benches` too, because the manifest refers to them.
-        for part in ["src", "benches"].map(Path::new).into_iter().filter(|p| here.join(p).is_dir())
-        {
-            copy_directory(&here.join(part), &there.join(part));
-        }
+        copy_directory(&here.join("src"), &there.join("src"));
         copy_file(&here.join("Cargo.toml"), &there.join("Cargo.toml"), |text| {
             let text = text.replace("name = \"netdb-sim\"", &format!("name = \"{COPY}\""));
             if room == "sim" { text + "\n[lib]\nname = \"netdb_sim\"\n" } else { text }
