@@ -21,8 +21,6 @@ pub(super) struct KernelView {
     changed_links: Option<Part>,
     /// The namespaces whose desired links or ruleset changed. Valid only while `changed_links` is set.
     changed: BTreeSet<Netns>,
-    /// The sandboxes that were dropped from the cache, because a container runtime has moved a link into them.
-    outdated: BTreeSet<String>,
 }
 
 impl KernelView {
@@ -49,17 +47,15 @@ impl KernelView {
         matches!(at, Netns::Sandbox(path) if last_read.contains(path))
     }
 
-    /// Rereads the host's namespace, netnode's namespaces, `sandboxes` and the outdated sandboxes. Other sandboxes keep
-    /// their cached state.
+    /// Rereads the host's namespace, netnode's namespaces and `sandboxes`. Other sandboxes keep their cached state.
     ///
     /// # Errors
     /// The kernel can't be read.
     pub(super) fn read_partial(
         &mut self,
         kernel: &mut impl Kernel,
-        mut sandboxes: BTreeSet<String>,
+        sandboxes: BTreeSet<String>,
     ) -> Result<(), KernelError> {
-        sandboxes.append(&mut self.outdated);
         let read = kernel.look(&sandboxes)?;
         let known = |at: &Netns| matches!(at, Netns::Sandbox(path) if !sandboxes.contains(path));
         self.model.seen.retain(|at, _| known(at));
@@ -173,14 +169,12 @@ impl KernelView {
     /// Drops each changed sandbox whose cached state lacks a handed-over link, so that it is read again. A plan ignores
     /// such a link, which would stay unconfigured until the periodic scan reaches its sandbox.
     fn drop_outdated(&mut self, wanted: &Wanted, before: &Wanted) {
-        self.outdated.clear();
         for (at, _, links) in wanted.differences(before) {
-            let (Some(path), Some(links)) = (at.sandbox_path(), links) else { continue };
+            let (Netns::Sandbox(_), Some(links)) = (at, links) else { continue };
             let Some(seen) = self.model.seen.get(at) else { continue };
             let mut moved = links.iter().filter(|(_, link)| link.handed_over);
             if moved.any(|(name, link)| seen.get(name).and_then(|it| it.mark) != Some(link.mark)) {
                 self.model.seen.remove(at);
-                self.outdated.insert(path.to_owned());
             }
         }
     }

@@ -92,11 +92,11 @@ impl Comparer {
         let batch: Vec<&Netns> = rest.by_ref().take(SANDBOXES_PER_SCAN).collect();
         // Wrap around after the last sandbox.
         self.scan_cursor = rest.next().and(batch.last()).map(|place| (*place).clone());
-        // Also scan the sandboxes that were missing, because they may have reappeared.
+        view.set_desired(wanted, None);
+        // Also scan the sandboxes that the cache lacks: they are outdated, or were missing and may have reappeared.
         let missing = wanted.links.keys().filter(|place| !view.seen().contains_key(place));
         let paths = batch.into_iter().chain(missing).filter_map(Netns::sandbox_path);
         let paths = paths.map(str::to_owned).collect();
-        view.set_desired(wanted, None);
         view.read_partial(kernel, paths)?;
         self.compare_with(kernel, wanted, view)
     }
