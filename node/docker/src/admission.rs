@@ -8,6 +8,7 @@ use netnode_api::{
 use crate::{
     env::Env,
     error::Result,
+    follow::claims,
     networks::{create_request, definition, find_by_subnet, selected_network, wanted_name},
 };
 
@@ -49,8 +50,9 @@ pub(crate) async fn check_project(env: &Env, id: &str, name: &str) -> Result<()>
     Ok(())
 }
 
-/// Rebuilds a definition that was lost with the state file. A network on which containers have run was admitted
-/// before, possibly by a release that matched subnets alone, so it returns to the same cluster network.
+/// Rebuilds a definition that was lost with the state file. A used network returns to a cluster network that this host
+/// claims, because it was admitted before, possibly by a release that matched subnets alone. Otherwise the name stays
+/// empty, so that the network is admitted like a new one: its containers may have run in another cluster.
 pub(crate) async fn recover(env: &Env, id: &str) -> Result<CreateNetwork> {
     let spec = env.engine.network(id).await?.spec;
     let mut lost = definition(&create_request(id, &spec), &env.driver)?;
@@ -58,9 +60,19 @@ pub(crate) async fn recover(env: &Env, id: &str) -> Result<CreateNetwork> {
     if lost.name.is_empty() && has_run {
         let all = env.node.networks().await?;
         let holder = find_by_subnet(&all, &lost.subnets);
-        lost.name = holder.map_or_else(|| wanted_name(&spec), |it| it.name.clone());
+        let name = holder.map_or_else(|| wanted_name(&spec), |it| it.name.clone());
+        if claiming_nodes(env, &name).await?.contains(&env.local_node().await?.id) {
+            lost.name = name;
+        }
     }
     Ok(lost)
+}
+
+/// The IDs of the nodes whose Docker uses a cluster network with this name.
+pub(crate) async fn claiming_nodes(env: &Env, name: &str) -> Result<Vec<String>> {
+    let (all, mut claims) = (env.node.networks().await?, claims(env).await?);
+    claims.retain(|claim| all.iter().any(|it| it.id == claim.network && it.name == name));
+    Ok(claims.into_iter().map(|claim| claim.node).collect())
 }
 
 fn subnet_taken_error(Network { name, .. }: &Network) -> String {

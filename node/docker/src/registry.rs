@@ -30,6 +30,7 @@ use crate::{
     protocol::{self, RequestPool},
     replace,
     state::StoredNetwork,
+    tables,
 };
 
 /// The maximum number of retries when another host is creating the same network.
@@ -42,6 +43,8 @@ const MAX_POOLS: usize = 64;
 const MAX_OFFERS: usize = 8;
 /// How long a subnet that netnode has offered to Docker may stay unaccepted before Docker is assumed to have exited.
 const OFFER_TTL: Duration = Duration::from_mins(1);
+/// How long to wait for the claims of other hosts, which may be off, before lost networks are restored.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The subnets and networks that are being created.
 #[derive(Debug, Default)]
@@ -148,19 +151,27 @@ impl Registry {
 
     /// Registers the Docker networks that have running containers, but were lost with the state file or are newer than a
     /// restored backup. At the next boot, Docker starts their containers before its API could describe the networks.
+    /// A network is skipped if only other hosts use its name, because their project may be unrelated.
     pub(crate) async fn restore_lost(&self, env: &Env) -> Result<()> {
-        let all = env.engine.networks().await?;
+        let (all, mut result) = (env.engine.networks().await?, Ok(()));
+        let started = Instant::now();
         for lost in
             all.iter().filter(|it| it.driver == env.driver && env.state.network(&it.id).is_none())
         {
-            env.local_node().await?;
+            let own = &env.local_node().await?.id;
+            while started.elapsed() < SYNC_TIMEOUT && !tables::is_synced(env).await? {
+                tokio::time::sleep(SYNC_TIMEOUT / 20).await;
+            }
             let found = if_found(env.engine.network(&lost.id).await)?.unwrap_or_default();
-            if !found.containers.is_empty() {
-                self.register(env, &lost.id).await?;
+            let users = admission::claiming_nodes(env, &wanted_name(&lost.spec)).await?;
+            if !found.containers.is_empty() && (users.is_empty() || users.contains(own)) {
+                if let Err(error) = self.register(env, &lost.id).await {
+                    result = Err(format!("network {}: {error}", lost.spec.name).into());
+                }
                 env.containers_changed.notify_one();
             }
         }
-        Ok(())
+        result
     }
 
     /// Registers a Docker network whose cluster network has been removed.

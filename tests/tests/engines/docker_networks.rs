@@ -159,6 +159,35 @@ async fn colliding_networks_stay_apart_and_are_reported() {
     assert!(finding(&nodes[1], "first uses the bridge driver").await.is_fault);
 }
 
+#[tokio::test]
+async fn networks_from_another_cluster_are_not_joined_on_a_guess() {
+    let test = "networks_from_another_cluster_are_not_joined_on_a_guess";
+    let Some(mut engines) = Engines::start(test, 2).await.unwrap() else { return };
+    let other_cluster = engines.cluster.directory().join("other");
+    let (machines, node) = (&engines.machines, &mut engines.cluster.nodes[1]);
+    let first_cluster = node.state_dir().to_owned();
+    node.terminate().await.unwrap();
+    node.set_state_dir(other_cluster);
+    node.init().await.unwrap();
+    node.start().await.unwrap();
+    for (machine, pinned) in machines.iter().zip(["shop", "blog"]) {
+        create(machine, &["netnode", "--subnet=10.96.0.0/24", pinned]).await.unwrap();
+        create(machine, &["null", "same"]).await.unwrap();
+        for name in [pinned, "same"] {
+            machine.container(name, &["--network", name], &[]).await.unwrap();
+        }
+    }
+    node.terminate().await.unwrap();
+    node.set_state_dir(first_cluster);
+    node.start().await.unwrap();
+    let taken = "the subnet is already in use by cluster network shop";
+    wait_network(&machines[1], "shop", true).await;
+    assert_refused(&machines[1], "docker restart -t 0 blog", taken).await;
+    finding(node, "network same. Other hosts have a network with that name").await;
+    // The restart is the user's decision to join.
+    machines[1].shell("docker restart -t 0 same").await.unwrap();
+}
+
 /// Docker creates the bridge for the first container, when the network already exists.
 async fn move_overlapping_gateway_bridge(machine: &Machine, node: &Node) {
     node.client().create_network(&overlay("low", &["172.18.0.0/24"])).await.unwrap();
