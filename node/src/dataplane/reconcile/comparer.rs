@@ -87,8 +87,7 @@ impl Comparer {
             return self.compare(kernel, wanted);
         };
         let after = self.scan_cursor.take();
-        let mut rest =
-            wanted.links.keys().filter(|at| is_sandbox(at) && Some(*at) > after.as_ref());
+        let mut rest = sandboxes(wanted).filter(|at| Some(*at) > after.as_ref());
         let batch: Vec<&Netns> = rest.by_ref().take(SANDBOXES_PER_SCAN).collect();
         // Wrap around after the last sandbox.
         self.scan_cursor = rest.next().and(batch.last()).map(|place| (*place).clone());
@@ -103,13 +102,7 @@ impl Comparer {
 
     /// The number of calls to [`patrol`](Self::patrol) that cover all sandboxes.
     pub fn turns(wanted: &Desired) -> usize {
-        wanted
-            .links
-            .keys()
-            .filter(|place| is_sandbox(place))
-            .count()
-            .div_ceil(SANDBOXES_PER_SCAN)
-            .max(1)
+        sandboxes(wanted).count().div_ceil(SANDBOXES_PER_SCAN).max(1)
     }
 
     /// Reconciles after reading only the sandboxes whose desired state changed. Assumes that no other program
@@ -193,4 +186,8 @@ impl Comparer {
         self.settled = Some(settled);
         Some(Report { steps: actions.len(), ..Report::default() })
     }
+}
+
+fn sandboxes(wanted: &Desired) -> impl Iterator<Item = &Netns> {
+    wanted.links.keys().filter(|at| is_sandbox(at))
 }
