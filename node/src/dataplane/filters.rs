@@ -54,11 +54,6 @@ pub(super) struct FilterUpdate {
     result: AppliedFilter,
 }
 
-/// Whether the namespace is a sandbox.
-pub(super) fn is_sandbox(at: &Netns) -> bool {
-    matches!(at, Netns::Sandbox(_))
-}
-
 impl FilterCache {
     /// Plans the updates for existing sandboxes. Reads rulesets that are not cached, and checks the
     /// generation of sandboxes that were just scanned.
@@ -83,7 +78,7 @@ impl FilterCache {
                 continue;
             };
             let mut is_current = |applied: &&AppliedFilter| {
-                (is_sandbox(at) && !view.is_fresh(at))
+                (at.sandbox_path().is_some() && !view.is_fresh(at))
                     || kernel.is_unchanged(at, applied.generation)
             };
             let applied = self.applied.get(at).filter(&mut is_current);

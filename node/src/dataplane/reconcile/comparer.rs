@@ -11,7 +11,7 @@ use netnode_plan::host::{
 
 use super::{Report, compare, order_actions, read_host_firewall};
 use crate::dataplane::{
-    filters::{FilterCache, FilterUpdate, is_sandbox},
+    filters::{FilterCache, FilterUpdate},
     view::KernelView,
 };
 
@@ -189,5 +189,5 @@ impl Comparer {
 }
 
 fn sandboxes(wanted: &Desired) -> impl Iterator<Item = &Netns> {
-    wanted.links.keys().filter(|at| is_sandbox(at))
+    wanted.links.keys().filter(|at| at.sandbox_path().is_some())
 }
