@@ -30,8 +30,8 @@ use crate::{
 
 /// The table of rules from `netdbctl policy`.
 const RULES_TABLE: &str = "policy-rules";
-/// How long `Join` waits for an engine that may still be starting.
-const PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a request waits for an engine that may still be starting.
+pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long `Join` waits for the labels. Docker abandons the request after 30 s.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 

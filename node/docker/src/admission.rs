@@ -6,11 +6,14 @@ use netnode_api::{
 };
 
 use crate::{
+    access::PING_TIMEOUT,
     env::Env,
     error::Result,
     follow::claims,
     networks::{create_request, definition, find_by_subnet, selected_network, wanted_name},
 };
+
+const UNKNOWN_AT_BOOT: &str = "netnode has no record of this network, and Docker's API isn't available yet; run `docker start` once it is";
 
 /// Asks Docker for the name of a network, and refuses the network if its subnet belongs to a different name.
 pub(crate) async fn look_up_name(env: &Env, id: &str, subnets: &[String]) -> Result<String> {
@@ -50,29 +53,31 @@ pub(crate) async fn check_project(env: &Env, id: &str, name: &str) -> Result<()>
     Ok(())
 }
 
-/// Rebuilds a definition that was lost with the state file. A used network returns to a cluster network that this host
-/// claims, because it was admitted before, possibly by a release that matched subnets alone. Otherwise the name stays
-/// empty, so that the network is admitted like a new one: its containers may have run in another cluster.
+/// Rebuilds a definition that was lost with the state file. If this host has a claim for the Docker network, the network
+/// was admitted before, possibly by a release that matched subnets alone, and returns to the claimed cluster network.
+/// Otherwise the name stays empty, so that the network is admitted like a new one: it may come from another cluster.
 pub(crate) async fn recover(env: &Env, id: &str) -> Result<CreateNetwork> {
-    let spec = env.engine.network(id).await?.spec;
+    // A starting engine serves its API only after it has started its containers, so waiting would delay them all.
+    if !env.engine.is_serving(PING_TIMEOUT).await {
+        return Err(UNKNOWN_AT_BOOT.to_owned().into());
+    }
+    let (spec, own) = (env.engine.network(id).await?.spec, &env.local_node().await?.id);
     let mut lost = definition(&create_request(id, &spec), &env.driver)?;
-    let has_run = env.engine.containers_on(id).await?.iter().any(|it| !it.is_new());
-    if lost.name.is_empty() && has_run {
-        let all = env.node.networks().await?;
-        let holder = find_by_subnet(&all, &lost.subnets);
-        let name = holder.map_or_else(|| wanted_name(&spec), |it| it.name.clone());
-        if claiming_nodes(env, &name).await?.contains(&env.local_node().await?.id) {
-            lost.name = name;
-        }
+    let claim =
+        claims(env).await?.into_iter().find(|it| it.node == *own && it.spec.name == spec.name);
+    if let Some(claim) = claim.filter(|_| lost.name.is_empty()) {
+        let claimed = env.node.networks().await?.into_iter().find(|it| it.id == claim.network);
+        lost.name = claimed.map(|it| it.name).unwrap_or_default();
     }
     Ok(lost)
 }
 
-/// The IDs of the nodes whose Docker uses a cluster network with this name.
-pub(crate) async fn claiming_nodes(env: &Env, name: &str) -> Result<Vec<String>> {
+/// Whether other hosts use a cluster network with this name, but this host doesn't.
+pub(crate) async fn belongs_to_others(env: &Env, name: &str) -> Result<bool> {
     let (all, mut claims) = (env.node.networks().await?, claims(env).await?);
     claims.retain(|claim| all.iter().any(|it| it.id == claim.network && it.name == name));
-    Ok(claims.into_iter().map(|claim| claim.node).collect())
+    let own = &env.local_node().await?.id;
+    Ok(!claims.is_empty() && claims.iter().all(|claim| claim.node != *own))
 }
 
 fn subnet_taken_error(Network { name, .. }: &Network) -> String {

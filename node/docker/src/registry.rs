@@ -158,13 +158,13 @@ impl Registry {
         for lost in
             all.iter().filter(|it| it.driver == env.driver && env.state.network(&it.id).is_none())
         {
-            let own = &env.local_node().await?.id;
+            env.local_node().await?;
             while started.elapsed() < SYNC_TIMEOUT && !tables::is_synced(env).await? {
                 tokio::time::sleep(SYNC_TIMEOUT / 20).await;
             }
             let found = if_found(env.engine.network(&lost.id).await)?.unwrap_or_default();
-            let users = admission::claiming_nodes(env, &wanted_name(&lost.spec)).await?;
-            if !found.containers.is_empty() && (users.is_empty() || users.contains(own)) {
+            let is_foreign = admission::belongs_to_others(env, &wanted_name(&lost.spec)).await?;
+            if !found.containers.is_empty() && !is_foreign {
                 if let Err(error) = self.register(env, &lost.id).await {
                     result = Err(format!("network {}: {error}", lost.spec.name).into());
                 }

@@ -2,13 +2,14 @@
 
 use std::fs;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use netdb_tests::{
     engines::{Debian, Engines, Machine},
     node::Node,
     wait::until,
 };
 use netnode_api::{compose::PROJECT_LABEL, doctor::Finding, networks::CreateNetwork};
+use nix::sys::signal::Signal;
 use serde_json::Value;
 
 use crate::docker::{CREATE, wait_network, wait_ping};
@@ -123,6 +124,18 @@ async fn finding(node: &Node, text: &str) -> Finding {
     until(text, find).await.unwrap()
 }
 
+/// Waits until a host has recorded in the cluster that it uses the Docker network with this name.
+async fn wait_claim(node: &Node, name: &str) {
+    let key = format!("/{}", node.client().status().await.unwrap().node);
+    let is_claimed = async || {
+        let dump = ["table", "dump", "--jsonl", "_cluster", "docker-networks"];
+        let rows = node.netdbctl(&dump).await?.succeeded()?.stdout;
+        ensure!(rows.lines().any(|row| row.contains(&key) && row.contains(name)), "{rows}");
+        Ok(())
+    };
+    until("the host claims the network", is_claimed).await.unwrap();
+}
+
 #[tokio::test]
 async fn colliding_networks_stay_apart_and_are_reported() {
     let test = "colliding_networks_stay_apart_and_are_reported";
@@ -178,14 +191,25 @@ async fn networks_from_another_cluster_are_not_joined_on_a_guess() {
         }
     }
     node.terminate().await.unwrap();
+    // The namespaces in the other state directory would keep their VNIs.
+    node.netnode(&["cleanup"]).await.unwrap().succeeded().unwrap();
     node.set_state_dir(first_cluster);
     node.start().await.unwrap();
     let taken = "the subnet is already in use by cluster network shop";
     wait_network(&machines[1], "shop", true).await;
+    machines[1].container("guest", &["--network=shop", "--restart=always"], &[]).await.unwrap();
+    wait_claim(node, "shop").await;
     assert_refused(&machines[1], "docker restart -t 0 blog", taken).await;
     finding(node, "network same. Other hosts have a network with that name").await;
-    // The restart is the user's decision to join.
-    machines[1].shell("docker restart -t 0 same").await.unwrap();
+    // A boot neither joins the network nor waits for it. Starting the container is the user's decision to join.
+    let machine = &mut engines.machines[1];
+    machine.shell("docker update --restart always same").await.unwrap();
+    machine.end("dockerd", Signal::SIGKILL).await.unwrap();
+    machine.start_docker(&[]).await.unwrap();
+    wait_ping(machine, "guest", "shop").await;
+    let error = machine.shell("docker inspect --format {{.State.Error}} same").await.unwrap();
+    assert!(error.contains("run `docker start`"), "{error}");
+    machine.shell("docker start same").await.unwrap();
 }
 
 /// Docker creates the bridge for the first container, when the network already exists.
@@ -228,6 +252,7 @@ async fn keep_network_joined_by_subnet(machine: &Machine, node: &mut Node) {
     fs::write(&path, state.to_string()).unwrap();
     node.start().await.unwrap();
     machine.shell("docker run --name old --network joined bb true").await.unwrap();
+    wait_claim(node, "joined").await;
     node.terminate().await.unwrap();
     fs::remove_file(&path).unwrap();
     node.start().await.unwrap();
