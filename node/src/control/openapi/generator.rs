@@ -14,7 +14,7 @@ const API_DESCRIPTION: &str = "netnode serves this API on a Unix socket, /run/ne
  ErrorBody. Later releases may add fields, so clients must ignore unknown fields. In the \
  descriptions, \"this host\" is the host that handles the request.";
 
-/// The OpenAPI description of an operation.
+/// The description of an operation in the generated document.
 pub(in crate::control) struct Description {
     method: &'static str,
     name: &'static str,
