@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::future::try_join_all;
 use netdb::{Stopped, Watch, WriteError};
 use netnode_plan::{
     records::{NetworkId, NetworkRecord, StoredRule},
@@ -51,9 +52,8 @@ impl Networks {
         if others + rules.len() > MAX_RULES {
             return Err(AddRulesError::TooMany);
         }
-        for rule in rules {
-            self.rules.upsert(rule.key(), "").await?;
-        }
+        // Concurrent writes share a commit. Otherwise each rule would cause a plan of all rules.
+        try_join_all(rules.iter().map(|rule| self.rules.upsert(rule.key(), ""))).await?;
         self.tables.latest().await?;
         Ok(())
     }
