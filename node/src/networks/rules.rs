@@ -63,9 +63,8 @@ impl Networks {
         &self,
         rules: &BTreeSet<StoredRule>,
     ) -> Result<(), WriteError> {
-        for rule in rules {
-            delete_if_present(&self.rules, rule.key().as_ref()).await?;
-        }
+        let keys: Vec<_> = rules.iter().map(StoredRule::key).collect();
+        try_join_all(keys.iter().map(|key| delete_if_present(&self.rules, key))).await?;
         self.tables.latest().await?;
         Ok(())
     }
@@ -109,9 +108,7 @@ impl Networks {
     ) -> Result<usize, WriteError> {
         let rules: BTreeSet<_> = self.catalog().rules(network).cloned().collect();
         self.remove_kept_rules(name, |it| it.network == network && !rules.contains(it)).await?;
-        for rule in &rules {
-            self.kept.upsert(rule.key(), name.to_owned()).await?;
-        }
+        try_join_all(rules.iter().map(|it| self.kept.upsert(it.key(), name.to_owned()))).await?;
         Ok(rules.len())
     }
 
@@ -127,15 +124,16 @@ impl Networks {
             .await?
             .remove(record.name.as_str())
             .filter(|_| record.supports_policies());
-        let mut count = 0;
+        let mut missing = BTreeSet::new();
         for rule in kept.into_iter().flatten() {
             let key = StoredRule { network, ..rule }.key();
             if self.rules.get_one(&key).await?.is_none() {
-                self.rules.upsert(key, "").await?;
-                count += 1;
+                missing.insert(key);
             }
         }
+        let count = missing.len();
         if count > 0 {
+            try_join_all(missing.into_iter().map(|key| self.rules.upsert(key, ""))).await?;
             self.tables.latest().await?;
         }
         Ok(count)
