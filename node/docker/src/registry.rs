@@ -158,13 +158,15 @@ impl Registry {
         for lost in
             all.iter().filter(|it| it.driver == env.driver && env.state.network(&it.id).is_none())
         {
+            let found = if_found(env.engine.network(&lost.id).await)?.unwrap_or_default();
+            if found.containers.is_empty() {
+                continue;
+            }
             env.local_node().await?;
             while started.elapsed() < SYNC_TIMEOUT && !tables::is_synced(env).await? {
                 tokio::time::sleep(SYNC_TIMEOUT / 20).await;
             }
-            let found = if_found(env.engine.network(&lost.id).await)?.unwrap_or_default();
-            let is_foreign = admission::belongs_to_others(env, &wanted_name(&lost.spec)).await?;
-            if !found.containers.is_empty() && !is_foreign {
+            if !admission::belongs_to_others(env, &wanted_name(&lost.spec)).await? {
                 if let Err(error) = self.register(env, &lost.id).await {
                     result = Err(format!("network {}: {error}", lost.spec.name).into());
                 }
