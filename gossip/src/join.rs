@@ -142,42 +142,33 @@ pub async fn join_other(
         return Err(JoinError::RequestTooLarge(request.len()));
     }
     let deadline = Instant::now() + timeout;
-    match try_join(addr, token, identity, &request, deadline, LAST_VERSION).await {
+    let request = &request;
+    let try_join = |version| async move {
+        let stream = connect(addr, deadline).await?;
+        let exchange = exchange(stream, addr, token, identity, request, deadline, version);
+        timeout_at(deadline, exchange).await.unwrap_or(Err(JoinError::NoAnswer(addr)))
+    };
+    match try_join(LAST_VERSION).await {
         // The peer runs an older release, so its cluster can't be on a higher version. Retry with the peer's
         // version.
         Err(JoinError::Version { theirs, .. })
             if (FIRST_VERSION..LAST_VERSION).contains(&theirs) =>
         {
-            try_join(addr, token, identity, &request, deadline, theirs).await
+            try_join(theirs).await
         }
         other => other,
     }
 }
 
-/// Makes one join attempt with the given protocol version.
-async fn try_join(
-    addr: SocketAddr,
-    token: &Token,
-    identity: &Identity,
-    request: &[u8],
-    deadline: Instant,
-    version: u8,
-) -> Result<Option<Vec<u8>>, JoinError> {
-    let stream = match timeout_at(deadline, TcpStream::connect(addr)).await {
-        Ok(Ok(stream)) => stream,
-        Ok(Err(source)) => {
-            return Err(match source.kind() {
-                ErrorKind::ConnectionRefused => JoinError::NothingListens(addr),
-                ErrorKind::TimedOut => JoinError::NotReached(addr),
-                // A reset during the connect means that the remote node is shutting down.
-                ErrorKind::ConnectionReset => JoinError::Closed(addr),
-                _ => JoinError::Connect { addr, source },
-            });
-        }
-        Err(_) => return Err(JoinError::NotReached(addr)),
-    };
-    let exchange = exchange(stream, addr, token, identity, request, deadline, version);
-    timeout_at(deadline, exchange).await.unwrap_or(Err(JoinError::NoAnswer(addr)))
+async fn connect(addr: SocketAddr, deadline: Instant) -> Result<TcpStream, JoinError> {
+    let connected = timeout_at(deadline, TcpStream::connect(addr)).await;
+    connected.map_err(|_| JoinError::NotReached(addr))?.map_err(|source| match source.kind() {
+        ErrorKind::ConnectionRefused => JoinError::NothingListens(addr),
+        ErrorKind::TimedOut => JoinError::NotReached(addr),
+        // A reset during the connect means that the remote node is shutting down.
+        ErrorKind::ConnectionReset => JoinError::Closed(addr),
+        _ => JoinError::Connect { addr, source },
+    })
 }
 
 async fn exchange(
