@@ -34,10 +34,17 @@ pub async fn until_in<T>(
     let deadline = Instant::now() + limit;
     let mut last: Option<anyhow::Error> = None;
     loop {
+        let began = Instant::now();
         match timeout_at(deadline, probe()).await {
             Ok(Ok(reached)) => return Ok(reached),
             Ok(Err(not_yet)) => last = Some(not_yet),
-            Err(_) => last = last.or_else(|| Some(anyhow::anyhow!("no answer"))),
+            Err(_) => {
+                let earlier = last.unwrap_or_else(|| anyhow::anyhow!("no answer"));
+                let running = began.elapsed();
+                last = Some(
+                    earlier.context(format!("the last attempt was cancelled after {running:.1?}")),
+                );
+            }
         }
         if Instant::now() >= deadline {
             let why = last.unwrap_or_else(|| anyhow::anyhow!("never looked"));
