@@ -14,11 +14,13 @@ use netnode_kernel::HostnameChanges;
 use netnode_plan::{
     host::{
         dns::{OwnerStatus, lookup_order},
-        planner::{Locals, seen_as},
+        links::HOST,
+        planner::{Locals, State, seen_as},
     },
     records::{Aliases, EndpointId, MAX_ALIAS_PARTS, NetworkId},
     tables::{self, RowChange, catalog::Scope, services::Services},
 };
+use nix::net::if_::if_nametoindex;
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task,
@@ -87,6 +89,9 @@ pub(super) struct LastInputs {
     locals: Arc<Locals>,
     /// Hosts with a broken data path in either direction. Responses prefer endpoints on other hosts.
     cut_off: BTreeSet<NodeId>,
+    /// New `host_access` endpoints that are being set up. The host must not resolve names on their networks yet,
+    /// because a connection would take the default route and hang.
+    unready: BTreeSet<EndpointId>,
 }
 
 impl UpdateTask {
@@ -198,17 +203,21 @@ impl UpdateTask {
     /// Updates the servers of sandboxes whose endpoints changed. With `all`, also recomputes the lookup order
     /// and the egress rules of every other sandbox.
     async fn update_sandboxes(&mut self, synced: &mpsc::Sender<NetworkId>, all: bool) {
-        let locals = self.local_state.borrow().locals.clone();
-        let before = mem::replace(&mut self.last.locals, Arc::clone(&locals));
-        let mut paths = self.update_local_names(&locals, &before);
+        let now = self.local_state.borrow().clone();
+        let before = mem::replace(&mut self.last.locals, Arc::clone(&now.locals));
+        let mut paths = self.update_local_names(&now.locals, &before);
+        let unready = &mut self.last.unready;
+        paths.extend((!unready.is_empty()).then(|| HOST.to_owned()));
+        unready.retain(|id| !now.settled && now.states.get(id) != Some(&State::Ready));
         if all {
             paths.extend(self.sandboxes.keys().cloned());
         }
         if paths.is_empty() {
             return;
         }
-        let endpoints =
-            locals.filtered(|_, local| paths.contains(&local.netns) && !local.is_waiting());
+        let endpoints = now.locals.filtered(|id, local| {
+            paths.contains(&local.netns) && !local.is_waiting() && !unready.contains(id)
+        });
         self.store.set_containers(&paths, &endpoints);
         let mut attached: BTreeMap<&str, Vec<_>> = BTreeMap::new();
         for local in endpoints.values() {
@@ -256,11 +265,17 @@ impl UpdateTask {
     }
 
     /// Updates the records of local endpoints that changed, and returns their sandboxes.
-    fn update_local_names(&self, locals: &Locals, before: &Locals) -> BTreeSet<String> {
+    fn update_local_names(&mut self, locals: &Locals, before: &Locals) -> BTreeSet<String> {
         let (node, mut paths) = (self.db.id(), BTreeSet::new());
         for (id, was, is) in locals.differences(before) {
             paths.extend(was.iter().chain(&is).map(|local| local.netns.clone()));
             if let Some(local) = is {
+                // An interface that has outlasted a restart of netnode already works.
+                let is_kept =
+                    || before.is_empty() && if_nametoindex(local.interface.as_str()).is_ok();
+                if was.is_none() && local.is_host_access() && !is_kept() {
+                    self.last.unready.insert(*id);
+                }
                 let record = Arc::new(local.record(&[], 0));
                 let row = Some((&record, OwnerStatus::Up));
                 self.update_local_aliases(local.network, *id, &local.aliases);
@@ -296,9 +311,7 @@ impl UpdateTask {
             }
             stays
         });
-        let gone = |network: &NetworkId| !networks.contains(network);
-        let gone: Vec<NetworkId> =
-            self.store.synced().borrow().iter().copied().filter(gone).collect();
+        let gone = &*self.store.synced().borrow() - networks;
         for network in gone {
             self.store.set_synced(network, false);
         }

@@ -3,12 +3,14 @@
 use std::{
     env, fs,
     io::{Read, Write},
-    net::SocketAddr,
+    net::{SocketAddr, UdpSocket},
     os::unix::fs::{PermissionsExt, symlink},
     path::Path,
+    thread,
+    time::Duration,
 };
 
-use netdb_tests::wait::WAIT_TIMEOUT;
+use netdb_tests::wait::{WAIT_TIMEOUT, poll};
 use socket2::{Domain, Socket, Type};
 
 use crate::{
@@ -69,6 +71,39 @@ fn resolved_is_configured_only_while_it_runs_and_reaches_netnode_through_the_int
     assert_eq!(response[6..8], [0, 1], "the response has one answer");
     connect(host, &link, Type::STREAM);
     assert!(advises("although systemd-resolved is running"));
+}
+
+/// Returns the address of `db`, if the caller's namespace can resolve the name.
+fn resolve() -> Option<[u8; 4]> {
+    let (socket, mut response) = (UdpSocket::bind("0.0.0.0:0").unwrap(), [0; 512]);
+    socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+    socket.connect("127.0.0.11:53").unwrap();
+    let length = socket.send(QUERY).and_then(|_| socket.recv(&mut response)).ok()?;
+    response[QUERY.len().min(length)..length].last_chunk().copied().filter(|_| response[7] == 1)
+}
+
+#[test]
+fn the_host_resolves_a_name_only_when_it_has_a_route_to_the_address() {
+    let test = "the_host_resolves_a_name_only_when_it_has_a_route_to_the_address";
+    let Some(lab) = Lab::new(test, 1) else { return };
+    let host = &lab.hosts[0].namespace;
+    let mut daemon = cluster(&lab, 1).remove(0);
+    daemon.attach_slowly("web", "db", &lab.namespace("db"));
+    daemon.stop();
+    daemon.add_flags(&["--host-access", "*"]);
+    let client = || {
+        poll(WAIT_TIMEOUT, Duration::from_millis(1), "db resolves", || resolve().is_some())
+            .unwrap();
+        let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+        socket.connect(SocketAddr::from((resolve().unwrap(), 9))).expect("the host has a route");
+        socket.local_addr().unwrap().ip().to_string()
+    };
+    let source = thread::scope(|scope| {
+        let client = scope.spawn(|| inside(host, client));
+        daemon.start();
+        client.join().unwrap()
+    });
+    assert_ne!(source, lab.hosts[0].v4, "the connection would take the default route");
 }
 
 #[test]
