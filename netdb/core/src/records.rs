@@ -65,6 +65,11 @@ pub const CURRENT_TOKEN: &[u8] = b"current";
 
 const VERSION: u8 = 1;
 
+/// Whether a table is reserved for netdb's own records.
+pub(crate) fn is_system_table(table: &str) -> bool {
+    table.starts_with('_')
+}
+
 /// A node's record about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {

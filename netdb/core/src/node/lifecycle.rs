@@ -34,7 +34,7 @@ use super::{
 use crate::{
     config::Config,
     entry::Lifetime,
-    records::{self, ADDRESSES, AddressesRecord, NodeRecord, NodeStatus, SELF_KEY},
+    records::{self, AddressesRecord, NodeRecord, NodeStatus, SELF_KEY, is_system_table},
     replica::Change,
 };
 
@@ -262,11 +262,11 @@ impl Node {
     /// Publishes this node's additional addresses, such as those in a private network. A node without additional
     /// addresses publishes no row, which matches the behaviour of older releases.
     fn publish_extra_addresses(&mut self, now: Now) {
-        let standing = self.store.row_of_node(ADDRESSES, self.env.id).is_some();
+        let standing = self.store.row_of_node(records::ADDRESSES, self.env.id).is_some();
         let record = AddressesRecord { further: self.further.clone() };
         let value = (!record.further.is_empty()).then(|| records::encode(&record));
         if standing || value.is_some() {
-            self.write_record(now, ADDRESSES, SELF_KEY, value);
+            self.write_record(now, records::ADDRESSES, SELF_KEY, value);
         }
     }
 
@@ -396,9 +396,8 @@ impl Node {
         let names = self.store.names();
         for name in &names {
             let mut own = self.store.own_rows(name, former);
-            // Leave out this node's `Owner` rows in the built-in cluster network, such as its node record. Those rows
-            // are published separately.
-            own.retain(|e| e.row.lifetime == Lifetime::Cluster || name.as_str() != CLUSTER_NETWORK);
+            // The `Owner` rows of the system tables, such as the node record, are published separately below.
+            own.retain(|e| e.row.lifetime == Lifetime::Cluster || !is_system_table(&e.row.table));
             let Some(network) = self.store.get_mut(name) else { continue };
             let was_complete = network.complete.is_some() && name.as_str() != CLUSTER_NETWORK;
             network.restart_writers();

@@ -111,7 +111,7 @@ impl Node {
         if matches!(self.env.phase, Phase::Starting { .. } | Phase::Reborn { .. }) {
             return Err(WriteError::Starting);
         }
-        if write.table.as_str().starts_with('_') {
+        if records::is_system_table(write.table.as_str()) {
             return Err(WriteError::Reserved(write.table.clone()));
         }
         let not_attached = || WriteError::NotAttached(write.network.clone());

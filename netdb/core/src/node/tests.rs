@@ -704,6 +704,35 @@ fn a_node_restored_from_an_old_disk_converges_to_the_newer_rows() {
 }
 
 #[test]
+fn a_node_that_changes_its_generation_keeps_its_rows_in_the_cluster_network() {
+    let mut net = Net::new(2);
+    let old = net.hosts[1].disk.clone();
+    // Quick restarts put the generation ahead of the clock, so the restored node starts with a lower one.
+    for _ in 0..30 {
+        net.start(1);
+    }
+    net.run(Duration::from_secs(2));
+    net.hosts[1].disk = old;
+    net.start(1);
+    let write = Write {
+        network: name(CLUSTER_NETWORK),
+        table: name("features"),
+        lifetime: Lifetime::Owner,
+        key: b"self".to_vec(),
+        operation: Operation::Upsert,
+        value: b"policies"[..].into(),
+    };
+    net.call(1, |node, now| node.write(now, &write)).unwrap();
+    net.run(Duration::from_mins(2));
+    assert!(net.hosts[1].events.iter().any(|event| matches!(event, NodeEvent::Reborn(_))));
+    let filter =
+        Filter { network: Some(write.network), table: Some(write.table), ..Filter::default() };
+    for index in 0..2 {
+        assert_eq!(net.node(index).rows(&filter).len(), 1, "node {index}");
+    }
+}
+
+#[test]
 fn deletes_survive_a_partition_longer_than_their_tombstones() {
     let mut net = Net::with(4, |config| config.tombstone_life = Duration::from_secs(5));
     net.run(Duration::from_secs(3));
