@@ -148,9 +148,8 @@ impl Networks {
     ) -> Result<bool, WriteError> {
         let mut rows = self.kept_rows().await?;
         rows.retain(|(network, rule)| network == name && is_selected(rule));
-        for (_, rule) in &rows {
-            delete_if_present(&self.kept, &rule.key()).await?;
-        }
+        let keys: Vec<_> = rows.iter().map(|(_, rule)| rule.key()).collect();
+        try_join_all(keys.iter().map(|key| delete_if_present(&self.kept, key))).await?;
         Ok(!rows.is_empty())
     }
 
@@ -185,11 +184,9 @@ impl Networks {
         only: BTreeSet<StoredRule>,
     ) -> Result<(), WriteError> {
         let rules = &self.orphaned_rules().await? & &only;
-        for (rule, name) in
-            rules.iter().filter_map(|it| Some((it, self.name_of_removed(it.network)?)))
-        {
-            self.kept.upsert(rule.key(), name.to_string()).await?;
-        }
+        let rows =
+            rules.iter().filter_map(|it| Some((it.key(), self.name_of_removed(it.network)?)));
+        try_join_all(rows.map(|(key, name)| self.kept.upsert(key, name.to_string()))).await?;
         self.remove_rules(&rules).await
     }
 }
