@@ -148,9 +148,9 @@ fn failure_state(Failure { action, error }: &Failure, wanted: &Desired) -> State
             && let Kind::Vxlan { vni, port, .. } = &link.kind
         {
             return State::Pending(format!(
-                "VNI {vni} is already in use on UDP port {port} of this host by other software, such as Docker Swarm \
-                 or Calico; set a different vxlan_port on all hosts, or recreate the network with a different `-o \
-                 vni` or without that option"
+                "VNI {vni} is already in use on UDP port {port} of this host. If you moved netnode's state directory, \
+                 reboot. If other software such as Docker Swarm or Calico uses the VNI, set a different vxlan_port on \
+                 all hosts, or recreate the network with a different `-o vni` or without that option"
             ));
         }
         if let Kind::Macvlan { parent, .. } | Kind::Vlan { parent, .. } = &link.kind {
