@@ -24,7 +24,7 @@ curl -sk -m 10 -o /dev/null -w '%{http_code}\\n' --resolve shop.internal:443:127
 const SETTINGS: &str = "key_retire_after = \"1s\"\n";
 /// Keeps a restore from overwriting the files through which netnode passes its sockets to its next process. The backup
 /// guide's hosts don't need them, because systemd holds the sockets.
-const SKIP_HANDOVER: &str = "export TAR_OPTIONS='--exclude=*-socket* --exclude=lock'";
+const SKIP_HANDOVER: &str = "export TAR_OPTIONS='--exclude=*socket* --exclude=lock'";
 /// The sites of the Traefik guide, each with its page.
 const SITES: [(&str, &str); 4] =
     [("shop", "shop 3"), ("logs-a", "logs of a"), ("logs-b", "logs of b"), ("home", "home")];
