@@ -19,7 +19,7 @@ use netnode_api::{
 use netnode_plan::{
     collect::CollectSmall, host::planner, records::LinkName, tables::catalog::Catalog,
 };
-use tokio::{sync::watch, time::timeout};
+use tokio::{sync::watch, time::sleep};
 
 use super::{
     Control, endpoints,
@@ -43,7 +43,6 @@ struct DriverStream {
     networks: BTreeMap<String, Network>,
     endpoints: BTreeMap<String, Endpoint>,
     is_synced: bool,
-    ended: bool,
 }
 
 pub(super) async fn serve(
@@ -56,7 +55,7 @@ pub(super) async fn serve(
             format!("another process is already registered as driver {driver} on this host");
         Problem::new(Code::Conflict, message).with_hint("stop that process first")
     })?;
-    Ok(respond(DriverStream {
+    let source = DriverStream {
         shown: control.endpoints.watch(),
         catalog: control.networks.watch(),
         control,
@@ -65,8 +64,8 @@ pub(super) async fn serve(
         networks: BTreeMap::new(),
         endpoints: BTreeMap::new(),
         is_synced: false,
-        ended: false,
-    }))
+    };
+    Ok(respond(source, Some(sse_event("driver", &DriverEvent::End))))
 }
 
 /// Validates a driver name. Network records store it in place of an interface name, so the same limits apply.
@@ -82,29 +81,17 @@ pub(super) fn parse_driver_name(text: &str) -> Result<LinkName, Problem> {
 
 impl Source for DriverStream {
     async fn next(&mut self) -> Option<Bytes> {
-        if self.ended {
-            return None;
-        }
         let mut stopping = self.control.stopping.clone();
         loop {
             let events = self.take_events();
             if !events.is_empty() {
                 return Some(events.iter().flat_map(|event| sse_event("driver", event)).collect());
             }
-            let changed = async {
-                tokio::select! {
-                    changed = self.shown.changed() => changed.is_ok(),
-                    changed = self.catalog.changed() => changed.is_ok(),
-                    () = stopped(&mut stopping) => false,
-                }
-            };
-            match timeout(HEARTBEAT, changed).await {
-                Ok(true) => {}
-                Ok(false) => {
-                    self.ended = true;
-                    return Some(sse_event("driver", &DriverEvent::End));
-                }
-                Err(_) => return Some(stream::HEARTBEAT),
+            tokio::select! {
+                changed = self.shown.changed() => changed.ok()?,
+                changed = self.catalog.changed() => changed.ok()?,
+                () = stopped(&mut stopping) => return None,
+                () = sleep(HEARTBEAT) => return Some(stream::HEARTBEAT),
             }
         }
     }

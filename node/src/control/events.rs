@@ -46,7 +46,6 @@ struct EventStream {
     is_first: bool,
     /// Whether the stream ends after the first poll.
     once: bool,
-    ended: bool,
 }
 
 pub(super) async fn follow(
@@ -56,31 +55,24 @@ pub(super) async fn follow(
     let since_us = since_s.saturating_mul(1_000_000);
     let since_us = clock::now_us(&control.db).await.saturating_sub(since_us);
     let (cursors, sent) = (BTreeMap::new(), Instant::now());
-    let source =
-        EventStream { control, cursors, since_us, sent, is_first: true, once, ended: false };
-    Ok(respond(source))
+    let source = EventStream { control, cursors, since_us, sent, is_first: true, once };
+    Ok(respond(source, Some(sse_event("end", &None::<HostEvent>))))
 }
 
 impl Source for EventStream {
     async fn next(&mut self) -> Option<Bytes> {
-        if self.ended {
-            return None;
-        }
         let mut stopping = self.control.stopping.clone();
         loop {
-            let is_first = std::mem::take(&mut self.is_first);
-            if !is_first && !self.once {
+            if !std::mem::take(&mut self.is_first) {
+                if self.once {
+                    return None;
+                }
                 tokio::select! {
                     () = sleep(POLL_INTERVAL) => {}
-                    () = stopped(&mut stopping) => self.ended = true,
+                    () = stopped(&mut stopping) => return None,
                 }
             }
-            let is_over = self.ended || (self.once && !is_first);
-            let events = if is_over { None } else { self.poll_hosts().await.ok() };
-            let Some(events) = events else {
-                self.ended = true;
-                return Some(sse_event("end", &None::<HostEvent>));
-            };
+            let events = self.poll_hosts().await.ok()?;
             if !events.is_empty() {
                 self.sent = Instant::now();
                 let texts: Vec<Bytes> =

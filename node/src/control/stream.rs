@@ -7,7 +7,7 @@ use axum::{
     http::header,
     response::{IntoResponse, Response},
 };
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use serde::Serialize;
 
 use super::rows::json_line;
@@ -21,12 +21,11 @@ pub(super) trait Source: Send + 'static {
     fn next(&mut self) -> impl Future<Output = Option<Bytes>> + Send;
 }
 
-/// Builds a response that streams from `source` until it ends.
-pub(super) fn respond(source: impl Source) -> Response {
-    let events = stream::unfold(source, |mut source| async {
-        let text = source.next().await?;
-        Some((Ok::<_, Infallible>(text), source))
-    });
+/// Builds a response that streams from `source` until it ends, and then sends `last_event`.
+pub(super) fn respond(source: impl Source, last_event: Option<Bytes>) -> Response {
+    let events =
+        stream::unfold(source, |mut source| async { Some((source.next().await?, source)) });
+    let events = events.chain(stream::iter(last_event)).map(Ok::<_, Infallible>);
     let headers =
         [(header::CONTENT_TYPE, "text/event-stream"), (header::CACHE_CONTROL, "no-cache")];
     (headers, Body::from_stream(events)).into_response()

@@ -11,7 +11,7 @@ use netnode_api::{
     client::HEARTBEAT,
     rows::{RowQuery, WatchEvent},
 };
-use tokio::time::timeout;
+use tokio::time::sleep;
 
 use super::{
     Control,
@@ -35,7 +35,6 @@ struct WatchStream {
     selection: Selection,
     refreshed: Instant,
     clock_offset_us: i64,
-    ended: bool,
 }
 
 pub(super) async fn watch(
@@ -46,36 +45,23 @@ pub(super) async fn watch(
     let watch = control.db.watch(selection.filter.clone()).await?;
     let clock_offset_us = control.db.info().await?.node.clock_offset;
     let refreshed = Instant::now();
-    let watching =
-        WatchStream { control, watch, selection, refreshed, clock_offset_us, ended: false };
-    Ok(respond(watching))
+    let watching = WatchStream { control, watch, selection, refreshed, clock_offset_us };
+    Ok(respond(watching, Some(sse_event("end", &WatchEvent::End))))
 }
 
 impl Source for WatchStream {
     async fn next(&mut self) -> Option<Bytes> {
-        if self.ended {
-            return None;
-        }
         loop {
             let mut stopping = self.control.stopping.clone();
-            let next = async {
-                tokio::select! {
-                    // Poll events first, so that events from before the stop are still sent.
-                    biased;
-                    event = self.watch.next() => event,
-                    () = stopped(&mut stopping) => None,
-                }
+            let event = tokio::select! {
+                // Poll events first, so that events from before the stop are still sent.
+                biased;
+                event = self.watch.next() => event?,
+                () = stopped(&mut stopping) => return None,
+                () = sleep(HEARTBEAT) => return Some(stream::HEARTBEAT),
             };
-            match timeout(HEARTBEAT, next).await {
-                Err(_) => return Some(stream::HEARTBEAT),
-                Ok(None) => {
-                    self.ended = true;
-                    return Some(sse_event("end", &WatchEvent::End));
-                }
-                Ok(Some(event)) if self.selects(&event) => {
-                    return Some(self.encode_event(&event).await);
-                }
-                Ok(Some(_)) => {}
+            if self.selects(&event) {
+                return Some(self.encode_event(&event).await);
             }
         }
     }

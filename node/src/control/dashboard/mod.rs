@@ -112,7 +112,7 @@ pub(super) async fn open(
     // The server shuts down when `closed` becomes true, so its handle is not needed.
     let _ = Server::start(listener, router(control.clone(), &secret), closed);
     control.record_event((Kind::Cluster, "dashboard", None), Action::Opened, "opened").await;
-    Ok(respond(Session { control, url, close }))
+    Ok(respond(Session { control, url, close }, None))
 }
 
 /// Routes the static assets and the read-only API.
