@@ -40,7 +40,7 @@ const MAX_CLEANUP_PASSES: u32 = 40;
 /// Maximum number of endpoints detached concurrently.
 const MAX_CONCURRENT_DETACHES: usize = 32;
 /// The cluster-specific files in the state directory, which are deleted when the host leaves.
-const CLUSTER_FILES: [&str; 12] = [
+const CLUSTER_FILES: [&str; 13] = [
     crate::discovery::FILE,
     ENDPOINTS_FILE,
     journal::FILE,
@@ -51,6 +51,7 @@ const CLUSTER_FILES: [&str; 12] = [
     contacts::FILE,
     crate::cluster::former::FILE,
     crate::cluster::ipv6::FILE,
+    crate::networks::removed::FILE,
     devices::FILE,
     disk_reserve::FILE,
 ];

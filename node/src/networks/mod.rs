@@ -9,6 +9,7 @@
 //! | `pools` | the pools from which subnets are allocated by default |
 //! | `routes` | host routes that new subnets should avoid |
 //! | `local` | persisting host-local networks |
+//! | `removed` | the names of removed networks |
 //! | `renumber` | resolving clashes after a partition |
 //! | `rules` | storing policy rules |
 //! | `spaces` | listing subnets and pools for usage reports |
@@ -19,6 +20,7 @@ mod claims;
 mod create;
 mod local;
 mod pools;
+pub(crate) mod removed;
 mod renumber;
 mod routes;
 mod rules;
@@ -61,6 +63,7 @@ use local::LocalNetworks;
 pub(crate) use local::check_file;
 pub(crate) use pools::PoolSettings;
 use pools::PoolsWatch;
+use removed::RemovedNames;
 pub(crate) use rules::AddRulesError;
 pub(crate) use spaces::NamedSpace;
 use tables::Tables;
@@ -87,6 +90,7 @@ pub(crate) struct Networks {
     names: NameClaims,
     numbers: NameClaims<Claim>,
     tables: Tables,
+    removed: RemovedNames,
 }
 
 impl Networks {
@@ -115,7 +119,8 @@ impl Networks {
         );
         let local = LocalNetworks::load(&settings.state_dir)?;
         let local_pools = pools::local(db.id())?;
-        let tables = Tables::start(db, &ipam, pools.clone(), local.all()).await?;
+        let removed = RemovedNames::load(&settings.state_dir);
+        let tables = Tables::start(db, &ipam, pools.clone(), local.all(), removed.clone()).await?;
         let (local, catalog) = (Arc::new(Mutex::new(local)), &tables.catalog);
         let names = NameClaims::serve(db, NAME_CLAIMS_TOPIC, catalog.clone(), holder).await?;
         let numbers = NameClaims::serve(db, claims::TOPIC, catalog.clone(), claims::holder).await?;
@@ -133,6 +138,7 @@ impl Networks {
             names,
             numbers,
             tables,
+            removed,
         })
     }
 
@@ -170,9 +176,9 @@ impl Networks {
         self.tables.latest().await.map(drop)
     }
 
-    /// The name of a network that has been removed since this node started.
+    /// The name of a network whose removal this host has seen.
     pub(crate) fn name_of_removed(&self, network: NetworkId) -> Option<Name> {
-        self.tables.name_of_removed(network)
+        self.removed.name(network)
     }
 
     /// Finds a network by name, ID or ID prefix.

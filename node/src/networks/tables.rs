@@ -3,11 +3,7 @@
 //!
 //! Snapshots lag slightly behind the rows. [`Tables::latest`] waits for them to catch up.
 
-use std::{
-    collections::BTreeMap,
-    mem,
-    sync::{Arc, Mutex},
-};
+use std::{collections::BTreeMap, mem, sync::Arc};
 
 use futures_util::{FutureExt, future::select_all};
 use netdb::{Event, Filter, Lifetime, Name, NetDb, NodeId, OwnerState, Stopped, Watch};
@@ -25,12 +21,12 @@ use netnode_plan::{
         survivors::{self, Answering},
     },
 };
-use netnode_runtime::lock;
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::Instant,
 };
 
+use super::removed::RemovedNames;
 use crate::{
     cluster::{StartError, tables::cluster_filter},
     ipam::{Ipam, Role, SpaceName},
@@ -43,8 +39,6 @@ const NETWORK_TABLES: [&str; 7] =
     [PEERS, ENDPOINT_POLICIES, ENDPOINT_ALIASES, ENDPOINTS, INGRESS_HOSTS, INGRESS_PORTS, MESH];
 /// Capacity of the task's request queue. Senders wait while it is full.
 const MAX_REQUESTS: usize = 128;
-/// Maximum number of names kept for removed networks. At the limit, an arbitrary name is evicted.
-const MAX_REMOVED_NAMES: usize = 1024;
 
 /// A cloneable handle to the snapshots.
 #[derive(Clone, Debug)]
@@ -61,7 +55,6 @@ pub(crate) struct Tables {
     /// For each absent node that has been probed, the time since which its host has answered, or `None` if it is silent.
     pub(crate) running_since: watch::Sender<BTreeMap<NodeId, Option<Instant>>>,
     requests: mpsc::Sender<Request>,
-    removed: RemovedNames,
 }
 
 /// A request to bring the snapshots up to date, optionally with a change to a host-local network.
@@ -74,11 +67,12 @@ struct Request {
 impl Tables {
     /// Loads the tables and spawns the task that watches them. On return, the allocator has been informed of
     /// all existing allocations.
-    pub(crate) async fn start(
+    pub(super) async fn start(
         db: &NetDb,
         ipam: &Ipam,
         mut pools: watch::Receiver<Option<Pools>>,
         own_networks: &BTreeMap<NetworkId, NetworkRecord>,
+        removed: RemovedNames,
     ) -> Result<Self, StartError> {
         let mut watches = Vec::new();
         for table in CLUSTER_TABLES {
@@ -94,7 +88,7 @@ impl Tables {
         for (id, record) in own_networks {
             cache.handle_own_network(*id, Some(record.clone()));
         }
-        let (db, ipam, removed) = (db.clone(), ipam.clone(), RemovedNames::default());
+        let (db, ipam) = (db.clone(), ipam.clone());
         let (catalog, services, rows, replicated) = Default::default();
         let (probes, answering) = watch::channel(Answering::new());
         let mut reader = Reader {
@@ -121,7 +115,6 @@ impl Tables {
             answering: probes,
             running_since: watch::Sender::default(),
             requests,
-            removed: reader.removed.clone(),
         };
         tasks::essential("the table reader", reader.run(queue, pools));
         Ok(tables)
@@ -140,11 +133,6 @@ impl Tables {
         record: Option<NetworkRecord>,
     ) -> Result<(), Stopped> {
         self.request(Some((id, record))).await
-    }
-
-    /// Returns the name of a network that was removed since this node started.
-    pub(crate) fn name_of_removed(&self, network: NetworkId) -> Option<Name> {
-        self.removed.name(network)
     }
 
     async fn request(
@@ -241,10 +229,10 @@ impl Reader {
             match output {
                 Output::Open(id, listed) => self.open(id, &listed).await?,
                 Output::Close(id, Listed { record, .. }) => {
+                    self.removed.insert(id, record.name.clone(), self.cache.catalog());
                     for (space, _) in record.spaces(id) {
                         self.ipam.close(space, false).await?;
                     }
-                    self.removed.insert_name(id, record.name);
                 }
                 Output::Users(space, source, users) => {
                     self.ipam.change_users(space, source, users).await?;
@@ -301,39 +289,5 @@ fn publish_if_changed<T: Clone>(
     let is_new = differs(now, &last.borrow());
     if is_new {
         last.send_replace(Arc::new(now.clone()));
-    }
-}
-
-/// The names of removed networks, for messages about containers that are still attached. Clones share the
-/// map.
-#[derive(Clone, Debug, Default)]
-struct RemovedNames(Arc<Mutex<BTreeMap<NetworkId, Name>>>);
-
-impl RemovedNames {
-    fn insert_name(&self, network: NetworkId, name: Name) {
-        let mut names = lock(&self.0);
-        if names.len() >= MAX_REMOVED_NAMES {
-            names.pop_first();
-        }
-        names.insert(network, name);
-    }
-
-    fn name(&self, network: NetworkId) -> Option<Name> {
-        lock(&self.0).get(&network).cloned()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_of_removed_networks_are_remembered_up_to_a_limit() {
-        let removed = RemovedNames::default();
-        let id = |number: usize| NetworkId((number as u128).to_be_bytes());
-        (0..=MAX_REMOVED_NAMES)
-            .for_each(|number| removed.insert_name(id(number), Name::new("web").unwrap()));
-        assert_eq!(removed.name(id(0)), None);
-        assert!((1..=MAX_REMOVED_NAMES).all(|number| removed.name(id(number)).is_some()));
     }
 }

@@ -221,6 +221,30 @@ fn the_why_command_names_the_denying_rules_and_suggests_a_label() {
 fn a_policy_rule_is_preserved_if_another_host_removes_its_network_concurrently() {
     let test = "a_policy_rule_is_preserved_if_another_host_removes_its_network_concurrently";
     let Some(mut site) = Site::new(test, 2) else { return };
+    remove_network_without_its_newest_rule(&mut site);
+    site.daemons[0].start();
+    until_the_missed_rule_is_kept(&site);
+}
+
+#[test]
+fn a_removed_networks_rule_survives_a_restart_right_after_the_hosts_reconnect() {
+    let test = "a_removed_networks_rule_survives_a_restart_right_after_the_hosts_reconnect";
+    let Some(mut site) = Site::new(test, 2) else { return };
+    remove_network_without_its_newest_rule(&mut site);
+    site.daemons[0].start();
+    until("the first host has seen the removal", || {
+        let daemon = &site.daemons[0];
+        daemon.ask(daemon.client.networks()).unwrap().iter().all(|it| it.name != "web")
+    });
+    // A clean stop ensures that the removal is on disk, so that the host doesn't receive it again.
+    site.daemons[0].stop();
+    site.daemons[1].kill();
+    site.daemons.iter_mut().for_each(Daemon::start);
+    until_the_missed_rule_is_kept(&site);
+}
+
+/// Leaves host 0 stopped with a rule for `db`, which host 1 didn't know when it removed the network.
+fn remove_network_without_its_newest_rule(site: &mut Site) {
     until("both hosts support rules", || {
         netdbctl_with_errors(
             &site.lab,
@@ -232,11 +256,13 @@ fn a_policy_rule_is_preserved_if_another_host_removes_its_network_concurrently()
     });
     until("the other host has the rule", || policies(&site.daemons[1]).len() == 1);
     site.daemons[1].stop();
-    run(&site, 0, "policy allow web none db", 0, &[]);
+    run(site, 0, "policy allow web none db", 0, &[]);
     site.daemons[0].stop();
     site.daemons[1].start();
-    run(&site, 1, "network rm --force web", 0, &[]);
-    site.daemons[0].start();
+    run(site, 1, "network rm --force web", 0, &[]);
+}
+
+fn until_the_missed_rule_is_kept(site: &Site) {
     until(
         "only the missed rule is kept",
         || matches!(&policies(&site.daemons[1])[..], [it] if it.subject == "db" && it.status == Policy::KEPT),

@@ -1,0 +1,87 @@
+//! Remembers the names of removed networks, for the containers and policy rules that the networks leave behind.
+//!
+//! The name of a network that still has rules is also stored on disk. Otherwise, a restart would lose the rules before
+//! they are preserved for the next network with that name.
+
+use std::{
+    collections::BTreeMap,
+    path::Path,
+    sync::{Arc, Mutex},
+};
+
+use netdb::Name;
+use netnode_api::doctor::Cause;
+use netnode_plan::{collect::CollectSmall, records::NetworkId, tables::catalog::Catalog};
+use netnode_runtime::{
+    fallbacks::Fallback,
+    lock,
+    state_file::{Recovery, StateFile},
+};
+use serde::{Deserialize, Serialize};
+
+/// File name in the state directory.
+pub(crate) const FILE: &str = "removed-networks.json";
+/// Maximum number of names. At the limit, an arbitrary name is evicted.
+const MAX_NAMES: usize = 1024;
+
+const SAVE: Fallback = Fallback::note(
+    Cause::Disk,
+    "save the name of a removed network",
+    "if you recreate the network, check its rules with `netdbctl policy ls`",
+);
+
+#[derive(Default, Serialize, Deserialize)]
+struct Content {
+    names: Vec<(NetworkId, Name)>,
+}
+
+/// The names of removed networks. Clones share the names.
+#[derive(Clone, Debug)]
+pub(super) struct RemovedNames {
+    names: Arc<Mutex<BTreeMap<NetworkId, Name>>>,
+    file: Arc<StateFile>,
+}
+
+impl RemovedNames {
+    pub(super) fn load(state_dir: &Path) -> Self {
+        let file = Arc::new(StateFile::new(state_dir, FILE, Recovery::Rebuild));
+        let Content { names } = file.load_or_default();
+        Self { names: Arc::new(Mutex::new(names.into_iter().collect_small())), file }
+    }
+
+    /// Records a removal. The file is written only if `catalog` still has rules of this network.
+    pub(super) fn insert(&self, network: NetworkId, name: Name, catalog: &Catalog) {
+        let mut names = lock(&self.names);
+        if names.len() >= MAX_NAMES {
+            names.pop_first();
+        }
+        names.insert(network, name);
+        let has_rules = |id| catalog.rules(id).next().is_some();
+        if has_rules(network) {
+            let names = names.clone().into_iter().filter(|(id, _)| has_rules(*id)).collect();
+            SAVE.check(self.file.save(&Content { names }));
+        }
+    }
+
+    pub(super) fn name(&self, network: NetworkId) -> Option<Name> {
+        lock(&self.names).get(&network).cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_of_removed_networks_without_rules_stay_in_memory_up_to_a_limit() {
+        let folder = tempfile::tempdir().unwrap();
+        let removed = RemovedNames::load(folder.path());
+        let id = |number: usize| NetworkId((number as u128).to_be_bytes());
+        for number in 0..=MAX_NAMES {
+            removed.insert(id(number), Name::new("web").unwrap(), &Catalog::default());
+        }
+        assert_eq!(removed.name(id(0)), None);
+        assert!((1..=MAX_NAMES).all(|number| removed.name(id(number)).is_some()));
+        assert!(!folder.path().join(FILE).exists());
+    }
+}
