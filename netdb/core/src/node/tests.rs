@@ -723,7 +723,7 @@ fn a_node_that_changes_its_generation_keeps_its_rows_in_the_cluster_network() {
         value: b"policies"[..].into(),
     };
     net.call(1, |node, now| node.write(now, &write)).unwrap();
-    net.run(Duration::from_mins(2));
+    net.run(Duration::from_secs(120));
     assert!(net.hosts[1].events.iter().any(|event| matches!(event, NodeEvent::Reborn(_))));
     let filter =
         Filter { network: Some(write.network), table: Some(write.table), ..Filter::default() };
