@@ -23,7 +23,7 @@ use crate::{
     cluster::contacts,
     control::ControlSocket,
     daemon::disk_reserve,
-    dataplane::{planning::NAMESPACES_DIR, reconcile::reconcile, reconciler::RETRY},
+    dataplane::{planning, reconcile::reconcile, reconciler::RETRY},
     devices,
     endpoints::Endpoints,
     observe::journal,
@@ -42,7 +42,7 @@ const MAX_CONCURRENT_DETACHES: usize = 32;
 /// The cluster-specific files in the state directory, which are deleted when the host leaves.
 const CLUSTER_FILES: [&str; 13] = [
     crate::discovery::FILE,
-    ENDPOINTS_FILE,
+    planning::store::FILE,
     journal::FILE,
     "founder",
     "replaces",
@@ -55,8 +55,6 @@ const CLUSTER_FILES: [&str; 13] = [
     devices::FILE,
     disk_reserve::FILE,
 ];
-/// The file that lists the attached endpoints.
-const ENDPOINTS_FILE: &str = "endpoints.json";
 
 /// Detaches all endpoints while the other nodes can still be notified to stop sending to them.
 pub(super) async fn detach_all(endpoints: &Endpoints) -> BTreeSet<String> {
@@ -97,7 +95,7 @@ pub(crate) async fn clean_up(settings: &Settings) -> Result<(), Failure> {
     // Bind the control socket as a guard, which fails if netnode is running.
     let _socket = ControlSocket::bind(&settings.socket, None).await.map_err(Failure::new)?;
     let (held, sandboxes) = Endpoints::prepare_cleanup(state_dir).await.map_err(Failure::new)?;
-    let swept = clean_stopped_host(state_dir, held, sandboxes, &[ENDPOINTS_FILE]).await;
+    let swept = clean_stopped_host(state_dir, held, sandboxes, &[planning::store::FILE]).await;
     swept.map_err(|why| Failure::new(format!("cleanup of this host is incomplete: {why}")))
 }
 
@@ -107,7 +105,7 @@ async fn clean_stopped_host(
     sandboxes: BTreeSet<String>,
     files: &[&str],
 ) -> Result<(), String> {
-    let folder = state_dir.join(NAMESPACES_DIR);
+    let folder = state_dir.join(planning::NAMESPACES_DIR);
     let sweep = move || {
         // Remove the WireGuard interfaces first, because they must not outlive the rules that protect them.
         let gateways = DeviceGateways::new(&folder, held.clone());

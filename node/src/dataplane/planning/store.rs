@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The file name in the state directory.
-const FILE: &str = "endpoints.json";
+pub(crate) const FILE: &str = "endpoints.json";
 /// An upper bound on the file's JSON overhead in bytes, such as field names and punctuation.
 const FIELD_NAMES_LEN: usize = 64;
 
