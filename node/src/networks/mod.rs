@@ -273,7 +273,7 @@ impl Networks {
         for (space, _) in listed.record.spaces(id) {
             self.ipam.close(space, true).await?;
         }
-        self.remove_orphaned_rules().await?;
+        self.remove_rules(&self.catalog().rules(id).cloned().collect()).await?;
         Ok(id)
     }
 

@@ -161,12 +161,8 @@ impl Networks {
         Ok(rows.iter().filter_map(decode).collect())
     }
 
-    /// Deletes the rules of all networks whose removal this host has seen, including rules that were added
+    /// Returns the rules of all networks whose removal this host has seen, including rules that were added
     /// during a removal. A rule of an unknown network stays, because it may have arrived before its network.
-    pub(super) async fn remove_orphaned_rules(&self) -> Result<(), WriteError> {
-        self.remove_rules(&self.orphaned_rules().await?).await
-    }
-
     pub(crate) async fn orphaned_rules(&self) -> Result<BTreeSet<StoredRule>, Stopped> {
         let (rows, catalog) = (self.db.rows(self.rules.filter(&[])).await?, self.catalog());
         let all = rows.iter().filter_map(|(_, row)| StoredRule::from_key(&row.entry.row.key));

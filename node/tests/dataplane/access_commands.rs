@@ -221,8 +221,9 @@ fn the_why_command_names_the_denying_rules_and_suggests_a_label() {
 fn a_policy_rule_is_preserved_if_another_host_removes_its_network_concurrently() {
     let test = "a_policy_rule_is_preserved_if_another_host_removes_its_network_concurrently";
     let Some(mut site) = Site::new(test, 2) else { return };
+    run(&site, 0, "network create other", 0, &[]);
     remove_network_without_its_newest_rule(&mut site);
-    site.daemons[0].start();
+    run(&site, 0, "network rm --force other", 0, &[]);
     until_the_missed_rule_is_kept(&site);
 }
 
@@ -231,11 +232,6 @@ fn a_removed_networks_rule_survives_a_restart_right_after_the_hosts_reconnect() 
     let test = "a_removed_networks_rule_survives_a_restart_right_after_the_hosts_reconnect";
     let Some(mut site) = Site::new(test, 2) else { return };
     remove_network_without_its_newest_rule(&mut site);
-    site.daemons[0].start();
-    until("the first host has seen the removal", || {
-        let daemon = &site.daemons[0];
-        daemon.ask(daemon.client.networks()).unwrap().iter().all(|it| it.name != "web")
-    });
     // A clean stop ensures that the removal is on disk, so that the host doesn't receive it again.
     site.daemons[0].stop();
     site.daemons[1].kill();
@@ -243,7 +239,27 @@ fn a_removed_networks_rule_survives_a_restart_right_after_the_hosts_reconnect() 
     until_the_missed_rule_is_kept(&site);
 }
 
-/// Leaves host 0 stopped with a rule for `db`, which host 1 didn't know when it removed the network.
+#[test]
+fn a_host_that_starts_alone_does_not_bring_back_a_removed_networks_deleted_rule() {
+    let test = "a_host_that_starts_alone_does_not_bring_back_a_removed_networks_deleted_rule";
+    let Some(mut site) = Site::new(test, 2) else { return };
+    remove_network_without_its_newest_rule(&mut site);
+    until("the second host has received the rule", || {
+        let has_row = |line: &str| line.split_whitespace().nth(3) == Some("1");
+        run(&site, 1, "table ls", 0, &[]).lines().any(|it| it.contains("rules") && has_row(it))
+    });
+    site.daemons[0].stop();
+    until_the_missed_rule_is_kept(&site);
+    run(&site, 1, "policy rm web db --all", 0, &[]);
+    site.daemons[1].stop();
+    site.daemons[0].start();
+    // A host with a peer preserves a rule after three seconds.
+    std::thread::sleep(Duration::from_secs(8));
+    site.daemons[1].start();
+    until("the rule stays deleted", || site.daemons.iter().all(|it| policies(it).is_empty()));
+}
+
+/// Adds a rule for `db` on host 0, removes the network on host 1 without that rule, and reconnects the hosts.
 fn remove_network_without_its_newest_rule(site: &mut Site) {
     until("both hosts support rules", || {
         netdbctl_with_errors(
@@ -260,6 +276,11 @@ fn remove_network_without_its_newest_rule(site: &mut Site) {
     site.daemons[0].stop();
     site.daemons[1].start();
     run(site, 1, "network rm --force web", 0, &[]);
+    site.daemons[0].start();
+    until("the first host has seen the removal", || {
+        let daemon = &site.daemons[0];
+        daemon.ask(daemon.client.networks()).unwrap().iter().all(|it| it.name != "web")
+    });
 }
 
 fn until_the_missed_rule_is_kept(site: &Site) {

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use netdb::WriteError;
+use netdb::{HealthProblem, WriteError};
 use netnode_api::{
     doctor::Cause,
     hosts::{Action, Kind},
@@ -37,10 +37,16 @@ pub(in crate::control) async fn restore_kept_rules(control: Arc<Control>) -> Opt
         let mut is_done = RESTORE.check(control.restore_rules(is_new).await);
         while is_done != Some(true) || !control.networks.orphaned_rules().await.ok()?.is_empty() {
             // Some rules refer to a network that no longer exists. Wait before saving them for a future network of that
-            // name, because their deletion may not have been replicated to this host yet.
+            // name, because their deletion may not have been replicated to this host yet. A host that is cut off
+            // waits for a peer, or it would bring back rules that the user has deleted there.
+            let is_behind =
+                |it: &_| matches!(it, HealthProblem::Alone | HealthProblem::NotSynced(_));
+            let problems = control.db.health().await.ok()?;
             let orphans = control.networks.orphaned_rules().await.ok()?;
             sleep(SYNC_DELAY).await;
-            RESTORE.check(control.networks.keep_orphaned_rules(orphans).await);
+            if !problems.iter().any(is_behind) {
+                RESTORE.check(control.networks.keep_orphaned_rules(orphans).await);
+            }
             is_done = RESTORE.check(control.restore_rules(|_| true).await);
         }
         tokio::select! {
