@@ -30,23 +30,23 @@ const SYNC_DELAY: Duration = Duration::from_secs(3);
 pub(in crate::control) async fn restore_kept_rules(control: Arc<Control>) -> Option<()> {
     let (mut catalog, mut kept) =
         (control.networks.watch(), control.networks.watch_kept_rules().await?);
+    // Rules from before the restart wait until this host is in sync, because the user may have deleted them elsewhere.
+    let mut stale = control.networks.orphaned_rules().await.ok()?;
+    let is_behind = |it: &_| matches!(it, HealthProblem::Alone | HealthProblem::NotSynced(_));
     loop {
         let now_us = clock::now_us(&control.db).await;
         let is_new =
             |created_us: u64| Duration::from_micros(now_us.abs_diff(created_us)) < SYNC_DELAY;
         let mut is_done = RESTORE.check(control.restore_rules(is_new).await);
         while is_done != Some(true) || !control.networks.orphaned_rules().await.ok()?.is_empty() {
-            // Some rules refer to a network that no longer exists. Wait before saving them for a future network of that
-            // name, because their deletion may not have been replicated to this host yet. A host that is cut off
-            // waits for a peer, or it would bring back rules that the user has deleted there.
-            let is_behind =
-                |it: &_| matches!(it, HealthProblem::Alone | HealthProblem::NotSynced(_));
-            let problems = control.db.health().await.ok()?;
-            let orphans = control.networks.orphaned_rules().await.ok()?;
-            sleep(SYNC_DELAY).await;
-            if !problems.iter().any(is_behind) {
-                RESTORE.check(control.networks.keep_orphaned_rules(orphans).await);
+            if !control.db.health().await.ok()?.iter().any(is_behind) {
+                stale.clear();
             }
+            // Some rules refer to a network that no longer exists. Wait before saving them for a future network of that
+            // name, because their deletion may not have been replicated to this host yet.
+            let orphans = &control.networks.orphaned_rules().await.ok()? - &stale;
+            sleep(SYNC_DELAY).await;
+            RESTORE.check(control.networks.keep_orphaned_rules(orphans).await);
             is_done = RESTORE.check(control.restore_rules(|_| true).await);
         }
         tokio::select! {
