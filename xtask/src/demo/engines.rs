@@ -3,6 +3,7 @@
 
 use std::{
     collections::BTreeSet,
+    fs,
     time::{Duration, Instant},
 };
 
@@ -32,6 +33,10 @@ const REQUESTS: usize = 20;
 
 pub(super) async fn show(report: &mut Report) -> Result<()> {
     report.begin("One Compose file on two hosts with Docker");
+    if fs::read_to_string("/proc/self/gid_map").is_ok_and(|map| maps_one_id(&map)) {
+        println!("   skipped, because Docker needs root");
+        return Ok(());
+    }
     let began = Instant::now();
     let Some(engines) = Engines::start("Docker's part of the demo", 2).await? else {
         return Ok(());
@@ -66,6 +71,23 @@ pub(super) async fn show(report: &mut Report) -> Result<()> {
     Ok(())
 }
 
+/// Whether an ID map belongs to an unprivileged user's namespace, in which Docker can't change the owners of files.
+fn maps_one_id(map: &str) -> bool {
+    map.split_whitespace().skip(2).eq(["1"])
+}
+
 async fn ask(from: &Machine) -> Result<String> {
     from.docker(&["exec", "shop_client_1", "wget", "-qO-", "http://web/"]).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn docker_is_skipped_only_in_a_namespace_with_a_single_id() {
+        assert!(maps_one_id("         0       1000          1\n"));
+        assert!(!maps_one_id("         0          0 4294967295\n"));
+        assert!(!maps_one_id("0 1000 1\n1 100000 65536\n"));
+    }
 }
