@@ -67,9 +67,10 @@ impl PathTestClient {
     /// Retests all paths, waits for the results, and returns the tested paths. Packet loss is measured on only a few
     /// paths, starting with those in `focus`.
     pub(crate) async fn test_all(mut self, focus: BTreeSet<Path>) -> Vec<Path> {
-        let has_focus =
-            |it: &TestTargets| focus.iter().all(|path| it.paths_to_test.contains_key(path));
-        let _ = timeout(NEW_PATH_TIMEOUT, self.targets.wait_for(has_focus)).await;
+        let is_complete = |it: &TestTargets| {
+            !it.has_pending_paths && focus.iter().all(|path| it.paths_to_test.contains_key(path))
+        };
+        let _ = timeout(NEW_PATH_TIMEOUT, self.targets.wait_for(is_complete)).await;
         let paths: Vec<Path> = self.targets.borrow().paths_to_test.keys().copied().collect();
         let more =
             TEST_TIME_PER_PATH.saturating_mul(u32::try_from(paths.len()).unwrap_or(u32::MAX));
@@ -87,12 +88,24 @@ impl PathTestClient {
 pub(crate) struct TestTargets {
     /// The paths to other hosts.
     pub(crate) paths_to_test: Arc<BTreeMap<Path, PathParams>>,
+    /// Whether more paths are planned, which the reconciler has not confirmed yet.
+    pub(crate) has_pending_paths: bool,
     /// The overlays that this host is on. Peers may send test packets over any of them.
     pub(crate) networks: BTreeSet<NetworkId>,
     /// The traffic that firewalls must accept for plain and for encrypted overlays, in that order.
     pub(crate) openings: [Vec<Opening>; 2],
     /// The source address of this host's tunnels.
     pub(crate) source: Option<IpAddr>,
+}
+
+impl TestTargets {
+    /// Removes the networks and paths that are not in `current`, because they may not be in the kernel yet.
+    pub(crate) fn defer_additions(&mut self, current: &Self) {
+        let is_current = |path: &Path| current.paths_to_test.contains_key(path);
+        self.has_pending_paths = !self.paths_to_test.keys().all(is_current);
+        self.networks.retain(|network| current.networks.contains(network));
+        Arc::make_mut(&mut self.paths_to_test).retain(|path, _| is_current(path));
+    }
 }
 
 /// A path that does not work.
@@ -459,4 +472,34 @@ async fn diagnose_local_end(targets: TestTargets, path: Path, is_missing: bool) 
 /// Returns a random number, or zero if `getrandom` fails, in which case the node cannot work anyway.
 fn random() -> u64 {
     getrandom::u64().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PATH: Path = Path { node: NodeId([2; 16]), encrypted: false };
+
+    /// Requests a test while the only path is deferred for `delay`, and returns the tested paths.
+    async fn test_deferred_path(delay: Duration) -> Vec<Path> {
+        let (network, tunnel) = (NetworkId([1; 16]), [192, 0, 2, 2].into());
+        let params = PathParams { network, tunnel, mtu: 1450, overhead: 50 };
+        let paths_to_test = Arc::new([(PATH, params)].into());
+        let planned = TestTargets { paths_to_test, ..TestTargets::default() };
+        let mut deferred = planned.clone();
+        deferred.defer_additions(&TestTargets::default());
+        let (sender, targets) = watch::channel(deferred);
+        let client = PathTestClient { targets, retests: mpsc::channel(1).0 };
+        let reconcile = async {
+            sleep(delay).await;
+            sender.send_replace(planned);
+        };
+        tokio::join!(client.test_all(BTreeSet::new()), reconcile).0
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_requested_test_waits_for_a_new_tunnel_until_the_timeout() {
+        assert_eq!(test_deferred_path(NEW_PATH_TIMEOUT / 2).await, [PATH]);
+        assert_eq!(test_deferred_path(NEW_PATH_TIMEOUT * 2).await, []);
+    }
 }

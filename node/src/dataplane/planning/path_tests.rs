@@ -86,6 +86,7 @@ impl PathTests {
         let host = planner.host();
         let mut desired = TestTargets {
             paths_to_test: Arc::clone(&plan.path_params),
+            has_pending_paths: false,
             networks: networks.collect(),
             openings: [openings(host, false), openings(host, true)],
             source: Some(host.tunnels.local),
@@ -101,9 +102,7 @@ impl PathTests {
         self.desired.send_if_modified(|current| {
             let mut is_new = *current != desired;
             if is_new && !settled {
-                desired.networks.retain(|network| current.networks.contains(network));
-                Arc::make_mut(&mut desired.paths_to_test)
-                    .retain(|path, _| current.paths_to_test.contains_key(path));
+                desired.defer_additions(current);
                 is_new = *current != desired;
             }
             *current = desired;
