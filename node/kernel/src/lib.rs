@@ -122,11 +122,6 @@ impl KernelError {
     fn new(what: impl Into<String>, error: impl Into<io::Error>) -> Self {
         Self { what: what.into(), error: error.into() }
     }
-
-    /// Whether this process lacks the privileges for the request.
-    pub fn is_denied(&self) -> bool {
-        self.error.kind() == io::ErrorKind::PermissionDenied
-    }
 }
 
 /// A failed action, which the next reconciliation retries.

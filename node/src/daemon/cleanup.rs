@@ -135,18 +135,21 @@ fn remove_kernel_state(
         wanted.add_sandbox_firewall(path, SandboxFirewall::default());
     }
     let mut kernel = Linux::new(folder, held).map_err(|error| error.to_string())?;
+    // A daemon without privileges has only served tables, and has created nothing in the kernel.
+    let is_unprivileged =
+        |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied && sandboxes.is_empty();
     for _ in 0..MAX_CLEANUP_PASSES {
         let report = match reconcile(&mut kernel, &wanted) {
-            // A daemon without privileges has only served tables, and has created nothing in the kernel.
-            Err(denied) if denied.is_denied() && sandboxes.is_empty() => return Ok(()),
+            Err(failure) if is_unprivileged(&failure.error) => return Ok(()),
             report => report.map_err(|error| error.to_string())?,
         };
         if report.steps == 0 && report.is_settled() {
-            remove_temporary_tables().and_then(|()| end_host_dns_redirect()).map_err(|error| {
-                format!("failed to remove netnode's temporary nftables tables: {error}")
-            })?;
-            return remove_ipsec_state()
-                .map_err(|error| format!("failed to remove the IPsec state: {error}"));
+            return match remove_temporary_tables().and_then(|()| end_host_dns_redirect()) {
+                Ok(()) => remove_ipsec_state()
+                    .map_err(|error| format!("failed to remove the IPsec state: {error}")),
+                Err(error) if is_unprivileged(&error) => Ok(()),
+                Err(why) => Err(format!("failed to remove the temporary nftables tables: {why}")),
+            };
         }
         thread::sleep(RETRY);
     }

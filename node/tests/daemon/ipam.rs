@@ -156,7 +156,21 @@ fn a_host_whose_only_peer_has_left_can_create_networks_after_a_restart() {
 
 #[test]
 fn last_node_leaves_without_warnings() {
-    let mut host = Host::running("one");
+    leave_without_warnings(Host::running("one"));
+}
+
+#[test]
+fn a_node_without_privileges_leaves_without_warnings() {
+    let mut host = Host::bare("one");
+    host.init();
+    if nix::unistd::geteuid().is_root() {
+        host.set_launcher(&["setpriv", "--bounding-set=-all", "--inh-caps=-all"]);
+    }
+    host.start(&[]);
+    leave_without_warnings(host);
+}
+
+fn leave_without_warnings(mut host: Host) {
     let left = host.ctl("leave --yes");
     assert_eq!((left.code, &*left.err), (0, ""));
     assert!(host.ended().success());
