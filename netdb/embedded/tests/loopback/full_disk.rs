@@ -146,7 +146,9 @@ fn a_node_on_a_read_only_disk_reports_the_error() {
 }
 
 fn remount(disk: &Path, mode: &str) {
-    let mount = Command::new("mount").args(["-o", &format!("remount,{mode}")]).arg(disk).status();
+    // Without a source, `mount` repeats the current options, whose `uid` is not mapped in this user namespace.
+    let options = ["-o", &format!("remount,{mode}"), "none"];
+    let mount = Command::new("mount").args(options).arg(disk).status();
     assert!(mount.unwrap().success());
 }
 
