@@ -162,7 +162,7 @@ impl Networks {
     }
 
     /// Returns the rules of all networks whose removal this host has seen, including rules that were added
-    /// during a removal. A rule of an unknown network stays, because it may have arrived before its network.
+    /// during a removal. A rule of an unknown network is omitted, because it may have arrived before its network.
     pub(crate) async fn orphaned_rules(&self) -> Result<BTreeSet<StoredRule>, Stopped> {
         let (rows, catalog) = (self.db.rows(self.rules.filter(&[])).await?, self.catalog());
         let all = rows.iter().filter_map(|(_, row)| StoredRule::from_key(&row.entry.row.key));

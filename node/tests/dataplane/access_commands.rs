@@ -259,6 +259,26 @@ fn a_host_that_starts_alone_does_not_bring_back_a_removed_networks_deleted_rule(
     until("the rule stays deleted", || site.daemons.iter().all(|it| policies(it).is_empty()));
 }
 
+#[test]
+fn doctor_reports_a_recreated_network_whose_rules_wait_for_another_host() {
+    let test = "doctor_reports_a_recreated_network_whose_rules_wait_for_another_host";
+    let Some(mut site) = Site::new(test, 2) else { return };
+    remove_network_without_its_newest_rule(&mut site);
+    site.daemons[1].kill();
+    site.daemons[0].stop();
+    site.daemons[0].start();
+    run(&site, 0, "network create web", 0, &[]);
+    let is_reported = || {
+        let (_, out, _) = netdbctl_with_errors(&site.lab, 0, &site.daemons[0], &["doctor"]);
+        out.contains("network web lacks policy rules")
+    };
+    // A slow machine may have preserved the rule before the restart.
+    let has_rule = policies(&site.daemons[0]).iter().any(|it| it.subject == "db");
+    assert_ne!(is_reported(), has_rule);
+    run(&site, 0, "policy allow web none db", 0, &[]);
+    assert!(!is_reported());
+}
+
 /// Adds a rule for `db` on host 0, removes the network on host 1 without that rule, and reconnects the hosts.
 fn remove_network_without_its_newest_rule(site: &mut Site) {
     until("both hosts support rules", || {

@@ -5,7 +5,7 @@ use netdb::Stopped;
 use netnode_api::doctor::{Cause, Finding};
 use netnode_docker::ignored_network_labels;
 use netnode_plan::{
-    records::{Feature, PolicyLabels},
+    records::{Feature, PolicyLabels, StoredRule},
     tables::Rows,
 };
 
@@ -19,15 +19,25 @@ use crate::{
 
 /// Maximum number of policy gaps (ways for traffic to bypass the rules) that one `doctor` run reports.
 const MAX_GAPS: usize = 20;
+const MISSING_RULES: &str = "lacks policy rules of the previous network with its name, because another host may have \
+    deleted them. Start another host, or add the rules again with `netdbctl policy`";
 
 pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
     let Context { db, networks, endpoints, policies, .. } = inputs.context;
     let (catalog, tables) = (networks.catalog(), networks.tables().rows.borrow().clone());
-    let mut faults = Vec::new();
+    let (orphans, mut faults) = (networks.orphaned_rules().await?, Vec::new());
     for (id, listed) in catalog.iter() {
         let network = api::network(id, listed);
         let ignored = ignored_network_labels(&network.name, &network.labels);
         faults.extend(ignored.map(|what| network_fault(Cause::Network, &network.name, what)));
+        let is_missing = |rule: &StoredRule| {
+            networks.name_of_removed(rule.network).as_ref() == Some(&listed.record.name)
+                && !catalog.rules(id).any(|it| *it == StoredRule { network: id, ..rule.clone() })
+        };
+        if listed.record.supports_policies() && orphans.iter().any(is_missing) {
+            let what = format!("network {} {MISSING_RULES}", network.name);
+            faults.push(network_fault(Cause::Network, &network.name, what));
+        }
     }
     let has_own_rules = catalog.has_policies()
         || endpoints.planning.locals().values().any(|it| it.policy.has_rules());
