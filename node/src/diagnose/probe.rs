@@ -15,7 +15,7 @@ use netdb::{NetDb, NodeId, Stopped, may_name};
 use netnode_dns::Answered;
 use netnode_kernel::{Hop, Namespace, next_hop, socket_in};
 use netnode_plan::{
-    host::{checksum::checksum, links::HOST, planner::Local},
+    host::{checksum::checksum, firewall::octets, links::HOST, planner::Local},
     learned::PROBE_PORTS,
     records::Protocol,
     tables::catalog::Catalog,
@@ -291,10 +291,6 @@ pub(super) async fn answers_syn(
     let socket =
         connected(from, (server.ip(), 0).into(), (Type::RAW, socket2::Protocol::TCP)).await?;
     let (own, started) = (next_probe_port().to_be_bytes(), Instant::now());
-    let octets = |address| match address {
-        IpAddr::V4(it) => it.octets().to_vec(),
-        IpAddr::V6(it) => it.octets().to_vec(),
-    };
     // Build a TCP header of five 32-bit words, with only the SYN flag set (RFC 9293, section 3.1).
     let port = server.port().to_be_bytes();
     let segment = |sum: [u8; 2]| {

@@ -13,7 +13,7 @@ use netlink_packet_route::address::AddressAttribute;
 use netnode_plan::{
     host::{
         firewall::{
-            Flow,
+            Flow, from_octets, octets,
             testing::{PacketKind, TestPacket, Transport},
         },
         links::Netns,
@@ -27,7 +27,7 @@ use super::{
     Linux,
     attributes::{AttributeReader, Attributes},
     namespace::inside,
-    query, read,
+    query,
     socket::{MAX_BATCH, RawMessage, Socket},
 };
 
@@ -187,11 +187,8 @@ pub(super) fn add(socket: &mut Socket, reply: &TestPacket, from: SocketAddr) -> 
     let mut connection =
         tuples.nest(TUPLE_REPLY, encode_tuple(by, to, from)).number(TIMEOUT, TEST_TIMEOUT_S);
     if let PacketKind::MasqueradedReply(own) = reply.kind {
-        let source = match own {
-            IpAddr::V4(own) => Attributes::default().bytes(NAT_V4_ADDRESS, &own.octets()),
-            IpAddr::V6(own) => Attributes::default().bytes(NAT_V6_ADDRESS, &own.octets()),
-        };
-        connection = connection.nest(NAT_SOURCE, source);
+        let kind = if own.is_ipv4() { NAT_V4_ADDRESS } else { NAT_V6_ADDRESS };
+        connection = connection.nest(NAT_SOURCE, Attributes::default().bytes(kind, &octets(own)));
     }
     if by == Transport::Tcp {
         let state = Attributes::default().bytes(TCP_STATE, &[ESTABLISHED]);
@@ -285,7 +282,7 @@ fn decode_source_port(read: AttributeReader<'_>) -> Option<u16> {
 
 fn decode_address(tuple: AttributeReader<'_>, v4: u16, v6: u16) -> Option<IpAddr> {
     let ip = tuple.nested(TUPLE_IP)?;
-    read::address(ip.get(v4).or_else(|| ip.get(v6))?)
+    from_octets(ip.get(v4).or_else(|| ip.get(v6))?)
 }
 
 /// Reads a port from a conntrack tuple. Returns 0 for protocols without ports, such as ICMP.

@@ -9,9 +9,9 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use netnode_plan::records::Protocol;
+use netnode_plan::{host::firewall::from_octets, records::Protocol};
 
-use super::{identity::Namespace, namespace::inside, read};
+use super::{identity::Namespace, namespace::inside};
 
 /// `TCP_LISTEN`, as written in the state column of `/proc/net/tcp`.
 const LISTEN: &str = "0A";
@@ -99,7 +99,7 @@ fn parse_socket_address(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
     let word = |at: usize| u32::from_str_radix(address.get(at * 8..at * 8 + 8)?, 16).ok();
     let bytes: Vec<u8> = (0..4).map_while(word).flat_map(u32::to_ne_bytes).collect();
-    let address = read::address(&bytes)?.to_canonical();
+    let address = from_octets(&bytes)?.to_canonical();
     Some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
 }
 

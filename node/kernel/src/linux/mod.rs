@@ -150,11 +150,8 @@ impl Linux {
     /// # Errors
     /// The folder can't be created, or `/proc` is missing.
     pub fn new(folder: &Path, sandboxes: Sandboxes) -> io::Result<Self> {
-        // Use `/proc/self` rather than `/proc/thread-self`, because the main thread always stays in the host's network
-        // namespace.
-        let host = File::open("/proc/self/ns/net")?;
-        let watches = Watches::new(&host)?;
-        let namespaces = Namespaces::persistent(host, folder, sandboxes)?;
+        let namespaces = Namespaces::persistent(folder, sandboxes)?;
+        let watches = Watches::new(&namespaces.host)?;
         Ok(Self { namespaces, filter: None, watches, writers: BTreeMap::new() })
     }
 

@@ -27,7 +27,7 @@ const THREAD_NETNS: &str = "/proc/thread-self/ns/net";
 /// Finds, creates and removes namespaces.
 #[derive(Debug)]
 pub(super) struct Namespaces {
-    host: File,
+    pub(super) host: File,
     folder: PathBuf,
     /// The suffix that follows the network ID in the names of the namespace files.
     suffix: &'static str,
@@ -52,13 +52,16 @@ impl Namespaces {
     ///
     /// # Errors
     /// The folder's parent doesn't exist.
-    pub(super) fn persistent(host: File, folder: &Path, sandboxes: Sandboxes) -> io::Result<Self> {
+    pub(super) fn persistent(folder: &Path, sandboxes: Sandboxes) -> io::Result<Self> {
         let (Some(parent), Some(name)) = (folder.parent(), folder.file_name()) else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
         // Make the path absolute, because a thread's working directory changes when it enters another mount namespace.
         let parent = parent.canonicalize()?;
         let (folder, mounts) = (parent.join(name), Mounts::persistent(&parent));
+        // Use `/proc/self` rather than `/proc/thread-self`, because the main thread always stays in the host's network
+        // namespace.
+        let host = File::open("/proc/self/ns/net")?;
         Ok(Self { mounts, sandboxes: Some(sandboxes), ..Self::new(host, folder) })
     }
 

@@ -5,7 +5,6 @@
 //! container traffic, which exposes network cards that compute them incorrectly.
 
 use std::{
-    fs::File,
     io,
     os::fd::{AsRawFd, OwnedFd},
     path::Path,
@@ -72,8 +71,7 @@ impl PathSockets {
     /// # Errors
     /// The folder's parent doesn't exist, or `/proc` is missing.
     pub fn new(folder: &Path, sandboxes: Sandboxes) -> io::Result<Self> {
-        let host = File::open("/proc/self/ns/net")?;
-        Ok(Self(Namespaces::persistent(host, folder, sandboxes)?))
+        Ok(Self(Namespaces::persistent(folder, sandboxes)?))
     }
 
     /// Opens a socket.

@@ -27,7 +27,7 @@ use netlink_packet_route::{
 };
 use netnode_plan::{
     host::{
-        firewall::SOURCE_PORTS,
+        firewall::{SOURCE_PORTS, from_octets},
         links::{Implied, Kind, Mark, Port, RECORD_TABLE, REPLY_TABLE, Route, SeenLink, Setting},
     },
     records::{Family, LinkName, Mac, MacvlanMode},
@@ -433,7 +433,7 @@ pub(super) fn neighbour_entry(found: NeighbourMessage) -> NeighbourEntry {
             }
             // The netlink crate doesn't decode the addresses in forwarding entries, so parse the raw bytes.
             NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
-                ip_address = address(bytes);
+                ip_address = from_octets(bytes);
             }
             NeighbourAttribute::LinkLayerAddress(bytes) => hardware = mac(bytes),
             _ => {}
@@ -457,12 +457,6 @@ fn record_neighbour_entry((header, ip_address, hardware): NeighbourEntry, link: 
         }
         _ => {}
     }
-}
-
-/// Decodes an IP address, whose version follows from its length.
-pub(super) fn address(bytes: &[u8]) -> Option<IpAddr> {
-    let v4 = <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from);
-    v4.or_else(|| <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from))
 }
 
 #[cfg(test)]

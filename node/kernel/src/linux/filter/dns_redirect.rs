@@ -24,7 +24,9 @@ use std::{
 
 use netlink_packet_core::NLM_F_CREATE;
 use netnode_plan::{
-    host::firewall::{Expr, Field, Header, Hook, Kind, Meta, Protocol, Register, Target, Verdict},
+    host::firewall::{
+        Expr, Field, Header, Hook, Kind, Meta, Protocol, Register, Target, Verdict, octets,
+    },
     records::Family,
 };
 
@@ -33,7 +35,7 @@ use super::{
     builder::{RuleBuilder, SCRATCH, Transaction, has_chain, has_table, read_table, remove_table},
     decode, elements,
     encode::{change_set, define_set},
-    headers::{DESTINATION_PORT, IpHeader, SOURCE_PORT, V4, octets},
+    headers::{DESTINATION_PORT, IpHeader, SOURCE_PORT, V4},
     numbers::{IP, NEWSET, dynset, expr, set, table},
 };
 use crate::linux::{attributes::Attributes, conntrack, socket::Socket};

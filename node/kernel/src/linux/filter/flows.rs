@@ -3,12 +3,12 @@
 //! The table is owned by a socket, so the kernel removes it even if this process is killed. Packets therefore
 //! incur no overhead while no client is watching.
 
-use std::{collections::BTreeMap, fs::File, io, net::IpAddr, path::Path};
+use std::{collections::BTreeMap, io, net::IpAddr, path::Path};
 
 use netlink_packet_core::NLM_F_CREATE;
 use netnode_plan::{
     host::{
-        firewall::{Expr, Header, Hook, Kind, Meta, Register, encode_link_name},
+        firewall::{Expr, Header, Hook, Kind, Meta, Register, encode_link_name, from_octets},
         links::Netns,
         overlay::VXLAN,
     },
@@ -27,7 +27,6 @@ use crate::linux::{
     attributes::Attributes,
     identity::NamespaceId,
     namespace::{Namespaces, inside},
-    read,
     sandboxes::Sandboxes,
     socket::Socket,
 };
@@ -79,8 +78,7 @@ impl FlowCounters {
     /// # Errors
     /// The folder's parent doesn't exist, or `/proc` is missing.
     pub fn new(folder: &Path, sandboxes: Sandboxes) -> io::Result<Self> {
-        let host = File::open("/proc/self/ns/net")?;
-        Ok(Self(Namespaces::persistent(host, folder, sandboxes)?))
+        Ok(Self(Namespaces::persistent(folder, sandboxes)?))
     }
 
     /// Reads the packet counts of the chains with which policies deny connections, by chain name.
@@ -180,5 +178,5 @@ fn rule(version: &IpVersion, name: &str) -> RuleBuilder {
 /// Decodes a set key into its source and destination addresses.
 fn decode_address_pair(key: &[u8]) -> Option<(IpAddr, IpAddr)> {
     let (from, to) = key.split_at(key.len() / 2);
-    read::address(from).zip(read::address(to))
+    from_octets(from).zip(from_octets(to))
 }

@@ -34,10 +34,3 @@ impl IpHeader {
         if address.is_ipv4() { V4 } else { V6 }
     }
 }
-
-pub(super) fn octets(address: IpAddr) -> Vec<u8> {
-    match address {
-        IpAddr::V4(address) => address.octets().into(),
-        IpAddr::V6(address) => address.octets().into(),
-    }
-}

@@ -10,12 +10,12 @@ use std::{
 };
 
 use netlink_packet_core::NLM_F_CREATE;
-use netnode_plan::host::firewall::{Expr, Hook, Kind, Meta, Protocol, Refusal};
+use netnode_plan::host::firewall::{Expr, Hook, Kind, Meta, Protocol, Refusal, octets};
 
 use super::{
     builder::{RuleBuilder, Transaction, has_chain, has_table, remove_table, table_named},
     dns_redirect::{NAT_CHAIN, table_name, translate_to},
-    headers::{DESTINATION_PORT, IpHeader, octets},
+    headers::{DESTINATION_PORT, IpHeader},
     numbers::{DELTABLE, INET, NEWTABLE, table},
 };
 use crate::linux::socket::Socket;

@@ -16,14 +16,16 @@ use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netnode_plan::{
     access::Admission,
     collect::CollectSmall,
-    host::{firewall::TABLE, links::Netns},
+    host::{
+        firewall::{TABLE, octets},
+        links::Netns,
+    },
 };
 
 use super::{
     body,
     builder::Transaction,
     elements,
-    headers::octets,
     numbers::{DELSETELEM, INET, LIST_ELEM, NEWSETELEM, data, set},
 };
 use crate::linux::{

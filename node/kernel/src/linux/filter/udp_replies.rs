@@ -9,13 +9,13 @@
 use std::{io, net::IpAddr};
 
 use netnode_plan::host::firewall::{
-    Expr, Field, Header, Hook, Kind, Meta, Protocol, Register, Target, mark,
+    Expr, Field, Header, Hook, Kind, Meta, Protocol, Register, Target, mark, octets,
 };
 
 use super::{
     builder::{RuleBuilder, SCRATCH, Transaction, has_chain},
     encode::change_set,
-    headers::{DESTINATION_PORT, IpHeader, SOURCE_PORT, octets},
+    headers::{DESTINATION_PORT, IpHeader, SOURCE_PORT},
     numbers::dynset,
 };
 use crate::linux::socket::Socket;

@@ -19,14 +19,13 @@ use netlink_packet_wireguard::{
 use netnode_plan::{
     collect::CollectSmall,
     devices::{MTU, TUNNEL_LINK, gateway_address, to_v6},
-    host::links::{HOST, Netns},
+    host::links::Netns,
     records::NetworkId,
     wireguard::{DeviceChange, Key},
 };
 
 use super::{SeenWireGuard, WireGuardLink, device_routes::Router, single_address};
 use crate::linux::{
-    identity::Namespace,
     namespace::{Namespaces, inside},
     sandboxes::Sandboxes,
 };
@@ -47,7 +46,7 @@ pub struct DeviceGateways(Namespaces);
 impl DeviceGateways {
     /// Manages the tunnels and gateways whose namespaces are mounted in `folder`.
     pub fn new(folder: &Path, sandboxes: Sandboxes) -> io::Result<Self> {
-        let namespaces = Namespaces::persistent(Namespace::open(HOST)?.file, folder, sandboxes)?;
+        let namespaces = Namespaces::persistent(folder, sandboxes)?;
         Ok(Self(namespaces.with_suffix("-devices")))
     }
 

@@ -25,7 +25,7 @@ use core::net::IpAddr;
 
 use super::{
     Edit, Edits, Elements, Expr, Family, Field, FilterFeature, Hook, Kind, Layer, Refusal,
-    Register, Rule, SandboxFirewall, SeenFirewall, Set, Table, Verdict, invalid,
+    Register, Rule, SandboxFirewall, SeenFirewall, Set, Table, Verdict, from_octets, invalid,
     render::{
         DSTNAT, FILTER, FIRST, address, address_field, as_number_field, chain, family, in_set,
         load, match_protocol, number, register_after, rule, set_name,
@@ -193,17 +193,10 @@ pub fn slots(there: &SeenFirewall) -> Vec<(IpAddr, IpAddr)> {
         let maps = names.into_iter().filter_map(|name| table.sets.get(&name));
         maps.flat_map(|map| &map.elements).filter_map(move |(key, to)| {
             // The key is the virtual address followed by the slot number, so decode only its leading bytes.
-            Some((decode_address(family, key.get(..to.len())?)?, decode_address(family, to)?))
+            Some((from_octets(key.get(..to.len())?)?, from_octets(to)?))
         })
     };
     Family::BOTH.into_iter().flat_map(of).collect()
-}
-
-fn decode_address(family: Family, bytes: &[u8]) -> Option<IpAddr> {
-    match family {
-        Family::V4 => <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from),
-        Family::V6 => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),
-    }
 }
 
 /// The virtual addresses that the kernel's table currently contains.
@@ -211,9 +204,7 @@ pub fn balanced(there: &SeenFirewall) -> BTreeSet<IpAddr> {
     let Some(table) = there.ours.get(&Layer::Packets) else { return BTreeSet::new() };
     let is_vip_set = |name: &str| name.starts_with("services-") || name.starts_with("unserved-");
     let sets = table.sets.iter().filter(|(name, _)| is_vip_set(name));
-    let address =
-        |key: &Vec<u8>| Family::BOTH.into_iter().find_map(|family| decode_address(family, key));
-    sets.flat_map(|(_, set)| set.elements.keys().filter_map(address)).collect()
+    sets.flat_map(|(_, set)| set.elements.keys().filter_map(|key| from_octets(key))).collect()
 }
 
 /// Returns the distinct numbers of backend slots that the virtual addresses have, per address family. Each number needs
