@@ -269,8 +269,9 @@ fn doctor_reports_a_recreated_network_whose_rules_wait_for_another_host() {
     site.daemons[0].start();
     run(&site, 0, "network create web", 0, &[]);
     let is_reported = || {
-        let (_, out, _) = netdbctl_with_errors(&site.lab, 0, &site.daemons[0], &["doctor"]);
-        out.contains("network web lacks policy rules")
+        let daemon = &site.daemons[0];
+        let findings = daemon.ask(daemon.client.findings()).unwrap();
+        findings.iter().any(|it| it.is_fault && it.what.contains("network web lacks policy rules"))
     };
     // A slow machine may have preserved the rule before the restart.
     let has_rule = policies(&site.daemons[0]).iter().any(|it| it.subject == "db");
