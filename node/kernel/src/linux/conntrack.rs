@@ -210,9 +210,8 @@ fn change_request(kind: u16, flags: u16, of: SocketAddr, attributes: Attributes)
 }
 
 fn encode_tuple(by: Transport, from: SocketAddr, to: SocketAddr) -> Attributes {
-    let add = |all: Attributes, address, [v4, v6]: [u16; 2]| match address {
-        IpAddr::V4(address) => all.bytes(v4, &address.octets()),
-        IpAddr::V6(address) => all.bytes(v6, &address.octets()),
+    let add = |all: Attributes, address: IpAddr, [v4, v6]: [u16; 2]| {
+        all.bytes(if address.is_ipv4() { v4 } else { v6 }, &octets(address))
     };
     let addresses = add(Attributes::default(), from.ip(), [IP_V4_SRC, IP_V6_SRC]);
     let ports = Attributes::default()

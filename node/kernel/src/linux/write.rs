@@ -26,7 +26,7 @@ use netnode_plan::{
         links::{Implied, Kind, Link, Port, Route},
         reconcile::LinkChange,
     },
-    records::{LinkName, Mac, MacvlanMode},
+    records::{Family, LinkName, Mac, MacvlanMode},
 };
 
 use super::{GROUP, PROTOCOL, socket::Request};
@@ -220,10 +220,7 @@ fn set_port_flags(index: u32, port: Port) -> Request {
 }
 
 pub(super) fn family_of(address: IpAddr) -> (AddressFamily, u8) {
-    match address {
-        IpAddr::V4(_) => (AddressFamily::Inet, 32),
-        IpAddr::V6(_) => (AddressFamily::Inet6, 128),
-    }
+    (Family::of(address).number().into(), ipnet::IpNet::from(address).prefix_len())
 }
 
 pub(super) fn address(index: u32, address: IpAddr, prefix_len: u8) -> AddressMessage {

@@ -139,7 +139,7 @@ fn request(change: &IpsecChange) -> RawMessage {
             let user_sa_id = UserSaId {
                 daddr: Address::from_ip(to),
                 spi: *spi,
-                family: family_of(Family::of(*to)),
+                family: Family::of(*to).number().into(),
                 proto: IPPROTO_ESP,
             };
             let nlas = vec![XfrmAttrs::SrcAddr(Address::from_ip(from))];
@@ -167,7 +167,7 @@ fn policy_message(policy: Policy) -> policy::ModifyMessage {
     }
     let template = UserTemplate {
         id: Id { proto: IPPROTO_ESP, ..Id::default() },
-        family: family_of(policy.family),
+        family: policy.family.number().into(),
         reqid: REQUEST_ID,
         ..UserTemplate::default()
     };
@@ -181,7 +181,7 @@ fn selector(policy: Policy) -> Selector {
         sport_mask: if of_tunnels { SOURCE_MASK } else { 0 },
         dport: policy.port,
         dport_mask: u16::MAX,
-        family: family_of(policy.family),
+        family: policy.family.number().into(),
         proto: Protocol::Udp.number(),
         ..Selector::default()
     }
@@ -200,7 +200,7 @@ fn association_message(association: &Association, key: &Key, nth: u32) -> state:
         saddr: Address::from_ip(from),
         seq: nth,
         reqid: REQUEST_ID,
-        family: family_of(Family::of(*to)),
+        family: Family::of(*to).number().into(),
         flags: XFRM_STATE_ESN,
         ..UserSaInfo::default()
     };
@@ -241,7 +241,8 @@ fn association(found: &state::ModifyMessage) -> Option<(Association, Made)> {
 /// Decodes a policy, if it is ours and unmodified.
 fn policy(found: &policy::ModifyMessage) -> Option<Policy> {
     let info = &found.user_policy_info;
-    let family = Family::BOTH.into_iter().find(|of| family_of(*of) == info.selector.family)?;
+    let family =
+        Family::BOTH.into_iter().find(|of| u16::from(of.number()) == info.selector.family)?;
     let out = info.direction == XFRM_POLICY_OUT;
     let senders = match (info.action, info.selector.sport_mask) {
         (XFRM_POLICY_BLOCK, _) => Senders::Others,
@@ -257,8 +258,4 @@ fn policy(found: &policy::ModifyMessage) -> Option<Policy> {
     // The priority distinguishes our blocking policies from those of other programs.
     let is_ours = if senders == Senders::Others { out && info.priority == 1 } else { demands };
     (is_ours && policy.port > 0 && selector(policy) == info.selector).then_some(policy)
-}
-
-fn family_of(family: Family) -> u16 {
-    family.number().into()
 }
