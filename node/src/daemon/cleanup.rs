@@ -83,7 +83,8 @@ pub(super) async fn sweep(
     // The channel closes when the planner and its reconciler have ended.
     let ended = async { while shown.changed().await.is_ok() {} };
     let _ = timeout(RECONCILER_EXIT_TIMEOUT, ended).await;
-    clean_stopped_host(state_dir, endpoints.sandboxes(), sandboxes, &CLUSTER_FILES).await
+    let swept = clean_stopped_host(state_dir, endpoints.sandboxes(), sandboxes).await;
+    CLUSTER_FILES.iter().try_for_each(|file| remove_state_file(state_dir, file)).and(swept)
 }
 
 /// Removes the kernel state of a host that remains a member. netnode must not be running.
@@ -95,7 +96,9 @@ pub(crate) async fn clean_up(settings: &Settings) -> Result<(), Failure> {
     // Bind the control socket as a guard, which fails if netnode is running.
     let _socket = ControlSocket::bind(&settings.socket, None).await.map_err(Failure::new)?;
     let (held, sandboxes) = Endpoints::prepare_cleanup(state_dir).await.map_err(Failure::new)?;
-    let swept = clean_stopped_host(state_dir, held, sandboxes, &[planning::store::FILE]).await;
+    let swept = clean_stopped_host(state_dir, held, sandboxes).await;
+    // After a failure, the next attempt needs the stored endpoints to find the containers.
+    let swept = swept.and_then(|()| remove_state_file(state_dir, planning::store::FILE));
     swept.map_err(|why| Failure::new(format!("cleanup of this host is incomplete: {why}")))
 }
 
@@ -103,7 +106,6 @@ async fn clean_stopped_host(
     state_dir: &Path,
     held: Sandboxes,
     sandboxes: BTreeSet<String>,
-    files: &[&str],
 ) -> Result<(), String> {
     let folder = state_dir.join(planning::NAMESPACES_DIR);
     let sweep = move || {
@@ -114,13 +116,11 @@ async fn clean_stopped_host(
             removed.map_err(|error| format!("failed to remove the WireGuard interface: {error}")),
         )
     };
-    let swept = spawn_blocking(sweep).await;
-    let swept = swept.unwrap_or_else(|error| Err(error.to_string()));
-    for file in files {
-        let removed = remove_file(&state_dir.join(file));
-        removed.map_err(|error| format!("failed to remove {file}: {error}"))?;
-    }
-    swept
+    spawn_blocking(sweep).await.map_err(|error| error.to_string())?
+}
+
+fn remove_state_file(state_dir: &Path, file: &str) -> Result<(), String> {
+    remove_file(&state_dir.join(file)).map_err(|error| format!("failed to remove {file}: {error}"))
 }
 
 fn remove_kernel_state(

@@ -118,3 +118,18 @@ fn leave_removes_all_links_rules_and_namespaces_from_the_host() {
     assert_eq!((links(&there), links(&inside)), (vec!["lo".to_owned()], vec!["lo".to_owned()]));
     assert!(!state.is_empty() && state.iter().all(|namespace| fs::metadata(namespace).is_err()));
 }
+
+#[test]
+fn a_failed_cleanup_can_be_repeated() {
+    let Some(lab) = Lab::new("a_failed_cleanup_can_be_repeated", 1) else { return };
+    let (mut daemon, sandbox) = (cluster(&lab, 1).remove(0), lab.namespace("app"));
+    daemon.attach("web", "app", &sandbox);
+    daemon.stop();
+    daemon.set_launcher(&["setpriv", "--bounding-set=-all", "--inh-caps=-all"]);
+    for _ in 0..2 {
+        assert!(daemon.netnode(&["cleanup"]).stderr.contains("cleanup of this host is incomplete"));
+    }
+    daemon.set_launcher(&[]);
+    daemon.once(&["cleanup"]);
+    assert_eq!(links(&sandbox), ["lo"]);
+}
