@@ -176,7 +176,7 @@ impl Networks {
         self.tables.latest().await.map(drop)
     }
 
-    /// The name of a network whose removal this host has seen.
+    /// The last known name of a network that has left the catalog.
     pub(crate) fn name_of_removed(&self, network: NetworkId) -> Option<Name> {
         self.removed.name(network)
     }

@@ -1,7 +1,8 @@
 //! Remembers the names of removed networks, for the containers and policy rules that the networks leave behind.
 //!
-//! The name of a network that still has rules is also stored on disk. Otherwise, a restart would lose the rules before
-//! they are preserved for the next network with that name.
+//! The name of a network that has rules is also stored on disk, so that the rules can be preserved for the next network
+//! with that name after a restart. The name is stored while the network still exists, because a starting node can
+//! receive the removal before the daemon reads the tables.
 
 use std::{
     collections::BTreeMap,
@@ -26,8 +27,8 @@ const MAX_NAMES: usize = 1024;
 
 const SAVE: Fallback = Fallback::note(
     Cause::Disk,
-    "save the name of a removed network",
-    "if you recreate the network, check its rules with `netdbctl policy ls`",
+    "save the names of the networks that have policy rules",
+    "if you recreate a network, check its rules with `netdbctl policy ls`",
 );
 
 #[derive(Default, Serialize, Deserialize)]
@@ -49,18 +50,29 @@ impl RemovedNames {
         Self { names: Arc::new(Mutex::new(names.into_iter().collect_small())), file }
     }
 
-    /// Records a removal. The file is written only if `catalog` still has rules of this network.
-    pub(super) fn insert(&self, network: NetworkId, name: Name, catalog: &Catalog) {
+    /// Records a removal.
+    pub(super) fn insert(&self, network: NetworkId, name: Name) {
         let mut names = lock(&self.names);
         if names.len() >= MAX_NAMES {
             names.pop_first();
         }
         names.insert(network, name);
-        let has_rules = |id| catalog.rules(id).next().is_some();
-        if has_rules(network) {
-            let names = names.clone().into_iter().filter(|(id, _)| has_rules(*id)).collect();
+    }
+
+    /// Stores the names of the existing and removed networks that have rules, unless the file is up to date.
+    pub(super) fn store(&self, catalog: &Catalog) {
+        let mut all = lock(&self.names).clone();
+        all.extend(catalog.iter().map(|(id, it)| (id, it.record.name.clone())));
+        let names = all.into_iter().filter(|(id, _)| catalog.rules(*id).next().is_some()).collect();
+        if self.file.load_or_default::<Content>().names != names {
             SAVE.check(self.file.save(&Content { names }));
         }
+    }
+
+    /// Returns all remembered networks, or only those called `name`. Some of them may still exist.
+    pub(super) fn ids(&self, name: Option<&str>) -> Vec<NetworkId> {
+        let is_selected = |it: &Name| name.is_none_or(|name| it.as_str() == name);
+        lock(&self.names).iter().filter(|(_, it)| is_selected(it)).map(|(id, _)| *id).collect()
     }
 
     pub(super) fn name(&self, network: NetworkId) -> Option<Name> {
@@ -78,8 +90,9 @@ mod tests {
         let removed = RemovedNames::load(folder.path());
         let id = |number: usize| NetworkId((number as u128).to_be_bytes());
         for number in 0..=MAX_NAMES {
-            removed.insert(id(number), Name::new("web").unwrap(), &Catalog::default());
+            removed.insert(id(number), Name::new("web").unwrap());
         }
+        removed.store(&Catalog::default());
         assert_eq!(removed.name(id(0)), None);
         assert!((1..=MAX_NAMES).all(|number| removed.name(id(number)).is_some()));
         assert!(!folder.path().join(FILE).exists());

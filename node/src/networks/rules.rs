@@ -86,17 +86,10 @@ impl Networks {
         self.kept.watch().await.ok()
     }
 
-    /// Returns the existing networks that inherit the rules kept from a removed network with the same name.
-    pub(crate) async fn heirs_of_kept_rules(
-        &self,
-    ) -> Result<Vec<(NetworkId, NetworkRecord)>, Stopped> {
-        let kept = self.kept_rules().await?;
-        let found = kept.keys().filter_map(|name| {
-            self.find(name).ok().filter(|(_, it)| it.record.name.as_str() == name)
-        });
-        let heirs =
-            found.filter(|(_, it)| it.scope == Scope::Cluster && it.record.supports_policies());
-        Ok(heirs.map(|(id, it)| (id, it.record)).collect())
+    /// Returns the existing network that inherits the rules kept from a removed network with this name.
+    pub(crate) fn heir(&self, name: &str) -> Option<(NetworkId, NetworkRecord)> {
+        let (id, it) = self.find(name).ok().filter(|(_, it)| it.record.name.as_str() == name)?;
+        (it.scope == Scope::Cluster && it.record.supports_policies()).then_some((id, it.record))
     }
 
     /// Preserves the rules of a network that is about to be removed, for the next network with the same name. Returns
@@ -139,18 +132,20 @@ impl Networks {
         Ok(count)
     }
 
-    /// Deletes each preserved rule of the removed network `name` that matches `is_selected`. Returns
+    /// Deletes each preserved or orphaned rule of the removed network `name` that matches `is_selected`. Returns
     /// whether any rule was deleted.
     pub(crate) async fn remove_kept_rules(
         &self,
         name: &str,
         is_selected: impl Fn(&StoredRule) -> bool,
     ) -> Result<bool, WriteError> {
+        let orphans = self.orphaned_rules(Some(name)).into_iter().filter(&is_selected).collect();
+        self.remove_rules(&orphans).await?;
         let mut rows = self.kept_rows().await?;
         rows.retain(|(network, rule)| network == name && is_selected(rule));
         let keys: Vec<_> = rows.iter().map(|(_, rule)| rule.key()).collect();
         try_join_all(keys.iter().map(|key| delete_if_present(&self.kept, key))).await?;
-        Ok(!rows.is_empty())
+        Ok(!rows.is_empty() || !orphans.is_empty())
     }
 
     async fn kept_rows(&self) -> Result<Vec<(String, StoredRule)>, Stopped> {
@@ -161,16 +156,17 @@ impl Networks {
         Ok(rows.iter().filter_map(decode).collect())
     }
 
-    /// Returns the rules of all networks whose removal this host has seen, including rules that were added
-    /// during a removal. A rule of an unknown network is omitted, because it may have arrived before its network.
-    pub(crate) async fn orphaned_rules(&self) -> Result<BTreeSet<StoredRule>, Stopped> {
-        let (rows, catalog) = (self.db.rows(self.rules.filter(&[])).await?, self.catalog());
-        let all = rows.iter().filter_map(|(_, row)| StoredRule::from_key(&row.entry.row.key));
-        Ok(all
-            .filter(|it| {
-                catalog.get(it.network).is_none() && self.name_of_removed(it.network).is_some()
-            })
-            .collect())
+    /// Returns the rules of the networks whose removal this host has seen, or only of those called `name`. A rule of an
+    /// unknown network is omitted, because it may have arrived before its network.
+    pub(crate) fn orphaned_rules(&self, name: Option<&str>) -> BTreeSet<StoredRule> {
+        let catalog = self.catalog();
+        let removed = self.removed.ids(name).into_iter().filter(|id| catalog.get(*id).is_none());
+        removed.flat_map(|id| catalog.rules(id)).cloned().collect()
+    }
+
+    /// Returns the rules that `network` will inherit once the orphaned rules of its `name` have been preserved.
+    pub(crate) fn inherited_orphans(&self, network: NetworkId, name: &str) -> BTreeSet<StoredRule> {
+        self.orphaned_rules(Some(name)).into_iter().map(|it| StoredRule { network, ..it }).collect()
     }
 
     /// Preserves the rules in `only` that were left behind when their network was removed, for the next network with
@@ -179,7 +175,7 @@ impl Networks {
         &self,
         only: BTreeSet<StoredRule>,
     ) -> Result<(), WriteError> {
-        let rules = &self.orphaned_rules().await? & &only;
+        let rules = &self.orphaned_rules(None) & &only;
         let rows =
             rules.iter().filter_map(|it| Some((it.key(), self.name_of_removed(it.network)?)));
         try_join_all(rows.map(|(key, name)| self.kept.upsert(key, name.to_string()))).await?;

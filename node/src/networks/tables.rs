@@ -229,7 +229,7 @@ impl Reader {
             match output {
                 Output::Open(id, listed) => self.open(id, &listed).await?,
                 Output::Close(id, Listed { record, .. }) => {
-                    self.removed.insert(id, record.name.clone(), self.cache.catalog());
+                    self.removed.insert(id, record.name.clone());
                     for (space, _) in record.spaces(id) {
                         self.ipam.close(space, false).await?;
                     }
@@ -240,14 +240,18 @@ impl Reader {
             }
         }
         let cache = &self.cache;
-        publish_if_changed(&self.catalog, cache.catalog(), |is, was| {
-            is.changes_since(was).next().is_some() || !is.rules_changed_since(was).is_empty()
-        });
-        publish_if_changed(&self.services, cache.services(), |is, was| {
-            is.changes_since(was).next().is_some()
-        });
+        let (is, was) = (cache.catalog(), Arc::clone(&self.catalog.borrow()));
+        if is.changes_since(&was).next().is_some() || !is.rules_changed_since(&was).is_empty() {
+            self.catalog.send_replace(Arc::new(is.clone()));
+            self.removed.store(is);
+        }
+        if cache.services().changes_since(&self.services.borrow()).next().is_some() {
+            self.services.send_replace(Arc::new(cache.services().clone()));
+        }
         let rows = survivors::apply(cache.tables(), &self.answering.borrow_and_update());
-        publish_if_changed(&self.rows, &rows, |is, was| is != was);
+        if rows != **self.rows.borrow() {
+            self.rows.send_replace(Arc::new(rows));
+        }
         // Wake the task that probes containers only if a row of a node that may be down has changed.
         self.replicated.send_if_modified(|last| {
             *last = Arc::new(cache.tables().clone());
@@ -278,16 +282,4 @@ impl Reader {
 /// The next event of any of these watches. Cancel-safe.
 async fn next_event(watches: &mut [Watch]) -> Option<Event> {
     select_all(watches.iter_mut().map(|watch| Box::pin(watch.next()))).await.0
-}
-
-/// Publishes a snapshot, unless it is the same as the last.
-fn publish_if_changed<T: Clone>(
-    last: &watch::Sender<Arc<T>>,
-    now: &T,
-    differs: impl Fn(&T, &T) -> bool,
-) {
-    let is_new = differs(now, &last.borrow());
-    if is_new {
-        last.send_replace(Arc::new(now.clone()));
-    }
 }

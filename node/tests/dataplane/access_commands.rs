@@ -10,6 +10,7 @@ use netnode_api::{
     endpoints::ChangeEndpoint,
     policies::{EndpointPolicy, Policy},
 };
+use nix::sys::signal::Signal;
 
 use crate::{
     daemon::{Daemon, addresses, until, until_known},
@@ -244,10 +245,7 @@ fn a_host_that_starts_alone_does_not_bring_back_a_removed_networks_deleted_rule(
     let test = "a_host_that_starts_alone_does_not_bring_back_a_removed_networks_deleted_rule";
     let Some(mut site) = Site::new(test, 2) else { return };
     remove_network_without_its_newest_rule(&mut site);
-    until("the second host has received the rule", || {
-        let has_row = |line: &str| line.split_whitespace().nth(3) == Some("1");
-        run(&site, 1, "table ls", 0, &[]).lines().any(|it| it.contains("rules") && has_row(it))
-    });
+    until_the_missed_rule_has_arrived(&site);
     site.daemons[0].stop();
     until_the_missed_rule_is_kept(&site);
     run(&site, 1, "policy rm web db --all", 0, &[]);
@@ -256,6 +254,24 @@ fn a_host_that_starts_alone_does_not_bring_back_a_removed_networks_deleted_rule(
     // A host with a peer preserves a rule after three seconds.
     std::thread::sleep(Duration::from_secs(8));
     site.daemons[1].start();
+    until("the rule stays deleted", || site.daemons.iter().all(|it| policies(it).is_empty()));
+}
+
+#[test]
+fn a_resumed_host_does_not_bring_back_a_removed_networks_deleted_rule() {
+    let test = "a_resumed_host_does_not_bring_back_a_removed_networks_deleted_rule";
+    let Some(mut site) = Site::new(test, 2) else { return };
+    remove_network_without_its_newest_rule(&mut site);
+    until_the_missed_rule_has_arrived(&site);
+    site.daemons[0].signal(Signal::SIGSTOP).unwrap();
+    site.lab.set_connected(0, false);
+    // A pause of more than six seconds counts as a suspension.
+    std::thread::sleep(Duration::from_secs(7));
+    until_the_missed_rule_is_kept(&site);
+    run(&site, 1, "policy rm web db --all", 0, &[]);
+    site.daemons[0].signal(Signal::SIGCONT).unwrap();
+    std::thread::sleep(Duration::from_secs(1));
+    site.lab.set_connected(0, true);
     until("the rule stays deleted", || site.daemons.iter().all(|it| policies(it).is_empty()));
 }
 
@@ -271,13 +287,15 @@ fn doctor_reports_a_recreated_network_whose_rules_wait_for_another_host() {
     let is_reported = || {
         let daemon = &site.daemons[0];
         let findings = daemon.ask(daemon.client.findings()).unwrap();
-        findings.iter().any(|it| it.is_fault && it.what.contains("network web lacks policy rules"))
+        findings.iter().any(|it| it.is_fault && it.what.contains("allow rule none of db"))
     };
     // A slow machine may have preserved the rule before the restart.
     let has_rule = policies(&site.daemons[0]).iter().any(|it| it.subject == "db");
     assert_ne!(is_reported(), has_rule);
     run(&site, 0, "policy allow web none db", 0, &[]);
     assert!(!is_reported());
+    run(&site, 0, "policy rm web db --all", 0, &[]);
+    assert!(!is_reported(), "the removed network's copy of the rule is deleted too");
 }
 
 /// Adds a rule for `db` on host 0, removes the network on host 1 without that rule, and reconnects the hosts.
@@ -295,12 +313,22 @@ fn remove_network_without_its_newest_rule(site: &mut Site) {
     site.daemons[1].stop();
     run(site, 0, "policy allow web none db", 0, &[]);
     site.daemons[0].stop();
+    // The name must be on disk already, because the removal can arrive before the daemon reads the network's row.
+    let names = std::fs::read_to_string(site.daemons[0].state("removed-networks.json")).unwrap();
+    assert!(names.contains("web"), "{names}");
     site.daemons[1].start();
     run(site, 1, "network rm --force web", 0, &[]);
     site.daemons[0].start();
     until("the first host has seen the removal", || {
         let daemon = &site.daemons[0];
         daemon.ask(daemon.client.networks()).unwrap().iter().all(|it| it.name != "web")
+    });
+}
+
+fn until_the_missed_rule_has_arrived(site: &Site) {
+    until("the second host has received the rule", || {
+        let has_row = |line: &str| line.split_whitespace().nth(3) == Some("1");
+        run(site, 1, "table ls", 0, &[]).lines().any(|it| it.contains("rules") && has_row(it))
     });
 }
 

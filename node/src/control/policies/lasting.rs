@@ -1,7 +1,10 @@
 //! Carries network policy rules over when Docker removes and recreates a network, and records an event whenever rules
 //! had to be restored.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use netdb::{HealthProblem, WriteError};
 use netnode_api::{
@@ -21,6 +24,8 @@ const RESTORE: Fallback =
 /// A host that was offline may learn of the new network before it learns that another host has already restored the
 /// rules, and that the user has perhaps deleted them since.
 const SYNC_DELAY: Duration = Duration::from_secs(3);
+/// The time that a resumed host gets to catch up with its peers, or to notice that they are unreachable.
+const RESUME_DELAY: Duration = Duration::from_secs(15);
 
 /// Restores the policy rules of recreated networks, until the node stops.
 ///
@@ -31,21 +36,28 @@ pub(in crate::control) async fn restore_kept_rules(control: Arc<Control>) -> Opt
     let (mut catalog, mut kept) =
         (control.networks.watch(), control.networks.watch_kept_rules().await?);
     // Rules from before the restart wait until this host is in sync, because the user may have deleted them elsewhere.
-    let mut stale = control.networks.orphaned_rules().await.ok()?;
+    let mut stale = control.networks.orphaned_rules(None);
     let is_behind = |it: &_| matches!(it, HealthProblem::Alone | HealthProblem::NotSynced(_));
     loop {
         let now_us = clock::now_us(&control.db).await;
         let is_new =
             |created_us: u64| Duration::from_micros(now_us.abs_diff(created_us)) < SYNC_DELAY;
         let mut is_done = RESTORE.check(control.restore_rules(is_new).await);
-        while is_done != Some(true) || !control.networks.orphaned_rules().await.ok()?.is_empty() {
+        while is_done != Some(true) || !control.networks.orphaned_rules(None).is_empty() {
             if !control.db.health().await.ok()?.iter().any(is_behind) {
                 stale.clear();
             }
             // Some rules refer to a network that no longer exists. Wait before saving them for a future network of that
             // name, because their deletion may not have been replicated to this host yet.
-            let orphans = &control.networks.orphaned_rules().await.ok()? - &stale;
+            let orphans = &control.networks.orphaned_rules(None) - &stale;
+            let began = SystemTime::now();
             sleep(SYNC_DELAY).await;
+            if began.elapsed().is_ok_and(|it| it > 2 * SYNC_DELAY) {
+                // The host was suspended, and may have missed a deletion just as during a restart.
+                stale.extend(orphans);
+                sleep(RESUME_DELAY).await;
+                continue;
+            }
             RESTORE.check(control.networks.keep_orphaned_rules(orphans).await);
             is_done = RESTORE.check(control.restore_rules(|_| true).await);
         }
@@ -73,11 +85,12 @@ impl Control {
     /// `is_due` returns `false` for its creation time, and then returns `false`.
     async fn restore_rules(&self, is_due: impl Fn(u64) -> bool) -> Result<bool, WriteError> {
         let mut is_done = true;
-        for (id, record) in self.networks.heirs_of_kept_rules().await? {
+        for (name, rules) in self.networks.kept_rules().await? {
+            let Some((id, record)) = self.networks.heir(&name) else { continue };
             if is_due(record.created_us) {
                 let count = self.networks.copy_kept_rules(id, &record).await?;
-                self.networks.remove_kept_rules(record.name.as_str(), |_| true).await?;
-                self.record_restored(record.name.as_str(), count).await;
+                self.networks.remove_kept_rules(&name, |it| rules.contains(it)).await?;
+                self.record_restored(&name, count).await;
             } else {
                 is_done = false;
             }

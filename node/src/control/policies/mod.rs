@@ -102,7 +102,9 @@ pub(super) async fn remove(
                 .ok_or_else(|| error.into());
         }
     };
-    let stored = control.networks.catalog().rules(id).cloned().collect();
+    let name = listed.record.name.as_str();
+    let mut stored = control.networks.inherited_orphans(id, name);
+    stored.extend(control.networks.catalog().rules(id).cloned());
     let rules = select_stored((id, &network), &stored, &wanted, &control.resolver(id).await?);
     let ends_isolation = wanted.subject == ANY_SUBJECT && wanted.allow == [NONE];
     let isolation = (ends_isolation && listed.record.options.is_isolated()).then(|| {
@@ -114,7 +116,6 @@ pub(super) async fn remove(
     })?;
     // Also delete the copies of these rules that were saved from a removed network with the same name. Otherwise, the
     // rules would be restored later.
-    let name = listed.record.name.as_str();
     let is_removed =
         |kept: &StoredRule| rules.contains(&StoredRule { network: id, ..kept.clone() });
     control.networks.remove_kept_rules(name, is_removed).await?;

@@ -19,23 +19,24 @@ use crate::{
 
 /// Maximum number of policy gaps (ways for traffic to bypass the rules) that one `doctor` run reports.
 const MAX_GAPS: usize = 20;
-const MISSING_RULES: &str = "lacks policy rules of the previous network with its name, because another host may have \
-    deleted them. Start another host, or add the rules again with `netdbctl policy`";
 
 pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
     let Context { db, networks, endpoints, policies, .. } = inputs.context;
     let (catalog, tables) = (networks.catalog(), networks.tables().rows.borrow().clone());
-    let (orphans, mut faults) = (networks.orphaned_rules().await?, Vec::new());
+    let mut faults = Vec::new();
     for (id, listed) in catalog.iter() {
         let network = api::network(id, listed);
         let ignored = ignored_network_labels(&network.name, &network.labels);
         faults.extend(ignored.map(|what| network_fault(Cause::Network, &network.name, what)));
-        let is_missing = |rule: &StoredRule| {
-            networks.name_of_removed(rule.network).as_ref() == Some(&listed.record.name)
-                && !catalog.rules(id).any(|it| *it == StoredRule { network: id, ..rule.clone() })
-        };
-        if listed.record.supports_policies() && orphans.iter().any(is_missing) {
-            let what = format!("network {} {MISSING_RULES}", network.name);
+        let mut missing = networks.inherited_orphans(id, &network.name);
+        let is_heir = listed.record.supports_policies();
+        missing.retain(|it| is_heir && !catalog.rules(id).any(|own| own == it));
+        for StoredRule { subject, direction, rule, .. } in missing.into_iter().take(MAX_GAPS) {
+            let what = format!(
+                "recreated network {} lacks the {direction} rule {rule} of {subject}, because another host may have \
+                 deleted the rule. Start the other hosts, or add or remove the rule with `netdbctl policy`",
+                network.name
+            );
             faults.push(network_fault(Cause::Network, &network.name, what));
         }
     }
