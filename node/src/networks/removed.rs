@@ -64,9 +64,8 @@ impl RemovedNames {
         let mut all = lock(&self.names).clone();
         all.extend(catalog.iter().map(|(id, it)| (id, it.record.name.clone())));
         let names = all.into_iter().filter(|(id, _)| catalog.rules(*id).next().is_some()).collect();
-        if self.file.load_or_default::<Content>().names != names {
-            SAVE.check(self.file.save(&Content { names }));
-        }
+        let is_current = self.file.load_or_default::<Content>().names == names;
+        SAVE.check(if is_current { Ok(()) } else { self.file.save(&Content { names }) });
     }
 
     /// Returns all remembered networks, or only those called `name`. Some of them may still exist.

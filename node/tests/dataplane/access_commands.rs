@@ -283,6 +283,7 @@ fn doctor_reports_a_recreated_network_whose_rules_wait_for_another_host() {
     site.daemons[1].kill();
     site.daemons[0].stop();
     site.daemons[0].start();
+    run(&site, 0, "policy rm web other --all", 3, &["other has no stored rules on network web"]);
     run(&site, 0, "network create web", 0, &[]);
     let is_reported = || {
         let daemon = &site.daemons[0];

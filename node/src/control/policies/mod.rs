@@ -141,7 +141,11 @@ async fn remove_kept(
     network: &str,
     wanted: &ChangeRules,
 ) -> Result<Option<ChangedRules>, ApiError> {
-    let Some(kept) = control.networks.kept_rules().await?.remove(network) else { return Ok(None) };
+    let mut kept = control.networks.kept_rules().await?.remove(network).unwrap_or_default();
+    kept.extend(control.networks.orphaned_rules(Some(network)));
+    if kept.is_empty() {
+        return Ok(None);
+    }
     let id = NetworkId([0; 16]);
     let unbound = |rule: &StoredRule| StoredRule { network: id, ..rule.clone() };
     let (stored, short): (BTreeSet<_>, _) =
