@@ -6,7 +6,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use netnode_api::{compose::Instance, values::collect::CollectSmall};
+use netnode_api::compose::Instance;
 use tokio::sync::mpsc;
 
 use crate::{
@@ -80,7 +80,7 @@ impl Recorder {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let key = |it: &Instance| (it.project.clone(), it.service.clone());
         let stored = projects.instances.iter().filter(|it| it.is_self);
-        let stored: BTreeMap<_, _> = stored.map(|it| (key(&it.record), &it.record)).collect_small();
+        let stored: BTreeMap<_, _> = stored.map(|it| (key(&it.record), &it.record)).collect();
         let (mut wanted, mut roles) = (BTreeMap::new(), BTreeMap::new());
         for it in containers {
             let Some(found) = instance(env, &it.labels, &it.mounts, &it.network_settings) else {
@@ -101,8 +101,7 @@ impl Recorder {
         // `docker compose down` and `up` must not switch the clients to a forgotten copy. A copy that appears only after
         // the container's removal is a move, and gets the names.
         let copied = projects.copies().filter(|(_, first)| first.is_self);
-        let copied: BTreeMap<_, _> =
-            copied.map(|(_, it)| (key(&it.record), &it.record)).collect_small();
+        let copied: BTreeMap<_, _> = copied.map(|(_, it)| (key(&it.record), &it.record)).collect();
         for row in copied.values().filter(|it| it.has_copy && projects.own(&it.project).is_some()) {
             wanted.entry(key(row)).or_insert_with(|| (*row).clone());
         }

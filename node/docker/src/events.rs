@@ -8,7 +8,6 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use netnode_api::values::collect::CollectSmall;
 use netnode_runtime::timers::{ticks, until_ok};
 use tokio::{
     sync::mpsc,
@@ -275,7 +274,7 @@ fn pending_signal(kill: &Event) -> PendingEvents {
     let signal = kill.actor.attributes.get("signal").and_then(|text| text.parse().ok());
     let at = UNIX_EPOCH + Duration::from_nanos(kill.time_ns);
     PendingEvents {
-        signals: signal.map(|signal| (signal, at)).into_iter().collect_small(),
+        signals: signal.map(|signal| (signal, at)).into_iter().collect(),
         ..PendingEvents::default()
     }
 }

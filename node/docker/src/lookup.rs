@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use netnode_api::values::{collect::CollectSmall, published::Published};
+use netnode_api::values::published::Published;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -101,10 +101,10 @@ async fn examine<'a>(
             is_paused: container.is_paused(),
             networks: joined.keys().cloned().collect(),
             shares_network_of: owner.map(str::to_owned),
-            ports: container.ports.iter().filter_map(ListedPort::mapping).collect_small(),
+            ports: container.ports.iter().filter_map(ListedPort::mapping).collect(),
             endpoints: ours
                 .map(|(name, on)| (name.clone(), endpoint_key(&on.endpoint_id)))
-                .collect_small(),
+                .collect(),
             is_stranded: container.is_running() && has_lost_owner,
         });
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use ipnet::IpNet;
 use netnode_api::{
     networks::{CreateNetwork, Network, is_ignored_option},
-    values::{Driver, Scope, collect::CollectSmall},
+    values::{Driver, Scope},
 };
 
 use crate::{
@@ -60,7 +60,7 @@ pub(crate) fn definition(
         gateways: gateways.map(str::to_owned).collect(),
         aux_addresses: aux
             .map(|(name, at)| (name.clone(), strip_prefix_len(at).to_owned()))
-            .collect_small(),
+            .collect(),
         ipv6: flag("com.docker.network.enable_ipv6").unwrap_or(false),
         internal: flag("com.docker.network.internal").unwrap_or(false),
         options,
@@ -97,9 +97,7 @@ pub(crate) fn wanted_name(spec: &Spec) -> String {
 fn user_options(options: &Options) -> BTreeMap<String, String> {
     let typed = options.get(GENERIC_OPTIONS_KEY).and_then(serde_json::Value::as_object);
     let typed = typed.into_iter().flatten();
-    typed
-        .filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())))
-        .collect_small()
+    typed.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect()
 }
 
 /// Finds the network that has one of these subnets, which are unique in the cluster. Skips provisional

@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use netnode_api::values::collect::CollectSmall;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -172,7 +171,7 @@ impl Usages {
     ) -> Vec<Note> {
         let running = self.rows_for(service, network).filter(|(_, on)| !on.images.is_empty());
         let running: BTreeMap<_, _> =
-            running.filter_map(|(node, on)| Some((host(node)?, on))).collect_small();
+            running.filter_map(|(node, on)| Some((host(node)?, on))).collect();
         let closed: BTreeSet<_> =
             running.values().flat_map(|on| on.closed.iter().chain(&on.mistakes)).collect();
         let closed = closed.into_iter().take(MAX_LISTED).map(|what| Note::fault(truncate(what)));

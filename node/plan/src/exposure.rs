@@ -19,7 +19,6 @@ use crate::{
         ANY_SUBJECT, Group, Identity, NONE, Ports, Rule, Rules, Source, Target, Workload, entries,
         normalise,
     },
-    collect::CollectSmall,
     host::{firewall::Bind, publish::Published},
     records::{Direction, NetworkId, PolicyLabels, Protocol},
     tables::catalog::Catalog,
@@ -150,7 +149,7 @@ impl Overlay {
         let ingress =
             rules.iter().filter(|it| it.direction == Direction::Ingress).map(|it| &*it.rule);
         let own = Rules::parse(ingress.chain(labels.allow.as_deref()));
-        let stored = rules.iter().map(|it| it.direction).collect_small();
+        let stored = rules.iter().map(|it| it.direction).collect();
         let workload = Workload::new(identity, Some(labels), id, catalog);
         let (network, labels) = (record.name.to_string(), labels.clone());
         Some(Self { id, network, subject, labels, workload, own, stored })
@@ -280,7 +279,7 @@ impl Container {
         let starts = ranges.flat_map(|Ports { protocol, first, last }| {
             [first, last.saturating_add(1)].map(|port| Some((protocol, port)))
         });
-        starts.chain([None]).collect_small()
+        starts.chain([None]).collect()
     }
 
     fn open_port(&self, published: &Published, port: (Protocol, u16)) -> (&'static str, String) {

@@ -31,4 +31,3 @@ pub mod tables;
 pub mod wireguard;
 
 pub use netdb_core::rendezvous;
-pub use netnode_values::collect;

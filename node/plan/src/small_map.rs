@@ -3,8 +3,6 @@
 use alloc::collections::{BTreeMap, btree_map};
 use core::mem;
 
-use crate::collect::CollectSmall;
-
 /// A sorted map that holds heap memory only if it has several entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SmallMap<K, V> {
@@ -33,7 +31,7 @@ impl<K: Ord, V> SmallMap<K, V> {
     /// Inserts or replaces an entry, or removes it if `value` is `None`.
     pub(crate) fn put(&mut self, key: K, value: Option<V>) {
         let mut tree = match mem::take(self) {
-            Self::One(key, value) => [(key, value)].into_iter().collect_small(),
+            Self::One(key, value) => [(key, value)].into_iter().collect(),
             Self::Tree(tree) => tree,
         };
         match value {

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use netdb::{NetDb, NodeId, Row, Stopped, Table, WriteError};
-use netnode_plan::{collect::CollectSmall, records::NetworkId};
+use netnode_plan::records::NetworkId;
 
 use super::tables::delete_if_present;
 
@@ -31,7 +31,7 @@ pub(crate) async fn read(
         let entry = roster.nodes.get(&node)?;
         (!entry.has_left && !entry.is_given_up).then(|| (node, decode(row)))
     });
-    Ok(lists.collect_small())
+    Ok(lists.collect())
 }
 
 /// Replaces this host's list, unless it is unchanged.

@@ -10,7 +10,6 @@ use std::{
 };
 
 use netdb::{MemberInfo, MemberState, NetDb, NodeId, Stopped, WriteError};
-use netnode_plan::collect::CollectSmall;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -98,5 +97,5 @@ pub(crate) async fn list(
         .filter(|(node, _)| is_down(*node));
     let rows =
         rows.filter_map(|(node, text)| Some((node, rpc::from_json::<Shutdown>(text.as_bytes())?)));
-    Ok(rows.filter(|(_, it)| it.at_us < MAX_TIME_US).collect_small())
+    Ok(rows.filter(|(_, it)| it.at_us < MAX_TIME_US).collect())
 }

@@ -12,7 +12,6 @@ use netnode_api::{
     node::{Left, Member, MemberState, Reloaded, Stats, Status},
     settings::Setting,
 };
-use netnode_plan::collect::CollectSmall;
 use tokio::sync::oneshot;
 
 use super::{
@@ -125,7 +124,7 @@ pub(super) async fn stats(State(control): State<Arc<Control>>) -> Result<Json<St
         ("watches_open", stats.watches as u64),
     ];
     let mut counters: BTreeMap<String, u64> =
-        own.into_iter().map(|(name, count)| (name.to_owned(), count)).collect_small();
+        own.into_iter().map(|(name, count)| (name.to_owned(), count)).collect();
     for (reason, count) in gossip.drops.iter() {
         counters.insert(format!("packets_dropped_{}", reason.name()), count);
     }

@@ -8,7 +8,6 @@ use netnode_api::{
     Payload,
     debug::{Aside, Child, Debug, Gap, Link, Missing, NetworkDebug, Pull, Queue, Timer, Writer},
 };
-use netnode_plan::collect::CollectSmall;
 
 use super::{
     Control,
@@ -32,7 +31,7 @@ pub(super) async fn debug(State(control): State<Arc<Control>>) -> Result<Json<De
         within_us: micros(due.within),
     };
     let drops: BTreeMap<String, u64> =
-        drops.iter().map(|(reason, count)| (reason.name().to_owned(), count)).collect_small();
+        drops.iter().map(|(reason, count)| (reason.name().to_owned(), count)).collect();
     let shown = Converter { names: &names, now_us, bytes_limit: node.queue_bytes };
     Ok(Json(Debug {
         queues: queues.iter().map(queue).collect(),

@@ -11,7 +11,6 @@ use netnode_api::{
     networks::PODMAN_CLAIMS_TABLE,
 };
 use netnode_plan::{
-    collect::CollectSmall,
     numbers::{allocator, ring, spaces::SpaceId},
     records::{self, NetworkId, Record, ServiceId, StoredRule},
     tables::catalog::Catalog,
@@ -97,9 +96,7 @@ pub(super) fn fields(
     let tables = if scope != CLUSTER_NETWORK {
         scope.parse::<NetworkId>().ok().and(Some(NETWORK_TABLES))?
     } else if let Some(fields) = netdb::describe(table, key, value) {
-        return Some(
-            fields.into_iter().map(|(name, text)| (name.to_owned(), text)).collect_small(),
-        );
+        return Some(fields.into_iter().map(|(name, text)| (name.to_owned(), text)).collect());
     } else {
         CLUSTER_TABLES
     };

@@ -16,9 +16,7 @@ use netnode_api::{
     error::{Code, Problem},
     networks::Network,
 };
-use netnode_plan::{
-    collect::CollectSmall, host::planner, records::LinkName, tables::catalog::Catalog,
-};
+use netnode_plan::{host::planner, records::LinkName, tables::catalog::Catalog};
 use tokio::{sync::watch, time::sleep};
 
 use super::{
@@ -104,7 +102,7 @@ impl DriverStream {
         let catalog = self.catalog.borrow_and_update().clone();
         let ours = catalog.iter().filter(|(_, on)| on.record.program() == Some(&self.driver));
         let networks: BTreeMap<String, Network> =
-            ours.map(|(id, listed)| (id.to_string(), network(id, listed))).collect_small();
+            ours.map(|(id, listed)| (id.to_string(), network(id, listed))).collect();
         let all = endpoints::all(&self.control).into_iter().filter(|endpoint| {
             // An endpoint is waiting if the container runtime has not yet moved its interface into the container's
             // network namespace.
@@ -117,7 +115,7 @@ impl DriverStream {
         let ready =
             |it| Endpoint { state: EndpointState::Ready, works: true, degraded: Vec::new(), ..it };
         let endpoints: BTreeMap<String, Endpoint> =
-            all.map(|it| (it.id.clone(), ready(it))).collect_small();
+            all.map(|it| (it.id.clone(), ready(it))).collect();
         let mut events = Vec::new();
         for (id, endpoint) in &self.endpoints {
             if !endpoints.contains_key(id) {

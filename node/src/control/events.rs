@@ -14,7 +14,7 @@ use netnode_api::{
     endpoints::{Endpoint, EndpointState},
     hosts::{Action, EventsQuery, HostEvent, Kind},
 };
-use netnode_plan::{collect::CollectSmall, records::NetworkId};
+use netnode_plan::records::NetworkId;
 use tokio::time::sleep;
 
 use super::{
@@ -161,7 +161,7 @@ pub(crate) async fn record_events(control: Arc<Control>, rejected_joins: &mut u6
                 // the container's name.
                 all.retain(|(_, it)| !(it.handed_over && is_provisional(Kind::Endpoint, &it.name)));
                 let now = all.iter().filter(|(_, it)| is_faulty(it)).map(|(id, it)| (*id, it.describe_state()));
-                let now: BTreeMap<_, String> = now.collect_small();
+                let now: BTreeMap<_, String> = now.collect();
                 for (id, endpoint) in &all {
                     let (was, is) = (faults.get(id), now.get(id));
                     if was != is {

@@ -12,7 +12,6 @@ use axum::{Json, Router, http::StatusCode, response::IntoResponse};
 use netnode_api::doctor::Cause;
 use netnode_kernel::{has_v6, listening_ports};
 use netnode_plan::{
-    collect::CollectSmall,
     records::{Protocol, PublishedPort, ServiceId},
     tables::services::{Claim, Services as All},
 };
@@ -118,7 +117,7 @@ fn desired_ports(all: &All) -> BTreeMap<(u16, ServiceId), String> {
         let lost = listed.conflicts.iter().any(|conflict| conflict.claim == Claim::Port(port));
         (!lost).then(|| ((port.published, id), listed.record.name.to_string()))
     });
-    ports.collect_small()
+    ports.collect()
 }
 
 fn router(service: String, id: ServiceId, endpoints: Endpoints) -> Router {

@@ -7,7 +7,6 @@ use netnode_api::{
     error::{Code, Problem},
     node::Who,
 };
-use netnode_plan::collect::CollectSmall;
 
 /// A snapshot of the members' names.
 #[derive(Debug, Default)]
@@ -49,7 +48,7 @@ impl Names {
             let is_up = !matches!(info.state, MemberState::Failed | MemberState::Left);
             (info.member.id, HostName { name, is_up, generation: info.member.generation })
         };
-        Self(members.iter().map(known).collect_small())
+        Self(members.iter().map(known).collect())
     }
 
     pub(super) fn of(&self, node: NodeId) -> Option<&str> {

@@ -15,7 +15,7 @@ use netnode_api::{
     error::{Code, Problem},
     node::{KnownScope, Member, Scope, Scopes},
 };
-use netnode_plan::{collect::CollectSmall, records::NetworkId, tables::catalog};
+use netnode_plan::{records::NetworkId, tables::catalog};
 
 use super::{
     Control, convert, endpoints,
@@ -24,7 +24,7 @@ use super::{
 
 pub(super) async fn list(State(control): State<Arc<Control>>) -> Result<Json<Scopes>, ApiError> {
     let infos = control.db.networks().await?;
-    let attached: BTreeSet<&Name> = infos.iter().map(|info| &info.name).collect_small();
+    let attached: BTreeSet<&Name> = infos.iter().map(|info| &info.name).collect();
     let known = control.db.known_networks().await?;
     let elsewhere = known.iter().filter(|(name, _)| !attached.contains(name));
     let elsewhere =

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use netdb::{EventsError, KeyInfo, MemberState, Name, NetDb, NodeEvent, NodeId};
-use netnode_plan::collect::CollectSmall;
 
 /// Logs events until the node stops.
 pub(super) async fn log(db: NetDb) {
@@ -28,7 +27,7 @@ pub(super) async fn log(db: NetDb) {
                     && let Ok(members) = db.members().await
                 {
                     let members = members.into_iter();
-                    names = members.filter_map(|m| Some((m.member.id, m.name?))).collect_small();
+                    names = members.filter_map(|m| Some((m.member.id, m.name?))).collect();
                 }
                 log_event(&event, &names);
             }

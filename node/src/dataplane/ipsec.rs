@@ -14,11 +14,8 @@ use std::{
 use netdb::{AskError, Generation, MemberState, NetDb, NodeId, Request, Requests, ServeError};
 use netnode_api::doctor::Cause;
 use netnode_kernel::{Xfrm, is_roots_port};
-use netnode_plan::{
-    collect::CollectSmall,
-    host::ipsec::{
-        self, Answer, Association, History, IpsecChange, Members, Question, Seen, Wanted,
-    },
+use netnode_plan::host::ipsec::{
+    self, Answer, Association, History, IpsecChange, Members, Question, Seen, Wanted,
 };
 use netnode_runtime::tasks::spawn_blocking;
 use tokio::{sync::watch, task::JoinSet, time::sleep};
@@ -197,8 +194,7 @@ impl KeyExchange {
     async fn refresh_members(&mut self, wanted: Option<&Wanted>) {
         // An error means that the node is stopping.
         let Ok(all) = self.db.members().await else { return };
-        self.members =
-            all.iter().map(|info| (info.member.id, info.member.addr.ip())).collect_small();
+        self.members = all.iter().map(|info| (info.member.id, info.member.addr.ip())).collect();
         self.members.extend(wanted.iter().flat_map(|wanted| &wanted.tunnels.routes));
         let up = all
             .iter()

@@ -15,14 +15,11 @@ use std::{
 };
 
 use netnode_kernel::{Failure, Kernel, KernelError};
-use netnode_plan::{
-    collect::CollectSmall,
-    host::{
-        desired::Desired,
-        firewall::{self, Edit, FilterFeature, Firewall},
-        links::{Netns, Seen},
-        reconcile::Action,
-    },
+use netnode_plan::host::{
+    desired::Desired,
+    firewall::{self, Edit, FilterFeature, Firewall},
+    links::{Netns, Seen},
+    reconcile::Action,
 };
 use nix::errno::Errno;
 
@@ -84,7 +81,7 @@ impl Rejections {
         for (at, frozen) in &self.namespaces {
             let firewall = Arc::make_mut(&mut wanted).firewalls.get_mut(at);
             if let Some(sandbox) = firewall.and_then(Firewall::sandbox_mut) {
-                sandbox.frozen = frozen.features.keys().copied().collect_small();
+                sandbox.frozen = frozen.features.keys().copied().collect();
             }
         }
         wanted
@@ -98,10 +95,8 @@ impl Rejections {
             let Some(at @ (Netns::Host | Netns::Sandbox(_))) = rejected_in(failure) else {
                 continue;
             };
-            let features = FilterFeature::ALL
-                .iter()
-                .map(|&it| (it, describe(it, &failure.error)))
-                .collect_small();
+            let features =
+                FilterFeature::ALL.iter().map(|&it| (it, describe(it, &failure.error))).collect();
             let before = self.namespaces.insert(at.clone(), Frozen { features, retried: None });
             has_changed |= before.is_none_or(|it| it.features.len() < FilterFeature::ALL.len());
         }
@@ -150,7 +145,7 @@ impl Frozen {
             _ => kernel.look(&BTreeSet::new()).ok()?,
         };
         let mut firewall = wanted.with_tunnel_hosts(&seen).into_owned();
-        firewall.sandbox_mut()?.frozen = self.features.keys().copied().collect_small();
+        firewall.sandbox_mut()?.frozen = self.features.keys().copied().collect();
         let (mut found, mut rejected) = (kernel.firewall(at).ok()?, BTreeMap::new());
         for &feature in self.features.keys() {
             let mut plan = |is_frozen: bool| {

@@ -10,7 +10,7 @@ use std::{
 
 use netdb::Name;
 use netnode_api::devices::Key;
-use netnode_plan::{collect::CollectSmall, records::NetworkId};
+use netnode_plan::records::NetworkId;
 use serde::{Deserialize, Serialize};
 
 use super::registry::{Device, Grant, Registry, Removal, Tunnel};
@@ -83,6 +83,6 @@ fn to_gateway(tunnel: &Tunnel) -> Option<NetworkGateway> {
         private_key,
         port,
         endpoint,
-        devices: devices.collect_small(),
+        devices: devices.collect(),
     })
 }

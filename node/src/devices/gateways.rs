@@ -10,7 +10,7 @@ use std::{
 
 use netnode_api::devices::Key;
 use netnode_kernel::{DeviceGateways, Sandboxes, SeenWireGuard, TunnelSetup};
-use netnode_plan::{collect::CollectSmall, records::NetworkId, wireguard};
+use netnode_plan::{records::NetworkId, wireguard};
 
 use super::{
     DeviceError, FILE,
@@ -118,7 +118,7 @@ impl Gateways {
         let setup = TunnelSetup {
             private_key: tunnel.private_key.0,
             port: tunnel.port,
-            peers: peers.collect_small(),
+            peers: peers.collect(),
         };
         match self.kernel.set_up(id, &setup) {
             Ok((link, gateways)) => Ok(Running { tunnel: tunnel.clone(), link, gateways }),

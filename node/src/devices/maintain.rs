@@ -7,7 +7,6 @@ use futures_util::FutureExt;
 use netdb::{CLUSTER_NETWORK, Stopped};
 use netnode_api::devices::Key;
 use netnode_plan::{
-    collect::CollectSmall,
     devices::{find_network, gateway_address},
     records::NetworkId,
 };
@@ -122,7 +121,7 @@ impl Devices {
         let devices =
             running.tunnel.devices.iter().filter(|it| only.is_none_or(|key| key == it.public_key));
         let gateways: BTreeMap<_, _> =
-            devices.map(|it| (running.tunnel.gateway_of(it), &it.networks)).collect_small();
+            devices.map(|it| (running.tunnel.gateway_of(it), &it.networks)).collect();
         self.endpoints.detach_stale_device_gateways().await?;
         let (catalog, mut result) = (self.networks.catalog(), Ok(()));
         for (gateway, grants) in gateways {

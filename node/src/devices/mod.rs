@@ -26,9 +26,7 @@ use std::{
 use netdb::{NetDb, Stopped};
 use netnode_api::doctor::Cause;
 use netnode_kernel::SeenWireGuard;
-use netnode_plan::{
-    collect::CollectSmall, devices::find_network, host::planner::State, records::NetworkId,
-};
+use netnode_plan::{devices::find_network, host::planner::State, records::NetworkId};
 use netnode_runtime::tasks::spawn_blocking;
 use tokio::sync::{Mutex, Notify, watch};
 
@@ -194,7 +192,7 @@ impl Devices {
         is_whole: bool,
     ) -> Result<(), DeviceError> {
         let removals = devices.iter().flat_map(|it| it.removals(&is_selected, is_whole));
-        let removals: BTreeSet<_> = removals.collect_small();
+        let removals: BTreeSet<_> = removals.collect();
         let recorded = removals.clone();
         let removed = self.with_gateways(move |all| {
             all.restrict(|registry| {

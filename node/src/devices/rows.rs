@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use netdb::{Name, NetDb, NodeId, Row, Stopped, Table, WriteError};
-use netnode_plan::{collect::CollectSmall, devices::MAX_NETWORKS, records::NetworkId};
+use netnode_plan::{devices::MAX_NETWORKS, records::NetworkId};
 use serde::{Deserialize, Serialize};
 
 use super::registry::{Device, Registry, Removal};
@@ -54,7 +54,7 @@ impl DeviceTables {
 
     pub(super) async fn read_removals(&self) -> Result<BTreeSet<Removal>, Stopped> {
         let decode = |row: &Row| decode_removal(row.key());
-        Ok(self.removals.list(b"").await?.iter().filter_map(decode).collect_small())
+        Ok(self.removals.list(b"").await?.iter().filter_map(decode).collect())
     }
 
     pub(super) async fn write_removals(&self, all: &BTreeSet<Removal>) -> Result<(), WriteError> {
@@ -112,7 +112,7 @@ impl DeviceTables {
             let listed = Listed { host, host_name, port: tunnel.port, device, is_orphaned: false };
             Some((key, serde_json::to_vec(&listed).ok()?))
         });
-        rows.collect_small()
+        rows.collect()
     }
 }
 

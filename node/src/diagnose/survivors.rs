@@ -18,7 +18,6 @@ use netdb::{MemberState, NodeId, Stopped};
 use netnode_kernel::Namespace;
 use netnode_plan::{
     access::{Connection, Workload},
-    collect::CollectSmall,
     host::planner::State,
     records::{NetworkId, Protocol},
     tables::{
@@ -91,15 +90,14 @@ async fn follow_containers(context: &Context) -> Result<(), Stopped> {
             } else {
                 credit.insert(key, left)
             };
-            publish(context, credit.keys().copied().collect_small());
+            publish(context, credit.keys().copied().collect());
         }
-        publish(context, credit.keys().copied().collect_small());
+        publish(context, credit.keys().copied().collect());
         let members = context.db.members().await?;
         let failed = members.iter().filter(|it| it.state == MemberState::Failed);
         let failed = failed.map(|it| it.member.id).filter(|it| nodes.contains(it));
         let unanswered = failed.filter(|it| credit.keys().all(|(_, (node, _))| node != it));
-        silent =
-            unanswered.map(|it| (it, Silence::after_round(silent.get(&it), now))).collect_small();
+        silent = unanswered.map(|it| (it, Silence::after_round(silent.get(&it), now))).collect();
         if nodes.len() == silent.len() {
             // Probe again after the timeout even if no row has changed, because a new local endpoint may be able to
             // send probes.

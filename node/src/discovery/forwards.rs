@@ -12,7 +12,6 @@ use std::{
 use netdb::Stopped;
 use netnode_docker::discovery::{Departures, Forward, Listing};
 use netnode_plan::{
-    collect::CollectSmall,
     host::{
         lb::{Kept, Spread},
         planner::{Forwards, Locals},
@@ -65,11 +64,11 @@ impl Forwarder {
             let departures = self.departures.entry(id.clone()).or_default();
             for Forward { network, address, to, kept } in departures.update(before, view, now) {
                 let Some(endpoint) = endpoint_of(id, &network, listing, &locals) else { continue };
-                let weights = to.into_iter().map(|at| (at, 1)).collect_small();
+                let weights = to.into_iter().map(|at| (at, 1)).collect();
                 let spread = Spread::new(
                     None,
                     &weights,
-                    kept.into_iter().map(|at| (at, Kept::All)).collect_small(),
+                    kept.into_iter().map(|at| (at, Kept::All)).collect(),
                 );
                 forwards.entry(endpoint).or_default().insert(address, spread);
             }

@@ -19,7 +19,7 @@ use netnode_api::{
     files::{self, Fsync},
 };
 use netnode_docker::discovery::Listing;
-use netnode_plan::{collect::CollectSmall, host::planner::Locals, records::NetworkId};
+use netnode_plan::{host::planner::Locals, records::NetworkId};
 use tokio::{sync::watch, time::sleep};
 
 use super::{
@@ -134,9 +134,8 @@ impl Publisher {
             return None;
         }
         let on_wanted = locals.iter().filter(|(_, local)| wanted.contains(&local.network));
-        let by_key: BTreeMap<_, _> = on_wanted
-            .filter_map(|(id, it)| Some((it.key.as_ref()?, (*id, it.network))))
-            .collect_small();
+        let by_key: BTreeMap<_, _> =
+            on_wanted.filter_map(|(id, it)| Some((it.key.as_ref()?, (*id, it.network)))).collect();
         let (mut rows, mut oversized) = (Rows::new(), BTreeSet::new());
         for (id, local) in &listing.containers {
             let container = &local.description;

@@ -11,7 +11,7 @@ use futures_util::FutureExt;
 use ipnet::IpNet;
 use netdb::{NetDb, NodeId, OwnerState, Stopped, Watch};
 use netnode_docker::discovery::{Attachment, Container, Listing, Placement, View};
-use netnode_plan::{collect::CollectSmall, host::planner::seen_as, records::NetworkId};
+use netnode_plan::{host::planner::seen_as, records::NetworkId};
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
@@ -156,15 +156,13 @@ impl Viewer {
         let mut view_of = |networks: BTreeSet<_>| {
             let networks =
                 networks.into_iter().filter_map(|it| Some((cluster_network(listing, it)?, it)));
-            let entry = views.entry(networks.collect_small());
+            let entry = views.entry(networks.collect());
             Arc::clone(entry.or_insert_with_key(|networks| Arc::new(self.view(&inputs, networks))))
         };
         let readers = || listing.readers().map(|(id, it)| (id, listing.networks_read_by(it)));
         Ok(Snapshot {
             combined: view_of(readers().flat_map(|(_, networks)| networks).collect()),
-            readers: readers()
-                .map(|(id, networks)| (id.clone(), view_of(networks)))
-                .collect_small(),
+            readers: readers().map(|(id, networks)| (id.clone(), view_of(networks))).collect(),
             networks: Arc::clone(&listing.networks),
         })
     }

@@ -6,10 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::IpNet;
 use netnode_api::endpoints::check_alias;
 use netnode_kernel::Sandboxes as OpenSandboxes;
-use netnode_plan::{
-    collect::CollectSmall,
-    host::{dns::Hostname, planner::Locals},
-};
+use netnode_plan::host::{dns::Hostname, planner::Locals};
 use netnode_runtime::tasks::spawn_blocking;
 
 use super::servers::Sandboxes;
@@ -39,6 +36,6 @@ impl Hostnames {
             let addresses = local.addresses.iter().map(IpNet::addr).collect();
             is_first.then(|| (local.netns.clone(), Hostname { name: name.clone(), addresses }))
         });
-        named.collect_small()
+        named.collect()
     }
 }

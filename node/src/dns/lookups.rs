@@ -12,7 +12,6 @@ use std::{
 };
 
 use netnode_dns::Observer;
-use netnode_plan::collect::CollectSmall;
 use netnode_runtime::lock;
 use tokio::{sync::Notify, time::Instant};
 
@@ -64,7 +63,7 @@ impl Lookups {
     pub(crate) fn resolved(&self, sandbox: &str) -> Resolved {
         let all = lock(&self.resolved);
         let names = all.get(sandbox).into_iter().flatten();
-        names.map(|(name, (_, addresses))| (name.clone(), addresses.clone())).collect_small()
+        names.map(|(name, (_, addresses))| (name.clone(), addresses.clone())).collect()
     }
 
     /// Forgets the names of all sandboxes for which `is_kept` returns false.

@@ -7,7 +7,7 @@ use std::{
     collections::BTreeMap, fs, future::pending, io, net::IpAddr, os::fd::OwnedFd, path::Path,
 };
 
-use netnode_plan::{collect::CollectSmall, host::planner::Local};
+use netnode_plan::host::planner::Local;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use tokio::io::unix::AsyncFd;
 
@@ -77,7 +77,7 @@ impl Network {
             resolvers: addresses(resolvers),
             upstreams: addresses(upstreams),
             is_internal: path.to_string_lossy().ends_with(INTERNAL_SUFFIX),
-            members: lines.filter_map(member).collect_small(),
+            members: lines.filter_map(member).collect(),
         })
     }
 }

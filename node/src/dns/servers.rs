@@ -21,7 +21,7 @@ use netnode_kernel::{
     connect_to_resolver, end_dns_redirect, guard_engine, is_dns_redirected, is_routed_to_host,
     open_dns_sockets, redirect_podman, reuse_dns_sockets,
 };
-use netnode_plan::{collect::CollectSmall, host::links::HOST, records::NetworkId};
+use netnode_plan::{host::links::HOST, records::NetworkId};
 use netnode_runtime::tasks::spawn_blocking;
 use tokio::{
     runtime::Handle,
@@ -382,7 +382,7 @@ impl Servers {
         let servers = mem::take(&mut self.running).into_values();
         let sockets: SavedSockets = servers
             .map(|mut server| (fd_store_name(server.namespace.id()), mem::take(&mut server.files)))
-            .collect_small();
+            .collect();
         if systemd::is_managed() {
             return;
         }

@@ -11,7 +11,6 @@ use std::{
 use netnode_api::doctor::Cause;
 use netnode_kernel::{is_v6_disabled, keep_udp_reply_source};
 use netnode_plan::{
-    collect::CollectSmall,
     host::planner::{EgressLink, Local, Locals},
     records::{EndpointId, Protocol},
     tables,
@@ -71,7 +70,7 @@ impl Endpoints {
     async fn limit_all(&self, locals: &Locals) {
         let mut all: Vec<_> = locals.iter().filter(|(_, it)| it.exit_mtu.is_some()).collect();
         all.sort_by_key(|(_, local)| Reverse(local.exit_mtu));
-        let smallest: BTreeMap<_, _> = all.iter().map(|(id, it)| (&it.netns, **id)).collect_small();
+        let smallest: BTreeMap<_, _> = all.iter().map(|(id, it)| (&it.netns, **id)).collect();
         for id in smallest.into_values() {
             self.limit_mtu(id).await;
         }

@@ -13,7 +13,6 @@ use std::{
 use netnode_api::{doctor::Cause, traffic::Flow};
 use netnode_kernel::{FlowCount, FlowCounter, FlowCounters, Sandboxes};
 use netnode_plan::{
-    collect::CollectSmall,
     host::{links::Netns, planner::Local},
     records::{Direction, EndpointId, NetworkId},
     tables::Rows,
@@ -283,7 +282,7 @@ fn read_counters(
                 (count.bytes - earlier.bytes, count.opened.saturating_sub(earlier.opened));
             (*pair, FlowCount { bytes, opened })
         });
-        sent.insert(*network, since.collect_small());
+        sent.insert(*network, since.collect());
         *before = now;
     }
     Ok(sent)

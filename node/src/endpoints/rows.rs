@@ -14,7 +14,6 @@ use std::{
 use netdb::{Filter, Lifetime, Network, NodeId, OwnerState, Stopped, Table, WriteError};
 use netnode_api::doctor::Cause;
 use netnode_plan::{
-    collect::CollectSmall,
     host::{
         mesh,
         planner::{self, Local, Locals, OwnRow, State},
@@ -287,8 +286,7 @@ impl RowPublisher {
         loop {
             sleep(interval).await;
             let Ok(differing) = self.differing_rows().await else { return };
-            let persistent: BTreeSet<OwnRow> =
-                differing.intersection(&before).copied().collect_small();
+            let persistent: BTreeSet<OwnRow> = differing.intersection(&before).copied().collect();
             before = differing;
             let Ok(failed) = self.repair_rows(persistent, &sandboxes).await else { return };
             self.unpublished.send_replace(failed);
@@ -385,7 +383,7 @@ impl RowPublisher {
         let published = self.env.db.rows(own).await?.into_iter().filter_map(|(_, row)| {
             Some((ServiceId(row.key().try_into().ok()?), records::decode(row.value()).ok()?))
         });
-        Ok(published.collect_small())
+        Ok(published.collect())
     }
 
     async fn delete(&self, network: NetworkId, table: &str, key: &[u8]) -> Result<(), RowError> {

@@ -11,7 +11,6 @@ use std::{
 use netdb::{Name, Stopped};
 use netnode_kernel::{Hold, Namespace, Sandboxes, foreign_links, is_dockers_mount, open_sandbox};
 use netnode_plan::{
-    collect::CollectSmall,
     host::{
         links::{HOST, Identity, Mark},
         planner::{Local, Locals},
@@ -130,7 +129,7 @@ impl SandboxHandles {
     ) -> Result<LinkName, LinkNameError> {
         let locals = self.planning.locals();
         let here = locals.values().filter(|local| local.netns == sandbox);
-        let mut taken: BTreeSet<&LinkName> = taken.into_iter().collect_small();
+        let mut taken: BTreeSet<&LinkName> = taken.into_iter().collect();
         taken.extend(here.flat_map(Local::interfaces));
         // Generate one more candidate name than there are names in use, so that at least one candidate is free.
         let mut names = (0..=taken.len()).map(|n| format!("{prefix}{n}"));

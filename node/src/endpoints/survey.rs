@@ -9,7 +9,6 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 use netdb::{EventsError, Member, NetDb, NodeEvent, NodeId};
 use netnode_api::doctor::Cause;
 use netnode_kernel::HostChanges;
-use netnode_plan::collect::CollectSmall;
 use netnode_runtime::tasks::spawn_blocking;
 use tokio::{
     sync::watch,
@@ -92,7 +91,7 @@ pub(super) async fn survey(
     let others = members.iter().filter(|info| info.member.id != me);
     let routes = db.routes().await.ok()?;
     let routes: BTreeMap<NodeId, IpAddr> =
-        routes.into_iter().map(|(node, at)| (node, at.ip())).collect_small();
+        routes.into_iter().map(|(node, at)| (node, at.ip())).collect();
     let route_to = |member: &Member| routes.get(&member.id).copied();
     let others: Vec<IpAddr> =
         others.map(|info| route_to(&info.member).unwrap_or(info.member.addr.ip())).collect();

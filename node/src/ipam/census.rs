@@ -4,13 +4,10 @@
 use std::collections::BTreeMap;
 
 use netdb::{MemberState, NetDb, NodeId, ServeError, Stopped};
-use netnode_plan::{
-    collect::CollectSmall,
-    numbers::{
-        ring::{Report, Ring},
-        spaces::SpaceId,
-        usage::{self, MAX_ASKED, Totals},
-    },
+use netnode_plan::numbers::{
+    ring::{Report, Ring},
+    spaces::SpaceId,
+    usage::{self, MAX_ASKED, Totals},
 };
 
 use super::Ipam;
@@ -66,10 +63,8 @@ impl Ipam {
             for (index, (id, known)) in ids.iter().zip(known).enumerate() {
                 let Some(known) = known else { continue };
                 let report = |of: &Vec<Option<Report>>| of.get(index).copied().flatten();
-                let reports = responses
-                    .iter()
-                    .filter_map(|(node, of)| Some((*node, report(of)?)))
-                    .collect_small();
+                let reports =
+                    responses.iter().filter_map(|(node, of)| Some((*node, report(of)?))).collect();
                 census.spaces.insert(*id, Totals::new(&known, &reports));
             }
         }
@@ -97,5 +92,5 @@ async fn collect_reports(
     let question = usage::question(ids);
     let ask = async |node| usage::answered(&db.ask(node, TOPIC, question.clone()).await.ok()?).ok();
     let responses = rpc::ask_all(nodes.iter().copied(), MAX_CONCURRENT_NODES, ask).await;
-    responses.into_iter().filter_map(|(node, reports)| Some((node, reports?))).collect_small()
+    responses.into_iter().filter_map(|(node, reports)| Some((node, reports?))).collect()
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use netdb::{MemberInfo, MemberState, NetDb, NodeId, Stopped, Table, Watch};
 use netnode_api::doctor::Cause;
-use netnode_plan::{collect::CollectSmall, records::LOST};
+use netnode_plan::records::LOST;
 use tokio::sync::watch;
 
 use super::{Ipam, StartError};
@@ -50,7 +50,7 @@ impl Ipam {
             let _ = table.delete(node.0).await;
         }
         // A node that joined but never ran appears only in the admission records.
-        let mut down: BTreeMap<_, _> = self.db.admitted().await?.into_iter().collect_small();
+        let mut down: BTreeMap<_, _> = self.db.admitted().await?.into_iter().collect();
         for MemberInfo { member, name, state, .. } in self.db.members().await? {
             match name.filter(|_| state == MemberState::Failed) {
                 Some(name) => down.insert(member.id, name),
@@ -67,7 +67,7 @@ impl Ipam {
 }
 
 async fn read(table: &Table) -> Result<LostNodes, Stopped> {
-    Ok(text_by_node(table).await?.into_iter().collect_small())
+    Ok(text_by_node(table).await?.into_iter().collect())
 }
 
 async fn track(db: &NetDb, table: &Table, rows: &mut Watch, sender: &watch::Sender<LostNodes>) {

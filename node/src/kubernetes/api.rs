@@ -12,7 +12,6 @@ use std::{
 
 use data_encoding::BASE64;
 use hyper::StatusCode;
-use netnode_plan::collect::CollectSmall;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::{
@@ -77,7 +76,7 @@ impl ApiServer {
             |text: &str| serde_json::from_slice(&BASE64.decode(text.as_bytes()).ok()?).ok();
         let entries =
             data.into_iter().map(|(node, text)| (node, decode(&text).unwrap_or(Entry::Unknown)));
-        Ok(Directory { version: metadata.resource_version, entries: entries.collect_small() })
+        Ok(Directory { version: metadata.resource_version, entries: entries.collect() })
     }
 
     /// Sets or removes a node's entry in the Secret through which nodes find their cluster. With `if_version`, fails if

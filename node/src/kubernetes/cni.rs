@@ -16,7 +16,7 @@ use netnode_api::{
     endpoints::EndpointState,
     networks::{CreateNetwork, Network, Resource},
 };
-use netnode_plan::{collect::CollectSmall, host::links::HOST};
+use netnode_plan::host::links::HOST;
 use serde_json::{Value, json};
 
 use super::{
@@ -104,7 +104,7 @@ fn pod_network(options: &Options) -> CreateNetwork {
         name: options.pod_network.clone(),
         subnets: options.pod_subnets.iter().map(ToString::to_string).collect(),
         ipv6: options.pod_subnets.iter().any(|subnet| subnet.addr().is_ipv6()),
-        options: options.driver_settings.iter().cloned().chain([routed]).collect_small(),
+        options: options.driver_settings.iter().cloned().chain([routed]).collect(),
         or_existing: true,
         compare: true,
         ..CreateNetwork::default()

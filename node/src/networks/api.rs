@@ -2,7 +2,6 @@
 
 use netnode_api::networks::{Network, NetworkConflict, Resource, Subnet};
 use netnode_plan::{
-    collect::CollectSmall,
     records::{NetworkId, NetworkRecord, Subnet as SubnetRecord},
     tables::{
         catalog::{Claim, Listed},
@@ -43,6 +42,6 @@ fn subnet_to_api(record: &SubnetRecord) -> Subnet {
         subnet: record.prefix.to_string(),
         gateway: record.gateway.map(|gateway| gateway.to_string()),
         ip_range: record.range.map(|range| range.to_string()),
-        aux_addresses: aux.collect_small(),
+        aux_addresses: aux.collect(),
     }
 }

@@ -2,10 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use netnode_plan::{
-    collect::CollectSmall,
-    records::{NetworkId, NetworkRecord},
-};
+use netnode_plan::records::{NetworkId, NetworkRecord};
 use serde::{Deserialize, Serialize};
 
 use crate::runtime::state_file::{Recovery, StateFile, StateFileError};
@@ -39,7 +36,7 @@ impl LocalNetworks {
     pub(super) fn load(state_dir: &Path) -> Result<Self, StateFileError> {
         let file = StateFile::new(state_dir, FILE, RECOVERY);
         let Content { networks } = file.load()?;
-        Ok(Self { file, networks: networks.into_iter().collect_small() })
+        Ok(Self { file, networks: networks.into_iter().collect() })
     }
 
     pub(super) fn all(&self) -> &BTreeMap<NetworkId, NetworkRecord> {
@@ -58,7 +55,7 @@ impl LocalNetworks {
         let others = self.networks.clone().into_iter().filter(|(other, _)| *other != id);
         let content = Content { networks: others.chain(record.map(|it| (id, it))).collect() };
         self.file.save(&content)?;
-        self.networks = content.networks.into_iter().collect_small();
+        self.networks = content.networks.into_iter().collect();
         Ok(())
     }
 }

@@ -12,7 +12,7 @@ use std::{
 
 use netdb::Name;
 use netnode_api::doctor::Cause;
-use netnode_plan::{collect::CollectSmall, records::NetworkId, tables::catalog::Catalog};
+use netnode_plan::{records::NetworkId, tables::catalog::Catalog};
 use netnode_runtime::{
     fallbacks::Fallback,
     lock,
@@ -47,7 +47,7 @@ impl RemovedNames {
     pub(super) fn load(state_dir: &Path) -> Self {
         let file = Arc::new(StateFile::new(state_dir, FILE, Recovery::Rebuild));
         let Content { names } = file.load_or_default();
-        Self { names: Arc::new(Mutex::new(names.into_iter().collect_small())), file }
+        Self { names: Arc::new(Mutex::new(names.into_iter().collect())), file }
     }
 
     /// Records a removal.

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use netdb::{Dot, Filter, Lifetime, MemberState, Name, NodeId};
 use netnode_plan::{
-    collect::CollectSmall,
     numbers::ring::Ring,
     records::{ATTACHMENTS, NetworkId},
     tables::catalog::{Listed, Scope},
@@ -36,10 +35,9 @@ impl Networks {
     ) -> Result<BTreeMap<NodeId, Name>, JoinScopeError> {
         let members = self.db.members().await?;
         let states: BTreeMap<NodeId, MemberState> =
-            members.iter().map(|info| (info.member.id, info.state)).collect_small();
+            members.iter().map(|info| (info.member.id, info.state)).collect();
         let state = |node: &NodeId| states.get(node).copied();
-        let mut away: BTreeMap<NodeId, Name> =
-            self.db.admitted().await?.into_iter().collect_small();
+        let mut away: BTreeMap<NodeId, Name> = self.db.admitted().await?.into_iter().collect();
         away.retain(|node, _| *node != self.db.id() && state(node) != Some(MemberState::Left));
         let roster = self.db.roster().await?;
         away.retain(|node, _| !roster.nodes.get(node).is_some_and(|entry| entry.is_given_up));
@@ -74,7 +72,7 @@ impl Networks {
     ) -> Result<BTreeMap<NodeId, Dot>, JoinScopeError> {
         let filter = Filter { include_failed: true, ..cluster_filter(table, Lifetime::Owner, key) };
         let rows = self.db.rows(filter).await?.into_iter();
-        Ok(rows.map(|(_, row)| (row.entry.row.owner, row.entry.dot)).collect_small())
+        Ok(rows.map(|(_, row)| (row.entry.row.owner, row.entry.dot)).collect())
     }
 
     /// The nodes that own address ranges in a network.

@@ -9,7 +9,6 @@ use std::{
 use netnode_api::policies::{ChangedRules, Policy};
 use netnode_plan::{
     access::{ANY_SUBJECT, Group, Identity, NONE, Rule, Source, Workload, entries, normalise},
-    collect::CollectSmall,
     exposure::{self, detached_port},
     records::{Direction, EndpointId, NetworkId, StoredRule},
     tables::catalog::Catalog,
@@ -126,7 +125,7 @@ impl Overview {
                 workload: member.workload(catalog),
             }));
         }
-        let groups = members.iter().flat_map(|it| &it.workload.identity.0).cloned().collect_small();
+        let groups = members.iter().flat_map(|it| &it.workload.identity.0).cloned().collect();
         NetworkView { all: self, catalog, id, members, groups }
     }
 
@@ -149,7 +148,7 @@ impl NetworkView<'_> {
             found.insert(key, self.select(ANY_SUBJECT));
         }
         let stored: BTreeSet<_> =
-            self.catalog.rules(self.id).map(|it| (&it.subject, it.direction)).collect_small();
+            self.catalog.rules(self.id).map(|it| (&it.subject, it.direction)).collect();
         for (subject, direction) in stored {
             let key = (subject.clone(), direction, "command", self.stored(subject, direction));
             found.insert(key, self.select(subject));
@@ -348,7 +347,7 @@ impl NetworkView<'_> {
             let future = Workload::new(identity, None, self.id, self.catalog);
             return [(subject.to_owned(), count(&future))].into();
         }
-        selected.iter().map(|it| (it.member.name.to_string(), count(&it.workload))).collect_small()
+        selected.iter().map(|it| (it.member.name.to_string(), count(&it.workload))).collect()
     }
 
     /// Reports a rule whose subject or client matches nothing.

@@ -13,7 +13,6 @@ use std::{
 };
 
 use netnode_api::doctor::Cause;
-use netnode_plan::collect::CollectSmall;
 use netnode_runtime::lock;
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 use sd_notify::NotifyState;
@@ -90,7 +89,7 @@ pub(crate) fn take_fds(is_wanted: impl Fn(&str) -> bool) -> SavedSockets {
         Mutex::new(all)
     });
     let mut all = lock(&INHERITED);
-    all.extract_if(.., |name, _| is_wanted(name)).collect_small()
+    all.extract_if(.., |name, _| is_wanted(name)).collect()
 }
 
 fn inherited_fds(mut take: impl FnMut(String, OwnedFd)) -> io::Result<()> {

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use netdb::{Lifetime, Name, NetDb, NodeId, OwnerState, Requests, Stopped};
 use netnode_plan::{
-    collect::CollectSmall,
     records::{ATTACHMENTS, NetworkId, ServiceRecord},
     tables::{
         Rows,
@@ -149,10 +148,7 @@ async fn local_backends(
         });
         (network, backends::settle(serving))
     };
-    Ok(networks
-        .filter(|network| only.is_none_or(|only| only == *network))
-        .map(backends)
-        .collect_small())
+    Ok(networks.filter(|network| only.is_none_or(|only| only == *network)).map(backends).collect())
 }
 
 /// Queries the nodes that replicate a network. If there are no such nodes, the network has no backends.

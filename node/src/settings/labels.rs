@@ -2,10 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use netnode_plan::{
-    collect::CollectSmall,
-    records::{MAX_LABEL, MAX_LABELS},
-};
+use netnode_plan::records::{MAX_LABEL, MAX_LABELS};
 
 use super::text::SettingValue;
 
@@ -20,7 +17,7 @@ impl SettingValue for Labels {
         let all: BTreeMap<String, String> = words
             .map(|word| word.split_once('=').unwrap_or((word, "")))
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
-            .collect_small();
+            .collect();
         let fits = |(name, value): (&String, &String)| {
             !name.is_empty() && name.len() <= MAX_LABEL && value.len() <= MAX_LABEL
         };

@@ -5,10 +5,7 @@ use std::{collections::BTreeMap, net::Ipv4Addr, time::Duration};
 use netdb::Time;
 use netnode_api::doctor::Cause;
 use netnode_kernel::{MtuProber, path_mtus, set_path_mtus};
-use netnode_plan::{
-    collect::CollectSmall,
-    wireguard::{MTU_ROUND, PathMtus, Stage},
-};
+use netnode_plan::wireguard::{MTU_ROUND, PathMtus, Stage};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
@@ -50,7 +47,7 @@ pub(super) async fn run(
         // Ignore an empty list of paths. It is empty just after a start, and would discard the MTU limits that the
         // previous process has set.
         if !link.paths.is_empty() {
-            mtus.handle_paths(link.mtu, paths.collect_small());
+            mtus.handle_paths(link.mtu, paths.collect());
         }
         let now = Time(0) + started.elapsed();
         let round = mtus.next_round(now);

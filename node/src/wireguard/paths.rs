@@ -8,12 +8,9 @@ use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 use netdb::{MemberState, NodeId, Time};
 use netnode_api::doctor::Cause;
 use netnode_kernel::{HostChanges, LinkSetup};
-use netnode_plan::{
-    collect::CollectSmall,
-    wireguard::{
-        Announcement, DEFAULT_PORT, Device, Keys, MAX_MTU, Member, Output, PeerPath, Peers,
-        SENT_PERIOD, Stage, TICK,
-    },
+use netnode_plan::wireguard::{
+    Announcement, DEFAULT_PORT, Device, Keys, MAX_MTU, Member, Output, PeerPath, Peers,
+    SENT_PERIOD, Stage, TICK,
 };
 use netnode_runtime::tasks::spawn_blocking;
 use tokio::{sync::watch, time::Instant};
@@ -274,7 +271,7 @@ impl PathTask {
             Some((node, Member { announcement: Arc::clone(announcement), is_live, named }))
         });
         let draw = self.peers.own().draw;
-        self.peers.handle_members(self.now(), members.collect_small());
+        self.peers.handle_members(self.now(), members.collect());
         if self.peers.own().draw != draw {
             tracing::warn!(
                 "another host uses the same WireGuard tunnel addresses; choosing new addresses for this host"
@@ -303,7 +300,7 @@ impl PathTask {
     fn status(&self) -> LinkStatus {
         LinkStatus {
             own: self.peers.own().clone(),
-            paths: self.peers.paths().collect_small(),
+            paths: self.peers.paths().collect(),
             obstacle: self.obstacle,
             mtu: self.mtu(),
             has_varying_port: self.peers.has_varying_port(),

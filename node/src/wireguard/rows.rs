@@ -5,10 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use netdb::{Event, EventKind, EventsError, MemberState, NetDb, NodeId, Stopped, Table, Watch};
-use netnode_plan::{
-    collect::CollectSmall,
-    wireguard::{Directory, SWITCH_KEY},
-};
+use netnode_plan::wireguard::{Directory, SWITCH_KEY};
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -139,16 +136,16 @@ impl ViewTask {
         }
         let (roster, members) = (self.db.roster().await?, self.db.members().await?);
         let states: BTreeMap<_, _> =
-            members.iter().map(|info| (info.member.id, info.state)).collect_small();
+            members.iter().map(|info| (info.member.id, info.state)).collect();
         let admitted = roster.nodes.iter().filter(|(_, entry)| !entry.has_left);
         let state = |node| states.get(node).copied().unwrap_or(MemberState::Failed);
-        self.view.members = admitted.map(|(node, _)| (*node, state(node))).collect_small();
+        self.view.members = admitted.map(|(node, _)| (*node, state(node))).collect();
         let ClusterView { directory, members, .. } = &mut self.view;
         let non_members =
             directory.iter().map(|(node, _)| node).filter(|node| !members.contains_key(node));
         let since =
             |node| (node, self.non_members.get(&node).copied().unwrap_or_else(Instant::now));
-        self.non_members = non_members.map(since).collect_small();
+        self.non_members = non_members.map(since).collect();
         let is_first = members.iter().find(|(_, state)| **state == MemberState::Alive);
         let is_first = is_first.is_some_and(|(node, _)| *node == self.db.id());
         for (node, _) in

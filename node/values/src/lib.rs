@@ -7,7 +7,6 @@
 
 extern crate alloc;
 
-pub mod collect;
 mod driver;
 mod family;
 mod link_name;

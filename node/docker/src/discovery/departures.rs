@@ -10,8 +10,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use netnode_api::values::collect::CollectSmall;
-
 use super::{Container, Description, View, labels::are_replicas};
 
 /// How long connections to a departed container's address are forwarded to its replicas.
@@ -110,7 +108,5 @@ fn routed(view: &View) -> impl Iterator<Item = &Container> {
 }
 
 fn routed_addresses(view: &View) -> BTreeMap<(&String, IpAddr), &Arc<Description>> {
-    routed(view)
-        .flat_map(|it| it.placement.addresses().map(|key| (key, &it.description)))
-        .collect_small()
+    routed(view).flat_map(|it| it.placement.addresses().map(|key| (key, &it.description))).collect()
 }

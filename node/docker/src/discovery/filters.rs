@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use netnode_api::values::collect::CollectSmall;
 use regex_lite::{Regex, RegexBuilder};
 use serde::Deserialize;
 
@@ -48,8 +47,7 @@ impl Filters {
             Values::List(list) => (name, list),
             Values::Set(set) => (name, set.into_keys().collect()),
         });
-        let values: BTreeMap<_, _> =
-            values.filter(|(_, values)| !values.is_empty()).collect_small();
+        let values: BTreeMap<_, _> = values.filter(|(_, values)| !values.is_empty()).collect();
         if values.values().flatten().count() > MAX_VALUES {
             return Err(format!("too many filter values; the limit is {MAX_VALUES}"));
         }

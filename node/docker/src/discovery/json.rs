@@ -6,7 +6,6 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use netnode_api::values::collect::CollectSmall;
 use serde_json::{Map, Value, json};
 
 use super::{Container, LocalNetwork, View};
@@ -109,7 +108,7 @@ pub fn details(container: &Container) -> Value {
 
 fn labels(container: &Container) -> BTreeMap<&str, &str> {
     let own = container.description.labels.iter().map(|(key, value)| (&**key, &**value));
-    own.chain([(HOST_LABEL, &*container.host)]).collect_small()
+    own.chain([(HOST_LABEL, &*container.host)]).collect()
 }
 
 fn networks(container: &Container) -> Map<String, Value> {

@@ -9,10 +9,7 @@ use std::{
     time::SystemTime,
 };
 
-use netnode_api::values::{
-    collect::CollectSmall,
-    published::{Bind, Front, Published},
-};
+use netnode_api::values::published::{Bind, Front, Published};
 use netnode_api::{
     services::PublishedPort,
     values::ports::{PortRange, bind_prefix},
@@ -120,11 +117,7 @@ impl LocalContainer {
         let settings = &container.network_settings;
         let placement = Placement {
             mode: container.host_config.network_mode.clone(),
-            networks: settings
-                .networks
-                .iter()
-                .map(|on| (on.0.clone(), attachment(on)))
-                .collect_small(),
+            networks: settings.networks.iter().map(|on| (on.0.clone(), attachment(on))).collect(),
             bindings: ListedPort::all(&settings.ports).collect(),
         };
         // Show a container as stopping only if it has a netnode endpoint. For other containers, the plugin doesn't
@@ -134,7 +127,7 @@ impl LocalContainer {
         Self {
             name: name.to_ascii_lowercase(),
             own_names: own_names(container, service.is_some()),
-            links: links.collect_small(),
+            links: links.collect(),
             networks: joined.into_iter().map(attachment).collect(),
             ports: docker_ports(container),
             bound_ports: bound_ports(&placement.bindings),
@@ -209,7 +202,7 @@ pub(crate) fn docker_ports(container: &Container) -> Vec<PublishedPort> {
 /// Combines the ports that Docker has published into ranges.
 fn bound_ports(bindings: &[ListedPort]) -> Vec<BoundRange> {
     let mut ranges: Vec<Published> = Vec::new();
-    for port in bindings.iter().filter_map(ListedPort::mapping).collect_small::<BTreeSet<_>>() {
+    for port in bindings.iter().filter_map(ListedPort::mapping).collect::<BTreeSet<_>>() {
         let continues = |Published { front, to }: &Published| {
             (&front.bind, front.protocol) == (&port.front.bind, port.front.protocol)
                 && front.port.checked_add(front.count) == Some(port.front.port)

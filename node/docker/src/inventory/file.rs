@@ -5,10 +5,7 @@
 
 use std::{collections::BTreeMap, fs, io, path::Path, time::Duration};
 
-use netnode_api::{
-    files::{self, Fsync},
-    values::collect::CollectSmall,
-};
+use netnode_api::files::{self, Fsync};
 use netnode_runtime::tasks;
 use tokio::time::sleep;
 
@@ -39,8 +36,7 @@ impl Inventory {
             let (all, path, before) =
                 (self.read().containers.clone(), path.to_owned(), saved.clone());
             let save = move || {
-                let all: BTreeMap<_, _> =
-                    all.iter().map(|(id, it)| (id, it.as_ref())).collect_small();
+                let all: BTreeMap<_, _> = all.iter().map(|(id, it)| (id, it.as_ref())).collect();
                 let json = serde_json::to_vec(&all)?;
                 if json != before {
                     files::replace(&path, &json, Fsync::Never)?;

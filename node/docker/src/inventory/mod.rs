@@ -21,7 +21,7 @@ use std::{
 
 pub(crate) use described::docker_ports;
 pub use described::{BoundRange, LocalContainer};
-use netnode_api::{services::PublishedPort, values::collect::CollectSmall};
+use netnode_api::services::PublishedPort;
 pub use resolve::{Resolution, Resolver};
 use tokio::{
     sync::{Notify, watch},
@@ -136,7 +136,7 @@ impl Inventory {
             };
             (spec.name.clone(), network)
         });
-        let networks = Arc::new(networks.collect_small());
+        let networks = Arc::new(networks.collect());
         self.0.listing.send_if_modified(|listing| {
             let is_new = !listing.has_networks || listing.networks != networks;
             (listing.networks, listing.has_networks) = (networks, true);

@@ -8,7 +8,6 @@ use std::{
 };
 
 use netnode_plan::{
-    collect::CollectSmall,
     host::{
         links::{Kind, Link, Netns, Setting},
         overlay::VXLAN,
@@ -93,7 +92,7 @@ impl<'a> Session<'a> {
     /// Deletes several links of one namespace at once, as a link group. Links that this doesn't remove are then deleted
     /// individually, so that each failure gets its own error.
     fn remove_links(&mut self, at: &Netns, run: &[Action]) {
-        let names = run.iter().filter_map(removed_link).collect_small();
+        let names = run.iter().filter_map(removed_link).collect();
         let removed =
             self.enter(at).and_then(|netns| link_group::remove(&mut netns.socket, &names));
         let removed = removed.unwrap_or_else(|error| {

@@ -10,7 +10,6 @@ use std::{
 use ipnet::IpNet;
 use netlink_packet_core::NLM_F_REQUEST;
 use netnode_plan::{
-    collect::CollectSmall,
     host::{
         firewall::{DOCKER_GATEWAY_BRIDGE, HostBridge, HostPort},
         planner::DockerGateway,
@@ -56,7 +55,7 @@ pub fn docker_gateway(
         |link: &&RawLink| bridge.is_some_and(|it| link.number(IFLA_MASTER) == Some(it.index()));
     let ports = all.iter().filter(is_port);
     let mut ports: BTreeMap<u32, &RawLink> =
-        ports.filter_map(|port| Some((port.number(IFLA_LINK_NETNSID)?, port))).collect_small();
+        ports.filter_map(|port| Some((port.number(IFLA_LINK_NETNSID)?, port))).collect();
     let subnets = nets::addresses(&mut socket)?.into_iter();
     let subnets: Vec<IpNet> = subnets
         .filter(|(name, _)| name.as_str() == DOCKER_GATEWAY_BRIDGE)

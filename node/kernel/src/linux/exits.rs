@@ -12,10 +12,7 @@ use netlink_packet_route::{
     route::{RouteAttribute, RouteFlags, RouteMetric, RouteProtocol},
     rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange},
 };
-use netnode_plan::{
-    collect::CollectSmall,
-    host::links::{Kind, REPLY_TABLE, Route},
-};
+use netnode_plan::host::links::{Kind, REPLY_TABLE, Route};
 use socket2::{Domain, Socket as Datagrams, Type};
 
 use super::{
@@ -166,5 +163,5 @@ fn veth_mtus(socket: &mut Socket) -> io::Result<BTreeMap<u32, u32>> {
         link.decode().and_then(|link| read::decode_kind(&link, || None)) == Some(Kind::VethEnd)
     };
     let veths = links::dump(socket)?.into_iter().filter(is_veth);
-    Ok(veths.map(|link| (link.index(), link.mtu())).collect_small())
+    Ok(veths.map(|link| (link.index(), link.mtu())).collect())
 }

@@ -11,7 +11,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use netnode_plan::collect::CollectSmall;
 use nix::{
     poll::{PollFd, PollFlags, PollTimeout, poll},
     sched::{CloneFlags, setns},
@@ -62,7 +61,7 @@ impl Sandboxes {
                 // A new UTS namespace inherits the host's name, so ignore a name that is equal to it.
                 Some((sandbox, hostname())).filter(|(_, name)| *name != own)
             };
-            sandboxes.into_iter().filter_map(read).collect_small()
+            sandboxes.into_iter().filter_map(read).collect()
         };
         // Use a temporary thread, because it remains in the last namespace that it entered.
         thread::scope(|scope| {

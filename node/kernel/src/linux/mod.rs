@@ -59,7 +59,6 @@ use std::{
 };
 
 use netnode_plan::{
-    collect::CollectSmall,
     host::{
         firewall::{Edit, SeenFirewall},
         links::{Netns, Seen, SeenLink},
@@ -216,7 +215,7 @@ pub fn uplinks(to: &[IpAddr]) -> Result<Uplinks, KernelError> {
     let (mut socket, links) =
         host.map_err(|error| KernelError::new("list the host's interfaces", error))?;
     let found = |to: &IpAddr| Some((*to, underlay(&mut socket, &links, *to).ok()?));
-    let underlays = to.iter().filter_map(found).collect_small();
+    let underlays = to.iter().filter_map(found).collect();
     Ok(Uplinks { foreign: unmanaged_link_mtus(&links), underlays })
 }
 
@@ -230,7 +229,7 @@ pub fn foreign_links(sandbox: &Namespace) -> io::Result<BTreeSet<LinkName>> {
 
 fn unmanaged_link_mtus(links: &[RawLink]) -> BTreeMap<LinkName, u32> {
     let foreign = links.iter().filter(|link| link.mark().is_none());
-    foreign.filter_map(|link| Some((link.name()?, link.mtu()))).collect_small()
+    foreign.filter_map(|link| Some((link.name()?, link.mtu()))).collect()
 }
 
 fn underlay(socket: &mut Socket, links: &[RawLink], to: IpAddr) -> io::Result<Underlay> {

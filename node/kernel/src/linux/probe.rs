@@ -19,7 +19,6 @@ use netlink_packet_route::{
     neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage},
 };
 use netnode_plan::{
-    collect::CollectSmall,
     host::{
         links::{Kind, Link, Mark, Setting},
         reconcile::LinkChange,
@@ -148,5 +147,5 @@ fn resolved_neighbours(socket: &mut Socket, asked: &[IpAddr]) -> io::Result<BTre
         let address = address.filter(|address| asked.contains(address))?;
         Some((address, mac.filter(|mac| mac.is_an_interfaces())?))
     });
-    Ok(answered.collect_small())
+    Ok(answered.collect())
 }

@@ -14,7 +14,7 @@ use netlink_packet_route::{
     link::{AfSpecInet, AfSpecInet6, AfSpecUnspec, LinkAttribute},
     neighbour_table::{NeighbourTableAttribute, NeighbourTableMessage, NeighbourTableParameter},
 };
-use netnode_plan::{collect::CollectSmall, host::links::Setting, records::LinkName};
+use netnode_plan::{host::links::Setting, records::LinkName};
 use rustix::fs::{Mode, OFlags, openat};
 
 use super::socket::{Request, Socket};
@@ -101,7 +101,7 @@ pub(super) fn bridge_sysctls(name: &LinkName) -> SysctlValues {
         let text = fs::read_to_string(format!("{SYSCTL_DIR}/{directory}/{file}")).ok()?;
         Some((setting, text.trim().parse().ok()?))
     };
-    BRIDGE_SETTINGS.into_iter().filter_map(value).collect_small()
+    BRIDGE_SETTINGS.into_iter().filter_map(value).collect()
 }
 
 /// Settings of neighbour discovery, by the index of the link.

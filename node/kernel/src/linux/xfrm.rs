@@ -19,7 +19,6 @@ use netlink_packet_xfrm::{
     policy, state,
 };
 use netnode_plan::{
-    collect::CollectSmall,
     host::{
         firewall::{Protocol, SOURCE_MASK, SOURCE_PORTS},
         ipsec::{Association, IpsecChange, Key, MIN_SPI, Made, Policy, REQUEST_ID, Seen, Senders},
@@ -73,10 +72,10 @@ impl Xfrm {
         Ok(Seen {
             associations: associations
                 .filter_map(|body| association(&state::ModifyMessage::parse(body).ok()?))
-                .collect_small(),
+                .collect(),
             policies: policies
                 .filter_map(|body| policy(&policy::ModifyMessage::parse(body).ok()?))
-                .collect_small(),
+                .collect(),
         })
     }
 

@@ -21,7 +21,6 @@ pub use syntax::{Domain, NONE, Ports, Rule, RuleError, Source, Target, entries, 
 pub use zone::{PRIVATE, RESERVED, Zone};
 
 use crate::{
-    collect::CollectSmall,
     records::{Backend, Direction, NetworkId, PolicyLabels, Protocol},
     tables::catalog::Catalog,
 };
@@ -198,7 +197,7 @@ impl Identity {
             names
                 .map(|name| Group::Name(name.to_ascii_lowercase()))
                 .chain(project.map(Group::Project))
-                .collect_small(),
+                .collect(),
         )
     }
 

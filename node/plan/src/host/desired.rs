@@ -4,7 +4,6 @@
 use alloc::collections::BTreeSet;
 
 use crate::{
-    collect::CollectSmall,
     host::{
         firewall::{self, Egress, Firewall, HostFirewall, SandboxFirewall},
         links::{self, Link, Netns},
@@ -80,7 +79,7 @@ impl Desired {
         let routed = host.routed.values().flat_map(|routed| &routed.subnets);
         let out =
             open.flat_map(|bridge| &bridge.subnets).chain(routed).map(|net| Family::of(net.addr()));
-        out.chain(host.backend_families()).collect_small()
+        out.chain(host.backend_families()).collect()
     }
 
     /// Whether IPv6 packets pass between netnode's own links, which happens even if the host has no IPv6 uplink: on a routed

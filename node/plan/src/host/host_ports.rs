@@ -13,7 +13,6 @@ use ipnet::IpNet;
 use netdb_gossip_core::identity::Name;
 
 use crate::{
-    collect::CollectSmall,
     host::publish::{Published, lead_to},
     records::{Backend, Driver, EndpointId, NetworkId, PublishMode, PublishedPort},
     tables::services::Services,
@@ -106,7 +105,7 @@ impl HostPorts {
     ) -> Self {
         let mut ports = Self::default();
         let by_name: BTreeSet<(&Name, EndpointId)> =
-            all.iter().map(|(id, candidate)| (candidate.name, *id)).collect_small();
+            all.iter().map(|(id, candidate)| (candidate.name, *id)).collect();
         for had in [true, false] {
             for (_, id) in &by_name {
                 if let Some(candidate) = all.get(id) {

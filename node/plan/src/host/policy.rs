@@ -29,7 +29,6 @@ pub use foreign::{Fit, ForeignRule, Routing};
 pub use setup::HostSetup;
 
 use crate::{
-    collect::CollectSmall,
     host::{
         firewall::mark,
         links::{Route, SeenLink},
@@ -147,7 +146,7 @@ pub enum PolicyChange {
 impl Policy {
     /// The static neighbour entries that the mesh link needs, which resolve the dummy next hops to a MAC address.
     pub fn neighbours(&self) -> BTreeMap<IpAddr, Mac> {
-        self.families.iter().map(|family| (gateway(*family), GATEWAY_MAC)).collect_small()
+        self.families.iter().map(|family| (gateway(*family), GATEWAY_MAC)).collect()
     }
 
     fn rules(&self, routing: &Routing) -> Vec<Rule> {
@@ -193,7 +192,7 @@ impl Policy {
         let route = |(table, via)| {
             Some(TableRoute { table, link: self.link.clone(), route: Route::default_over(via)? })
         };
-        dummies.chain(nodes).filter_map(route).collect_small()
+        dummies.chain(nodes).filter_map(route).collect()
     }
 }
 

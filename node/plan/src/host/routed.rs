@@ -21,7 +21,6 @@ use super::{
     links::{Link, Netns, ROUTED_PREFIX, Route, Setting, default_routes},
 };
 use crate::{
-    collect::CollectSmall,
     cow_map::CowMap,
     records::{EndpointId, Family, LinkName, Mac, NetworkId, NetworkRecord},
 };
@@ -55,7 +54,7 @@ pub fn add_router(
     }
     let published = endpoints.iter().filter(|endpoint| endpoint.has_published_ports());
     let routed = Routed {
-        subnets: network.record.subnets.iter().map(|subnet| subnet.prefix).collect_small(),
+        subnets: network.record.subnets.iter().map(|subnet| subnet.prefix).collect(),
         links: endpoints.iter().filter_map(|endpoint| link_name(endpoint.interface.id)).collect(),
         hairpins: published.flat_map(|it| &it.interface.addresses).map(IpNet::addr).collect(),
     };
@@ -72,7 +71,7 @@ pub fn plug(network: &Network<'_>, mtu: u32, endpoint: &Endpoint) -> Desired {
     let (mut host_end, mut end) = interface.veth_pair(network.id, mtu, record.has_v6());
 
     // Assign /32 and /128 addresses, so that no other container is on-link and every packet goes to the gateway.
-    end.addresses = interface.addresses.iter().map(|net| IpNet::from(net.addr())).collect_small();
+    end.addresses = interface.addresses.iter().map(|net| IpNet::from(net.addr())).collect();
     let defaults = default_routes(record, &interface.addresses, &interface.attached);
     for gateway in defaults.iter().filter_map(|route| route.via) {
         host_end.addresses.insert(gateway.into());
@@ -88,9 +87,8 @@ pub fn plug(network: &Network<'_>, mtu: u32, endpoint: &Endpoint) -> Desired {
     // Set the MAC address explicitly. Otherwise udev would replace the address that the kernel chose, possibly after
     // the container has cached it.
     host_end.mac = interface.id.0.first_chunk().copied().map(Mac::random);
-    host_end.routes =
-        end.addresses.iter().map(|address| Route::new(*address, None)).collect_small();
-    host_end.neighbours = endpoint.neighbours().collect_small();
+    host_end.routes = end.addresses.iter().map(|address| Route::new(*address, None)).collect();
+    host_end.neighbours = endpoint.neighbours().collect();
     host_end.settings.clone_from(&end.settings);
     enable_forwarding(&mut host_end, record);
     if endpoint.has_published_ports() {

@@ -10,12 +10,9 @@ use alloc::{
 use netdb_core::records;
 use netdb_gossip_core::{codec::Malformed, identity::NodeId};
 
-use crate::{
-    collect::CollectSmall,
-    numbers::{
-        ring::{Report, Usage},
-        spaces::SpaceId,
-    },
+use crate::numbers::{
+    ring::{Report, Usage},
+    spaces::SpaceId,
 };
 
 /// Maximum number of spaces in one request, so that the response fits in a message.
@@ -60,13 +57,8 @@ impl Totals {
     /// Combines the local view with the nodes' reports, which take precedence.
     pub fn new(known: &Usage, reports: &BTreeMap<NodeId, Report>) -> Self {
         let mut all = Self { size: known.total.size, ..Self::default() };
-        let nodes: BTreeSet<NodeId> = known
-            .holders
-            .keys()
-            .chain(known.users.keys())
-            .chain(reports.keys())
-            .copied()
-            .collect_small();
+        let nodes: BTreeSet<NodeId> =
+            known.holders.keys().chain(known.users.keys()).chain(reports.keys()).copied().collect();
         for node in nodes {
             let share = known.holders.get(&node).copied().unwrap_or_default();
             let report = reports.get(&node);

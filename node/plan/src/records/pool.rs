@@ -7,7 +7,6 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::Record;
-use crate::collect::CollectSmall;
 
 /// The base-2 logarithm of the maximum number of subnets in a pool.
 const MAX_POOL_BITS: u8 = 16;
@@ -156,7 +155,7 @@ impl Pool {
         };
         // Apply the routes in order of prefix length, so that a narrow route overrides a wide route.
         let routes = routes.into_iter().map(|route| (route.prefix_len(), route));
-        for (len, route) in routes.collect_small::<BTreeSet<_>>() {
+        for (len, route) in routes.collect::<BTreeSet<_>>() {
             mark(&route, len);
         }
         for net in taken {

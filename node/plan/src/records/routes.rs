@@ -8,7 +8,6 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::{Pool, Record};
-use crate::collect::CollectSmall;
 
 /// Maximum number of routes that a node publishes. Beyond it, the largest networks are kept.
 pub const MAX_ROUTES: usize = 256;
@@ -39,7 +38,7 @@ impl RoutesRecord {
     /// in use.
     pub fn new(routes: impl IntoIterator<Item = IpNet>, pools: &[Pool]) -> Self {
         let routes = routes.into_iter().map(|route| (Reverse(route.prefix_len()), route));
-        let routes: BTreeSet<(Reverse<u8>, IpNet)> = routes.collect_small();
+        let routes: BTreeSet<(Reverse<u8>, IpNet)> = routes.collect();
         let mut advertised = Vec::new();
         for pool in pools {
             let mut room = pool.count() >> MAX_POOL_COVERAGE_SHIFT;

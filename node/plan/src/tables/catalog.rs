@@ -15,7 +15,6 @@ pub use netnode_values::Scope;
 
 pub use crate::tables::claims::FindError;
 use crate::{
-    collect::CollectSmall,
     cow_map::CowMap,
     numbers::spaces::{FIRST_VNI, SpaceId},
     records::{Direction, GATEWAY, INGRESS, NetworkId, NetworkRecord, StoredRule, number_in},
@@ -82,7 +81,7 @@ impl Listed {
             let subnets = self.record.spaces(id);
             subnets.filter_map(move |(space, it)| Some((space, number_in(&it.prefix, address)?)))
         };
-        addresses.into_iter().flat_map(number_of).collect_small()
+        addresses.into_iter().flat_map(number_of).collect()
     }
 }
 
@@ -277,11 +276,7 @@ impl Catalog {
 
     /// The networks whose policy rules differ from those in `before`.
     pub fn rules_changed_since(&self, before: &Self) -> BTreeSet<NetworkId> {
-        self.rules
-            .changes_since(&before.rules)
-            .into_iter()
-            .map(|(rule, ..)| rule.network)
-            .collect_small()
+        self.rules.changes_since(&before.rules).into_iter().map(|(rule, ..)| rule.network).collect()
     }
 
     /// Checks a new network's subnets against existing networks. Macvlans share the physical LAN, and bridges
@@ -329,7 +324,7 @@ fn claims(record: &NetworkRecord) -> Vec<Claim> {
 pub fn claimed_numbers(record: &NetworkRecord) -> BTreeSet<Claim> {
     let on_wire = record.subnets.iter().filter(|_| record.driver.is_on_wire());
     let subnets = on_wire.map(|subnet| Claim::Subnet(subnet.prefix));
-    subnets.chain(record.options.vni.map(Claim::Vni)).collect_small()
+    subnets.chain(record.options.vni.map(Claim::Vni)).collect()
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use core::fmt;
 
 use netdb_gossip_core::identity::Name;
 
-use crate::{collect::CollectSmall, cow_map::CowMap};
+use crate::cow_map::CowMap;
 
 /// The minimum length of an ID prefix.
 pub const MIN_ID_DIGITS: usize = 4;
@@ -69,7 +69,7 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
     pub(crate) fn replace(&mut self, id: I, before: &[C], now: Option<(A, Vec<C>)>) -> BTreeSet<I> {
         let (age, now) = now.unzip();
         let now = now.unwrap_or_default();
-        let by_key: BTreeSet<C::Key> = before.iter().chain(&now).map(Claim::place).collect_small();
+        let by_key: BTreeSet<C::Key> = before.iter().chain(&now).map(Claim::place).collect();
         let mut changed = BTreeSet::new();
         for place in by_key {
             let entries = self.by_key.get(&place).map(Vec::as_slice).unwrap_or_default();

@@ -14,7 +14,6 @@ use ipnet::IpNet;
 use netdb_gossip_core::identity::Name;
 
 use crate::{
-    collect::CollectSmall,
     records::{
         Driver, INGRESS, ISOLATE_LABEL, MacvlanMode, NetworkError, NetworkOptions, NetworkRecord,
         Parent, ROUTED_LABEL, Record, Subnet, SubnetError,
@@ -310,7 +309,7 @@ pub fn options_of(options: &NetworkOptions) -> BTreeMap<String, String> {
         ("routed", options.is_routed().then(|| "true".into())),
         ("masquerade", options.masquerade.then(|| "true".into())),
     ];
-    set.into_iter().filter_map(|(name, value)| Some((name.into(), value?))).collect_small()
+    set.into_iter().filter_map(|(name, value)| Some((name.into(), value?))).collect()
 }
 
 #[cfg(test)]

@@ -7,8 +7,6 @@ use alloc::{
 };
 use core::net::{Ipv4Addr, SocketAddr};
 
-use crate::collect::CollectSmall;
-
 /// A WireGuard public key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key(pub [u8; 32]);
@@ -84,7 +82,7 @@ impl Device {
             DeviceChange::Set(change) => change,
         };
         if !change.allowed.is_empty() {
-            let taken: BTreeSet<&Ipv4Addr> = change.allowed.iter().collect_small();
+            let taken: BTreeSet<&Ipv4Addr> = change.allowed.iter().collect();
             self.0.values_mut().for_each(|peer| peer.allowed.retain(|at| !taken.contains(at)));
         }
         let peer = self.0.entry(change.key).or_default();

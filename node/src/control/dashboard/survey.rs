@@ -16,7 +16,6 @@ use netnode_api::{
     policies::{Denial, Policy},
     traffic::Flow,
 };
-use netnode_plan::collect::CollectSmall;
 use serde::Serialize;
 
 use super::{
@@ -167,7 +166,7 @@ impl Survey {
         let have = self.hosts.iter().map(|(node, it)| {
             (*node, ReportCursor { endpoints: it.have.endpoints, event: it.have.event, ..new })
         });
-        let have = Arc::new(have.collect_small::<BTreeMap<_, _>>());
+        let have = Arc::new(have.collect::<BTreeMap<_, _>>());
         let have = move |node| have.get(&node).copied().unwrap_or(new);
         let report = control.report(ReportCursor { most: MAX_EVENTS, ..have(own) });
         let next = move |node, last: Option<&(usize, ReportPart)>| HostRequest::Report {
@@ -255,7 +254,7 @@ impl Survey {
         endpoints: impl Iterator<Item = (NodeId, EndpointSummary)>,
     ) {
         let mut all: BTreeMap<NodeId, Vec<EndpointSummary>> =
-            silent.iter().map(|node| (*node, Vec::new())).collect_small();
+            silent.iter().map(|node| (*node, Vec::new())).collect();
         endpoints.for_each(|(node, endpoint)| all.entry(node).or_default().push(endpoint));
         for (node, endpoints) in all {
             let host = self.hosts.get_mut(&node).filter(|host| host.have.endpoints.is_none());

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use netnode_api::doctor::{Cause, FIX, Place};
-use netnode_plan::collect::CollectSmall;
 use serde::Serialize;
 
 use crate::{
@@ -147,8 +146,7 @@ fn common_hosts(
 ) -> BTreeSet<String> {
     let ends =
         found.iter().flat_map(|(host, of)| others(of).iter().map(move |other| (host, other)));
-    let pairs: BTreeSet<_> =
-        ends.map(|(one, other)| (one.min(other), one.max(other))).collect_small();
+    let pairs: BTreeSet<_> = ends.map(|(one, other)| (one.min(other), one.max(other))).collect();
     let mut counts = BTreeMap::<&String, usize>::new();
     for host in pairs.into_iter().flat_map(<[_; 2]>::from) {
         *counts.entry(host).or_default() += 1;

@@ -28,7 +28,6 @@ use netnode_api::{
 };
 use netnode_plan::{
     access::{ANY_SUBJECT, NONE, Rules, Source, entries, normalise},
-    collect::CollectSmall,
     records::{Direction, Feature, NetworkId, NetworkRecord, StoredRule},
 };
 
@@ -123,8 +122,7 @@ pub(super) async fn remove(
     control.apply_rules(id).await?;
     let (subjects, overview) = control.finish_change(&listed.record, &rules, "removed").await?;
     let view = overview.network(id);
-    let directions: BTreeSet<_> =
-        rules.iter().map(|it| (&it.subject, it.direction)).collect_small();
+    let directions: BTreeSet<_> = rules.iter().map(|it| (&it.subject, it.direction)).collect();
     let warnings =
         directions.into_iter().filter_map(|(subject, it)| view.warning_if_open(subject, it));
     let endpoints = control.endpoints.select(|_, local| local.network == id);

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use netdb::{NetDb, ServeError};
 use netnode_plan::{
-    collect::CollectSmall,
     host::{
         ipsec::Wanted,
         planner::{Planner, State},
@@ -42,11 +41,7 @@ impl IpsecClient {
             DesiredEncryption::Tunnels(Wanted {
                 port: host.sealed_port,
                 tunnels: host.tunnels.clone(),
-                peers: sealed
-                    .values()
-                    .flatten()
-                    .map(|(claim, live)| (*claim, *live))
-                    .collect_small(),
+                peers: sealed.values().flatten().map(|(claim, live)| (*claim, *live)).collect(),
                 settled: settled && planner.is_heard(),
             })
         };

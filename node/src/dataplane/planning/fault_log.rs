@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use netdb::{NodeId, Stopped};
 use netnode_plan::{
-    collect::CollectSmall,
     host::{
         paths::Advice,
         planner::{Host, Planner},
@@ -34,7 +33,7 @@ impl Planning {
             let members = self.db.members().await?;
             let known = members.iter().map(|info| (info.member.id, host_name(info)));
             let unknown = nodes.into_iter().map(|node| (node, node.to_string()));
-            let names = unknown.chain(known).collect_small();
+            let names = unknown.chain(known).collect();
             self.planner.handle_host(Host { names, ..self.planner.host().clone() });
             self.replan();
             self.publish_path_faults();
@@ -42,7 +41,7 @@ impl Planning {
         let rivals = self.planner.latest().rivals.iter();
         let current: BTreeSet<(EndpointId, String)> = rivals
             .flat_map(|(id, of)| of.iter().map(|rival| (*id, self.planner.describe(rival))))
-            .collect_small();
+            .collect();
         for (id, why) in current.difference(&self.logged.conflicts) {
             let name = self.planner.locals().get(id).map(|local| local.name.to_string());
             tracing::warn!(endpoint = name, %id, "endpoint conflict: {why}");

@@ -4,10 +4,7 @@
 use std::path::Path;
 
 use netnode_api::doctor::Cause;
-use netnode_plan::{
-    collect::CollectSmall,
-    host::mesh::{IngressPorts, Target},
-};
+use netnode_plan::host::mesh::{IngressPorts, Target};
 use serde::{Deserialize, Serialize};
 
 use crate::runtime::{
@@ -42,7 +39,7 @@ impl IngressPortStore {
     pub(super) fn load(state_dir: &Path) -> Self {
         let file = StateFile::new(state_dir, FILE, Recovery::Rebuild);
         let content: Content = STORE.check(file.load()).unwrap_or_default();
-        Self { file, saved: content.ports.into_iter().collect_small() }
+        Self { file, saved: content.ports.into_iter().collect() }
     }
 
     pub(super) fn saved(&self) -> &IngressPorts {

@@ -10,7 +10,6 @@ use std::{
 use netdb::{NetDb, NodeId, ServeError};
 use netnode_kernel::{PathSockets, Sandboxes};
 use netnode_plan::{
-    collect::CollectSmall,
     host::{
         firewall::Opening,
         links::Netns,
@@ -122,9 +121,9 @@ impl PathTests {
             degraded: degraded(planner, &faults),
             cut_off: cut_off(&faults),
             faulty: faults.keys().map(|path| path.node).collect(),
-            lossy: lossy.map(|(path, _)| *path).collect_small(),
+            lossy: lossy.map(|(path, _)| *path).collect(),
             advice: advice(host, faults.iter().map(|(path, fault)| (*path, fault))),
-            by_path: faults.iter().map(of_path).collect_small(),
+            by_path: faults.iter().map(of_path).collect(),
             openings: [false, true].map(|encrypted| openings(host, encrypted)),
             counts: counts(&faults),
         }
@@ -145,7 +144,7 @@ fn counts(faults: &Faults) -> BTreeMap<Cause, usize> {
     let mut counts = BTreeMap::new();
     for fault in faults.values() {
         let advice = describe(fault, "", &[]);
-        for cause in advice.iter().map(|advice| advice.cause).collect_small::<BTreeSet<_>>() {
+        for cause in advice.iter().map(|advice| advice.cause).collect::<BTreeSet<_>>() {
             *counts.entry(cause).or_default() += 1;
         }
     }
@@ -163,7 +162,7 @@ fn degraded(planner: &Planner, faults: &Faults) -> BTreeMap<EndpointId, Vec<Stri
         let current = of_networks.entry(local.network).or_insert_with(|| of(local.network));
         (!current.is_empty()).then(|| (*id, current.clone()))
     });
-    current.collect_small()
+    current.collect()
 }
 
 fn network_warnings(planner: &Planner, network: NetworkId, faults: &Faults) -> Vec<String> {

@@ -20,7 +20,6 @@ use std::{
 use netdb::Name;
 use netnode_kernel::{missing_sctp, server_ports};
 use netnode_plan::{
-    collect::CollectSmall,
     host::{
         firewall::{Backs, Bind, Front, Protocol},
         planner::{Busy, Hindrance},
@@ -145,10 +144,7 @@ impl Planning {
     pub(super) fn probe_ports(&self) -> Busy {
         let tried = self.planner.ports_to_try();
         self.ports.held.release(&tried);
-        tried
-            .into_iter()
-            .filter_map(|port| Some((port.clone(), port_obstacle(&port)?)))
-            .collect_small()
+        tried.into_iter().filter_map(|port| Some((port.clone(), port_obstacle(&port)?))).collect()
     }
 
     /// Whether any port must be polled, because a host process may release it or bind it again.
@@ -191,7 +187,7 @@ impl Planning {
             // processes do not use.
             let open = host.published.iter().filter(|(front, _)| !host.is_entrance(front));
             let left = self.ports.host_processes.all().iter().chain(&self.ports.docker_candidates);
-            let left: BTreeSet<_> = left.map(|port| port_key(&port.front)).collect_small();
+            let left: BTreeSet<_> = left.map(|port| port_key(&port.front)).collect();
             self.ports.held.reserve(open.filter(|(front, _)| !left.contains(&port_key(front))));
         }
     }
@@ -308,7 +304,7 @@ impl HeldPorts {
     pub(super) fn reserve<'a>(&self, wanted: impl Iterator<Item = (&'a Front, &'a Backs)>) {
         let wanted = wanted.filter(|(front, _)| has_socket(front));
         let wanted: BTreeMap<&Front, [bool; 2]> =
-            wanted.map(|(front, backs)| (front, ip_versions(backs))).collect_small();
+            wanted.map(|(front, backs)| (front, ip_versions(backs))).collect();
         let PortSockets { sockets, runtime_ports, is_incomplete } = &mut *lock(&self.0);
         *is_incomplete = false;
         // Release first, because a port may now be needed on different addresses.

@@ -6,10 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use netnode_plan::{
-    collect::CollectSmall,
-    host::planner::{Local, State},
-};
+use netnode_plan::host::planner::{Local, State};
 
 use super::{EndpointsSnapshot, Forwarding, outcome::state_of, task::Planning};
 use crate::dataplane::{reconcile::Report, reconciler::Comparison};
@@ -72,8 +69,7 @@ impl Planning {
         let host = wanted.firewalls.host().filter(|_| report.is_at_its_end());
         let Some(host) = host else { return };
         let fronts = host.published.keys().filter(|front| host.is_entrance(front));
-        let forwarded: BTreeSet<_> =
-            fronts.map(|front| (front.protocol, front.port)).collect_small();
+        let forwarded: BTreeSet<_> = fronts.map(|front| (front.protocol, front.port)).collect();
         let mut entrances = self.planner.latest().mesh.entrances.clone();
         entrances.retain(|target, port| forwarded.contains(&(target.protocol, *port)));
         if self.snapshot.borrow().entrances != entrances {

@@ -6,7 +6,6 @@ use std::{collections::BTreeMap, net::IpAddr};
 use netdb::NodeId;
 use netnode_kernel::{KernelError, Underlay, Uplinks, host_setup, uplinks};
 use netnode_plan::{
-    collect::CollectSmall,
     host::{planner::ETHERNET_MTU, policy::HostSetup},
     records::LinkName,
 };
@@ -37,8 +36,7 @@ impl Survey {
             others.iter().copied().filter(|address| address.is_ipv4() == own.is_ipv4()).collect();
         let Uplinks { foreign, underlays } = uplinks(&others)?;
         let mtu = underlays.values().map(|underlay| underlay.mtu).min().unwrap_or(ETHERNET_MTU);
-        let sources =
-            underlays.into_iter().map(|(to, underlay)| (to, underlay.from)).collect_small();
+        let sources = underlays.into_iter().map(|(to, underlay)| (to, underlay.from)).collect();
         let routes = BTreeMap::new();
         Ok(Self {
             underlay: Underlay { from: own, mtu },

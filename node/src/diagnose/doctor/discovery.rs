@@ -11,7 +11,7 @@ use std::{
 use netdb::Stopped;
 use netnode_api::doctor::{Cause, Finding, Place};
 use netnode_docker::discovery::{Conflict, Container, Listing, View};
-use netnode_plan::{collect::CollectSmall, records::Feature};
+use netnode_plan::records::Feature;
 
 use super::{Inputs, fault, warning, with_command};
 use crate::{
@@ -67,7 +67,7 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
     let snapshot = discovery.snapshot.borrow().clone().unwrap_or_default();
     let conflicts = snapshot.views().flat_map(|view| &view.conflicts);
     findings.extend(conflicts.take(MAX_FINDINGS).map(conflict));
-    let mixed: BTreeMap<_, _> = snapshot.views().flat_map(View::mixed_services).collect_small();
+    let mixed: BTreeMap<_, _> = snapshot.views().flat_map(View::mixed_services).collect();
     findings.extend(mixed.into_iter().take(MAX_FINDINGS).map(mixed_service));
     findings.extend(unread_networks(context, &listing));
     findings.extend(older_hosts(inputs, &listing).await?);

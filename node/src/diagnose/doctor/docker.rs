@@ -8,7 +8,7 @@ use netnode_api::{
     services::PublishedPort,
 };
 use netnode_docker::{Difference, Inventory, KEY, Note, USAGE, Usages, listed_as};
-use netnode_plan::{collect::CollectSmall, host::publish::Published, records::ServiceRecord};
+use netnode_plan::{host::publish::Published, records::ServiceRecord};
 
 use super::{Inputs, fault, limit, network_fault, warning};
 use crate::{
@@ -99,7 +99,7 @@ fn policy_bypasses(context: &Context, inventory: &Inventory) -> Vec<Finding> {
         endpoint.local.key.as_ref().filter(|_| has_rules)
     });
     let index = inventory.read();
-    let bypasses: BTreeSet<_> = restricted.flat_map(|key| index.bypasses(key)).collect_small();
+    let bypasses: BTreeSet<_> = restricted.flat_map(|key| index.bypasses(key)).collect();
     let describe = |(name, how)| format!("container {name} can bypass its policy rules: {how}");
     bypasses.into_iter().map(|it| warning(Cause::Container, describe(it))).collect()
 }

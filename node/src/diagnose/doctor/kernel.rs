@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use netnode_api::doctor::{Cause, Finding};
 use netnode_kernel::{missing_features, missing_modules_advice};
 use netnode_plan::{
-    collect::CollectSmall,
     host::firewall::FilterFeature,
     records::{Driver, GATEWAY, INGRESS, NetworkRecord},
 };
@@ -49,7 +48,7 @@ pub(super) async fn examine(Context { networks, endpoints, .. }: &Context) -> Ve
 pub(super) fn rejected_rules(endpoints: &Endpoints) -> Vec<Finding> {
     let rejected = endpoints.watch().borrow().rejected.clone();
     let messages: BTreeSet<_> =
-        rejected.iter().map(|((_, feature), why)| (*feature, why)).collect_small();
+        rejected.iter().map(|((_, feature), why)| (*feature, why)).collect();
     let finding = |(feature, why): (_, &String)| Finding {
         is_fault: !matches!(feature, FilterFeature::NestedDns | FilterFeature::Localhost),
         ..warning(Cause::Kernel, why)

@@ -6,7 +6,6 @@ use futures_util::future::join_all;
 use netnode_api::doctor::{Cause, Finding};
 use netnode_kernel::{Sandboxes, host_nets, next_hop};
 use netnode_plan::{
-    collect::CollectSmall,
     host::{links::HOST, planner::Local, publish::Published},
     records::Protocol,
 };
@@ -55,7 +54,7 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Vec<Finding> {
         all.map(|(it, is_dockers)| {
             ((it.front.protocol, it.to), Front { port: it.front.port, is_dockers })
         })
-        .collect_small()
+        .collect()
     };
     let (mut ready, sandboxes) = (context.ready_endpoints(), context.endpoints.sandboxes());
     // A container has one endpoint for each of its networks. Check all of its ports at the routed endpoint, except for

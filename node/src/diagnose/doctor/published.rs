@@ -13,7 +13,6 @@ use netnode_api::doctor::{Cause, Finding};
 use netnode_kernel::{Freshness, Namespace, next_hop, outside_peers, test_firewalls};
 use netnode_plan::{
     access::Source,
-    collect::CollectSmall,
     host::{
         firewall::{
             Bind, Hook,
@@ -81,8 +80,7 @@ pub(super) async fn test(context: &Context) -> (Vec<Finding>, usize) {
 fn list(context: &Context, peers: &[Peer]) -> BTreeMap<SocketAddr, Server> {
     let (catalog, all) = (context.networks.catalog(), context.endpoints.list());
     let open = context.endpoints.planning.snapshot().mesh.open.clone();
-    let own: BTreeMap<bool, IpAddr> =
-        peers.iter().map(|it| (it.own.is_ipv4(), it.own)).collect_small();
+    let own: BTreeMap<bool, IpAddr> = peers.iter().map(|it| (it.own.is_ipv4(), it.own)).collect();
     let limits_clients = |local: &Local| {
         local.workload(&catalog).ingress.is_some_and(|it| {
             !it.invalid.is_empty() || it.valid.iter().any(|it| matches!(it.peer, Source::Block(_)))

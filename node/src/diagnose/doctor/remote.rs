@@ -8,7 +8,6 @@ use netdb::{AskError, MemberInfo, NetDb, NodeId, RequestFailure, Stopped};
 use netnode_api::doctor::{Cause, Finding, Place};
 use netnode_kernel::Freshness;
 use netnode_plan::{
-    collect::CollectSmall,
     host::{
         firewall::{Barrier, MAX_BARRIERS, Opening},
         planner::State,
@@ -111,7 +110,7 @@ async fn own_diagnosis(
         State::Pending(why) | State::Error(why) => Some((endpoint.local.network, truncate(&why))),
         State::Ready | State::Conflict(_) => None,
     });
-    let broken = broken.collect_small::<BTreeMap<_, _>>().into_iter().take(MAX_LISTED).collect();
+    let broken = broken.collect::<BTreeMap<_, _>>().into_iter().take(MAX_LISTED).collect();
     let conntrack_is_full = host::check_conntrack().is_some_and(|finding| finding.is_fault);
     Ok(HostDiagnosis { barriers, is_guess: false, conntrack_is_full, broken })
 }
@@ -138,7 +137,7 @@ pub(super) async fn request_diagnoses(
         Some(facts)
     };
     let answers = rpc::ask_all(members, rpc::UNLIMITED, ask).await;
-    answers.into_iter().filter_map(|((node, _), facts)| Some((node, facts?))).collect_small()
+    answers.into_iter().filter_map(|((node, _), facts)| Some((node, facts?))).collect()
 }
 
 /// Converts the responses to findings, grouping hosts that have the same problem.

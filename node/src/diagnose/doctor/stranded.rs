@@ -4,7 +4,6 @@ use std::{collections::BTreeSet, time::Duration};
 
 use netnode_api::doctor::{Cause, Finding, Place};
 use netnode_docker::FoundContainer;
-use netnode_plan::collect::CollectSmall;
 use tokio::time::sleep;
 
 use super::{Inputs, docker::compare_networks, fault};
@@ -92,5 +91,5 @@ fn losses(context: &Context, running: &[FoundContainer]) -> BTreeSet<(Loss, Stri
         let owner = it.shares_network_of.clone().filter(|owner| it.is_stranded && is_ours(owner));
         Some((lost.or(owner.map(Loss::Namespace))?, it.name.clone()))
     };
-    running.iter().filter_map(loss).collect_small()
+    running.iter().filter_map(loss).collect()
 }

@@ -9,7 +9,6 @@ use std::{
 
 use netdb::{Name, NetDb, Stopped};
 use netnode_api::doctor::{Cause, Finding};
-use netnode_plan::collect::CollectSmall;
 use tokio::time::Instant;
 
 use super::fault;
@@ -45,7 +44,7 @@ impl Unsynced {
         let mut since = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         *since = scopes
             .map(|name| (name.clone(), since.get(name).copied().unwrap_or_else(Instant::now)))
-            .collect_small();
+            .collect();
         let waited_s =
             since.values().map(Instant::elapsed).max().filter(|it| *it >= MAX_DELAY)?.as_secs();
         let what = format!(

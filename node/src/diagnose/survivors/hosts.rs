@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use netdb::{MemberInfo, MemberState, Name, NodeEvent, NodeId, Stopped, may_name};
-use netnode_plan::{collect::CollectSmall, records::Protocol};
+use netnode_plan::records::Protocol;
 use tokio::time::{Instant, timeout_at};
 
 use super::{MAX_CONCURRENT_PROBES, Silence};
@@ -46,7 +46,7 @@ pub(crate) async fn absences(
     members: &[MemberInfo],
 ) -> Result<Absences, Stopped> {
     let mut records = shutdowns::list(&context.db, members).await?;
-    let mut admitted: BTreeMap<_, _> = context.db.admitted().await?.into_iter().collect_small();
+    let mut admitted: BTreeMap<_, _> = context.db.admitted().await?.into_iter().collect();
     let running_since = context.networks.tables().running_since.borrow();
     let all = members.iter().filter(|it| is_absent(it)).filter_map(|it| {
         let (node, has_failed) = (it.member.id, it.state == MemberState::Failed);
@@ -63,7 +63,7 @@ pub(crate) async fn absences(
         };
         Some((node, (name, absence)))
     });
-    Ok(all.collect_small())
+    Ok(all.collect())
 }
 
 /// Probes the absent hosts until the node stops.
@@ -87,7 +87,7 @@ pub(super) async fn follow(context: &Context) -> Result<(), Stopped> {
         published.send_modify(|all| {
             let since = |node| all.get(&node).copied().flatten().unwrap_or(now);
             let results = results.iter().map(|(it, runs)| (it.member.id, runs));
-            *all = results.map(|(node, runs)| (node, runs.then(|| since(node)))).collect_small();
+            *all = results.map(|(node, runs)| (node, runs.then(|| since(node)))).collect();
         });
         // Probe less and less often while the members stay the same and no absent host answers.
         let next = Silence::after_round(silence.as_ref(), now);

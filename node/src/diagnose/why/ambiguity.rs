@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use netnode_api::why::Step;
 use netnode_docker::listed_as;
-use netnode_plan::collect::CollectSmall;
 
 use super::{
     cluster::{Cluster, Container, service_has_name},
@@ -22,14 +21,14 @@ pub(super) fn check_source(cluster: &Cluster, name: &str) -> Option<Step> {
     let named = cluster.containers.iter().filter(|it| it.endpoint.matches(name) == Some(best));
     let all = named.map(|it| describe(cluster, it));
     let advice = "Only one container was checked. Choose it by its full name, or with NAME@HOST.";
-    Some(warning("source", name, &all.collect_small())?.with_advice(advice))
+    Some(warning("source", name, &all.collect())?.with_advice(advice))
 }
 
 /// Checks the name of the destination on all of the client's networks. A stopped service counts too, because its name
 /// may then lead to another project.
 pub(super) fn check_destination(cluster: &Cluster, source: &Source, name: &str) -> Option<Step> {
     let named = source.peers(cluster).filter(|it| it.has_name(name));
-    let mut all: Matches = named.map(|it| describe(cluster, it)).collect_small();
+    let mut all: Matches = named.map(|it| describe(cluster, it)).collect();
     for it in source.services(cluster).filter(|it| service_has_name(it, name)) {
         let service = listed_as(it.name.as_str(), &it.labels).to_ascii_lowercase();
         all.insert(format!("service {service}"), cluster.network(it.network)?.name.to_string());

@@ -10,7 +10,6 @@ use netnode_api::{
 };
 use netnode_kernel::Freshness;
 use netnode_plan::{
-    collect::CollectSmall,
     host::{lb::Idle, paths::Path},
     records::{Health, Protocol, ServiceRecord},
     wireguard::PeerPath,
@@ -125,7 +124,7 @@ pub(super) async fn check_paths(
         return Ok(Vec::new());
     }
     let responding = &hosts & &alive_hosts(&cluster.context).await?;
-    let focus = responding.into_iter().map(|node| Path { node, encrypted }).collect_small();
+    let focus = responding.into_iter().map(|node| Path { node, encrypted }).collect();
     let (tested, silent) = tokio::join!(
         cluster.context.endpoints.test_paths(focus),
         unresponsive_members(&cluster.context.db, hosts.iter().copied())

@@ -11,7 +11,6 @@ use netnode_api::{
 };
 use netnode_docker::{FoundContainer, Usages};
 use netnode_plan::{
-    collect::CollectSmall,
     records::{Backend, BackendState, Health, INGRESS, NetworkId, NetworkRecord, ServiceRecord},
     tables::catalog::Catalog,
 };
@@ -61,7 +60,7 @@ impl Cluster {
         let mut members = context.db.members().await?;
         let absences = hosts::absences(context, &members).await?;
         // After a restart of this host, the list of members lacks the names of the hosts that are down.
-        let mut names: BTreeMap<_, _> = context.db.admitted().await?.into_iter().collect_small();
+        let mut names: BTreeMap<_, _> = context.db.admitted().await?.into_iter().collect();
         names.extend(absences.iter().map(|(node, (name, _))| (*node, name.clone())));
         for info in members.iter_mut().filter(|it| it.name.is_none()) {
             info.name = names.remove(&info.member.id);

@@ -17,7 +17,6 @@ use ipnet::IpNet;
 use netdb::Stopped;
 use netnode_kernel::holders;
 use netnode_plan::{
-    collect::CollectSmall,
     host::planner::{Local, Locals},
     numbers::{
         ring::{self, Refusal},
@@ -248,7 +247,7 @@ impl Addresses {
         &self,
         addresses: impl IntoIterator<Item = (NetworkId, IpNet)>,
     ) -> Result<(), Stopped> {
-        let mut unused: BTreeSet<_> = addresses.into_iter().collect_small();
+        let mut unused: BTreeSet<_> = addresses.into_iter().collect();
         for used in self.env.planning.snapshot().locals.values().flat_map(Local::all_addresses) {
             unused.remove(&used);
         }
@@ -318,7 +317,7 @@ impl Addresses {
         let number_of = |(network, net): (NetworkId, IpNet)| {
             catalog.get(network).map(|listed| listed.numbers(network, [net.addr()]))
         };
-        addresses.into_iter().filter_map(number_of).flatten().collect_small()
+        addresses.into_iter().filter_map(number_of).flatten().collect()
     }
 }
 

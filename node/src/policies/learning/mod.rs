@@ -18,10 +18,7 @@ use std::{
 };
 
 use netdb::{NetDb, Row, Stopped, Table, WriteError};
-use netnode_plan::{
-    collect::CollectSmall,
-    learned::{Fact, Subject},
-};
+use netnode_plan::learned::{Fact, Subject};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 use tokio::sync::{Mutex, mpsc, oneshot};
@@ -92,7 +89,7 @@ impl Learning {
         let decode = |row: &Row| {
             Some((String::from_utf8(row.key().to_vec()).ok()?, rpc::from_json(row.value())?))
         };
-        Ok(self.sessions.list(b"").await?.iter().filter_map(decode).collect_small())
+        Ok(self.sessions.list(b"").await?.iter().filter_map(decode).collect())
     }
 
     /// Puts a network in learning mode for `duration` from now. A running session keeps its observations. Otherwise a

@@ -12,7 +12,6 @@ use futures_util::future::join_all;
 use netdb::{NodeId, Stopped};
 use netnode_api::doctor::Cause;
 use netnode_plan::{
-    collect::CollectSmall,
     host::links::HOST,
     learned::{Fact, Subject},
     records::NetworkId,
@@ -160,8 +159,7 @@ impl Recorder {
             endpoints.push((*id, local));
         }
         wanted.retain(|_, (networks, _)| !networks.is_empty());
-        let ended =
-            self.watched.extract_if(.., |path, _| !wanted.contains_key(&**path)).collect_small();
+        let ended = self.watched.extract_if(.., |path, _| !wanted.contains_key(&**path)).collect();
         let mut new = BTreeMap::new();
         for (path, (networks, endpoints)) in wanted {
             let known = self.watched.get_mut(path);

@@ -15,7 +15,6 @@ use std::{
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netnode_plan::{
     access::Admission,
-    collect::CollectSmall,
     host::{
         firewall::{TABLE, octets},
         links::Netns,
@@ -94,7 +93,7 @@ fn lifetimes(socket: &mut Socket, name: &str) -> io::Result<BTreeMap<Vec<u8>, Du
     };
     let parts = elements(socket, INET, TABLE, name)?;
     let lists = parts.iter().filter_map(|part| body(part)?.nested(set::LIST_ELEMENTS));
-    Ok(lists.flat_map(AttributeReader::all).filter_map(decode).collect_small())
+    Ok(lists.flat_map(AttributeReader::all).filter_map(decode).collect())
 }
 
 /// Encodes a list of set elements with these keys. The attributes in `shared` are added to every element.

@@ -18,7 +18,6 @@ use netlink_packet_route::{
     rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage},
 };
 use netnode_plan::{
-    collect::CollectSmall,
     devices::{MTU, RANGE, TUNNEL_LINK, V6_PREFIX, to_v6},
     host::links::Route,
     records::NetworkId,
@@ -152,7 +151,7 @@ impl Router {
             }
             source.zip(table)
         });
-        Ok(rules.collect_small())
+        Ok(rules.collect())
     }
 }
 
@@ -160,7 +159,7 @@ fn device_rules(devices: &BTreeMap<Ipv4Addr, NetworkId>) -> BTreeSet<(IpAddr, u3
     devices
         .iter()
         .flat_map(|(at, gateway)| in_both_families(*at).map(|at| (at, table_of(*gateway))))
-        .collect_small()
+        .collect()
 }
 
 /// Derives the number of a device gateway's routing table from the gateway's ID. The top bit is set, so that the number

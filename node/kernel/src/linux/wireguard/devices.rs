@@ -17,7 +17,6 @@ use netlink_packet_wireguard::{
     WireguardAttribute as Attribute, WireguardPeerAttribute as PeerAttribute, WireguardPeerFlags,
 };
 use netnode_plan::{
-    collect::CollectSmall,
     devices::{MTU, TUNNEL_LINK, gateway_address, to_v6},
     host::links::Netns,
     records::NetworkId,
@@ -71,7 +70,7 @@ impl DeviceGateways {
         }
         // Update the peers first, so that a removed device loses access even if a later step fails.
         set_peers(&mut link, &seen.unwrap_or_default(), &setup.peers)?;
-        let devices: BTreeMap<Ipv4Addr, NetworkId> = setup.peers.values().copied().collect_small();
+        let devices: BTreeMap<Ipv4Addr, NetworkId> = setup.peers.values().copied().collect();
         router.remove_other_rules(&devices)?;
         // Setting the key and port again is harmless, because the kernel keeps existing WireGuard sessions if both are
         // unchanged.

@@ -15,7 +15,6 @@ use netlink_packet_route::{
     route::{RouteAttribute, RouteMetric, RouteProtocol},
 };
 use netnode_plan::{
-    collect::CollectSmall,
     host::{checksum::checksum, links::Route},
     wireguard::LINK,
 };
@@ -94,7 +93,7 @@ pub fn path_mtus() -> io::Result<BTreeMap<Ipv4Addr, u32>> {
         let IpAddr::V4(to) = route.to.addr() else { return None };
         is_ours.then_some((to, read::RouteFields::of(&found).mtu?))
     });
-    Ok(routes.collect_small())
+    Ok(routes.collect())
 }
 
 /// Adds or updates a route with the given MTU for each host in `wanted`, and removes such routes for all other hosts.

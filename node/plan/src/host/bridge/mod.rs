@@ -13,7 +13,6 @@ use core::net::IpAddr;
 use ipnet::IpNet;
 
 use crate::{
-    collect::CollectSmall,
     host::{
         desired::Desired,
         firewall::{self, Egress, HostFirewall},
@@ -154,7 +153,7 @@ fn bridge_link(network: &Network<'_>, publishes: bool) -> Link {
         .subnets
         .iter()
         .filter_map(|subnet| IpNet::new(subnet.gateway?, subnet.prefix.prefix_len()).ok());
-    link.addresses = gateways.collect_small();
+    link.addresses = gateways.collect();
     link
 }
 
@@ -166,7 +165,7 @@ pub(super) fn desired_firewall(
 ) -> HostFirewall {
     let record = network.record;
     let egress = if record.options.internal { Egress::Closed } else { Egress::Masqueraded };
-    let subnets = record.subnets.iter().map(|subnet| subnet.prefix).collect_small();
+    let subnets = record.subnets.iter().map(|subnet| subnet.prefix).collect();
     let mut firewall = HostFirewall::default();
     if endpoints.iter().any(|endpoint| endpoint.has_published_ports()) {
         firewall.localhost_via = record.subnets.iter().find_map(|subnet| match subnet.gateway? {

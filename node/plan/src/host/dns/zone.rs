@@ -15,7 +15,6 @@ use netnode_values::CONTAINER_NAMES_LABEL;
 
 use super::Family;
 use crate::{
-    collect::CollectSmall,
     multi_map::MultiMap,
     records::{
         Alias, AliasesRecord, Backend, EndpointId, EndpointRecord, ServiceId, ServiceMode,
@@ -459,7 +458,7 @@ impl EndpointNames {
         let own = [name].into_iter().chain(&self.record.aliases).map(to_lowercase);
         let own = own.chain(aliases.map(|alias| alias.as_str().to_ascii_lowercase()));
         let own = own.filter(|name| !is_services(name));
-        let mut names: BTreeSet<_> = own.map(|name| (name, MatchKind::OwnName)).collect_small();
+        let mut names: BTreeSet<_> = own.map(|name| (name, MatchKind::OwnName)).collect();
         if let Some(Backend { service, task, .. }) = backend {
             names.extend(service_names(service).map(|name| (name, MatchKind::ServiceName)));
             names.insert((format!("{task}.{service}").to_ascii_lowercase(), MatchKind::OwnName));

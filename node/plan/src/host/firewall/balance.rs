@@ -32,7 +32,6 @@ use super::{
     },
 };
 use crate::{
-    collect::CollectSmall,
     host::lb::{Balance, Spread},
     records::Protocol,
 };
@@ -175,13 +174,13 @@ pub(super) fn rebalance(before: &SandboxFirewall, now: &SandboxFirewall) -> Opti
     // Drop the edits that have no elements, because the kernel refuses an empty list.
     edits.retain(|edit| edit.elements() > 0 || matches!(edit, Edit::AddSet(..)));
     let changed_families: BTreeSet<Family> =
-        old.symmetric_difference(&new).map(|(of, _)| *of).collect_small();
+        old.symmetric_difference(&new).map(|(of, _)| *of).collect();
     edits.extend(
         changed_families.into_iter().map(|of| Edit::SetRules(chain_name(of), dnat_rules(&new, of))),
     );
     let stale = old.difference(&new).copied();
     edits.extend(stale.map(|(of, slots)| Edit::RemoveSet(SetKind::Services(slots).name(of))));
-    Some((!edits.is_empty()).then_some((Layer::Packets, edits)).into_iter().collect_small())
+    Some((!edits.is_empty()).then_some((Layer::Packets, edits)).into_iter().collect())
 }
 
 /// Extracts one (virtual address, backend) pair per slot from the kernel's table.
@@ -210,7 +209,7 @@ pub fn balanced(there: &SeenFirewall) -> BTreeSet<IpAddr> {
 /// Returns the distinct numbers of backend slots that the virtual addresses have, per address family. Each number needs
 /// its own set and DNAT rule.
 fn tiers(firewall: &SandboxFirewall) -> BTreeSet<(Family, usize)> {
-    firewall.balances.values().flat_map(Balance::tiers).collect_small()
+    firewall.balances.values().flat_map(Balance::tiers).collect()
 }
 
 /// The set elements of a virtual address.

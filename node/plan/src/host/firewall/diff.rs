@@ -18,7 +18,7 @@ use super::{
     features::{self, Object},
     frames,
 };
-use crate::{collect::CollectSmall, host::links::SeenLink, records::LinkName};
+use crate::{host::links::SeenLink, records::LinkName};
 
 /// The name prefix of anonymous sets and chains, which are defined inline in a rule. The kernel removes them together
 /// with that rule.
@@ -108,9 +108,9 @@ pub fn edits(
 
 /// Computes the edits for the tables of all layers.
 pub(super) fn layer_edits(mut wanted: Tables, there: &Tables) -> Edits {
-    let layers: BTreeSet<Layer> = wanted.keys().chain(there.keys()).copied().collect_small();
+    let layers: BTreeSet<Layer> = wanted.keys().chain(there.keys()).copied().collect();
     let edits = |layer| (layer, table_edits(wanted.remove(&layer), there.get(&layer)));
-    layers.into_iter().map(edits).filter(|(_, edits)| !edits.is_empty()).collect_small()
+    layers.into_iter().map(edits).filter(|(_, edits)| !edits.is_empty()).collect()
 }
 
 fn tables(wanted: &Firewall, there: &SeenFirewall, links: &BTreeMap<LinkName, SeenLink>) -> Tables {
@@ -173,7 +173,7 @@ pub(super) fn in_place_edits(wanted: Table, there: &Table) -> Vec<Edit> {
         let bases = [&chains, &there.chains].map(|of| of.get(*name).map(|chain| &chain.base));
         matches!(bases, [Some(one), Some(other)] if one != other) && *name != USER
     };
-    let moved: BTreeSet<&String> = there.chains.keys().filter(moved).collect_small();
+    let moved: BTreeSet<&String> = there.chains.keys().filter(moved).collect();
     for name in &moved {
         edits.push(Edit::SetRules((*name).clone(), Vec::new()));
         edits.push(Edit::RemoveChain((*name).clone()));

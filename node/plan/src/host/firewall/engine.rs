@@ -20,7 +20,7 @@ use super::{
     Target, Verdict, frames,
     render::{FILTER, FIRST, chain, link, meta_in_set, rule},
 };
-use crate::{collect::CollectSmall, records::LinkName, wireguard};
+use crate::{records::LinkName, wireguard};
 
 /// The table that Docker uses for each IP version.
 pub const ENGINE_TABLE: &str = "filter";
@@ -70,7 +70,7 @@ fn engine_links(others: &[Other]) -> BTreeSet<LinkName> {
     let chains = others.iter().flat_map(|other| &other.table.chains);
     let chains = chains.filter(|(name, _)| name.starts_with(CHAIN_PREFIX) && *name != ENGINE_USER);
     let rules = chains.flat_map(|(_, chain)| &chain.rules);
-    rules.filter_map(output_link).collect_small()
+    rules.filter_map(output_link).collect()
 }
 
 /// The output interface that a rule matches.
@@ -140,5 +140,5 @@ fn allowed_links(wanted: &HostFirewall) -> BTreeSet<LinkName> {
     let open = wanted.bridges.iter().filter(|(_, bridge)| bridge.egress == Egress::Masqueraded);
     let mesh = wanted.mesh.iter().map(|mesh| &mesh.link);
     let wireguard = LinkName::new(wireguard::LINK).ok().filter(|_| wanted.wireguard);
-    open.map(|(name, _)| name).chain(mesh).cloned().chain(wireguard).collect_small()
+    open.map(|(name, _)| name).chain(mesh).cloned().chain(wireguard).collect()
 }

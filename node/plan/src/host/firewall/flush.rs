@@ -10,7 +10,7 @@ use core::net::{IpAddr, Ipv4Addr, SocketAddr};
 use ipnet::IpNet;
 
 use super::{Bind, Egress, Flow, Front, HostFirewall, Protocol};
-use crate::{collect::CollectSmall, host::lb::Kept};
+use crate::host::lb::Kept;
 
 /// A port mapping: (protocol number, published port, bind address, backend, port count). The count is 1
 /// except for a range.
@@ -64,12 +64,12 @@ impl ConntrackFlush {
             leads.extend(backs.iter().map(lead));
         }
         let out = wanted.bridges.values().filter(|bridge| bridge.egress == Egress::Masqueraded);
-        let masqueraded = out.flat_map(|bridge| bridge.subnets.iter().copied()).collect_small();
+        let masqueraded = out.flat_map(|bridge| bridge.subnets.iter().copied()).collect();
         let endpoints = wanted.endpoints.clone();
         Self {
-            subnets: subnets.collect_small(),
+            subnets: subnets.collect(),
             endpoints,
-            ranges: leads.iter().filter(|lead| lead.4 > 1).copied().collect_small(),
+            ranges: leads.iter().filter(|lead| lead.4 > 1).copied().collect(),
             leads,
             masqueraded,
             yielded: wanted.yielded.clone(),
@@ -101,7 +101,7 @@ impl ConntrackFlush {
             || before.leads != self.leads
             || !self.yielded.is_subset(&before.yielded);
         ends.then(|| {
-            let subnets = self.subnets.union(&before.subnets).copied().collect_small();
+            let subnets = self.subnets.union(&before.subnets).copied().collect();
             Self { subnets, gone, previous_endpoints: before.endpoints.clone(), ..self.clone() }
         })
     }

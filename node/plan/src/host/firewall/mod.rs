@@ -98,7 +98,6 @@ pub use uplinks::Uplinks;
 
 pub use crate::records::Protocol;
 use crate::{
-    collect::CollectSmall,
     cow_map::CowMap,
     host::{
         lb::{Balance, Kept},
@@ -338,7 +337,7 @@ impl HostFirewall {
     /// IP versions for which published ports have backends.
     pub fn backend_families(&self) -> BTreeSet<Family> {
         let to = self.published.values().flat_map(Backs::iter);
-        to.map(|to| Family::of(to.ip())).collect_small()
+        to.map(|to| Family::of(to.ip())).collect()
     }
 
     /// Whether any bridge, link or port needs access control.

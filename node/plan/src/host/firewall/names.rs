@@ -26,10 +26,7 @@ use super::{
         encode_socket_addr, equals, family, load, load_key, match_source, port, set_name,
     },
 };
-use crate::{
-    collect::CollectSmall,
-    records::{NetworkRecord, Protocol},
-};
+use crate::records::{NetworkRecord, Protocol};
 
 const NAMES_MAP: &str = "names";
 /// Port of DNS (RFC 1035, section 4.2).
@@ -50,10 +47,7 @@ pub fn routers(record: &NetworkRecord, at: SocketAddr) -> BTreeMap<IpAddr, Socke
         return BTreeMap::new();
     }
     let routers = record.subnets.iter().filter_map(|subnet| subnet.gateway);
-    routers
-        .filter(|router| Family::of(*router) == Family::of(at.ip()))
-        .map(|r| (r, at))
-        .collect_small()
+    routers.filter(|router| Family::of(*router) == Family::of(at.ip())).map(|r| (r, at)).collect()
 }
 
 fn key_fields(family: Family) -> [Field; 3] {

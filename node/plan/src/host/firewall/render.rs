@@ -36,7 +36,6 @@ use super::{
     outbound_only, ports, replies, routed, state, status, uplinks, wireguard,
 };
 use crate::{
-    collect::CollectSmall,
     host::links::{LOOPBACK as LOOPBACK_LINK, SeenLink},
     records::LinkName,
 };
@@ -91,7 +90,7 @@ impl SandboxFirewall {
         bandwidth::render_ingress(self, &mut packets);
         let tables =
             [(Layer::Packets, packets), (Layer::Frames, bandwidth::egress_table(self, links))];
-        tables.into_iter().filter(|(_, table)| !table.chains.is_empty()).collect_small()
+        tables.into_iter().filter(|(_, table)| !table.chains.is_empty()).collect()
     }
 }
 

@@ -10,7 +10,6 @@ use core::net::IpAddr;
 use netdb_gossip_core::identity::NodeId;
 
 use super::{Association, Members, Seen};
-use crate::collect::CollectSmall;
 
 /// Seconds for which gossip must report that a node has changed its address before netnode accepts that without the
 /// node's own confirmation. A node refutes a false report within half that time.
@@ -50,13 +49,13 @@ impl History {
     /// Schedules all current keys for renewal, because a clone of this host may have used them with the same
     /// nonces.
     pub fn note_copy(&mut self, seen: &Seen) {
-        self.copied = seen.associations.keys().copied().collect_small();
+        self.copied = seen.associations.keys().copied().collect();
     }
 
     /// Updates the owners from gossip, and drops entries that no longer have keys.
     pub fn review(&mut self, members: &Members, up: &BTreeSet<NodeId>, seen: &Seen, now_s: u64) {
         let ends: BTreeSet<IpAddr> =
-            seen.associations.keys().flat_map(|of| [of.from, of.to]).collect_small();
+            seen.associations.keys().flat_map(|of| [of.from, of.to]).collect();
         self.owners.retain(|at, _| ends.contains(at));
         self.copied.retain(|association| seen.associations.contains_key(association));
         for (at, owner) in &mut self.owners {

@@ -26,7 +26,6 @@ pub use history::{HEARSAY_S, History};
 pub use message::{Answer, Key, MIN_SPI, Question};
 
 use crate::{
-    collect::CollectSmall,
     host::tunnels::Tunnels,
     records::{Family, PeerRecord},
     tables::Row,
@@ -175,7 +174,7 @@ pub fn peers<'a>(
         let at = tunnels.to(row.owner, &row.record.tunnels).filter(|at| *at != tunnels.local)?;
         Some(((at, row.owner), row.live))
     };
-    others.filter_map(claim).collect_small()
+    others.filter_map(claim).collect()
 }
 
 /// Compares the desired state with the observed state. Once the changes are applied and all key requests are

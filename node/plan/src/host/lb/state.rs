@@ -16,7 +16,6 @@ use super::{
     chosen::{Choice, Idle, kept},
 };
 use crate::{
-    collect::CollectSmall,
     multi_map::MultiMap,
     records::{
         Backend, EndpointId, EndpointRecord, Family, NetworkId, ServiceId, ServiceMode, latest,
@@ -131,7 +130,7 @@ impl Balances {
             on.backends_by_service.insert(name.clone(), id);
         }
         let concerned = [before, after].into_iter().flatten().chain(rival_services);
-        for name in concerned.collect_small::<BTreeSet<Name>>() {
+        for name in concerned.collect::<BTreeSet<Name>>() {
             self.rebalance(network, &name);
         }
         self.drop_if_empty(network);

@@ -6,7 +6,7 @@ use core::net::IpAddr;
 use ipnet::IpNet;
 
 use super::{Attached, Route};
-use crate::{collect::CollectSmall, records::NetworkRecord};
+use crate::records::NetworkRecord;
 
 /// The metric of our IPv4 default route in Docker containers. Docker adds a default route without a metric
 /// whenever the container joins a Docker network, and fails if such a route exists. With this metric,
@@ -50,5 +50,5 @@ pub fn default_routes(
             routes.entry(gateway.is_ipv4()).or_insert(route);
         }
     }
-    routes.into_values().collect_small()
+    routes.into_values().collect()
 }

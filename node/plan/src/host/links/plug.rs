@@ -5,10 +5,7 @@ use alloc::{format, vec::Vec};
 use ipnet::IpNet;
 
 use super::{Attached, Kind, Link, Mark, Netns, Port, Setting};
-use crate::{
-    collect::CollectSmall,
-    records::{EndpointId, LinkName, Mac, NetworkId},
-};
+use crate::records::{EndpointId, LinkName, Mac, NetworkId};
 
 /// The interface of an endpoint in its sandbox, for any driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,7 +62,7 @@ impl Interface {
         end.mac = Some(*mac);
         end.handed_over = attached.handed_over;
         if !attached.is_waiting() {
-            end.addresses = addresses.iter().copied().collect_small();
+            end.addresses = addresses.iter().copied().collect();
         }
         (outer, end)
     }

@@ -7,7 +7,6 @@
 mod tests;
 
 use crate::{
-    collect::CollectSmall,
     host::{
         desired::Desired,
         links::{Interface, Kind, Link, Mark, Netns, Setting, default_routes},
@@ -77,7 +76,7 @@ pub fn plug(
         .with(Setting::DisableV6, u32::from(!record.has_v6()))
         .with(Setting::AcceptRa, 0);
     link.mac = Some(*mac);
-    link.addresses = addresses.iter().copied().collect_small();
+    link.addresses = addresses.iter().copied().collect();
     if attached.default_route && !options.internal {
         link.routes = default_routes(record, addresses, attached);
     }

@@ -28,7 +28,6 @@ use netdb_core::view::OwnerState;
 use netdb_gossip_core::identity::{Name, NodeId};
 
 use crate::{
-    collect::CollectSmall,
     host::{
         firewall::{Backs, Bind, Front, PortBackend},
         host_ports::NoRoute,
@@ -200,7 +199,7 @@ pub fn rows(services: &Services, own: &[Own<'_>], ports: &IngressPorts) -> Rows 
         let ports = numbers::service_ports(ports, *id);
         (!ports.is_empty()).then_some((*id, IngressRecord { share: *share, ports }))
     };
-    let mut announced: BTreeMap<_, _> = shares.iter().filter_map(announce).collect_small();
+    let mut announced: BTreeMap<_, _> = shares.iter().filter_map(announce).collect();
     announced.insert(ANNOUNCES, IngressRecord::default());
     for service in ByNumber::new(services).shadowed_services(services) {
         shares.remove(&service);
@@ -340,7 +339,7 @@ fn kept_remote_backends<'a>(
     others.flat_map(move |(_, peer)| {
         let now =
             peer.ingress_port((service, record), &port, numbers).map(|(_, entrance)| entrance);
-        let entrances: BTreeSet<u16> = before.into_iter().chain(now).collect_small();
+        let entrances: BTreeSet<u16> = before.into_iter().chain(now).collect();
         let addresses = peer.endpoint.addresses.iter().map(IpNet::addr);
         addresses.flat_map(move |at| {
             let to = entrances.clone().into_iter().map(move |entrance| (at, entrance).into());

@@ -24,7 +24,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{Own, enabled_backends, open};
 use crate::{
-    collect::CollectSmall,
     records::{
         IngressPort, PortRange, Protocol, PublishMode, PublishedPort, ServiceId, ServiceRecord,
     },
@@ -215,6 +214,6 @@ impl ByNumber {
     pub(super) fn shadowed_services(&self, services: &Services) -> BTreeSet<ServiceId> {
         let elsewhere = open(services)
             .filter(|(id, _, port)| self.target(port).is_some_and(|target| target.service != *id));
-        elsewhere.map(|(id, ..)| id).collect_small()
+        elsewhere.map(|(id, ..)| id).collect()
     }
 }

@@ -25,7 +25,6 @@ pub use rivals::{Rival, namesakes, unnamed_host, winners};
 
 pub use crate::host::links::VXLAN;
 use crate::{
-    collect::CollectSmall,
     host::{
         desired::Desired,
         firewall::{Egress, HostFirewall},
@@ -150,7 +149,7 @@ pub fn desired(network: &Network<'_>) -> Outcome {
     outcome.lost = outcome.remote.settled.lost(network.node, &network.endpoints);
     outcome.wanted.links.insert(place, links);
     let tunnels = [port].into();
-    let sealed = encrypted.then_some(port).into_iter().collect_small();
+    let sealed = encrypted.then_some(port).into_iter().collect();
     let frames = [(vni, peer_addresses(network))].into();
     let (own_links, lacks_hosts) = (host_attachments(network), !network.heard);
     let firewall =
@@ -196,7 +195,7 @@ fn host_attachments(network: &Network<'_>) -> BTreeMap<LinkName, Egress> {
     let internal = network.record.options.internal;
     let egress = if internal { Egress::Closed } else { Egress::Masqueraded };
     let of_host = network.attached.values().filter(|at| at.netns == HOST && !at.is_waiting());
-    of_host.map(|attached| (attached.interface.clone(), egress)).collect_small()
+    of_host.map(|attached| (attached.interface.clone(), egress)).collect()
 }
 
 impl Network<'_> {

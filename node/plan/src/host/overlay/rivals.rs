@@ -12,7 +12,6 @@ use netdb_gossip_core::identity::{Name, NodeId};
 
 use super::clash::{Claim, Clash, rank};
 use crate::{
-    collect::CollectSmall,
     records::{EndpointId, EndpointRecord},
     tables::{Holder, Row},
 };
@@ -79,7 +78,7 @@ pub fn winners(
         let name = rows.get(winner)?.record.name.clone();
         Some((loser.1, Rival { claim: *claim, node: winner.0, name, wins: true }))
     });
-    rivals.collect_small()
+    rivals.collect()
 }
 
 /// Finds the endpoints of `node` that have the same name as another live endpoint on the network, and maps each to the
@@ -112,7 +111,7 @@ pub fn namesakes(
             }
         }
     }
-    found.into_iter().map(|(id, (_, rival))| (id, rival)).collect_small()
+    found.into_iter().map(|(id, (_, rival))| (id, rival)).collect()
 }
 
 fn is_replica(one: &EndpointRecord, other: &EndpointRecord) -> bool {

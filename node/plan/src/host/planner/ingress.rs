@@ -18,7 +18,6 @@ use super::{
     seen_as,
 };
 use crate::{
-    collect::CollectSmall,
     host::{
         firewall::{self, HostFirewall, RemoteBackends},
         links::{Netns, Setting},
@@ -83,7 +82,7 @@ impl Planner {
         }
         plan.mesh.entrances = mesh::choose(&self.services, &own, &self.plan.mesh.entrances);
         let closed = plan.mesh.closed.keys().chain(&plan.mesh.elsewhere);
-        let closed: BTreeSet<PublishedPort> = closed.copied().collect_small();
+        let closed: BTreeSet<PublishedPort> = closed.copied().collect();
         let entrances = &plan.mesh.entrances;
         let mesh = mesh::settle(self.host.node, &self.services, &own, &peers, &closed, entrances);
         let addresses = here.map(|local| &*local.addresses).unwrap_or_default();
@@ -98,7 +97,7 @@ impl Planner {
         };
         // Replies to masqueraded connections are addressed to the forwarding node, so they need no policy routing.
         let masquerades = network.is_some_and(|listed| listed.record.options.masquerade);
-        let families = local.addresses.iter().map(|net| Family::of(net.addr())).collect_small();
+        let families = local.addresses.iter().map(|net| Family::of(net.addr())).collect();
         // Skip peers that use one of this host's addresses, because the kernel rejects a route via a local address.
         let is_own = |at: &IpAddr| {
             local.addresses.iter().chain(&self.setup.addresses).any(|net| net.addr() == *at)
@@ -106,8 +105,7 @@ impl Planner {
         let nodes = mesh.neighbours.iter().filter(|(at, _)| !is_own(at));
         let nodes =
             nodes.filter_map(|(at, mac)| Some(((*mesh.peers.get(mac)?, Family::of(*at)), *at)));
-        let policy =
-            Policy { link: local.interface.clone(), families, nodes: nodes.collect_small() };
+        let policy = Policy { link: local.interface.clone(), families, nodes: nodes.collect() };
         if let Some(link) = wanted.link_mut(&Netns::Host, &local.interface) {
             link.settings.extend(mesh_link_sysctls(local));
             link.neighbours.extend(policy.neighbours());
@@ -118,9 +116,9 @@ impl Planner {
         wanted.policy = (!masquerades).then_some(policy);
         let nodes = if masquerades { BTreeMap::new() } else { mesh.peers };
         let link = local.interface.clone();
-        let addresses = local.addresses.iter().map(IpNet::addr).collect_small();
+        let addresses = local.addresses.iter().map(IpNet::addr).collect();
         let link = Some(firewall::Mesh { link, addresses, nodes, hosts: mesh.hosts, masquerades });
-        let subnets = local.addresses.iter().map(IpNet::trunc).collect_small();
+        let subnets = local.addresses.iter().map(IpNet::trunc).collect();
         // Remove the ingress link from the host's ordinary links, because the routing mesh has its own firewall rules
         // for it.
         wanted.firewalls.host_mut().and_then(|host| host.own_links.remove(&local.interface));
@@ -138,7 +136,7 @@ impl Planner {
     /// release, because such nodes tell services apart only by port number.
     fn record_misrouted_ports(&self, peers: &BTreeMap<NodeId, Peer<'_>>, plan: &mut Plan) {
         let earlier = peers.iter().filter(|(_, peer)| peer.is_earlier());
-        plan.mesh.earlier = earlier.map(|(node, _)| *node).collect_small();
+        plan.mesh.earlier = earlier.map(|(node, _)| *node).collect();
         if plan.mesh.earlier.is_empty() {
             return;
         }

@@ -61,7 +61,6 @@ pub use own_rows::OwnRow;
 pub use ports::{Busy, Hindrance, MeshPorts};
 
 use crate::{
-    collect::CollectSmall,
     host::{
         desired::Desired,
         firewall::{HostFirewall, OverlayAccess, SandboxFirewall},
@@ -287,7 +286,7 @@ impl Planner {
     pub fn handle_cut_off(&mut self, nodes: BTreeSet<NodeId>) {
         let before = core::mem::replace(&mut self.cut_off, nodes);
         let changed: BTreeSet<NodeId> =
-            before.symmetric_difference(&self.cut_off).copied().collect_small();
+            before.symmetric_difference(&self.cut_off).copied().collect();
         if changed.is_empty() {
             return;
         }
@@ -449,7 +448,7 @@ impl Planner {
             }
         }
         let in_use = busy.iter().filter(|(_, why)| matches!(why, Hindrance::InUse(_)));
-        let yielded = in_use.map(|(port, _)| port.front.clone()).collect_small();
+        let yielded = in_use.map(|(port, _)| port.front.clone()).collect();
         // Always list the host namespace, so that stale rules are removed.
         wanted.add_host_firewall(HostFirewall { yielded, ..HostFirewall::default() });
         plan.desired = Arc::new(wanted);
@@ -506,7 +505,7 @@ impl Planner {
     pub fn namesakes(&self) -> BTreeMap<EndpointId, String> {
         let named =
             |of: &Vec<Rival>| of.iter().find(|r| r.claim == Claim::Name).map(|r| self.describe(r));
-        self.plan.rivals.iter().filter_map(|(id, of)| Some((*id, named(of)?))).collect_small()
+        self.plan.rivals.iter().filter_map(|(id, of)| Some((*id, named(of)?))).collect()
     }
 }
 

@@ -16,7 +16,6 @@ use netdb_gossip_core::identity::{Name, NodeId};
 
 use super::{Local, Locals, Plan, Planner, State};
 use crate::{
-    collect::CollectSmall,
     host::{
         bridge,
         desired::Desired,
@@ -90,7 +89,7 @@ impl Planner {
         if paths_changed {
             // The tunnel to a host is tested only on the first network that is shared with it, so insert that one last.
             let paths = self.networks.values().rev().flat_map(|network| &network.path_params);
-            plan.path_params = Arc::new(paths.copied().collect_small());
+            plan.path_params = Arc::new(paths.copied().collect());
         } else {
             plan.path_params = Arc::clone(&self.plan.path_params);
         }

@@ -6,7 +6,6 @@ use core::net::IpAddr;
 
 use super::{Planner, mesh_rows};
 use crate::{
-    collect::CollectSmall,
     host::mesh,
     records::{EndpointId, NetworkId, PeerRecord},
     tables::{Rows, catalog::Scope},
@@ -50,7 +49,7 @@ impl Planner {
         let ingress = mesh::network(&self.catalog).map(|(network, _)| network);
         let none = Rows::default();
         let known = self.tables.iter().map(|(network, _)| network);
-        for network in known.chain(used.iter().copied()).collect_small::<BTreeSet<_>>() {
+        for network in known.chain(used.iter().copied()).collect::<BTreeSet<_>>() {
             let rows = self.tables.of(network).unwrap_or(&none);
             let is_here =
                 |id: &EndpointId| self.locals.get(id).is_some_and(|local| local.network == network);

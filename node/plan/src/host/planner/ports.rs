@@ -11,7 +11,6 @@ use netdb_gossip_core::identity::NodeId;
 
 use super::{Locals, Plan, Planner, State, egress::EgressInterfaces};
 use crate::{
-    collect::CollectSmall,
     host::{
         host_ports::{Candidate, Denied, HostPorts},
         mesh::{self, IngressPorts},
@@ -66,7 +65,7 @@ impl Planner {
     pub fn ports_to_try(&self) -> BTreeSet<Published> {
         let given = &self.plan.ports.given;
         let serving = self.locals.values().filter_map(|local| local.backend.as_ref());
-        let names: BTreeSet<_> = serving.map(|backend| &backend.service).collect_small();
+        let names: BTreeSet<_> = serving.map(|backend| &backend.service).collect();
         let services = names.iter().filter_map(|name| self.services.named(name));
         let ports = services.flat_map(|(_, listed)| &listed.record.ports);
         let of_host = ports.filter(|port| port.mode == PublishMode::Host);
@@ -76,7 +75,7 @@ impl Planner {
         let of_mesh = open.filter(|(_, service, port)| {
             mesh::is_for(service, &self.host.labels) && !self.plan.mesh.open.contains(port)
         });
-        of_host.chain(of_mesh.map(|(.., port)| port.into())).collect_small()
+        of_host.chain(of_mesh.map(|(.., port)| port.into())).collect()
     }
 
     /// Records that another process listens on a port that the last plan publishes. The availability of that port, or

@@ -6,7 +6,6 @@ use ipnet::IpNet;
 
 use super::{Plan, Planner};
 use crate::{
-    collect::CollectSmall,
     host::{
         links::{Links, Netns},
         policy::{Fit, HostSetup},
@@ -37,7 +36,7 @@ impl Planner {
         let links = wanted.links.get(&Netns::Host).into_iter().flat_map(Links::values);
         let has_wireguard = self.setup.has_wireguard();
         let ours = links.flat_map(|link| &link.addresses).map(IpNet::trunc);
-        let ours = ours.chain(has_wireguard.then_some(wireguard::RANGE.into())).collect_small();
+        let ours = ours.chain(has_wireguard.then_some(wireguard::RANGE.into())).collect();
         let fit = Fit::new(&self.setup, &ours);
         wanted.routing = fit.routing.clone();
         if let Some(host) = wanted.firewalls.host_mut() {

@@ -17,7 +17,6 @@ use ipnet::IpNet;
 
 use super::{MAIN_TABLE, PRIORITY, Rule};
 use crate::{
-    collect::CollectSmall,
     host::{
         firewall::{Uplinks, mark},
         policy::HostSetup,
@@ -118,8 +117,7 @@ impl Fit {
     /// Computes the rules for a host on which our links have the subnets `ours`.
     pub fn new(setup: &HostSetup, ours: &BTreeSet<IpNet>) -> Self {
         let mut fit = Self::default();
-        let families: BTreeSet<Family> =
-            ours.iter().map(|net| Family::of(net.addr())).collect_small();
+        let families: BTreeSet<Family> = ours.iter().map(|net| Family::of(net.addr())).collect();
         for family in families {
             fit.add_family_rules(setup, ours, family);
         }

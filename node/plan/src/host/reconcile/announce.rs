@@ -12,7 +12,6 @@ use ipnet::IpNet;
 
 use super::{Action, LinkChange};
 use crate::{
-    collect::CollectSmall,
     host::{
         checksum::checksum,
         links::{Kind, Link, Netns, SeenLink},
@@ -62,7 +61,7 @@ pub(super) fn plan(kept: &[LinkStates<'_>], changes: &[Action]) -> Vec<Action> {
     let bridges =
         kept.iter().filter(|(_, _, link, there)| link.kind == Kind::Bridge && there.mark.is_some());
     let bridges: BTreeMap<_, _> =
-        bridges.map(|(at, name, link, _)| ((*at, *name), &link.neighbours)).collect_small();
+        bridges.map(|(at, name, link, _)| ((*at, *name), &link.neighbours)).collect();
     let ports = kept.iter().filter_map(|(at, _, link, _)| {
         let (bridge, port) = link.port_of.as_ref()?;
         Some((link.veth_peer()?, (*at, bridge, port, *bridges.get(&(*at, bridge))?)))

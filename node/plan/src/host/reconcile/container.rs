@@ -4,10 +4,7 @@
 
 use alloc::borrow::Cow;
 
-use crate::{
-    collect::CollectSmall,
-    host::links::{Link, SeenLink, Setting},
-};
+use crate::host::links::{Link, SeenLink, Setting};
 
 /// Omits the sysctls that the container controls, and everything that needs IPv6 if the container has disabled it.
 pub(super) fn adapt<'a>(link: &'a Link, there: &SeenLink) -> Cow<'a, Link> {
@@ -21,7 +18,7 @@ pub(super) fn adapt<'a>(link: &'a Link, there: &SeenLink) -> Cow<'a, Link> {
     };
     if exists && !link.settings.iter().all(|(setting, wanted)| is_ours(setting, wanted)) {
         let kept = link.settings.iter().filter(|(setting, wanted)| is_ours(setting, wanted));
-        let kept = kept.map(|(setting, wanted)| (*setting, *wanted)).collect_small();
+        let kept = kept.map(|(setting, wanted)| (*setting, *wanted)).collect();
         link.to_mut().settings = kept;
     }
     let disable_v6 = [&link.settings, &there.settings].map(|all| all.get(&Setting::DisableV6));

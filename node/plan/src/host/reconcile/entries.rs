@@ -4,7 +4,6 @@ use alloc::vec::Vec;
 use core::net::IpAddr;
 
 use crate::{
-    collect::CollectSmall,
     cow_map::CowMap,
     host::links::{Kind, Link, Netns, SeenLink},
     records::Mac,
@@ -37,9 +36,9 @@ impl ChangedEntries {
         let local = self.local.iter().filter(|it| link.fdb_local.contains(it));
         let neighbours = self.neighbours.iter().filter_map(|it| link.neighbours.get_key_value(it));
         SeenLink {
-            fdb_remote: remote.collect_small(),
-            fdb_local: local.collect_small(),
-            neighbours: neighbours.collect_small(),
+            fdb_remote: remote.map(|(mac, entry)| (*mac, *entry)).collect(),
+            fdb_local: local.copied().collect(),
+            neighbours: neighbours.map(|(address, entry)| (*address, *entry)).collect(),
             kind: link.kind.clone(),
             port_of: link.port_of.clone(),
             addresses: link.addresses.clone(),

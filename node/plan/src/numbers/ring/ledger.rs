@@ -19,7 +19,6 @@ use super::{
     ranges::Ranges,
     writes::{FinishedWrite, FollowUp, PendingWrites},
 };
-use crate::collect::CollectSmall;
 
 /// Whether this node is in sync enough to allocate from its ranges and to change them (rule 4 in `mod.rs`).
 #[derive(Clone, Copy, Debug, Default)]
@@ -83,8 +82,7 @@ impl Ledger {
         // If another node's row overlaps one of this node's ranges, mark that range as unverified. It may have been
         // unverified before the restart, and that state is not stored.
         let is_disputed = |start: &u128| ranges.covered_by(*start).is_some_and(|by| by != me);
-        let unverified =
-            ranges.held_by(me).map(|(start, _)| start).filter(is_disputed).collect_small();
+        let unverified = ranges.held_by(me).map(|(start, _)| start).filter(is_disputed).collect();
         Self {
             mode: Mode::default(),
             me,

@@ -27,7 +27,6 @@ use super::{
 };
 use crate::{
     access::{Identity, Rule},
-    collect::CollectSmall,
     cow_map::CowMap,
     records::{EndpointId, LinkName, Mac},
 };
@@ -142,7 +141,7 @@ impl OverlayAccess {
         let old = old.endpoint_tables(&old_lists).into_values();
         let tables = new.endpoint_tables(&lists).into_iter().zip(old);
         let edits = tables.map(|((layer, new), old)| (layer, in_place_edits(new, &old)));
-        let mut edits: Edits = edits.filter(|(_, edits)| !edits.is_empty()).collect_small();
+        let mut edits: Edits = edits.filter(|(_, edits)| !edits.is_empty()).collect();
         // Invalidate the cached verdicts unless the edits only add set elements, which can't revoke a permission.
         if edits.values().flatten().any(|edit| !matches!(edit, Edit::AddElements(..))) {
             self.invalidate_verdicts(generation, &mut edits);
@@ -207,7 +206,7 @@ impl OverlayAccess {
             Clients::Groups(list) if list.is_union() => Some((&list.key[..], list)),
             _ => None,
         });
-        lists.collect_small()
+        lists.collect()
     }
 
     fn invalidate_verdicts(&self, generation: u32, edits: &mut Edits) {

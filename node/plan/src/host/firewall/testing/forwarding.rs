@@ -13,7 +13,6 @@ use ipnet::IpNet;
 
 use super::{Dropper, MAX_PACKETS, Outcome, PacketKind, TestPacket, Tool, Transport};
 use crate::{
-    collect::CollectSmall,
     host::firewall::{Bind, Egress, Front, Hook, HostFirewall},
     records::{Family, LinkName, Protocol},
     wireguard,
@@ -164,7 +163,7 @@ impl ForwardingTests {
                 is_ipv6_only,
             }
         };
-        blocked.iter().map(describe).collect_small()
+        blocked.iter().map(describe).collect()
     }
 
     fn add_egress(&mut self, firewall: &HostFirewall, peer: &Peer) {
