@@ -15,9 +15,9 @@ use netdb::{NetDb, NodeId, Stopped, may_name};
 use netnode_dns::Answered;
 use netnode_kernel::{Hop, Namespace, next_hop, socket_in};
 use netnode_plan::{
-    host::{checksum::checksum, firewall::octets, links::HOST, planner::Local},
+    host::{checksum::checksum, links::HOST, planner::Local},
     learned::PROBE_PORTS,
-    records::Protocol,
+    records::{Protocol, octets},
     tables::catalog::Catalog,
 };
 use netnode_runtime::tasks::spawn_blocking;

@@ -10,6 +10,7 @@ extern crate alloc;
 mod driver;
 mod family;
 mod link_name;
+mod octets;
 pub mod ports;
 pub mod published;
 mod service;
@@ -20,6 +21,7 @@ use alloc::{format, string::String};
 pub use driver::{Driver, Scope};
 pub use family::Family;
 pub use link_name::{LinkName, LinkNameError};
+pub use octets::{from_octets, octets};
 pub use service::{BackendState, ExternalTraffic, Health, Protocol, PublishMode, ServiceMode};
 pub use verdict::Verdict;
 

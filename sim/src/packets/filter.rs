@@ -11,7 +11,7 @@ use netnode_plan::{
         Ct, Expr, Field, Header, Hook, Kind, LINK_NAME, Layer, Meta, Register, Rule, Table, Tables,
         Target, Verdict, state, status,
     },
-    records::{Family, LinkName, Mac},
+    records::{Family, LinkName, Mac, octets},
 };
 
 /// Nested jumps that the kernel allows (`NFT_JUMP_STACK_SIZE`).
@@ -301,13 +301,6 @@ fn conntrack(field: Ct, packet: &Packet) -> Option<Vec<u8>> {
         Ct::DestinationPort => packet.original.1.to_be_bytes().into(),
         Ct::ReplySourcePort => packet.port.to_be_bytes().into(),
     })
-}
-
-fn octets(address: IpAddr) -> Vec<u8> {
-    match address {
-        IpAddr::V4(address) => address.octets().into(),
-        IpAddr::V6(address) => address.octets().into(),
-    }
 }
 
 /// The bytes of a header, as far as rules look at them.

@@ -13,13 +13,13 @@ use netlink_packet_route::address::AddressAttribute;
 use netnode_plan::{
     host::{
         firewall::{
-            Flow, from_octets, octets,
+            Flow,
             testing::{PacketKind, TestPacket, Transport},
         },
         links::Netns,
     },
     learned::Tracked,
-    records::{Family, Protocol},
+    records::{Family, Protocol, from_octets, octets},
 };
 use nix::errno::Errno;
 

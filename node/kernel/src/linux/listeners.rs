@@ -9,7 +9,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use netnode_plan::{host::firewall::from_octets, records::Protocol};
+use netnode_plan::records::{Protocol, from_octets};
 
 use super::{identity::Namespace, namespace::inside};
 

@@ -27,10 +27,10 @@ use netlink_packet_route::{
 };
 use netnode_plan::{
     host::{
-        firewall::{SOURCE_PORTS, from_octets},
+        firewall::SOURCE_PORTS,
         links::{Implied, Kind, Mark, Port, RECORD_TABLE, REPLY_TABLE, Route, SeenLink, Setting},
     },
-    records::{Family, LinkName, Mac, MacvlanMode},
+    records::{Family, LinkName, Mac, MacvlanMode, from_octets},
 };
 
 use super::{

@@ -68,7 +68,7 @@ pub use netnode_values::{
     BackendState, Driver, ExternalTraffic, Family, Health, Protocol, PublishMode, ServiceMode,
     ports::{MAX_RANGE, MAX_SHIFTED, PortRange, RangeError},
 };
-pub use netnode_values::{LinkName, LinkNameError};
+pub use netnode_values::{LinkName, LinkNameError, from_octets, octets};
 pub use network::{
     GATEWAY, INGRESS, ISOLATE_LABEL, MAX_LABEL, MAX_LABELS, MAX_MTU, MAX_SUBNETS, MAX_VNI, MIN_MTU,
     MIN_MTU_V6, MacvlanMode, NetworkError, NetworkOptions, NetworkRecord, PROGRAM_LABEL, Parent,

@@ -24,10 +24,8 @@ use std::{
 
 use netlink_packet_core::NLM_F_CREATE;
 use netnode_plan::{
-    host::firewall::{
-        Expr, Field, Header, Hook, Kind, Meta, Protocol, Register, Target, Verdict, octets,
-    },
-    records::Family,
+    host::firewall::{Expr, Field, Header, Hook, Kind, Meta, Protocol, Register, Target, Verdict},
+    records::{Family, octets},
 };
 
 use super::{

@@ -8,11 +8,11 @@ use std::{collections::BTreeMap, io, net::IpAddr, path::Path};
 use netlink_packet_core::NLM_F_CREATE;
 use netnode_plan::{
     host::{
-        firewall::{Expr, Header, Hook, Kind, Meta, Register, encode_link_name, from_octets},
+        firewall::{Expr, Header, Hook, Kind, Meta, Register, encode_link_name},
         links::Netns,
         overlay::VXLAN,
     },
-    records::NetworkId,
+    records::{NetworkId, from_octets},
 };
 
 use super::{

@@ -10,7 +10,10 @@ use std::{
 };
 
 use netlink_packet_core::NLM_F_CREATE;
-use netnode_plan::host::firewall::{Expr, Hook, Kind, Meta, Protocol, Refusal, octets};
+use netnode_plan::{
+    host::firewall::{Expr, Hook, Kind, Meta, Protocol, Refusal},
+    records::octets,
+};
 
 use super::{
     builder::{RuleBuilder, Transaction, has_chain, has_table, remove_table, table_named},

@@ -15,10 +15,8 @@ use std::{
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netnode_plan::{
     access::Admission,
-    host::{
-        firewall::{TABLE, octets},
-        links::Netns,
-    },
+    host::{firewall::TABLE, links::Netns},
+    records::octets,
 };
 
 use super::{

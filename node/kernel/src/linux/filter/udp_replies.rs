@@ -8,8 +8,9 @@
 
 use std::{io, net::IpAddr};
 
-use netnode_plan::host::firewall::{
-    Expr, Field, Header, Hook, Kind, Meta, Protocol, Register, Target, mark, octets,
+use netnode_plan::{
+    host::firewall::{Expr, Field, Header, Hook, Kind, Meta, Protocol, Register, Target, mark},
+    records::octets,
 };
 
 use super::{

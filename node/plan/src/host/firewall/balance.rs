@@ -25,7 +25,7 @@ use core::net::IpAddr;
 
 use super::{
     Edit, Edits, Elements, Expr, Family, Field, FilterFeature, Hook, Kind, Layer, Refusal,
-    Register, Rule, SandboxFirewall, SeenFirewall, Set, Table, Verdict, from_octets, invalid,
+    Register, Rule, SandboxFirewall, SeenFirewall, Set, Table, Verdict, invalid,
     render::{
         DSTNAT, FILTER, FIRST, address, address_field, as_number_field, chain, family, in_set,
         load, match_protocol, number, register_after, rule, set_name,
@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{
     host::lb::{Balance, Spread},
-    records::Protocol,
+    records::{Protocol, from_octets},
 };
 
 /// The sets used for balancing.

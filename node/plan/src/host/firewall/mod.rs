@@ -91,7 +91,7 @@ pub use half_closed::{HALF_CLOSED, HALF_CLOSED_TIMEOUT_S};
 pub use mesh::{Mesh, has_entrances, mark};
 pub use names::{ROUTED_QUERIES, routers};
 pub use others::{Other, Scope};
-pub use render::{address as octets, encode_link_name, from_octets};
+pub use render::encode_link_name;
 pub use routed::Routed;
 pub use table::{Base, Chain, Elements, Field, Hook, Kind, Layer, Set, Table, Tables};
 pub use uplinks::Uplinks;

@@ -37,7 +37,7 @@ use super::{
 };
 use crate::{
     host::links::{LOOPBACK as LOOPBACK_LINK, SeenLink},
-    records::LinkName,
+    records::{LinkName, octets},
 };
 
 /// The name of the set of netnode's bridges, and of the links that attach the host itself to networks.
@@ -444,18 +444,9 @@ pub(super) fn address_field(family: Family) -> Field {
     }
 }
 
-/// Encodes an address in network byte order, as in packets and set keys.
-pub fn address(address: IpAddr) -> Vec<u8> {
-    match address {
-        IpAddr::V4(address) => address.octets().into(),
-        IpAddr::V6(address) => address.octets().into(),
-    }
-}
-
-/// Decodes an IP address, whose version follows from its length.
-pub fn from_octets(bytes: &[u8]) -> Option<IpAddr> {
-    let v4 = <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from);
-    v4.or_else(|| <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from))
+/// Encodes an address as a constant or as a field of a set key.
+pub(super) fn address(address: IpAddr) -> Vec<u8> {
+    octets(address)
 }
 
 /// Encodes a protocol as a padded field of a set key.
