@@ -78,7 +78,7 @@ impl FilterCache {
                 continue;
             };
             let mut is_current = |applied: &&AppliedFilter| {
-                (at.sandbox_path().is_some() && !view.is_fresh(at))
+                (at.is_sandbox() && !view.is_fresh(at))
                     || kernel.is_unchanged(at, applied.generation)
             };
             let applied = self.applied.get(at).filter(&mut is_current);

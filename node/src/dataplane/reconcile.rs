@@ -52,7 +52,7 @@ impl Report {
     /// The error from installing the rules of the host or of an overlay, unless `rejected` describes it.
     pub fn filter_error(&self) -> Option<String> {
         let is_filter = |it: &&Failure| {
-            matches!(&it.action, Action::Filter { at, .. } if at.sandbox_path().is_none())
+            matches!(&it.action, Action::Filter { at, .. } if !at.is_sandbox())
                 && !matches!(rejected_in(it), Some(Netns::Network(_)))
         };
         self.failures.iter().find(is_filter).map(|failure| rejections::explain(&failure.error))

@@ -1,13 +1,12 @@
 //! The cause of a failed probe, as `why` and `doctor` both report it.
 
+use std::fmt;
+
 use netnode_api::why::Step;
 use serde::{Deserialize, Serialize};
 
 /// The reason why a probe failed. Its text omits the host and container names, which the caller adds.
-#[derive(
-    Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
-)]
-#[error("{what}. {advice}")]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Fault {
     pub(super) cause: Reason,
     pub(super) what: String,
@@ -85,6 +84,12 @@ impl Fault {
     pub(super) fn step_after(&self, check: &str, prefix: &str) -> Step {
         let step = self.cause.fail(check, format!("{prefix}{}", self.what));
         step.with_advice(format!("{}.", self.advice))
+    }
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}. {}", self.what, self.advice)
     }
 }
 

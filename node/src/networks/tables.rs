@@ -240,18 +240,17 @@ impl Reader {
             }
         }
         let cache = &self.cache;
-        let (is, was) = (cache.catalog(), Arc::clone(&self.catalog.borrow()));
-        if is.changes_since(&was).next().is_some() || !is.rules_changed_since(&was).is_empty() {
-            self.catalog.send_replace(Arc::new(is.clone()));
-            self.removed.store(is);
+        let has_new_catalog = publish_if_changed(&self.catalog, cache.catalog(), |is, was| {
+            is.changes_since(was).next().is_some() || !is.rules_changed_since(was).is_empty()
+        });
+        if has_new_catalog {
+            self.removed.store(cache.catalog());
         }
-        if cache.services().changes_since(&self.services.borrow()).next().is_some() {
-            self.services.send_replace(Arc::new(cache.services().clone()));
-        }
+        publish_if_changed(&self.services, cache.services(), |is, was| {
+            is.changes_since(was).next().is_some()
+        });
         let rows = survivors::apply(cache.tables(), &self.answering.borrow_and_update());
-        if rows != **self.rows.borrow() {
-            self.rows.send_replace(Arc::new(rows));
-        }
+        publish_if_changed(&self.rows, &rows, |is, was| is != was);
         // Wake the task that probes containers only if a row of a node that may be down has changed.
         self.replicated.send_if_modified(|last| {
             *last = Arc::new(cache.tables().clone());
@@ -282,4 +281,17 @@ impl Reader {
 /// The next event of any of these watches. Cancel-safe.
 async fn next_event(watches: &mut [Watch]) -> Option<Event> {
     select_all(watches.iter_mut().map(|watch| Box::pin(watch.next()))).await.0
+}
+
+/// Publishes a snapshot if it differs from the last snapshot, and returns whether it did.
+fn publish_if_changed<T: Clone>(
+    last: &watch::Sender<Arc<T>>,
+    now: &T,
+    differs: impl Fn(&T, &T) -> bool,
+) -> bool {
+    let is_new = differs(now, &last.borrow());
+    if is_new {
+        last.send_replace(Arc::new(now.clone()));
+    }
+    is_new
 }

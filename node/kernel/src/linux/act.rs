@@ -266,7 +266,7 @@ impl<'a> Session<'a> {
             Ok(entered) => entered.change(run, &mut writer),
             Err(error) => run.iter().map(|action| (action, clone_error(&error))).collect(),
         };
-        if at.sandbox_path().is_none() {
+        if !at.is_sandbox() {
             self.writers.insert(at.clone(), writer);
         }
         let failed =

@@ -26,7 +26,7 @@ use netnode_plan::{
         links::{Implied, Kind, Link, Port, Route},
         reconcile::LinkChange,
     },
-    records::{Family, LinkName, Mac, MacvlanMode},
+    records::{LinkName, Mac, MacvlanMode},
 };
 
 use super::{GROUP, PROTOCOL, socket::Request};
@@ -220,7 +220,10 @@ fn set_port_flags(index: u32, port: Port) -> Request {
 }
 
 pub(super) fn family_of(address: IpAddr) -> (AddressFamily, u8) {
-    (Family::of(address).number().into(), ipnet::IpNet::from(address).prefix_len())
+    match address {
+        IpAddr::V4(_) => (AddressFamily::Inet, 32),
+        IpAddr::V6(_) => (AddressFamily::Inet6, 128),
+    }
 }
 
 pub(super) fn address(index: u32, address: IpAddr, prefix_len: u8) -> AddressMessage {

@@ -138,7 +138,7 @@ fn request(change: &IpsecChange) -> RawMessage {
             let user_sa_id = UserSaId {
                 daddr: Address::from_ip(to),
                 spi: *spi,
-                family: Family::of(*to).number().into(),
+                family: family_of(Family::of(*to)),
                 proto: IPPROTO_ESP,
             };
             let nlas = vec![XfrmAttrs::SrcAddr(Address::from_ip(from))];
@@ -166,7 +166,7 @@ fn policy_message(policy: Policy) -> policy::ModifyMessage {
     }
     let template = UserTemplate {
         id: Id { proto: IPPROTO_ESP, ..Id::default() },
-        family: policy.family.number().into(),
+        family: family_of(policy.family),
         reqid: REQUEST_ID,
         ..UserTemplate::default()
     };
@@ -180,7 +180,7 @@ fn selector(policy: Policy) -> Selector {
         sport_mask: if of_tunnels { SOURCE_MASK } else { 0 },
         dport: policy.port,
         dport_mask: u16::MAX,
-        family: policy.family.number().into(),
+        family: family_of(policy.family),
         proto: Protocol::Udp.number(),
         ..Selector::default()
     }
@@ -199,7 +199,7 @@ fn association_message(association: &Association, key: &Key, nth: u32) -> state:
         saddr: Address::from_ip(from),
         seq: nth,
         reqid: REQUEST_ID,
-        family: Family::of(*to).number().into(),
+        family: family_of(Family::of(*to)),
         flags: XFRM_STATE_ESN,
         ..UserSaInfo::default()
     };
@@ -240,8 +240,7 @@ fn association(found: &state::ModifyMessage) -> Option<(Association, Made)> {
 /// Decodes a policy, if it is ours and unmodified.
 fn policy(found: &policy::ModifyMessage) -> Option<Policy> {
     let info = &found.user_policy_info;
-    let family =
-        Family::BOTH.into_iter().find(|of| u16::from(of.number()) == info.selector.family)?;
+    let family = Family::BOTH.into_iter().find(|of| family_of(*of) == info.selector.family)?;
     let out = info.direction == XFRM_POLICY_OUT;
     let senders = match (info.action, info.selector.sport_mask) {
         (XFRM_POLICY_BLOCK, _) => Senders::Others,
@@ -257,4 +256,9 @@ fn policy(found: &policy::ModifyMessage) -> Option<Policy> {
     // The priority distinguishes our blocking policies from those of other programs.
     let is_ours = if senders == Senders::Others { out && info.priority == 1 } else { demands };
     (is_ours && policy.port > 0 && selector(policy) == info.selector).then_some(policy)
+}
+
+/// The `AF_INET` or `AF_INET6` constant of a family.
+fn family_of(family: Family) -> u16 {
+    family.number().into()
 }

@@ -189,5 +189,5 @@ impl Comparer {
 }
 
 fn sandboxes(wanted: &Desired) -> impl Iterator<Item = &Netns> {
-    wanted.links.keys().filter(|at| at.sandbox_path().is_some())
+    wanted.links.keys().filter(|at| at.is_sandbox())
 }

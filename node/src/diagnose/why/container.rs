@@ -95,6 +95,10 @@ pub(super) async fn check(
     Ok(checks.steps)
 }
 
+async fn host_has_address(address: IpAddr) -> bool {
+    spawn_blocking(move || probe::has_address(None, address)).await.unwrap_or(false)
+}
+
 impl<'a> Checks<'a> {
     /// Chooses the IPv4 address, unless only IPv6 works. Also returns a warning if a container or service is
     /// reachable over only one IP version.
@@ -314,8 +318,7 @@ impl<'a> Checks<'a> {
         if let Some(other) = cluster.containers.iter().find(|it| it.has_address(address)) {
             return Some(name::no_common_network(self, &cluster.describe(other), other.network()));
         }
-        let is_hosts = move || probe::has_address(None, address);
-        if host == DOCKER_HOST_NAME && !spawn_blocking(is_hosts).await.unwrap_or(false) {
+        if host == DOCKER_HOST_NAME && !host_has_address(address).await {
             let what =
                 format!("{host} is {address}{origin}, but the host doesn't have that address");
             let advice = "If the address has changed, recreate the container. If docker0 has lost it, restart Docker";

@@ -63,6 +63,11 @@ impl Netns {
         if path == HOST { Self::Host } else { Self::Sandbox(path.into()) }
     }
 
+    /// Whether this is a container's namespace.
+    pub fn is_sandbox(&self) -> bool {
+        matches!(self, Self::Sandbox(_))
+    }
+
     /// The path of a container's namespace.
     pub fn sandbox_path(&self) -> Option<&str> {
         if let Self::Sandbox(path) = self { Some(path) } else { None }

@@ -23,12 +23,11 @@ impl Part {
     /// Collects the links affected by the change from `before` to `now`.
     pub fn new(before: &Wanted, now: &Wanted) -> Self {
         let (mut names, mut marks) = changed_links(before, now);
-        let is_sandbox = |at: &Netns| matches!(at, Netns::Sandbox(_));
-        let sandboxes = names.keys().filter(|at| is_sandbox(at)).filter_map(|at| now.get(at));
+        let sandboxes = names.keys().filter(|at| at.is_sandbox()).filter_map(|at| now.get(at));
         marks.extend(sandboxes.flat_map(|links| links.values().map(|link| link.mark)));
         marks.insert(Mark::UNFINISHED);
         for (at, links) in now {
-            if is_sandbox(at) && !names.contains_key(at) {
+            if at.is_sandbox() && !names.contains_key(at) {
                 continue;
             }
             for (name, link) in links.iter().filter(|(_, link)| marks.contains(&link.mark)) {
