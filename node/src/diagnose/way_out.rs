@@ -229,8 +229,16 @@ fn check_return(bridge: &LinkName, onward: Hop, connection: Connection, flows: &
     let Some(first) = flows.first() else { return End::Left(onward) };
     let is_answered = flows.iter().any(|it| it.is_answered);
     if let Some(flow) = flows.iter().find(|it| !is_answered && !has_address(None, it.back)) {
-        // The upstream router may have a route back to a routed network, or to an address that a NAT rule has chosen.
-        if flow.back != flow.from || bridge.as_str().starts_with(LINK_PREFIX) {
+        if flow.back != flow.from {
+            let what = format!(
+                "a NAT rule gives the packets the source {}, which the host doesn't have",
+                flow.back
+            );
+            let advice = "Unless your router sends that address to this host, correct or remove the SNAT rule";
+            return End::Host(Reason::NoNat.fault(what, advice));
+        }
+        // A routed network may work without NAT, because the upstream router may have a route back to it.
+        if bridge.as_str().starts_with(LINK_PREFIX) {
             return End::Left(onward);
         }
         let what = format!(

@@ -108,8 +108,8 @@ fn the_why_and_doctor_commands_identify_firewall_rules_that_drop_one_port_or_onl
                     "ip saddr 172.16.0.0/12 ip daddr != 192.0.2.2 snat ip to 192.0.2.99",
                 ),
                 FLUSH,
-                "last seen leaving eth0",
-                "last seen leaving eth0",
+                "192.0.2.99",
+                "routes: a NAT rule gives the packets the source 192.0.2.99",
             ),
         ],
     );
