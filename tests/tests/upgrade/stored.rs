@@ -77,6 +77,14 @@ fn state_written_by_release_6393c241_loads_completely() {
     );
 }
 
+#[test]
+fn state_written_by_release_838be38c_loads_completely() {
+    opens_whole(
+        "state_written_by_release_838be38c_loads_completely",
+        include_bytes!("state-838be38c.tar.gz"),
+    );
+}
+
 fn opens_whole(test: &str, state: &[u8]) {
     if let Err(why) = set_apart() {
         return left_out(test, &why);

@@ -20,11 +20,12 @@ use crate::{
 /// The tests that need released programs.
 const TESTS: &str = "binary(upgrade) - test(/^stored::/)";
 /// The commit of the latest release.
-pub const LATEST_RELEASE: &str = "6393c241";
+pub const LATEST_RELEASE: &str = "838be38c";
 /// The commit of each release, latest first, and whether the cluster first switches to that release's highest
 /// protocol version.
-const RUNS: [(&str, bool); 6] = [
+const RUNS: [(&str, bool); 7] = [
     (LATEST_RELEASE, false),
+    ("6393c241", false),
     ("9c27499b", false),
     ("220cd37", false),
     ("ede4904", false),
