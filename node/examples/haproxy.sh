@@ -7,11 +7,13 @@ set -eu
 service=$1 port=$2 listen=${3:-$2}
 socket=${NETNODE_SOCKET:-/run/netnode.sock}
 folder=$(mktemp -d)
-trap 'kill $(cat "$folder/pid") $(jobs -p) 2>/dev/null; rm -r "$folder"' EXIT
-trap 'exit 0' INT TERM
+mkfifo "$folder/events"
+watcher=
+trap 'kill $(cat "$folder/pid" 2>/dev/null) $watcher 2>/dev/null || true; rm -r "$folder"' EXIT
+trap 'exit 0' HUP INT TERM
 
 ask() {
-    curl --silent --fail --no-buffer --unix-socket "$socket" "http://netnode$1"
+    curl --silent --fail --unix-socket "$socket" "http://netnode$1"
 }
 
 # One line for each backend that takes new connections. Fails if netnode does not answer.
@@ -42,20 +44,24 @@ END
 }
 
 # Rows of endpoints come first, then `snapshot`, then every change to them.
+# The loop runs in this shell and not in a pipeline, so that it can't start another HAProxy after the script has ended.
 follow() {
-    ask '/v1/watch?table=endpoints' | while read -r line; do
+    curl --silent --fail --no-buffer --unix-socket "$socket" 'http://netnode/v1/watch?table=endpoints' > "$folder/events" &
+    watcher=$! synced=
+    while read -r line; do
         case $line in
-            'event: snapshot') synced=yes; update ;;
-            'event: end') return ;;
-            event:*) if [ -n "${synced-}" ]; then update; fi ;;
+            'event: snapshot') synced=yes; update || break ;;
+            'event: end') break ;;
+            event:*) if [ -n "$synced" ]; then update || break; fi ;;
         esac
-    done
+    done < "$folder/events"
+    kill "$watcher" 2>/dev/null || true
+    wait "$watcher" || true
+    watcher=
 }
 
 # The stream ends when netnode restarts. HAProxy keeps the servers that it has.
 while :; do
-    follow &
-    wait $! || true
-    sleep 1 &
-    wait $!
+    follow
+    sleep 1
 done

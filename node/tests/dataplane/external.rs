@@ -18,6 +18,10 @@ use netnode_api::{
     networks::CreateNetwork,
     services::CreateService,
 };
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 
 use crate::{
     daemon::{Daemon, addresses, cluster, serving, until},
@@ -29,8 +33,8 @@ struct Program(Child);
 
 impl Drop for Program {
     fn drop(&mut self) {
-        // The process may have exited already.
-        let _ = self.0.kill();
+        // Use SIGTERM, so that the program can stop the daemons that it has started. It may have exited already.
+        let _ = kill(Pid::from_raw(self.0.id().try_into().unwrap()), Signal::SIGTERM);
         let _ = self.0.wait();
     }
 }
@@ -131,7 +135,7 @@ fn haproxy_follows_the_backends_of_a_service() {
     let front = lab.namespace("front");
     daemons[0].attach("web", "front", &front);
     by_hand(&front, "ip link set lo up");
-    let _haproxy = start("haproxy.sh", &["api", "80", "8080"], &daemons[0], &front);
+    let script = start("haproxy.sh", &["api", "80", "8080"], &daemons[0], &front);
 
     let answer = || {
         let stream = inside(&front, || TcpStream::connect("127.0.0.1:8080"));
@@ -152,6 +156,9 @@ fn haproxy_follows_the_backends_of_a_service() {
     }
     daemons[1].ask(daemons[1].client.detach_endpoint("web", "two")).unwrap();
     until("it gets none", || (0..4).all(|_| answer() == "one"));
+    drop(script);
+    let is_listening = || inside(&front, || TcpStream::connect("127.0.0.1:8080")).is_ok();
+    until("HAProxy has stopped with the script", || !is_listening());
 }
 
 #[test]
