@@ -19,7 +19,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 
 use crate::{
-    lanes::{Lane, Size, Verdict, prebuild::checks_dir, upgrade::LATEST_RELEASE},
+    lanes::{Lane, Size, Verdict, inputs, prebuild::checks_dir, upgrade::LATEST_RELEASE},
     shell::{Shell, cargo, output, root},
 };
 
@@ -28,6 +28,7 @@ pub(crate) const LANE: Lane = Lane {
     name: "api",
     size: Size::Ci,
     about: "the documentation builds without a warning, and the public API is compatible with the last release",
+    inputs: inputs::WHOLE_TREE,
     limit: LIMIT,
     run: |shell| check(shell).map(|()| Verdict::Passed),
 };

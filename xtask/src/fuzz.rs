@@ -16,7 +16,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 
 use crate::{
-    lanes::{Lane, Size, Verdict, refuse_unknown},
+    lanes::{Lane, Size, Verdict, inputs, refuse_unknown},
     parallel,
     shell::{Shell, cargo, root, target_dir},
     tools,
@@ -28,6 +28,7 @@ pub(crate) const LANE: Lane = Lane {
     name: "fuzz",
     size: Size::Long,
     about: "hostile bytes: every fuzz target is built and run",
+    inputs: &[inputs::PROGRAMS, inputs::FUZZ_TARGETS],
     limit: Duration::from_mins(30),
     run: |shell| {
         // A short run uses a fixed seed, so that an unrelated change never fails by chance. It also builds without

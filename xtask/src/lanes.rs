@@ -6,9 +6,11 @@ mod arm64;
 mod checks;
 mod debian;
 mod firewalls;
+pub(crate) mod inputs;
 mod library;
 mod newest;
 mod nextest;
+pub(crate) mod one;
 pub(crate) mod package;
 pub(crate) mod prebuild;
 mod quick;
@@ -26,11 +28,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use clap::Args;
 use netdb_tests::skips::LEFT_TO_VM;
 
-use self::{prebuild::Prebuild, record::Record, times::CpuTimes};
+use self::{inputs::Input, prebuild::Prebuild, record::Record, times::CpuTimes};
 use crate::{
     api, fuzz,
     shell::{Shell, root, target_dir},
@@ -80,6 +82,10 @@ const LONG_FACTOR: u32 = 8;
 const PASSED: &str = "passed";
 const FAILED: &str = "FAILED";
 const SKIPPED: &str = "SKIPPED";
+/// The lane was not run, because it has already passed with the same inputs.
+const UNCHANGED: &str = "unchanged";
+/// The start of a note about tests that a lane has skipped.
+const SKIPPED_TESTS: &str = "SKIPPED in it: ";
 
 #[derive(Args)]
 pub(crate) struct Options {
@@ -89,9 +95,9 @@ pub(crate) struct Options {
     /// Run every lane, with more cases, seeds and nodes: the run before a release
     #[arg(long)]
     long: bool,
-    /// With --long: skip the lanes that have already passed on this commit
-    #[arg(long, requires = "long")]
-    resume: bool,
+    /// Skip the lanes that have already passed with the same inputs
+    #[arg(long, visible_alias = "resume")]
+    changed: bool,
     /// List the lanes without running them
     #[arg(long)]
     list: bool,
@@ -113,6 +119,8 @@ pub(crate) struct Lane {
     pub(crate) name: &'static str,
     pub(crate) size: Size,
     pub(crate) about: &'static str,
+    /// The groups of [`inputs`] that can change the lane's result.
+    pub(crate) inputs: &'static [Input],
     /// The timeout after which the lane is considered hung, and fails.
     pub(crate) limit: Duration,
     /// Runs the lane's commands; an error is a failure.
@@ -145,36 +153,25 @@ pub(crate) fn run(size: Size, options: &Options) -> Result<ExitCode> {
         }
         return Ok(ExitCode::SUCCESS);
     }
-    let mut rows = Vec::new();
-    let mut record = options.long.then(|| Record::open(root(), &target_dir())).flatten();
-    ensure!(
-        record.is_some() || !options.resume,
-        "--resume needs a git commit without uncommitted changes; commit or stash them"
-    );
+    let record = match Record::open(root(), &target_dir(), options.long) {
+        Ok(record) => Some(record),
+        Err(error) if options.changed => {
+            return Err(error.context("--changed can't tell which inputs have changed"));
+        }
+        Err(_) => None,
+    };
     let is_whole_ci = size == Size::Ci && options.only.is_empty();
     let compiling = [checks::CLIPPY.name, api::LANE.name];
     let mut prebuild = is_whole_ci.then(|| Prebuild::start(&compiling)).flatten();
+    let mut rows = Vec::new();
     for lane in chosen(ALL, size, options)? {
         // An unfinished background build would keep the lane waiting for Cargo's lock, at idle priority.
         drop(prebuild.take_if(|_| compiling.contains(&lane.name)));
-        let earlier = record.as_ref().filter(|_| options.resume).and_then(|it| it.get(lane.name));
-        if let Some((took, mut notes)) = earlier {
-            notes.insert(0, "in an earlier run on this commit".to_owned());
-            rows.push(Row {
-                lane: lane.name,
-                result: PASSED,
-                took,
-                cpu: CpuTimes::default(),
-                notes,
-            });
-            continue;
-        }
-        let row = one(lane, options.long);
-        if let Err(error) = times::append(&target_dir().join(times::FILE), &row) {
+        let row = run_unless_unchanged(lane, options, record.as_ref());
+        if row.result != UNCHANGED
+            && let Err(error) = times::append(&target_dir().join(times::FILE), &row)
+        {
             println!("The time of this lane could not be added to {}: {error}", times::FILE);
-        }
-        if let Some(record) = &mut record {
-            record.put(lane.name, (row.result == PASSED).then(|| (row.took, row.notes.clone())))?;
         }
         // Stop if the `build` lane has failed, because every other lane would only repeat the compiler's errors.
         let is_hopeless = lane.name == suites::BUILD.name && row.result == FAILED;
@@ -187,6 +184,25 @@ pub(crate) fn run(size: Size, options: &Options) -> Result<ExitCode> {
     table(&rows);
     let failed = rows.iter().any(|row| is_failure(row, must));
     Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// Runs a lane and records its result. With `--changed`, an earlier pass with the same inputs is reported instead.
+fn run_unless_unchanged(lane: &Lane, options: &Options, record: Option<&Record>) -> Row {
+    let Some(record) = record else { return run_lane(lane, options.long) };
+    if let Some(notes) = record.earlier_pass(lane).filter(|_| options.changed) {
+        let (took, cpu) = Default::default();
+        return Row { lane: lane.name, result: UNCHANGED, took, cpu, notes };
+    }
+    let mut row = run_lane(lane, options.long);
+    // A skipped test may be able to run next time, for example once a download works.
+    let is_complete = !row.notes.iter().any(|note| note.starts_with(SKIPPED_TESTS));
+    let recorded = if row.result == PASSED && is_complete {
+        record.add_pass(lane, &row.notes)
+    } else {
+        record.remove_pass(lane)
+    };
+    row.notes.extend(recorded.err().map(|error| format!("the result was not recorded: {error:#}")));
+    row
 }
 
 fn is_failure(row: &Row, must: bool) -> bool {
@@ -216,7 +232,7 @@ pub(crate) fn refuse_unknown<'a>(
     Ok(())
 }
 
-fn one(lane: &Lane, long: bool) -> Row {
+fn run_lane(lane: &Lane, long: bool) -> Row {
     println!("\n=== {}: {} ===", lane.name, lane.about);
     let (started, cpu_before) = (Instant::now(), CpuTimes::now());
     let limit = if long { lane.limit * LONG_FACTOR } else { lane.limit };
@@ -224,6 +240,10 @@ fn one(lane: &Lane, long: bool) -> Row {
     let verdict = (lane.run)(&shell);
     let (took, cpu) = (started.elapsed(), CpuTimes::now().since(cpu_before));
     let mut notes = notes(&shell.skips());
+    let leftovers = shell.kill_leftovers();
+    if !leftovers.is_empty() {
+        notes.push(format!("LEFT RUNNING, and now killed: {}", leftovers.join(", ")));
+    }
     let result = match verdict {
         Ok(Verdict::Passed) => PASSED,
         Ok(Verdict::Skipped(why)) => {
@@ -247,7 +267,7 @@ fn notes(skips: &[String]) -> Vec<String> {
     let mut by_reason: BTreeMap<(&str, &str), Vec<&str>> = BTreeMap::new();
     for line in skips {
         let elsewhere = line.strip_prefix(LEFT_TO_VM).map(|skip| (LEFT_TO_VM, skip));
-        let (label, skip) = elsewhere.unwrap_or(("SKIPPED in it: ", line));
+        let (label, skip) = elsewhere.unwrap_or((SKIPPED_TESTS, line));
         let (test, reason) = skip.split_once(": ").unwrap_or((skip, "no reason was given"));
         by_reason.entry((label, reason)).or_default().push(test);
     }
@@ -260,12 +280,12 @@ fn notes(skips: &[String]) -> Vec<String> {
 
 fn table(rows: &[Row]) {
     println!(
-        "\n{:<10} {:<8} {:>9} {:>6} {:>8}  note",
+        "\n{:<10} {:<9} {:>9} {:>6} {:>8}  note",
         "lane", "result", "seconds", "cpu", "stalled"
     );
     for row in rows {
         println!(
-            "{:<10} {:<8} {:>9.1} {:>6} {:>8}  {}",
+            "{:<10} {:<9} {:>9.1} {:>6} {:>8}  {}",
             row.lane,
             row.result,
             row.took.as_secs_f64(),
@@ -276,8 +296,9 @@ fn table(rows: &[Row]) {
     }
     let count = |result| rows.iter().filter(|row| row.result == result).count();
     println!(
-        "\nlanes: {} passed, {} failed, {} skipped, in {:.1} minutes",
+        "\nlanes: {} passed, {} unchanged, {} failed, {} skipped, in {:.1} minutes",
         count(PASSED),
+        count(UNCHANGED),
         count(FAILED),
         count(SKIPPED),
         rows.iter().map(|row| row.took).sum::<Duration>().as_secs_f64() / 60.0
@@ -285,70 +306,4 @@ fn table(rows: &[Row]) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const fn lane(name: &'static str, size: Size, run: fn(&Shell) -> Result<Verdict>) -> Lane {
-        Lane { name, size, about: "", limit: Duration::from_mins(1), run }
-    }
-
-    const LANES: &[Lane] = &[
-        lane("fails", Size::Quick, |_| bail!("broken")),
-        lane("lacks", Size::Ci, |_| Ok(Verdict::Skipped("no such machine".into()))),
-        lane("leaves", Size::Long, |shell| {
-            let mut leaves = std::process::Command::new("sh");
-            shell.run(leaves.args(["-c", "echo 'disk: no room' >> $NETDB_SKIPS"]))?;
-            Ok(Verdict::Passed)
-        }),
-    ];
-
-    fn names(size: Size, long: bool, only: &[&str]) -> Result<Vec<&'static str>> {
-        let only: Vec<String> = only.iter().map(|name| (*name).to_owned()).collect();
-        let options = Options { only, long, resume: false, list: false };
-        Ok(chosen(LANES, size, &options)?.into_iter().map(|lane| lane.name).collect())
-    }
-
-    #[test]
-    fn a_quick_ci_or_long_run_selects_its_own_test_lanes_unless_lanes_are_named() {
-        assert_eq!(names(Size::Quick, false, &[]).unwrap(), ["fails"]);
-        assert_eq!(names(Size::Ci, false, &[]).unwrap(), ["lacks"]);
-        assert_eq!(names(Size::Quick, true, &[]).unwrap(), ["fails", "lacks", "leaves"]);
-        assert_eq!(names(Size::Quick, false, &["leaves", "fails"]).unwrap(), ["fails", "leaves"]);
-        assert_eq!(names(Size::Quick, true, &["lacks"]).unwrap(), ["lacks"]);
-        let error = names(Size::Quick, false, &["leaves", "nope"]).unwrap_err().to_string();
-        assert!(error.contains("`nope`") && error.contains("fails, lacks, leaves"), "{error}");
-    }
-
-    #[test]
-    fn the_summary_reports_skipped_lanes_and_tests_skipped_within_a_passed_lane() {
-        let rows: Vec<Row> = LANES.iter().map(|lane| one(lane, false)).collect();
-        let told: Vec<_> = rows.iter().map(|row| (row.result, row.notes.join(";"))).collect();
-        let expected = [
-            ("FAILED", "broken".to_owned()),
-            ("SKIPPED", "no such machine".to_owned()),
-            ("passed", "SKIPPED in it: disk: no room".to_owned()),
-        ];
-        assert_eq!(told, expected);
-        // If all lanes are required, a skipped lane counts as failed.
-        let failed = |must| rows.iter().map(|row| is_failure(row, must)).collect::<Vec<_>>();
-        assert_eq!(failed(false), [true, false, false]);
-        assert_eq!(failed(true), [true, true, false]);
-    }
-
-    #[test]
-    fn tests_deferred_to_the_vm_lane_are_not_reported_as_skipped() {
-        let told = notes(&[format!("{LEFT_TO_VM}a test: no VLANs")]);
-        assert_eq!(told, ["left to the lane vm: a test: no VLANs"]);
-    }
-
-    #[test]
-    fn skipped_tests_with_the_same_reason_share_one_note() {
-        let mut skips: Vec<String> =
-            (0..=MAX_NAMED).map(|n| format!("test {n}: not root")).collect();
-        skips.extend(["a: no dig".to_owned(), "b: no dig".to_owned()]);
-        assert_eq!(
-            notes(&skips),
-            ["SKIPPED in it: a, b: no dig", "SKIPPED in it: 6 tests: not root"]
-        );
-    }
-}
+mod tests;

@@ -15,6 +15,7 @@ mod parallel;
 pub mod process;
 pub mod shell;
 mod soak;
+mod targets;
 pub mod tools;
 
 use std::{ffi::OsString, os::unix::process::CommandExt, process::ExitCode, time::Instant};
@@ -51,6 +52,8 @@ enum Command {
     Soak(soak::Options),
     /// Run the quick test lanes, or all lanes with --long
     Test(lanes::Options),
+    /// Run the tests whose names contain FILTER, with an incremental build of only their targets
+    One(lanes::one::Options),
     /// Fuzz the code that handles untrusted input; needs the nightly compiler
     Fuzz(fuzz::Options),
     /// List everything public in the libraries, as docs/api.txt does
@@ -69,6 +72,7 @@ pub fn run() -> Result<ExitCode> {
         Command::Fuzz(options) => fuzz::run(&options),
         Command::Soak(options) => soak::run(&options),
         Command::Test(options) => lanes::run(Size::Quick, &options),
+        Command::One(options) => lanes::one::run(&options),
         Command::Ci(options) => lanes::run(Size::Ci, &options),
     }
 }

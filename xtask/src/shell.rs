@@ -7,24 +7,37 @@ use std::{
     collections::BTreeMap,
     env, fs,
     path::{Path, PathBuf},
-    process::{Command, ExitStatus, Stdio},
+    process::{self, Command, ExitStatus, Stdio},
     sync::mpsc::{RecvTimeoutError, sync_channel},
     thread,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use netdb_tests::binaries::Binaries;
+use netdb_tests::{binaries::Binaries, wait::poll};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+
+/// Cargo's options for the programs of a cluster.
+pub(crate) const NODE_PROGRAMS: [&str; 3] =
+    ["--bin=netnode", "--bin=netdbctl", "--bin=netnode-cni"];
+/// The environment variable that marks the commands of a shell, and the processes that they start.
+const OWNER_ENV: &str = "XTASK_SHELL";
+/// The server that a user's compiler wrapper may start. Other builds share it, so it is no leftover.
+const COMPILER_CACHE: &str = "sccache";
+/// The time that processes get to exit after the command that started them has ended.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs commands until a deadline.
 pub struct Shell {
     deadline: Instant,
     long: bool,
     aside: bool,
+    is_incremental: bool,
+    /// The value of [`OWNER_ENV`].
+    owner: String,
     skips: PathBuf,
 }
 
@@ -34,13 +47,21 @@ impl Shell {
         let skips = target_dir().join(format!("skips-{lane}.txt"));
         // Remove the file of an earlier run, if any.
         let _ = fs::remove_file(&skips);
-        Self { deadline, long, aside: false, skips }
+        let owner = format!("{}-{lane}", process::id());
+        Self { deadline, long, aside: false, is_incremental: false, owner, skips }
     }
 
     /// Echoes commands to standard error instead, which keeps standard output free for results.
     #[must_use]
     pub fn aside(self) -> Self {
         Self { aside: true, ..self }
+    }
+
+    /// Makes Cargo compile the workspace incrementally. Cargo keeps these builds apart from the other builds, and shares
+    /// the dependencies between both.
+    #[must_use]
+    pub fn incremental(self) -> Self {
+        Self { is_incremental: true, ..self }
     }
 
     /// Returns the lines, of the form `test: reason`, that this lane's skipped tests have written to `$NETDB_SKIPS`.
@@ -64,6 +85,8 @@ impl Shell {
         let mut child = command
             .current_dir(root())
             .env("NETDB_SKIPS", &self.skips)
+            .env(OWNER_ENV, &self.owner)
+            .envs(self.is_incremental.then_some(("CARGO_INCREMENTAL", "1")))
             .stdin(Stdio::null())
             .spawn()
             .with_context(|| format!("`{line}` could not be started"))?;
@@ -82,9 +105,32 @@ impl Shell {
         if status.success() { Ok(()) } else { bail!("`{line}`: {status}") }
     }
 
+    /// Kills the processes that have outlived this shell's commands, and returns their names.
+    ///
+    /// A daemon's parent is no longer the command that started it, so the processes are found by their environment.
+    pub fn kill_leftovers(&self) -> Vec<String> {
+        let marker = format!("{OWNER_ENV}={}", self.owner);
+        let is_marked = |pid: &u32| {
+            let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+            environment.split(|byte| *byte == 0).any(|variable| variable == marker.as_bytes())
+        };
+        let name = |pid| Some((pid, fs::read_to_string(format!("/proc/{pid}/comm")).ok()?));
+        let leftovers = || -> Vec<_> {
+            let running = parents().into_keys().filter(is_marked).filter_map(name);
+            running.filter(|(_, name)| name.trim() != COMPILER_CACHE).collect()
+        };
+        // A timeout only means that there is something to kill.
+        let _ = poll(EXIT_TIMEOUT, Duration::from_millis(50), "", || leftovers().is_empty());
+        let named = leftovers();
+        for (pid, _) in &named {
+            kill_process_tree(*pid);
+        }
+        named.iter().map(|(_, name)| name.trim().to_owned()).collect()
+    }
+
     /// Builds the programs of a cluster, and nothing else.
     pub fn build_nodes(&self) -> Result<Binaries> {
-        self.build(&["--bin=netnode", "--bin=netdbctl", "--bin=netnode-cni"])
+        self.build(&NODE_PROGRAMS)
     }
 
     /// Builds all programs, examples and tests.
@@ -197,8 +243,6 @@ fn parent_in(stat: &str) -> Option<u32> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]
@@ -221,6 +265,17 @@ mod tests {
         let error = shell.run(&mut hangs).unwrap_err().to_string();
         assert!(error.contains("time was up"), "{error}");
         await_sleepers("7654.25", 0);
+    }
+
+    #[test]
+    fn a_daemon_that_outlives_its_command_is_killed_only_by_its_own_shell() {
+        let deadline = Instant::now() + Duration::from_mins(1);
+        let [own, other] = ["leaks", "other"].map(|lane| Shell::new(lane, deadline, false));
+        own.run(Command::new("sh").args(["-c", "setsid sleep 7654.5 >/dev/null 2>&1 &"])).unwrap();
+        await_sleepers("7654.5", 1);
+        assert!(other.kill_leftovers().is_empty());
+        assert_eq!(own.kill_leftovers(), ["sleep"]);
+        await_sleepers("7654.5", 0);
     }
 
     fn await_sleepers(span: &str, count: usize) {

@@ -27,7 +27,7 @@ use rand_chacha::{ChaCha8Rng, rand_core::SeedableRng};
 
 use crate::{
     interrupt::unless_interrupted,
-    lanes::{Lane, Size, Verdict},
+    lanes::{Lane, Size, Verdict, inputs},
     shell::Shell,
 };
 use faults::Faults;
@@ -74,6 +74,7 @@ pub(crate) const LANE: Lane = Lane {
     name: "soak",
     size: Size::Long,
     about: "25 real processes under writes, kills, restarts, pauses and key rotations",
+    inputs: &[inputs::PROGRAMS],
     limit: Duration::from_mins(5),
     run: |shell| {
         let long = Duration::from_mins(LONG_MINUTES);

@@ -89,9 +89,6 @@ async fn docker_works_in_its_own_mount_namespace() {
 async fn an_endpoint_reports_an_error_if_its_containers_network_namespace_cannot_be_found() {
     // Only long runs include this test, because netnode tries for 20 s to move the endpoint into the container before
     // it reports the error. The data plane tests cover the effects of the error.
-    if env::var_os("NETDB_LONG").is_none() {
-        return;
-    }
     let test = "an_endpoint_reports_an_error_if_its_containers_network_namespace_cannot_be_found";
     let Some(mut engines) = Engines::without_engines(test, 1).await.unwrap() else { return };
     let (node, machine) = (&engines.cluster.nodes[0], &mut engines.machines[0]);

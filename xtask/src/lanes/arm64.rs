@@ -8,7 +8,7 @@ use std::{fs, path::Path, process::Command};
 use anyhow::{Result, ensure};
 use nix::unistd::geteuid;
 
-use super::{Lane, Size, Verdict};
+use super::{Lane, Size, Verdict, inputs};
 use crate::{
     dist::{self, Arch},
     shell::Shell,
@@ -19,6 +19,7 @@ pub(super) const LANE: Lane = Lane {
     name: "arm64",
     size: Size::Long,
     about: "the programs of the arm64 package in an emulated machine: init, join, containers and names",
+    inputs: inputs::WHOLE_TREE,
     limit: dist::BUILD_LIMIT,
     run,
 };

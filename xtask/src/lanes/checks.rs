@@ -4,7 +4,7 @@ use std::{fs, process::Command, time::Duration};
 
 use netdb_tests::markdown::code_blocks;
 
-use super::{Lane, Size, Verdict, prebuild::checks_dir};
+use super::{Lane, Size, Verdict, inputs, prebuild::checks_dir};
 use crate::{
     advisories, fuzz,
     shell::{cargo, root, target_dir},
@@ -15,6 +15,7 @@ pub(super) const FORMAT: Lane = Lane {
     name: "format",
     size: Size::Ci,
     about: "rustfmt agrees with every file",
+    inputs: inputs::WHOLE_TREE,
     limit: Duration::from_mins(5),
     run: |shell| {
         tools::component(shell, "rustfmt", "fmt")?;
@@ -27,6 +28,7 @@ pub(super) const SNIPPETS: Lane = Lane {
     name: "snippets",
     size: Size::Ci,
     about: "shellcheck, ruff and mypy accept the code in the tables guide, and three scripts",
+    inputs: &[inputs::PROGRAMS, inputs::MANUAL],
     limit: Duration::from_mins(5),
     run: |shell| {
         let bin = tools::linters(shell)?;
@@ -49,6 +51,7 @@ pub(super) const DENY: Lane = Lane {
     name: "deny",
     size: Size::Ci,
     about: "licences, advisories, duplicate versions and sources of dependencies",
+    inputs: inputs::WHOLE_TREE,
     limit: Duration::from_mins(20),
     run: |shell| {
         tools::cargo_deny(shell)?;
@@ -61,6 +64,7 @@ pub(super) const CLIPPY: Lane = Lane {
     name: "clippy",
     size: Size::Ci,
     about: "clippy has no warning, also for tests, benchmarks and fuzz targets",
+    inputs: inputs::WHOLE_TREE,
     limit: Duration::from_mins(20),
     run: |shell| {
         tools::component(shell, "clippy", "clippy")?;

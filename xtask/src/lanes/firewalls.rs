@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use netdb_tests::{binaries::Binaries, wait::until, web};
 use nix::unistd::geteuid;
 
-use super::{Lane, Size, Verdict, debian::Debian};
+use super::{Lane, Size, Verdict, debian::Debian, inputs};
 use crate::{
     interrupt::unless_interrupted,
     shell::{Shell, root},
@@ -19,6 +19,7 @@ pub(crate) const LANE: Lane = Lane {
     name: "firewalls",
     size: Size::Long,
     about: "`doctor --fix` and the manual's recipes, with the real ufw and firewalld; needs root",
+    inputs: &[inputs::PROGRAMS, inputs::MANUAL],
     limit: Duration::from_mins(10),
     run,
 };

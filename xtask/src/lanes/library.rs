@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use netdb_tests::{address::Addresses, binaries::Binaries, cluster::Cluster};
 use tempfile::TempDir;
 
-use super::{Lane, Size, Verdict};
+use super::{Lane, Size, Verdict, inputs};
 use crate::{
     shell::{Shell, cargo, output, root, target_dir},
     tools::conda,
@@ -20,6 +20,7 @@ pub(super) const CRATES: Lane = Lane {
     name: "crates",
     size: Size::Ci,
     about: "`cargo package` accepts the libraries, and each archive has its README and licences",
+    inputs: inputs::WHOLE_TREE,
     limit: Duration::from_mins(5),
     run: |shell| package_into(shell, TempDir::new()?.path()).map(|()| Verdict::Passed),
 };
@@ -28,6 +29,13 @@ pub(super) const LANE: Lane = Lane {
     name: "library",
     size: Size::Long,
     about: "an outside program uses the library from packages, git and a path; `cargo install --git` works",
+    inputs: &[
+        inputs::PROGRAMS,
+        inputs::OTHER_TESTS,
+        inputs::DAEMON_TESTS,
+        inputs::MANUAL,
+        inputs::Input::LastCommit,
+    ],
     limit: Duration::from_mins(40),
     run: |shell| {
         use_packages(shell)?;

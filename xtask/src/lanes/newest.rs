@@ -12,13 +12,14 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 
-use super::{Lane, Size, Verdict};
+use super::{Lane, Size, Verdict, inputs};
 use crate::shell::{Shell, cargo, output, root, target_dir};
 
 pub(crate) const LANE: Lane = Lane {
     name: "newest",
     size: Size::Long,
     about: "each package separately, with the newest dependencies that the manifests allow",
+    inputs: inputs::WHOLE_TREE,
     limit: Duration::from_mins(30),
     run: |shell| {
         let folder = target_dir().join("newest");

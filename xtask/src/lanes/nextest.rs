@@ -1,7 +1,7 @@
 //! Runs tests with cargo-nextest, one process per test. `tests/nextest.toml` controls which tests run
 //! concurrently.
 
-use std::{env, num::NonZero, process::Command, thread};
+use std::{env, ffi::OsStr, num::NonZero, process::Command, thread};
 
 use anyhow::Result;
 use rustix::fs::{StatVfsMountFlags, statvfs};
@@ -48,12 +48,16 @@ pub(super) fn command(shell: &Shell, filter: &str) -> Result<Command> {
 }
 
 fn without_build(shell: &Shell, filter: &str) -> Result<Command> {
+    selecting(shell, &["--workspace", "--filterset", filter])
+}
+
+/// Returns the command that runs the tests that these options of nextest select.
+pub(super) fn selecting(shell: &Shell, options: &[impl AsRef<OsStr>]) -> Result<Command> {
     tools::cargo_nextest(shell)?;
     let slots =
         thread::available_parallelism().map_or(2, NonZero::get).min(MAX_CORES) * SLOTS_PER_CORE;
-    let mut nextest =
-        cargo(["nextest", "run", "--workspace", "--config-file", "tests/nextest.toml"]);
-    nextest.arg(format!("--test-threads={slots}")).args(["--filterset", filter]);
+    let mut nextest = cargo(["nextest", "run", "--config-file", "tests/nextest.toml"]);
+    nextest.arg(format!("--test-threads={slots}")).args(options);
     if shell.long() {
         // Long runs use a random seed for property tests. Other runs use the fixed seed in `.cargo/config.toml`.
         let seed = getrandom::u64()?.to_string();

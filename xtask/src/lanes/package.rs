@@ -14,7 +14,7 @@ use anyhow::{Context, Result, ensure};
 use netdb_tests::{wait::until, web};
 use nix::unistd::geteuid;
 
-use super::{Lane, Size, Verdict, debian::Debian, upgrade};
+use super::{Lane, Size, Verdict, debian::Debian, inputs, upgrade};
 use crate::{
     dist::{self, Arch},
     shell::{Shell, root, xtask_path},
@@ -25,6 +25,7 @@ pub(crate) const LANE: Lane = Lane {
     name: "package",
     size: Size::Long,
     about: "the Debian package and the RPM on a Debian of its own: installed, used, upgraded under requests, removed, purged",
+    inputs: &[inputs::PROGRAMS, inputs::MANUAL, inputs::Input::LastCommit],
     limit: Duration::from_mins(30),
     run,
 };

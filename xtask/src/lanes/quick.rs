@@ -4,38 +4,22 @@
 
 use std::sync::OnceLock;
 
-use anyhow::{Context, Result};
-use serde::Deserialize;
+use anyhow::Result;
 
-use crate::shell::{Shell, cargo, output, root};
+use crate::{
+    shell::{Shell, cargo},
+    targets,
+};
 
 /// The tests and programs that only the lanes of CI or of a long run use.
 const DEFERRED: [&str; 5] = ["e2e", "engines", "kubernetes", "upgrade", "xtask-bench"];
 /// The only package whose tests start its examples.
 const TESTED_EXAMPLES: &str = "netdb-embedded";
 
-#[derive(Deserialize)]
-struct Metadata {
-    packages: Vec<Package>,
-}
-
-#[derive(Deserialize)]
-struct Package {
-    name: String,
-    targets: Vec<Target>,
-}
-
-#[derive(Deserialize)]
-struct Target {
-    name: String,
-    kind: Vec<String>,
-    test: bool,
-}
-
 /// Cargo's options for the selected targets.
-struct Selection {
+pub(super) struct Selection {
     tests: Vec<String>,
-    examples: Vec<String>,
+    pub(super) examples: Vec<String>,
 }
 
 /// Builds what the quick lanes need, and returns the options that select their tests.
@@ -52,21 +36,18 @@ pub(super) fn build(shell: &Shell) -> Result<&'static [String]> {
     Ok(BUILT.get_or_init(|| tests))
 }
 
-fn select() -> Result<Selection> {
-    let text = output(cargo(["metadata", "--no-deps", "--format-version=1"]).current_dir(root()))?;
-    let Metadata { packages } = serde_json::from_str(&text).context("reading Cargo's metadata")?;
+pub(super) fn select() -> Result<Selection> {
     let (mut tests, mut examples) = (vec!["--lib".to_owned()], Vec::new());
-    for package in packages {
-        for Target { name, kind, test } in package.targets {
-            match kind.first().map(String::as_str) {
-                Some(kind @ ("bin" | "test")) if test && !DEFERRED.contains(&&*name) => {
-                    tests.push(format!("--{kind}={name}"));
-                }
-                Some("example") if package.name == TESTED_EXAMPLES => {
-                    examples.push(format!("--example={name}"));
-                }
-                _ => {}
+    for target in targets::all()? {
+        let name = target.name.as_str();
+        match target.kind() {
+            kind @ ("bin" | "test") if target.is_tested && !DEFERRED.contains(&name) => {
+                tests.push(format!("--{kind}={name}"));
             }
+            "example" if target.package == TESTED_EXAMPLES => {
+                examples.push(format!("--example={name}"));
+            }
+            _ => {}
         }
     }
     Ok(Selection { tests, examples })

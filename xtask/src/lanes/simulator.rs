@@ -4,7 +4,7 @@ use std::{fs, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 
-use super::{Lane, Size, Verdict, nextest, suites};
+use super::{Lane, Size, Verdict, inputs, nextest, suites};
 use crate::shell::{Shell, cargo, root, target_dir};
 
 /// The maximum cluster sizes for the suites `standard` and `anchors` in a long run: larger clusters take
@@ -15,6 +15,7 @@ pub(super) const SWEEP: Lane = Lane {
     name: "sim",
     size: Size::Long,
     about: "an optimised simulator: churn and every scenario with many seeds, then the figures to reach",
+    inputs: &[inputs::PROGRAMS, inputs::SIMULATOR],
     limit: Duration::from_mins(25),
     run: sweep,
 };
@@ -23,6 +24,7 @@ pub(super) const MUTANTS: Lane = Lane {
     name: "mutants",
     size: Size::Long,
     about: "the simulator notices cores in which one rule is broken on purpose",
+    inputs: &[inputs::PROGRAMS, inputs::SIMULATOR],
     limit: Duration::from_mins(15),
     run: |shell| nextest::run(shell, suites::MUTATION_TEST),
 };

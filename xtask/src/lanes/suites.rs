@@ -1,11 +1,11 @@
 //! The lanes that run the workspace's tests. All of them use one build.
 
-use std::{env, time::Duration};
+use std::{env, process::Command, time::Duration};
 
 use anyhow::Result;
 use netdb_tests::engines::{Debian, ORCHESTRATORS, PROXIES, SERVERS};
 
-use super::{Lane, Size, Verdict, nextest, quick};
+use super::{Lane, Size, Verdict, inputs, nextest, quick};
 use crate::{
     shell::{Shell, cargo},
     tools,
@@ -39,15 +39,15 @@ const USER_NAMESPACE_TESTS: &[&str] = &[
 /// The option that makes nextest start each test in a new user namespace.
 const USER_NAMESPACE_RUNNER: &str =
     "--config=target.'cfg(unix)'.runner='unshare --map-root-user --net --mount'";
-/// The engine tests that only long runs include: most tests that need Debian 13 or 14, and a scenario that
-/// takes minutes.
-const LONG_ENGINE_TESTS: &str =
-    "test(/::new$|debian_13|docker_28|podman_5|compose_2|old_and_new_engines|^home_lab::/)";
+/// The engine tests that only long runs include: most tests that need Debian 13 or 14, and slow scenarios.
+const LONG_ENGINE_TESTS: &str = "test(/::new$|debian_13|docker_28|podman_5|compose_2|old_and_new_engines|^home_lab::/) \
+     | test(=docker_mounts::an_endpoint_reports_an_error_if_its_containers_network_namespace_cannot_be_found)";
 
 pub(super) const BUILD: Lane = Lane {
     name: "build",
     size: Size::Quick,
     about: "the programs, examples and tests that the quick lanes run",
+    inputs: inputs::WHOLE_TREE,
     limit: Duration::from_mins(45),
     run: |shell| quick::build(shell).map(|_| Verdict::Passed),
 };
@@ -56,6 +56,7 @@ pub(super) const TIDY: Lane = Lane {
     name: "tidy",
     size: Size::Quick,
     about: "the rules of the tree: sizes, words, links, directions of dependencies",
+    inputs: inputs::WHOLE_TREE,
     limit: LIMIT,
     run: |shell| nextest::run_quick(shell, "binary(tidy)"),
 };
@@ -64,6 +65,7 @@ pub(super) const UNIT: Lane = Lane {
     name: "unit",
     size: Size::Quick,
     about: "unit and property tests of every crate, and the simulator's scenarios",
+    inputs: inputs::WHOLE_TREE,
     limit: LIMIT,
     run: |shell| nextest::run_quick(shell, &format!("!{OTHER_BINARIES} - {MUTATION_TEST}")),
 };
@@ -72,6 +74,7 @@ pub(super) const DOCTEST: Lane = Lane {
     name: "doctest",
     size: Size::Quick,
     about: "the examples in the documentation",
+    inputs: &[inputs::PROGRAMS, inputs::SIMULATOR, inputs::FUZZ_TARGETS],
     limit: LIMIT,
     run: |shell| {
         shell.run(&mut cargo(["test", "--workspace", "--doc"]))?;
@@ -83,6 +86,7 @@ pub(super) const DAEMON: Lane = Lane {
     name: "daemon",
     size: Size::Quick,
     about: "the daemon and the embedded library on the loopback",
+    inputs: &[inputs::PROGRAMS, inputs::DAEMON_TESTS],
     limit: LIMIT,
     run: |shell| nextest::run_quick(shell, "binary(daemon) | binary(loopback)"),
 };
@@ -91,6 +95,7 @@ pub(super) const SAMPLE: Lane = Lane {
     name: "sample",
     size: Size::Quick,
     about: "the basic tests of the data plane; needs root",
+    inputs: &[inputs::PROGRAMS, inputs::DATAPLANE_TESTS],
     limit: LIMIT,
     run: |shell| {
         if let Err(why) = tools::namespaces(shell) {
@@ -104,6 +109,7 @@ pub(super) const BUILD_ALL: Lane = Lane {
     name: "build-all",
     size: Size::Ci,
     about: "the remaining programs, examples and tests build, and the unit tests of the benchmarks pass",
+    inputs: inputs::WHOLE_TREE,
     limit: BUILD.limit,
     run: |shell| nextest::run(shell, "package(xtask-bench)"),
 };
@@ -112,6 +118,7 @@ pub(super) const DATAPLANE: Lane = Lane {
     name: "dataplane",
     size: Size::Ci,
     about: "the other tests of networks, names, services and the dashboard on this machine's kernel; needs root",
+    inputs: &[inputs::PROGRAMS, inputs::DATAPLANE_TESTS],
     limit: LIMIT,
     run: |shell| {
         if let Err(why) = tools::namespaces(shell) {
@@ -131,6 +138,7 @@ pub(super) const END_TO_END: Lane = Lane {
     name: "e2e",
     size: Size::Ci,
     about: "clusters of real processes driven by netdbctl, the manual's commands, and stored state of releases",
+    inputs: &[inputs::PROGRAMS, inputs::END_TO_END_TESTS, inputs::UPGRADE_TESTS],
     limit: LIMIT,
     run: |shell| {
         tools::clients(shell);
@@ -142,6 +150,7 @@ pub(super) const ENGINES: Lane = Lane {
     name: "engines",
     size: Size::Ci,
     about: "netnode beside this machine's Docker, Podman and containerd; in a long run also those of Debian 13 and 14",
+    inputs: &[inputs::PROGRAMS, inputs::ENGINE_TESTS],
     limit: LIMIT,
     run: engines,
 };
@@ -150,6 +159,7 @@ pub(super) const KUBERNETES: Lane = Lane {
     name: "kubernetes",
     size: Size::Long,
     about: "the shipped manifest on real Kubernetes clusters, and the Nomad guide; needs root",
+    inputs: &[inputs::PROGRAMS, inputs::KUBERNETES_TESTS],
     limit: Duration::from_hours(1),
     run: |shell| {
         let folder = match tools::orchestrators(shell) {
@@ -176,7 +186,14 @@ fn engines(shell: &Shell) -> Result<Verdict> {
         return Ok(Verdict::Skipped(format!("{why:#}")));
     }
     let left_out = if shell.long() { "none()" } else { LONG_ENGINE_TESTS };
-    let mut test = nextest::command(shell, &format!("binary(engines) - {left_out}"))?;
+    let mut test = nextest::command(shell, &format!("binary(engines) - ({left_out})"))?;
+    prepare_engines(shell, &mut test)?;
+    shell.run(&mut test)?;
+    Ok(Verdict::Passed)
+}
+
+/// Downloads the servers and newer engines that the engine tests need, and passes their directories to `test`.
+pub(super) fn prepare_engines(shell: &Shell, test: &mut Command) -> Result<()> {
     test.env("NETDB_SKIPS_NOTHING", "1");
     let mut roots = vec![(SERVERS.to_owned(), tools::debian_root::servers(shell))];
     if shell.long() {
@@ -210,34 +227,25 @@ fn engines(shell: &Shell) -> Result<Verdict> {
             }
         };
     }
-    shell.run(&mut test)?;
-    Ok(Verdict::Passed)
+    Ok(())
 }
 
 #[cfg(test)]
 pub(super) mod tests {
-    use std::fs;
-
     use super::*;
-    use crate::shell::root;
+    use crate::targets;
 
-    /// Checks that a prefix of test names, such as `module::` or `module::test`, selects something. A filter without a
-    /// match would drop tests from a lane unnoticed.
-    pub(crate) fn assert_test_exists(binary: &str, prefix: &str) {
-        let (mut path, mut rest) = (root().join(binary), prefix);
-        while path.is_dir() {
-            let (module, after) = rest.split_once("::").unwrap_or((rest, ""));
-            (path, rest) = (path.join(module), after);
+    /// Checks that each prefix of test names, such as `module::` or `module::test`, selects something. A filter without
+    /// a match would drop tests from a lane unnoticed.
+    pub(crate) fn assert_tests_exist(binary: &str, prefixes: &[&str]) {
+        let tests = targets::all().unwrap().iter().find(|it| it.name == binary).unwrap().tests();
+        for prefix in prefixes.iter().map(|it| it.trim_start_matches("--skip=")) {
+            assert!(tests.iter().any(|test| test.starts_with(prefix)), "{prefix}");
         }
-        let code = fs::read_to_string(path.with_extension("rs")).unwrap();
-        let starts = ["#[test]\nfn", "#[tokio::test]\nasync fn"];
-        assert!(starts.iter().any(|it| code.contains(&format!("{it} {rest}"))), "{prefix}");
     }
 
     #[test]
     fn every_sample_lane_filter_matches_a_test() {
-        for test in SAMPLE_TESTS.iter().chain(USER_NAMESPACE_TESTS) {
-            assert_test_exists("node/tests/dataplane", test);
-        }
+        assert_tests_exist("dataplane", &[SAMPLE_TESTS, USER_NAMESPACE_TESTS].concat());
     }
 }

@@ -13,13 +13,14 @@ use anyhow::{Context, Result, anyhow, ensure};
 use netdb_tests::binaries::Binaries;
 
 use self::site::Site;
-use super::{Lane, Size, Verdict};
+use super::{Lane, Size, Verdict, inputs};
 use crate::{shell::Shell, tools};
 
 pub(super) const LANE: Lane = Lane {
     name: "twin",
     size: Size::Ci,
     about: "a stack on netnode recovers from outages like its twin on Docker's bridge, with real systemd; needs root",
+    inputs: &[inputs::PROGRAMS],
     limit: Duration::from_mins(15),
     run,
 };

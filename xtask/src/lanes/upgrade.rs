@@ -8,10 +8,10 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use netdb_tests::binaries::Binaries;
 
-use super::{Lane, Size, Verdict, nextest};
+use super::{Lane, Size, Verdict, inputs, nextest};
 use crate::{
     shell::{Shell, cargo, root, target_dir},
     tools,
@@ -44,6 +44,7 @@ pub(crate) const LANE: Lane = Lane {
     name: "upgrade",
     size: Size::Ci,
     about: "a cluster of the latest release is upgraded host by host, in use; a long run tries each release, and downgrades too",
+    inputs: &[inputs::PROGRAMS, inputs::UPGRADE_TESTS],
     // The time limit includes the builds of the released versions.
     limit: Duration::from_mins(90),
     run: |shell| {
@@ -56,8 +57,10 @@ pub(crate) const LANE: Lane = Lane {
             test.arg("--success-output=immediate");
             Ok(test)
         };
-        if let Some(named) = env::var_os(NAMED) {
-            shell.run(test()?.env(NAMED, path::absolute(named)?))?;
+        if env::var_os(NAMED).is_some() {
+            let mut test = test()?;
+            use_latest_release(shell, &mut test)?;
+            shell.run(&mut test)?;
             return Ok(Verdict::Passed);
         }
         for (commit, is_finished) in
@@ -77,6 +80,18 @@ pub(crate) const LANE: Lane = Lane {
         Ok(Verdict::Passed)
     },
 };
+
+/// Passes the programs of the latest release to the tests, unless the user has named other programs.
+pub(super) fn use_latest_release(shell: &Shell, test: &mut Command) -> Result<()> {
+    let folder = match env::var_os(NAMED) {
+        Some(named) => path::absolute(named)?,
+        None => {
+            released(shell, LATEST_RELEASE).map_err(|why| anyhow!(lacking(LATEST_RELEASE, &why)))?
+        }
+    };
+    test.env(NAMED, folder);
+    Ok(())
+}
 
 fn lacking(commit: &str, why: &anyhow::Error) -> String {
     format!(

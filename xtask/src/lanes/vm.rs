@@ -3,13 +3,14 @@
 //! It does not use nextest, which would boot a machine for each test.
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
     process::{Command, Stdio},
     time::Duration,
 };
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
-use super::{Lane, Size, Verdict};
+use super::{Lane, Size, Verdict, inputs};
 use crate::{
     parallel,
     shell::{Shell, cargo, root},
@@ -20,20 +21,30 @@ pub(super) const LANE: Lane = Lane {
     name: "vm",
     size: Size::Ci,
     about: "the data plane on Debian's stock kernels, in a virtual machine: VLANs, IPsec, WireGuard, no IPv6, and Linux 5.10",
+    inputs: &[
+        inputs::PROGRAMS,
+        inputs::DATAPLANE_TESTS,
+        inputs::END_TO_END_TESTS,
+        inputs::ENGINE_TESTS,
+    ],
     limit: Duration::from_mins(30),
     run,
 };
 
-const DATAPLANE: &str = "node/tests/dataplane";
-const ENGINES: &str = "tests/tests/engines";
-const END_TO_END: &str = "tests/tests/e2e";
+const RUN_SCRIPT: &str = "tests/vm/run";
+const DATAPLANE: &str = "dataplane";
+const ENGINES: &str = "engines";
+const END_TO_END: &str = "e2e";
+
+/// The options for a test that no boot of the lane includes.
+const DEFAULT_OPTIONS: &str = "-t 1200";
 
 /// One boot of the machine.
 struct Boot {
     size: Size,
     /// Options of `tests/vm/run`; `-t` is the time limit in seconds.
     options: &'static str,
-    /// The directory of the test binary, whose last component is the binary's name.
+    /// The name of the test binary.
     binary: &'static str,
     tests: &'static [&'static str],
 }
@@ -165,7 +176,7 @@ fn run(shell: &Shell) -> Result<Verdict> {
     {
         return Ok(Verdict::Skipped(format!("{why:#}")));
     }
-    let run = root().join("tests/vm/run");
+    let run = root().join(RUN_SCRIPT);
     for options in [&["-p"][..], &["-p", "-d", "bullseye"]] {
         if let Err(why) = check_command(Command::new(&run).args(options)) {
             return Ok(Verdict::Skipped(why));
@@ -179,16 +190,53 @@ fn run(shell: &Shell) -> Result<Verdict> {
     let boots: Vec<_> = BOOTS.iter().filter(|boot| boot.size == Size::Ci || shell.long()).collect();
     // Boot the virtual machines in parallel. Each uses one CPU, and prints its output only once it has stopped, so the
     // outputs don't interleave.
-    let results = parallel::map(&boots, |Boot { options, binary, tests, .. }| {
-        let runner = format!("target.'cfg(unix)'.runner = '{} {options} --'", run.display());
-        let name = binary.rsplit('/').next().unwrap_or(binary);
-        let mut test = cargo(["test", "--workspace", "--test", name, "--config"]);
-        // Run one test at a time, because the emulated CPU is so slow that parallel tests would miss their timeouts.
-        test.arg(runner).arg("--").args(*tests).arg("--test-threads=1");
-        // Make any skipped test a failure, because the other lanes rely on this lane to run these tests.
-        shell.run(test.env("NETDB_SKIPS_NOTHING", "1"))
-    });
+    let results = parallel::map(&boots, |it| boot(shell, it.options, it.binary, it.tests));
     result.and(results.into_iter().collect()).map(|()| Verdict::Passed)
+}
+
+/// Runs tests of a binary that is already built, each on the kernels on which the lane runs it.
+pub(super) fn run_tests(shell: &Shell, binary: &str, tests: &BTreeSet<String>) -> Result<()> {
+    ensure!(BOOTS.iter().any(|it| it.binary == binary), "the lane vm runs no tests of {binary}");
+    tools::machine(shell);
+    let mut boots: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for test in tests {
+        for options in options_for(binary, test, shell.long()) {
+            boots.entry(options).or_insert_with(|| vec!["--exact"]).push(test);
+        }
+    }
+    // Use one machine at a time, because its first boot downloads the kernel.
+    boots.iter().try_for_each(|(options, tests)| boot(shell, options, binary, tests))
+}
+
+/// The options of the boots that run a test. The boots of a long run count only if `is_long`, or if CI omits the test.
+fn options_for(binary: &str, test: &str, is_long: bool) -> BTreeSet<&'static str> {
+    let includes_test = |boot: &&Boot| {
+        let is_skipped =
+            |filter: &&str| filter.strip_prefix("--skip=").is_some_and(|it| test.contains(it));
+        boot.binary == binary
+            && boot.tests.iter().any(|filter| test.contains(filter))
+            && !boot.tests.iter().any(is_skipped)
+    };
+    let mut boots: Vec<_> = BOOTS.iter().filter(includes_test).collect();
+    if !is_long && boots.iter().any(|boot| boot.size == Size::Ci) {
+        boots.retain(|boot| boot.size == Size::Ci);
+    }
+    if boots.is_empty() {
+        [DEFAULT_OPTIONS].into()
+    } else {
+        boots.iter().map(|it| it.options).collect()
+    }
+}
+
+/// Boots a virtual machine, and runs the tests that `filters` select in it.
+fn boot(shell: &Shell, options: &str, binary: &str, filters: &[&str]) -> Result<()> {
+    let run = root().join(RUN_SCRIPT);
+    let runner = format!("target.'cfg(unix)'.runner = '{} {options} --'", run.display());
+    let mut test = cargo(["test", "--workspace", "--test", binary, "--config"]);
+    // Run one test at a time, because the emulated CPU is so slow that parallel tests would miss their timeouts.
+    test.arg(runner).arg("--").args(filters).arg("--test-threads=1");
+    // Make any skipped test a failure, because the other lanes rely on this lane to run these tests.
+    shell.run(test.env("NETDB_SKIPS_NOTHING", "1"))
 }
 
 /// The last line of standard error if a command fails.
@@ -201,14 +249,26 @@ fn check_command(command: &mut Command) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lanes::suites::tests::assert_test_exists;
+    use crate::lanes::suites::tests::assert_tests_exist;
+
+    #[test]
+    fn a_single_test_boots_the_kernels_that_the_lane_uses_for_it() {
+        let options = |test, is_long| Vec::from_iter(options_for(DATAPLANE, test, is_long));
+        assert_eq!(options("without_v6::a_test", false), ["-t 540 -k ipv6.disable=1"]);
+        assert_eq!(options("wireguard::direct::a_test", false), ["-t 540"]);
+        assert_eq!(options("wireguard::direct::a_test", true), ["-t 3000 -d bullseye", "-t 540"]);
+        assert_eq!(options("wireguard::rejoin::a_test", false), ["-t 1200"]);
+        assert_eq!(
+            options("access_overlay::an_endpoint_is_disconnected_while", false),
+            ["-t 3000"]
+        );
+        assert_eq!(options("unlisted::a_test", false), [DEFAULT_OPTIONS]);
+    }
 
     #[test]
     fn every_vm_lane_filter_matches_a_test() {
         for boot in BOOTS {
-            for test in boot.tests {
-                assert_test_exists(boot.binary, test.trim_start_matches("--skip="));
-            }
+            assert_tests_exist(boot.binary, boot.tests);
         }
     }
 }

@@ -9,7 +9,7 @@ use clap::{Arg, Command, CommandFactory};
 
 use crate::settings::table;
 
-const REGENERATE: &str = "NETDB_UPDATE_DOCS=1 cargo test -p netnode --lib command_reference";
+const REGENERATE: &str = "NETDB_UPDATE_DOCS=1 cargo xtask one command_reference";
 
 #[test]
 fn netdbctl_command_reference_in_docs_is_up_to_date() {

@@ -49,7 +49,7 @@ const LAPTOP_PROGRAMS: &str = r#"scp() { cp "$LAB/home/${2#*:}" "$3"; }
 
 #[test]
 fn a_wireguard_laptop_keeps_access_after_a_host_reboot_until_it_is_removed() -> Result<()> {
-    let test = "the guide to devices";
+    let test = "a_wireguard_laptop_keeps_access_after_a_host_reboot_until_it_is_removed";
     if let Err(why) = set_apart() {
         skips::left_out(test, &why);
         return Ok(());

@@ -1,6 +1,6 @@
 //! Renders commands and their output as a terminal: the picture in the README.
 //!
-//!     NETDB_PICTURE=docs/images/terminal.svg cargo test -p netdb-tests --test e2e attach_namespace
+//!     NETDB_PICTURE=docs/images/terminal.svg cargo xtask one --in e2e attach_namespace
 
 use std::{env, fmt::Write, fs, path::Path};
 
